@@ -45,7 +45,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: jjq
-          image: jjq:0.3.0.dev0
+          image: jjq:0.4.0.dev0
           args: [serve]
           env:
             - {name: JJQ_STORE, value: /data/store}

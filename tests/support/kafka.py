@@ -4,11 +4,12 @@ import contextlib
 import itertools
 import socket
 import time
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import confluent_kafka
 import kafka
 from confluent_kafka.admin import AdminClient
+from kafka.protocol import admin, consumer, metadata, producer, sasl
 from kafka.record.default_records import DefaultRecordBatchBuilder
 from kafka.record.memory_records import MemoryRecords
 
@@ -18,7 +19,12 @@ from jjq.server.run import Broker
 from jjq.server.settings import load
 
 WAIT_S = 90
-BY_NAME = {api.name: api for api in APIS.values()}
+_CLASSES = {name: kind for each in (admin, consumer, metadata, producer, sasl) for name, kind in vars(each).items()}
+# The broker's APIs, with kafka-python's classes for their messages.
+BY_NAME = {
+    api.name: replace(api, request=_CLASSES[f"{api.name}Request"], response=_CLASSES[f"{api.name}Response"])
+    for api in APIS.values()
+}
 QUICK = {"log_level": 0, "reconnect.backoff.ms": 20, "reconnect.backoff.max.ms": 200, "enable.metrics.push": False}
 
 
@@ -38,17 +44,17 @@ def records_in(data):
     return found
 
 
-def _build(kind, fields):
+def build(kind, fields):
     def value(name, given):
         nested = isinstance(given, list) and given and isinstance(given[0], dict)
-        return [_build(kind.fields[name].data_class, each) for each in given] if nested else given
+        return [build(kind.fields[name].data_class, each) for each in given] if nested else given
 
     return kind(**{name: value(name, given) for name, given in fields.items()})
 
 
 def frame(api, version=None, correlation_id=0, /, **fields):
     """A request with its length prefix, by default in the latest version that the broker supports."""
-    request = _build(BY_NAME[api].request, fields)
+    request = build(BY_NAME[api].request, fields)
     request.API_VERSION = BY_NAME[api].max_version if version is None else version
     request.with_header(correlation_id, "test")
     return bytes(request.encode(header=True, framed=True))

@@ -13,6 +13,7 @@ from kafka.record.util import decode_varint
 
 from jjq.server.kafka import messages
 from jjq.server.kafka.codes import Code, KafkaError, ProtocolError
+from jjq.server.kafka.fields import MAX_ELEMENTS
 from jjq.server.kafka.records import Budget, decode_batch, encode_batches
 from tests.support.kafka import BY_NAME, batch, frame, records_in
 
@@ -200,4 +201,4 @@ def test_request_with_too_many_elements_is_refused():
 
     assert len(messages.decode(request(1000)).body.topics) == 1000
     with pytest.raises(ProtocolError):
-        messages.decode(request(messages.MAX_ELEMENTS + 1))
+        messages.decode(request(MAX_ELEMENTS + 1))

@@ -86,7 +86,7 @@ def resolve(topic: TopicView, boundary: Boundary, options: SourceOptions, *, end
     chosen: dict[int, Position] = {}
     for p, at in now.items():
         offset = found.get(p)
-        chosen[p] = Position(at.end if offset is None else offset, at.lineage)
+        chosen[p] = Position(at.end if offset is None else min(offset, at.end), at.lineage)
     return TopicPositions(topic.id, chosen)
 
 

@@ -214,9 +214,13 @@ class BatchReader(DataSourceReader):
         count = max(useful, self.options.min_partitions or 1)
         return [LivePartition(index, count) for index in range(count)]
 
+    def _views(self) -> dict[str, TopicView]:
+        """Return the state of the topics that the read covers. It must ignore records beyond these ends."""
+        return snapshot(self.options.path, self.options.selection, must_exist=True)
+
     def _partitions(self, share: LivePartition | None = None) -> list[InputPartition]:
         options, policy = self.options, ranges.LossPolicy(self.options.fail_on_data_loss)
-        views = snapshot(options.path, options.selection, must_exist=True)
+        views = self._views()
         history: list[list[Slice]] = []
         matching: list[list[Slice]] = []
         times: dict[str, dict[int, int]] = {}

@@ -166,10 +166,19 @@ class Rows:
     inferred: bool = False  # the schema came from the topics, not from the user or a table
 
     @classmethod
-    def of(cls, topics: Sequence[Topic], schema: StructType, options: SourceOptions, *, inferred: bool = False) -> Rows:
+    def of(
+        cls,
+        topics: Sequence[Topic],
+        schema: StructType,
+        options: SourceOptions,
+        *,
+        inferred: bool = False,
+        pruned: bool = False,
+    ) -> Rows:
         """Validate `schema`, which may come from the user, against the topics and options. Raises InvalidArgument.
 
-        If a pattern matches no topic yet, the schema defines the columns that future topics must have.
+        If a pattern matches no topic yet, the schema defines the columns that future topics must have. A `pruned` schema
+        has the columns that a query uses of a catalog's table, so it may lack `_deleted`.
         """
         names = schema.fieldNames()
         if not names:
@@ -187,7 +196,7 @@ class Rows:
         available: Mapping[str, StructField] = _Columns(topics)
         if topics:
             kafka = topics[0].schema is None
-            _check(schema, available, _name(topics), table=is_table(schema))
+            _check(schema, available, _name(topics), table=pruned or is_table(schema))
         else:
             kafka = all(field.dataType == KAFKA_TYPES.get(field.name) for field in schema.fields)
             if not kafka:
@@ -200,7 +209,7 @@ class Rows:
         hidden = sorted({path[0] for path in paths(where)} - set(names)) if where else []
         arrow = pa.schema([(name, versions.arrow_type(available[name].dataType)) for name in (*names, *hidden)])
         rows = cls(schema, arrow, where, kafka, options.latest_by_key, inferred)
-        for topic in topics:
+        for topic in () if pruned else topics:
             rows._check_deletes(topic)
         return rows
 

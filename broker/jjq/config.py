@@ -24,6 +24,7 @@ DAY_US = 86_400_000_000
 GRACE_US = 600_000_000  # how long a file outlives its catalog row, so that planned reads can finish
 _TYPES_CHANGED = "upgrade jjq (column types changed): "  # refused by 0.1.0
 _KEYED = "upgrade jjq (keyed topic): "  # refused by 0.1.0 and 0.2.0
+_TABLE = "upgrade jjq (sequence_by or history): "  # refused by 0.1.0 to 0.3.0
 
 Duration = timedelta | str | int | float | None
 
@@ -34,6 +35,8 @@ class TopicConfig:
     """Settings of a topic. A limit of `None` means unlimited.
 
     key: the columns that identify a row, as a name or a list. It is fixed at creation, and so is the partition count.
+    sequence_by: the column that orders the changes of a key. The record with the highest value wins, and the later
+        one on a tie. Every record needs a value, deletes too. It is fixed at creation.
     sync: `always` (on disk when acknowledged), `interval` (a power failure may lose the last `sync_interval_ms`) or
         `none` (the kernel decides). A process crash loses nothing in any mode.
     segment_bytes, segment_rows, segment_age_us: a new segment starts when any of these is reached. The default age
@@ -74,10 +77,17 @@ class TopicConfig:
     local_retention_bytes: int | None = None
     key: tuple[str, ...] | None = None
     cleanup_policy: str = "delete"
+    sequence_by: str | None = None
 
     def __post_init__(self) -> None:
         if self.key is not None:
             object.__setattr__(self, "key", _key_columns(self.key))
+        if self.sequence_by is not None and not (self.key and isinstance(self.sequence_by, str)):
+            raise InvalidArgument(
+                f"sequence_by must be one column name, not {short_repr(self.sequence_by)}"
+                if self.key
+                else "sequence_by orders the changes of a key, so the topic needs a key too"
+            )
         _one_of("sync", self.sync, SYNC_MODES)
         _one_of("timestamps", self.timestamps, TIMESTAMPS)
         _one_of("compression", self.compression, COMPRESSIONS)
@@ -164,13 +174,15 @@ def stored_settings(settings: Mapping[str, Any], *, types_changed: bool = False)
     Those ignore unknown settings, but reject and quote an invalid `sync`. That also stops processes that are running.
     """
     prefix = _KEYED if settings.get("key") else _TYPES_CHANGED if types_changed else ""
+    if settings.get("sequence_by"):
+        prefix = _TABLE
     return {**settings, "sync": prefix + TopicConfig.from_dict(settings).sync} if prefix else dict(settings)
 
 
 def loaded_settings(stored: Any) -> Any:
     """The inverse of `stored_settings`."""
     if isinstance(stored, dict) and isinstance(stored.get("sync"), str):
-        return stored | {"sync": stored["sync"].removeprefix(_KEYED).removeprefix(_TYPES_CHANGED)}
+        return stored | {"sync": stored["sync"].removeprefix(_TABLE).removeprefix(_KEYED).removeprefix(_TYPES_CHANGED)}
     return stored
 
 

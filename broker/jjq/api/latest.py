@@ -1,5 +1,7 @@
 """Latest-by-key reads, which return the last record of each key unless it is a delete.
 
+With `sequence_by`, the last record is the one with the highest value in that column.
+
 A partition is read twice: first its keys, to find the offset of each key's last record, and then the wanted columns
 around those offsets. Only keys and offsets are held in memory. Small partitions are instead fetched together and once,
 because a request for each would cost more than their rows.
@@ -29,6 +31,7 @@ from jjq.model import PartitionOffsets, Slice
 from jjq.start import At, Edge, parse_for
 
 Read = Callable[[Sequence[Slice], pa.Schema, Sequence[str]], Iterator[pa.RecordBatch]]  # slices, columns, metadata
+Changes = tuple[pa.Array, ...]  # keys, offsets and, with `sequence_by`, that column
 
 EMPTIED = "emptied"  # an entry beside a topic's stored settings: the time and end offsets of its last `empty`
 _MIN_PENDING_BYTES = 32 << 20  # keys and offsets are collected up to this size before duplicates are removed
@@ -137,7 +140,7 @@ def check_placement(topic: TopicState, slices: Sequence[Slice], read: Read) -> N
 
     def distinct_keys() -> Iterator[tuple[int, pa.Array]]:
         for own, read_own in _by_partition(slices, read, _NO_COLUMNS, ("_key",)):
-            keys, _ = _last_of_each(_keyed_offsets(topic, own, read_own, None, keyless=[]))
+            keys = _last_of_each(_keyed_offsets(topic, own, read_own, None, keyless=[]))[0]
             if len(keys):
                 yield own[0].partition, keys
 
@@ -179,13 +182,13 @@ def read_latest(
     a warning if `skip_keyless` is set.
     """
     column, columns = _integer_key(topic), _with_marker(topic, user)
-    if column is not None and column.name not in columns.names:
-        columns = columns.append(column)
+    for field in filter(None, (column, _sequence(topic))):
+        columns = columns if field.name in columns.names else columns.append(field)
     wanted = {p: list(own) for p, own in itertools.groupby(slices if candidates is None else candidates, _partition)}
     for own, read_own in _by_partition(slices, read, columns, (*metadata, "_key")):
         partition = own[0].partition
         keyless: list[int] | None = [] if skip_keyless else None
-        _, offsets = _last_of_each(_keyed_offsets(topic, own, read_own, column, keyless))
+        offsets = _last_of_each(_keyed_offsets(topic, own, read_own, column, keyless))[1]
         if keyless:
             count = counted(sum(keyless), "record")
             _log.warning("skipped %s without a key in partition %d of topic %r", count, partition, topic.name)
@@ -258,13 +261,17 @@ def _integer_key(topic: TopicState) -> pa.Field | None:
     return field if field is not None and pa.types.is_integer(field.type) else None
 
 
+def _sequence(topic: TopicState) -> pa.Field | None:
+    return None if topic.config.sequence_by is None else topic.select([topic.config.sequence_by]).field(0)
+
+
 def _keyed_offsets(
     topic: TopicState, slices: Sequence[Slice], read: Read, column: pa.Field | None, keyless: list[int] | None
-) -> Iterator[tuple[pa.Array, pa.Array]]:
-    """Yields keys with their offsets. Records without a key are counted in `keyless`, or raise if that is None."""
-    selection = (_NO_COLUMNS, ("_key", "_offset")) if column is None else (pa.schema([column]), ("_offset",))
-    for batch in read(slices, *selection):
-        keys, offsets = batch.columns
+) -> Iterator[Changes]:
+    """Records without a key are counted in `keyless`, or raise if that is None."""
+    user = pa.schema(filter(None, (_sequence(topic), column)))
+    for batch in read(slices, user, ("_key", "_offset") if column is None else ("_offset",)):
+        *sequence, keys, offsets = batch.columns
         if keys.null_count:
             if keyless is None:
                 raise InvalidArgument(
@@ -280,24 +287,25 @@ def _keyed_offsets(
             keyless.append(keys.null_count)
             keys, offsets = batch.drop_null().columns
         if len(keys):
-            yield keys.cast(pa.large_binary() if column is None else pa.int64()), offsets
+            yield keys.cast(pa.large_binary() if column is None else pa.int64()), offsets, *sequence
 
 
-def _last_of_each(pairs: Iterable[tuple[pa.Array, pa.Array]]) -> tuple[pa.Array, pa.Array]:
-    """The distinct keys, each with its last offset, in no particular order."""
-    held: list[tuple[pa.Array, pa.Array]] = []
+def _last_of_each(changes: Iterable[Changes]) -> Changes:
+    """The winning change of each key, in no particular order."""
+    held: list[Changes] = []
     room = _MIN_PENDING_BYTES
-    for keys, offsets in pairs:
-        held.append((keys, offsets))
-        room -= keys.nbytes + 8 * len(keys)
+    for some in changes:
+        held.append(some)
+        room -= sum(each.nbytes for each in some)
         if room <= 0:
             held = [_deduplicated(held)]
             room = max(_MIN_PENDING_BYTES, _GROWTH * sum(each.nbytes for each in held[0]))
     return _deduplicated(held) if held else (pa.nulls(0), pa.nulls(0))
 
 
-def _deduplicated(held: Sequence[tuple[pa.Array, pa.Array]]) -> tuple[pa.Array, pa.Array]:
-    keys, offsets = (pa.concat_arrays(each) for each in zip(*held, strict=True))
+def _deduplicated(held: Sequence[Changes]) -> Changes:
+    columns = [pa.concat_arrays(each) for each in zip(*held, strict=True)]
+    keys, _, *sequence = columns
     slots = None
     if pa.types.is_integer(keys.type):
         low, high = pc.min_max(keys).values()
@@ -305,8 +313,12 @@ def _deduplicated(held: Sequence[tuple[pa.Array, pa.Array]]) -> tuple[pa.Array, 
             slots = pc.subtract(keys, low)
     if slots is None:
         slots = keys.dictionary_encode().indices
-    last = pc.last_positions(slots)
-    return keys.take(last), offsets.take(last)
+    if sequence:
+        order = pc.array_sort_indices(sequence[0])  # stable, so the later record wins a tie
+        last = order.take(pc.last_positions(slots.take(order)))
+    else:
+        last = pc.last_positions(slots)
+    return tuple(each.take(last) for each in columns)
 
 
 def _rows_at(

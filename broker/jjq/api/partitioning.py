@@ -93,7 +93,7 @@ def with_declared_keys(topic: TopicState, user: pa.Table, given: Any) -> tuple[A
         raise InvalidArgument(f"{len(user)} rows and {len(given)} keys: give one for each, or none")
     if user.schema != topic.schema:
         check_keeps_keys(topic.schema, user.schema, topic.key)
-    keys, columns = KeyFormat(user.schema, topic.key).apply(user.columns, given)
+    keys, columns = KeyFormat(user.schema, topic.key, topic.config.sequence_by).apply(user.columns, given)
     return keys, pa.Table.from_arrays(columns, schema=user.schema)
 
 

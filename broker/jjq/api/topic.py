@@ -11,7 +11,7 @@ from typing import Any
 
 import pyarrow as pa
 
-from jjq.api import append, latest, notebook, polars_scan
+from jjq.api import append, latest, notebook, polars_scan, row_keys
 from jjq.api.data_loss import (
     check_on_data_loss,
     plan_or_raise,
@@ -22,18 +22,17 @@ from jjq.api.data_loss import (
 from jjq.api.handle import HidesInternals
 from jjq.api.objects import ObjectRecord, Source, record_of
 from jjq.api.topic_log import TopicLog, TopicReader
-from jjq.api.topic_state import Headers, Timestamp, TopicState
-from jjq.base.checks import check_int, flag, list_of, short_repr
+from jjq.api.topic_state import Headers, Timestamp, TopicState, partition_of
+from jjq.base.checks import check_int, flag, list_of
 from jjq.base.clock import seek_time_us
 from jjq.base.suggestions import suggest_keywords
+from jjq.columns import compute as pc
 from jjq.columns.buffers import Key, key_to_bytes
-from jjq.columns.coercion import as_mapping
 from jjq.columns.declared_key import DELETED
 from jjq.columns.deferral import Delay, defer_all, delay_us
 from jjq.columns.headers import check_headers
-from jjq.columns.records import METADATA, to_frame, to_records
+from jjq.columns.records import METADATA, to_frame, to_records, to_values
 from jjq.columns.schema import RAW
-from jjq.columns.tables import is_frame, to_table
 from jjq.errors import DamagedSegment, DataLoss, InvalidArgument
 from jjq.format.projection import output_schema
 from jjq.format.requests import MorePartitions
@@ -55,7 +54,7 @@ _logger = logging.getLogger("jjq.topic")
 _RAW_METADATA = ("_partition", "_offset", "_timestamp", "_key")
 
 
-@suggest_keywords("push_file", "push_many", "push_table", "read")
+@suggest_keywords("get", "get_many", "push_file", "push_many", "push_table", "read")
 class Topic(HidesInternals, TopicState):
     """A thread-safe handle for one topic. It is bound to the topic's `id`, not to a name that may be reused."""
 
@@ -153,18 +152,15 @@ class Topic(HidesInternals, TopicState):
         """Appends a record that removes a key from latest-by-key reads. Earlier records of the key remain.
 
         In a keyed topic, `key` is a row with at least the key columns, or the key's value (a tuple for several
-        columns), and the record has `_deleted` set. Without a schema, `key` is a record key and the value is null.
+        columns), and the record has `_deleted` set. With `sequence_by`, it must be a row that has that column too.
+        Without a schema, `key` is a record key and the value is null.
         """
         value, record_key = self._deletion(key)
         return self.push(value, key=record_key, headers=headers, timestamp=timestamp)
 
     def delete_many(self, keys: Iterable[Any], *, atomic: bool = False) -> Positions:
         """`delete` for several keys, or for the rows of a table or frame, with the guarantees of `push_many`."""
-        if self.key and (is_frame(keys) or isinstance(keys, pa.RecordBatchReader)):
-            keys = to_table(keys, self.schema).to_pylist()
-        if isinstance(keys, (str, bytes, Mapping, tuple)) or is_frame(keys) or not isinstance(keys, Iterable):
-            raise InvalidArgument(f"delete_many takes a list of keys, not {type(keys).__name__}; use delete for one")
-        pairs = [self._deletion(key) for key in keys]
+        pairs = [self._deletion(key) for key in row_keys.listed(self, keys, "delete")]
         return self.push_many([value for value, _ in pairs], keys=[key for _, key in pairs], atomic=atomic)
 
     def _deletion(self, key: Any) -> tuple[Any, bytes | None]:
@@ -176,26 +172,7 @@ class Topic(HidesInternals, TopicState):
                 f"topic {self.name!r} has a schema but no declared key, so it cannot hold deletes; create a topic with "
                 "a key"
             )
-        row = as_mapping(key)
-        if row is not None and self._is_struct_key(row):
-            row = {self.key[0]: row}
-        if row is None:
-            values = key if isinstance(key, (tuple, list)) else (key,)
-            if len(values) != len(self.key):
-                raise InvalidArgument(
-                    f"the key of topic {self.name!r} is {', '.join(self.key)}, which {short_repr(key)} does not match"
-                )
-            row = dict(zip(self.key, values, strict=True))
-        return {**row, DELETED: True}, None
-
-    def _is_struct_key(self, row: Mapping[str, Any]) -> bool:
-        """Whether a mapping is the value of the only key column, rather than a row that has this column."""
-        assert self.key
-        assert self.schema is not None
-        name, *others = self.key
-        if others or not pa.types.is_struct(self.schema.field(name).type):
-            return False
-        return name.lower() not in (str(each).lower() for each in row)
+        return {**row_keys.as_row(self, key), DELETED: True}, None
 
     def push_chosen(
         self,
@@ -363,6 +340,41 @@ class Topic(HidesInternals, TopicState):
         read = functools.partial(self.reader.read, user=user, metadata=added, target_bytes=BATCH_BYTES)
         batches = read(each) if on_data_loss == "error" else read_skipping_loss(self, each, read)
         return pa.RecordBatchReader.from_batches(output_schema(user, added), batches)
+
+    def table(self, end: Any = "latest", **options: Any) -> pa.Table:
+        """The current rows, or those as of `end`, in memory. It takes the options of a latest-by-key `read`.
+
+        Unlike a reader, the result can be used many times by DuckDB, Polars and pandas. It does not see later changes.
+        """
+        return self.read(end=end, latest_by_key=True, **options).read_all()
+
+    def get(self, key: Any, *, columns: Sequence[str] | None = None) -> Any:
+        """The current row of a key as a dict, or None if it has none. It sees every acknowledged write.
+
+        `key` is as in `delete`. Without a declared key, it is a record key and the whole topic is scanned; without a
+        schema, the result is the value. Raises SchemaMismatch if a key column cannot hold the given value.
+        """
+        found = self._lookup([key], columns, ())
+        return next(iter(to_values(found, self.schema is None)), None)
+
+    def get_many(
+        self, keys: Iterable[Any], *, columns: Sequence[str] | None = None, metadata: Sequence[str] | None = None
+    ) -> pa.Table:
+        """The current rows of those keys that have one, in the order of `keys` and without repeats.
+
+        `keys` is a list or Arrow array of keys as in `get`, or a table or frame with the key columns. `columns` and
+        `metadata` are as in `read`.
+        """
+        return self._lookup(row_keys.listed(self, keys, "get"), columns, metadata)
+
+    def _lookup(self, keys: Iterable[Any], columns: Sequence[str] | None, metadata: Sequence[str] | None) -> pa.Table:
+        wanted = row_keys.record_keys(self, keys)
+        added = self.check_metadata(_RAW_METADATA if metadata is None and self.schema is None else metadata or ())
+        partitions = sorted({partition_of(key, self.partitions) for key in wanted}) if self.key else None
+        order = pa.array(wanted, pa.binary())
+        rows = self.table(columns=columns, metadata=list(dict.fromkeys((*added, "_key"))), partitions=partitions)
+        rows = rows.take(pc.index_in(order, rows["_key"]).drop_null())
+        return rows if "_key" in added else rows.drop_columns("_key")
 
     def _read_latest(
         self,

@@ -54,7 +54,7 @@ class TopicState:
         self._row = row
         self.config = TopicConfig.from_dict(row.config)
         if row.schema is not None and (self._row_format is None or self._row_format.version != row.schema_version):
-            self._row_format = RowFormat(row.schema, row.schema_version, self.config.key)
+            self._row_format = RowFormat(row.schema, row.schema_version, self.config.key, self.config.sequence_by)
         bounded = self.config.ephemeral and self.config.when_full != "drop_oldest"
         self.most_at_once = self.config.max_records if bounded else None  # the record limit of one push
         # The size limit of the fast path in `push`, or -1 if the topic needs further checks.

@@ -22,6 +22,7 @@ from jjq.client.log import RemoteLog
 from jjq.client.reading import read_ticket
 from jjq.client.session import Session
 from jjq.columns.schema import physical
+from jjq.config import loaded_settings
 from jjq.errors import JjqError
 from jjq.format.projection import output_schema
 from jjq.format.requests import Append, batch_for
@@ -35,7 +36,9 @@ _PLANNED_AT_ONCE = 100  # partitions per request; each may have thousands of sli
 
 
 def unpack_topic(packed: dict[str, Any]) -> TopicRow:
-    return TopicRow(**{**packed, "schema": wire.unpack_schema(packed["schema"])})
+    return TopicRow(
+        **{**packed, "config": loaded_settings(packed["config"]), "schema": wire.unpack_schema(packed["schema"])}
+    )
 
 
 def _messages(requests: Sequence[tuple[int, Append]], max_bytes: int) -> Iterator[list[tuple[int, Append]]]:

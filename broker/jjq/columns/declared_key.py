@@ -46,6 +46,20 @@ def declare(schema: pa.Schema | None, key: Sequence[str]) -> tuple[pa.Schema, tu
     return schema, tuple(names)
 
 
+def declare_sequence(schema: pa.Schema, key: Sequence[str], column: str) -> str:
+    """The schema's spelling of the `sequence_by` column of a new keyed topic. Raises SchemaMismatch."""
+    (name,) = match_names([column], schema.names)
+    if name not in schema.names:
+        raise SchemaMismatch(f"invalid sequence_by: the schema has {describe_unknown_columns([name], schema.names)}")
+    if name in key:
+        raise SchemaMismatch(f"sequence_by cannot be the key column {name!r}, which is equal in all changes of a key")
+    if pa.types.is_nested(kind := schema.field(name).type) or pa.types.is_boolean(kind):
+        raise SchemaMismatch(
+            f"sequence_by column {name!r} cannot be {kind}; use a number, time, date, string or binary"
+        )
+    return name
+
+
 def check_keeps_keys(old: pa.Schema, new: pa.Schema, key: Sequence[str]) -> None:
     """Raises SchemaMismatch if a schema change would give existing rows other keys."""
     for name in key:
@@ -79,9 +93,10 @@ def _parts(schema: pa.Schema, key: Sequence[str]) -> list[tuple[str, tuple[int, 
 
 
 class KeyFormat:
-    """Derives record keys from the rows of one version of a keyed topic's schema."""
+    """Derives record keys from the rows of one version of a keyed topic's schema, and checks their `sequence_by`."""
 
-    def __init__(self, schema: pa.Schema, key: Sequence[str]) -> None:
+    def __init__(self, schema: pa.Schema, key: Sequence[str], sequence_by: str | None = None) -> None:
+        self._sequence = None if sequence_by is None else (sequence_by, schema.get_field_index(sequence_by))
         self._key, self._parts = tuple(key), _parts(schema, key)
         self.deleted = schema.get_field_index(DELETED)
 
@@ -97,6 +112,8 @@ class KeyFormat:
         key = texts[0] if len(texts) == 1 else _SEPARATOR.join(map(_escaped, texts))
         if given is not None and given != key:
             raise self._other_key(given, key, 0, 1)
+        if self._sequence is not None and ((value := row[self._sequence[1]]) is None or value != value):
+            raise _no_sequence(self._sequence[0], 0, 1)
         return key
 
     def apply(self, columns: Sequence[Any], given: Any = None) -> tuple[Any, list[Any]]:
@@ -116,6 +133,10 @@ class KeyFormat:
         keys = texts[0] if len(texts) == 1 else pc.binary_join_element_wise(*texts, _SEPARATOR)
         if given is not None and (i := pc.index(pc.equal(given, keys), False).as_py()) >= 0:
             raise self._other_key(given[i].as_py(), keys[i].as_py(), i, len(keys))
+        if self._sequence is not None:
+            missing = pc.is_null(columns[self._sequence[1]], nan_is_null=True)
+            if (i := pc.index(missing, True).as_py()) >= 0:
+                raise _no_sequence(self._sequence[0], i, len(keys))
         columns = list(columns)
         if columns[self.deleted].null_count:
             columns[self.deleted] = columns[self.deleted].fill_null(False)
@@ -151,6 +172,14 @@ def _prefix(record: int, rows: int) -> str:
 def _null_key(name: str, record: int, rows: int) -> InvalidArgument:
     return SchemaMismatch(
         f"{_prefix(record, rows)}key column {name!r} is null or missing; every record of a keyed topic needs its key",
+        record=record,
+    )
+
+
+def _no_sequence(name: str, record: int, rows: int) -> InvalidArgument:
+    return SchemaMismatch(
+        f"{_prefix(record, rows)}the sequence_by column {name!r} is null, NaN or missing; every record needs a value, "
+        f"so give a delete as a row with the key and {name!r}",
         record=record,
     )
 

@@ -77,7 +77,7 @@ def to_records(topic: str, batch: pa.RecordBatch, raw: bool) -> list[Record]:
     """A batch of the topic's columns and METADATA, as Records."""
     own = batch.num_columns - len(METADATA)
     partition, offset, stamps, key, headers = batch.columns[own:]
-    values = batch.column(0).to_pylist() if raw else _rows(batch.select(list(range(own))))
+    values = to_values(batch.select(list(range(own))), raw)
     all_headers: Iterable[Any] = repeat(None)
     if headers.null_count != batch.num_rows:
         all_headers = [None if h is None else [(e["key"], e["value"]) for e in h] for h in headers.to_pylist()]
@@ -92,6 +92,11 @@ def to_records(topic: str, batch: pa.RecordBatch, raw: bool) -> list[Record]:
         strict=False,
     )
     return list(map(_record, rows))
+
+
+def to_values(rows: pa.RecordBatch | pa.Table, raw: bool) -> list[Any]:
+    """The topic's columns as dicts or, if it is `raw` and has no schema, as its values."""
+    return list(rows.column(0).to_pylist()) if raw and rows.num_columns else _rows(rows)
 
 
 def _rows(batch: pa.RecordBatch) -> list[dict[str, Any]]:

@@ -56,9 +56,11 @@ _CASES = {
 class RowFormat:
     """Checks rows against one version of a topic's schema, and converts checked rows to columns."""
 
-    def __init__(self, schema: pa.Schema, version: int, key: Sequence[str] | None = None) -> None:
+    def __init__(
+        self, schema: pa.Schema, version: int, key: Sequence[str] | None = None, sequence_by: str | None = None
+    ) -> None:
         self.schema, self.version = schema, version
-        self.key = KeyFormat(schema, key) if key else None
+        self.key = KeyFormat(schema, key, sequence_by) if key else None
 
     @functools.cached_property
     def pushed(self) -> pa.Schema:

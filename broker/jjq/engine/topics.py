@@ -16,7 +16,7 @@ from jjq.api.topic_state import TopicState
 from jjq.base.checks import counted
 from jjq.base.suggestions import which
 from jjq.catalog.garbage import segment_keys
-from jjq.columns.declared_key import declare, without_deleted
+from jjq.columns.declared_key import declare, declare_sequence, without_deleted
 from jjq.columns.evolution import add_columns
 from jjq.config import GRACE_US, TopicConfig, normalise, written
 from jjq.errors import (
@@ -74,7 +74,8 @@ def create(
     given = schema
     if config.key and (schema is not None or not (exist_ok and context.catalog.topic(name))):
         schema, key = declare(schema, config.key)
-        config = replace(config, key=key)
+        sequence = None if config.sequence_by is None else declare_sequence(schema, key, config.sequence_by)
+        config = replace(config, key=key, sequence_by=sequence)
     known = context.catalog.topic(name)
     while known is None:
         row = TopicRow(uuid.uuid4().hex, name, partitions or 1, config.to_dict(), 1, context.now_us(), schema)
@@ -117,7 +118,9 @@ def _check_same(topic: TopicRow, partitions: int | None, schema: pa.Schema | Non
     for name, wanted in settings.items():
         if (value := getattr(config, name)) != wanted:
             shown = written(name, wanted), written(name, value)
-            raise mismatch(InvalidArgument, name.removesuffix("_us"), *shown, None if name == "key" else "")
+            raise mismatch(
+                InvalidArgument, name.removesuffix("_us"), *shown, None if name in ("key", "sequence_by") else ""
+            )
 
 
 def _columns(schema: pa.Schema) -> str:
@@ -146,6 +149,11 @@ def alter(
             raise InvalidArgument(
                 f"the {what} of topic {topic.name!r} cannot change, because keys would move; create another topic and "
                 "copy the records to it"
+            )
+        if config.sequence_by != topic.config.sequence_by:
+            raise InvalidArgument(
+                f"sequence_by of topic {topic.name!r} cannot change, because other rows would become current; create "
+                "another topic and copy the records to it"
             )
         lock.close_active("altered")
         stored = topic.row.config | config.to_dict()

@@ -97,7 +97,12 @@ def table_tasks(
     wanted = {_partition(each[0]): each for each in candidates if each}
     whole = {_partition(each[0]): each for each in history if each}
 
+    store = open_store(options.path)
+    sequenced = {each for each in {topic for topic, _ in wanted} if store.topic_by_id(each).config.sequence_by}
+
     def since(first: Slice) -> list[Slice]:
+        if first.topic_id in sequenced:  # an earlier record can win too
+            return list(whole[_partition(first)])
         later = (each for each in whole[_partition(first)] if each.end > first.start)
         return [each.part(first.start, each.end) if each.start < first.start else each for each in later]
 

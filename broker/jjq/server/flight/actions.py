@@ -15,6 +15,7 @@ import jjq
 from jjq import wire
 from jjq.api.topic import Topic
 from jjq.base.checks import flag, short_repr
+from jjq.config import stored_settings
 from jjq.errors import DamagedSegment, InvalidArgument, JjqError, StoreError, StoreFormat, TopicNotFound
 from jjq.model import StagedFile, TopicRow
 from jjq.server.auth.guard import NEEDS, Caller, Guard
@@ -233,7 +234,8 @@ def topic(call: Call, name: Any) -> dict[str, Any]:
 def topic_by_id(call: Call, topic_id: Any) -> dict[str, Any]:
     found = call.topic("topic.describe", topic_id)
     found.refresh()
-    return pack_topic(found.row)
+    # Clients up to 0.3.0 ask for this before they work out a table, in which they would ignore `sequence_by`.
+    return pack_topic(found.row) | ({"config": stored_settings(found.row.config)} if found.config.sequence_by else {})
 
 
 @action

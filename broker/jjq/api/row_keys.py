@@ -1,0 +1,81 @@
+"""The forms in which callers name a key: its value, a tuple of values, or a row with at least the key columns."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
+
+import pyarrow as pa
+
+from jjq.api.topic_state import TopicState
+from jjq.base.checks import short_repr
+from jjq.columns.buffers import key_to_bytes
+from jjq.columns.coercion import as_mapping
+from jjq.columns.declared_key import DELETED
+from jjq.columns.row_format import RowFormat
+from jjq.columns.schema import match_names
+from jjq.columns.tables import is_frame, to_table
+from jjq.errors import InvalidArgument
+
+
+def listed(topic: TopicState, keys: Any, single: str) -> Iterable[Any]:
+    """The keys in the argument of a method for many. `single` names the method for one."""
+    if isinstance(keys, (pa.Array, pa.ChunkedArray)):
+        return list(keys.to_pylist())
+    if topic.key and (is_frame(keys) or isinstance(keys, pa.RecordBatchReader)):
+        return list(to_table(keys, topic.schema).to_pylist())
+    if isinstance(keys, (str, bytes, Mapping, tuple)) or is_frame(keys) or not isinstance(keys, Iterable):
+        raise InvalidArgument(f"{single}_many takes a list of keys, not {type(keys).__name__}; use {single} for one")
+    return keys
+
+
+def as_row(topic: TopicState, key: Any) -> Mapping[str, Any]:
+    """A key of a keyed topic as a row."""
+    assert topic.key
+    row = as_mapping(key)
+    if row is not None:
+        return {topic.key[0]: row} if _is_struct_key(topic, row) else row
+    values = key if isinstance(key, (tuple, list)) else (key,)
+    if len(values) != len(topic.key):
+        raise InvalidArgument(
+            f"the key of topic {topic.name!r} is {', '.join(topic.key)}, which {short_repr(key)} does not match"
+        )
+    return dict(zip(topic.key, values, strict=True))
+
+
+def _is_struct_key(topic: TopicState, row: Mapping[str, Any]) -> bool:
+    """Whether a mapping is the value of the only key column, rather than a row that has this column."""
+    assert topic.key
+    assert topic.schema is not None
+    name, *others = topic.key
+    if others or not pa.types.is_struct(topic.schema.field(name).type):
+        return False
+    return name.lower() not in (str(each).lower() for each in row)
+
+
+def record_keys(topic: TopicState, keys: Iterable[Any]) -> list[bytes]:
+    """The distinct record keys, in order of first appearance. Raises SchemaMismatch for a value of the wrong type."""
+    if not (names := topic.key):
+        return list(dict.fromkeys(map(key_to_bytes, keys)))
+    rows = [_key_columns(as_row(topic, key), names) for key in keys]
+
+    def encode() -> list[bytes]:
+        assert topic.schema is not None
+        key_format = _key_format(tuple(map(topic.schema.field, (*names, DELETED))), names)
+        assert key_format.key is not None
+        return list(dict.fromkeys(key_format.key.of_row(key_format.check(row)[0]) for row in rows))
+
+    found: list[bytes] = topic.retry_schema(encode)
+    return found
+
+
+def _key_columns(row: Mapping[str, Any], names: Sequence[str]) -> dict[str, Any]:
+    if not all(name in row for name in names):
+        row = dict(zip(match_names(list(map(str, row)), names), row.values(), strict=True))
+    return {name: row.get(name) for name in names}
+
+
+@functools.lru_cache(256)
+def _key_format(fields: tuple[pa.Field, ...], names: tuple[str, ...]) -> RowFormat:
+    return RowFormat(pa.schema(fields), 0, names)

@@ -22,6 +22,7 @@ class Requests:
         self.answered: Counter[tuple[str, str]] = Counter()
         self.seconds: dict[str, float] = {}
         self.buckets: Counter[tuple[str, int]] = Counter()  # by operation and index into LATENCY_BUCKETS_S
+        self.refused: Counter[tuple[str, str, str]] = Counter()  # Kafka's batches, by topic, code and retriability
 
     def begin(self, operation: str) -> None:
         with self.mutex:

@@ -45,8 +45,18 @@ def test_sequences_are_checked_across_brokers_and_segments(location, serve, valu
 def test_unknown_producer_may_resume_and_sequences_wrap(each_broker):
     each_broker.store.create_topic("t")
     wire = each_broker.wire()
-    assert send(wire, 2**31 - 1, [b"a", b"b"]) == ("at", 0)
+    assert [send(wire, 2**31 - 1, [b"a", b"b"]) for _ in range(2)] == [Code.KAFKA_STORAGE_ERROR, ("at", 0)]
     assert send(wire, 1, [b"c"]) == ("at", 2)
+
+
+def test_second_batch_does_not_overtake_the_first_on_another_connection(each_broker):
+    each_broker.store.create_topic("t")
+    old, new = each_broker.wire(), each_broker.wire()
+    assert send(new, 1, [b"b"]) == Code.KAFKA_STORAGE_ERROR
+    assert send(new, 2, [b"c"]) == Code.OUT_OF_ORDER_SEQUENCE_NUMBER
+    assert send(old, 0, [b"a"]) == ("at", 0)
+    assert [send(new, i, [each]) for i, each in enumerate([b"a", b"b", b"c"])] == [("at", 0), ("at", 1), ("at", 2)]
+    assert each_broker.values("t") == [b"a", b"b", b"c"]
 
 
 @pytest.mark.parametrize("first", [5, 2**31 - 1])
@@ -55,7 +65,7 @@ def test_unknown_producer_resumes_at_its_first_failed_batch(broker, first):
     assert [send(wire, each, [b"x"]) for each in (first, second)] == [Code.UNKNOWN_TOPIC_OR_PARTITION] * 2
     broker.store.create_topic("t")
     broker.store.create_topic("other")
-    assert send(wire, first // 2 + 4, [b"c"], topic="other") == ("at", 0)
+    assert send(wire, 0, [b"c"], topic="other") == ("at", 0)
     assert send(wire, second + 1, [b"c"]) == Code.OUT_OF_ORDER_SEQUENCE_NUMBER
     assert [send(wire, first, [b"a"]), send(wire, second, [b"b"])] == [("at", 0), ("at", 1)]
     assert broker.values("t") == [b"a", b"b"]

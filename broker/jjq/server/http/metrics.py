@@ -85,6 +85,11 @@ class Scrape(Collector):
         for protocol in PROTOCOLS:
             if (requests := counters.get(protocol.name)) is not None:
                 yield from _request_metrics(f"jjq_{protocol.name}", protocol.result_label, requests)
+        if (kafka := counters.get("kafka")) is not None:
+            with kafka.mutex:
+                refused = kafka.refused.copy()
+            about = "Record batches that were not stored."
+            yield _family("jjq_kafka_refused_batches_total", about, refused, "topic", "code", "retriable")
 
 
 def _request_metrics(prefix: str, result_label: str, requests: Requests) -> Iterator[Metric]:

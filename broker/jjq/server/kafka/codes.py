@@ -13,6 +13,9 @@ class Code(IntEnum):
     OFFSET_OUT_OF_RANGE = 1
     CORRUPT_MESSAGE = 2
     UNKNOWN_TOPIC_OR_PARTITION = 3
+    LEADER_NOT_AVAILABLE = 5
+    NOT_LEADER_OR_FOLLOWER = 6
+    REQUEST_TIMED_OUT = 7
     MESSAGE_TOO_LARGE = 10
     OFFSET_METADATA_TOO_LARGE = 12
     COORDINATOR_NOT_AVAILABLE = 15
@@ -52,6 +55,7 @@ class Code(IntEnum):
     FENCED_LEADER_EPOCH = 74
     UNKNOWN_LEADER_EPOCH = 75
     UNSUPPORTED_COMPRESSION_TYPE = 76
+    MEMBER_ID_REQUIRED = 79
     GROUP_MAX_SIZE_REACHED = 81
     FENCED_INSTANCE_ID = 82
     GROUP_SUBSCRIBED_TO_TOPIC = 86
@@ -77,20 +81,35 @@ _CODES: tuple[tuple[type[errors.JjqError], Code], ...] = (  # subclasses first
     (errors.TopicExists, Code.TOPIC_ALREADY_EXISTS),
     (errors.InvalidName, Code.INVALID_TOPIC),
     (errors.RecordTooLarge, Code.MESSAGE_TOO_LARGE),
-    (errors.StoreReadOnly, Code.POLICY_VIOLATION),
     # Clients report this code. After OFFSET_OUT_OF_RANGE, they would jump over intact records or start again.
     (errors.DamagedSegment, Code.CORRUPT_MESSAGE),
     (errors.DataLoss, Code.CORRUPT_MESSAGE),
 )
 
 
-def code_of(error: errors.JjqError, invalid: Code) -> Code:
-    """Return Kafka's code for an error. `invalid` is the request's code for an invalid argument."""
+def code_of(error: errors.JjqError, invalid: Code, *, read_only: bool = False) -> Code:
+    """Return Kafka's code for an error. `invalid` is the request's code for an invalid argument.
+
+    `read_only` tells whether the broker opened the store for reading only. A database is also read-only in a failover.
+    """
     for kind, code in _CODES:
         if isinstance(error, kind):
             return code
     if isinstance(error, errors.InvalidArgument):
         return invalid
-    # Clients retry after a storage error. If the outcome is unknown, sequence numbers detect the duplicate.
-    retry = error.retryable or error.outcome is not None or isinstance(error, errors.StoreClosed)
-    return Code.KAFKA_STORAGE_ERROR if retry else Code.UNKNOWN_SERVER_ERROR
+    if read_only and isinstance(error, errors.StoreReadOnly):
+        return Code.POLICY_VIOLATION
+    # Any other cause may end, even a refused login, and a client drops the records that it does not retry. If the
+    # outcome is unknown, sequence numbers detect the duplicate.
+    return Code.KAFKA_STORAGE_ERROR
+
+
+def storage_error_in(api: str, version: int) -> Code:
+    """The code for a failure of the store that clients retry in this request."""
+    if api == "Metadata":
+        return Code.LEADER_NOT_AVAILABLE
+    if api in ("OffsetCommit", "OffsetFetch"):
+        return Code.COORDINATOR_NOT_AVAILABLE
+    if version < {"Produce": 4, "Fetch": 6, "ListOffsets": 3}.get(api, 0):  # older than the code
+        return Code.NOT_LEADER_OR_FOLLOWER
+    return Code.KAFKA_STORAGE_ERROR

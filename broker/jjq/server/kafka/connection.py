@@ -74,6 +74,8 @@ class Connection(asyncio.Protocol):
         """Close after answering the requests received so far, except for one that waits."""
         self._ended = True
         self._changed.set()
+        if self._session is not None:
+            self._session.throttle.end()
         if self._waiting is not None:
             self._waiting.cancel()
 
@@ -153,6 +155,8 @@ class Connection(asyncio.Protocol):
 
     async def _wait(self, session: Session) -> bool:
         """Wait for the socket. Returns False after a timeout."""
+        if self._writable and not self._input:
+            session.throttle.reset()
         deadline = self._active_at + (_PAUSE_S if self._input or not self._writable else _IDLE_S)
         if not session.established:
             deadline = self._connected_at + HANDSHAKE_S

@@ -305,7 +305,7 @@ class Coordinator:
             raise
         except JjqError as error:
             log.warning("a request of a consumer group failed: %s", error)
-            refused = isinstance(error, StoreReadOnly)
+            refused = isinstance(error, StoreReadOnly) and self._state.store.read_only
             raise KafkaError(Code.GROUP_AUTHORIZATION_FAILED if refused else Code.COORDINATOR_NOT_AVAILABLE) from error
 
 

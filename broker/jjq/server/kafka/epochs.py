@@ -12,6 +12,7 @@ from jjq.server.kafka.codes import Code, KafkaError
 
 NO_EPOCH = -1
 _ORIGIN_S = 1_600_000_000  # epochs have 31 bits, which last until 2088
+_OWN_FROM = 1 << 26  # a time in 2022. Kafka counts its epochs from 0, and Go clients send 0 for none
 MAX_HOLD_S = 2.0  # a topic that is further in the future was created under a wrong clock
 
 
@@ -29,16 +30,21 @@ def hold_s(created_at: int, now: int) -> float:
     return left if 0 < left <= MAX_HOLD_S else 0.0
 
 
+def is_own(epoch: int) -> bool:
+    """Whether a jjq store may have issued this epoch. Any other says nothing about a position."""
+    return epoch >= _OWN_FROM
+
+
 def check_epoch(claimed: int, current: int) -> None:
     """Make a client refresh its metadata unless it knows the current epoch. It then validates its position."""
-    if claimed not in (NO_EPOCH, current):
+    if claimed != current and is_own(claimed):
         raise KafkaError(Code.FENCED_LEADER_EPOCH if claimed < current else Code.UNKNOWN_LEADER_EPOCH)
 
 
 def lineage_of(topic: Topic, current: int, epoch: int) -> int | None:
     """The lineage that had this epoch, or None if the epoch belongs to an earlier topic with the same name."""
     first = _first_epoch(topic.created_at)
-    if epoch == NO_EPOCH or epoch >= epoch_of(topic.created_at, current):
+    if not is_own(epoch) or epoch >= epoch_of(topic.created_at, current):
         return current
     if epoch < first:
         return None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import secrets
 from collections import deque
 from collections.abc import Sequence
@@ -29,6 +30,7 @@ _ROUND_BYTES = 8 << 20  # a round takes no further request after this much, deco
 _ROUND_BATCHES = 1000
 _MAX_FAILED_BATCHES = 10_000
 _MAX_TOPIC_NAME = 249
+_MAX_HOLD_S = 15.0  # half of the clients' default timeout
 
 
 def init_producer_id(client: Client, request: Request) -> Reply:
@@ -47,15 +49,22 @@ class _Write:
     request: Append
     reply: Reply
 
+    @property
+    def key(self) -> tuple[str, int, int]:
+        """Its key in `Client.failed_batches`."""
+        sequenced = self.request.sequenced
+        return self.topic.name, self.partition, -1 if sequenced is None else sequenced.producer
+
 
 class Round:
-    """The leading produce requests of a connection's input. Call `write` until it succeeds, and then use `replies`."""
+    """The leading produce requests of a connection's input. Call `write` or `refuse`, and then use `replies`."""
 
     def __init__(self, client: Client) -> None:
         self._client = client
         self._writes: list[_Write] = []
         self._records = self._bytes = self._batches = 0
         self.replies: list[tuple[Request, Reply]] = []
+        self.hold_s = math.inf  # how long the requests can wait without their client sending them again
 
     def read(self, frames: deque[bytes]) -> None:
         """Take and check requests. A malformed one is left for the next round, unless it is the first."""
@@ -67,6 +76,9 @@ class Round:
                     return
                 raise
             frames.popleft()
+            if request.body.acks:
+                timeout_ms = request.body.timeout_ms
+                self.hold_s = min(self.hold_s, _MAX_HOLD_S, timeout_ms / 2000 if timeout_ms > 0 else math.inf)
             budget = Budget(self._client.state.settings.max_request_bytes)
             topics = [
                 {
@@ -81,7 +93,7 @@ class Round:
 
     def _add(self, request: Request, name: str, data: Any, budget: Budget) -> Reply:
         client, reply = self._client, {"index": data.index}
-        self._batches += 1
+        self._batches, topic = self._batches + 1, None
         try:
             if request.body.transactional_id is not None:
                 raise KafkaError(NO_TRANSACTIONS.code, NO_TRANSACTIONS.message)
@@ -93,15 +105,14 @@ class Round:
                 if data.index >= topic.partitions:
                     topic.catch_up()
                 if not 0 <= data.index < topic.partitions:
-                    raise KafkaError(Code.UNKNOWN_TOPIC_OR_PARTITION)
+                    raise KafkaError(Code.UNKNOWN_TOPIC_OR_PARTITION, f"the topic has no partition {data.index}")
                 batch = decode_batch(data.records or b"", budget)
                 self._bytes += batch.size
                 _check_sizes(batch, client.state.settings.max_record_bytes)
                 self._writes.append(self._prepare(topic, data.index, batch, reply))
                 self._records += len(batch.values)
         except KafkaError as error:
-            reply |= _refusal(error)
-            self._note_failure(name, data.index, sequence_of(data.records))
+            self._refuse(name[: _MAX_TOPIC_NAME + 1], reply, sequence_of(data.records), error, exists=topic is not None)
         return reply
 
     def _prepare(self, topic: Topic, partition: int, batch: Batch, reply: Reply) -> _Write:
@@ -125,64 +136,69 @@ class Round:
         by_topic: dict[str, list[_Write]] = {}
         for write in self._writes:
             by_topic.setdefault(write.topic.id, []).append(write)
-        for pending in by_topic.values():
-            while pending:
-                pending = self._append(pending)
+        for writes in by_topic.values():
+            self._append(writes)
 
-    def _append(self, writes: Sequence[_Write]) -> list[_Write]:
-        """Append to one topic, fill in the replies, and return the writes to repeat.
+    def refuse(self, error: KafkaError) -> None:
+        """Answer the requests without writing."""
+        for write in self._writes:
+            self._refuse(write.topic.name, write.reply, write.request.sequenced, error)
 
-        As in Kafka, a producer may begin at any sequence number in a partition that has forgotten it. That is safe
-        unless an earlier batch failed, which the client would resend after this one.
+    def _append(self, writes: Sequence[_Write]) -> None:
+        """Append to one topic, and fill in the replies.
+
+        A producer that the partition does not know may have been forgotten, or its first batch may still be on the way
+        to another broker. Clients retry in order, so it may begin at a later batch once it has sent that batch again.
         """
-        client, topic, failure, again = self._client, writes[0].topic, None, []
+        client, topic, failure = self._client, writes[0].topic, None
+        for write in writes:
+            if (sequenced := write.request.sequenced) and sequenced == client.failed_batches.get(write.key):
+                write.request.sequenced = sequenced._replace(resumes=True)
         try:
             internals(client.state.store).append(topic, [(each.partition, each.request) for each in writes])
         except JjqError as error:
             client.state.forget_topic(topic.name)
             failure = client.translate(error, Code.INVALID_RECORD)
+            if failure.code == Code.CORRUPT_MESSAGE:  # the partition is damaged, not the batch
+                failure.code = Code.KAFKA_STORAGE_ERROR
         for write in writes:
             request, sequenced = write.request, write.request.sequenced
-            key = topic.name, write.partition, -1 if sequenced is None else sequenced.producer
-            failed = client.failed_batches.get(key)
-            overtakes = sequenced and failed and sequenced.follows(failed)
-            if sequenced and isinstance(request.refusal, UnknownProducer) and not overtakes:
-                request.sequenced, request.refusal, request.offset = sequenced._replace(resumes=True), None, -1
-                again.append(write)
-            elif (refusal := _error_of(request, failure)) is not None:
-                write.reply |= _refusal(refusal)
-                self._note_failure(topic.name, write.partition, sequenced)
-            else:
-                if sequenced and failed and not failed.follows(sequenced):
-                    del client.failed_batches[key]
-                append_time = request.timestamp // 1000 if request.stamps is None else NO_TIMESTAMP
-                write.reply |= {"base_offset": max(request.offset, -1), "log_append_time_ms": append_time}
-        return again
+            failed = client.failed_batches.get(write.key)
+            overtakes = bool(sequenced and failed and sequenced.follows(failed))
+            if (refusal := _error_of(request, failure, overtakes)) is not None:
+                self._refuse(topic.name, write.reply, sequenced, refusal)
+                continue
+            if sequenced and failed and not failed.follows(sequenced):
+                del client.failed_batches[write.key]
+            append_time = request.timestamp // 1000 if request.stamps is None else NO_TIMESTAMP
+            write.reply |= {"base_offset": max(request.offset, -1), "log_append_time_ms": append_time}
 
-    def _note_failure(self, name: str, partition: int, batch: Sequenced | None) -> None:
-        if batch is None or len(name) > _MAX_TOPIC_NAME:
+    def _refuse(
+        self, name: str, reply: Reply, batch: Sequenced | None, error: KafkaError, *, exists: bool = True
+    ) -> None:
+        client, partition = self._client, reply["index"]
+        reply |= {"error_code": error.code, "base_offset": -1, "error_message": error.message}
+        if error.record is not None:
+            reply["record_errors"] = [{"batch_index": error.record, "batch_index_error_message": error.message}]
+        client.state.refusals.batch(name, partition, client.host, error, exists=exists)
+        if batch is None:
             return
-        failed, key = self._client.failed_batches, (name, partition, batch.producer)
+        failed, key = client.failed_batches, (name, partition, batch.producer)
         if key not in failed or not batch.follows(failed[key]):
-            failed[key] = batch
+            failed[key] = batch._replace(resumes=False)
         if len(failed) > _MAX_FAILED_BATCHES:
             raise ProtocolError("too many batches have failed on this connection")
 
 
-def _error_of(request: Append, failure: KafkaError | None) -> KafkaError | None:
-    """Why a batch was not appended. `failure` is that of the whole call."""
+def _error_of(request: Append, failure: KafkaError | None, overtakes: bool) -> KafkaError | None:
+    """Why a batch was not appended. `failure` is that of the whole call, and `overtakes` says an earlier one failed."""
     if isinstance(request.refusal, StaleEpoch):
-        return KafkaError(Code.INVALID_PRODUCER_EPOCH)
+        return KafkaError(Code.INVALID_PRODUCER_EPOCH, "the producer has moved on to a later epoch")
+    if isinstance(request.refusal, UnknownProducer) and not overtakes:
+        return KafkaError(Code.KAFKA_STORAGE_ERROR, "the partition has no earlier batch of this producer; retry")
     if request.refusal is not None:
-        return KafkaError(Code.OUT_OF_ORDER_SEQUENCE_NUMBER)
+        return KafkaError(Code.OUT_OF_ORDER_SEQUENCE_NUMBER, "the batch does not follow its producer's last one")
     return failure if request.offset < 0 else None
-
-
-def _refusal(error: KafkaError) -> Reply:
-    reply: Reply = {"error_code": error.code, "base_offset": -1, "error_message": error.message}
-    if error.record is not None:
-        reply["record_errors"] = [{"batch_index": error.record, "batch_index_error_message": error.message}]
-    return reply
 
 
 def _check_sizes(batch: Batch, limit: int) -> None:

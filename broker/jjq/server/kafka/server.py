@@ -41,7 +41,7 @@ class KafkaServer(TcpServer[Connection, Session]):
         """Created for the first client, when the port is known."""
         settings = self._settings
         node = Node.at(settings.advertised_host, settings.advertise_kafka_port or self.port)
-        state = State(self._store, settings, self._guard, node)
+        state = State(self._store, settings, self._guard, node, self.requests)
         return state, handlers(Coordinator(state))
 
     def _new_connection(self, tls: ssl.SSLContext | None) -> Connection:

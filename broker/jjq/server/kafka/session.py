@@ -12,7 +12,7 @@ from typing import Any
 from jjq.errors import TooManyRequests, Unauthorized
 from jjq.server.counters import Requests
 from jjq.server.kafka import fetch, produce, topics
-from jjq.server.kafka.codes import Code, ProtocolError
+from jjq.server.kafka.codes import Code, ProtocolError, storage_error_in
 from jjq.server.kafka.coordinator import Coordinator, find_coordinator
 from jjq.server.kafka.messages import (
     APIS,
@@ -25,7 +25,8 @@ from jjq.server.kafka.messages import (
     encode,
     refuse_new_group_protocol,
 )
-from jjq.server.kafka.state import Client, log
+from jjq.server.kafka.state import Client
+from jjq.server.kafka.throttle import Throttle
 
 Handler = Callable[[Client, Request], Any]  # a coroutine function runs on the event loop, and any other in a thread
 
@@ -66,6 +67,7 @@ class Session:
         self._client, self._handlers, self._requests = client, table, requests
         self._sasl_version: int | None = None  # of the handshake, while its token is awaited
         self._open = False  # the broker had no tokens when the client connected
+        self.throttle = Throttle(client)
         self.established = False  # the client has authenticated, or need not
         self.failed = False  # close after sending the output
 
@@ -96,7 +98,7 @@ class Session:
         self._requests.begin(name)
         try:
             replies = await (self._produce(frames) if api is PRODUCE else self._answer(frames.popleft()))
-            results = [next(_errors(reply), Code.NONE).name.lower() for _, reply in replies]
+            results = [_finish(*each).name.lower() for each in replies]
             result = results.pop()
             for each in results:
                 self._requests.begin(name)
@@ -135,22 +137,18 @@ class Session:
         self._check_established()
         batch = produce.Round(self._client)
 
-        def write() -> None:
+        def write() -> TooManyRequests | None:
             if not batch.replies:
                 batch.read(frames)
-            batch.write()
+            return self.throttle.write(batch)
 
-        while True:
-            try:
-                await asyncio.to_thread(write)
-                return batch.replies
-            except TooManyRequests as error:  # as in Kafka, a client over its rate is delayed
-                await asyncio.sleep(error.retry_after)
+        while (limit := await asyncio.to_thread(write)) is not None:
+            await self.throttle.wait(batch, limit)
+        return batch.replies
 
     def _is_acknowledged(self, request: Request, reply: Reply) -> bool:
         """With acks=0, closing the connection is the only way to report a failure."""
-        if request.body == 0 and (code := next(_errors(reply), None)) is not None:
-            log.warning("records from %s with acks=0 were refused: %s", self._client.host, code.name)
+        if request.body == 0 and any(_failures(reply)):
             self.failed = True
         return bool(request.body)
 
@@ -189,10 +187,20 @@ def _api_versions(request: Request) -> Reply:
     return {"error_code": Code.UNSUPPORTED_VERSION if request.body is None else Code.NONE, "api_keys": listed}
 
 
-def _errors(reply: Reply) -> Iterator[Code]:
-    if code := reply.get("error_code"):
-        yield code
+def _finish(request: Request, reply: Reply) -> Code:
+    """Give the store's failures a code that clients retry in this request. Returns the reply's first error."""
+    failures = list(_failures(reply))
+    for each in failures:
+        if each["error_code"] == Code.KAFKA_STORAGE_ERROR:
+            each["error_code"] = storage_error_in(request.api.name, request.version)
+    return Code(failures[0]["error_code"]) if failures else Code.NONE
+
+
+def _failures(reply: Reply) -> Iterator[Reply]:
+    """The parts of a reply that have an error code."""
+    if reply.get("error_code"):
+        yield reply
     for value in reply.values():
         if type(value) is list and value and type(value[0]) is dict:
             for each in value:
-                yield from _errors(each)
+                yield from _failures(each)

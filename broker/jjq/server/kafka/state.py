@@ -14,7 +14,9 @@ from jjq.api.topic import Topic
 from jjq.errors import Forbidden, JjqError, Unauthorized
 from jjq.format.sequences import Sequenced
 from jjq.server.auth.guard import ANY, Caller, Guard
+from jjq.server.counters import Requests
 from jjq.server.kafka.codes import Code, KafkaError, code_of
+from jjq.server.kafka.refusals import Refusals
 from jjq.server.operations.internals import owner_of
 from jjq.server.operations.redaction import without_paths
 from jjq.server.operations.topics import TopicHandles
@@ -25,7 +27,7 @@ from jjq.wire import shortened
 log = logging.getLogger("jjq.server.kafka")
 
 _NODES_FRESH_S = 1.0
-_LOGGED = (Code.KAFKA_STORAGE_ERROR, Code.CORRUPT_MESSAGE, Code.UNKNOWN_SERVER_ERROR)
+_LOGGED = (Code.KAFKA_STORAGE_ERROR, Code.CORRUPT_MESSAGE)
 
 
 class Node(NamedTuple):
@@ -52,8 +54,9 @@ class Nodes(NamedTuple):
 class State:
     """Thread-safe. Its methods may block."""
 
-    def __init__(self, store: Store, settings: ServerSettings, guard: Guard, node: Node) -> None:
+    def __init__(self, store: Store, settings: ServerSettings, guard: Guard, node: Node, requests: Requests) -> None:
         self.store, self.settings, self.guard = store, settings, guard
+        self.refusals = Refusals(requests)
         self._nodes, self._nodes_at = Nodes(node, {str(node.id): node}), float("-inf")
         self._topics = TopicHandles(store.topic_on_first_use)
         self.forget_topic = self._topics.forget
@@ -130,9 +133,9 @@ class Client:
             raise self.translate(error, invalid) from error
 
     def translate(self, error: JjqError, invalid: Code) -> KafkaError:
-        code = code_of(error, invalid)
+        code = code_of(error, invalid, read_only=self.state.store.read_only)
         if code in _LOGGED:  # most responses have no room for the message
-            log.warning("a request from %s failed: %s", self.host, error)
+            self.state.refusals.warn(error.code, f"a request from {self.host} failed: {error}")
         message = without_paths(self.caller.redact(error).message_for("cli"), self.state.store.location)
         return KafkaError(code, shortened(message), error.details.get("record"))
 

@@ -1,0 +1,50 @@
+"""Logs and counts what the broker refuses. Clients often drop such errors, or cannot be told the reason."""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from collections.abc import Hashable
+
+from jjq.server.counters import Requests
+from jjq.server.kafka.codes import Code, KafkaError
+from jjq.wire import shortened
+
+log = logging.getLogger("jjq.server.kafka")
+
+_INTERVAL_S = 10.0
+_MAX_LINES = 100  # in one interval
+_MAX_SERIES = 1000
+_RETRIABLE = (Code.KAFKA_STORAGE_ERROR, Code.REQUEST_TIMED_OUT, Code.UNKNOWN_TOPIC_OR_PARTITION)
+
+
+class Refusals:
+    """Thread-safe."""
+
+    def __init__(self, requests: Requests) -> None:
+        self._requests, self._mutex = requests, threading.Lock()
+        self._logged: set[Hashable] = set()
+        self._logged_since = float("-inf")
+
+    def warn(self, subject: Hashable, message: str, **fields: object) -> None:
+        """Log a warning, unless this interval already has one about the subject."""
+        with self._mutex:
+            if (now := time.monotonic()) - self._logged_since >= _INTERVAL_S:
+                self._logged, self._logged_since = set(), now
+            if subject in self._logged or len(self._logged) >= _MAX_LINES:
+                return
+            self._logged.add(subject)
+        log.warning("%s", shortened(message), extra={"fields": fields})
+
+    def batch(self, topic: str, partition: int, host: str, error: KafkaError, *, exists: bool) -> None:
+        """Record a refused batch. Clients choose the names of missing topics, so those may be counted without one."""
+        code, retriable = error.code.name.lower(), str(error.code in _RETRIABLE).lower()
+        with self._requests.mutex:
+            refused, key = self._requests.refused, (topic, code, retriable)
+            if not exists and key not in refused and len(refused) >= _MAX_SERIES:
+                key = "", code, retriable
+            refused[key] += 1
+            total = refused[key]
+        message = f"refused a batch for topic {topic!r}: {error}"
+        self.warn(key, message, topic=topic, partition=partition, client=host, code=code, total=total)

@@ -1,0 +1,62 @@
+"""Slows down a producer that is over its token's rate, without writing a request that it has given up on."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+import time
+
+from jjq.errors import TooManyRequests
+from jjq.server.kafka.codes import Code, KafkaError
+from jjq.server.kafka.produce import Round
+from jjq.server.kafka.state import Client
+
+
+class Throttle:
+    """The delays of one connection.
+
+    A client resends a request that times out, so a delayed request is refused before that. Its time counts from the
+    connection's first delay, because it may have been waiting behind others since then.
+    """
+
+    def __init__(self, client: Client) -> None:
+        self._client = client
+        self._since: float | None = None
+        self._refusal: KafkaError | None = None  # also for the waiting requests, which must not overtake a refused one
+        self._ended = asyncio.Event()
+
+    def reset(self) -> None:
+        """The connection has no request left to answer."""
+        self._since = self._refusal = None
+
+    def end(self) -> None:
+        """The connection is closing, so the client will resend what is unanswered."""
+        self._ended.set()
+
+    def write(self, batch: Round) -> TooManyRequests | None:
+        """Write or refuse a round, in a thread. Returns the limit if it has to `wait` and try again."""
+        if self._refusal is not None and batch.hold_s < math.inf:
+            batch.refuse(self._refusal)
+        else:
+            try:
+                batch.write()
+            except TooManyRequests as error:
+                return error
+        try:
+            self._client.caller.spend(0, 0)
+        except TooManyRequests as error:  # most clients then pause by themselves
+            for _, reply in batch.replies:
+                reply["throttle_time_ms"] = math.ceil(min(error.retry_after, batch.hold_s) * 1000)
+        return None
+
+    async def wait(self, batch: Round, limit: TooManyRequests) -> None:
+        if batch.hold_s == math.inf:  # with acks=0, nothing is resent
+            await asyncio.sleep(limit.retry_after)
+            return
+        self._since = self._since or time.monotonic()
+        left = self._since + batch.hold_s - time.monotonic()
+        with contextlib.suppress(TimeoutError):
+            await asyncio.wait_for(self._ended.wait(), min(left, limit.retry_after))
+        if left <= limit.retry_after or self._ended.is_set():
+            self._refusal = KafkaError(Code.REQUEST_TIMED_OUT, limit.message)

@@ -1,11 +1,13 @@
 """Writes the fixtures. Only the recorder runs this module, with a release imported."""
 
+import contextlib
 import io
 import json
 import re
 import socket
 import tarfile
 import time
+from collections.abc import Iterator
 from datetime import UTC, date, datetime
 from decimal import Decimal
 from pathlib import Path
@@ -72,15 +74,26 @@ def write_store(directory: Path, release: Release) -> None:
         pack(release, "store", directory)  # Before closing, which would release the lease on offset 1.
 
 
-def write_checkpoint(directory: Path, release: Release) -> None:
+def copy_numbers(directory: Path, job: str) -> None:
     """Numbers 0 to 7 are copied in two micro-batches. Numbers 8 and 9 arrive after the query has stopped."""
     with jjq.open(directory / "store", maintenance=False) as store:
         source = store.create_topic("source", partitions=2, schema=pa.schema({"number": pa.int64()}))
         for number in range(10):
             if number == 8:
-                run_python("-m", "tests.compat.probes.query", directory)
+                run_python("-m", "tests.compat.probes.query", f"{job}={directory}")
             source.push({"number": number}, partition=number % 2)
+
+
+def write_checkpoint(directory: Path, release: Release) -> None:
+    copy_numbers(directory, "sink")
     pack(release, "checkpoint", directory)
+
+
+def write_batches_checkpoints(directory: Path, release: Release) -> None:
+    """Two queries that use `write_batches`. One has stopped, and one failed before the last write of micro-batch 1."""
+    copy_numbers(directory / "stopped", "write_batches")
+    copy_numbers(directory / "interrupted", "interrupted")
+    pack(release, "batches_checkpoints", directory)
 
 
 def write_cold_store(directory: Path, release: Release) -> None:
@@ -114,16 +127,40 @@ def write_widened_topic(directory: Path, release: Release) -> None:
     pack(release, "widened_topic", directory)
 
 
+def write_keyed_store(directory: Path, release: Release) -> None:
+    from tests.compat.keyed_fixture import fill  # The first releases have no Kafka port.
+
+    fill(str(directory / "store"))
+    pack(release, "keyed_store", directory)
+
+
+def write_keyed_shared_store(directory: Path, release: Release) -> None:
+    from tests.compat.keyed_fixture import fill
+
+    with backed_up(directory) as url:
+        fill(url)
+    pack(release, "keyed_shared_store", directory)
+
+
 def write_shared_store(directory: Path, release: Release) -> None:
-    """A database dump, `catalog.sql`, the bucket's objects under `bucket/`, and a token."""
+    with backed_up(directory) as url:
+        with jjq.open(url, maintenance=False) as store:
+            fill_shared_store(store)
+        created = run_cli(["token", "create", "viewer", "--read", "plain", "--store", url, "--json"])
+        (directory / "token").write_text(json.loads(created.stdout)["token"])
+    pack(release, "shared_store", directory)
+
+
+@contextlib.contextmanager
+def backed_up(directory: Path) -> Iterator[str]:
+    """Yields the URL of a new shared store. Then saves its database as `catalog.sql` and its objects in `bucket/`."""
     services.use_dummy_credentials()
     with services.Postgres() as postgres, services.Minio() as minio:
         database, bucket = postgres.new_database(), minio.new_bucket()
-        with jjq.open(database.url, data=bucket.url, maintenance=False) as store:
-            fill_shared_store(store)
-        created = run_cli(["token", "create", "viewer", "--read", "plain", "--store", database.url, "--json"])
-        (directory / "token").write_text(json.loads(created.stdout)["token"])
+        jjq.open(database.url, data=bucket.url, maintenance=False).close()
+        yield database.url
         dump = postgres.tool("pg_dump", "--inserts", "--no-owner", database.name).replace(bucket.url, "DATA_URL")
+        dump = dump.replace(f" on {socket.gethostname()}", " on recorder")  # in the server's loopback address
         # psql commands and session settings depend on the server's version.
         lines = [line for line in dump.splitlines() if not line.startswith(("\\", "SET "))]
         (directory / "catalog.sql").write_text("\n".join(lines), encoding="utf-8")
@@ -131,7 +168,6 @@ def write_shared_store(directory: Path, release: Release) -> None:
             path = directory / "bucket" / key
             path.parent.mkdir(parents=True, exist_ok=True)
             path.write_bytes(bucket.get(key))
-    pack(release, "shared_store", directory)
 
 
 def fill_shared_store(store: jjq.Store) -> None:

@@ -51,6 +51,17 @@ class Release(NamedTuple):
             archive.extractall(directory)
         return directory
 
+    def restore(self, name: str, directory: Path, database: Any, bucket: Any) -> str:
+        """Loads the backup of a shared store that the release wrote. Returns the store's URL."""
+        import psycopg
+
+        dump = (self.unpack(name, directory) / "catalog.sql").read_text(encoding="utf-8")
+        with psycopg.connect(database.url) as connection:
+            connection.execute(dump.replace("DATA_URL", bucket.url))
+        for path in filter(Path.is_file, (directory / "bucket").rglob("*")):
+            bucket.put(path.relative_to(directory / "bucket").as_posix(), path.read_bytes())
+        return database.url
+
     def export(self, directory: Path) -> dict[str, str]:
         """Extracts the source from git. Returns an environment in which Python imports it."""
         command = ["git", "-c", "safe.directory=*", "archive", "--format=zip", self.commit, "broker", "connector"]
@@ -70,8 +81,17 @@ class Release(NamedTuple):
 
 V0_1 = Release((0, 1, 0), "f147a30")
 V0_2 = Release((0, 2, 0), "9e9f564")
-RELEASES = (V0_1, V0_2)
+V0_3 = Release((0, 3, 0), "cd54a40e")
+RELEASES = (V0_1, V0_2, V0_3)
 LATEST = RELEASES[-1]
+
+
+def since(first: Release) -> list[Release]:
+    return [each for each in RELEASES if each >= first]
+
+
+def before(first: Release) -> list[Release]:
+    return [each for each in RELEASES if each < first]
 
 
 def release_named(version: str) -> Release:

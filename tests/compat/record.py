@@ -16,7 +16,10 @@ from tests.compat.harness import V0_1, V0_2, Release, release_named, run_python
 
 FIXTURES = {
     f"{name}.tar.xz": f"fixtures:write_{name}"
-    for name in ("store", "checkpoint", "cold_store", "widened_topic", "shared_store")
+    for name in (
+        *("store", "checkpoint", "cold_store", "widened_topic", "shared_store"),
+        *("batches_checkpoints", "keyed_store", "keyed_shared_store"),
+    )
 }
 # Saved exactly as observed.
 LISTINGS = {
@@ -36,6 +39,7 @@ SCENARIOS = {
     "remote": "probes.library:remote",
     "cli": "probes.cli:observe",
     "http": "probes.http:observe",
+    "streams": "probes.streams:observe",
     "flight": "probes.flight:observe",
     "spark_options": "probes.connector:observe",
     "store": "probes.store:observe",

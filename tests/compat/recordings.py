@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterator
 from typing import Any
 
-from tests.compat.harness import RELEASES, V0_1, V0_2, Release
+from tests.compat.harness import RELEASES, V0_1, V0_2, V0_3, Release
 
 ANY = "<any>"
 # Only the type is pinned for prose, and for values that depend on the machine, the clock or file sizes.
@@ -17,6 +17,12 @@ TYPE_ONLY = re.compile(
 )
 # Only the presence is pinned for values that background threads set, and only the keys for the cache.
 PRESENCE_ONLY = {"maintenance", "subscriptions"}
+# The parts of a string that differ from run to run. Times before 2025 are the probes' own, and stay as they are.
+VOLATILE = re.compile(
+    r"(?P<time>(?!202[0-4])20[2-9]\d-\d\d-\d\dT[\d:.]+)"
+    r"|(?P<uuid>\b[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}\b)"
+    r"|(?P<hex>\b[0-9a-f]{8,32}\b)"
+)
 # Results that were wrong in a release, with their correct values. NSQ's /stats now counts as nsqd does.
 _NSQ_TOPIC = "[GET /stats?format=json&topic=log][body][topics][0]"
 # The positions of a keyed table were sorted by partition, instead of following its rows.
@@ -62,6 +68,21 @@ def shape(value: Any) -> Any:
     return {key: shape(each) for key, each in value.items()} if isinstance(value, dict) else ANY
 
 
+def forms(value: Any) -> Any:
+    """Replaces the times and IDs inside strings with their form, so that the rest is compared exactly."""
+
+    def form(match: re.Match[str]) -> str:
+        if match["time"]:
+            return f"<time {re.sub('[0-9]', '9', match[0])}>"
+        return "<uuid>" if match["uuid"] else f"<{len(match[0])} hex digits>"
+
+    if isinstance(value, dict):
+        return {key: forms(each) for key, each in value.items()}
+    if isinstance(value, list):
+        return [forms(each) for each in value]
+    return VOLATILE.sub(form, value) if isinstance(value, str) else value
+
+
 def pattern(first: Any, second: Any, key: str = "") -> Any:
     """Combines the observations of two runs. Values that differ, such as IDs, become placeholders."""
     if key in PRESENCE_ONLY:
@@ -72,22 +93,40 @@ def pattern(first: Any, second: Any, key: str = "") -> Any:
         return {name: pattern(first[name], second[name], name) for name in first if name in second}
     if isinstance(first, list) and isinstance(second, list) and len(first) == len(second):
         return [pattern(*pair, key) for pair in zip(first, second, strict=True)]
-    if first == second and (first == ANY or not TYPE_ONLY.fullmatch(key)):
+    if first == second and (first == ANY or str(first).startswith("<time ") or not TYPE_ONLY.fullmatch(key)):
         return first
     return type_of(first) if type_of(first) == type_of(second) else ANY
 
 
-def released_cursors(cursor: Any) -> list[str]:
-    """The released forms of an HTTP cursor. It gained a topic ID and lineage, because resuming could skip records."""
-    match = re.fullmatch(r"\w{12}=([\d:,]+)@(\d+)", str(cursor))
-    return [match[1], ",".join(f"{each}:{match[2]}" for each in match[1].split(","))] if match else []
+def cursor_gained_topic_and_lineage(expected: Any, actual: Any, path: str) -> bool:
+    """Resuming from plain offsets could skip records after a failover, or in a recreated topic."""
+    if not path.endswith(("[next]", "[id]")) or not re.fullmatch(r"(<12 hex digits>=[\d:,]+@0;?)+", str(actual)):
+        return False
+    with_topics = actual.replace("@0", "")
+    offsets = with_topics.partition("=")[2]
+    of_subscriber = ",".join(f"{each}:0" for each in offsets.split(","))
+    return expected == (with_topics if "?topics=" in path else of_subscriber if "/subscribers/" in path else offsets)
+
+
+def relative_stream_opens_with_an_event(expected: Any, actual: Any, path: str) -> bool:
+    """Some clients ignore an ID without data, and lost records if they reconnected before their first event."""
+    match = re.fullmatch(r"\[(.*)\]\[0\]\[(event|data)\]", path)
+    if not match or re.search(r"Last-Event-ID|start=(?!latest|-)", match[1]):
+        return False
+    return expected is None and actual == {"event": "jjq-start", "data": ""}[match[2]]
+
+
+# Changes that clients could see, by the release that made them. They apply only to the recordings of earlier releases.
+# Do not add to them: put a new form in a new field, and a new event behind an option.
+EXCEPTIONS = {V0_3: (cursor_gained_topic_and_lineage, relative_stream_opens_with_an_event)}
 
 
 def differences(expected: Any, actual: Any, path: str = "", release: Release | None = None) -> Iterator[str]:
     """Describes each place where `actual` breaks the pattern. Objects may have additional keys."""
     expected = CORRECTIONS.get(release, {}).get(path, expected)
-    if path.endswith(("[next]", "[body][id]")) and expected in released_cursors(actual):
-        return
+    for changed_in, exceptions in EXCEPTIONS.items():
+        if release and release < changed_in and any(each(expected, actual, path) for each in exceptions):
+            return
     if isinstance(expected, dict) and isinstance(actual, dict):
         for key, value in expected.items():
             if key in actual:

@@ -6,14 +6,15 @@ import pytest
 
 import jjq
 from jjq import recovery
-from tests.compat.harness import V0_1, V0_2, broker
+from tests.compat.harness import V0_1, V0_2, Release, broker, since
 from tests.support.cold import evict_everything, history, maintain, numbered, values
 from tests.support.stores import assert_intact
 
 
 @pytest.mark.parametrize(("source", "end"), [("catalog", 35), ("sidecars", 35), ("bucket", 30)])
-def test_recorded_store_opens(tmp_path: Path, source: str, end: int) -> None:
-    path = V0_2.unpack("cold_store", tmp_path) / "store"
+@pytest.mark.parametrize("release", since(V0_2), ids=str)
+def test_recorded_store_opens(tmp_path: Path, release: Release, source: str, end: int) -> None:
+    path = release.unpack("cold_store", tmp_path) / "store"
     if source == "sidecars":
         for file in path.glob("catalog*.db*"):
             file.unlink()

@@ -10,7 +10,7 @@ import pytest
 
 import jjq
 from tests.compat.harness import LATEST, RELEASES, ROOT, Release, run_python
-from tests.compat.probes import cli, flight, http
+from tests.compat.probes import cli, flight, http, streams
 from tests.compat.recordings import assert_compatible, load
 
 
@@ -46,6 +46,11 @@ def test_http_responses_and_metrics(tmp_path: Path) -> None:
     assert_compatible("http", http.observe(tmp_path))
 
 
+@pytest.mark.slow
+def test_events_of_streams(tmp_path: Path) -> None:
+    assert_compatible("streams", streams.observe(tmp_path))
+
+
 def test_flight_actions_and_arguments(tmp_path: Path) -> None:
     assert_compatible("flight_actions", flight.actions(tmp_path))
 
@@ -55,6 +60,7 @@ def test_plain_flight_client(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("release", RELEASES, ids=str)
 def test_spark_options_and_checkpoint_offsets(tmp_path: Path, release: Release) -> None:
     if shutil.which("openssl") is None:

@@ -1,4 +1,4 @@
-"""The releases know no declared keys. They refuse a keyed topic, or reach it through a broker that checks them."""
+"""Releases before 0.3.0 know no declared keys. They refuse a keyed topic, or use it through a broker that checks them."""
 
 import json
 import subprocess
@@ -8,7 +8,7 @@ import pytest
 
 import jjq
 from jjq import recovery
-from tests.compat.harness import RELEASES, V0_2, broker
+from tests.compat.harness import V0_2, V0_3, before, broker
 
 pytestmark = pytest.mark.slow
 SCHEMA = {"id": int, "name": str}
@@ -74,7 +74,7 @@ def assert_refused(release, location):
     assert results == dict.fromkeys(results, "refused") | {"other topic": None}
 
 
-@pytest.mark.parametrize("release", RELEASES, ids=str)
+@pytest.mark.parametrize("release", before(V0_3), ids=str)
 def test_release_refuses_a_keyed_topic_in_a_directory(tmp_path, release):
     create(tmp_path)
     assert_refused(release, tmp_path)
@@ -82,7 +82,7 @@ def test_release_refuses_a_keyed_topic_in_a_directory(tmp_path, release):
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize("release", [*RELEASES, None], ids=str)
+@pytest.mark.parametrize("release", [*before(V0_3), None], ids=str)
 def test_the_key_survives_a_rebuild_of_the_catalog_by_any_version(tmp_path, release):
     create(tmp_path)
     for file in tmp_path.glob("catalog*.db*"):
@@ -108,7 +108,7 @@ def test_release_and_its_broker_refuse_a_keyed_topic_in_a_shared_store(shared):
     assert names(shared.url) == {1: "new"}
 
 
-@pytest.mark.parametrize("release", RELEASES, ids=str)
+@pytest.mark.parametrize("release", before(V0_3), ids=str)
 def test_released_client_writes_correctly_or_not_at_all(tmp_path, release):
     create(tmp_path)
     with broker(tmp_path, "--no-http") as addresses:

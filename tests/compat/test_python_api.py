@@ -96,6 +96,7 @@ def test_remote_results(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("release", RELEASES, ids=str)
 def test_released_client_with_current_broker(tmp_path: Path, release: Release) -> None:
     with broker(tmp_path / "store", "--no-http") as addresses:

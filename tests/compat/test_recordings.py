@@ -4,8 +4,9 @@ from typing import Any
 
 import pytest
 
+from tests.compat.harness import V0_2, V0_3
 from tests.compat.probes.names import parameters
-from tests.compat.recordings import differences, pattern, signature_breaks
+from tests.compat.recordings import differences, forms, load, pattern, signature_breaks
 
 RESPONSE = {"id": "a", "message": "text", "rows": [{"offset": 1}]}
 
@@ -44,3 +45,37 @@ def test_response_comparison(change: dict[str, Any], compatible: bool) -> None:
 def test_signature_comparison(function: Any, compatible: bool) -> None:
     released = parameters(lambda a, b=1, *, c=2: None)
     assert any(signature_breaks(released, parameters(function))) != compatible
+
+
+@pytest.mark.parametrize(
+    ("released", "now", "compatible"),
+    [
+        ("3f2a9c01d4e7=0:17@0", "77b0e2c95a10=0:17@0", True),
+        ("3f2a9c01d4e7=0:17@0", "77b0e2c95a10=0:17@0#1", False),
+        ("3f2a9c01d4e7=0:17@0", "77b0e2c95a1000=0:17@0", False),
+        ("1ef00000-0000-6000-8000-00000000000a", "1ef0000000006000800000000000000a", False),
+        ("2026-01-02T03:04:05.000006Z", "2031-11-12T13:14:15.000016Z", True),
+        ("2026-01-02T03:04:05.000006Z", "2026-01-02T03:04:05.000Z", False),
+        ("2026-01-02T03:04:05.000006Z", "2026-01-02T03:04:05.000006+00:00", False),
+    ],
+)
+def test_form_comparison(released: str, now: str, compatible: bool) -> None:
+    expected = pattern(forms({"id": released}), forms({"id": released}))
+    assert any(differences(expected, forms({"id": now}))) != compatible
+
+
+@pytest.mark.parametrize("start", ["earliest", "latest"])
+def test_exceptions_cover_only_the_changes_that_were_made(start: str) -> None:
+    name = f"/api/topics/log/stream?start={start}"
+    old, new = (load(release, "streams")[name] for release in (V0_2, V0_3))
+    opening, record, *rest = new
+
+    def breaks(expected: Any, actual: Any, release: Any) -> bool:
+        return any(differences(expected, actual, f"[{name}]", release))
+
+    assert not breaks(old, new, V0_2)
+    assert breaks(old, new, V0_3)
+    assert breaks(old, [opening, record | {"event": "record"}, *rest], V0_2)
+    assert breaks(old, [opening, record | {"id": record["id"] + "#1"}, *rest], V0_2)
+    assert breaks(old, [opening, opening, record, *rest], V0_2)
+    assert breaks(old, [opening | {"event": "jjq-start", "data": ""}, record, *rest], V0_2) == (start == "earliest")

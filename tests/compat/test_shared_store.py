@@ -2,28 +2,25 @@
 
 import json
 
-import psycopg
 import pyarrow as pa
 import pytest
 
 import jjq
-from tests.compat.harness import V0_2, broker, run_python
+from tests.compat.harness import V0_2, broker, run_python, since
 from tests.compat.recordings import assert_compatible
 from tests.support.shared import LARGE, values
 
 pytestmark = pytest.mark.slow
 
 
+@pytest.fixture(params=since(V0_2), ids=str)
+def release(request):
+    return request.param
+
+
 @pytest.fixture
-def recorded(tmp_path, database, bucket) -> str:
-    """The URL of the store that 0.2.0 wrote, restored from its `pg_dump` backup."""
-    V0_2.unpack("shared_store", tmp_path)
-    with psycopg.connect(database.url) as connection:
-        connection.execute((tmp_path / "catalog.sql").read_text(encoding="utf-8").replace("DATA_URL", bucket.url))
-    for path in (tmp_path / "bucket").rglob("*"):
-        if path.is_file():
-            bucket.put(path.relative_to(tmp_path / "bucket").as_posix(), path.read_bytes())
-    return database.url
+def recorded(release, tmp_path, database, bucket) -> str:
+    return release.restore("shared_store", tmp_path, database, bucket)
 
 
 def test_a_recorded_store_can_be_read_and_continued(recorded):
@@ -72,6 +69,7 @@ def test_roles_keep_their_privileges_after_the_upgrade(recorded, database):
         assert (report.errors, report.expired) == ([], 3)
 
 
+@pytest.mark.sampled(1)
 def test_a_recorded_token_keeps_its_rights(recorded, tmp_path):
     token = (tmp_path / "token").read_text()
     with broker(recorded, "--no-http") as addresses, jjq.connect(addresses["flight"], token=token) as store:
@@ -82,14 +80,15 @@ def test_a_recorded_token_keeps_its_rights(recorded, tmp_path):
 
 def test_commands_and_spark_options(tmp_path, database, bucket):
     found = json.loads(run_python("-m", "tests.compat.probes.shared", tmp_path, database.url, bucket.url))
-    assert_compatible("shared", found, V0_2)
+    assert_compatible("shared", found, *since(V0_2))
 
 
-def test_released_broker_and_program_work_beside_current_ones(database, bucket):
+@pytest.mark.sampled(1)
+def test_released_broker_and_program_work_beside_current_ones(release, database, bucket):
     url = database.url
-    V0_2.python("-c", "import jjq, sys; jjq.open(sys.argv[1], data=sys.argv[2]).close()", url, bucket.url)
+    release.python("-c", "import jjq, sys; jjq.open(sys.argv[1], data=sys.argv[2]).close()", url, bucket.url)
     with (
-        broker(url, "--no-http", release=V0_2) as old_broker,
+        broker(url, "--no-http", release=release) as old_broker,
         broker(url, "--no-http") as new_broker,
         jjq.connect(old_broker["flight"]) as old,
         jjq.connect(new_broker["flight"]) as new,
@@ -122,6 +121,6 @@ def test_released_broker_and_program_work_beside_current_ones(database, bucket):
             for part in ("records", "bytes", "segments"):
                 assert [each[part] for each in new.stats()["topics"]] == [each[part] for each in old.stats()["topics"]]
         program = "import jjq, sys\nwith jjq.connect(sys.argv[1]) as store: print(len(store.brokers()))"
-        assert V0_2.python("-c", program, new_broker["flight"]) == "2\n"
+        assert release.python("-c", program, new_broker["flight"]) == "2\n"
     program = "import jjq, sys\nwith jjq.open(sys.argv[1]) as store: print(store.topic('t').push(b'e').offset)"
-    assert V0_2.python("-c", program, url) == "6\n"
+    assert release.python("-c", program, url) == "6\n"

@@ -7,10 +7,11 @@ import pyarrow as pa
 import pytest
 
 import jjq
-from tests.compat.harness import RELEASES, Release, broker, run_cli, run_python
+from tests.compat.harness import RELEASES, V0_3, Release, broker, run_cli, run_python, since
 from tests.compat.probes import http
 from tests.compat.probes.store import observe
 from tests.compat.recordings import assert_compatible
+from tests.support.tiers import by_tier
 
 LOG_VALUES = [b"\xff%d" % number for number in range(9)]
 
@@ -66,6 +67,7 @@ def test_catalog_can_be_rebuilt_from_released_files(path: Path) -> None:
         assert sorted(column(store, "orders", "number")) == list(range(2**60, 2**60 + 7))
 
 
+@pytest.mark.sampled(2)
 def test_released_token_keeps_its_rights(path: Path) -> None:
     token = path.with_name("token").read_text()
     with broker(path) as addresses, http.client_of(addresses) as client:
@@ -81,20 +83,31 @@ def test_released_token_keeps_its_rights(path: Path) -> None:
         assert client.get("/api/topics/log").status_code == 200
 
 
+def numbers(directory: Path, topic: str) -> list[int]:
+    with jjq.open(directory / "store", maintenance=False) as store:
+        assert store.verify().problems == []
+        return sorted(column(store, topic, "number"))
+
+
 @pytest.mark.spark
 def test_query_resumes_from_released_checkpoint_exactly_once(tmp_path: Path) -> None:
-    directories = []  # One Spark session serves all releases.
-    for release in RELEASES:
-        stopped, crashed = (
-            release.unpack("checkpoint", tmp_path / f"{name}-{release}") for name in ("stopped", "crashed")
-        )
-        # Without this entry, Spark repeats a micro-batch that the sink has already committed.
-        (crashed / "checkpoint/commits/1").unlink()
-        with jjq.open(stopped / "store", maintenance=False) as store:
-            assert sorted(column(store, "sink", "number")) == list(range(8))
-        directories += [stopped, crashed]
-    run_python("-m", "tests.compat.probes.query", *directories)
-    for directory in directories:
-        with jjq.open(directory / "store", maintenance=False) as store:
-            assert sorted(column(store, "sink", "number")) == list(range(10))
-            assert store.verify().problems == []
+    jobs = {}  # One Spark session serves all releases.
+    for state in by_tier(default=["crashed"], full=["crashed", "stopped"]):
+        found = {each.unpack("checkpoint", tmp_path / f"{state}-{each}"): "sink" for each in RELEASES}
+        for release in by_tier(default=[], full=since(V0_3)):
+            found[release.unpack("batches_checkpoints", tmp_path / f"{state}-batches-{release}") / "stopped"] = (
+                "write_batches"
+            )
+        for directory in found:
+            assert numbers(directory, "sink") == list(range(8))
+            if state == "crashed":  # Without this entry, Spark repeats a micro-batch that has been written.
+                (directory / "checkpoint/commits/1").unlink()
+        jobs |= found
+    for release in since(V0_3):
+        interrupted = release.unpack("batches_checkpoints", tmp_path / f"batches-{release}") / "interrupted"
+        assert (numbers(interrupted, "sink"), numbers(interrupted, "copy")) == ([0, 1, 2, 3, 4, 6], list(range(8)))
+        jobs[interrupted] = "write_batches"
+    run_python("-m", "tests.compat.probes.query", *(f"{job}={directory}" for directory, job in jobs.items()))
+    for directory, job in jobs.items():
+        for topic in ("sink",) if job == "sink" else ("sink", "copy"):
+            assert numbers(directory, topic) == list(range(10)), (directory, topic)

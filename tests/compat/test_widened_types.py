@@ -9,7 +9,7 @@ import pytest
 
 import jjq
 from jjq import recovery
-from tests.compat.harness import V0_1, V0_2, broker
+from tests.compat.harness import V0_1, V0_2, Release, broker, since
 
 PROGRAM = """import jjq, sys
 with jjq.open(sys.argv[1], maintenance=False) as store, jjq.connect(sys.argv[2]) as client:
@@ -52,8 +52,9 @@ def test_release_needs_a_broker_after_a_type_is_widened(tmp_path: Path, altered:
 
 
 @pytest.mark.parametrize("rebuilt", [False, True])
-def test_recorded_topic_keeps_its_values_and_key_placement(tmp_path: Path, rebuilt: bool) -> None:
-    path = V0_2.unpack("widened_topic", tmp_path) / "store"
+@pytest.mark.parametrize("release", since(V0_2), ids=str)
+def test_recorded_topic_keeps_its_values_and_key_placement(tmp_path: Path, release: Release, rebuilt: bool) -> None:
+    path = release.unpack("widened_topic", tmp_path) / "store"
     if rebuilt:
         for file in path.glob("catalog*.db*"):
             file.unlink()

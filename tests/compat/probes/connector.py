@@ -16,7 +16,7 @@ from pyspark.sql.pandas.types import from_arrow_schema
 
 import jjq
 from pyspark_jjq import DefaultSource
-from tests.compat.harness import V0_2, Release, broker, release_named, run_cli
+from tests.compat.harness import V0_2, V0_3, Release, broker, release_named, run_cli
 from tests.compat.probes.library import TABLE, plain
 
 BATCH_READS = [
@@ -97,6 +97,17 @@ def since_0_2(path: Path) -> dict[str, Any]:
     return found
 
 
+def since_0_3(path: Path) -> dict[str, Any]:
+    write(source("topic=keyed key=city partitions=2", path=path))
+    changes = TABLE[:2].append_column("gone", pa.array([True, False]))
+    write(source("topic=keyed deleteColumn=gone", path=path), changes)
+    reads = ("topic=keyed metadata=_partition,_key", "topic=keyed latestByKey=true", "topic=keyed liveRead=true")
+    found = {f"read {options}": read(source(options, path=path)) for options in reads}
+    data = source("topic=keyed startingOffsets=earliest failOnNewColumns=true", path=path)
+    reader = data.streamReader(data.schema())
+    return found | {"failOnNewColumns": micro_batch(reader, reader.initialOffset())}
+
+
 def through_broker(directory: Path, release: Release) -> dict[str, Any]:
     store = directory / "store"
     token = json.loads(run_cli(["token", "create", "job", "--admin", "*", "--store", str(store), "--json"]).stdout)
@@ -128,6 +139,8 @@ def observe(directory: Path, release: Release) -> dict[str, Any]:
     found["checkpoint"] = resume(directory / "query", release)
     if release >= V0_2:
         found |= since_0_2(path)
+    if release >= V0_3:
+        found |= since_0_3(path)
     found["broker options"] = through_broker(directory, release)
     return found
 

@@ -12,7 +12,7 @@ import pyarrow as pa
 import jjq
 from tests.compat.harness import LATEST, Release, broker, script
 from tests.compat.probes.library import TABLE, plain
-from tests.compat.recordings import shape
+from tests.compat.recordings import forms, shape
 
 REQUESTS = Path(__file__).with_name("http_requests.txt")
 MEDIA_TYPES = {
@@ -24,6 +24,7 @@ MEDIA_TYPES = {
     "text": "text/plain",
 }
 KEYS_ONLY = ("/api/maintain", "/api/verify", "/api/stats/stream", "/info")
+HEADERS = ("content-type", "cache-control", "accept-ranges", "allow", "location", "retry-after", "x-nsq-content-type")
 PROSE = ("/", "/docs", "/stats")
 
 
@@ -90,6 +91,7 @@ def send(client: httpx.Client, method: str, target: str, kind: str = "", body: s
     with client.stream(method, target, headers=headers, content=content) as response:
         media_type = response.headers.get("content-type", "").partition(";")[0]
         found: dict[str, Any] = {"status": response.status_code, "type": media_type}
+        found["headers"] = {name: response.headers[name] for name in HEADERS if name in response.headers}
         if media_type == "text/event-stream":
             found["body"] = first_event(response)
         elif media_type == MEDIA_TYPES["json"]:
@@ -119,7 +121,7 @@ def observe(directory: Path, release: Release = LATEST) -> dict[str, Any]:
                 if isinstance(body.get("deliveries"), list):
                     variables["deliveries"] = json.dumps([each["id"] for each in body["deliveries"]])
     found["GET /metrics"]["body"].pop("jjq_maintenance_age_seconds", None)
-    return found | conditional_metrics(directory / "damaged", release)
+    return forms(found) | conditional_metrics(directory / "damaged", release)
 
 
 def conditional_metrics(directory: Path, release: Release) -> dict[str, Any]:

@@ -12,7 +12,7 @@ from typing import Any
 import pyarrow as pa
 
 import jjq
-from tests.compat.harness import LATEST, V0_2, Release, broker, release_named
+from tests.compat.harness import LATEST, V0_2, V0_3, Release, broker, release_named
 from tests.compat.recordings import shape
 
 Steps = Iterator[tuple[str, Any]]
@@ -171,9 +171,20 @@ def since_0_2(store: jjq.Store) -> Steps:
     yield "cold_status", store.cold_status()
 
 
+def since_0_3(store: jjq.Store) -> Steps:
+    keyed = store.create_topic("keyed", schema=TABLE.schema, key="city", partitions=3)
+    yield "declared key", [keyed.key, keyed.schema, keyed.config.to_dict()]
+    yield "keyed push", [keyed.push_table(TABLE), keyed.push({"city": "Oslo", "number": 5})]
+    yield "delete", [keyed.delete("Lima"), keyed.delete_many(["Bern"])]
+    yield "changes", keyed.read(columns=["number"], metadata=["_key"])
+    yield "latest_by_key", keyed.read(latest_by_key=True)
+    yield "null key", failure(keyed.push, {"number": 1})
+
+
 def observe(store: jjq.Store, release: Release) -> dict[str, Any]:
     with store:
-        groups = (topics, transactions, consumers, administration, *([since_0_2] if release >= V0_2 else []))
+        groups = [topics, transactions, consumers, administration]
+        groups += [group for first, group in ((V0_2, since_0_2), (V0_3, since_0_3)) if release >= first]
         return {name: plain(value) for group in groups for name, value in group(store)}
 
 

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 import jjq
-from tests.compat.harness import LATEST, V0_1, Release, broker
+from tests.compat.harness import LATEST, V0_1, V0_3, Release, broker
 from tests.compat.probes.library import TABLE, plain
 
 MODULE_NAMES = {
@@ -95,6 +95,7 @@ def names(_: Path, release: Release) -> dict[str, Any]:
     paths += [f"{module}:{name}" for module, listed in MODULE_NAMES.items() for name in listed.split()]
     paths += [f"jjq.model:{name}" for name in jjq.__all__ if getattr(jjq, name).__module__ == "jjq.model"]
     paths += DOCUMENTED_SINCE_0_2 if release > V0_1 else ()
+    paths += ["pyspark_jjq:write_batches"] if release >= V0_3 else ()
     found, first_paths = {}, {}
     for path in paths:
         subject = pkgutil.resolve_name(path)

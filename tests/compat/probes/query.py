@@ -1,28 +1,60 @@
-"""A Spark job that copies the topic `source` to `sink`. Each argument is a directory with a store and a checkpoint."""
+"""Spark jobs that copy the topic `source`. Each argument is `JOB=DIRECTORY`, with a store and a checkpoint in it."""
 
+import contextlib
+import functools
 import os
 import sys
 from pathlib import Path
 
-from pyspark.sql import SparkSession
+from pyspark.errors import StreamingQueryException
+from pyspark.sql import DataFrame, SparkSession
+
+import pyspark_jjq
 
 
-def main(directories: list[Path]) -> None:
+def with_sink(rows: DataFrame, store: str, checkpoint: str) -> None:
+    writer = rows.writeStream.format("jjq").trigger(availableNow=True)
+    writer.start(store, topic="sink", checkpointLocation=checkpoint).awaitTermination()
+
+
+def with_write_batches(rows: DataFrame, store: str, checkpoint: str, fail_in_batch: int | None = None) -> None:
+    """Writes each micro-batch to `sink` in two parts, and between these to `copy`."""
+    sink, copy = (pyspark_jjq.write_batches(path=store, topic=name) for name in ("sink", "copy"))
+
+    def write(frame: DataFrame, batch_id: int) -> None:
+        sink(frame.where("number % 2 = 0"), batch_id)
+        copy(frame, batch_id)
+        if batch_id == fail_in_batch:
+            raise RuntimeError("interrupted")
+        sink(frame.where("number % 2 = 1"), batch_id)
+
+    writer = rows.writeStream.foreachBatch(write).trigger(availableNow=True)
+    with contextlib.suppress(*(() if fail_in_batch is None else (StreamingQueryException,))):
+        writer.start(checkpointLocation=checkpoint).awaitTermination()
+
+
+JOBS = {
+    "sink": with_sink,
+    "write_batches": with_write_batches,
+    "interrupted": functools.partial(with_write_batches, fail_in_batch=1),
+}
+
+
+def main(jobs: list[tuple[str, Path]]) -> None:
     os.environ.update(PYSPARK_PYTHON=sys.executable, SPARK_LOCAL_IP="127.0.0.1")
-    os.chdir(directories[0].parent)  # Spark leaves files in its working directory.
+    os.chdir(jobs[0][1].parent)  # Spark leaves files in its working directory.
     settings = {
         "spark.ui.enabled": "false",
         "spark.sql.shuffle.partitions": "1",
         "spark.driver.extraJavaOptions": "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC",
     }
     with SparkSession.builder.master("local[1]").config(map=settings).getOrCreate() as spark:
-        for directory in directories:
+        for job, directory in jobs:
             store = str(directory / "store")
             reader = spark.readStream.format("jjq").options(subscribe="source", subscriber="query")
             rows = reader.options(startingOffsets="earliest", maxOffsetsPerTrigger=4).load(store)
-            writer = rows.writeStream.format("jjq").trigger(availableNow=True)
-            writer.start(store, topic="sink", checkpointLocation=str(directory / "checkpoint")).awaitTermination()
+            JOBS[job](rows, store, str(directory / "checkpoint"))
 
 
 if __name__ == "__main__":
-    main([Path(each) for each in sys.argv[1:]])
+    main([(job, Path(directory)) for job, directory in (each.split("=", 1) for each in sys.argv[1:])])

@@ -81,6 +81,7 @@ def test_disk_error_at_any_step_leaves_each_batch_once(empty, tmp_path, first):
 
 
 @pytest.mark.slow
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("release", RELEASES, ids=str)
 def test_released_version_shares_a_directory_with_kafka_clients(broker, release):
     broker.store.create_topic("t")

@@ -1,0 +1,89 @@
+"""Parses many JSON objects in one call to `pyarrow.json`, with guards against the values that it would misread."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import pyarrow as pa
+
+from jjq.columns import compute as pc
+from jjq.columns.buffers import binaries
+from jjq.columns.coercion import first_out_of_range
+
+ParseTimes = Callable[[pa.Array, pa.DataType], pa.Array]
+_EMPTY, _NEWLINE = binaries([b"", b"\n"])
+
+
+def cast_times(texts: pa.Array, kind: pa.DataType) -> pa.Array:
+    """Parse ISO dates or timestamps as Arrow does. Raises ValueError."""
+    times = texts.cast(kind)
+    if first_out_of_range(times) is not None:
+        raise ValueError("outside the years 1 to 9999")
+    return times
+
+
+def parse_objects(texts: pa.Array, schema: pa.Schema, times: ParseTimes = cast_times) -> list[pa.Array] | None:
+    """The columns of a binary array of JSON objects, with the values that `json_rows.parse_row` gives.
+
+    Returns None if any text is null, invalid or unusual, and for a schema with decimals, maps, binary, times of day
+    or durations. `times` converts the text of each date or timestamp column, and declines by raising ValueError.
+    """
+    from pyarrow import json as arrow_json
+
+    if not len(texts) or texts.null_count:
+        return None
+    try:
+        readable = pa.schema(_readable(pa.struct(schema)))
+        # Only at the top level may "}" be followed by "{". So if the row count matches, each text is one object.
+        if not (pc.all(pc.starts_with(texts, "{")).as_py() and pc.all(pc.ends_with(texts, "}")).as_py()):
+            return None
+        lines = pc.binary_join_element_wise(texts, _EMPTY, _NEWLINE)
+        data = lines.buffers()[2][: pc.sum(pc.binary_length(lines)).as_py()]
+        table = arrow_json.read_json(
+            pa.BufferReader(data),
+            arrow_json.ReadOptions(use_threads=False, block_size=len(data) + 1),
+            arrow_json.ParseOptions(explicit_schema=readable, unexpected_field_behavior="error"),
+        )
+        if len(table) != len(texts) or table.schema != readable:
+            return None
+        table.validate(full=True)  # the parser does not check UTF-8
+        columns = (each.chunk(0) if each.num_chunks == 1 else each.combine_chunks() for each in table.columns)
+        return [_converted(column, field.type, times) for column, field in zip(columns, schema, strict=True)]
+    except (pa.ArrowException, ValueError, OverflowError):
+        return None
+
+
+def _readable(kind: pa.DataType) -> pa.DataType:
+    """The type in which to read a column. The parser ignores time zones, and can overflow a decimal."""
+    is_ = pa.types
+    if is_.is_timestamp(kind) or is_.is_date(kind):
+        return pa.string()
+    if is_.is_floating(kind):
+        return pa.float64()
+    if is_.is_list(kind):
+        return pa.list_(_readable(kind.value_type))
+    if is_.is_struct(kind):
+        return pa.struct([(field.name, _readable(field.type)) for field in kind])
+    if is_.is_integer(kind) or kind in (pa.string(), pa.bool_(), pa.null()):
+        return kind
+    raise ValueError(f"{kind} is parsed row by row")
+
+
+def _converted(column: pa.Array, kind: pa.DataType, times: ParseTimes) -> pa.Array:
+    is_ = pa.types
+    if is_.is_temporal(kind):
+        return times(column, kind)
+    if is_.is_floating(kind):
+        # Declines NaN, infinities and what may be a rounded integer.
+        exact = pc.less(pc.abs(column), float(1 << 24 if kind == pa.float32() else 1 << 53))
+        if pc.all(exact).as_py() is False:
+            raise ValueError("a number may have been rounded")
+        return column.cast(kind)
+    if not is_.is_nested(kind):
+        return column
+    mask = column.is_null() if column.null_count else None
+    if is_.is_list(kind):
+        items = _converted(column.values, kind.value_type, times)
+        return pa.ListArray.from_arrays(column.offsets, items, kind, mask=mask)
+    children = [_converted(each, field.type, times) for each, field in zip(column.flatten(), kind, strict=True)]
+    return pa.StructArray.from_arrays(children, fields=list(kind), mask=mask)

@@ -4,9 +4,11 @@ import errno
 import traceback
 from concurrent.futures import ThreadPoolExecutor
 
+import psycopg
 import pytest
 
 import jjq
+from jjq.postgres.connection import Connection
 from jjq.postgres.url import DatabaseUrl
 from tests.support.services import free_port
 
@@ -226,3 +228,27 @@ def test_other_forms_of_connection_string_are_refused_without_showing_the_passwo
             use(form.format(PASSWORD))
         assert PASSWORD not in displayed(caught.value)
     assert list(tmp_path.iterdir()) == []
+
+
+@slow
+@pytest.mark.sampled(2)
+@pytest.mark.parametrize(
+    "refusal",
+    [
+        "sorry, too many clients already",
+        "no more connections allowed (max_client_conn)",
+        "Max client connections reached",
+        "(EMAXCONN) max client connections reached, limit: 200",
+        "(EMAXCONNSESSION) max clients reached in session mode",
+    ],
+)
+def test_opening_waits_for_a_full_server_or_pooler(shared, monkeypatch, refusal):
+    connect, refusals = Connection.connect, [refusal] * 2
+
+    def refuse_at_first(**options):
+        if refusals:
+            raise psycopg.OperationalError(f"connection failed: FATAL:  {refusals.pop()}")
+        return connect(**options)
+
+    monkeypatch.setattr(Connection, "connect", refuse_at_first)
+    assert (shared.open().topics(), refusals) == ([], [])

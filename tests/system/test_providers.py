@@ -24,6 +24,7 @@ CONFIG = """
 [default]
 endpoint_url = http://127.0.0.1:1
 [profile local]
+region = eu-central-2
 endpoint_url = http://127.0.0.1:2
 services = mine
 [services mine]
@@ -76,6 +77,25 @@ def test_s3_endpoint_precedence(monkeypatch, tmp_path, variables, query, endpoin
     settings, _ = object_url.connect(f"s3://bucket/prefix{query}")
     assert settings.get("endpoint_override") == endpoint
     assert (settings["region"] == "asked Amazon") == (endpoint is None)
+
+
+@pytest.mark.parametrize(
+    ("variables", "query", "region"),
+    [
+        ({}, "", "us-east-1"),
+        ({"AWS_PROFILE": "local"}, "", "eu-central-2"),
+        ({"AWS_PROFILE": "local"}, "?endpoint_override=127.0.0.1:6", "eu-central-2"),
+        ({"AWS_PROFILE": "local", "AWS_DEFAULT_REGION": "sa-east-1"}, "", "sa-east-1"),
+        ({"AWS_PROFILE": "local", "AWS_REGION": "sa-east-1"}, "?region=auto", "auto"),
+    ],
+)
+def test_s3_region_precedence_with_an_endpoint(monkeypatch, tmp_path, variables, query, region):
+    (tmp_path / "config").write_text(CONFIG)
+    monkeypatch.delenv("AWS_REGION")
+    for name, value in {"AWS_CONFIG_FILE": str(tmp_path / "config"), **variables}.items():
+        monkeypatch.setenv(name, value)
+    monkeypatch.setattr(pyarrow.fs, "S3FileSystem", dict)
+    assert object_url.connect(f"s3://bucket/prefix{query}")[0]["region"] == region
 
 
 @pytest.mark.parametrize(

@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import logging
+import re
 import threading
 import time
 import weakref
@@ -29,7 +30,10 @@ Result = TypeVar("Result")
 # SQLSTATE codes raised by the functions in schema.sql
 NEW_SERVER, NEW_FORMAT, NEW_STORE = "JQ001", "JQ002", "JQ003"
 _TRANSIENT = ("08", "25P03", "40", "53300", "57P")  # lost connections, deadlocks, restarts
-_NO_SLOT = ("too many clients", "too many connections", "connection slots", "no more connections")
+# A failed login has no SQLSTATE. These are the words of PostgreSQL, PgBouncer and Supavisor.
+_NO_SLOT = re.compile(
+    "too many (clients|connections)|connection slots|no more connections|max client(s| connections) reached", re.I
+)
 _REJECTED = ("authentication failed", "no password supplied", "does not exist", "pg_hba.conf", "permission denied")
 _CLOCK = "SELECT (extract(epoch FROM clock_timestamp()) * 1000000)::bigint, pg_backend_pid()"
 _CLOCK_STEP_US = 500_000
@@ -179,7 +183,7 @@ class Database:
                         continue
                 elif broken and (stale := stale - 1) >= 0:  # after a restart, every pooled connection fails once
                     continue
-                waits = (self.retries and _is_transient(error)) or any(each in str(error) for each in _NO_SLOT)
+                waits = (self.retries and _is_transient(error)) or _NO_SLOT.search(str(error))
                 if not (retry and waits) or time.monotonic() >= deadline:
                     raise self.translate(error, unknown=sent) from None
             finally:

@@ -22,6 +22,11 @@ def configured_endpoint() -> str | None:
     return found and found.strip().rstrip("/")
 
 
+def configured_region() -> str:
+    """The region for which AWS's own tools would sign requests to a configured endpoint."""
+    return os.getenv("AWS_REGION") or os.getenv("AWS_DEFAULT_REGION") or _profile()[0].get("region") or "us-east-1"
+
+
 def endpoint_below(settings: Mapping[str, Any], directory: str) -> str | None:
     """An endpoint at which the subdirectories of `bucket/prefix` appear as buckets, or None if the host is unknown."""
     bucket, _, prefix = directory.partition("/")

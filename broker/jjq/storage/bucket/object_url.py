@@ -99,8 +99,8 @@ def connect(url: str) -> tuple[Any, str]:
     if parts.scheme == "s3":
         settings = _s3_settings_with_endpoint(options)
         if "region" not in settings:
-            default = os.getenv("AWS_REGION") or os.getenv("AWS_DEFAULT_REGION") or "us-east-1"
-            settings["region"] = default if "endpoint_override" in settings else fs.resolve_s3_region(parts.netloc)
+            has_endpoint = "endpoint_override" in settings
+            settings["region"] = aws.configured_region() if has_endpoint else fs.resolve_s3_region(parts.netloc)
         if _pyarrow_version() >= 21:
             settings["allow_delayed_open"] = True  # uploads a small object in one request instead of three
         elif "tls_ca_file_path" in settings:

@@ -48,8 +48,8 @@ SELECT 1 FROM sequenced_partitions WHERE topic_id = :topic_id AND partition = :p
 INSERT INTO sequenced_partitions VALUES (:topic_id, :partition)
 
 -- name: producer_batches
-SELECT producer, epoch, sequence, row_count, base, stamp, appended_at FROM producer_batches
-WHERE topic_id = :topic_id AND partition = :partition ORDER BY producer, base
+SELECT epoch, sequence, row_count, base, stamp, appended_at FROM producer_batches
+WHERE topic_id = :topic_id AND partition = :partition AND producer = :producer ORDER BY base
 
 -- name: drop_producer_batches
 DELETE FROM producer_batches

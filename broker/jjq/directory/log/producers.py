@@ -2,7 +2,8 @@
 
 Each such batch is one message, whose field has its producer and sequence number, so they are stored atomically. Whoever
 closes the active file copies them to the catalog, before compaction can drop them. The state is therefore the
-catalog's rows followed by the active file. All methods need the partition's locks.
+catalog's rows followed by the active file. Only the producers of that file are in memory, so a roll costs nothing for
+those that have gone. All methods need the partition's locks.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ class Producers:
     def __init__(self, catalog: Catalog, topic_id: str, partition: int) -> None:
         self._catalog, self._topic_id, self._partition = catalog, topic_id, partition
         self._key = {"topic_id": topic_id, "partition": partition}
-        self._recent: Recent = {}
+        self._recent: Recent = {}  # of the producers that have a batch in `_file`
         self._unsaved: set[int] = set()
         self._file, self._lineage, self._scanned_to = "", -1, 0
 
@@ -46,14 +47,14 @@ class Producers:
         """Check requests in the order in which they would be appended, and settle the refused ones."""
         if self._file != active.uuid and not self._is_enrolled():
             self._catalog.driver.run("add_sequenced", durable=True, **self._key)
-            self._load(active)
+            self._begin(active)
             self._scanned_to = active.end  # no earlier message can have a sequence number
         self._catch_up(active)
         new: list[Request] = []
         resent, changed, offset = [], Recent(), active.end
         for request in requests:
             if isinstance(request, Append) and (sequenced := request.sequenced) is not None:
-                recent = changed.get(sequenced.producer) or self._recent.get(sequenced.producer, [])
+                recent = changed.get(sequenced.producer) or self._batches(sequenced.producer)
                 try:
                     original = find_duplicate(recent, sequenced, request.rows)
                 except OutOfSequence as error:
@@ -97,7 +98,7 @@ class Producers:
         if self._scanned_to > active.end:  # a failed sync has discarded records
             self._file, self._unsaved = "", set()
         if self._file != active.uuid:
-            self._load(active)
+            self._begin(active)
         if self._scanned_to == active.end:
             return
         with StreamReader(active.directory, active.uuid, pa.schema([])) as reader:
@@ -114,23 +115,27 @@ class Producers:
         self._scanned_to = active.end
 
     def _add(self, producer: int, batch: ProducerBatch) -> None:
-        earlier = [each for each in self._recent.get(producer, ()) if each.base < batch.base]
+        earlier = [each for each in self._batches(producer) if each.base < batch.base]
         self._recent[producer] = [*earlier, batch][-REMEMBERED:]
         self._unsaved.add(producer)
 
-    def _load(self, active: ActiveFile) -> None:
+    def _batches(self, producer: int) -> list[ProducerBatch]:
+        return self._recent.get(producer) or self._stored(producer)
+
+    def _stored(self, producer: int) -> list[ProducerBatch]:
+        rows = self._catalog.driver.rows("producer_batches", producer=producer, **self._key)
+        return [ProducerBatch(*row) for row in rows]
+
+    def _begin(self, active: ActiveFile) -> None:
+        """Forget the previous file's producers, after saving those that version 0.2.0 left out when it closed it."""
         lineage = self._catalog.partition(self._topic_id, self._partition).lineage
-        stored: Recent = {}
-        for producer, *batch in self._catalog.driver.rows("producer_batches", **self._key):
-            stored.setdefault(producer, []).append(ProducerBatch(*batch))
-        # Version 0.2.0 closes a file without saving its producers.
-        missed = {
-            producer: self._recent[producer]
+        self._unsaved = {
+            producer
             for producer in (self._unsaved if lineage == self._lineage else ())
-            if producer not in stored or stored[producer][-1].base < self._recent[producer][-1].base
+            if all(each.base < self._recent[producer][-1].base for each in self._stored(producer))
         }
-        self._recent, self._unsaved = stored | missed, set(missed)
         self._save(active.appended_at)
+        self._recent = {}
         self._file, self._lineage, self._scanned_to = active.uuid, lineage, active.base
 
     def _save(self, now: int) -> None:

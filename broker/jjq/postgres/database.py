@@ -32,7 +32,8 @@ NEW_SERVER, NEW_FORMAT, NEW_STORE = "JQ001", "JQ002", "JQ003"
 _TRANSIENT = ("08", "25P03", "40", "53300", "57P")  # lost connections, deadlocks, restarts
 # A failed login has no SQLSTATE. These are the words of PostgreSQL, PgBouncer and Supavisor.
 _NO_SLOT = re.compile(
-    "too many (clients|connections)|connection slots|no more connections|max client(s| connections) reached", re.I
+    "too many (clients|connections)|connection slots|no more connections|max client(s| connections) reached",
+    re.IGNORECASE,
 )
 _REJECTED = ("authentication failed", "no password supplied", "does not exist", "pg_hba.conf", "permission denied")
 _CLOCK = "SELECT (extract(epoch FROM clock_timestamp()) * 1000000)::bigint, pg_backend_pid()"

@@ -13,10 +13,11 @@ from jjq.base.checks import counted, reject_tilde, short_repr, unique
 from jjq.base.clock import host, parse_instant, to_us
 from jjq.base.suggestions import did_you_mean
 from jjq.base.urls import is_connection_string, is_database_url, without_password
+from jjq.catalog.writers import run_with_call
 from jjq.client.detached import DetachedTopic
 from jjq.columns import compute
 from jjq.columns.casting import cast, conform, convertible
-from jjq.columns.declared_key import DELETED, KeyFormat, declare
+from jjq.columns.declared_key import DELETED, KeyFormat, declare, declare_sequence
 from jjq.columns.evolution import as_version, holds, merge_schemas
 from jjq.columns.schema import check_schema, describe_unknown_columns, is_reserved, match_names
 from jjq.config import MAX_PARTITIONS
@@ -46,6 +47,7 @@ __all__ = [
     "convertible",
     "counted",
     "declare",
+    "declare_sequence",
     "describe_unknown_columns",
     "did_you_mean",
     "file_identity",
@@ -60,6 +62,7 @@ __all__ = [
     "read_before",
     "read_latest",
     "reject_tilde",
+    "run_with_call",
     "short_repr",
     "store_identity",
     "store_time_us",

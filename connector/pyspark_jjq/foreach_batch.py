@@ -8,7 +8,6 @@ from __future__ import annotations
 import hashlib
 import re
 from collections import Counter
-from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
@@ -16,16 +15,17 @@ if TYPE_CHECKING:
 
     from pyspark_jjq.write.identity import ConnectCaller, Run
 
-# By query ID: the run and number of its current micro-batch, and how many writes each topic has had in it.
+# By query ID: the run and number of its current micro-batch, and the last write of each topic in it.
 _written: dict[str, tuple[tuple[str, int], Counter[str]]] = {}
 
 
-def write_batches(**options: Any) -> Callable[[DataFrame, int], None]:
+def write_batches(**options: Any) -> BatchFunction:
     """Return a function for `foreachBatch` that writes each micro-batch exactly once, with these sink options.
 
     For several writes, call such functions from your own, with a frame and the batch ID. Each write is a transaction.
     A repeated micro-batch skips those that were committed, which it recognises by their topic and their order among
-    the writes to that topic.
+    the writes to that topic. If another call is now in that place, it raises WriterConflict. A function that can leave
+    out a write must therefore number its writes to that topic, as in `write(frame, batch_id, number=2)`.
     """
     from jjq import InvalidArgument
 
@@ -35,10 +35,12 @@ def write_batches(**options: Any) -> Callable[[DataFrame, int], None]:
             raise InvalidArgument(f"write_batches chooses {name} itself; remove the option")
     if "checkpointlocation" in given:
         raise InvalidArgument('write_batches has no checkpoint; set .option("checkpointLocation", …) on the query')
-    return _BatchFunction(given)
+    return BatchFunction(given)
 
 
-class _BatchFunction:
+class BatchFunction:
+    """The result of `write_batches`."""
+
     def __init__(self, options: dict[str, Any], caller: ConnectCaller | None = None) -> None:
         self._options = options
         self._caller = caller
@@ -46,18 +48,26 @@ class _BatchFunction:
     def __reduce__(self) -> tuple[Any, ...]:
         return _unpickled, (self._options,)
 
-    def __call__(self, frame: DataFrame, batch_id: int) -> None:
+    def __call__(self, frame: DataFrame, batch_id: int, *, number: int | None = None) -> None:
+        """Write a frame. `number` is the write's place among those to its topic, from 1. The default is the next one."""
+        from jjq import InvalidArgument
+        from jjq.integration import run_with_call
+        from pyspark_jjq.write.call_site import name_of_call
         from pyspark_jjq.write.identity import RUN_OPTION
 
+        if number is not None and (type(number) is not int or number < 1):
+            raise InvalidArgument(f"number must be an integer from 1, not {number!r}")
         run, topic = self._run(frame), str(self._options.get("topic", "")).strip()
         batch = run.run_id, batch_id
         if run.query_id not in _written or _written[run.query_id][0] != batch:
             _written[run.query_id] = batch, Counter()
         counts = _written[run.query_id][1]
-        writer = _writer_id(run.query_id, topic, counts[topic])
+        if number is None:
+            number, run = counts[topic] + 1, run._replace(run_id=run_with_call(run.run_id, name_of_call(frame)))
+        writer = _writer_id(run.query_id, topic, number)
         options = self._options | {"writerId": writer, "batchId": batch_id, RUN_OPTION: " ".join(run)}
         frame.write.format("jjq").mode("append").options(**options).save()
-        counts[topic] += 1  # only now, so that the caller's retry of a failed write has the same IDs
+        counts[topic] = max(counts[topic], number)  # only now, so that a retry of a failed write has the same IDs
 
     def _run(self, frame: DataFrame) -> Run:
         from jjq import InvalidArgument
@@ -76,17 +86,17 @@ def _is_connect(value: object) -> bool:
     return type(value).__module__.startswith("pyspark.sql.connect.")
 
 
-def _unpickled(options: dict[str, Any]) -> _BatchFunction:
+def _unpickled(options: dict[str, Any]) -> BatchFunction:
     from pyspark.sql import SparkSession, is_remote
 
     from pyspark_jjq.write.identity import ConnectCaller
 
     session = SparkSession.getActiveSession() if is_remote() else None
-    return _BatchFunction(options, None if session is None else ConnectCaller(session))
+    return BatchFunction(options, None if session is None else ConnectCaller(session))
 
 
-def _writer_id(query_id: str, topic: str, earlier_writes: int) -> str:
+def _writer_id(query_id: str, topic: str, number: int) -> str:
     """Stores keep this name, so it must not change between versions."""
     if not re.fullmatch(r"[A-Za-z0-9._:-]{0,190}", topic):
         topic = hashlib.sha256(topic.encode()).hexdigest()
-    return f"spark:{query_id}:{earlier_writes + 1}:{topic}"
+    return f"spark:{query_id}:{number}:{topic}"

@@ -1,5 +1,6 @@
 """`write_batches` with stand-ins for Spark's frames and queries. The writer and the store are real."""
 
+import textwrap
 import uuid
 from types import SimpleNamespace
 from unittest import mock
@@ -8,6 +9,7 @@ import pyarrow as pa
 import pytest
 from pyspark.sql.datasource import CaseInsensitiveDict
 from pyspark.sql.pandas.types import from_arrow_schema
+from pyspark.sql.utils import ForeachBatchFunction
 
 import jjq
 from pyspark_jjq import write_batches
@@ -23,7 +25,7 @@ class Run:
     def __init__(self, query="query"):
         self.properties = {identity.QUERY_ID: query, identity.RUN_ID: str(uuid.uuid4())}
 
-    def frame(self, *ids):
+    def frame(self, *ids, plan=""):
         rows = pa.record_batch({"id": pa.array(ids, pa.int64())})
 
         def options(**given):
@@ -32,6 +34,7 @@ class Run:
             return SimpleNamespace(save=lambda: writer.commit([run_task(writer, [rows])]))
 
         frame = mock.Mock()
+        frame._jdf.queryExecution().analyzed().toString.return_value = plan
         frame.write.format().mode().options = options
         frame.sparkSession.sparkContext.getLocalProperty = self.properties.get
         frame.sparkSession.sparkContext.setLocalProperty = self.properties.__setitem__
@@ -94,6 +97,58 @@ def test_a_write_that_is_retried_within_the_function_keeps_its_ids(store, to):
     to("t")(run.frame(1), 0)
     to("t")(Run().frame(1), 0)
     assert ids(store, "t") == [1]
+
+
+def restart(function):
+    """Run batch 0 in a new run, through PySpark's own callback."""
+    run, callback = Run(), ForeachBatchFunction(mock.Mock(), lambda _, __: function(run))
+    with mock.patch("pyspark.sql.dataframe.DataFrame"), mock.patch("pyspark.sql.session.SparkSession"):
+        callback.call(mock.Mock(), 0)
+
+
+def program(text, **names):
+    """Compile the body of a function, with `stop` as a crash."""
+    exec("def function(run):\n" + textwrap.indent(text, "    "), names)
+    return lambda stop=False, new=True: names.update(stop=stop, new=new) or restart(names["function"])
+
+
+SKIPPING = {
+    "statements": "if new: write(run.frame(1), 0)\nif stop: return\nwrite(run.frame(2), 0)",
+    "equal statements": "f = run.frame(1)\nif new: write(f, 0)\nif stop: return\nf = run.frame(2)\nwrite(f, 0)",
+    "helper": "save = lambda f: write(f, 0)\nif new: save(run.frame(1))\nif stop: return\nsave(run.frame(2))",
+    "loop": "for n in (1, 2):\n f = run.frame(n, plan=f'+- Filter (n#7 = {n})')\n"
+    " if new or n > 1: write(f, 0)\n if stop: return",
+}
+
+
+@pytest.mark.parametrize("text", SKIPPING.values(), ids=list(SKIPPING))
+def test_a_write_in_the_place_of_another_is_not_dropped(store, to, text):
+    program(text, write=to("t"))(stop=True)
+    edited = program("unrelated = 1\n" + text.replace("#7", "#81"), write=to("t"))
+    with pytest.raises(jjq.WriterConflict):
+        edited(new=False)
+    edited()
+    edited()
+    assert ids(store, "t") == [1, 2]
+
+
+def test_numbered_writes_continue_unnumbered_ones_and_may_be_left_out(store, to):
+    program(SKIPPING["statements"], write=to("t"))(stop=True)
+    numbered = program("if new: write(run.frame(1), 0, number=1)\nwrite(run.frame(2), 0, number=2)", write=to("t"))
+    numbered(new=False)
+    numbered()
+    assert ids(store, "t") == [1, 2]
+    with pytest.raises(jjq.InvalidArgument):
+        to("t")(Run().frame(1), 1, number=0)
+
+
+def test_a_write_of_release_0_3_is_recognised_by_its_order(store, to):
+    store.create_topic("t", schema={"id": int})
+    with store.stage() as stage:
+        stage.write("t", pa.table({"id": [1]}))
+        store.commit(stage.finish(), "spark:query:1:t", 0, "query", run_id=str(uuid.uuid4()))
+    program(SKIPPING["statements"], write=to("t"))()
+    assert ids(store, "t") == [1, 2]
 
 
 @pytest.mark.parametrize("topic", ["t" * 249, "t#ephemeral"], ids=["long", "ephemeral"])

@@ -14,6 +14,7 @@ from pyspark.errors import StreamingQueryException
 from pyspark.sql import DataFrame, SparkSession
 
 import jjq
+from pyspark_jjq import write_batches
 from tests.spark.killed_worker import KilledSource
 from tests.spark.sinks_without import SOURCES
 from tests.support.stores import assert_intact, paths
@@ -328,4 +329,25 @@ def test_saves_in_foreach_batch_with_a_writer_id_each_count_once(
     for _ in range(2):
         for_each_batch(spark, store, checkpoint, save)
         forget_commit(checkpoint, BATCHES - 1)
+    assert written(store) == value(ROWS)
+
+
+@pytest.mark.exhaustive
+def test_write_batches_tells_the_writes_of_a_loop_apart_after_a_crash(
+    spark: SparkSession, store: jjq.Store, checkpoint: Path
+) -> None:
+    write, parts = write_batches(path=str(store.path), topic="out"), [0, "crash"]
+
+    def save(frame: DataFrame, batch: int) -> None:
+        for part in parts:
+            assert part != "crash", "planned crash"
+            write(frame.where(f"cast(cast(value as string) as int) % 2 = {part}"), batch)
+
+    with pytest.raises(StreamingQueryException, match="planned crash"):
+        for_each_batch(spark, store, checkpoint, save)
+    parts = [1]
+    with pytest.raises(StreamingQueryException, match="WriterConflict"):
+        for_each_batch(spark, store, checkpoint, save)
+    parts = [0, 1]
+    for_each_batch(spark, store, checkpoint, save)
     assert written(store) == value(ROWS)

@@ -6,6 +6,7 @@ from jjq.catalog.rows import Driver, Positions, Statements, pack_positions, unpa
 from jjq.errors import Hint, WriterConflict
 
 KEPT_BATCHES = 100  # batches remembered per writer
+_CALL = " jjq.call="  # separates a run ID from the name of a call
 
 
 def known_batch(reads: Statements | Driver, writer_id: str, batch_id: int, query_id: str | None) -> Positions | None:
@@ -30,6 +31,26 @@ def known_batch(reads: Statements | Driver, writer_id: str, batch_id: int, query
         batch=batch_id,
         last=last_batch,
     )
+
+
+def run_with_call(run_id: str, call: str | None) -> str:
+    """A run ID that also names the call of `write_batches` that commits. Older brokers treat it as any other."""
+    return run_id if call is None else f"{run_id}{_CALL}{call}"
+
+
+def check_same_call(reads: Statements | Driver, writer_id: str, batch_id: int, run_id: str) -> None:
+    """Raises WriterConflict if a committed batch and its repetition name different calls."""
+    if not (now := run_id.partition(_CALL)[2]):
+        return
+    (stored,) = reads.row("writer_batch_run", writer_id=writer_id, batch_id=batch_id) or (None,)
+    if (before := (stored or "").partition(_CALL)[2]) not in ("", now):
+        raise WriterConflict(
+            f"before the restart, batch {batch_id} of writer {writer_id!r} was committed by the call `{before}`, and "
+            f"now the call `{now}` takes its place; nothing was written. Number the writes to this topic, as in "
+            "write(frame, batch_id, number=2), and give the committed one the number in the writer's name",
+            writer=writer_id,
+            batch=batch_id,
+        )
 
 
 def add_batch(

@@ -148,7 +148,7 @@ class BatchWriter(DataSourceArrowWriter):
                 'overwriting is not supported, because subscribers could lose unread records; use mode("append") or INSERT INTO, after `jjq topic empty` if you want to remove the old records'
             )
         # `write_batches` names the run, which the tasks of Spark Connect do not know.
-        self.run = Run(*given[RUN_OPTION].split()) if RUN_OPTION in given else None
+        self.run = Run(*given[RUN_OPTION].split(maxsplit=1)) if RUN_OPTION in given else None
         self.options = options = _options({k: v for k, v in given.items() if k != RUN_OPTION}, schema)
         if (options.writer_id is None) != (options.batch_id is None):
             raise InvalidArgument(

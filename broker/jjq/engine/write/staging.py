@@ -15,6 +15,7 @@ from jjq.api.stage import CommitRequest, Stage
 from jjq.api.topic_state import TopicState
 from jjq.base.checks import counted
 from jjq.catalog.rows import Positions, Statements
+from jjq.catalog.writers import check_same_call
 from jjq.columns.evolution import merge_schemas, schema_to_text
 from jjq.columns.tables import check_arrays
 from jjq.engine import topics
@@ -176,6 +177,8 @@ def _duplicate(context: Context, request: CommitRequest, known: Positions) -> Co
             writer=writer[0],
             batch=writer[1],
         )
+    if run_id is not None:
+        check_same_call(context.catalog.driver, writer[0], writer[1], run_id)
     if run_id is not None and not context.catalog.claim_batch(writer[0], writer[1], run_id) and not same:
         raise WriterConflict(
             f"batch {writer[1]} of writer {writer[0]!r} was committed before by the same run, with "

@@ -10,6 +10,9 @@ A topic without a schema keeps its keys, values, headers and partitions. It also
 uses producer time, as one created by this job does. A topic with a schema keeps its columns and takes keys from --key;
 the copies have no headers and carry the time of writing.
 
+When a keyed or compacted topic is copied to another one, --where selects a part of the table: a row that is deleted, or
+no longer matches, is deleted in the copy. A condition that names _deleted selects records instead.
+
 All rows are written in one commit. With --name, repeating the command adds nothing.
 """
 
@@ -17,10 +20,12 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import re
 import sys
 from collections.abc import Sequence
 
-from pyspark.sql import SparkSession
+from pyspark.sql import DataFrame, SparkSession
+from pyspark.sql import functions as F
 
 import jjq
 from pyspark_jjq import jobs
@@ -39,6 +44,10 @@ def pipeline(spark: SparkSession, source: jjq.Topic, options: argparse.Namespace
     rows = reader.load().where(options.where) if options.where else reader.load()
 
     target = create_output(options, source)  # only now, after Spark has accepted --where
+    if options.where and is_table_copy(source, target) and not re.search(r"(?i)\b_deleted\b", options.where):
+        changes = (reader.option("metadata", "_partition,_offset") if source.key else reader).load()
+        copied = spark.read.format("jjq").options(**store, topic=options.output, includeHeaders=not source.key).load()
+        rows = part_of_table(changes, copied, options.where, source)
     if source.schema is None:
         rows = rows.drop("topic")
         if target.partitions != source.partitions:
@@ -51,6 +60,34 @@ def pipeline(spark: SparkSession, source: jjq.Topic, options: argparse.Namespace
     writer.save()
 
 
+def is_table_copy(source: jjq.Topic, target: jjq.Topic) -> bool:
+    if source.schema is None:
+        return source.config.cleanup_policy == "compact"
+    return bool(source.key) and source.key == target.key
+
+
+def part_of_table(changes: DataFrame, copied: DataFrame, condition: str, source: jjq.Topic) -> DataFrame:
+    """Return the changes of each key that has matched, here or in the output. Those that do not match become deletes."""
+    key = [quoted(name) for name in source.key or ["key"]]
+    matched = changes.where(condition).select(*key).union(copied.where(condition).select(*key))
+    matches = F.coalesce(F.expr(condition), F.lit(False))
+    if source.key:
+        kept = {*source.key, source.config.sequence_by, "_partition", "_offset"}
+        values = {name: F.when(matches, F.col(quoted(name))) for name in changes.columns if name not in kept}
+        order, marked = ["_partition", "_offset"], values | {"_deleted": F.col("_deleted") | ~matches}
+    else:
+        order, marked = ["partition", "offset"], {"value": F.when(matches, F.col("value"))}
+        changes = changes.where(F.col("key").isNotNull() | matches)
+    own, other = changes.withColumns(marked).alias("own"), matched.alias("other")
+    same_key = [F.col(f"own.{name}").eqNullSafe(F.col(f"other.{name}")) for name in key]
+    rows = own.join(other, same_key, "left_semi").repartition(order[0]).sortWithinPartitions(*order)
+    return rows.drop("_partition", "_offset")
+
+
+def quoted(column: str) -> str:
+    return "`" + column.replace("`", "``") + "`"
+
+
 def create_output(options: argparse.Namespace, source: jjq.Topic) -> jjq.Topic:
     """Return the output topic. A missing one is created like the source."""
     with jjq.open(options.store) as store:
@@ -58,8 +95,10 @@ def create_output(options: argparse.Namespace, source: jjq.Topic) -> jjq.Topic:
             if source.schema is None:
                 store.create_topic(options.output, partitions=source.partitions, timestamps="producer")
             else:
-                key = None if options.key else source.key
-                store.create_topic(options.output, partitions=source.partitions, schema=source.schema, key=key)
+                key, sequence = (None, None) if options.key else (source.key, source.config.sequence_by)
+                store.create_topic(
+                    options.output, partitions=source.partitions, schema=source.schema, key=key, sequence_by=sequence
+                )
         target = store.topic(options.output)
     require_same_kind(source, target)
     return target

@@ -406,6 +406,28 @@ def test_replay_of_a_typed_topic_takes_keys_from_a_column(data: Path) -> None:
     assert read(data / "jjq", "late-again")["value"].equals(read(data / "jjq", "late")["value"])
 
 
+def test_replay_of_part_of_a_table_deletes_the_rows_that_leave_it(spark: SparkSession, store: jjq.Store) -> None:
+    users = store.create_topic("users", schema={"id": int, "home.land": str}, key="id", partitions=2)
+    users.push_many([{"id": number, "home.land": "DE" if number < 4 else "US"} for number in (1, 2, 3, 4)])
+    users.delete_many([2, 5])
+    users.push({"id": 3, "home.land": "FR"})
+    copy = store.create_topic("copy", schema=users.schema, key="id")
+    copy.push_many([{"id": 4, "home.land": "its own"}, {"id": 5, "home.land": "DE"}])
+    words = ["--store", str(store.path), "--topic", "users", "--output", "copy", "--where", "`home.land` = 'DE'"]
+    replay.main(words, spark)
+    assert copy.read(latest_by_key=True).read_all().sort_by("id")["id"].to_pylist() == [1, 4]
+    assert set(copy.read().read_all()["home.land"].to_pylist()) == {"DE", "its own", None}
+
+
+@pytest.mark.exhaustive
+def test_replay_of_part_of_a_compacted_topic_keeps_its_tombstones(spark: SparkSession, store: jjq.Store) -> None:
+    topic = store.create_topic("t", cleanup_policy="compact")
+    for key, value in [("a", b"DE"), ("b", b"DE"), ("c", b"DE"), ("d", b"US"), ("b", None), ("c", b"FR")]:
+        topic.push(value, key=key)
+    replay.main(["--store", str(store.path), "--topic", "t", "--output", "copy", "--where", "value = 'DE'"], spark)
+    assert read(store, "copy", latest_by_key=True, metadata=["_key"])["_key"].to_pylist() == [b"a"]
+
+
 def test_replay_rejects_bad_flags_without_creating_a_topic(spark: SparkSession, store: jjq.Store) -> None:
     store.create_topic("t")
     store.create_topic("typed", schema=pa.schema([("n", pa.int32())]))

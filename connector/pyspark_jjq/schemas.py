@@ -142,3 +142,13 @@ def _children(kind: pa.DataType) -> dict[str, pa.Field]:
     if pa.types.is_struct(kind):
         return {each.name.lower(): each for each in kind}
     return {"": kind.field(0)} if kind.num_fields else {}
+
+
+def inexact_type(field: pa.Field) -> str | None:
+    """Describe a type, at any depth of a field, whose equal values can have different bytes."""
+    details = _details(field)
+    if details.get("collation", "UTF8_BINARY") != "UTF8_BINARY":
+        return f"the collation {details['collation']}"
+    if details.get("type") == "variant":
+        return "the type variant"
+    return next(filter(None, map(inexact_type, _children(field.type).values())), None)

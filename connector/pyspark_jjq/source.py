@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from pyspark.sql.datasource import DataSource
@@ -77,13 +78,17 @@ class DefaultSource(DataSource):
         from pyspark_jjq.tables import to_read
 
         options = self._parsed(to_read(self.options, schema))
-        if options.latest_by_key:
-            raise InvalidArgument(
-                "latestByKey is for batch reads, because a stream returns every change; remove the option, or use "
-                "spark.read. To join a stream with the current table, also set liveRead on that batch read",
-                option="latestByKey",
-            )
         topics = open_topics(options.path, options.selection)
+        if options.latest_by_key:
+            # Spark asks for the schema without saying that it is for a stream, so it cannot gain `_deleted` by itself.
+            if any(topic.key for topic in topics) and "_deleted" not in map(str.lower, schema.names):
+                raise InvalidArgument(
+                    "on a stream, latestByKey gives each key's last change in a micro-batch, which can be a delete; "
+                    "set includeDeletes to get the column _deleted. To join a stream with the current table, use "
+                    "spark.read with latestByKey and liveRead",
+                    option="latestByKey",
+                )
+            options = replace(options, include_deletes=True)
         rows = Rows.of(topics, schema, options, inferred=self._inferred)
         if not versions.ADMISSION_CONTROL:
             return LegacyStreamReader(options, rows, topics)

@@ -4,6 +4,7 @@ import pyarrow as pa
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from pyspark.sql.types import StringType, StructField, StructType, VariantType
 
 import jjq
 from pyspark_jjq.tables import defined
@@ -196,3 +197,44 @@ def test_the_table_equals_the_last_complete_result(tmp_path_factory, steps):
                 assert table(store) == dict.fromkeys(result, str(batch_id))
         finally:
             readers.close_stores()
+
+
+def test_with_a_sequence_column_the_order_of_the_rows_does_not_matter(store):
+    source = sink(store, key="id", sequenceBy="VERSION", deleteColumn="gone")
+    micro_batch(source, [users(1, 2, name="new", version=[2, 2], gone=[False, True])])
+    micro_batch(sink(store), [users(1, 2, 3, name="late", version=[1, 1, 1])], 1)
+    assert (store.topic("t").config.sequence_by, table(store)) == ("version", {1: "new", 3: "late"})
+    with pytest.raises(jjq.SchemaMismatch):
+        micro_batch(sink(store), [users(1)], 2)
+    with pytest.raises(jjq.InvalidArgument):
+        micro_batch(sink(store), [users(1, version=[3])], 2, complete=True)
+
+
+@pytest.mark.embedded
+@pytest.mark.parametrize(
+    "options",
+    [{"sequenceBy": "name"}, {"sequenceBy": "absent", "key": "id"}, {"sequenceBy": "name", "topic": "unordered"}],
+)
+def test_an_unusable_sequence_column_is_refused(store, options):
+    store.create_topic("unordered", schema=SCHEMA, key="id")
+    with pytest.raises(jjq.InvalidArgument):
+        micro_batch(sink(store, **options), [users(1)])
+    assert [topic.name for topic in store.topics()] == ["unordered"]
+
+
+@pytest.mark.embedded
+@pytest.mark.parametrize(
+    ("kind", "option", "warnings"),
+    [
+        (StringType("UTF8_LCASE"), "key", 1),
+        (StringType("UTF8_LCASE"), "keyColumn", 1),
+        (StructType([StructField("part", StringType("UNICODE_CI"))]), "key", 1),
+        (VariantType(), "key", 1),
+        (StringType(), "key", 0),
+    ],
+)
+def test_a_key_that_spark_does_not_compare_as_bytes_gets_a_warning(store, caplog, kind, option, warnings):
+    schema = StructType([StructField("login", kind), StructField("note", StringType("UTF8_LCASE"))])
+    for _ in range(2):
+        sink(store, **{option: "login"}).writer(schema, False)
+    assert [record.args[0] for record in caplog.records if record.name == "jjq.spark"] == ["login"] * warnings

@@ -206,11 +206,49 @@ def test_deleted_is_an_ordinary_column_without_a_declared_key(store):
 
 
 @pytest.mark.embedded
-def test_streams_refuse_the_option(store):
+def test_a_stream_needs_the_column_that_marks_deletes(store):
     users(store)
     with pytest.raises(jjq.InvalidArgument) as raised:
         stream(store, latestByKey=True)
     assert raised.value.details["option"] == "latestByKey"
+
+
+@pytest.mark.parametrize("options", [{}, {"minPartitions": 5}, {"where": "_deleted OR name != 'a'"}])
+def test_a_stream_gives_the_last_change_of_each_key_in_a_micro_batch(store, options):
+    topic = users(store, partitions=2)
+    reader = stream(store, latestByKey=True, includeDeletes=True, startingOffsets="earliest", **options)
+    push(topic, "a", [1, 2, 3])
+    push(topic, "b", [1, 2, 3])
+    topic.delete(2)
+    end, first = advance(reader, reader.initialOffset())
+    topic.delete_many([1, 3])
+    push(topic, "c", [3])
+    found = [sorted(tuple(row.values()) for row in each) for each in (first, advance(reader, end)[1])]
+    assert found == [[(1, "b", False), (2, None, True), (3, "b", False)], [(1, None, True), (3, "c", False)]]
+    assert [row["_deleted"] for row in table(store, includeDeletes=True)] == [True, True, False]
+
+
+def test_a_stream_gives_the_change_with_the_highest_sequence(store):
+    topic = users(store, sequence_by="name")
+    topic.push_many(
+        [{"id": n, "name": name, "_deleted": name == "c"} for n, name in zip([1, 1, 2, 2], "bacb", strict=True)]
+    )
+    reader = stream(store, latestByKey=True, includeDeletes=True, startingOffsets="earliest")
+    found = advance(reader, reader.initialOffset())[1]
+    assert [tuple(row.values()) for row in found] == [(1, "b", False), (2, "c", True)]
+
+
+def test_a_stream_of_undeclared_keys_keeps_tombstones_and_stops_at_a_moved_key(store):
+    topic = store.create_topic("t", partitions=2)
+    for value in (b"a", None):
+        topic.push(value, key="k", partition=0)
+    reader = stream(store, latestByKey=True, startingOffsets="earliest")
+    end, found = advance(reader, reader.initialOffset())
+    assert [(row["key"], row["value"]) for row in found] == [(b"k", None)]
+    for partition in (0, 1):
+        topic.push(b"b", key="k", partition=partition)
+    with pytest.raises(jjq.KeyMoved):
+        advance(reader, end)
 
 
 def test_plain_reads_always_show_deletes(store):

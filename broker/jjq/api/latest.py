@@ -173,13 +173,14 @@ def read_latest(
     *,
     candidates: Sequence[Slice] | None = None,
     skip_keyless: bool = False,
+    keep_deletes: bool = False,
     target_bytes: int = BATCH_BYTES,
 ) -> Iterator[pa.RecordBatch]:
     """The surviving rows of each partition's slices in offset order, with the `user` columns followed by `metadata`.
 
     `slices` must not be pruned by a filter, or older rows would take the place of the pruned ones. `candidates` may
     be: only the survivors in those slices are read. A record without a key raises InvalidArgument, or is left out with
-    a warning if `skip_keyless` is set.
+    a warning if `skip_keyless` is set. With `keep_deletes`, the result is each key's last change.
     """
     column, columns = _integer_key(topic), _with_marker(topic, user)
     for field in filter(None, (column, _sequence(topic))):
@@ -193,7 +194,7 @@ def read_latest(
             count = counted(sum(keyless), "record")
             _log.warning("skipped %s without a key in partition %d of topic %r", count, partition, topic.name)
         if len(offsets):
-            rows = _rows_at(topic, offsets.sort(), wanted.get(partition, ()), read_own, user, metadata)
+            rows = _rows_at(topic, offsets.sort(), wanted.get(partition, ()), read_own, user, metadata, keep_deletes)
             yield from rebatch(rows, target_bytes)
 
 
@@ -322,9 +323,15 @@ def _deduplicated(held: Sequence[Changes]) -> Changes:
 
 
 def _rows_at(
-    topic: TopicState, offsets: pa.Array, slices: Sequence[Slice], read: Read, user: pa.Schema, metadata: Sequence[str]
+    topic: TopicState,
+    offsets: pa.Array,
+    slices: Sequence[Slice],
+    read: Read,
+    user: pa.Schema,
+    metadata: Sequence[str],
+    keep_deletes: bool = False,
 ) -> Iterator[pa.RecordBatch]:
-    """The rows at the sorted `offsets`, without the deletes."""
+    """The rows at the sorted `offsets`, by default without the deletes."""
     numbers = _numbers(offsets)
 
     def between(start: int, end: int) -> tuple[int, int]:
@@ -342,8 +349,8 @@ def _rows_at(
         here = offsets[first:last]
         rows = batch.take(pc.subtract(here, own[0])) if end - start == len(own) else batch.filter(pc.is_in(own, here))
         if topic.key:
-            if (deleted := rows.column(DELETED)).true_count:
+            if not keep_deletes and (deleted := rows.column(DELETED)).true_count:
                 rows = rows.filter(pc.invert(deleted))
-        elif topic.schema is None and (values := rows.column(RAW.names[0])).null_count:
+        elif topic.schema is None and not keep_deletes and (values := rows.column(RAW.names[0])).null_count:
             rows = rows.filter(values.is_valid())
         yield rows.select(names)

@@ -96,7 +96,8 @@ SOURCE_OPTIONS = (
     Option("minPartitions", "-", "minimum tasks per batch; the default follows the size of the data"),
     Option("maxRecordsPerPartition", "-", "maximum rows per task"),
     Option("where", "-", "a SQL predicate that skips files and filters rows before they reach Spark"),
-    Option("latestByKey", "false", "batch reads: only the latest record of each key, without deleted keys"),
+    Option("latestByKey", "false", "only the latest record of each key; in a stream, of each micro-batch"),
+    Option("includeDeletes", "false", "with latestByKey: also return a key's latest record if it is a delete"),
     Option("liveRead", "false", "batch reads: every use of the DataFrame, as in a stream's join, sees current records"),
     Option("failOnNewColumns", "false", "streams: stop, rather than warn, if a topic has a column that is not read"),
     Option("pushDownPredicate", "false", "batch reads: use filters to skip data; see docs/guides/spark.md before use"),
@@ -117,6 +118,7 @@ SINK_OPTIONS = (
     Option("partitions", "1", "the partition count of a new topic; an existing topic must match it"),
     Option("mergeSchema", "false", "add the DataFrame's extra columns and fields to the topic, and widen types"),
     Option("key", "-", "the key columns of a new keyed topic, separated by commas; an existing topic must match"),
+    Option("sequenceBy", "-", "the column whose highest value wins among the records of a key, in a new keyed topic"),
     Option("deleteColumn", "-", "the boolean column that marks a row as the delete of its key"),
     Option("keyColumn", "-", "for topics with a schema: the column that is the key and chooses the partition"),
     Option("timestampColumn", "-", "the timestamp column that supplies the record time"),
@@ -200,6 +202,7 @@ class SourceOptions:
     async_progress: bool = False
     where: str | None = None
     latest_by_key: bool = False
+    include_deletes: bool = False
     live_read: bool = False
     fail_on_new_columns: bool = False
     push_down_predicate: bool = False
@@ -217,6 +220,7 @@ class SinkOptions:
     partitions: int | None = None
     key: tuple[str, ...] | None = None
     delete_column: str | None = None
+    sequence_by: str | None = None
     key_column: str | None = None
     timestamp_column: str | None = None
     settings: Mapping[str, Any] = field(default_factory=dict)  # of a new topic
@@ -253,6 +257,7 @@ def parse_source(options: Mapping[str, str]) -> SourceOptions:
         include_headers=_bool(given, "includeHeaders", False),
         where=given.get("where"),
         latest_by_key=_bool(given, "latestByKey", False),
+        include_deletes=_bool(given, "includeDeletes", False),
         live_read=_bool(given, "liveRead", False),
         fail_on_new_columns=_bool(given, "failOnNewColumns", False),
         push_down_predicate=_bool(given, "pushDownPredicate", False),
@@ -281,6 +286,7 @@ def parse_sink(options: Mapping[str, str]) -> SinkOptions:
         partitions=_positive(given, "partitions", MAX_PARTITIONS),
         key=names_in(given, "key"),
         delete_column=given.get("deletecolumn"),
+        sequence_by=given.get("sequenceby"),
         key_column=given.get("keycolumn"),
         timestamp_column=given.get("timestampcolumn"),
         settings=_topic_settings(given),

@@ -83,6 +83,21 @@ def input_partitions(options: SourceOptions, slices: Sequence[Sequence[Slice]]) 
     return [SlicePartition(each, topics) for each in created]
 
 
+def last_change_partitions(
+    options: SourceOptions, history: Sequence[Sequence[Slice]], matching: Sequence[Sequence[Slice]]
+) -> list[InputPartition]:
+    """Pack a micro-batch into tasks that return each key's last change, if that is in the `matching` slices."""
+    topics, created = _definitions(options, matching), latest.table_tasks(options, history, matching, _open_bytes)
+    return [SlicePartition(slices, topics, candidates) for slices, candidates in created]
+
+
+def check_keys_stay(options: SourceOptions, policy: ranges.LossPolicy, view: TopicView, slices: list[Slice]) -> None:
+    """Raise KeyMoved if an undeclared key has changes in two partitions, so that neither is the last."""
+    store = open_store(options.path)
+    with contextlib.suppress(TopicDeleted):  # the tasks report it
+        check_placement(store.topic_by_id(view.id), slices, functools.partial(_read_surviving, store, policy))
+
+
 def _definitions(options: SourceOptions, slices: Sequence[Sequence[Slice]]) -> dict[str, Any]:
     """With the definitions of a shared store's topics, a task can read objects without a connection."""
     topics = {}
@@ -141,6 +156,7 @@ def _read_topic(
             converter.metadata,
             candidates=[each for each in task.candidates if each.topic_id == topic.id],
             skip_keyless=not policy.fail,
+            keep_deletes=options.include_deletes,
             target_bytes=SEALED_BATCH_BYTES,
         )
     else:

@@ -71,7 +71,7 @@ def spark_schema(topics: Sequence[Topic], options: SourceOptions) -> StructType:
     else:
         names = options.columns or tuple(name for name in available if name not in METADATA_TYPES)
         wanted = (*options.metadata, *(("_headers",) if options.include_headers else ()))
-        if not options.latest_by_key and any(topic.key for topic in topics):
+        if _has_deletes(options) and any(topic.key for topic in topics):
             wanted = (next(name for name in available if name.lower() == DELETED), *wanted)
         elif not options.columns and not any(DELETED in _data_columns(topic) for topic in topics):
             names = tuple(name for name in names if name != DELETED)
@@ -82,6 +82,10 @@ def spark_schema(topics: Sequence[Topic], options: SourceOptions) -> StructType:
     if topics:
         _where(options, available)  # fail at load() rather than at the first action
     return StructType([available[name] for name in (*names, *added)])
+
+
+def _has_deletes(options: SourceOptions) -> bool:
+    return options.include_deletes or not options.latest_by_key
 
 
 def _data_columns(topic: Topic) -> set[str]:
@@ -162,7 +166,7 @@ class Rows:
     arrow_schema: pa.Schema  # `schema` in the types that Spark requires, then the columns that only `where` reads
     where: Predicate | None
     kafka: bool  # the rows of topics without a schema
-    latest: bool = False  # only the latest record of each key
+    latest: bool = False  # only the current row of each key, and no deletes
     inferred: bool = False  # the schema came from the topics, not from the user or a table
 
     @classmethod
@@ -201,14 +205,14 @@ class Rows:
             kafka = all(field.dataType == KAFKA_TYPES.get(field.name) for field in schema.fields)
             if not kafka:
                 available = {name: StructField(name, kind) for name, kind in METADATA_TYPES.items()}
-        marked = any(topic.key for topic in topics) and not options.latest_by_key
+        marked = any(topic.key for topic in topics) and _has_deletes(options)
         implied = [name for name in names if marked and name.lower() == DELETED]
         _check_options(names, options, "headers" if kafka else "_headers", implied)
         available = ChainMap({field.name: field for field in schema}, available)  # type: ignore[arg-type]
         where = _where(options, available)
         hidden = sorted({path[0] for path in paths(where)} - set(names)) if where else []
         arrow = pa.schema([(name, versions.arrow_type(available[name].dataType)) for name in (*names, *hidden)])
-        rows = cls(schema, arrow, where, kafka, options.latest_by_key, inferred)
+        rows = cls(schema, arrow, where, kafka, not _has_deletes(options), inferred)
         for topic in () if pruned else topics:
             rows._check_deletes(topic)
         return rows

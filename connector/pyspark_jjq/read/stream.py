@@ -21,7 +21,7 @@ from pyspark_jjq.read.idle_wait import IdleWait
 from pyspark_jjq.read.new_columns import NewColumns
 from pyspark_jjq.read.offsets import INITIAL, Offsets, Position, TopicPositions
 from pyspark_jjq.read.progress import CheckpointTracker, Follower
-from pyspark_jjq.read.reader import input_partitions, prune_slices, read_slices
+from pyspark_jjq.read.reader import check_keys_stay, input_partitions, last_change_partitions, prune_slices, read_slices
 from pyspark_jjq.read.rows import Rows
 from pyspark_jjq.stores import (
     TopicView,
@@ -354,6 +354,7 @@ class BaseStreamReader(DataSourceStreamReader):
             if (name in end.since or start.topics.get(name) != last) and not last.gone
         }
         views = snapshot_named(self.options.path, list(changed))
+        history: list[list[Slice]] = []
         slices: list[list[Slice]] = []
         for name, last in changed.items():
             view = views.get(name)
@@ -376,9 +377,15 @@ class BaseStreamReader(DataSourceStreamReader):
                 if p not in fewer
             }
             wanted = {p: (since, at) for p, (since, at) in between.items() if since != at}
-            slices += prune_slices(self.options, self.rows, view, ranges.plan_all(view, wanted, self.policy).values())
+            planned = list(ranges.plan_all(view, wanted, self.policy).values())
+            if self.options.latest_by_key:
+                check_keys_stay(self.options, self.policy, view, [piece for each in planned for piece in each])
+            history += planned
+            slices += prune_slices(self.options, self.rows, view, planned)
         release_readers(views.values())
         self._new_columns.check(piece for each in slices for piece in each)
+        if self.options.latest_by_key:
+            return last_change_partitions(self.options, history, slices)
         return input_partitions(self.options, slices)
 
     def read(self, partition: InputPartition) -> Iterator[pa.RecordBatch]:

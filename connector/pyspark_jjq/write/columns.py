@@ -113,6 +113,22 @@ def check_declared_key(options: SinkOptions, key: Sequence[str], names: Sequence
         raise InvalidArgument(f"deleteColumn names {options.delete_column!r}, but {subject}; use another column")
 
 
+def check_sequence(options: SinkOptions, sequence: str | None, names: Sequence[str]) -> None:
+    """Check a write of the columns `names` to an existing topic with this `sequence_by`."""
+    subject = f"topic {options.topic!r} has " + (
+        f"the sequence column {sequence}" if sequence else "no sequence column"
+    )
+    if options.sequence_by is not None and (
+        sequence is None or match_names([options.sequence_by], [sequence]) != [sequence]
+    ):
+        raise InvalidArgument(
+            f"sequenceBy is {options.sequence_by!r}, but {subject}, which cannot change; remove the option or write "
+            "to a new topic"
+        )
+    if sequence is not None and sequence not in match_names(names, [sequence]):
+        raise SchemaMismatch(f"{subject}, but the DataFrame lacks it; every row and delete needs a value in it")
+
+
 def check_kafka_columns(schema: StructType) -> None:
     types: dict[str, DataType] = {field.name: field.dataType for field in schema.fields}
     if "value" not in types:

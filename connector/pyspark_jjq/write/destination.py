@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import abc
 import logging
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import KW_ONLY, dataclass, field, replace
 from datetime import UTC, datetime
 from functools import cache, cached_property
@@ -21,13 +21,14 @@ from jjq.integration import (
     check_schema,
     conform,
     declare,
+    declare_sequence,
     describe_unknown_columns,
     match_names,
     merge_schemas,
 )
 from jjq.integration import compute as pc
 from pyspark_jjq.options.parse import TOPIC_SETTINGS, SinkOptions, warn_ignored
-from pyspark_jjq.schemas import check_details, topic_schema
+from pyspark_jjq.schemas import check_details, inexact_type, topic_schema
 from pyspark_jjq.stores import DriverPath, find_topic, open_store
 from pyspark_jjq.write.columns import (
     check_case,
@@ -35,6 +36,7 @@ from pyspark_jjq.write.columns import (
     check_kafka_columns,
     check_key,
     check_names,
+    check_sequence,
     delete_column,
     looks_like_kafka,
     timestamp_column,
@@ -64,6 +66,11 @@ def destination(options: SinkOptions, schema: StructType, *, streaming: bool, co
     if options.delete_column is not None:
         options = replace(options, delete_column=delete_column(options.delete_column, schema))
     target = _destination(options, schema, streaming)
+    if complete and target.options.sequence_by is not None:
+        raise InvalidArgument(
+            f"complete mode cannot replace the table of topic {options.topic!r}, because rows with a higher "
+            f"{target.options.sequence_by} would stay; write to a topic without sequenceBy, or use update mode"
+        )
     if target.new and not streaming:
         target.create()
     return replace(target, driver_path=DriverPath.of(options.path), replaces_table=complete and bool(target.key))
@@ -93,6 +100,8 @@ def _destination(options: SinkOptions, schema: StructType, streaming: bool) -> D
     _check_partitions(topic, options.partitions, streaming or options.batch_id is not None)
     _check_producer_time(topic, options)
     check_declared_key(options, topic.key or (), schema.names)
+    check_sequence(options, topic.config.sequence_by, schema.names)
+    options = replace(options, sequence_by=topic.config.sequence_by)
     if topic.schema is None:
         ignored = "timestamp" in schema.fieldNames() and topic.config.timestamps == "broker"
         target = replace(_kafka_rows(options, schema, f"topic {topic.name!r}"), ignores_timestamps=ignored)
@@ -160,6 +169,8 @@ def _kafka_rows(options: SinkOptions, schema: StructType, subject: str, *, new: 
 def _new_topic(options: SinkOptions, schema: StructType, name: str) -> Destination:
     """Validate a write to a topic that must be created first."""
     check_name(name, "topic")
+    if options.sequence_by is not None and options.key is None:
+        raise InvalidArgument('sequenceBy orders the changes of a key; also set .option("key", "id")')
     if options.key is None and looks_like_kafka(_without(schema, options.delete_column)):
         return _kafka_rows(options, schema, f"topic {name!r}, created from Kafka's columns,", new=True)
     check_names(schema.fieldNames())
@@ -169,6 +180,8 @@ def _new_topic(options: SinkOptions, schema: StructType, name: str) -> Destinati
     columns = check_schema(topic_schema(schema))
     check_key(options, columns)
     columns, key = (columns, ()) if options.key is None else declare(columns, options.key)
+    if options.sequence_by is not None:
+        options = replace(options, sequence_by=declare_sequence(columns, key, options.sequence_by))
     return SchemaRows(options, schema, columns, new=True, key=key)
 
 
@@ -184,7 +197,7 @@ def _check_partitions(topic: Topic, wanted: int | None, streaming: bool) -> None
 
 def _check_kafka_rows(options: SinkOptions, schema: StructType, why: str) -> None:
     check_kafka_columns(_without(schema, options.timestamp_column, options.delete_column))
-    for option, value in (("keyColumn", options.key_column), ("key", options.key)):
+    for option, value in (("keyColumn", options.key_column), ("key", options.key), ("sequenceBy", options.sequence_by)):
         if value is not None:
             raise InvalidArgument(f"{option} is for topics with a schema: {why}; remove the option")
     if options.delete_column is not None and "key" not in schema.names:
@@ -250,12 +263,22 @@ class Destination(abc.ABC):
     ignored_settings: str = ""  # the options for a new topic that differ from the existing one
 
     def warn(self) -> None:
-        """Logs what the write will ignore. Called on the driver, where the user sees it."""
+        """Logs what the write will ignore, such as a key's collation. Called on the driver, where the user sees it."""
         warn_ignored(self.options.ignored)
         if self.ignored_settings:
             _warn_settings_ignored(self.options.path, self.options.topic, self.ignored_settings)
         if self.ignores_timestamps:
             _warn_timestamps_ignored(self.options.path, self.options.topic)
+        for schema in (topic_schema(self.schema), self.wanted or pa.schema([])):
+            for name in match_names(self._key_columns(), schema.names):
+                if name in schema.names and (kind := inexact_type(schema.field(name))):
+                    _warn_key_is_bytes(self.options.path, self.options.topic, name, kind)
+
+    def _key_columns(self) -> Sequence[str]:
+        """The columns that give each record its key."""
+        if self.wanted is None:
+            return ["key"]
+        return self.key or ([self.options.key_column] if self.options.key_column else [])
 
     def check_visible(self) -> None:
         """Raise StoreNotFound unless this task sees the driver's store. Tasks call this first."""
@@ -279,6 +302,8 @@ class Destination(abc.ABC):
         settings: dict[str, Any] = {"timestamps": "producer"} if self._time_column else {}
         if self.key:
             settings["key"] = self.key
+        if self.options.sequence_by is not None:
+            settings["sequence_by"] = self.options.sequence_by
         return store.create_topic(
             name,
             partitions=self.options.partitions,
@@ -335,8 +360,7 @@ class SchemaRows(Destination):
     """A topic with a schema. Columns are matched by name, and missing ones are null."""
 
     def _routing_columns(self, batch: pa.RecordBatch) -> list[pa.Array]:
-        names = self.key or ([self.options.key_column] if self.options.key_column else [])
-        return [batch.column(name) for name in match_names(names, batch.schema.names)]
+        return [batch.column(name) for name in match_names(self._key_columns(), batch.schema.names)]
 
     def write(self, staging: Staging, batch: pa.RecordBatch, task: int) -> None:
         assert self.options.topic is not None
@@ -430,6 +454,16 @@ class KafkaRows(Destination):
 @cache
 def _warn_settings_ignored(path: str, topic: str, options: str) -> None:
     log.warning("topic %r already exists and keeps its own %s; use `jjq topic alter` to change it", topic, options)
+
+
+@cache
+def _warn_key_is_bytes(path: str, topic: str | None, column: str, kind: str) -> None:
+    log.warning(
+        "key column %r has %s, but keys are compared as bytes, so values that are equal in Spark can be different "
+        "keys; write a normalised key instead, such as lower(name) or a field cast to string, without a collation",
+        column,
+        kind,
+    )
 
 
 @cache

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, fields, replace
 from datetime import timedelta
@@ -53,6 +54,8 @@ class TopicConfig:
     ephemeral: the topic is never synced, and is deleted when its last holder leaves or the machine reboots.
     max_records, when_full: the approximate capacity of an ephemeral topic (default 10,000), and its policy when
         full: `drop_oldest`, `drop_newest` or `refuse`. Dropped records are counted.
+    kafka_settings: the names and values that Kafka's clients gave, kept to be reported back to them. A change takes a
+        mapping, in which None removes a name. It applies nothing.
     boot_id: the boot that an ephemeral topic belongs to, set by the store.
     """
 
@@ -78,6 +81,7 @@ class TopicConfig:
     key: tuple[str, ...] | None = None
     cleanup_policy: str = "delete"
     sequence_by: str | None = None
+    kafka_settings: tuple[tuple[str, str], ...] = ()
 
     def __post_init__(self) -> None:
         if self.key is not None:
@@ -88,6 +92,7 @@ class TopicConfig:
                 if self.key
                 else "sequence_by orders the changes of a key, so the topic needs a key too"
             )
+        object.__setattr__(self, "kafka_settings", _text_pairs("kafka_settings", self.kafka_settings))
         _one_of("sync", self.sync, SYNC_MODES)
         _one_of("timestamps", self.timestamps, TIMESTAMPS)
         _one_of("compression", self.compression, COMPRESSIONS)
@@ -142,7 +147,10 @@ class TopicConfig:
 
         `beside` lists the caller's other argument names, as further suggestions for an unknown setting.
         """
-        return replace(self, **normalise(settings, beside))
+        values = normalise(settings, beside)
+        if isinstance(given := values.get("kafka_settings"), Mapping):  # so that concurrent changes keep each other's
+            values["kafka_settings"] = dict(self.kafka_settings) | dict(given)
+        return replace(self, **values)
 
 
 _DURATIONS = {"segment_age": "segment_age_us", "retention": "retention_us", "local_retention": "local_retention_us"}
@@ -208,6 +216,15 @@ def _key_columns(value: object) -> tuple[str, ...]:
     if not isinstance(names, (list, tuple)) or not names or not all(isinstance(each, str) for each in names):
         raise InvalidArgument(f"key must be a column name or a list of them, not {short_repr(value)}")
     return tuple(names)
+
+
+def _text_pairs(name: str, value: Any) -> tuple[tuple[str, str], ...]:
+    """JSON supplies a list of lists."""
+    with contextlib.suppress(TypeError, ValueError):
+        pairs = [(key, text) for key, text in dict(value).items() if text is not None]
+        if all(isinstance(each, str) for pair in pairs for each in pair):
+            return tuple(sorted(pairs))
+    raise InvalidArgument(f"{name} must map names to text, not {short_repr(value)}")
 
 
 def _names(name: str, value: object) -> tuple[str, ...]:

@@ -18,7 +18,7 @@ from jjq.api.subscriber import Subscriber
 from jjq.api.topic import Topic
 from jjq.api.topic_log import TopicReader
 from jjq.errors import JjqError, TopicExists, TopicNotFound
-from jjq.model import Commit, ObjectInfo, Place, Record, Slice, StagedFile, TopicOffsets, WriterInfo
+from jjq.model import EPHEMERAL, Commit, ObjectInfo, Place, Record, Slice, StagedFile, TopicOffsets, WriterInfo
 from jjq.reports import BrokerInfo, MaintenanceReport, Progress, VerifyReport
 
 
@@ -27,6 +27,7 @@ class Backend(Protocol):
 
     state: StoreState
     create_topics: bool
+    default_partitions: int = 1  # of a topic created on first use, unless it is ephemeral
 
     def close(self) -> None: ...
     def create_topic(
@@ -94,14 +95,15 @@ class Backend(Protocol):
         except TopicNotFound:
             if not self.create_topics or self.state.read_only:
                 raise
+        partitions = 1 if settings.get("ephemeral") or name.endswith(EPHEMERAL) else self.default_partitions
         try:
-            use(DryRunTopic(name))
+            use(DryRunTopic(name, partitions))
         except JjqError:
             with contextlib.suppress(TopicNotFound):
                 return self.topic(name)  # created meanwhile, possibly with settings that allow this use
             raise
         while True:  # other processes may create and delete the topic at any time
             with contextlib.suppress(TopicExists):
-                return self.create_topic(name, None, None, False, settings)
+                return self.create_topic(name, partitions, None, False, settings)
             with contextlib.suppress(TopicNotFound):
                 return self.topic(name)

@@ -20,8 +20,9 @@ from jjq.start import Edge, offset_of, parse_for
 class DryRunTopic(Topic):
     """An empty topic with default settings. It checks pushes and start positions, and stores nothing."""
 
-    def __init__(self, name: str) -> None:
-        super().__init__(cast(TopicLog, _EmptyLog()), TopicRow("", name, 1, TopicConfig().to_dict(), 1, now_us(), None))
+    def __init__(self, name: str, partitions: int = 1) -> None:
+        row = TopicRow("", name, partitions, TopicConfig().to_dict(), 1, now_us(), None)
+        super().__init__(cast(TopicLog, _EmptyLog()), row)
         self._plain_bytes = -1  # disables the fast path
 
     def refresh(self) -> None:
@@ -62,8 +63,11 @@ class _EmptyLog:
         return push(**record._asdict())
 
     def offsets(self, topic: TopicState) -> list[PartitionOffsets]:
-        return [PartitionOffsets(0, 0, 0, 0)]
+        return [PartitionOffsets(each, 0, 0, 0) for each in range(topic.partitions)]
 
     def resolve(self, topic: TopicState, position: Any, end: bool, _: object, closed: bool) -> dict[int, int]:
-        parsed = parse_for(position, 1, "end" if end else "start").get(0, Edge.EARLIEST)
-        return {0: offset_of(parsed, self.offsets(topic)[0], topic.name, lambda _: None, closed)}
+        parsed = parse_for(position, topic.partitions, "end" if end else "start")
+        return {
+            partition: offset_of(parsed.get(partition, Edge.EARLIEST), bounds, topic.name, lambda _: None, closed)
+            for partition, bounds in enumerate(self.offsets(topic))
+        }

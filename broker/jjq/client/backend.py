@@ -48,7 +48,7 @@ class Client(Backend):
     def __init__(self, connection: Connection) -> None:
         self.connection = connection
         self.state = self._session = Session(connection)
-        self.create_topics = self._session.create_topics
+        self.create_topics, self.default_partitions = self._session.create_topics, self._session.default_partitions
 
     def close(self) -> None:
         self._session.close()

@@ -30,6 +30,7 @@ class Session:
             )
         self.id = self.identity = str(hello["store"])
         self.read_only, self.create_topics = bool(hello["read_only"]), bool(hello["create_topics"])
+        self.default_partitions = int(hello.get("default_partitions", 1))
         self.append_bytes: int = min(TopicLog.append_bytes, hello["max_request_bytes"])
         self.takes_parts = bool(hello.get("parts"))  # whether one append can go to several partitions
         self.direct = DirectReader()

@@ -17,6 +17,7 @@ from typing import Any
 from jjq.base.checks import MAX_INT, between, check_int, reject_tilde, short_repr, size
 from jjq.base.suggestions import meant
 from jjq.base.urls import is_database_url, without_password
+from jjq.config import MAX_PARTITIONS
 from jjq.directory import layout
 from jjq.directory.root import directory_of
 from jjq.errors import InvalidArgument
@@ -44,6 +45,7 @@ class ServerSettings(ProtocolSettings):
     )
     data: str | None = setting(None, "Object storage URL for a new store in PostgreSQL")
     auto_create: bool = setting(True, "Create topics on first use")
+    default_partitions: int = setting(1, "Partitions of a topic created on first use, as Kafka's num.partitions")
     host: str = setting("127.0.0.1", "Listen address; 0.0.0.0 for all interfaces")
     advertise_host: str | None = setting(None, "Name under which clients of a cluster reach this broker")
     tls_cert: Path | None = setting(None, "PEM certificate chain for all ports")
@@ -80,6 +82,7 @@ class ServerSettings(ProtocolSettings):
             raise InvalidArgument(
                 f"advertise_host must be a name or address without a port, not {short_repr(self.advertise_host)}"
             )
+        check_int(self.default_partitions, "default_partitions", 1, MAX_PARTITIONS)
         check_int(self.cache_bytes, "cache_bytes")
         check_int(self.hot_bytes, "hot_bytes")
         check_int(self.events_segment_bytes, "events_segment_bytes", 4096, 1 << 40)
@@ -108,6 +111,10 @@ class ServerSettings(ProtocolSettings):
     @property
     def tls(self) -> bool:
         return self.tls_cert is not None
+
+    @property
+    def is_shared(self) -> bool:
+        return is_database_url(self.store)
 
     @property
     def advertised_host(self) -> str:
@@ -141,7 +148,7 @@ class ServerSettings(ProtocolSettings):
         return without_password(self.store) if is_database_url(self.store) else str(Path(self.store).absolute())
 
 
-_LISTED_FIRST = ("store", "data", "auto_create", "host")
+_LISTED_FIRST = ("store", "data", "auto_create", "default_partitions", "host")
 FIELDS = {
     field.name: field
     for field in sorted(dataclasses.fields(ServerSettings), key=lambda each: each.name not in _LISTED_FIRST)

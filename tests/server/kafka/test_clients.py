@@ -126,14 +126,14 @@ def test_topic_administration(each_broker):
 
     assert create("compacted", cleanup_policy="compact") is None
     assert configs("compacted")["cleanup.policy"] == "compact"
-    assert alter("compacted", "retention.ms", "1000") == KafkaError.INVALID_CONFIG
+    assert alter("compacted", "retention.ms", "1000") is store.topic("compacted").config.retention_us is None
     assert create("t") == KafkaError.TOPIC_ALREADY_EXISTS
     assert create("a b") == KafkaError.TOPIC_EXCEPTION
     assert create("u", 1025) == KafkaError.INVALID_PARTITIONS
     assert create("u", retention_ms="soon") == create("u", no_such="1") == KafkaError.INVALID_CONFIG
     unlimited = {"max_message_bytes": str(2**31 - 1), "max_compaction_lag_ms": str(2**63 - 1)}
     assert create("u", validate_only=True, **unlimited) is None
-    assert create("u", max_compaction_lag_ms="1000") == KafkaError.INVALID_CONFIG
+    assert create("u", max_compaction_lag_ms="0") == KafkaError.INVALID_CONFIG
     assert [outcome(admin.delete_topics(["t"])) for _ in range(2)] == [None, KafkaError.UNKNOWN_TOPIC_OR_PART]
     assert [each.name for each in store.topics()] == ["compacted"]
 

@@ -199,6 +199,7 @@ def hello(call: Call) -> dict[str, Any]:
         "store": call.store.id,
         "read_only": call.store.read_only,
         "create_topics": call.store.create_topics,
+        "default_partitions": call.state.settings.default_partitions,
         "cold": True,
         "parts": call.state.cluster is not None,
         "now_us": store_time_us(call.store),
@@ -254,7 +255,8 @@ def create_topic(
 ) -> dict[str, Any]:
     """Create a topic. With auto_create, write permission is enough for default settings."""
     given = named_values(settings, "settings")
-    plain = partitions in (None, 1) and schema is None and given.keys() <= {"ephemeral"}
+    usual = (None, 1, call.state.settings.default_partitions)
+    plain = partitions in usual and schema is None and given.keys() <= {"ephemeral"}
     call.caller.authorize("push" if plain and call.store.create_topics else "topic.create", name)
     created = call.store.create_topic(
         name, partitions=partitions, schema=wire.unpack_schema(schema), exist_ok=exist_ok, **given

@@ -99,7 +99,7 @@ _api("DeleteTopics", 20, (0, 3),
 _api("CreatePartitions", 37, (0, 1),
     request="topics:[name:string count:int32 assignments?:[broker_ids:[]int32]] timeout_ms:int32 validate_only:bool",
     response="throttle_time_ms:int32 results:[name:string error_code:int16 error_message?:string=null]")
-_api("DescribeConfigs", 32, (1, 2),
+_api("DescribeConfigs", 32, (0, 2),
     request="""resources:[resource_type:int8 resource_name:string configuration_keys?:[]string]
         include_synonyms@1:bool""",
     response="""throttle_time_ms:int32
@@ -112,6 +112,14 @@ _api("IncrementalAlterConfigs", 44, (0, 0),
     request="""resources:[resource_type:int8 resource_name:string
         configs:[name:string config_operation:int8 value?:string]] validate_only:bool""",
     response=_ALTERED)
+_api("AlterConfigs", 33, (0, 1),
+    request="""resources:[resource_type:int8 resource_name:string configs:[name:string value?:string]]
+        validate_only:bool""",
+    response=_ALTERED)
+_api("DescribeLogDirs", 35, (0, 2), flexible=2,
+    request="topics?:[topic:string partitions:[]int32]",
+    response="""throttle_time_ms:int32 results:[error_code:int16 log_dir:string
+        topics:[name:string partitions:[partition_index:int32 partition_size:int64 offset_lag:int64 is_future_key:bool]]]""")
 
 _api("FindCoordinator", 10, (0, 2),
     request="key:string key_type@1:int8",

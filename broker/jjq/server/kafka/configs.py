@@ -1,141 +1,264 @@
-"""Kafka's topic configuration, as jjq's topic settings."""
+"""Kafka's topic configuration, as jjq's topic settings.
+
+A topic keeps the values as they were given in `kafka_settings`, so that tools read back what they wrote. Those with an
+equivalent are also applied. If that equivalent is later changed in another way, its value is reported instead.
+"""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from datetime import timedelta
 from typing import Any, NamedTuple
 
 from jjq.base.checks import short_repr
+from jjq.base.suggestions import did_you_mean
 from jjq.config import MAX_RECORD_BYTES, TopicConfig
 from jjq.server.kafka.codes import Code, KafkaError
 
 # A Kafka producer supplies timestamps, and Kafka keeps them by default.
 DEFAULTS: dict[str, Any] = {"timestamps": "producer"}
+SET, DELETE, APPEND, SUBTRACT = range(4)
 _FOREVER_MS = 100 * 365 * 86_400_000  # programs write Long.MAX_VALUE for no limit
+_INT_MAX, _LONG_MAX = (1 << 31) - 1, (1 << 63) - 1
+_POLICY, _RETENTION, _FLUSH = "cleanup.policy", ("retention.ms", "retention.bytes"), ("flush.messages", "flush.ms")
+
+Parser = Callable[[str], Any]  # raises ValueError with what it expects
 
 
-class _Mapped(NamedTuple):
-    setting: str
-    parse: Callable[[str], Any]
-    show: Callable[[TopicConfig], object]
-    default: str
-
-
-def _integer(text: str) -> int:
-    if not re.fullmatch(r"-1|[0-9]{1,19}", text):
-        raise ValueError("an integer")
-    return int(text)
-
-
-def _limit(text: str) -> int | None:
-    return None if _integer(text) < 0 else max(int(text), 1)
-
-
-def _record_limit(text: str) -> int:
-    """Programs write Integer.MAX_VALUE for no limit."""
-    return min(_integer(text), MAX_RECORD_BYTES)
-
-
-def _duration(text: str) -> timedelta | None:
-    limit = _limit(text)
-    return None if limit is None or limit > _FOREVER_MS else timedelta(milliseconds=limit)
-
-
-def _milliseconds(us: int | None) -> int:
-    return -1 if us is None else max(us // 1000, 1)
-
-
-def _choice(**choices: Any) -> Callable[[str], Any]:
-    def parse(text: str) -> Any:
-        if text not in choices:
-            raise ValueError(f"one of {', '.join(choices)}")
-        return choices[text]
+def _integer(low: int, high: int = _LONG_MAX) -> Parser:
+    def parse(text: str) -> int:
+        if not (re.fullmatch(r"[-+]?[0-9]{1,19}", text) and low <= int(text) <= high):
+            raise ValueError(f"an integer from {low} to {high}")
+        return int(text)
 
     return parse
 
 
-def _policy(text: str) -> str:
-    """With both policies, retention applies."""
-    policies = {_choice(compact="compact", delete="delete")(each.strip()) for each in text.split(",")}
-    return "delete" if "delete" in policies else "compact"
+def _ratio(text: str) -> float:
+    if not (re.fullmatch(r"\+?([0-9]+\.?[0-9]*|\.[0-9]+)([eE][-+]?[0-9]+)?", text) and float(text) <= 1):
+        raise ValueError("a number from 0 to 1")
+    return float(text)
 
 
-_MAPPED = {
-    "cleanup.policy": _Mapped("cleanup_policy", _policy, lambda config: config.cleanup_policy, "delete"),
-    "retention.ms": _Mapped("retention", _duration, lambda config: _milliseconds(config.retention_us), "-1"),
-    "retention.bytes": _Mapped("retention_bytes", _limit, lambda config: config.retention_bytes or -1, "-1"),
-    "segment.ms": _Mapped("segment_age", _duration, lambda config: _milliseconds(config.roll_age_us), "-1"),
-    "segment.bytes": _Mapped("segment_bytes", _integer, lambda config: config.segment_bytes, str(64 << 20)),
-    "max.message.bytes": _Mapped(
-        "max_record_bytes", _record_limit, lambda config: config.max_record_bytes, str(64 << 20)
+def _matching(pattern: str, expected: str) -> Parser:
+    def parse(text: str) -> str:
+        if not re.fullmatch(pattern, text):
+            raise ValueError(expected)
+        return text
+
+    return parse
+
+
+def _choice(*choices: str) -> Parser:
+    return _matching("|".join(choices), f"one of {', '.join(choices)}")
+
+
+def _items(text: str) -> list[str]:
+    return [each.strip() for each in text.split(",")] if text.strip() else []
+
+
+def _policies(text: str) -> list[str]:
+    if not set(_items(text)) <= {"compact", "delete"}:
+        raise ValueError("a list of compact and delete")
+    return _items(text)
+
+
+def _replicas(text: str) -> list[str]:
+    if text != "*" and not all(re.fullmatch(r"([0-9]+:[0-9]+)?", each) for each in _items(text)):
+        raise ValueError("* or a list of PARTITION:BROKER")
+    return _items(text)
+
+
+def _size(value: int) -> int | None:
+    return None if value < 0 else max(value, 1)
+
+
+def _duration(milliseconds: int) -> timedelta | None:
+    return timedelta(milliseconds=max(milliseconds, 1)) if 0 <= milliseconds <= _FOREVER_MS else None
+
+
+def _milliseconds(us: int | None, unlimited: int = -1) -> int:
+    return unlimited if us is None else max(us // 1000, 1)
+
+
+class _Applied(NamedTuple):
+    setting: str
+    parse: Parser
+    convert: Callable[[Any], Any]
+    show: Callable[[TopicConfig], object]
+
+
+# Sealed segments have two codecs, and each of the others gets its nearest. `producer` means the store's default.
+_CODECS = {"uncompressed": None, "lz4": "lz4", "snappy": "lz4", "zstd": "zstd", "gzip": "zstd"}
+_APPLIED = {
+    _POLICY: _Applied(
+        "cleanup_policy",
+        _policies,
+        lambda policies: "compact" if set(policies) == {"compact"} else "delete",
+        lambda config: config.cleanup_policy,
     ),
-    "message.timestamp.type": _Mapped(
+    "retention.ms": _Applied("retention", _integer(-1), _duration, lambda config: _milliseconds(config.retention_us)),
+    "retention.bytes": _Applied(
+        "retention_bytes", _integer(-_LONG_MAX), _size, lambda config: config.retention_bytes or -1
+    ),
+    "local.retention.ms": _Applied(
+        "local_retention", _integer(-2), _duration, lambda config: _milliseconds(config.local_retention_us, -2)
+    ),
+    "local.retention.bytes": _Applied(
+        "local_retention_bytes",
+        _integer(-2),
+        lambda size: None if size < 0 else size,
+        lambda config: -2 if config.local_retention_bytes is None else config.local_retention_bytes,
+    ),
+    "segment.ms": _Applied("segment_age", _integer(-1), _duration, lambda config: _milliseconds(config.roll_age_us)),
+    "segment.bytes": _Applied(
+        "segment_bytes", _integer(14, 1 << 40), lambda size: max(size, 4096), lambda config: config.segment_bytes
+    ),
+    "max.message.bytes": _Applied(  # programs write Integer.MAX_VALUE for no limit
+        "max_record_bytes",
+        _integer(0),
+        lambda size: min(max(size, 1), MAX_RECORD_BYTES),
+        lambda config: config.max_record_bytes,
+    ),
+    "message.timestamp.type": _Applied(
         "timestamps",
-        _choice(CreateTime="producer", LogAppendTime="broker"),
+        _choice("CreateTime", "LogAppendTime"),
+        lambda kind: "producer" if kind == "CreateTime" else "broker",
         lambda config: "CreateTime" if config.timestamps == "producer" else "LogAppendTime",
-        "CreateTime",
     ),
-    "compression.type": _Mapped(  # sealed segments have two codecs; each of the others gets its nearest
-        "compression",
-        _choice(producer=None, uncompressed=None, lz4="lz4", snappy="lz4", zstd="zstd", gzip="zstd"),
-        lambda config: config.compression or "producer",
-        "producer",
+    "compression.type": _Applied(
+        "compression", _choice("producer", *_CODECS), _CODECS.get, lambda config: config.compression or "uncompressed"
     ),
 }
-# These tune Kafka's replication, log cleaner, index files and older formats, none of which jjq has.
-_WITHOUT_EFFECT = frozenset(
-    {
-        "delete.retention.ms",
-        "file.delete.delay.ms",
-        "follower.replication.throttled.replicas",
-        "index.interval.bytes",
-        "leader.replication.throttled.replicas",
-        "message.downconversion.enable",
-        "message.format.version",
-        "min.cleanable.dirty.ratio",
-        "min.compaction.lag.ms",
-        "min.insync.replicas",
-        "preallocate",
-        "segment.index.bytes",
-        "segment.jitter.ms",
-        "unclean.leader.election.enable",
-    }
-)
-# jjq cannot enforce these limits, so it accepts only Kafka's default, which is no limit.
-_UNLIMITED = frozenset(
-    {
-        "flush.messages",
-        "flush.ms",
-        "max.compaction.lag.ms",
-        "message.timestamp.after.max.ms",
-        "message.timestamp.before.max.ms",
-        "message.timestamp.difference.max.ms",
-    }
-)
-_LONG_MAX = str((1 << 63) - 1)
+_FLAG = _matching("(?i)true|false", "true or false")
+# These tune parts of Kafka that jjq does not have, with the defaults that are reported. Those without one are from Kafka 3.
+_STORED: dict[str, tuple[Parser, object]] = {
+    "compression.gzip.level": (_matching("-1|[1-9]", "-1 or an integer from 1 to 9"), -1),
+    "compression.lz4.level": (_integer(1, 17), 9),
+    "compression.zstd.level": (_integer(-131072, 22), 3),
+    "delete.retention.ms": (_integer(0), 86_400_000),
+    "file.delete.delay.ms": (_integer(0), 60_000),
+    "flush.messages": (_integer(1), _LONG_MAX),
+    "flush.ms": (_integer(0), _LONG_MAX),
+    "follower.replication.throttled.replicas": (_replicas, ""),
+    "index.interval.bytes": (_integer(0, _INT_MAX), 4096),
+    "leader.replication.throttled.replicas": (_replicas, ""),
+    "max.compaction.lag.ms": (_integer(1), _LONG_MAX),
+    "message.downconversion.enable": (_FLAG, None),
+    "message.format.version": (_matching(r"[-.\w]{1,20}", "a version of Kafka"), None),
+    "message.timestamp.after.max.ms": (_integer(0), _LONG_MAX),
+    "message.timestamp.before.max.ms": (_integer(0), _LONG_MAX),
+    "message.timestamp.difference.max.ms": (_integer(0), None),
+    "min.cleanable.dirty.ratio": (_ratio, 0.5),
+    "min.compaction.lag.ms": (_integer(0), 0),
+    "min.insync.replicas": (_integer(1, _INT_MAX), 1),
+    "preallocate": (_FLAG, "false"),
+    "remote.log.copy.disable": (_FLAG, "false"),
+    "remote.log.delete.on.disable": (_FLAG, "false"),
+    "remote.storage.enable": (_FLAG, "false"),
+    "segment.index.bytes": (_integer(4, _INT_MAX), 10 << 20),
+    "segment.jitter.ms": (_integer(0), 0),
+    "unclean.leader.election.enable": (_FLAG, "false"),
+}
+_PARSERS = {name: each.parse for name, each in _APPLIED.items()} | {name: each[0] for name, each in _STORED.items()}
 
 
-def to_settings(configs: Iterable[tuple[str, str | None]]) -> dict[str, Any]:
-    """Convert names and values to topic settings. A value of None means the default. Raises KafkaError."""
-    settings = {}
-    for name, value in configs:
-        if (mapped := _MAPPED.get(name)) is not None:
-            try:
-                settings[mapped.setting] = mapped.parse(mapped.default if value is None else value.strip())
-            except ValueError as error:
-                raise KafkaError(Code.INVALID_CONFIG, f"{name} must be {error}, not {short_repr(value)}") from error
-        elif name not in _WITHOUT_EFFECT and not (name in _UNLIMITED and value in (None, _LONG_MAX)):
-            supported = ", ".join(_MAPPED)
-            raise KafkaError(Code.INVALID_CONFIG, f"{short_repr(name)} is not supported; jjq applies {supported}")
-    return settings
+def _parser(name: str) -> Parser:
+    if name not in _PARSERS:
+        hint = did_you_mean(name, sorted(_PARSERS), "'")
+        raise KafkaError(Code.INVALID_CONFIG, f"{short_repr(name)} is not a topic setting{hint and f'; {hint}'}")
+    return _PARSERS[name]
 
 
-def describe(config: TopicConfig) -> list[tuple[str, str, bool]]:
-    """Each name, its value, and whether that is the default."""
-    default = TopicConfig(**DEFAULTS)
-    if config.segment_age_us is None:  # its default follows the retention
-        default = replace(default, segment_age_us=config.roll_age_us)
-    return [(name, str(each.show(config)), each.show(config) == each.show(default)) for name, each in _MAPPED.items()]
+def _parse(name: str, text: str) -> Any:
+    try:
+        return _parser(name)(text.strip())
+    except ValueError as error:
+        raise KafkaError(Code.INVALID_CONFIG, f"{name} must be {error}, not {short_repr(text)}") from error
+
+
+class Configs:
+    """A topic's configuration in Kafka's terms. `default` is that of a new topic. Methods raise KafkaError."""
+
+    def __init__(self, config: TopicConfig, default: TopicConfig) -> None:
+        self._config, self._default = config, default
+        stored = dict(config.kafka_settings)
+        self._values = {name: text for name, text in stored.items() if name in _STORED}  # those that are not defaults
+        for name, each in _APPLIED.items():  # the policy comes first
+            if name in stored and self._is_in_effect(name, stored[name]):
+                self._values[name] = stored[name]
+            elif (shown := str(each.show(config))) != str(each.show(self._fresh())):
+                self._values[name] = shown
+        self._before = dict(self._values)
+
+    def _fresh(self) -> TopicConfig:
+        """The default age of a segment follows the retention."""
+        return replace(self._default, segment_age_us=replace(self._config, segment_age_us=None).roll_age_us)
+
+    def _is_in_effect(self, name: str, text: str) -> bool:
+        config, each = self._config, _APPLIED[name]
+        try:
+            value = self._setting(name, text)
+            if name == _POLICY:
+                expires = config.retention_us is not None or config.retention_bytes is not None
+                return value == config.cleanup_policy and ("delete" in _items(text) or not expires)
+            return each.show(replace(config, cleanup_policy="delete").changed({each.setting: value})) == each.show(
+                config
+            )
+        except (KafkaError, ValueError):  # it was not written through Kafka's protocol
+            return False
+
+    def _setting(self, name: str, text: str | None) -> Any:
+        """The value of the equivalent setting. As in Kafka, retention applies only with the policy `delete`."""
+        each = _APPLIED[name]
+        if name in _RETENTION and "delete" not in _items(self._values.get(_POLICY, "delete")):
+            return None
+        if text is None or (value := _parse(name, text)) == "producer":
+            return getattr(self._default, each.setting, None)  # no duration has a default
+        return each.convert(value)
+
+    def describe(self) -> list[tuple[str, str, bool]]:
+        """Each name, its value, and whether that is the default."""
+        defaults = {name: each.show(self._fresh()) for name, each in _APPLIED.items()}
+        defaults |= {name: value for name, (_, value) in _STORED.items() if value is not None}
+        defaults["compression.type"] = "producer"
+        return [
+            (name, str(value), name not in self._values) for name, value in sorted((defaults | self._values).items())
+        ]
+
+    def alter(self, name: str, operation: int, text: str | None) -> None:
+        """A value of None means the default."""
+        is_list = _parser(name) in (_policies, _replicas)
+        if operation in (APPEND, SUBTRACT):
+            if not is_list or text is None:
+                raise KafkaError(Code.INVALID_CONFIG, f"{name} is not a list, or the value is null; set it instead")
+            old, given = _items(self._values.get(name, "delete" if name == _POLICY else "")), _items(text)
+            new = old + given if operation == APPEND else [each for each in old if each not in given]
+            text = ",".join(dict.fromkeys(new))
+        elif operation not in (SET, DELETE):
+            raise KafkaError(Code.INVALID_REQUEST, f"{operation} is not an operation on a setting")
+        if operation == DELETE or text is None:
+            self._values.pop(name, None)
+        else:
+            _parse(name, text)
+            self._values[name] = text
+
+    def replace(self, values: Mapping[str, str | None]) -> None:
+        self._values.clear()
+        for name, text in values.items():
+            self.alter(name, SET, text)
+
+    def changes(self) -> dict[str, Any]:
+        """The topic settings that put the alterations into effect."""
+        changed = {name for name in _PARSERS if self._values.get(name) != self._before.get(name)}
+        if _POLICY in changed:
+            changed.update(_RETENTION)
+        settings = {
+            _APPLIED[name].setting: self._setting(name, self._values.get(name)) for name in changed & {*_APPLIED}
+        }
+        flushes = any(int(self._values.get(name, _LONG_MAX)) < _LONG_MAX for name in changed.intersection(_FLUSH))
+        if flushes and not self._config.ephemeral:
+            settings["sync"] = "always"
+        return settings | {"kafka_settings": {name: self._values.get(name) for name in changed}} if changed else {}

@@ -11,7 +11,7 @@ from typing import Any
 
 from jjq.errors import TooManyRequests, Unauthorized
 from jjq.server.counters import Requests
-from jjq.server.kafka import fetch, produce, topics
+from jjq.server.kafka import fetch, logs, produce, topics
 from jjq.server.kafka.codes import Code, ProtocolError, storage_error_in
 from jjq.server.kafka.coordinator import Coordinator, find_coordinator
 from jjq.server.kafka.messages import (
@@ -44,6 +44,8 @@ def handlers(coordinator: Coordinator) -> dict[str, Handler]:
         "CreatePartitions": topics.create_partitions,
         "DescribeConfigs": topics.describe_configs,
         "IncrementalAlterConfigs": topics.alter_configs,
+        "AlterConfigs": topics.alter_configs,
+        "DescribeLogDirs": logs.describe_log_dirs,
         "InitProducerId": produce.init_producer_id,
         "Fetch": fetch.fetch,
         "ListOffsets": fetch.list_offsets,

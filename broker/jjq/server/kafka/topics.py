@@ -10,7 +10,7 @@ from jjq.config import MAX_PARTITIONS, TopicConfig
 from jjq.errors import JjqError, TopicExists, TopicNotFound
 from jjq.model import check_name
 from jjq.server.auth.guard import ANY, NEEDS
-from jjq.server.kafka import configs
+from jjq.server.kafka import configs, replicas
 from jjq.server.kafka.codes import Code, KafkaError, ProtocolError
 from jjq.server.kafka.epochs import epoch_of
 from jjq.server.kafka.messages import Reply, Request
@@ -19,7 +19,6 @@ from jjq.server.operations.internals import internals
 
 _TOPIC, _BROKER = 2, 4  # resource types
 _FROM_TOPIC, _FROM_DEFAULT = 1, 5  # sources of a configuration value
-_SET, _DELETE = 0, 1
 
 
 def metadata(client: Client, request: Request) -> Reply:
@@ -32,7 +31,7 @@ def metadata(client: Client, request: Request) -> Reply:
     if names is None:
         caller = client.caller
         names = [name for name in found if caller.can(ANY, name)]
-    topics = []
+    topics, factors = [], replicas.factors(client.state, [each[0] for each in found.values()])
     for name in names:
         reply: Reply = {"name": name, "partitions": []}
         try:
@@ -44,7 +43,9 @@ def metadata(client: Client, request: Request) -> Reply:
             if name not in found:
                 raise KafkaError(Code.UNKNOWN_TOPIC_OR_PARTITION)
             topic_id, created_at, lineages = found[name]
-            reply["partitions"] = [_partition(nodes, topic_id, created_at, *each) for each in enumerate(lineages)]
+            reply["partitions"] = [
+                _partition(nodes, topic_id, created_at, factors.get(topic_id, 1), *each) for each in enumerate(lineages)
+            ]
         except KafkaError as error:
             reply["error_code"] = error.code
         topics.append(reply)
@@ -56,14 +57,15 @@ def metadata(client: Client, request: Request) -> Reply:
     }
 
 
-def _partition(nodes: Nodes, topic_id: str, created_at: int, partition: int, lineage: int) -> Reply:
-    leader = nodes.owner(f"{topic_id} {partition}").id
+def _partition(nodes: Nodes, topic_id: str, created_at: int, factor: int, partition: int, lineage: int) -> Reply:
+    leader = replicas.leader(nodes, topic_id, partition)
+    listed = replicas.listed(nodes, leader, factor)
     return {
         "partition_index": partition,
         "leader_id": leader,
         "leader_epoch": epoch_of(created_at, lineage),
-        "replica_nodes": [leader],
-        "isr_nodes": [leader],
+        "replica_nodes": listed,
+        "isr_nodes": listed,
     }
 
 
@@ -74,7 +76,7 @@ def _create_on_first_use(client: Client, name: str) -> None:
 
 
 @contextlib.contextmanager
-def _outcome(client: Client, reply: Reply, invalid: Code, *, message: bool = True) -> Iterator[None]:
+def outcome(client: Client, reply: Reply, invalid: Code, *, message: bool = True) -> Iterator[None]:
     """Put the outcome of one administrative operation in `reply` and in the audit log."""
     caller = client.caller
     caller.begun.clear()
@@ -104,30 +106,21 @@ def create_topics(client: Client, request: Request) -> Reply:
     store, replies = client.state.store, []
     for each in request.body.topics:
         replies.append({"name": each.name})
-        with _outcome(client, replies[-1], Code.INVALID_CONFIG):
+        with outcome(client, replies[-1], Code.INVALID_CONFIG):
             _authorize(client, "topic.create", check_name(each.name, "topic"), request.body.validate_only)
-            _check_placement(client, each)
-            partitions = _check_count(1 if each.num_partitions == -1 else each.num_partitions)
-            settings = configs.DEFAULTS | configs.to_settings((entry.name, entry.value) for entry in each.configs)
+            partitions, factor = replicas.check_placement(client.state, each)
+            _check_count(partitions)
+            wanted = _configs(client)
+            wanted.replace({entry.name: entry.value for entry in each.configs})
+            settings = configs.DEFAULTS | wanted.changes()
+            if factor > 1:
+                settings.setdefault("kafka_settings", {})[replicas.FACTOR] = str(factor)
             TopicConfig().changed(settings)
             if internals(store).lineages([each.name]):
                 raise TopicExists(f"topic {each.name!r} already exists")
             if not request.body.validate_only:
                 store.create_topic(each.name, partitions=partitions, **settings)
     return {"topics": replies}
-
-
-def _check_placement(client: Client, topic: Any) -> None:
-    if topic.assignments:
-        raise KafkaError(Code.INVALID_REPLICA_ASSIGNMENT, "partitions are not assigned to brokers; give only a count")
-    if topic.replication_factor == 0 or topic.replication_factor < -1:
-        raise KafkaError(Code.INVALID_REPLICATION_FACTOR, "the replication factor must be positive, or -1")
-    if topic.replication_factor > 1 and not client.state.store.brokers():
-        raise KafkaError(
-            Code.INVALID_REPLICATION_FACTOR,
-            f"a directory store has one copy of each topic, not {topic.replication_factor}; use a replication factor of "
-            "1, or a shared store",
-        )
 
 
 def _check_count(partitions: int, at_least: int = 1) -> int:
@@ -142,7 +135,7 @@ def delete_topics(client: Client, request: Request) -> Reply:
     replies = []
     for name in request.body.topic_names:
         replies.append({"name": name})
-        with _outcome(client, replies[-1], Code.INVALID_REQUEST, message=False):
+        with outcome(client, replies[-1], Code.INVALID_REQUEST, message=False):
             _authorize(client, "topic.delete", name)
             client.state.store.delete_topic(name)
     return {"responses": replies}
@@ -152,11 +145,15 @@ def create_partitions(client: Client, request: Request) -> Reply:
     store, replies = client.state.store, []
     for each in request.body.topics:
         replies.append({"name": each.name})
-        with _outcome(client, replies[-1], Code.INVALID_PARTITIONS):
+        with outcome(client, replies[-1], Code.INVALID_PARTITIONS):
             _authorize(client, "topic.alter", each.name, request.body.validate_only)
+            topic = store.topic(each.name)
+            _check_count(each.count, topic.partitions + 1)
             if each.assignments:
-                raise KafkaError(Code.INVALID_REPLICA_ASSIGNMENT, "partitions are not assigned to brokers")
-            _check_count(each.count, store.topic(each.name).partitions + 1)
+                if len(each.assignments) != each.count - topic.partitions:
+                    raise KafkaError(Code.INVALID_REPLICA_ASSIGNMENT, "each new partition needs one assignment")
+                factor = replicas.factor_of(dict(topic.config.kafka_settings))
+                replicas.check_assignments(client.state, each.assignments, factor)
             if not request.body.validate_only:
                 store.alter_topic(each.name, partitions=each.count)
     return {"results": replies}
@@ -166,9 +163,14 @@ def describe_configs(client: Client, request: Request) -> Reply:
     replies = []
     for each in request.body.resources:
         replies.append({"resource_type": each.resource_type, "resource_name": each.resource_name})
-        with _outcome(client, replies[-1], Code.INVALID_REQUEST):
+        with outcome(client, replies[-1], Code.INVALID_REQUEST):
             replies[-1]["configs"] = [
-                {"name": name, "value": value, "config_source": _FROM_DEFAULT if default else _FROM_TOPIC}
+                {
+                    "name": name,
+                    "value": value,
+                    "config_source": _FROM_DEFAULT if default else _FROM_TOPIC,
+                    "is_default": default,
+                }
                 for name, value, default in _configs_of(client, each)
                 if not each.configuration_keys or name in each.configuration_keys
             ]
@@ -181,12 +183,22 @@ def _configs_of(client: Client, resource: Any) -> list[tuple[str, str, bool]]:
         return [
             ("auto.create.topics.enable", str(settings.auto_create).lower(), True),
             ("default.replication.factor", "1", True),
+            ("log.cleanup.policy", "delete", True),
+            ("log.retention.bytes", "-1", True),
+            ("log.retention.ms", "-1", True),
             ("message.max.bytes", str(settings.max_record_bytes), True),
-            ("num.partitions", "1", True),
+            ("min.insync.replicas", "1", True),
+            ("num.partitions", str(settings.default_partitions), True),
         ]
     _check_is_topic(resource)
     client.caller.authorize("topic.describe", resource.resource_name)
-    return configs.describe(client.state.store.topic(resource.resource_name).config)
+    return _configs(client, client.state.store.topic(resource.resource_name).config).describe()
+
+
+def _configs(client: Client, config: TopicConfig | None = None) -> configs.Configs:
+    """That of a topic, or of a new one."""
+    default = TopicConfig(compression="zstd" if client.state.settings.is_shared else None, **configs.DEFAULTS)
+    return configs.Configs(config or default, default)
 
 
 def _check_is_topic(resource: Any) -> None:
@@ -195,18 +207,23 @@ def _check_is_topic(resource: Any) -> None:
 
 
 def alter_configs(client: Client, request: Request) -> Reply:
+    """Unless the request is incremental, the settings that it leaves out return to their defaults."""
     store, replies = client.state.store, []
     for each in request.body.resources:
         replies.append({"resource_type": each.resource_type, "resource_name": each.resource_name})
-        with _outcome(client, replies[-1], Code.INVALID_CONFIG):
+        with outcome(client, replies[-1], Code.INVALID_CONFIG):
             _check_is_topic(each)
             _authorize(client, "topic.alter", each.resource_name, request.body.validate_only)
-            if any(entry.config_operation not in (_SET, _DELETE) for entry in each.configs):
-                raise KafkaError(Code.INVALID_CONFIG, "a value can be set or deleted, but not extended or reduced")
-            settings = configs.to_settings(
-                (entry.name, entry.value if entry.config_operation == _SET else None) for entry in each.configs
-            )
-            store.topic(each.resource_name).config.changed(settings)
+            if len({entry.name for entry in each.configs}) < len(each.configs):
+                raise KafkaError(Code.INVALID_REQUEST, "the request names a setting twice")
+            config = store.topic(each.resource_name).config
+            wanted = _configs(client, config)
+            if request.api.name == "AlterConfigs":
+                wanted.replace({entry.name: entry.value for entry in each.configs})
+            else:
+                for entry in each.configs:
+                    wanted.alter(entry.name, entry.config_operation, entry.value)
+            config.changed(settings := wanted.changes())
             if settings and not request.body.validate_only:
                 store.alter_topic(each.resource_name, **settings)
     return {"responses": replies}

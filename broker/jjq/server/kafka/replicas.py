@@ -1,0 +1,82 @@
+"""Replication factors and replica assignments.
+
+Any broker can serve any partition, and the store decides how many copies exist. A request's placement is therefore
+checked as Kafka would, and only its replication factor is kept, for tools that replace a topic whose factor differs.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from jjq.server.kafka.codes import Code, KafkaError
+from jjq.server.kafka.state import Nodes, State
+
+FACTOR = "replication.factor"  # in a topic's `kafka_settings`, if it is not 1
+_MAX_LISTED = 16  # replicas of one partition in a response
+_MAX_KNOWN = 100_000
+_known: dict[str, int] = {}  # by topic ID; a factor never changes
+
+
+def check_placement(state: State, topic: Any) -> tuple[int, int]:
+    """Returns the partition count and the replication factor of a topic in a CreateTopics request."""
+    if topic.assignments:
+        if (topic.num_partitions, topic.replication_factor) != (-1, -1):
+            raise KafkaError(Code.INVALID_REQUEST, "with assignments, the partition count and the factor must be -1")
+        if sorted(each.partition_index for each in topic.assignments) != list(range(len(topic.assignments))):
+            raise KafkaError(Code.INVALID_REPLICA_ASSIGNMENT, "partitions must be numbered consecutively from 0")
+        factor = len(topic.assignments[0].broker_ids)
+        check_assignments(state, topic.assignments, factor)
+        return len(topic.assignments), factor
+    if topic.replication_factor == 0 or topic.replication_factor < -1:
+        raise KafkaError(Code.INVALID_REPLICATION_FACTOR, "the replication factor must be positive, or -1")
+    if topic.replication_factor > 1 and not state.settings.is_shared:
+        raise KafkaError(
+            Code.INVALID_REPLICATION_FACTOR,
+            f"a directory store has one copy of each topic, not {topic.replication_factor}; use a replication factor of "
+            "1, or a shared store",
+        )
+    partitions = state.settings.default_partitions if topic.num_partitions == -1 else topic.num_partitions
+    return partitions, max(topic.replication_factor, 1)
+
+
+def check_assignments(state: State, assignments: Sequence[Any], factor: int) -> None:
+    brokers = {each.id for each in state.nodes().by_id.values()}
+    for ids in (each.broker_ids for each in assignments):
+        if not ids or len(ids) != factor or not brokers.issuperset(ids) or len(set(ids)) < factor:
+            raise KafkaError(
+                Code.INVALID_REPLICA_ASSIGNMENT,
+                f"each partition needs {max(factor, 1)} of the brokers {', '.join(map(str, sorted(brokers)))}",
+            )
+
+
+def factor_of(settings: Mapping[str, str]) -> int:
+    text = settings.get(FACTOR, "")
+    return max(int(text), 1) if text.isdecimal() and len(text) < 6 else 1
+
+
+def factors(state: State, ids: Sequence[str]) -> dict[str, int]:
+    """The factors of topics by ID. Those not seen before cost one query together."""
+    if not state.settings.is_shared:
+        return {}
+    found = {each: factor for each in ids if (factor := _known.get(each))}
+    if len(found) < len(ids):
+        loaded = {each.id: factor_of(dict(each.config.kafka_settings)) for each in state.store.topics()}
+        if len(_known) > _MAX_KNOWN:
+            _known.clear()
+        _known.update(loaded)
+        found |= loaded
+    return found
+
+
+def leader(nodes: Nodes, topic_id: str, partition: int) -> int:
+    return nodes.owner(f"{topic_id} {partition}").id
+
+
+def listed(nodes: Nodes, first: int, factor: int) -> list[int]:
+    """The leader, and then the other brokers. They repeat if there are fewer than the factor."""
+    if factor == 1:
+        return [first]
+    brokers = [first, *(each.id for each in nodes.by_id.values() if each.id != first)]
+    return list(itertools.islice(itertools.cycle(brokers), min(factor, _MAX_LISTED)))

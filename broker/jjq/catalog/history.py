@@ -46,8 +46,7 @@ class HistoryCatalog:
             tx.run_many("add_segment", [place | segment_values(each) for each in outputs])
             if keys := {each.key for each in outputs if each.key is not None}:
                 tx.run_many("finish_upload", [{"key": key} for key in keys])
-                for key in keys - {key for _, key in tx.rows("segments_between", **span)}:
-                    raise StagedFileMissing(f"the upload {key} was aborted or has expired; write it again", path=key)
+                _check_uploads(keys, {key for _, key in tx.rows("segments_between", **span)})
             add_garbage(tx, garbage, due_at)
             return True
         return False
@@ -86,6 +85,37 @@ class HistoryCatalog:
                     tx.run_many(name, places)
             add_garbage(tx, garbage, due_at)
 
+    @transaction
+    def trim(
+        self,
+        topic_id: str,
+        starts: Mapping[int, int],
+        copies: Mapping[int, tuple[Segment, Sequence[Segment]]],
+        due_at: int,
+    ) -> bool:
+        """Sets the first offsets of partitions, and drops every segment that begins before them.
+
+        `copies` has each segment that continues beyond its partition's offset, with the files that hold its remainder.
+        Returns False, without changes, if those are not the segments that do.
+        """
+        with contextlib.suppress(_InputGone), self._write(topic_id) as tx:
+            tx.run_many("advance_start", _prefixes(topic_id, starts))
+            dropped = [(p, Segment(*row)) for p, *row in tx.rows("segments_before_start", topic_id=topic_id)]
+            cut = {p: each.uuid for p, each in dropped if each.end > starts.get(p, 0)}
+            if cut != {p: original.uuid for p, (original, _) in copies.items()}:
+                raise _InputGone
+            self._drop(tx, _prefixes(topic_id, {**starts, **{p: original.end for p, (original, _) in copies.items()}}))
+            added = [(p, each) for p, (_, outputs) in copies.items() for each in outputs]
+            tx.run_many("add_segment", [{"topic_id": topic_id, "partition": p} | segment_values(s) for p, s in added])
+            if keys := {each.key for _, each in added if each.key is not None}:
+                tx.run_many("finish_upload", [{"key": key} for key in keys])
+                ends = max(original.end for original, _ in copies.values())
+                live = tx.rows("live_keys_before", topic_id=topic_id, end_offset=ends)
+                _check_uploads(keys, {key for (key,) in live})
+            add_garbage(tx, [key for p, each in dropped for key in segment_keys(topic_id, p, [each])], due_at)
+            return True
+        return False
+
     def floors(self, waits: Mapping[str, Waits]) -> dict[tuple[str, int], Floor]:
         """See `retention.floors`."""
         return floors(self._driver, waits)
@@ -117,6 +147,11 @@ class HistoryCatalog:
 
 class _InputGone(Exception):
     """Rolls back a transaction because a segment that it replaces is no longer live."""
+
+
+def _check_uploads(keys: set[str], live: set[str]) -> None:
+    for key in keys - live:
+        raise StagedFileMissing(f"the upload {key} was aborted or has expired; write it again", path=key)
 
 
 def _prefixes(topic_id: str, ends: Mapping[int, int]) -> list[dict[str, object]]:

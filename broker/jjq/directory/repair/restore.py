@@ -159,6 +159,9 @@ def _write_topic(root: Path, topic: Body, uploads: list[Body]) -> None:
         folder = root / layout.partition_key(topic["id"], partition)
         files.make_dirs(folder)
         end = topic["offsets"][str(partition)][0]
+        # After a trim, the remainder of a segment may not have been archived yet. The original then takes its place.
+        end = max((one.base for one in segments.values() if one.base <= end < one.end), default=end)
+        topic["offsets"][str(partition)] = [end, end]
         # The inputs of a compaction overlap its output until they are deleted.
         for each in build_chain([Candidate(one, "sidecar", True) for one in segments.values()], end, lambda _: True):
             segment, end = each.segment, each.segment.end

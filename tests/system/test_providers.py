@@ -4,6 +4,8 @@ import collections
 import os
 import subprocess
 import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
 
 import pyarrow.fs
@@ -11,7 +13,7 @@ import pytest
 
 import jjq
 from jjq import recovery
-from jjq.storage.bucket import aws, object_store, object_url
+from jjq.storage.bucket import aws, object_store, object_url, s3_lock
 from jjq.storage.bucket.gcs import range_reader
 from jjq.storage.bucket.object_store import OWNER, ObjectStore
 from tests.support import clouds, services
@@ -126,15 +128,60 @@ def test_s3_deletion_writes_no_marker(bucket, relay, prefix):
     assert objects.list() | objects.list("data") == {OWNER: 1, "data": None, "data/kept": 1}
 
 
+@pytest.fixture
+def created(monkeypatch):
+    """The S3 file systems that have been created."""
+    build, once, found = pyarrow.fs.S3FileSystem, pyarrow.fs.AwsStandardS3RetryStrategy(max_attempts=1), []
+
+    def create(**settings):
+        found.append(settings)
+        return build(**settings, retry_strategy=once)
+
+    monkeypatch.setattr(pyarrow.fs, "S3FileSystem", create)
+    return found
+
+
+@pytest.mark.slow
+def test_s3_client_outlasts_an_outage(bucket, bucket_proxy, created):
+    objects = ObjectStore(bucket.through(bucket_proxy.port).url)
+    with bucket_proxy.outage(), pytest.raises(jjq.ObjectStoreUnavailable):
+        objects.size("a")
+    assert (objects.size("a"), len(created)) == (None, 1)
+
+
+@pytest.mark.slow
+def test_s3_client_is_not_created_during_a_request(objects, relay, created, monkeypatch):
+    """pyarrow 27 would wait for the request while it holds the GIL."""
+    for name in ("_DRAIN_S", "_OPEN_S", "_WAIT_S"):
+        monkeypatch.setattr(s3_lock, name, 0.05)
+    objects.put("data/a", b"1")
+    arrived, answer = threading.Event(), threading.Event()
+
+    def stall():
+        arrived.set()
+        answer.wait()
+
+    relay.intercept = lambda request: stall() if request.path.endswith("/slow") else None
+    with ThreadPoolExecutor() as pool:
+        slow = pool.submit(objects.size, "slow")
+        try:
+            arrived.wait()
+            with pytest.raises(jjq.ObjectStoreUnavailable):
+                objects.delete("data/a")  # needs a file system of its own
+            assert (objects.get("data/a"), len(created)) == (b"1", 1)
+        finally:
+            answer.set()
+    objects.delete("data/a")
+    assert (slow.result(), objects.size("data/a"), len(created)) == (None, None, 2)
+
+
 def refusal(status, code):
     return status, {}, b"<Error><Code>%s</Code><Message>refused</Message></Error>" % code
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("reply", [refusal(503, b"SlowDown"), refusal(429, b"TooManyRequests")], ids=["s3", "r2"])
-def test_s3_throttling_is_waited_out(objects, relay, monkeypatch, tmp_path, reply):
-    build, once = pyarrow.fs.S3FileSystem, pyarrow.fs.AwsStandardS3RetryStrategy(max_attempts=1)
-    monkeypatch.setattr(pyarrow.fs, "S3FileSystem", lambda **settings: build(**settings, retry_strategy=once))
+def test_s3_throttling_is_waited_out(objects, relay, created, monkeypatch, tmp_path, reply):
     monkeypatch.setattr(object_store, "_FIRST_PAUSE_S", 0.001)
     objects.put(OWNER, b"")
     relay.requests.clear()

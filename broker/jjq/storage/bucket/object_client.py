@@ -17,6 +17,7 @@ from typing import Any
 import pyarrow as pa
 
 from jjq.storage.bucket import object_url
+from jjq.storage.bucket.s3_lock import S3_LOCK
 from jjq.system import files
 
 Fetch = Callable[[int, int], pa.Buffer]  # reads a position and a length
@@ -30,6 +31,8 @@ class Client:
         self._url, self._lock = url, threading.Lock()
         self._root: str | None = None
         self._deleters: dict[str, Any] = {}
+        self._deleters_lock = threading.Lock()
+        self._requesting = S3_LOCK if url.startswith("s3:") else contextlib.nullcontext()
 
     def connect(self) -> str:
         """Return the URL's path. Call this before any other method."""
@@ -49,17 +52,22 @@ class Client:
         if self._kind == "local":
             _write_local(Path(path), chunks, Path(f"{path}.new"))  # a fixed name, which `delete` removes after a crash
             return
-        with self._fs.open_output_stream(path, compression=None) as stream:
-            for count, chunk in enumerate(chunks, 1):
-                stream.write(chunk)
-                if count % _CHUNKS_IN_FLIGHT == 0:
-                    stream.flush()  # pyarrow would otherwise queue the whole file in memory
+        with contextlib.ExitStack() as held:
+            held.enter_context(self._requesting)
+            with self._fs.open_output_stream(path, compression=None) as stream:
+                for count, chunk in enumerate(chunks, 1):
+                    stream.write(chunk)
+                    if count % _CHUNKS_IN_FLIGHT == 0:
+                        stream.flush()  # pyarrow would otherwise queue the whole file in memory
+                        held.close()  # no request is running, so a new client need not wait for the rest
+                        held.enter_context(self._requesting)
 
     def replace(self, path: str, data: bytes | pa.Buffer) -> None:
         """Write a small object atomically."""
         unfinished, is_top_level = f"{path}.{uuid.uuid4().hex}.new", path.rpartition("/")[0] == self._root
         if is_top_level and "allow_bucket_creation" in self._url:
-            self._fs.create_dir(path.partition("/")[0])
+            with self._requesting:
+                self._fs.create_dir(path.partition("/")[0])
         if self._kind == "local" and is_top_level:  # several processes may write an object such as `owner` at once
             _write_local(Path(path), [data], Path(unfinished))
         elif self._kind == "abfs":  # pyarrow empties a blob when it opens it for writing
@@ -76,11 +84,17 @@ class Client:
             if (size := self.size(path)) is None:
                 raise FileNotFoundError(errno.ENOENT, "the object is missing", path)
             return size, partial(self._ranges, path)
-        file = self._fs.open_input_file(path)
-        return file.size(), lambda position, length: file.get_stream(position, length).read_buffer(length)
+        with self._requesting:
+            file = self._fs.open_input_file(path)
+        return file.size(), partial(self._read, file)
+
+    def _read(self, file: Any, position: int, length: int) -> pa.Buffer:
+        with self._requesting:
+            return file.get_stream(position, length).read_buffer(length)
 
     def size(self, path: str) -> int | None:
-        info = self._fs.get_file_info(path)
+        with self._requesting:
+            info = self._fs.get_file_info(path)
         return int(info.size) if info.is_file else None
 
     def list(self, path: str) -> dict[str, int | None]:
@@ -89,7 +103,9 @@ class Client:
 
         # On GCS, a listing that is not recursive omits the subdirectories that have no marker object.
         entries: dict[str, int | None] = {}
-        for info in self._fs.get_file_info(FileSelector(path, allow_not_found=True, recursive=self._kind == "gcs")):
+        with self._requesting:
+            found = self._fs.get_file_info(FileSelector(path, allow_not_found=True, recursive=self._kind == "gcs"))
+        for info in found:
             name, _, below = (info.path[len(path) + 1 :] if self._kind == "gcs" else info.base_name).partition("/")
             entries[name] = None if below else info.size
         return entries
@@ -98,7 +114,7 @@ class Client:
         client, path = self._s3_deleter(path) if self._kind == "s3" else (self._fs, path)
         if self._kind == "local":
             files.unlink(Path(f"{path}.new"))
-        with contextlib.suppress(FileNotFoundError):
+        with contextlib.suppress(FileNotFoundError), self._requesting:
             client.delete_file(path)
 
     def _s3_deleter(self, path: str) -> tuple[Any, str]:
@@ -109,7 +125,7 @@ class Client:
         """
         *above, parent, name = path.split("/")
         directory = "/".join(above)
-        with self._lock:
+        with self._deleters_lock:
             if directory and directory not in self._deleters:
                 self._deleters[directory] = object_url.connect_below(self._url, self._fs.region, directory)
         client = self._deleters.get(directory)

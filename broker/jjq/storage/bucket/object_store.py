@@ -40,6 +40,7 @@ _THROTTLED = re.compile(
 )
 # pyarrow loses an S3 error that is longer than the requested range. If the object is readable, assume throttling.
 _ERROR_TOO_LONG = "Failed to flush response stream"
+_UNREACHABLE = "NETWORK_CONNECTION"
 
 # By process ID and URL. A forked child must neither use nor close its parent's connections.
 _clients: dict[tuple[int, str], Client] = {}
@@ -67,7 +68,8 @@ class ObjectStore:
                 if not is_throttled and operation == "read" and _may_be_missing(error):
                     self._check_exists(key)
                 if not is_throttled and _ERROR_TOO_LONG not in str(error):
-                    _clients.pop(client_id, None)  # the next client picks up corrected credentials
+                    if _UNREACHABLE not in str(error):  # a new client would wait for the other requests to fail
+                        _clients.pop(client_id, None)  # the next client picks up corrected credentials
                 elif time.monotonic() < deadline:
                     time.sleep(random.uniform(pause_s / 2, pause_s))  # noqa: S311 - jitter
                     pause_s = min(2 * pause_s, _LONGEST_PAUSE_S)
@@ -233,6 +235,4 @@ def _connect(pid: int, url: str) -> Client:
 
 def _may_be_missing(error: Exception) -> bool:
     """An object deleted after it was opened raises a plain OSError. Checking after a timeout would double the wait."""
-    return isinstance(error, OSError) and not any(
-        text in str(error) for text in ("NETWORK_CONNECTION", "ACCESS_DENIED")
-    )
+    return isinstance(error, OSError) and not any(text in str(error) for text in (_UNREACHABLE, "ACCESS_DENIED"))

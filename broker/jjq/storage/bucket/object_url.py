@@ -13,6 +13,7 @@ from urllib.parse import SplitResult, parse_qsl, unquote, urlencode, urlsplit
 
 from jjq.errors import InvalidArgument
 from jjq.storage.bucket import aws, request_pool
+from jjq.storage.bucket.s3_lock import S3_LOCK
 
 _S3_FLAGS = ("allow_bucket_creation", "force_virtual_addressing")
 _S3_TIMEOUTS = {"connect_timeout": 5.0, "request_timeout": 15.0}
@@ -98,14 +99,17 @@ def connect(url: str) -> tuple[Any, str]:
         pa.set_io_thread_count(request_pool.WIDTH)  # uploads run in this pool, which also limits S3 connections
     if parts.scheme == "s3":
         settings = _s3_settings_with_endpoint(options)
-        if "region" not in settings:
-            has_endpoint = "endpoint_override" in settings
-            settings["region"] = aws.configured_region() if has_endpoint else fs.resolve_s3_region(parts.netloc)
+        if "region" not in settings and "endpoint_override" in settings:
+            settings["region"] = aws.configured_region()
+        elif "region" not in settings:
+            with S3_LOCK:
+                settings["region"] = fs.resolve_s3_region(parts.netloc)
         if _pyarrow_version() >= 21:
             settings["allow_delayed_open"] = True  # uploads a small object in one request instead of three
         elif "tls_ca_file_path" in settings:
             raise _needs_newer_pyarrow("the option tls_ca_file_path")
-        return fs.S3FileSystem(**settings), parts.netloc + unquote(parts.path)
+        with S3_LOCK.exclusive():
+            return fs.S3FileSystem(**settings), parts.netloc + unquote(parts.path)
     if parts.scheme in ("abfs", "abfss"):
         return _connect_azure(parts, options)
     if parts.scheme in ("gs", "gcs"):  # the default is to retry for 15 minutes
@@ -121,7 +125,8 @@ def connect_below(url: str, region: str, directory: str) -> Any | None:
     settings = _s3_settings_with_endpoint(dict(parse_qsl(urlsplit(url).query))) | {"region": region}
     if (endpoint := aws.endpoint_below(settings, directory)) is None:
         return None
-    return fs.S3FileSystem(**settings | {"endpoint_override": endpoint, "force_virtual_addressing": False})
+    with S3_LOCK.exclusive():
+        return fs.S3FileSystem(**settings | {"endpoint_override": endpoint, "force_virtual_addressing": False})
 
 
 def _connect_azure(parts: SplitResult, options: dict[str, str]) -> tuple[Any, str]:

@@ -1,11 +1,56 @@
-"""The generations and committed offsets of Kafka's consumer groups."""
+"""The generations, members and committed offsets of Kafka's consumer groups."""
 
 from __future__ import annotations
 
+import json
+import uuid
 from collections.abc import Sequence
+from typing import Any, NamedTuple
 
 from jjq.catalog.rows import Driver, Statements, transaction
 from jjq.model import GroupOffset
+
+
+class SavedMember(NamedTuple):
+    """`protocols` and `assignment` are the client's bytes in Base64; `topics` and `partitions` are read from them."""
+
+    id: str
+    instance_id: str | None
+    client_id: str
+    host: str
+    session_s: float
+    rebalance_s: float
+    topics: list[str]
+    partitions: dict[str, list[int]]
+    protocols: dict[str, str]
+    assignment: str
+
+
+class Membership(NamedTuple):
+    state: str  # Kafka's name for it
+    protocol_type: str
+    protocol: str
+    leader: str
+    members: list[SavedMember]
+
+
+class GroupState(NamedTuple):
+    """`membership` is None if the group has no members, or no coordinator has renewed them."""
+
+    revision: str = ""
+    generation: int = 0
+    used_at: int | None = None
+    has_epochs: bool = False
+    membership: Membership | None = None
+
+    @property
+    def members(self) -> list[SavedMember]:
+        return [] if self.membership is None else self.membership.members
+
+    @property
+    def topics(self) -> set[str]:
+        """Those that the members subscribe to."""
+        return {topic for each in self.members for topic in each.topics}
 
 
 class GroupCatalog:
@@ -14,22 +59,50 @@ class GroupCatalog:
     def __init__(self, driver: Driver) -> None:
         self._driver = driver
 
-    @transaction
-    def next_generation(self, name: str, protocol_type: str) -> int:
-        """Starts a generation, creating the group if needed. Members of earlier ones can no longer commit."""
-        with self._writer(name).write(durable=True) as tx:
-            tx.run("next_group_generation", name=name, protocol_type=protocol_type)
-            return int(tx.rows("group", name=name)[0][0])
+    def state(self, name: str) -> GroupState:
+        return _state(self._driver.row("group_state", name=name, now=self._driver.now_us()))
+
+    def states(self) -> dict[str, GroupState]:
+        return {row[0]: _state(row[1:]) for row in self._driver.rows("group_states", now=self._driver.now_us())}
 
     @transaction
-    def commit(self, name: str, generation: int | None, offsets: Sequence[GroupOffset]) -> bool:
+    def save(
+        self, name: str, revision: str, generation: int | None, membership: Membership, lifetime_s: float
+    ) -> tuple[str, int] | None:
+        """Returns the new revision and the generation, or None without changes unless `revision` is current.
+
+        Without a `generation` it starts one, creating the group if needed. Earlier ones can then no longer commit.
+        """
+        now, new = self._driver.now_us(), uuid.uuid4().hex
+        with self._writer(name).write(durable=True) as tx:
+            if (tx.row("group_state", name=name, now=now) or [""])[0] != revision:
+                return None
+            if generation is None:
+                tx.run("next_group_generation", name=name, protocol_type=membership.protocol_type)
+                generation = int(tx.rows("group", name=name)[0][0])
+            text = json.dumps(membership._asdict() | {"members": [each._asdict() for each in membership.members]})
+            values = _renewal(name, new, lifetime_s, now) | {"membership": text if membership.members else ""}
+            tx.run("set_group_membership", generation=generation, **values)
+        return new, generation
+
+    @transaction
+    def renew(self, groups: Sequence[tuple[str, str, float]]) -> None:
+        """Keeps saved members valid. `groups` has names, revisions and lifetimes in seconds."""
+        now = self._driver.now_us()
+        with self._driver.scoped("groups").write(durable=False) as tx:
+            tx.run_many("renew_group", [_renewal(*each, now) for each in groups])
+
+    @transaction
+    def commit(self, name: str, generation: int | None, offsets: Sequence[GroupOffset], has_epochs: bool) -> bool:
         """Returns False, without changes, unless `generation` is current or None. Ignores deleted topics."""
+        now, latest = self._driver.now_us(), {(each.topic_id, each.partition): each for each in offsets}
         with self._writer(name).write(durable=True) as tx:
             if generation is None:
                 tx.run("add_group", name=name)
             elif not _is_current(tx, name, generation):
                 return False
-            tx.run_many("set_group_offset", [{"name": name, **each._asdict()} for each in offsets])
+            tx.run_many("set_group_offset", [{"name": name, **each._asdict()} for each in latest.values()])
+            tx.run("note_group_commit", name=name, now=now, has_epochs=int(has_epochs))
         return True
 
     def offsets(self, name: str) -> list[GroupOffset]:
@@ -60,10 +133,27 @@ class GroupCatalog:
     def drop(self, name: str) -> bool:
         with self._writer(name).write(durable=True) as tx:
             tx.run("drop_offsets_of_group", name=name)
+            tx.run("drop_group_state", name=name)
             return bool(tx.run("drop_group", name=name))
 
     def _writer(self, name: str) -> Driver:
         return self._driver.scoped(f"group {name}")
+
+
+def _state(row: Sequence[Any] | None) -> GroupState:
+    if row is None:
+        return GroupState()
+    revision, generation, used_at, has_epochs, text = row
+    membership = None
+    if text:
+        found = json.loads(text)
+        found["members"] = [SavedMember(*map(each.get, SavedMember._fields)) for each in found["members"]]
+        membership = Membership(*map(found.get, Membership._fields))
+    return GroupState(revision, generation, used_at, bool(has_epochs), membership)
+
+
+def _renewal(name: str, revision: str, lifetime_s: float, now: int) -> dict[str, Any]:
+    return {"name": name, "revision": revision, "until": now + int(lifetime_s * 1e6), "now": now}
 
 
 def _is_current(tx: Statements, name: str, generation: int) -> bool:

@@ -81,7 +81,11 @@ class Transaction:
         return self._execute(name, values).rowcount
 
     def run_many(self, name: str, values: Iterable[dict[str, Any]], /) -> None:
-        self.run_each(name, values)
+        """It is one statement if the query has a form that takes an array for each parameter."""
+        if not sql.has_query(together := f"{name}_together"):
+            self.run_each(name, values)
+        elif rows := list(values):
+            self.run(together, **{key: [each[key] for each in rows] for key in rows[0]})
 
     def run_each(self, name: str, values: Iterable[dict[str, Any]], /) -> list[int]:
         return [cursor.rowcount for cursor in self._results(name, values)]

@@ -57,6 +57,10 @@ def query(schema: str, name: str) -> str:
     return qualify(schema, re.sub(r"(?<![:\w]):(\w+)", r"%(\1)s", text))
 
 
+def has_query(name: str) -> bool:
+    return name in _QUERIES
+
+
 @functools.cache
 def reads_addition(name: str, addition: str) -> bool:
     """Whether a named statement selects from a table that an addition creates."""

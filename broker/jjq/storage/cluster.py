@@ -51,6 +51,7 @@ class Cluster:
 
     def __init__(self, registry: Registry, receipts: Receipts) -> None:
         self._registry, self.receipts = registry, receipts
+        self.own_id: str | None = None  # set if this process is a broker
         self.own_url: str | None = None  # this process's Flight URL, if it is a broker
         self.end_session: Callable[[str], object] = lambda _: None  # called for sessions that any broker has retired
         self._retired: deque[tuple[str, float]] = deque(maxlen=2000)
@@ -61,10 +62,16 @@ class Cluster:
 
     def brokers(self) -> list[BrokerInfo]:
         """The live brokers, sorted by address. A restarted broker hides the entry of its predecessor."""
-        bodies = sorted(self._registry.members(_SCOPE).values(), key=lambda body: body["started_at"])
-        found = [BrokerInfo(**{field.name: body.get(field.name) for field in fields(BrokerInfo)}) for body in bodies]
-        latest = {next(iter(each.urls.values()), each.id): each for each in found}
+        latest = {next(iter(each.urls.values()), each.id): each for each in self._oldest_first()}
         return [latest[address] for address in sorted(latest)]
+
+    def serving(self, protocol: str) -> dict[str, str]:
+        """The ID of the live broker that started last, for each URL that is advertised for a protocol."""
+        return {each.urls[protocol]: each.id for each in self._oldest_first() if protocol in each.urls}
+
+    def _oldest_first(self) -> list[BrokerInfo]:
+        bodies = sorted(self._registry.members(_SCOPE).values(), key=lambda body: body["started_at"])
+        return [BrokerInfo(**{field.name: body.get(field.name) for field in fields(BrokerInfo)}) for body in bodies]
 
     def urls(self) -> list[str]:
         """The brokers' Flight URLs, without a query. Empty unless this process is a broker that reaches the database."""
@@ -84,6 +91,7 @@ class Cluster:
         """Registers this process as a broker until `leave`."""
         self.own_url = describe().flight
         entry = self._registry.join(_SCOPE, asdict(describe()))
+        self.own_id = describe().id
         self._refresh()
         self._thread = threading.Thread(target=self._run, args=(entry, describe), name="jjq-cluster", daemon=True)
         self._thread.start()

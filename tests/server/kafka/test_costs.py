@@ -48,7 +48,7 @@ def test_round_trips_do_not_grow_with_partitions(shared, serve):
         seeks = replies["ListOffsets"].topics[0].partitions
         assert [(each.offset, each.timestamp > 0) for each in seeks] == [(0, True)] * width
         assert [each.committed_offset for each in replies["OffsetFetch"].topics[0].partitions] == [3] * width
-        assert found == {"Metadata": 1, "Produce": 1, "Fetch": 3, "ListOffsets": 4, "OffsetCommit": 5, "OffsetFetch": 2}
+        assert found == {"Metadata": 1, "Produce": 1, "Fetch": 3, "ListOffsets": 4, "OffsetCommit": 7, "OffsetFetch": 3}
 
 
 def test_batches_that_wait_together_share_a_commit(shared, serve):

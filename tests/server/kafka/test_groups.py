@@ -7,6 +7,7 @@ import pytest
 
 from jjq.cli import main
 from jjq.server.kafka.codes import Code
+from tests.support.brokers import create_token_secret
 from tests.support.kafka import until
 
 
@@ -15,6 +16,7 @@ class Member:
         self.wire, self.id, self.generation = broker.wire(), "", -1
         subscription = struct.pack(">hih", 0, 1, len(topic)) + topic.encode() + b"\xff" * 4
         self.instance = {"group_instance_id": fields.pop("instance", None)}
+        self.version = fields.pop("version", None)  # of JoinGroup
         self.fields = {
             "session_timeout_ms": 60_000,
             "rebalance_timeout_ms": 60_000,
@@ -23,7 +25,9 @@ class Member:
         self.fields["protocols"] = [{"name": name, "metadata": subscription} for name in protocols]
 
     def start_join(self):
-        self.wire.send("JoinGroup", group_id="g", member_id=self.id, **self.fields, **self.instance)
+        if not self.id and self.instance["group_instance_id"] is None:
+            self.id = self.wire.call("JoinGroup", self.version, group_id="g", member_id="", **self.fields).member_id
+        self.wire.send("JoinGroup", self.version, group_id="g", member_id=self.id, **self.fields, **self.instance)
 
     def joined(self):
         reply = self.wire.receive()
@@ -105,30 +109,109 @@ def test_restarted_static_member_keeps_its_assignment_and_fences_the_old_one(bro
     assert (old.heartbeat(), new.heartbeat()) == (Code.FENCED_INSTANCE_ID, 0)
 
 
-def test_member_of_a_replaced_coordinator_cannot_commit(tmp_path, serve):
+def test_restarted_static_leader_can_start_a_rebalance(broker):
+    old, new = Member(broker, instance="a").settle(), Member(broker, instance="a", version=5)
+    reply = new.join()
+    assert (reply.leader, reply.members, new.sync().assignment) == (old.id, [], b"all")
+    assert new.join().generation_id == old.generation + 1  # it has seen new partitions
+
+
+def test_abandoned_first_join_adds_no_member(broker):
+    abandoned, member = Member(broker), Member(broker)
+    offers = [abandoned.wire.call("JoinGroup", group_id="g", member_id="", **abandoned.fields) for _ in range(2)]
+    assert [each.error_code for each in offers] == [Code.MEMBER_ID_REQUIRED] * 2
+    assert abandoned.wire.call("LeaveGroup", 1, group_id="g", member_id=offers[0].member_id).error_code == 0
+    member.id = offers[1].member_id
+    assert [each.member_id for each in member.join().members] == [offers[1].member_id]
+
+
+def test_old_client_joins_with_its_first_request(broker):
+    member = Member(broker)
+    reply = member.wire.call("JoinGroup", 3, group_id="g", member_id="", **member.fields)
+    assert (reply.error_code, reply.leader) == (0, reply.member_id)
+
+
+def test_token_without_rights_on_the_topics_of_an_empty_group_cannot_take_it(tmp_path, serve):
+    secrets = [create_token_secret(tmp_path / "store", name, read=name) for name in ("t", "public")]
+    broker = serve()
+    owner, stranger = Member(broker), Member(broker, "public")
+    for member, secret, topic in zip((owner, stranger), secrets, ("t", "public"), strict=True):
+        broker.store.create_topic(topic)
+        assert member.wire.log_in(secret) == 0
+    assert owner.wire.commit("g", "t", 0) == 0
+    assert stranger.join().error_code == stranger.wire.commit("g", "public", 0) == Code.GROUP_AUTHORIZATION_FAILED
+    assert owner.settle().commit(0) == 0
+
+
+def test_members_continue_after_a_restart_of_the_broker(location, serve):
+    old = serve(location)
+    old.store.create_topic("t")
+    member = Member(old).settle()
+    old.broker.stop()
+    new = serve(location)
+    member.wire = new.wire()
+    assert [each.group_state for each in member.wire.call("ListGroups").groups] == ["Stable"]
+    assert (member.heartbeat(), member.commit(4), member.sync().assignment) == (0, 0, b"all")
+    assert member.wire.call("LeaveGroup", group_id="g", members=[{"member_id": member.id}]).error_code == 0
+    assert new.store.context.catalog.groups.state("g").members == []
+
+
+def test_saved_members_last_only_while_their_coordinator_renews_them(serve, monkeypatch):
+    monkeypatch.setattr("jjq.server.kafka.saved_groups.RENEW_S", 0.05)
+    broker = serve()
+    catalog, member = broker.store.context.catalog.groups, Member(broker, session_timeout_ms=1000).settle()
+    saved_at = catalog.state("g").used_at
+    until(lambda: member.heartbeat() == 0 and catalog.state("g").used_at > saved_at)
+    broker.broker.stop()
+    until(lambda: catalog.state("g").membership is None)
+    assert Member(serve()).settle().generation == member.generation + 1
+
+
+def test_member_of_a_replaced_coordinator_cannot_commit(serve):
     old, new = serve(), serve()  # on a directory, each acts as the coordinator
     old.store.create_topic("t")
-    stale, current = Member(old).settle(), Member(new).settle()
+    stale, current = Member(old, rebalance_timeout_ms=200).settle(), Member(new, rebalance_timeout_ms=200)
+    assert (current.join().error_code, current.sync().error_code) == (0, 0)
     assert (current.commit(5), stale.commit(9)) == (0, Code.ILLEGAL_GENERATION)
-    assert (stale.wire.committed("g", "t"), stale.heartbeat()) == (5, Code.REBALANCE_IN_PROGRESS)
+    assert (stale.wire.committed("g", "t"), stale.heartbeat()) == (5, Code.UNKNOWN_MEMBER_ID)
 
 
 @pytest.mark.slow
-def test_group_moves_when_its_coordinator_stops(shared, serve):
-    brokers = [serve(shared.url) for _ in range(2)]
-    brokers[0].store.create_topic("t")
-    wires = [each.wire() for each in brokers]
-    until(lambda: all(len(each.call("Metadata", topics=[]).brokers) == 2 for each in wires))
-    (port,) = {each.call("FindCoordinator", key="g").port for each in wires}
-    other, coordinator = sorted(brokers, key=lambda each: each.address.endswith(f":{port}"))
-    assert Member(other).join().error_code == Code.NOT_COORDINATOR
-    member = Member(coordinator).settle()
-    assert member.commit(3) == 0
-    coordinator.broker.stop()
-    member.wire, generation = other.wire(), member.generation
-    until(lambda: member.commit(4) == Code.UNKNOWN_MEMBER_ID)
-    assert Member(other).settle().generation > generation
-    assert member.wire.committed("g", "t") == 3
+def test_group_keeps_its_members_when_brokers_come_and_go(shared, serve, monkeypatch):
+    monkeypatch.setattr("jjq.server.kafka.state._NODES_FRESH_S", 0)
+    monkeypatch.setattr("jjq.server.kafka.state.Nodes.coordinator", lambda self, _: self.by_id.get(added, self.own))
+    added, first = None, serve(shared.url)
+    first.store.create_topic("t")
+    slow = Member(first).settle()
+    second = serve(shared.url)
+    added = str(second.wire().call("Metadata", topics=[]).controller_id)
+    assert slow.heartbeat() == Code.NOT_COORDINATOR
+
+    quick, slow.wire = Member(second), second.wire()
+    quick.start_join()
+    until(lambda: slow.heartbeat() == Code.REBALANCE_IN_PROGRESS)  # `quick` waits for its partitions
+    assert slow.commit(3) == 0
+    assert (len(slow.join().members), quick.joined().generation_id) == (2, 2)
+    assert slow.sync(**{slow.id: b"1", quick.id: b"2"}).assignment == b"1"
+
+    second.broker.stop()
+    quick.wire = first.wire()
+    assert (quick.sync().assignment, quick.wire.committed("g", "t"), quick.commit(4)) == (b"2", 3, 0)
+
+
+@pytest.mark.slow
+def test_only_the_later_of_two_brokers_with_one_address_coordinates(shared, serve, monkeypatch):
+    monkeypatch.setattr("jjq.server.kafka.state._NODES_FRESH_S", 0)
+    older = serve(shared.url, advertise_kafka_port=9092)
+    member = Member(older).settle()
+    later = serve(shared.url, advertise_kafka_port=9092)
+    member.send("Heartbeat")
+    assert member.wire.is_closed()
+    member.wire = later.wire()
+    assert member.heartbeat() == 0
+    later.broker.stop()
+    member.wire = older.wire()
+    assert member.heartbeat() == 0
 
 
 def test_lag_is_in_the_statistics_and_metrics(location, serve, capsys):

@@ -7,6 +7,7 @@ import pytest
 
 from jjq.server.kafka.codes import Code
 from jjq.server.kafka.epochs import MAX_HOLD_S
+from tests.server.kafka.test_groups import Member
 from tests.support.kafka import batch, fetch_fields, produce_fields, records_in, until
 from tests.support.shared import LARGE
 
@@ -238,7 +239,33 @@ def test_recreated_topic_is_noticed_with_and_without_epochs(broker):
     assert (end_of_epoch(wire, epoch), end_of_epoch(wire, wire.epoch("t"))) == (0, 2)
     assert wire.fetch("t", 1).error_code == Code.OFFSET_OUT_OF_RANGE
     assert wire.committed("g", "t") == -1
-    assert (wire.commit("g", "t", 1, epoch=epoch), wire.committed("g", "t")) == (0, 0)
+    assert (wire.commit("g", "t", 1, epoch=epoch), wire.committed("g", "t")) == (Code.FENCED_LEADER_EPOCH, -1)
+    member = Member(broker).settle()
+    assert (wire.commit("g", "t", 1, member.id, member.generation, epoch), wire.committed("g", "t")) == (0, 0)
+
+
+@pytest.mark.parametrize("epoch", [0, 7, 1_000_000, 2**31 - 1])
+def test_epoch_that_jjq_never_issued_does_not_move_a_position(broker, epoch):
+    broker.store.create_topic("t").push_many([b"a"] * 3)
+    wire = broker.wire()
+    assert (wire.commit("g", "t", 2, epoch=epoch), wire.committed("g", "t"), end_of_epoch(wire, epoch)) == (0, 2, 3)
+
+
+def committed_epoch(wire):
+    reply = wire.call("OffsetFetch", group_id="g", topics=[{"name": "t", "partition_indexes": [0]}])
+    return reply.topics[0].partitions[0].committed_leader_epoch
+
+
+@pytest.mark.slow
+def test_client_that_repeats_the_epoch_of_its_offset_keeps_its_position_after_a_failover(shared, serve):
+    broker = serve(shared.url)
+    topic, wire = broker.store.create_topic("t"), broker.wire()
+    topic.push(b"a")
+    assert (wire.commit("g", "t", 1, epoch=wire.epoch("t")), committed_epoch(wire)) == (0, wire.epoch("t"))
+    assert (wire.commit("g", "t", 1), (first := committed_epoch(wire))) == (0, -1)
+    shared.sql("UPDATE store SET server = 'the former primary'")
+    topic.push(b"b")
+    assert (wire.commit("g", "t", 2, epoch=first), wire.committed("g", "t")) == (0, 2)
 
 
 @pytest.mark.parametrize("by", ["fetch", "seek"])

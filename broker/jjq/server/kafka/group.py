@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import uuid
 from collections import Counter
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
@@ -33,6 +33,9 @@ class Application:
     protocols: Mapping[str, bytes]
     topics: frozenset[str]
 
+    def new_member_id(self) -> str:
+        return f"{(self.instance_id or self.client_id)[:200]}-{uuid.uuid4()}"
+
 
 @dataclass(eq=False, slots=True)
 class Member:
@@ -50,13 +53,17 @@ class Joined(NamedTuple):
     leader: str
     member_id: str
     members: list[Member]  # only for the leader
+    skip_assignment: bool = False  # the leader has restarted, and the assignments stand
 
 
 class Group:
-    """`next_generation` durably starts a generation or raises KafkaError. `emptied` is called when nobody is left."""
+    """`next_generation` durably starts a generation or raises KafkaError.
 
-    def __init__(self, next_generation: Callable[[str], Awaitable[int]], emptied: Callable[[], object]) -> None:
-        self._next_generation, self._emptied = next_generation, emptied
+    `changed` is called when a member has been removed or replaced, and when the assignments have arrived.
+    """
+
+    def __init__(self, next_generation: Callable[[], Awaitable[int]], changed: Callable[[], object]) -> None:
+        self._next_generation, self._changed = next_generation, changed
         self.members: dict[str, Member] = {}
         self.state, self.generation = EMPTY, -1
         self.protocol_type = self.protocol = self.leader = ""
@@ -67,8 +74,15 @@ class Group:
     def topics(self) -> frozenset[str]:
         return frozenset().union(*(each.application.topics for each in self.members.values()))
 
-    async def join(self, member_id: str, application: Application) -> Joined:
-        """Wait for the next generation. A client without a `member_id` gets one."""
+    def resume(self, generation: int, members: Iterable[Member], *, stable: bool) -> None:
+        """Take over the members of an earlier coordinator."""
+        self.generation, self.members = generation, {each.id: each for each in members}
+        for member in self.members.values():
+            self._keep_alive(member)
+        self._enter(STABLE if stable else JOINING)
+
+    async def join(self, member_id: str, application: Application, new_id: str = "") -> Joined:
+        """Wait for the next generation. A client without a `member_id` gets `new_id`, or a random one."""
         known = self._member(member_id, application.instance_id) if member_id else self._static(application.instance_id)
         self._check_protocols(application, known)
         self.protocol_type = application.protocol_type
@@ -79,12 +93,12 @@ class Group:
             unchanged = settled and application.protocols == member.application.protocols
             member.application = application
         else:
-            member = Member(f"{(application.instance_id or application.client_id)[:200]}-{uuid.uuid4()}", application)
+            member = Member(new_id or application.new_member_id(), application)
             unchanged = known is not None and self._replace(known, member)
             self.members[member.id] = member
         if unchanged:
             self._keep_alive(member)
-            return self._joined(member)
+            return self._joined(member)._replace(skip_assignment=self.state == STABLE and member.id == self.leader)
         _fail(member.joining, Code.REBALANCE_IN_PROGRESS)
         joining = member.joining = asyncio.Future[Joined]()
         self.rebalance()
@@ -94,7 +108,7 @@ class Group:
             if member.joining is joining:
                 member.joining = None
                 self._keep_alive(member)
-            if not member_id:  # it never learned its ID
+            if not member_id:  # it has no partitions to give up
                 self._remove(member)
             raise
 
@@ -111,6 +125,7 @@ class Group:
                 each.assignment = assignments.get(each.id, b"")
                 if each.syncing is not None and not each.syncing.done():
                     each.syncing.set_result(each.assignment)
+            self._changed()
         if self.state == STABLE:
             return member.assignment
         _fail(member.syncing, Code.REBALANCE_IN_PROGRESS)
@@ -137,16 +152,15 @@ class Group:
         self._remove(static or self._member(member_id, instance_id))
 
     def close(self, code: Code) -> None:
-        """Remove all members, and answer the waiting ones with `code`."""
+        """Give the group up, without calling `changed`, and answer the waiting members with `code`."""
         for member in list(self.members.values()):
             self._drop(member, code)
-        self.rebalance()
+        self._enter(EMPTY)
 
     def rebalance(self) -> None:
         """Start a rebalance unless one is running, and complete it if every member has joined."""
         if not self.members:
             self._enter(EMPTY)
-            self._emptied()
             return
         delay = INITIAL_DELAY_S if self.state == EMPTY else 0
         if self.state != JOINING:
@@ -162,7 +176,9 @@ class Group:
     async def _complete(self, delay: float) -> None:
         try:
             await asyncio.sleep(delay)
-            generation = await self._next_generation(self.protocol_type)
+            if not self._all_joined():
+                return
+            generation = await self._next_generation()
         except KafkaError as error:
             self.close(error.code)
             return
@@ -200,6 +216,9 @@ class Group:
         """Replace a restarted static member. Returns whether it can keep its assignment without a rebalance."""
         self._drop(old, Code.FENCED_INSTANCE_ID)
         new.assignment = old.assignment
+        if self.leader == old.id:  # only the leader's rejoining starts a rebalance when a topic has grown
+            self.leader = new.id
+        self._changed()
         same = new.application.topics == old.application.topics and self.protocol in new.application.protocols
         return same and self.state == STABLE and self.protocol_type == "consumer"
 
@@ -216,6 +235,7 @@ class Group:
             if not _is_waiting(member.joining if self.state == JOINING else member.syncing):
                 self._drop(member, Code.UNKNOWN_MEMBER_ID)
         self.rebalance()
+        self._changed()
 
     def _static(self, instance_id: str | None) -> Member | None:
         if instance_id is None:
@@ -249,6 +269,7 @@ class Group:
         if member.id in self.members:
             self._drop(member, Code.UNKNOWN_MEMBER_ID)
             self.rebalance()
+            self._changed()
 
     def _drop(self, member: Member, code: Code) -> None:
         del self.members[member.id]

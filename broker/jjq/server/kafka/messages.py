@@ -19,6 +19,7 @@ Reply = dict[str, Any]
 _HEADER = struct.Struct(">hhih")  # API key, version, correlation ID, length of the client ID
 _MALFORMED = (struct.error, IndexError, ValueError)
 _read_subscription = fields.reader(fields.parse("version:int16 topics:[]string"), 0, False)
+_read_assignment = fields.reader(fields.parse("version:int16 topics:[topic:string partitions:[]int32]"), 0, False)
 
 
 class Request(NamedTuple):
@@ -80,6 +81,14 @@ def refuse_new_group_protocol(frame: bytes) -> bytearray:
     body = struct.pack(">BihB", 0, 0, Code.UNSUPPORTED_VERSION, len(reason) + 1) + reason
     body += struct.pack(">BiibB", 0, 0, 0, -1, 0)
     return bytearray((len(body) + 4).to_bytes(4) + frame[4:8].ljust(4, b"\0") + body)
+
+
+def assigned_partitions(assignment: bytes) -> dict[str, list[int]]:
+    """The partitions in a consumer's assignment, by topic. Only clients rely on it, so a malformed one has none."""
+    try:
+        return {each.topic: sorted(each.partitions) for each in _read_assignment(fields.Input(assignment, 0)).topics}
+    except _MALFORMED:
+        return {}
 
 
 def subscribed_topics(subscription: bytes) -> frozenset[str]:

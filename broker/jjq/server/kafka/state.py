@@ -17,7 +17,7 @@ from jjq.server.auth.guard import ANY, Caller, Guard
 from jjq.server.counters import Requests
 from jjq.server.kafka.codes import Code, KafkaError, code_of
 from jjq.server.kafka.refusals import Refusals
-from jjq.server.operations.internals import owner_of
+from jjq.server.operations.internals import cluster_of, owner_of
 from jjq.server.operations.redaction import without_paths
 from jjq.server.operations.topics import TopicHandles
 from jjq.server.settings import ServerSettings
@@ -45,10 +45,17 @@ class Node(NamedTuple):
 class Nodes(NamedTuple):
     own: Node
     by_id: dict[str, Node]
+    replaced: bool = False  # a broker that started later advertises the same address
 
     def owner(self, name: str) -> Node:
         """The leader of a partition or the coordinator of a group."""
         return self.own if len(self.by_id) == 1 else self.by_id[owner_of(name, self.by_id) or ""]
+
+    def coordinator(self, group: str) -> Node:
+        return self.owner(f"group {group}")
+
+    def coordinates(self, group: str) -> bool:
+        return not self.replaced and self.coordinator(group) == self.own
 
 
 class State:
@@ -64,11 +71,13 @@ class State:
     def nodes(self) -> Nodes:
         """The brokers that serve Kafka's protocol. Any of them can serve any partition, so they need not agree."""
         if time.monotonic() - self._nodes_at > _NODES_FRESH_S:
-            own, found = self._nodes.own, []
-            for url in filter(None, (each.urls.get("kafka") for each in self.store.brokers())):
+            own, cluster, found = self._nodes.own, cluster_of(self.store), {}
+            own_id = None if cluster is None else cluster.own_id
+            for url, broker_id in ({} if cluster is None else cluster.serving("kafka")).items():
                 host, _, port = url.partition("://")[2].rpartition(":")
-                found.append(Node.at(host.strip("[]"), int(port)))
-            self._nodes = Nodes(own, {str(each.id): each for each in sorted({own, *found})})
+                found[Node.at(host.strip("[]"), int(port))] = broker_id
+            replaced = own_id is not None and found.get(own, own_id) != own_id
+            self._nodes = Nodes(own, {str(each.id): each for each in sorted({own, *found})}, replaced)
             self._nodes_at = time.monotonic()
         return self._nodes
 

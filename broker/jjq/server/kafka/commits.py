@@ -1,0 +1,138 @@
+"""The committed offsets of consumer groups. These functions block, and the coordinator has admitted their client."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import Any
+
+from jjq.model import GroupOffset
+from jjq.server.auth.guard import NEEDS
+from jjq.server.kafka.codes import Code, KafkaError
+from jjq.server.kafka.epochs import NO_EPOCH, epoch_of, is_own, lineage_of
+from jjq.server.kafka.fetch import Partitions
+from jjq.server.kafka.messages import Reply
+from jjq.server.kafka.state import Client
+from jjq.server.operations.internals import internals
+
+USE = NEEDS["subscriber.use"]
+Codes = dict[tuple[str, int], Code]  # errors by topic and partition
+
+_MAX_METADATA = 4096  # per committed offset, as in Kafka
+
+
+def check_topics(client: Client, group: str, topics: Collection[str]) -> None:
+    """Tokens name topics and not groups, so a group belongs to those who may read its topics."""
+    caller = client.caller
+    if not (client.can_somewhere(USE) and all(caller.can(USE, each) for each in topics)):
+        message = f"token {caller.name!r} may not use the group {group!r}, because it may not read all of its topics"
+        client.state.refusals.warn((caller.name, group), message, topics=sorted(topics)[:20])
+        raise KafkaError(Code.GROUP_AUTHORIZATION_FAILED)
+
+
+def committed_topics(client: Client, group: str) -> set[str]:
+    """The topics for `check_topics` that a group has offsets in. It skips the query for a token that reads them all."""
+    if client.caller.can(USE, None):
+        return set()
+    return {each.topic for each in internals(client.state.store).groups.offsets(group)}
+
+
+def has_epochs(body: Any) -> bool:
+    return any(is_own(each.committed_leader_epoch) for topic in body.topics for each in topic.partitions)
+
+
+def commit(client: Client, body: Any, generation: int | None) -> Codes | None:
+    """Returns None if the generation is stale."""
+    if generation is None:  # a stranger must not add a topic, which the group's owner would then need to read
+        known = committed_topics(client, body.group_id)
+        if any(each.name not in known for each in body.topics):
+            check_topics(client, body.group_id, known)
+    partitions = Partitions(client, (each.name for each in body.topics), "subscriber.use")
+    codes: Codes = {}
+    offsets = []
+    for name, each in [(topic.name, each) for topic in body.topics for each in topic.partitions]:
+        try:
+            with client.translated():
+                topic, current = partitions.find(name, each.partition_index)
+            metadata = (each.committed_metadata or "").encode()
+            if len(metadata) > _MAX_METADATA:
+                raise KafkaError(Code.OFFSET_METADATA_TOO_LARGE)
+            lineage = lineage_of(topic, current.lineage, each.committed_leader_epoch)
+            if lineage is None and generation is None:  # it may as well have been copied from another jjq store
+                message = f"refused a commit of the group {body.group_id!r}: its leader epoch is older than {name!r}"
+                client.state.refusals.warn((body.group_id, name), f"{message}; commit without an epoch")
+                raise KafkaError(Code.FENCED_LEADER_EPOCH)
+        except KafkaError as error:
+            codes[name, each.partition_index] = error.code
+            continue
+        # A member's position in an earlier topic with this name says nothing about this one, which is still unread.
+        offset, lineage = (0, current.lineage) if lineage is None else (each.committed_offset, lineage)
+        offsets.append(GroupOffset(topic.id, name, current.partition, offset, lineage, metadata))
+    catalog = internals(client.state.store).groups
+    return codes if not offsets or catalog.commit(body.group_id, generation, offsets, has_epochs(body)) else None
+
+
+def committed(client: Client, body: Any, with_epochs: bool) -> list[Reply]:
+    """As in Kafka, a group gets epochs back only if it commits them.
+
+    Sarama would repeat this epoch in every commit of its session, and so seem to be in the lost part of a failover.
+    """
+    caller = client.caller
+    found = {(each.topic, each.partition): each for each in internals(client.state.store).groups.offsets(body.group_id)}
+    asked: dict[str, list[int]] = {each.name: each.partition_indexes for each in body.topics or ()}
+    for name, partition in sorted(found) if body.topics is None else ():
+        if caller.can(USE, name):
+            asked.setdefault(name, []).append(partition)
+    partitions = Partitions(client, asked.keys() & {name for name, _ in found}, "subscriber.use")
+
+    def answer(name: str, partition: int) -> Reply:
+        reply: Reply = {"partition_index": partition, "committed_offset": -1}
+        try:
+            with client.translated():
+                caller.may(USE, name)
+                if (stored := found.get((name, partition))) is None:
+                    return reply
+                topic, current = partitions.find(name, partition)
+                reused = None
+                if stored.lineage != current.lineage:  # the group continues where the log was rewritten
+                    reused = topic.reader.check_lineage(partition, stored.offset, stored.lineage)
+        except KafkaError as error:
+            if error.code == Code.KAFKA_STORAGE_ERROR:
+                raise KafkaError(Code.COORDINATOR_NOT_AVAILABLE) from error
+            return reply | {"error_code": error.code}
+        if stored.topic_id != topic.id:
+            return reply
+        return reply | {
+            "committed_offset": stored.offset if reused is None else reused,
+            "committed_leader_epoch": epoch_of(topic.created_at, current.lineage) if with_epochs else NO_EPOCH,
+            "metadata": stored.metadata.decode(),
+        }
+
+    return [{"name": name, "partitions": [answer(name, p) for p in listed]} for name, listed in asked.items()]
+
+
+def delete(client: Client, body: Any, subscribed: Collection[str]) -> Codes:
+    catalog = internals(client.state.store).groups
+    if catalog.protocol_type(body.group_id) is None:
+        raise KafkaError(Code.GROUP_ID_NOT_FOUND)
+    codes, allowed = {}, []
+    for key in [(topic.name, each.partition_index) for topic in body.topics for each in topic.partitions]:
+        if not client.caller.can(USE, key[0]):
+            codes[key] = Code.TOPIC_AUTHORIZATION_FAILED
+        elif key[0] in subscribed:
+            codes[key] = Code.GROUP_SUBSCRIBED_TO_TOPIC
+        else:
+            allowed.append(key)
+    catalog.drop_offsets(body.group_id, allowed)
+    return codes
+
+
+def reply_with(topics: list[Any], codes: Codes, default: Code = Code.NONE) -> Reply:
+    def partition(name: str, number: int) -> Reply:
+        return {"partition_index": number, "error_code": codes.get((name, number), default)}
+
+    return {
+        "topics": [
+            {"name": topic.name, "partitions": [partition(topic.name, p.partition_index) for p in topic.partitions]}
+            for topic in topics
+        ]
+    }

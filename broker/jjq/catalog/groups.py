@@ -93,7 +93,9 @@ class GroupCatalog:
             tx.run_many("renew_group", [_renewal(*each, now) for each in groups])
 
     @transaction
-    def commit(self, name: str, generation: int | None, offsets: Sequence[GroupOffset], has_epochs: bool) -> bool:
+    def commit(
+        self, name: str, generation: int | None, offsets: Sequence[GroupOffset], has_epochs: bool = False
+    ) -> bool:
         """Returns False, without changes, unless `generation` is current or None. Ignores deleted topics."""
         now, latest = self._driver.now_us(), {(each.topic_id, each.partition): each for each in offsets}
         with self._writer(name).write(durable=True) as tx:

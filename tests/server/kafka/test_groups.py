@@ -114,6 +114,9 @@ def test_restarted_static_leader_can_start_a_rebalance(broker):
     reply = new.join()
     assert (reply.leader, reply.members, new.sync().assignment) == (old.id, [], b"all")
     assert new.join().generation_id == old.generation + 1  # it has seen new partitions
+    assert new.sync(**{new.id: b"more"}).error_code == 0
+    reply = Member(broker, instance="a", version=9).join()
+    assert (reply.leader, len(reply.members), reply.skip_assignment) == (reply.member_id, 1, True)
 
 
 def test_abandoned_first_join_adds_no_member(broker):

@@ -121,26 +121,30 @@ _api("DescribeLogDirs", 35, (0, 2), flexible=2,
     response="""throttle_time_ms:int32 results:[error_code:int16 log_dir:string
         topics:[name:string partitions:[partition_index:int32 partition_size:int64 offset_lag:int64 is_future_key:bool]]]""")
 
-_api("FindCoordinator", 10, (0, 2),
+_api("FindCoordinator", 10, (0, 3), flexible=3,
     request="key:string key_type@1:int8",
     response="throttle_time_ms@1:int32 error_code:int16 error_message@1?:string node_id:int32 host:string port:int32")
-_api("JoinGroup", 11, (0, 5),
+_api("JoinGroup", 11, (0, 9), flexible=6,
     request="""group_id:string session_timeout_ms:int32 rebalance_timeout_ms@1:int32=-1 member_id:string
-        group_instance_id@5?:string=null protocol_type:string protocols:[name:string metadata:bytes]""",
-    response="""throttle_time_ms@2:int32 error_code:int16 generation_id:int32=-1 protocol_name:string leader:string
-        member_id:string members:[member_id:string group_instance_id@5?:string=null metadata:bytes]""")
-_api("SyncGroup", 14, (0, 3),
+        group_instance_id@5?:string=null protocol_type:string protocols:[name:string metadata:bytes]
+        reason@8?:string=null""",
+    response="""throttle_time_ms@2:int32 error_code:int16 generation_id:int32=-1 protocol_type@7?:string=null
+        protocol_name?7:string leader:string skip_assignment@9:bool member_id:string
+        members:[member_id:string group_instance_id@5?:string=null metadata:bytes]""")
+_api("SyncGroup", 14, (0, 5), flexible=4,
     request="""group_id:string generation_id:int32 member_id:string group_instance_id@3?:string=null
-        assignments:[member_id:string assignment:bytes]""",
-    response="throttle_time_ms@1:int32 error_code:int16 assignment:bytes")
-_api("Heartbeat", 12, (0, 3),
+        protocol_type@5?:string=null protocol_name@5?:string=null assignments:[member_id:string assignment:bytes]""",
+    response="""throttle_time_ms@1:int32 error_code:int16 protocol_type@5?:string=null protocol_name@5?:string=null
+        assignment:bytes""")
+_api("Heartbeat", 12, (0, 4), flexible=4,
     request="group_id:string generation_id:int32 member_id:string group_instance_id@3?:string=null",
     response="throttle_time_ms@1:int32 error_code:int16")
-_api("LeaveGroup", 13, (0, 3),
-    request="group_id:string member_id@0-2:string members@3:[member_id:string group_instance_id?:string=null]",
+_api("LeaveGroup", 13, (0, 5), flexible=4,
+    request="""group_id:string member_id@0-2:string
+        members@3:[member_id:string group_instance_id?:string=null reason@5?:string=null]""",
     response="""throttle_time_ms@1:int32 error_code:int16
         members@3:[member_id:string group_instance_id?:string error_code:int16]""")
-_api("OffsetCommit", 8, (1, 7),
+_api("OffsetCommit", 8, (1, 8), flexible=8,
     request="""group_id:string generation_id_or_member_epoch:int32 member_id:string group_instance_id@7?:string=null
         retention_time_ms@2-4:int64=-1
         topics:[name:string partitions:[partition_index:int32 committed_offset:int64 committed_leader_epoch@6:int32=-1
@@ -156,7 +160,7 @@ _api("OffsetDelete", 47, (0, 0),
     request="group_id:string topics:[name:string partitions:[partition_index:int32]]",
     response="""error_code:int16 throttle_time_ms:int32
         topics:[name:string partitions:[partition_index:int32 error_code:int16]]""")
-_api("DescribeGroups", 15, (0, 4),
+_api("DescribeGroups", 15, (0, 5), flexible=5,
     request="groups:[]string include_authorized_operations@3:bool",
     response="""throttle_time_ms@1:int32
         groups:[error_code:int16 group_id:string group_state:string protocol_type:string protocol_data:string
@@ -167,7 +171,7 @@ _api("ListGroups", 16, (0, 4), flexible=3,
     request="states_filter@4:[]string",
     response="""throttle_time_ms@1:int32 error_code:int16
         groups:[group_id:string protocol_type:string group_state@4:string]""")
-_api("DeleteGroups", 42, (0, 1),
+_api("DeleteGroups", 42, (0, 2), flexible=2,
     request="groups_names:[]string",
     response="throttle_time_ms:int32 results:[group_id:string error_code:int16]")
 # fmt: on

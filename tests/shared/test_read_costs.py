@@ -8,8 +8,8 @@ import pyarrow as pa
 import pytest
 
 import jjq
-from jjq.engine.consume import feed, pubsub
 from jjq.model import Slice
+from jjq.postgres.source import PostgresSource
 from tests.support.costs import WIDTHS, counting
 from tests.support.shared import LARGE
 
@@ -24,11 +24,14 @@ def topic(request, store):
 
 @pytest.fixture
 def store(shared, monkeypatch):
-    for module in (feed, pubsub):
-        monkeypatch.setattr(module, "RECHECK_S", 3600.0)
+    recheck_after(monkeypatch, 3600.0)
     monkeypatch.setattr("jjq.engine.consume.subscriber.RECHECK_S", 3600.0)
     monkeypatch.setattr("jjq.engine.consume.channel._REAP_S", 3600.0)
     return shared.open()
+
+
+def recheck_after(monkeypatch, seconds):
+    monkeypatch.setattr(PostgresSource, "read_ahead", PostgresSource.read_ahead._replace(recheck_s=seconds))
 
 
 def fill(topic, keys=RECORDS, **options):
@@ -76,7 +79,7 @@ def test_iterating_buffered_records_is_free(store, topic, busy):
 
 
 def test_a_backlog_does_not_starve_an_idle_partition(store, topic, monkeypatch):
-    monkeypatch.setattr(feed, "RECHECK_S", 0.0)
+    recheck_after(monkeypatch, 1e-9)
     topic.push_many([b"old"] * RECORDS, partition=0)
     with store.create_subscriber("t") as subscriber:
         records = iter(subscriber)
@@ -168,7 +171,7 @@ def test_pubsub(store, topic):
 def test_follow(store, topic):
     values = fill(topic)
     with at_most(4):
-        assert values_of(next(store.follow(topic, feed.initial_positions(topic)))) == values
+        assert values_of(next(store.follow(topic, dict.fromkeys(range(topic.partitions), (0, 0))))) == values
 
 
 def test_read_and_resolve(store, topic):

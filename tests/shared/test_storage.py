@@ -17,7 +17,7 @@ from jjq.base.clock import now_us
 from jjq.config import DAY_US
 from jjq.engine.maintenance.run import Maintenance
 from jjq.format.requests import MorePartitions
-from jjq.postgres.inline import InlineStreams
+from jjq.postgres.bulk_reads import PostgresBulkReads
 from jjq.storage.stage_writer import check_description
 from tests.support.shared import LARGE, Shared, values
 
@@ -253,7 +253,7 @@ def test_a_full_topic_counts_the_records_that_it_drops(shared):
 def test_a_time_is_found_in_rows_that_the_bulk_seek_missed(shared, monkeypatch):
     topic = shared.open().create_topic("t", timestamps="producer")
     topic.push_many([b"a", b"b", b"c"], timestamps=[10**15, 2 * 10**15, 3 * 10**15])
-    monkeypatch.setattr(InlineStreams, "seek", lambda *_: {})
+    monkeypatch.setattr(PostgresBulkReads, "seek", lambda *_: {})
     assert [topic.offset_for_timestamp(n * 10**15 - 1)[0] for n in (1, 2, 3, 4)] == [0, 1, 2, None]
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 import dataclasses
 import itertools
 import json
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from pathlib import Path
 
 import pyarrow as pa
@@ -86,8 +86,9 @@ class Catalog:
         row = self.driver.row("topic_by_id", id=topic_id)
         return None if row is None else self._seen(topic_row(row))
 
-    def topics(self) -> list[TopicRow]:
-        return [self._seen(topic_row(row)) for row in self.driver.rows("topics")]
+    def topics(self, names: Container[str] | None = None) -> list[TopicRow]:
+        """All topics, or the named ones that exist."""
+        return [self._seen(topic_row(row)) for row in self.driver.rows("topics") if names is None or row[1] in names]
 
     def _seen(self, row: TopicRow) -> TopicRow:
         self.remember(row.id, row.name)

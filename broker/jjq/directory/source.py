@@ -24,7 +24,7 @@ from jjq.format.stream import StreamReader, last_entry, missing_active, open_end
 from jjq.model import PartitionOffsets, Segment, Slice
 from jjq.storage.bucket.object_store import ObjectStore
 from jjq.storage.bucket.reader import open_sealed
-from jjq.storage.contracts import Coverage, InconclusiveSearch, OffsetRange, SegmentLocation, StreamCache
+from jjq.storage.contracts import Coverage, InconclusiveSearch, OffsetRange, ReadAhead, SegmentLocation, StreamCache
 from jjq.storage.reader import LOST
 from jjq.storage.upkeep import Batches
 from jjq.system import files
@@ -34,6 +34,7 @@ class DirectorySource:
     """Implements `SegmentSource`. `recover` is None for a read-only store."""
 
     bulk = None
+    read_ahead = ReadAhead(max_bytes=8 << 20, recheck_s=0.0, ordered_surplus=1)
 
     def __init__(
         self,

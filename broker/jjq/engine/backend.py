@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import IO, Any
 
@@ -26,10 +26,12 @@ from jjq.engine.consume import channel_admin, feed, subscriber_admin, warming
 from jjq.engine.consume.channel import EngineChannel, all_channels
 from jjq.engine.consume.pubsub import EnginePubSub
 from jjq.engine.maintenance.scheduler import MaintenanceScheduler
-from jjq.engine.topic_log import all_topics, find_topic, open_topic
+from jjq.engine.read import WaitingRead
+from jjq.engine.topic_log import all_topics, find_topic, log_reader, open_topic
 from jjq.engine.write import ephemeral, objects, staging
 from jjq.errors import TopicDeleted
 from jjq.format.requests import Append
+from jjq.format.statistics import Bounds
 from jjq.model import (
     Commit,
     ObjectInfo,
@@ -257,6 +259,25 @@ class Engine(Backend):
     def topic_ids(self) -> dict[str, str]:
         """The name of each topic, by ID."""
         return self.context.catalog.topic_ids()
+
+    def topics_named(self, names: Collection[str]) -> list[Topic]:
+        """Those of the topics that exist, in one query."""
+        self.context.check_open()
+        rows = self.context.catalog.topics(names)
+        for row in rows:
+            self.context.metadata(row.id).note(row)
+        return [open_topic(self.context, row) for row in rows]
+
+    def waiting_read(self, seconds: float) -> WaitingRead:
+        return WaitingRead(self.context, seconds)
+
+    def first_records(self, topic: Topic, partitions: Sequence[int], ts_us: int) -> dict[int, tuple[int, int]]:
+        return log_reader(topic).first_records(partitions, ts_us)
+
+    def column_bounds(
+        self, topic: Topic, slices: Sequence[Slice], names: Sequence[str], *, batches: bool
+    ) -> Iterable[tuple[int, int, int, tuple[Bounds | None, ...]]]:
+        return log_reader(topic).bounds(slices, names, batches=batches)
 
     def lineages(self, names: Sequence[str] | None) -> dict[str, TopicLineages]:
         self.context.check_open()

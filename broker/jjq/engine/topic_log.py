@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import logging
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
@@ -15,7 +14,7 @@ from jjq.api.topic_log import TopicLog
 from jjq.api.topic_state import TopicState
 from jjq.engine import topics
 from jjq.engine.write import ephemeral, objects, staging
-from jjq.errors import DataLoss, JjqError
+from jjq.errors import JjqError
 from jjq.format.requests import Append
 from jjq.model import Commit, PartitionOffsets, Position, SegmentInfo, Slice, TopicRow
 from jjq.start import At, Edge, offset_of, parse_for
@@ -128,14 +127,7 @@ class EngineTopicLog(TopicLog):
         return {bounds.partition: offset_in(bounds) for bounds in offsets}
 
     def plan_intact(self, ranges: Mapping[int, tuple[int, int]]) -> dict[int, list[Slice]]:
-        if not self.reader.is_remote:
-            return {}
-        wanted = [OffsetRange(partition, start, end) for partition, (start, end) in ranges.items() if start < end]
-        reader, found = self.reader.snapshot(wanted), {}
-        for each in wanted:
-            with contextlib.suppress(DataLoss):
-                found[each.partition] = reader.plan(*each)
-        return found
+        return self.reader.plan_intact(OffsetRange(partition, *each) for partition, each in ranges.items())
 
     def segments(self, topic: TopicState, partition: int | None) -> list[SegmentInfo]:
         topic.catch_up()

@@ -12,11 +12,7 @@ from jjq.errors import DamagedSegment
 from jjq.format import flatbuffers
 from jjq.format.codec import crc32c, stream_head
 from jjq.format.stream import first_at_least
-from jjq.model import Segment
 from jjq.postgres.driver import PostgresDriver, Row
-from jjq.postgres.tails import array
-from jjq.storage.contracts import StreamRange
-from jjq.storage.topic_cache import TopicMetadata
 from jjq.storage.upkeep import Batches
 
 
@@ -74,35 +70,6 @@ class InlineReader:
 
     def _missing(self) -> FileNotFoundError:
         return FileNotFoundError(errno.ENOENT, "the rows are missing", location(self._driver, self._uuid))
-
-
-class InlineStreams:
-    """Implements `BulkStreams`."""
-
-    def __init__(self, driver: PostgresDriver, metadata: TopicMetadata) -> None:
-        self._driver, self._metadata = driver, metadata
-
-    def reader(self, segment: Segment) -> InlineReader:
-        return InlineReader(self._driver, segment.uuid, self._metadata.physical(segment.schema_version))
-
-    def scan(self, ranges: Sequence[StreamRange]) -> list[Batches]:
-        starts, ends = array([each.start for each in ranges]), array([each.end for each in ranges])
-        found = self._fetch("batches_in_ranges", [each.segment for each in ranges], starts=starts, ends=ends)
-        return [self.reader(each.segment).decode(rows, each.start) for each, rows in zip(ranges, found, strict=True)]
-
-    def seek(self, segments: Sequence[Segment], ts: int) -> dict[str, int]:
-        offsets = {each.uuid: each.base for each in segments if each.min_ts >= ts}
-        others = [each for each in segments if each.uuid not in offsets]
-        for segment, rows in zip(others, self._fetch("batches_reaching", others, ts=ts), strict=True):
-            if rows:
-                offsets[segment.uuid] = self.reader(segment).seek_in(rows, ts)
-        return offsets
-
-    def _fetch(self, query: str, segments: Sequence[Segment], **values: object) -> list[list[Row]]:
-        found: list[list[Row]] = [[] for _ in segments]
-        for row in self._driver.rows(query, segments=[each.uuid for each in segments], **values) if segments else ():
-            found[row[0] - 1].append(row[1:])
-        return [sorted(rows) for rows in found]
 
 
 def damaged(path: str, start: int, end: int) -> DamagedSegment:

@@ -20,6 +20,7 @@ SAFETY_POLL_S = 2.0
 _POLL_S = 0.1  # while notifications cannot be received
 _SEND_INTERVAL_S = 0.01
 _IDLE_S = 1.0
+_MAX_SUBJECTS = 10_000
 
 
 class DatabaseListener(Listener):
@@ -63,11 +64,16 @@ class Notifications:
         self._has_pending = threading.Event()
         self._sending = self._receiving = False
         self.poll_s = _POLL_S
+        self._announced: dict[str | None, float] = {None: time.monotonic()}  # None stands for all subjects
+
+    def announced_at(self, subject: str) -> float:
+        """The monotonic time after which this process has learnt of no change to a subject."""
+        announced = self._announced
+        return max(announced[None], announced.get(subject, announced[None]))
 
     def announce(self, subject: str) -> None:
         """Call this after the commit. Inside a transaction, NOTIFY holds a server-wide lock through the disk flush."""
-        if self._listeners:
-            self._wake(subject)
+        self._wake(subject)
         with self._mutex:
             if subject not in self._pending:
                 self._pending.add(subject)
@@ -75,7 +81,10 @@ class Notifications:
                 self._sending = self._sending or _start(self._send, "jjq-notify")
 
     def _wake(self, subject: str | None = None) -> None:
-        for listener in live_members(self._listeners):
+        if len(self._announced) >= _MAX_SUBJECTS:
+            self._announced = {None: time.monotonic()}
+        self._announced[subject] = time.monotonic()
+        for listener in live_members(self._listeners) if self._listeners else ():
             if subject is None or subject in listener.subjects:
                 listener.wake()
 

@@ -36,6 +36,11 @@ SELECT n.id, n.name, p.partition, p.start_offset, COALESCE(t.end_offset, p.end_o
 FROM topics n JOIN partitions p ON p.topic_id = n.id LEFT JOIN tails t ON t.uuid = p.active
 WHERE :names::text[] IS NULL OR n.name = ANY(:names::text[]) ORDER BY n.name, p.partition
 
+-- name: partition_ends
+SELECT p.topic_id, p.partition, p.start_offset, COALESCE(t.end_offset, p.end_offset), p.lineage
+FROM unnest(:topic_ids::text[], :partitions::bigint[]) r(topic_id, partition)
+JOIN partitions p ON p.topic_id = r.topic_id AND p.partition = r.partition LEFT JOIN tails t ON t.uuid = p.active
+
 -- The next three statements start with the columns that `Tails` reads. A segment's columns may follow.
 
 -- name: ends
@@ -49,8 +54,9 @@ SELECT p.partition, p.start_offset, p.end_offset, p.lineage, p.prefix_max_ts, p.
 t.end_offset, t.length, t.min_ts, t.max_ts, t.prefix_max_ts, t.appended_at, r.number,
 s.uuid, s.kind, s.base, s.end_offset, s.length, s.crc, s.meta_crc, s.schema_version, s.min_ts, s.max_ts, s.prefix_max_ts,
 s.appended_at, s.level, (SELECT u.key FROM uploads u WHERE u.subject = s.uuid AND u.state = 'live')
-FROM unnest(:partitions::bigint[], :starts::bigint[], :ends::bigint[]) WITH ORDINALITY r(partition, low, high, number)
-JOIN partitions p ON p.topic_id = :topic_id AND p.partition = r.partition LEFT JOIN tails t ON t.uuid = p.active
+FROM unnest(:topic_ids::text[], :partitions::bigint[], :starts::bigint[], :ends::bigint[])
+WITH ORDINALITY r(topic_id, partition, low, high, number)
+JOIN partitions p ON p.topic_id = r.topic_id AND p.partition = r.partition LEFT JOIN tails t ON t.uuid = p.active
 LEFT JOIN LATERAL (
     SELECT * FROM segments WHERE topic_id = p.topic_id AND partition = p.partition AND r.low < p.end_offset
     AND base < r.high AND end_offset > r.low AND base >= COALESCE(

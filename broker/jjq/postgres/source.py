@@ -13,11 +13,12 @@ from jjq.format.sealed import SealedReader
 from jjq.model import PartitionOffsets, Segment, Slice
 from jjq.postgres import inline
 from jjq.postgres.appender import receipt_id
+from jjq.postgres.bulk_reads import PostgresBulkReads, coverage
 from jjq.postgres.driver import PostgresDriver
 from jjq.postgres.tails import Tails
 from jjq.storage.bucket.cold import ColdStore
 from jjq.storage.bucket.reader import ColdReader
-from jjq.storage.contracts import Coverage, OffsetRange, SegmentLocation, StreamCache
+from jjq.storage.contracts import Coverage, OffsetRange, ReadAhead, SegmentLocation, StreamCache
 from jjq.storage.reader import LOST
 from jjq.storage.topic_cache import TopicMetadata
 from jjq.storage.upkeep import Batches
@@ -46,6 +47,8 @@ class PostgresSource:
 
     live = _NoLiveSegments()
     planned_on = ""  # any machine can read any slice
+    # Every read costs round trips, and a stored batch is fetched again for each read that it spans.
+    read_ahead = ReadAhead(max_bytes=32 << 20, recheck_s=1.0, ordered_surplus=8)
 
     def __init__(
         self,
@@ -54,20 +57,17 @@ class PostgresSource:
         topic_id: str,
         metadata: TopicMetadata,
         cold: ColdStore,
+        bulk: PostgresBulkReads,
     ) -> None:
         self._driver, self._tails, self._topic_id, self._metadata, self._cold = driver, tails, topic_id, metadata, cold
-        self.bulk = inline.InlineStreams(driver, metadata)
+        self.bulk = bulk
 
     def offsets(self, partitions: Sequence[int]) -> list[PartitionOffsets]:
         return [end.offsets for end in self._tails.ends(self._topic_id, partitions)]
 
     def cover(self, ranges: Sequence[OffsetRange]) -> list[Coverage]:
-        found = []
-        for wanted, (end, segments) in zip(ranges, self._tails.cover(self._topic_id, ranges), strict=True):
-            if end.active is not None and max(wanted.start, end.active.base) < min(wanted.end, end.active.end):
-                segments.append(end.active)
-            found.append(Coverage(end.offsets, segments))
-        return found
+        found = self._tails.cover(self._topic_id, ranges)
+        return [coverage(wanted, *each) for wanted, each in zip(ranges, found, strict=True)]
 
     def lineage(self, partition: int, offset: int) -> int:
         (now,) = self.offsets((partition,))
@@ -107,7 +107,7 @@ class PostgresSource:
         return ColdReader(current, segment, schema)  # another process has moved the data
 
     def stream(self, segment: Segment) -> inline.InlineReader:
-        return self.bulk.reader(segment)
+        return self.bulk.reader(self._topic_id, segment)
 
     def scan_stream(self, part: Slice, segment: Segment, start: int, end: int, cache: StreamCache) -> Batches:
         return self.stream(segment).scan(start, end)

@@ -14,11 +14,13 @@ from jjq.catalog.base import Catalog
 from jjq.errors import Hint, InvalidArgument, StoreError, StoreNotFound, StoreReadOnly
 from jjq.model import TopicRow
 from jjq.postgres.appender import PostgresAppender
+from jjq.postgres.bulk_reads import PostgresBulkReads
 from jjq.postgres.commits import Commits
 from jjq.postgres.coordinator import PostgresCoordinator
 from jjq.postgres.database import Database
 from jjq.postgres.definitions import Backlog, Definitions
 from jjq.postgres.driver import PostgresDriver
+from jjq.postgres.idle_ends import IdleEnds
 from jjq.postgres.maintenance import PostgresHousekeeping, PostgresInspection
 from jjq.postgres.objects import PostgresObjects
 from jjq.postgres.ownership import CloneDetector
@@ -66,6 +68,8 @@ class PostgresStorage:
         catalog, notify = self.catalog, self.coordinator.notify_topic
         self.metadata = metadata = TopicCache(catalog)
         self._tails, self._backlog = Tails(driver, catalog, metadata), Backlog(driver)
+        self._idle_ends = IdleEnds(driver, self.coordinator.notifications)
+        self._bulk = PostgresBulkReads(driver, self._tails, metadata, self._idle_ends)
         definitions = Definitions(driver, catalog, self._tails)
         commits = Commits(driver, catalog, metadata, definitions, self._backlog, notify)
         self.cluster = Cluster(self.coordinator.heartbeats, commits)
@@ -118,12 +122,13 @@ class PostgresStorage:
     def after_fork(self) -> None:
         for part in (self.appender, self.database, self.coordinator.heartbeats, self.coordinator.notifications):
             part.after_fork()
+        self._idle_ends.after_fork()
 
     def now_us(self) -> int:
         return self.database.now_us()
 
     def source(self, topic_id: str, name: str) -> PostgresSource:
-        return PostgresSource(self.driver, self._tails, topic_id, self.metadata.of(topic_id), self.cold)
+        return PostgresSource(self.driver, self._tails, topic_id, self.metadata.of(topic_id), self.cold, self._bulk)
 
     def watched(self, topic: WatchedTopic) -> Iterable[TopicPartition]:
         """Notifications name entire topics, so waiting needs no query, which could block an event loop."""

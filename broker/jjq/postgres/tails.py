@@ -24,7 +24,7 @@ class End(NamedTuple):
 
 
 class Tails:
-    """All methods raise TopicDeleted."""
+    """The methods for one topic raise TopicDeleted."""
 
     def __init__(self, driver: PostgresDriver, catalog: Catalog, metadata: TopicCache) -> None:
         self._driver, self._catalog, self._metadata = driver, catalog, metadata
@@ -46,21 +46,26 @@ class Tails:
 
     def cover(self, topic_id: str, ranges: Sequence[OffsetRange]) -> list[tuple[End, list[Segment]]]:
         """For each range, its partition's end and the closed segments that overlap it."""
+        found = self.cover_all([(topic_id, each) for each in ranges])
+        if None in found:
+            raise self._catalog.deleted(topic_id)
+        return list(filter(None, found))
+
+    def cover_all(self, ranges: Sequence[tuple[str, OffsetRange]]) -> list[tuple[End, list[Segment]] | None]:
+        """Like `cover`, for ranges of any topics. Those of a deleted topic give None."""
         if not ranges:
             return []
-        partitions, starts, ends = map(array, zip(*ranges, strict=True))
+        topic_ids, partitions, starts, ends = map(array, zip(*((t, *each) for t, each in ranges), strict=True))
         found: dict[int, tuple[End, list[Segment]]] = {}
         for row in self._driver.rows(
-            "covering_segments", topic_id=topic_id, partitions=partitions, starts=starts, ends=ends
+            "covering_segments", topic_ids=topic_ids, partitions=partitions, starts=starts, ends=ends
         ):
             number, *segment = row[_END_COLUMNS:]
             if number not in found:
                 found[number] = self._end(row), []
             if segment[0] is not None:
                 found[number][1].append(Segment(*segment))
-        if len(found) < len(ranges):
-            raise self._catalog.deleted(topic_id)
-        return list(found.values())
+        return [found.get(number) for number in range(1, len(ranges) + 1)]
 
     def _by_partition(self, query: str, topic_id: str, partitions: Sequence[int], **values: int) -> list[Row]:
         rows = self._driver.rows(query, topic_id=topic_id, partitions=array(partitions), **values) if partitions else []
@@ -79,6 +84,6 @@ class Tails:
         return End(PartitionOffsets(partition, start, end, lineage), prefix, active)
 
 
-def array(numbers: Sequence[int]) -> str:
-    """An array literal, which is cheaper to bind than a list."""
-    return f"{{{','.join(map(str, numbers))}}}"
+def array(values: Sequence[int | str]) -> str:
+    """An array literal of numbers or hexadecimal IDs, which is cheaper to bind than a list."""
+    return f"{{{','.join(map(str, values))}}}"

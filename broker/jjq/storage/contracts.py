@@ -151,14 +151,29 @@ class LiveSegments(Protocol):
         """See `StreamReader.singles`. If it returns no records, use `tail`."""
 
 
-class BulkStreams(Protocol):
-    """Reads any number of streams in one round trip."""
+class BulkReads(Protocol):
+    """Answers for any number of topics and partitions in one round trip. Ranges come with their topics' IDs."""
 
-    def scan(self, ranges: Sequence[StreamRange]) -> list[Batches]:
+    def cover(self, ranges: Sequence[tuple[str, OffsetRange]], since: float | None) -> list[Coverage | None]:
+        """Like `SegmentSource.cover`, at one moment and with exact ends. A deleted topic gives None.
+
+        If all ranges start at their partitions' ends, the result may be that of a recent check that began after the
+        monotonic time `since`.
+        """
+
+    def scan(self, ranges: Sequence[tuple[str, StreamRange]]) -> list[Batches]:
         """Fetches the ranges now. Each result is like that of `scan_stream`, and raises its own errors when read."""
 
-    def seek(self, segments: Sequence[Segment], ts: int) -> dict[str, int]:
+    def seek(self, topic_id: str, segments: Sequence[Segment], ts: int) -> dict[str, int]:
         """The results of `seek_stream` by segment ID, without the segments that are gone."""
+
+
+class ReadAhead(NamedTuple):
+    """How far consumers read ahead, which depends on what a read costs."""
+
+    max_bytes: int  # across all partitions
+    recheck_s: float  # how long buffered records may delay a check of the other partitions
+    ordered_surplus: int  # how many times the wanted records an ordered channel reads, to find enough keys
 
 
 class SegmentSource(Protocol):
@@ -171,8 +186,11 @@ class SegmentSource(Protocol):
     def live(self) -> LiveSegments: ...
 
     @property
-    def bulk(self) -> BulkStreams | None:
-        """None unless each call is a round trip. If so, `cover` sees all ranges at one moment, with exact ends."""
+    def bulk(self) -> BulkReads | None:
+        """The same for all topics of a store. None unless each call is a round trip."""
+
+    @property
+    def read_ahead(self) -> ReadAhead: ...
 
     @property
     def planned_on(self) -> str:

@@ -79,24 +79,35 @@ class LogReader:
         """
         if not self.is_remote or not (wanted := list(ranges)):
             return self.origin
+        return self._with_snapshot(wanted, self.source.cover(wanted))
+
+    def _with_snapshot(self, ranges: Sequence[OffsetRange], covered: Sequence[Coverage]) -> LogReader:
         reader = copy.copy(self)
-        reader._snapshot = Snapshot(self._catalog, self.topic_id, wanted, self.source.cover(wanted))
+        reader._snapshot = Snapshot(self._catalog, self.topic_id, ranges, covered)
         reader._origin, reader._cold = self.origin, functools.cache(self.origin._cold)
         return reader
 
-    def fetch_streams(self, ranges: Sequence[OffsetRange], bytes_each: int) -> list[OffsetRange]:
-        """Fetches the stream records that a snapshot's ranges start with, in one round trip.
+    def leading(self, slices: list[Slice], max_bytes: int) -> list[Slice]:
+        """The first slices that are worth fetching for one batch. Local files are read lazily, so they are all kept."""
+        if not self.is_remote and not any(each.cold_url for each in slices):
+            return slices
+        found: list[Slice] = []
+        for each in slices:
+            if bool(each.cold_url) != bool(slices[0].cold_url):
+                break
+            if each.bytes >= max_bytes:
+                rows = max(1, (each.end - each.start) * max_bytes // max(1, each.bytes))
+                return [*found, each.part(each.start, each.start + rows)]
+            found.append(each)
+            max_bytes -= each.bytes
+        return found
 
-        Returns the ranges, each cut where its fetched records end if it has any. Reading those needs no round trip.
-        """
-        if self._snapshot is None or self.source.bulk is None:
-            return list(ranges)
-        leading = [list(self._snapshot.leading_streams(each, bytes_each)) for each in ranges]
-        wanted = [part for parts in leading for part in parts]
-        self._snapshot.streams.update(zip(wanted, self.source.bulk.scan(wanted), strict=True))
-        return [
-            each._replace(end=parts[-1].end) if parts else each for each, parts in zip(ranges, leading, strict=True)
-        ]
+    def is_worth_loading(self, partition: int, segment: Segment, end: int, compressed: bool) -> bool:
+        """Whether reading on from a segment up to `end` would open another, or fetch or decompress a batch."""
+        if self.live.mapped(partition, segment.uuid) is not None:
+            return False
+        # Remote streams are fetched with the next snapshot.
+        return segment.key is not None or (not self.is_remote and (segment.end < end or compressed))
 
     def offsets(self, partition: int) -> PartitionOffsets:
         return (self._snapshot and self._snapshot.offsets(partition)) or self.source.offsets((partition,))[0]
@@ -127,7 +138,7 @@ class LogReader:
         """`seek_time` for several partitions."""
         found = list(zip(partitions, self.source.first_with(partitions, ts, closed=closed), strict=True))
         streams = [segment for _, segment in found if segment is not None and segment.kind == "arrows"]
-        known = {} if self.source.bulk is None else self.source.bulk.seek(streams, ts)
+        known = {} if self.source.bulk is None else self.source.bulk.seek(self.topic_id, streams, ts)
 
         def seek(candidate: tuple[int, Segment | None]) -> int | None:
             if candidate[1] is not None and candidate[1].uuid in known:
@@ -136,6 +147,16 @@ class LogReader:
 
         remote = sum(segment is not None and segment.key is not None for _, segment in found)
         return list(overlapped(seek, found) if remote > 1 else map(seek, found))
+
+    def first_records(self, partitions: Sequence[int], ts: int) -> dict[int, tuple[int, int]]:
+        """The offset and timestamp that `seek_time` finds, for each of the partitions that has such a record."""
+        offsets = zip(partitions, self.seek_times(partitions, ts), strict=True)
+        ranges = [OffsetRange(partition, at, at + 1) for partition, at in offsets if at is not None]
+        reader = self.snapshot(ranges)
+        slices = [part for each in ranges for part in reader.plan(*each)]
+        batches = reader.read(slices, pa.schema([]), ("_timestamp",), 1)
+        times = [each for batch in batches for each in batch.column(0).view(pa.int64()).to_pylist()]
+        return {each.partition: (each.start, time) for each, time in zip(ranges, times, strict=True)}
 
     def _seek_from(self, partition: int, segment: Segment | None, ts: int, closed: bool) -> int | None:
         while segment is not None:
@@ -268,6 +289,15 @@ class LogReader:
                 return None
 
         return [plan(*each) for each in ranges]
+
+    def plan_intact(self, ranges: Iterable[OffsetRange]) -> dict[int, list[Slice]]:
+        """Plans the partitions that have lost nothing together, if that saves round trips."""
+        wanted, found = [each for each in ranges if each.start < each.end] if self.is_remote else [], {}
+        reader = self.snapshot(wanted)
+        for each in wanted:
+            with contextlib.suppress(DataLoss):
+                found[each.partition] = reader.plan(*each)
+        return found
 
     def within(self, slices: Sequence[Slice], since: int, until: int) -> list[Slice]:
         """Drop segments and batches with no timestamp in `[since, until)` microseconds. Rows are not filtered."""
@@ -434,7 +464,7 @@ class LogReader:
                         if (room := room - estimate_bytes(*later)) < 0 and group:
                             break
                         group.append(later)
-                fetched.update(zip(group, bulk.scan(group), strict=True))
+                fetched.update(zip(group, bulk.scan([(self.topic_id, each) for each in group]), strict=True))
             yield None if wanted is None else fetched.pop(wanted)
 
     def _opened(self, slices: Sequence[Slice], cache: SegmentCache) -> Iterator[tuple[Slice, SealedReader | None]]:
@@ -551,3 +581,35 @@ class LogReader:
 
     def after_fork(self) -> None:
         self.source.after_fork()
+
+
+def snapshots(ranges: Sequence[tuple[LogReader, OffsetRange]], since: float | None) -> list[LogReader | None]:
+    """`LogReader.snapshot` for ranges of any topics of a store, in one round trip. See `BulkReads.cover` for `since`.
+
+    A range gets None if its reader needs no snapshot, or its topic was deleted.
+    """
+    if not ranges or (bulk := ranges[0][0].source.bulk) is None:
+        return [None] * len(ranges)
+    covered = bulk.cover([(reader.topic_id, each) for reader, each in ranges], since)
+    by_reader: dict[LogReader, list[tuple[OffsetRange, Coverage]]] = {}
+    for (reader, each), found in zip(ranges, covered, strict=True):
+        if found is not None:
+            by_reader.setdefault(reader, []).append((each, found))
+    taken = {reader: reader._with_snapshot(*zip(*pairs, strict=True)) for reader, pairs in by_reader.items()}
+    for snapshot in taken.values():  # they share one lookup of the bucket's address
+        snapshot._cold = next(iter(taken.values()))._cold
+    return [None if found is None else taken[reader] for (reader, _), found in zip(ranges, covered, strict=True)]
+
+
+def fetch_streams(planned: Iterable[tuple[LogReader, Sequence[Slice]]]) -> None:
+    """Fetches the stream records among the slices of snapshots in one round trip. Reading them then needs none."""
+    wanted = [
+        (reader, reader._snapshot, StreamRange(each.segment, each.start, each.end))
+        for reader, slices in planned
+        for each in slices
+        if reader._snapshot is not None and each.segment is not None and each.segment.kind == "arrows"
+    ]
+    if wanted and (bulk := wanted[0][0].source.bulk) is not None:
+        fetched = bulk.scan([(reader.topic_id, each) for reader, _, each in wanted])
+        for (_, snapshot, each), batches in zip(wanted, fetched, strict=True):
+            snapshot.streams[each] = batches

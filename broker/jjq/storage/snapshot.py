@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 
 from jjq.catalog.base import Catalog
 from jjq.model import PartitionOffsets, Segment
@@ -41,18 +41,6 @@ class Snapshot:
         for partition, number, start in self._catalog.driver.rows("topic_lineage_starts", topic_id=self._topic_id):
             found.setdefault(partition, []).append((number, start))
         return found
-
-    def leading_streams(self, wanted: OffsetRange, max_bytes: int) -> Iterator[StreamRange]:
-        """The consecutive stream ranges that `wanted` starts with, up to about `max_bytes`."""
-        found, at = self.cover(wanted), wanted.start
-        for segment in () if found is None else found.segments:
-            if segment.kind != "arrows" or not segment.base <= at < segment.end or max_bytes <= 0:
-                return
-            end = min(wanted.end, segment.end, at + max(1, max_bytes * segment.rows // max(1, segment.length)))
-            yield StreamRange(segment, at, end)
-            max_bytes -= estimate_bytes(segment, at, end)
-            if (at := end) < segment.end:
-                return
 
 
 def estimate_bytes(segment: Segment, start: int, end: int) -> int:

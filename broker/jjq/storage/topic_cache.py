@@ -27,6 +27,11 @@ class TopicMetadata:
         self._physical.clear()
         self._row_templates.clear()
 
+    def note(self, row: TopicRow) -> None:
+        """Saves a query for the schema of a row that has just been read."""
+        if row.schema_version not in self._physical:
+            self._physical[row.schema_version] = physical(row.schema)
+
     def row(self) -> TopicRow:
         row = self._catalog.topic_by_id(self._topic_id)
         if row is None:

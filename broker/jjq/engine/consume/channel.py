@@ -20,7 +20,7 @@ from jjq.columns.deferral import delay_us
 from jjq.engine.consume import dead_letters, ephemeral_channels
 from jjq.engine.consume.channel_reader import FATAL_ERRORS, READ_ERRORS, ChannelReader
 from jjq.engine.consume.cursors import lags_of
-from jjq.engine.topic_log import all_topics, log_reader
+from jjq.engine.topic_log import all_topics
 from jjq.model import ChannelCounts, ChannelRow, ConsumerInfo, Record
 from jjq.storage.context import Context
 from jjq.storage.coordinator import Membership
@@ -44,7 +44,6 @@ class EngineChannel(Channel):
         self._clock = context.now_us if clock is now_us else clock
         self._state = context.catalog.channel_state(row)
         self._membership: Membership | None = None
-        self._is_remote = log_reader(topic).is_remote
         self._begin()
         context.handles.add(self)
 
@@ -139,7 +138,7 @@ class EngineChannel(Channel):
         sizes: dict[Address, int] = {}
         measured: dict[Address, Record] = {}
         # With object storage they are always read first, so that an outage costs no delivery attempt.
-        read_first = (most > 1 and most_bytes < MAX_INT) or self._is_remote or self._context.cold.settings()
+        read_first = (most > 1 and most_bytes < MAX_INT) or self._context.cold.is_set()
         while True:
             budget = ByteBudget(most_bytes, sizes) if read_first else None
             deadline = now + self.row.ack_timeout_us

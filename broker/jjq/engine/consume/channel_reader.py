@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterator, Mapping, Sequence
-from typing import NamedTuple
 
 import pyarrow as pa
 
@@ -13,28 +12,18 @@ from jjq.base.checks import counted
 from jjq.catalog.channels import ChannelState
 from jjq.catalog.leases import Address, Grant, Lease, Mark, Offer, Place
 from jjq.columns.records import bytes_of, to_records
-from jjq.engine.consume.lookahead import Lookahead, reader_for, rows_at
+from jjq.engine.consume.lookahead import Lookahead, rows_at
+from jjq.engine.read import Loss, Part, read
 from jjq.engine.topic_log import log_reader
 from jjq.errors import ChannelNotFound, JjqError, ObjectStoreUnavailable, StoreClosed, StoreError, TopicDeleted
-from jjq.format.sealed import BATCH_BYTES
 from jjq.model import ChannelRow, Record
-from jjq.storage.reader import LogReader
 
 FATAL_ERRORS = (TopicDeleted, ChannelNotFound, StoreClosed)  # errors that end the consumer
 READ_ERRORS = (JjqError, OSError, pa.ArrowException)  # errors that may affect only one partition or record
 # An outage is no fault of a record. It must neither cost a delivery attempt nor be retried for each record.
 _RAISED_AT_ONCE = (*FATAL_ERRORS, ObjectStoreUnavailable)
-# An ordered channel delivers one record of a key at a time. Where each receive costs round trips, offering more records
-# keeps its batches full.
-_ORDERED_SURPLUS = 8
 _OFFER_BYTES = 8 << 20  # read ahead even for a smaller byte limit, since offers only know an upper bound
 _log = logging.getLogger("jjq.channel")
-
-
-class _Snapshot(NamedTuple):
-    reader: LogReader
-    positions: dict[int, Place]  # the channel's, as read before it
-    stops: dict[int, int]  # where the fetched records of a partition end
 
 
 class ChannelReader:
@@ -68,23 +57,24 @@ class ChannelReader:
         rows = size = 0
         count = len(self._lookaheads)
         order = self._lookaheads[self._first :] + self._lookaheads[: self._first]
-        reader, snapshot = log_reader(self._topic), None
-        if reader.is_remote and self._channel.ordered:
-            want *= _ORDERED_SURPLUS
+        parts: dict[int, Part] | None = None
+        if self._channel.ordered:  # it delivers one record of a key at a time
+            want *= log_reader(self._topic).source.read_ahead.ordered_surplus
         step = 0
         while step < len(self._lookaheads):  # reading may discover new partitions, which go last
             ahead = order[step] if step < count else self._lookaheads[step]
             step += 1
             is_short = ahead.rows_from(self._places[ahead.partition]) < want - rows
-            if is_short and snapshot is None and reader.is_remote:
+            if is_short and parts is None:
+                wanted = [each.wanted(self._places[each.partition]) for each in order[step - 1 :]]
                 try:
-                    snapshot = self._snapshot(order[step - 1 :], want - rows)
+                    parts = {each.wanted.partition: each for each in read(wanted, _OFFER_BYTES, max_rows=want - rows)}
                 except StoreError:
                     if not found:
                         raise
                     break
             try:
-                if is_short and not self._read_ahead(ahead, reader, snapshot):
+                if is_short and not self._read_ahead(ahead, (parts or {}).get(ahead.partition)):
                     continue
             except FATAL_ERRORS:
                 raise
@@ -99,53 +89,28 @@ class ChannelReader:
         self._first = (self._first + 1) % count
         return found, error
 
-    def _snapshot(self, lookaheads: Sequence[Lookahead], want: int) -> _Snapshot:
-        """Checks these partitions of a remote store together, and fetches from enough of them for `want` records."""
-        positions = dict(self._places)
-        ranges = [each.next_range(positions[each.partition][0]) for each in lookaheads]
-        reader, needed = log_reader(self._topic).snapshot(ranges), []
-        for ahead, wanted in zip(lookaheads, ranges, strict=True):
-            available = reader.offsets(ahead.partition).end - wanted.start
-            buffered = ahead.rows_from(positions[ahead.partition])
-            if buffered < min(want, available):
-                needed.append(wanted._replace(end=min(wanted.end, wanted.start + available)))
-                buffered = needed[-1].end - wanted.start
-            if (want := want - buffered) <= 0:
-                break
-        fetched = reader.fetch_streams(needed, min(BATCH_BYTES, _OFFER_BYTES // max(1, len(needed))))
-        return _Snapshot(reader, positions, {each.partition: each.end for each in fetched})
-
-    def _read_ahead(self, ahead: Lookahead, current: LogReader, snapshot: _Snapshot | None) -> bool:
+    def _read_ahead(self, ahead: Lookahead, part: Part | None) -> bool:
         """Reads ahead from the channel's position. Returns False at the end of the partition."""
         partition = ahead.partition
         while True:
-            place = self._places[partition]
-            offset, lineage = place
-            if snapshot is not None and snapshot.positions.get(partition) != place:
-                snapshot = None  # a position that is newer than the snapshot could seem to be past the end
-            reader = current if snapshot is None else snapshot.reader
-            bounds = reader.offsets(partition)
-            stop = bounds.end if snapshot is None else snapshot.stops.get(partition, bounds.end)
-            snapshot = None
-            if bounds.lineage > lineage:
-                overtaken = reader.check_lineage(partition, offset, lineage)
-                if overtaken is None:
-                    self._move(partition, place, (offset, bounds.lineage), 0)
-                else:
-                    self._move_back(partition, place, (overtaken, bounds.lineage))
-            elif offset > bounds.end:
-                self._move_back(partition, place, (bounds.end, lineage))
-            elif offset < bounds.start:
-                self._move(partition, place, (bounds.start, lineage), bounds.start - offset)
-            elif offset == bounds.end:
-                return False
-            elif ahead.rows_from(place) >= bounds.end - offset:
+            place = offset, lineage = self._places[partition]
+            if part is None or (part.wanted.offset, part.wanted.lineage) != place:
+                part = Part(ahead.wanted(place))
+            found: pa.RecordBatch | Loss | None = part.check()
+            if found is None and part.offsets.lineage <= lineage:
+                if ahead.rows_from(place) >= part.offsets.end - offset:
+                    return offset < part.offsets.end
+                found = part.read()
+            current, part = max(lineage, part.offsets.lineage), None
+            if found is None:
+                self._move(partition, place, (offset, current), 0)
+            elif not isinstance(found, Loss):
+                ahead.fill(place, found)
                 return True
+            elif found.kind == "rewound":
+                self._move_back(partition, place, (found.error.earliest, current))
             else:
-                first = ahead.fill(reader, place, stop)
-                if first == offset:
-                    return True
-                self._move(partition, place, (first, lineage), first - offset)
+                self._move(partition, place, (found.error.earliest, current), found.error.lost)
 
     def _move(self, partition: int, place: Place, to: Place, lost: int) -> None:
         if self._state.place(partition, place, to, lost) and lost:
@@ -201,9 +166,8 @@ class ChannelReader:
     def _read_each(self, addresses: Sequence[Address]) -> Iterator[tuple[Address, Record | None]]:
         """Lazily reads the record at each address; None if it is missing or unreadable."""
         runs = _ascending_runs(addresses)
-        reader = reader_for(self._topic, runs)
-        for partition, offsets in runs:
-            reading, record = self._read(partition, offsets, reader), None
+        for (partition, offsets), batches in zip(runs, rows_at(self._topic, runs), strict=True):
+            reading, record = self._decoded(batches), None
             for index, offset in enumerate(offsets):
                 if record is None or record.offset < offset:
                     try:
@@ -216,8 +180,11 @@ class ChannelReader:
                         record = next(reading, None)
                 yield (partition, offset), record if record is not None and record.offset == offset else None
 
-    def _read(self, partition: int, offsets: Sequence[int], reader: LogReader | None = None) -> Iterator[Record]:
-        for batch in rows_at(self._topic, reader or log_reader(self._topic), partition, offsets):
+    def _read(self, partition: int, offsets: Sequence[int]) -> Iterator[Record]:
+        yield from self._decoded(*rows_at(self._topic, [(partition, offsets)]))
+
+    def _decoded(self, batches: Iterator[pa.RecordBatch]) -> Iterator[Record]:
+        for batch in batches:
             yield from to_records(self._topic.name, batch, self._topic.schema is None)
 
     def _read_intact(self, partition: int, offsets: Sequence[int]) -> Iterator[Record]:

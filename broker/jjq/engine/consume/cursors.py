@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 import pyarrow as pa
 
@@ -11,10 +11,10 @@ from jjq.api.topic import Topic
 from jjq.catalog.rows import MAX_OFFSET
 from jjq.engine.topic_log import log_reader
 from jjq.errors import DamagedSegment, DataLoss
-from jjq.model import PartitionLag, Place
+from jjq.model import PartitionLag, PartitionOffsets, Place, Slice
 from jjq.storage.bucket.reader import estimate_timestamp
 from jjq.storage.contracts import OffsetRange
-from jjq.storage.reader import LogReader
+from jjq.storage.reader import LogReader, fetch_streams
 
 
 def resolve_positions(topic: Topic, start: Any, on_data_loss: str) -> dict[int, Place]:
@@ -34,38 +34,49 @@ def lags_of(topic: Topic, positions: Mapping[int, Place]) -> list[PartitionLag]:
     """The lag from each position to the end of its partition, in the order of partitions."""
     ordered = sorted(positions.items())
     reader = log_reader(topic).snapshot(OffsetRange(partition, at[0], MAX_OFFSET) for partition, at in ordered)
-    if reader.is_remote:  # the oldest records, for their timestamps
-        firsts = [(partition, max(at[0], reader.offsets(partition).start)) for partition, at in ordered]
-        reader.fetch_streams([OffsetRange(partition, first, first + 1) for partition, first in firsts], 1)
-    return [_lag(topic, reader, partition, at) for partition, at in ordered]
+    unread = [_unread(reader, partition, at) for partition, at in ordered]
+    fetch_streams((reader, _oldest(each.slices)) for each in unread)
+    return [_lag(topic, reader, at[0], each) for (_, at), each in zip(ordered, unread, strict=True)]
 
 
-def _lag(topic: Topic, reader: LogReader, partition: int, place: Place) -> PartitionLag:
-    bounds = reader.offsets(partition)
-    position = place[0]
+class _Unread(NamedTuple):
+    bounds: PartitionOffsets
+    slices: list[Slice]
+    lost: int
+
+
+def _unread(reader: LogReader, partition: int, place: Place) -> _Unread:
+    bounds, position = reader.offsets(partition), place[0]
     overtaken = reader.check_lineage(partition, position, place[1])
     first = min(max(position if overtaken is None else overtaken, bounds.start), bounds.end)
     slices = reader.plan(partition, first, bounds.end, skip_lost=True)
-    records = sum(each.end - each.start for each in slices)
     before = max(0, bounds.start - position) if overtaken is None else position - overtaken
+    # Includes records that retention removed between reading the offsets and planning.
+    return _Unread(bounds, slices, before + bounds.end - first - sum(each.end - each.start for each in slices))
+
+
+def _oldest(slices: list[Slice]) -> list[Slice]:
+    return [each.part(each.start, each.start + 1) for each in slices[:1]]
+
+
+def _lag(topic: Topic, reader: LogReader, position: int, unread: _Unread) -> PartitionLag:
+    bounds, slices, lost = unread
     seconds: float | None = 0.0
     if slices and (segment := slices[0].segment) and segment.key:
         seconds = max(0, topic._log.now_us() - estimate_timestamp(segment, slices[0].start)) / 1_000_000
     elif slices:
-        oldest = slices[0].part(slices[0].start, slices[0].start + 1)
         try:
-            batch = next(reader.read([oldest], pa.schema([]), ("_timestamp",), 1 << 20))
+            batch = next(reader.read(_oldest(slices), pa.schema([]), ("_timestamp",), 1 << 20))
             seconds = max(0, topic._log.now_us() - batch.column(0).cast(pa.int64())[0].as_py()) / 1_000_000
         except DamagedSegment:
             seconds = None
     return PartitionLag(
-        partition=partition,
+        partition=bounds.partition,
         position=position,
         start=bounds.start,
         end=bounds.end,
-        records=records,
+        records=sum(each.end - each.start for each in slices),
         bytes=sum(each.bytes for each in slices),
         seconds=seconds,
-        # Includes records that retention removed between reading the offsets and planning.
-        lost=before + bounds.end - first - records,
+        lost=lost,
     )

@@ -27,7 +27,7 @@ from jjq.columns.headers import headers_array
 from jjq.columns.records import METADATA
 from jjq.engine.consume import dead_letter_topics
 from jjq.engine.consume.dead_letter_topics import PREFIX, origin_of
-from jjq.engine.consume.lookahead import key_hash, reader_for, rows_at
+from jjq.engine.consume.lookahead import key_hash, rows_at
 from jjq.engine.topic_log import find_topic
 from jjq.engine.write import staging
 from jjq.errors import InvalidArgument, RecordTooLarge, SchemaMismatch, TopicNotFound
@@ -46,9 +46,8 @@ def bury(
     headers: list[Pairs] = []
     intact: list[Lease] = []
     gone: list[Mark] = []
-    reader = reader_for(topic, ((lease.partition, lease.offsets()) for lease in leases))
-    for lease in leases:
-        batches = list(rows_at(topic, reader, lease.partition, lease.offsets()))
+    for lease, rows in zip(leases, rows_at(topic, ((each.partition, each.offsets()) for each in leases)), strict=True):
+        batches = list(rows)
         missing = set(lease.offsets()).difference(*(batch.column("_offset").to_pylist() for batch in batches))
         if missing:
             bits = sum(1 << (offset - lease.start) for offset in missing)

@@ -1,12 +1,11 @@
 """Merges a topic's partitions fairly into one stream of records.
 
-On a remote store, one refresh checks all partitions that have nothing buffered, and fetches their next records.
+Where each read costs round trips, one refresh checks all partitions that have nothing buffered, and fetches their next records.
 """
 
 from __future__ import annotations
 
 import contextlib
-import functools
 import itertools
 import time
 from collections import deque
@@ -26,7 +25,6 @@ from jjq.system.notification import wait_for
 
 _LARGE_BYTES = 32 << 20  # the most to keep of decoded records that did not fit in a take
 _FOLLOW_ROWS = 1000
-RECHECK_S = 1.0  # how long buffered records may delay a check of the other partitions
 
 
 class _ByteBudget:
@@ -74,8 +72,8 @@ class _ByteBudget:
 class Feed:
     """A topic's records from given positions on. For one thread at a time.
 
-    `pins` caches and prefetches segments. `new_positions` gives the start positions of added partitions; without it, they
-    are ignored.
+    `pins` caches and prefetches segments. Partitions that are added later are read from their start or, if it is
+    given, from `new_positions`. Without `new_partitions`, they are ignored.
 
     DataLoss, TopicDeleted and StoreClosed are raised immediately. After DataLoss, the caller may `move` or `hold` the
     partition. DamagedSegment and StoreError are always held, so that one partition cannot block the others.
@@ -86,11 +84,14 @@ class Feed:
         topic: Topic,
         places: Mapping[int, Place],
         columns: Sequence[str] | None = None,
+        *,
+        new_partitions: bool = True,
         pins: SegmentPins | None = None,
         new_positions: Callable[[], Mapping[int, Place]] | None = None,
     ) -> None:
         self._topic, self._reader = topic, WindowReader(topic, columns, pins)
-        self._new_positions = new_positions
+        self._new_partitions, self._new_positions = new_partitions, new_positions
+        self.recheck_s = self._reader.read_ahead.recheck_s
         self._windows = {partition: Window(partition, *place) for partition, place in sorted(places.items())}
         self._order = list(self._windows)
         self._index = {partition: index for index, partition in enumerate(self._order)}
@@ -108,14 +109,15 @@ class Feed:
 
     def _grow(self) -> bool:
         """Adds the topic's new partitions. Returns whether there were any."""
-        if self._new_positions is None:
+        if not self._new_partitions:
             self._reader.may_have_grown = False
             return False
         self._topic.catch_up()  # before clearing the flag, so that a failure is retried
         self._reader.may_have_grown = False
         known = len(self._windows)
         if self._topic.partitions != known:
-            for partition, place in self._new_positions().items():
+            starts = dict.fromkeys(range(self._topic.partitions), (0, 0))
+            for partition, place in (starts if self._new_positions is None else self._new_positions()).items():
                 if partition not in self._windows:
                     self._add(partition, place)
         return len(self._windows) > known
@@ -206,7 +208,7 @@ class Feed:
         return next((partition for partition in self._rotation() if self._windows[partition].ready), None)
 
     def buffered(self) -> int | None:
-        """Like `waiting`, but only among the records that a recent refresh of a remote store found.
+        """Like `waiting`, but only among the records that a recent refresh found.
 
         After None, the caller must use `waiting` or `take_many`. The cost does not depend on the number of partitions.
         """
@@ -220,11 +222,11 @@ class Feed:
         return None
 
     def _refresh(self, ends: dict[int, int]) -> bool:
-        """Refreshes the empty windows of a remote store. Returns whether there were any.
+        """Refreshes the empty windows together. Returns whether there were any.
 
         `ends` collects the ends that the caller has seen. A window that has reached its end is not checked again.
         """
-        if not self._reader.is_remote:
+        if not self.recheck_s:  # each window is checked when it is read
             return False
         windows = [self._windows[partition] for partition in self._rotation() if partition not in self._held]
         empty = [each for each in windows if not each.has_records() and each.offset < ends.get(each.partition, MAX_INT)]
@@ -236,7 +238,7 @@ class Feed:
                 raise
             empty = []  # the buffered records come first
         self._filled = deque(each.partition for each in windows if each.has_records())
-        self._recheck_at = time.monotonic() + RECHECK_S
+        self._recheck_at = time.monotonic() + self.recheck_s
         return bool(empty)
 
     def _rotation(self) -> list[int]:
@@ -310,8 +312,7 @@ class Feed:
 
         It stops at the first record that does not fit, but always takes at least one if there is any.
         """
-        checked = self._reader.may_have_grown and self._reader.is_remote  # one query for each take is enough
-        if self._reader.may_have_grown:
+        if checked := self._reader.may_have_grown:  # one query for each take is enough
             self._grow()
         self._raise_held()
         even = -(-most // max(1, len(self._order)))
@@ -391,11 +392,6 @@ class Feed:
             window.clear()
 
 
-def initial_positions(topic: Topic) -> dict[int, Place]:
-    """The initial position of every partition."""
-    return dict.fromkeys(range(topic.partitions), (0, 0))
-
-
 def follow(
     context: Context,
     topic: Topic,
@@ -405,9 +401,7 @@ def follow(
     new_partitions: bool = True,
 ) -> Iterator[list[Record]]:
     """See `Store.follow`. With `new_partitions`, added partitions are read from their start."""
-    feed = Feed(
-        topic, places, columns, new_positions=functools.partial(initial_positions, topic) if new_partitions else None
-    )
+    feed = Feed(topic, places, columns, new_partitions=new_partitions)
     listener = context.listen(lambda: [topic])
     try:
         while True:

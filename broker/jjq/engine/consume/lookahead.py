@@ -11,16 +11,12 @@ from jjq.api.topic import Topic
 from jjq.catalog.leases import Lease, Offer, Place
 from jjq.columns.buffers import integers
 from jjq.columns.deferral import deferred_rows
-from jjq.columns.records import METADATA, bytes_of, max_bytes_of, to_records
-from jjq.columns.schema import RAW
-from jjq.engine.topic_log import log_reader
+from jjq.columns.records import bytes_of, max_bytes_of, to_records
+from jjq.engine.read import MAX_ROWS, Part, Wanted, read
 from jjq.format.sealed import BATCH_BYTES
-from jjq.model import Record, Slice
-from jjq.storage.contracts import OffsetRange
-from jjq.storage.reader import LogReader
+from jjq.model import Record
 
 _FIRST_ROWS = 1024
-_MAX_ROWS = 64 << 10
 _MEASURE_ROWS = 64  # decoded at once to find their sizes
 _FETCH_BYTES = 8 << 20  # the most that is fetched ahead for reads by offset
 _GAP = 256  # closer offsets share one read, whose overhead equals a few hundred rows
@@ -48,26 +44,18 @@ class Lookahead:
         self._batch, self.start, self.end, self._deferred = None, 0, 0, {}
         self._sizes = {}
 
-    def next_range(self, offset: int) -> OffsetRange:
-        """The most that `fill` would read."""
-        return OffsetRange(self.partition, offset, offset + self._rows)
+    def wanted(self, place: Place) -> Wanted:
+        """The next read from a position."""
+        return Wanted(self._topic, self.partition, *place, self._rows)
 
-    def fill(self, reader: LogReader, place: Place, end: int) -> int:
-        """Buffers rows from a position up to `end`. Returns the first offset that still exists."""
+    def fill(self, place: Place, batch: pa.RecordBatch) -> None:
+        """Buffers the rows that were read from a position."""
         offset, lineage = place
         self.forget()
-        stop = min(end, offset + self._rows)
-        slices = reader.plan(self.partition, offset, stop, skip_lost=True)
-        if not slices:
-            return stop
-        if slices[0].start > offset:
-            return slices[0].start
-        batch = next(_read(self._topic, reader, _contiguous(slices)))
         self._max_bytes = max_bytes_of(batch)
         self._batch, self.start, self.end, self._lineage = batch, offset, offset + batch.num_rows, lineage
         self._deferred = {offset + row: due for row, due in deferred_rows(batch.column("_headers")).items()}
-        self._rows = max(16, min(_MAX_ROWS, BATCH_BYTES // max(1, batch.nbytes // batch.num_rows)))
-        return offset
+        self._rows = max(16, min(MAX_ROWS, BATCH_BYTES // max(1, batch.nbytes // batch.num_rows)))
 
     def offer(self) -> Offer:
         return Offer(
@@ -101,23 +89,18 @@ def key_hash(key: bytes | None) -> int | None:
     return None if key is None else int.from_bytes(blake2b(key, digest_size=8).digest(), "little", signed=True)
 
 
-def reader_for(topic: Topic, wanted: Iterable[tuple[int, Sequence[int]]]) -> LogReader:
-    """A reader for `rows_at` with each (partition, offsets). On a remote store, it has fetched them together."""
-    reader = log_reader(topic)
-    if not reader.is_remote:
-        return reader
-    ranges = [OffsetRange(partition, each[0], each[-1] + 1) for partition, at in wanted for each in _groups(at)]
-    reader = reader.snapshot(ranges)
-    reader.fetch_streams(ranges, _FETCH_BYTES // max(1, len(ranges)))
-    return reader
+def rows_at(topic: Topic, runs: Iterable[tuple[int, Sequence[int]]]) -> list[Iterator[pa.RecordBatch]]:
+    """For each partition and its ascending offsets, the rows with METADATA. Missing rows are omitted."""
+    grouped = [(partition, list(_groups(offsets))) for partition, offsets in runs]
+    wanted = [Wanted(topic, p, each[0], rows=each[-1] + 1 - each[0]) for p, groups in grouped for each in groups]
+    parts = iter(read(wanted, _FETCH_BYTES))
+    return [_chosen_rows([(each, next(parts)) for each in groups]) for _, groups in grouped]
 
 
-def rows_at(topic: Topic, reader: LogReader, partition: int, offsets: Sequence[int]) -> Iterator[pa.RecordBatch]:
-    """The rows at ascending offsets, with the topic's columns and METADATA. Missing rows are omitted."""
-    limit = reader.offsets(partition).end
-    for group in _groups([offset for offset in offsets if offset < limit]):
-        wanted = set(group)
-        for batch in _read(topic, reader, reader.plan(partition, group[0], group[-1] + 1, skip_lost=True)):
+def _chosen_rows(groups: Sequence[tuple[list[int], Part]]) -> Iterator[pa.RecordBatch]:
+    for offsets, part in groups:
+        wanted = set(offsets)
+        for batch in part.read_surviving():
             chosen = [row for row, offset in enumerate(batch.column("_offset").to_pylist()) if offset in wanted]
             if len(chosen) == batch.num_rows:
                 yield batch
@@ -134,18 +117,3 @@ def _groups(offsets: Sequence[int]) -> Iterator[list[int]]:
         group.append(offset)
     if group:
         yield group
-
-
-def _contiguous(slices: Sequence[Slice]) -> list[Slice]:
-    found = [slices[0]]
-    for each in slices[1:]:
-        if each.start != found[-1].end:
-            break
-        found.append(each)
-    return found
-
-
-def _read(topic: Topic, reader: LogReader, slices: Sequence[Slice]) -> Iterator[pa.RecordBatch]:
-    topic.catch_up_with(slices)
-    user = RAW if topic.schema is None else topic.schema
-    return reader.read(slices, user, METADATA, BATCH_BYTES)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import functools
 import threading
 import time
 import weakref
@@ -13,8 +12,8 @@ from typing import Any
 from jjq.api.pubsub import Message, PubSub
 from jjq.api.topic import Topic
 from jjq.base.patterns import glob
-from jjq.engine.consume.feed import RECHECK_S, Feed, initial_positions
-from jjq.engine.topic_log import all_topics, log_reader
+from jjq.engine.consume.feed import Feed
+from jjq.engine.topic_log import all_topics
 from jjq.engine.write import ephemeral
 from jjq.errors import DataLoss, JjqError, TopicDeleted
 from jjq.storage.context import Context
@@ -33,7 +32,7 @@ class _Reading:
     holder: ephemeral.Holder | None
     named: bool = False
     patterns: list[str] = field(default_factory=list)
-    idle_until: float = 0.0  # a remote topic that had no records comes after the others until then
+    idle_until: float = 0.0  # a topic that had no records comes after the others until then
 
 
 class EnginePubSub(PubSub):
@@ -43,7 +42,6 @@ class EnginePubSub(PubSub):
         self._readings: dict[str, _Reading] = {}  # by topic ID
         self._registration = context.coordinator.registration()
         self._first = 0  # the index of the topic to try first; rotates for fairness
-        self._is_remote = False
         self._catalog_seen: tuple[str, ...] = ()
         self._inherited = False  # forked from a parent process and not yet used in this one
         self._renew_locks()
@@ -110,9 +108,7 @@ class EnginePubSub(PubSub):
                 with contextlib.suppress(TopicDeleted):
                     holder = ephemeral.Holder(self._context, topic) if topic.config.ephemeral else None
                     places = {o.partition: (o.start if fresh else o.end, o.lineage) for o in topic.offsets()}
-                    feed = Feed(topic, places, new_positions=functools.partial(initial_positions, topic))
-                    self._is_remote = log_reader(topic).is_remote
-                    self._readings[topic_id] = reading = _Reading(topic, feed, holder)
+                    self._readings[topic_id] = reading = _Reading(topic, Feed(topic, places), holder)
             if reading is not None:
                 reading.named, reading.patterns = named, patterns
         self._catalog_seen = tuple(topics)
@@ -148,8 +144,7 @@ class EnginePubSub(PubSub):
         """Buffers the next record of some topic, as one message for each match."""
         readings, now = list(self._readings.values()), time.monotonic()
         order = [(self._first + step) % len(readings) for step in range(len(readings))]
-        if self._is_remote:
-            order.sort(key=lambda index: readings[index].idle_until > now)
+        order.sort(key=lambda index: readings[index].idle_until > now)
         for index in order:
             reading = readings[index]
             try:
@@ -157,7 +152,7 @@ class EnginePubSub(PubSub):
             except TopicDeleted:
                 self._leave(reading.topic.id)
                 continue
-            reading.idle_until = time.monotonic() + RECHECK_S if partition is None else 0.0
+            reading.idle_until = time.monotonic() + reading.feed.recheck_s if partition is None else 0.0
             if partition is None:
                 continue
             record = reading.feed.take(partition)

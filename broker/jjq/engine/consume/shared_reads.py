@@ -8,14 +8,13 @@ which never modifies them, shares reads.
 from __future__ import annotations
 
 import contextlib
-import functools
 import threading
 from collections import Counter, OrderedDict
 from collections.abc import Hashable, Iterator, Mapping
 
 from jjq.api.topic import Topic
 from jjq.columns.records import bytes_of
-from jjq.engine.consume.feed import Feed, initial_positions
+from jjq.engine.consume.feed import Feed
 from jjq.errors import JjqError
 from jjq.model import Place, Record
 from jjq.storage.context import Context
@@ -44,7 +43,7 @@ class SharedRead:
         self.waiters: OrderedDict[threading.Event, None] = OrderedDict()
         self.records: SharedRecords | None = None
         self.asleep = False  # it has found nothing, and is waiting for a change
-        self._feed = Feed(topic, start, new_positions=functools.partial(initial_positions, topic))
+        self._feed = Feed(topic, start)
         self.listener = context.listen(lambda: [topic])
         self._armed = self.listener.arm()  # before anyone joins, so that every later change is noticed
 

@@ -15,7 +15,7 @@ from jjq.api.topic import Topic
 from jjq.catalog.base import fenced
 from jjq.engine.consume import warming
 from jjq.engine.consume.cursors import lags_of, resolve_positions
-from jjq.engine.consume.feed import RECHECK_S, Feed
+from jjq.engine.consume.feed import Feed
 from jjq.engine.consume.shared_reads import SharedReads, SharedRecords
 from jjq.errors import DataLoss, Hint, StoreError, SubscriberBusy, SubscriberNotFound, TopicDeleted
 from jjq.model import TAKE_BYTES, PartitionLag, Place, Record, SubscriberRow
@@ -26,6 +26,8 @@ from jjq.system.notification import until_found, wait_for
 Result = TypeVar("Result")
 _LONG_WAIT_S = 0.9  # a shorter wait may end before a shared read has noticed an earlier push
 _log = logging.getLogger("jjq.subscriber")
+
+RECHECK_S = 1.0  # how long buffered records may delay a check of the cursors
 
 
 class EngineSubscriber(Subscriber):

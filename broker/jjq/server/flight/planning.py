@@ -11,7 +11,7 @@ from jjq.errors import DataLoss, InvalidArgument
 from jjq.model import Slice, segment_to_json
 from jjq.server.flight.actions import MAX_RANGES, Call, action, listed, texts
 from jjq.server.flight.subscribers import waiting
-from jjq.server.operations.internals import log_reader
+from jjq.server.operations.internals import internals
 
 MAX_AWAITED = 256  # partitions per request
 
@@ -74,8 +74,8 @@ def bounds(call: Call, topic_id: Any, ranges: Any, columns: Any, batches: bool =
     return [
         [partition, start, end, [None if each is None else list(each) for each in statistics]]
         for slices in _planned(topic, ranges)
-        for partition, start, end, statistics in log_reader(topic).bounds(
-            slices, names, batches=flag(batches, "batches")
+        for partition, start, end, statistics in internals(call.store).column_bounds(
+            topic, slices, names, batches=flag(batches, "batches")
         )
     ]
 

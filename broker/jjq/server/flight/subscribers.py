@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-import functools
 from collections.abc import Iterator, Sequence
 from typing import Any
 
@@ -21,7 +20,7 @@ from jjq.errors import InvalidArgument, StoreClosed, SubscriberNotFound, TopicNo
 from jjq.model import TAKE_BYTES, Record
 from jjq.server.flight.actions import Call, action, texts
 from jjq.server.flight.sessions import envelope
-from jjq.server.operations.internals import EngineSubscriber, Feed, SharedRecords, initial_positions, internals
+from jjq.server.operations.internals import EngineSubscriber, Feed, SharedRecords, internals
 from jjq.server.operations.limits import MAX_RECORDS, RESPONSE_BYTES, check_limit, response_bytes
 from jjq.system.notification import wait_for
 
@@ -214,9 +213,8 @@ class FollowHandle:
     """A client's position in a topic that it follows without a subscriber."""
 
     def __init__(self, call: Call, topic: Topic, places: Any, columns: Any, new_partitions: bool) -> None:
-        grown = functools.partial(initial_positions, topic) if new_partitions else None
         self.topic = topic
-        self.feed = Feed(topic, places, columns, new_positions=grown)
+        self.feed = Feed(topic, places, columns, new_partitions=new_partitions)
         self.listener = internals(call.store).listen(lambda: [topic])
         self.closed = False
 

@@ -20,6 +20,7 @@ from jjq.errors import DataLoss, TopicDeleted
 from jjq.model import PartitionOffsets, Place
 from jjq.server.http.errors import RequestError
 from jjq.server.http.records import start_in, start_of
+from jjq.server.operations.internals import Wanted, read, rewound
 
 Places = dict[int, Place]  # the next offset and its lineage by partition
 
@@ -128,27 +129,12 @@ class Resumption:
 
 def check_place(topic: Topic, partition: int, place: Place) -> tuple[PartitionOffsets, DataLoss | None]:
     """Return a partition's current offsets, and the error for a position that its end has moved back over."""
-    offset, lineage = place
-    bounds = topic.reader.offsets(partition)
-    reused = topic.reader.check_lineage(partition, offset, lineage)
-    if reused is not None:
-        bounds = topic.reader.offsets(partition)  # the check may have started a lineage
-        reused = topic.reader.check_lineage(partition, offset, lineage)
-    elif lineage > bounds.lineage and offset > bounds.start:
-        reused = bounds.start  # an older copy was restored, and the point where the histories diverge is unknown
-    elif offset > bounds.end:
-        reused = bounds.end
-    if reused is None:
-        return bounds, None
-    return bounds, DataLoss(
-        f"partition {partition} of topic {topic.name!r} lost its end in a failover, power cut or restore, so the "
-        f"records from offset {reused} to {offset - 1} may differ from those that were read",
-        topic=topic.name,
-        partition=partition,
-        asked=offset,
-        earliest=reused,
-        lost=offset - reused,
-    )
+    (part,) = read([Wanted(topic, partition, *place, rows=0)])
+    loss, bounds = part.check(), part.offsets
+    if place[1] > bounds.lineage and place[0] > bounds.start:
+        # An older copy was restored, and the point where the histories diverge is unknown.
+        loss = rewound(topic, partition, place[0], bounds.start)
+    return bounds, loss.error if loss is not None and loss.kind == "rewound" else None
 
 
 def resumed(topic: Topic, text: str, partitions: Sequence[int] | None = None) -> Places | None:

@@ -13,14 +13,14 @@ from typing import Any, Protocol
 import pyarrow as pa
 
 from jjq.api.topic import Topic
-from jjq.columns.records import METADATA, to_records
-from jjq.columns.schema import RAW
+from jjq.base.checks import MAX_INT
+from jjq.columns.records import to_records
 from jjq.errors import DataLoss, JjqError
-from jjq.model import Record, Slice
+from jjq.model import Record
 from jjq.server.http.cursors import offsets_text
 from jjq.server.http.errors import body_of
 from jjq.server.http.outbox import Outbox
-from jjq.server.operations.internals import Feed, initial_positions, internals, log_reader
+from jjq.server.operations.internals import Feed, Loss, Part, Wanted, internals, read, read_matching
 from jjq.server.operations.limits import bytes_of
 from jjq.store import Store
 from jjq.system.notification import until_found
@@ -32,7 +32,6 @@ _CACHED_CHUNKS = 16  # history chunks cached for other streams
 _KEPT_JOINED = 4  # a chunk caches rendered variants up to this multiple of its size
 _SMALL_BYTES = 4096  # minimum size assumed for that budget
 _SCAN_ROWS = 64 << 10  # rows per filter scan
-_NEAR_ROWS = 4096  # matches this close are read together
 # Roughly the cost of one write. Pausing this long per client lets new records accumulate into larger writes.
 _PAUSE_PER_CLIENT_S = 100e-6
 _LONGEST_PAUSE_S = 0.05
@@ -183,7 +182,7 @@ class TopicFeed:
                 bounds = await asyncio.to_thread(self.topic.offsets)
                 places = {each.partition: (each.end, each.lineage) for each in bounds}
                 self.positions = {partition: end for partition, (end, _) in places.items()}
-                self._feed = Feed(self.topic, places, new_positions=functools.partial(initial_positions, self.topic))
+                self._feed = Feed(self.topic, places)
                 self._task = asyncio.ensure_future(self._follow())
 
     def reached(self, source: Follower) -> bool:
@@ -288,7 +287,7 @@ class TopicFeed:
             return None
         start, end = positions.get(partition, 0), self.positions[partition]
         if record_filter is not None:
-            return await asyncio.to_thread(self._scan, partition, start, min(end, start + _SCAN_ROWS), record_filter)
+            return await asyncio.to_thread(self._read, partition, start, min(end, start + _SCAN_ROWS), record_filter)
         key = partition, start, source.lineages.get(partition, 0)  # a later lineage may have other records there
         known = self._chunks.get(key)
         if known is None or (known.done() and not _has(known, start)):
@@ -302,61 +301,20 @@ class TopicFeed:
             self._chunks.pop(key, None)
         return chunk
 
-    def _read(self, partition: int, start: int, end: int) -> Chunk:
-        """Read one chunk from `start`, with at least one record if any exists."""
-        self.topic.catch_up()
-        bounds = self.topic.reader.offsets(partition)
-        first = bounds.start
-        if first >= end:
-            return Chunk(partition, start, first, [], [], [], first, bounds.lineage)
-        slices, stop = _cut(self.topic.plan(partition, max(start, first), end, skip_lost=True), end)
-        records: list[Record] = []
-        try:
-            records.extend(self.topic.records(slices))
-        except JjqError:
-            if not records:
-                raise
-            stop = records[-1].offset + 1  # send the intact records; the next read raises the error
-        return self._chunk(partition, start, stop, records, first, bounds.lineage)
-
-    def _scan(self, partition: int, start: int, end: int, record_filter: RecordFilter) -> Chunk:
-        """Like `_read` with a filter. It skips sealed batches without a match, and reads only types away from matches."""
-        topic = self.topic
-        topic.catch_up()
-        reader = log_reader(topic)
-        bounds = reader.offsets(partition)
-        first = bounds.start
-        if first >= end:
-            return Chunk(partition, start, first, [], [], [], first, bounds.lineage)
-        slices = reader.of_types(topic.plan(partition, max(start, first), end, skip_lost=True), record_filter.mask)
-        topic.catch_up_with(slices)
-        user = RAW if topic.schema is None else topic.schema
-        spans: list[tuple[int, int]] = []
-        seen = start
-        try:
-            for batch in reader.read(slices, pa.schema([user.field(record_filter.column)]), ("_offset",), _BYTES):
-                _add_spans(spans, batch.column(1).filter(record_filter.mask(batch.column(0))).to_pylist())
-                seen = batch.column(1)[-1].as_py() + 1
-        except JjqError:
-            if seen == start:
-                raise
-            end = seen
-        wanted = [part for each in slices for part in _intersect(each, spans)]
-        records: list[Record] = []
-        size = 0
-        try:
-            for batch in reader.read(wanted, user, METADATA, _BYTES):
-                found = batch.filter(record_filter.mask(batch.column(user.get_field_index(record_filter.column))))
-                records += to_records(topic.name, found, topic.schema is None)
-                size += found.nbytes
-                if size > _BYTES and records:
-                    end = batch.column(len(user) + 1)[-1].as_py() + 1
-                    break
-        except JjqError:
-            if not records:
-                raise
-            end = records[-1].offset + 1
-        return self._chunk(partition, start, end, records, first, bounds.lineage)
+    def _read(self, partition: int, start: int, end: int, record_filter: RecordFilter | None = None) -> Chunk:
+        """Read one chunk from `start`. Where records are lost, it is empty and ends after them."""
+        topic, max_bytes = self.topic, _BYTES if record_filter is None else MAX_INT
+        (part,) = read([Wanted(topic, partition, start, rows=end - start, max_bytes=max_bytes)])
+        found = (
+            _next_batch(part)
+            if record_filter is None
+            else read_matching(part, record_filter.column, record_filter.mask, _BYTES)
+        )
+        if isinstance(found, Loss) and found.kind == "rewound":
+            raise found.error
+        batches, stop = ([], found.error.earliest) if isinstance(found, Loss) else found
+        records = [each for batch in batches for each in to_records(topic.name, batch, topic.schema is None)]
+        return self._chunk(partition, start, stop, records, part.offsets.start, part.offsets.lineage)
 
 
 class TopicObserver(Protocol):
@@ -451,36 +409,8 @@ def _has(known: asyncio.Future[Chunk], offset: int) -> bool:
     return chunk.start <= offset < chunk.end
 
 
-def _cut(slices: Sequence[Slice], end: int) -> tuple[list[Slice], int]:
-    """Return the leading slices that fill one chunk, and their end offset."""
-    taken: list[Slice] = []
-    room = _BYTES
-    for each in slices:
-        rows = each.end - each.start
-        fit = max(1, rows * room // max(1, each.bytes))
-        if fit < rows:
-            if taken and room <= 0:
-                return taken, taken[-1].end
-            cut = each.part(each.start, each.start + fit)
-            return [*taken, cut], cut.end
-        taken.append(each)
-        room -= each.bytes
-    return taken, end
-
-
-def _add_spans(spans: list[tuple[int, int]], offsets: Sequence[int]) -> None:
-    """Add ascending offsets to ranges, merging those that are close."""
-    for offset in offsets:
-        if spans and offset - spans[-1][1] < _NEAR_ROWS:
-            spans[-1] = spans[-1][0], offset + 1
-        else:
-            spans.append((offset, offset + 1))
-
-
-def _intersect(each: Slice, spans: Sequence[tuple[int, int]]) -> list[Slice]:
-    """Intersect a slice with ranges."""
-    return [
-        each.part(max(each.start, first), min(each.end, last))
-        for first, last in spans
-        if first < each.end and last > each.start
-    ]
+def _next_batch(part: Part) -> tuple[list[pa.RecordBatch], int] | Loss:
+    found, start = part.read(), part.wanted.offset
+    if found is None:
+        return [], start
+    return found if isinstance(found, Loss) else ([found], start + found.num_rows)

@@ -11,7 +11,7 @@ from typing import Any
 
 from jjq.errors import TooManyRequests, Unauthorized
 from jjq.server.counters import Requests
-from jjq.server.kafka import fetch, logs, produce, topics
+from jjq.server.kafka import fetch, logs, offsets, produce, topics
 from jjq.server.kafka.codes import Code, ProtocolError, storage_error_in
 from jjq.server.kafka.coordinator import Coordinator, find_coordinator
 from jjq.server.kafka.messages import (
@@ -48,8 +48,8 @@ def handlers(coordinator: Coordinator) -> dict[str, Handler]:
         "DescribeLogDirs": logs.describe_log_dirs,
         "InitProducerId": produce.init_producer_id,
         "Fetch": fetch.fetch,
-        "ListOffsets": fetch.list_offsets,
-        "OffsetForLeaderEpoch": fetch.offset_for_leader_epoch,
+        "ListOffsets": offsets.list_offsets,
+        "OffsetForLeaderEpoch": offsets.offset_for_leader_epoch,
         "FindCoordinator": find_coordinator,
         "JoinGroup": coordinator.join,
         "SyncGroup": coordinator.sync,

@@ -7,7 +7,7 @@ servers a new operation, implement it in `Engine` and declare it in `Internals`.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from typing import IO, Any, NamedTuple, Protocol
 
 from jjq.api.objects import Pairs
@@ -17,20 +17,22 @@ from jjq.catalog.groups import GroupCatalog
 from jjq.engine.consume import dead_letter_topics
 from jjq.engine.consume.channel_admin import ACK_TIMEOUT_US
 from jjq.engine.consume.dead_letter_topics import AppendOnly
-from jjq.engine.consume.feed import Feed, initial_positions
+from jjq.engine.consume.feed import Feed
 from jjq.engine.consume.shared_reads import SharedReads, SharedRecords
 from jjq.engine.consume.subscriber import EngineSubscriber
+from jjq.engine.event_search import read_matching
+from jjq.engine.read import Loss, Part, WaitingRead, Wanted, batches_of, read, rewound
 from jjq.engine.stats import Damaged, describe_existing
 from jjq.engine.topic_log import log_reader
 from jjq.engine.write.ephemeral import Holder
 from jjq.format.requests import Append
-from jjq.model import Position, StagedFile, TopicLineages
+from jjq.format.statistics import Bounds
+from jjq.model import Position, Slice, StagedFile, TopicLineages
 from jjq.storage.bucket.range_cache import CACHE
 from jjq.storage.cluster import Cluster, owner_of
-from jjq.storage.contracts import InconclusiveSearch, OffsetRange
+from jjq.storage.contracts import InconclusiveSearch
 from jjq.storage.coordinator import Registration
 from jjq.storage.objects import Upload
-from jjq.storage.reader import LogReader
 from jjq.store import Store
 from jjq.system.notification import Listener
 
@@ -44,19 +46,23 @@ __all__ = [
     "Holder",
     "InconclusiveSearch",
     "Internals",
-    "LogReader",
-    "OffsetRange",
+    "Loss",
+    "Part",
     "SharedRecords",
     "StoredText",
+    "WaitingRead",
+    "Wanted",
+    "batches_of",
     "cluster_of",
     "dead_letter_use",
     "describe_existing",
     "find_resent",
-    "initial_positions",
     "internals",
-    "log_reader",
     "new_shared_reads",
     "owner_of",
+    "read",
+    "read_matching",
+    "rewound",
     "store_time_us",
 ]
 
@@ -71,6 +77,20 @@ class Internals(Protocol):
 
     def topic_ids(self) -> dict[str, str]:
         """The name of each topic, by ID."""
+
+    def topics_named(self, names: Collection[str]) -> list[Topic]:
+        """Those of the topics that exist, in one query."""
+
+    def waiting_read(self, seconds: float) -> WaitingRead:
+        """A `read` that can wait this long for records."""
+
+    def first_records(self, topic: Topic, partitions: Sequence[int], ts_us: int) -> dict[int, tuple[int, int]]:
+        """The offset and timestamp of the first record at or after a time, in each partition that has one."""
+
+    def column_bounds(
+        self, topic: Topic, slices: Sequence[Slice], names: Sequence[str], *, batches: bool
+    ) -> Iterable[tuple[int, int, int, tuple[Bounds | None, ...]]]:
+        """The partition, start, end and min/max statistics of each sealed file or batch."""
 
     def lineages(self, names: Sequence[str] | None) -> dict[str, TopicLineages]:
         """The named topics that exist, or all topics, by name. It reads no file, so it includes damaged topics."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Iterable
 from typing import TypeVar
 
 from jjq.api.topic import Topic
@@ -20,10 +20,21 @@ class TopicHandles:
     def __init__(self, open_topic: Callable[[str, Callable[[Topic], object]], Topic]) -> None:
         self._open = open_topic
         self._topics: dict[str, tuple[Topic, float]] = {}  # with the time each was opened
+        self._asked: set[str] = set()  # of `get_all`, since it last opened topics
 
     def get(self, name: str) -> Topic | None:
         topic, opened_at = self._topics.get(name, (None, 0.0))
         return topic if time.monotonic() - opened_at < _FRESH_S else None
+
+    def get_all(self, names: Iterable[str], open_all: Callable[[Collection[str]], list[Topic]]) -> dict[str, Topic]:
+        """Those of the topics that exist. The handles of all recent callers are renewed together."""
+        found = {name: self.get(name) for name in names}
+        self._asked.update(found)
+        if None in found.values():
+            asked, self._asked = {*self._asked.copy(), *found}, set()
+            opened = {topic.name: self.add(topic) for topic in open_all(asked)}
+            found = {name: opened.get(name) for name in found}
+        return {name: topic for name, topic in found.items() if topic is not None}
 
     def add(self, topic: Topic) -> Topic:
         if len(self._topics) >= _MAX_TOPICS:

@@ -67,6 +67,10 @@ class ColdStore:
         found = self._recent = None if text is None else Settings(**json.loads(text))
         return found
 
+    def is_set(self) -> bool:
+        """Whether there is a cold store. Once there is, the answer needs no query."""
+        return (self._recent or self.settings()) is not None
+
     def save(self, settings: Settings) -> None:
         self._catalog.set_meta(SETTINGS, json.dumps(settings._asdict()))
         self._recent = settings

@@ -27,7 +27,7 @@ from jjq.server.http.requests import Request
 from jjq.server.http.responses import MULTI_PAGE
 from jjq.server.http.routing import EVENTS, Table, query
 from jjq.server.http.sse import Stream, TopicSource
-from jjq.server.operations.internals import Feed, Holder, initial_positions, internals
+from jjq.server.operations.internals import Feed, Holder, internals
 from jjq.server.operations.limits import RESPONSE_BYTES, bytes_of
 from jjq.store import Store
 
@@ -389,9 +389,7 @@ class _Page:
         if known is None:
             topic = self._topic(held.id)
             places = _from_start(held) | self.places[held.id]
-            known = self._feeds[held.id] = Feed(
-                topic, places, new_positions=functools.partial(initial_positions, topic)
-            )
+            known = self._feeds[held.id] = Feed(topic, places)
         return known
 
     def _topic(self, topic_id: str) -> Topic:

@@ -23,7 +23,7 @@ from jjq.server.http.responses import PAGE, RECORD, SEARCH
 from jjq.server.http.routing import ARROW, BINARY, BYTES, EVENTS, JSON, Table, query
 from jjq.server.http.sse import Stream, TopicSource
 from jjq.server.operations.browsing import Page, browse
-from jjq.server.operations.internals import Feed, initial_positions
+from jjq.server.operations.internals import Feed
 from jjq.server.operations.limits import RESPONSE_BYTES
 from jjq.server.operations.search import search
 
@@ -74,8 +74,7 @@ async def read_records(request: Request) -> Any:
 
 
 def _feed(topic: Topic, start: str, partition: int | None) -> Feed:
-    places = places_of(topic, start, partition)
-    return Feed(topic, places, new_positions=functools.partial(initial_positions, topic) if partition is None else None)
+    return Feed(topic, places_of(topic, start, partition), new_partitions=partition is None)
 
 
 @table.operation(

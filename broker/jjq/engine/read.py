@@ -1,0 +1,308 @@
+"""The read operation. Consumers, pipes and every protocol of the broker get their records from it.
+
+`read` takes positions in any topics and partitions, and returns a `Part` for each. A part has its partition's offsets,
+and gives a batch, nothing at the end of the log, or a `Loss`. `WaitingRead` repeats a read until something arrives.
+
+A shared store answers for all positions in two statements. A directory does nothing until a part is used.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Callable, Iterator, Sequence
+from typing import Literal, NamedTuple, Self, TypeVar
+
+import pyarrow as pa
+
+from jjq.api.topic import Topic
+from jjq.base.background import overlapped
+from jjq.base.checks import MAX_INT
+from jjq.columns.records import METADATA
+from jjq.engine.topic_log import log_reader
+from jjq.errors import DamagedSegment, DataLoss, JjqError, TopicDeleted
+from jjq.format.sealed import BATCH_BYTES
+from jjq.model import PartitionOffsets, Slice
+from jjq.storage.cache import SegmentPins
+from jjq.storage.context import Context
+from jjq.storage.contracts import OffsetRange
+from jjq.storage.reader import LogReader, fetch_streams, snapshots
+from jjq.system.notification import Listener
+
+MAX_ROWS = 64 << 10
+_LONGEST_SLEEP_S = 5.0  # with notifications
+_POLL_S = 0.05  # without them
+
+Result = TypeVar("Result")
+
+
+class Wanted(NamedTuple):
+    """A position to read from, and the limits of its batch. Without a lineage, reused offsets go unnoticed."""
+
+    topic: Topic
+    partition: int
+    offset: int
+    lineage: int | None = None
+    rows: int = MAX_ROWS
+    max_bytes: int = BATCH_BYTES
+
+
+class Loss(NamedTuple):
+    """Why a position cannot be read. Reading can resume at `error.earliest`.
+
+    The records have `expired`, are `missing` because a repair gave them up, or the end of the log was `rewound` to
+    before the position by a power cut, failover or restore.
+    """
+
+    kind: Literal["expired", "missing", "rewound"]
+    error: DataLoss
+
+
+class Part:
+    """The result for one position. Its members raise TopicDeleted, DamagedSegment or StoreError for it alone."""
+
+    __slots__ = ("_offsets", "_slices", "max_bytes", "reader", "wanted")
+
+    def __init__(self, wanted: Wanted, snapshot: LogReader | None = None) -> None:
+        self.wanted, self.max_bytes = wanted, wanted.max_bytes
+        self.reader = snapshot or log_reader(wanted.topic)
+        self._offsets = None if snapshot is None else snapshot.offsets(wanted.partition)
+        self._slices: list[Slice] | None = None
+
+    @property
+    def offsets(self) -> PartitionOffsets:
+        if self._offsets is None:
+            self._offsets = self.reader.offsets(self.wanted.partition)
+        return self._offsets
+
+    @property
+    def known_rows(self) -> int:
+        """How many of the wanted records are known to exist, without asking the store."""
+        return 0 if self._offsets is None else max(0, min(self.wanted.rows, self._offsets.end - self.wanted.offset))
+
+    def has_news(self) -> bool:
+        """Whether `read` would give a batch or a loss, or fail."""
+        try:
+            return self.offsets.end != self.wanted.offset or self.check() is not None
+        except (TopicDeleted, DamagedSegment):
+            return True
+
+    def check(self) -> Loss | None:
+        """The loss, if the position has expired or its offset was reused. Only `read` finds missing records."""
+        topic, partition, offset, lineage, *_ = self.wanted
+        bounds, resume = self.offsets, None
+        if lineage is not None and (bounds.lineage > lineage or offset > bounds.end):
+            resume = self.reader.check_lineage(partition, offset, lineage)
+            if resume is not None and bounds.lineage <= lineage:  # the check has noticed a failover
+                self._renew()
+                return self.check() if self.offsets.lineage > lineage else rewound(topic, partition, offset, resume)
+        if resume is not None or offset > bounds.end:
+            return rewound(topic, partition, offset, bounds.end if resume is None else resume)
+        if offset < bounds.start:
+            return Loss("expired", self.reader.lost(partition, offset, bounds.start, bounds.end))
+        return None
+
+    def _renew(self) -> None:
+        self.reader, self._offsets, self._slices = self.reader.origin, None, None
+
+    @property
+    def slices(self) -> list[Slice]:
+        """The plan of the batch, which ends before any missing records. Raises DataLoss if it starts with them."""
+        if self._slices is None:
+            _, partition, offset, _, rows, _ = self.wanted
+            end, lineage = min(self.offsets.end, offset + rows), self.offsets.lineage
+            try:
+                planned = self.reader.plan(partition, offset, end, lineage=lineage)
+            except DataLoss as loss:
+                if loss.asked <= offset:
+                    raise
+                planned = self.reader.plan(partition, offset, loss.asked, lineage=lineage)
+            self._slices = self.reader.leading(planned, self.max_bytes)
+        return self._slices
+
+    def read(
+        self, columns: Sequence[str] | None = None, *, max_objects: int = MAX_INT, pins: SegmentPins | None = None
+    ) -> pa.RecordBatch | Loss | None:
+        """The first of `batches`, with METADATA, or None at the end of the partition."""
+        found = self.batches(columns, METADATA, max_objects=max_objects, pins=pins)
+        return found if isinstance(found, Loss) else next(found, None)
+
+    def batches(
+        self,
+        columns: Sequence[str] | None = None,
+        metadata: Sequence[str] = METADATA,
+        *,
+        max_objects: int = MAX_INT,
+        pins: SegmentPins | None = None,
+    ) -> Iterator[pa.RecordBatch] | Loss:
+        """Consecutive records from the position on, in batches of about `max_bytes`. The caller may stop at any.
+
+        The first is read now. An error after it ends the batches, and is left to the next read. The topic's handle is
+        refreshed if the records have a newer schema. `max_objects` limits the archived files to open.
+        """
+
+        def start(slices: list[Slice]) -> Iterator[pa.RecordBatch]:
+            if slices[0].cold_url:
+                slices = self._slices = slices[:max_objects]
+            rest = self.reader.read(slices, self.schema(slices, columns), metadata, self.max_bytes, cache=pins)
+            first = next(rest, None)
+            return iter(()) if first is None else _until_error(first, rest)
+
+        return self.or_loss(lambda slices: start(slices) if slices else iter(()))
+
+    def schema(self, slices: Sequence[Slice], columns: Sequence[str] | None = None) -> pa.Schema:
+        """The columns to read from these slices."""
+        topic = self.wanted.topic
+        topic.catch_up_with(slices)
+        return topic.select(topic._with_deleted(columns))
+
+    def or_loss(self, read: Callable[[list[Slice]], Result]) -> Result | Loss:
+        """Calls `read` with the plan, unless the position is lost."""
+        while (loss := self.check()) is None:
+            lineage = self.offsets.lineage
+            try:
+                return read(self.slices)
+            except DataLoss as error:  # a gap, unless the log has changed since the check
+                self._renew()
+                if self.offsets.lineage == lineage and self.check() is None:
+                    gap = self.reader.lost(error.partition, error.asked, error.earliest, error.earliest)
+                    return Loss("missing", gap)
+        return loss
+
+    def read_surviving(self) -> Iterator[pa.RecordBatch]:
+        """All the wanted records that still exist, with METADATA."""
+        _, partition, offset, _, rows, max_bytes = self.wanted
+        slices = self.reader.plan(partition, offset, min(self.offsets.end, offset + rows), skip_lost=True)
+        return self.reader.read(slices, self.schema(slices), METADATA, max_bytes)
+
+
+def _until_error(first: pa.RecordBatch, rest: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+    yield first
+    with contextlib.suppress(JjqError):
+        yield from rest
+
+
+def rewound(topic: Topic, partition: int, offset: int, resume: int) -> Loss:
+    message = (
+        f"partition {partition} of topic {topic.name!r} lost its end in a power cut, failover or restore: offsets from "
+        f"{resume} on are gone or were reused, so position {offset} is no longer valid"
+    )
+    details = {"topic": topic.name, "partition": partition, "asked": offset, "earliest": resume}
+    return Loss("rewound", DataLoss(message, **details, lost=offset - resume))
+
+
+def read(
+    wanted: Sequence[Wanted], max_bytes: int = MAX_INT, *, max_rows: int = MAX_INT, since: float | None = None
+) -> list[Part]:
+    """A part for each position, all in one store. Raises StoreError.
+
+    Where records are fetched at once, the parts that have any share `max_bytes`, and those after the first `max_rows`
+    records are left until they are read. With `since`, positions at the end of the log may get the result of another
+    reader's check, if that began after this `time.monotonic` and no change has been announced since.
+    """
+    parts = list(map(Part, wanted, snapshots([(log_reader(each.topic), _range(each)) for each in wanted], since)))
+    due = []
+    for part in parts:
+        if part.known_rows and max_rows > 0:
+            due.append(part)
+            max_rows -= part.known_rows
+    planned = []
+    for part in due:
+        part.max_bytes = max(1, min(part.max_bytes, max_bytes // len(due)))
+        with contextlib.suppress(DataLoss):  # the part reports it
+            planned.append((part.reader, part.slices))
+    fetch_streams(planned)
+    return parts
+
+
+def _range(wanted: Wanted) -> OffsetRange:
+    start = min(wanted.offset, MAX_INT)  # a client may send any offset
+    return OffsetRange(wanted.partition, start, start + wanted.rows)
+
+
+def batches_of(parts: Sequence[Part], metadata: Sequence[str]) -> Iterator[Iterator[pa.RecordBatch] | Loss | JjqError]:
+    """`Part.batches`, or its error, for each part in turn. The requests for archived records overlap."""
+
+    def start(part: Part) -> Iterator[pa.RecordBatch] | Loss | JjqError:
+        try:
+            return part.batches(None, metadata)
+        except JjqError as error:
+            return error
+
+    archived = 0
+    for part in parts:
+        with contextlib.suppress(JjqError):
+            archived += any(each.cold_url for each in part.slices)
+    return overlapped(start, parts) if archived > 1 else map(start, parts)
+
+
+class WaitingRead:
+    """Repeats `read` for up to `seconds`, whenever one of its partitions may have changed. Close it afterwards.
+
+    Use `parts`, or call `poll` until it has enough or `wait` returns False. The last poll sees every write that was
+    acknowledged before the wait began. All the waiting reads of a shared store check their ends in one statement.
+    """
+
+    def __init__(self, context: Context, seconds: float) -> None:
+        self._context, self._began = context, time.monotonic()
+        self._deadline = self._began + seconds
+        self._waits, self._is_over = seconds > 0, False
+        self._wanted: Sequence[Wanted] = ()
+        self._listener: Listener | None = None
+        self._armed = 0
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        if self._listener is not None:
+            self._listener.close()
+
+    def parts(self, wanted: Sequence[Wanted], max_bytes: int) -> list[Part]:
+        """Returns as soon as any part has news, and otherwise at the end of the wait."""
+        while True:
+            parts = self.poll(wanted, max_bytes)
+            if any(each.has_news() for each in parts) or not self.wait():
+                return parts
+
+    def poll(self, wanted: Sequence[Wanted], max_bytes: int) -> list[Part]:
+        self._wanted = wanted
+        if self._listener is not None:
+            with contextlib.suppress(TopicDeleted):  # the part reports it
+                self._armed = self._listener.arm()
+        self._is_over = time.monotonic() >= self._deadline
+        since = self._began if self._is_over else float("-inf")
+        return read(wanted, max_bytes, since=since if self._waits else None)
+
+    def wait(self) -> bool:
+        """Sleeps until the next poll is due. Returns False if the last one has been made."""
+        if sleep := self._next_sleep():
+            sleep[0].sleep(self._armed, sleep[1])
+        return not self._is_over
+
+    async def wait_async(self, longest_s: float = _LONGEST_SLEEP_S) -> bool:
+        """The form of `wait` that occupies no thread. It sleeps for at most `longest_s`."""
+        if sleep := self._next_sleep():
+            await sleep[0].sleep_async(self._armed, min(longest_s, sleep[1]))
+        return not self._is_over
+
+    def _next_sleep(self) -> tuple[Listener, float] | None:
+        if self._is_over:
+            return None
+        if self._listener is None:  # only now, because most reads never wait; it must be armed before a sleep
+            self._listener = self._context.listen_to(
+                lambda: [(each.topic.id, each.topic.name, each.partition) for each in self._wanted]
+            )
+            return None
+        longest = _LONGEST_SLEEP_S if self._listener.is_notified else _POLL_S
+        return self._listener, min(longest, self.left_s)
+
+    @property
+    def left_s(self) -> float:
+        return max(0.0, self._deadline - time.monotonic())
+
+    def stop(self) -> None:
+        """Makes the next poll the last. Any thread may call it."""
+        self._deadline = self._began
+        if self._listener is not None:
+            self._listener.wake()

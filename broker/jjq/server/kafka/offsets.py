@@ -1,0 +1,148 @@
+"""The lookups of offsets by time and by leader epoch."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+from collections.abc import Callable, Iterable
+from typing import Any
+
+from jjq.api.topic import Topic
+from jjq.base.checks import MAX_INT
+from jjq.errors import DamagedSegment, DataLoss
+from jjq.model import PartitionOffsets, TopicOffsets
+from jjq.server.kafka.codes import Code, KafkaError
+from jjq.server.kafka.epochs import check_epoch, end_of_epoch, epoch_of, hold_s
+from jjq.server.kafka.messages import Reply, Request
+from jjq.server.kafka.records import NO_TIMESTAMP
+from jjq.server.kafka.state import Client, check_partition
+from jjq.server.operations.internals import internals, store_time_us
+
+_LATEST, _EARLIEST = -1, -2
+
+
+class Partitions:
+    """The current offsets of the topics that a request names, read together."""
+
+    def __init__(self, client: Client, names: Iterable[str], operation: str = "read") -> None:
+        self._client = client
+        self._errors: dict[str, KafkaError] = {}
+        self._offsets: dict[str, TopicOffsets] = {}
+        self._now = store_time_us(client.state.store)  # before the offsets are read
+        allowed = [
+            name for name in dict.fromkeys(names) if self._attempt(name, client.caller.authorize, operation, name)
+        ]
+        try:
+            self._load(allowed)
+        except DamagedSegment:  # the other topics are still served
+            for name in allowed:
+                self._attempt(name, self._load, [name])
+
+    def _load(self, names: list[str]) -> None:
+        if names:
+            self._offsets |= self._client.state.store.offsets(names)
+
+    def _attempt(self, name: str, call: Callable[..., object], *arguments: object) -> bool:
+        try:
+            with self._client.translated():
+                call(*arguments)
+        except KafkaError as error:
+            self._errors[name] = error
+        return name not in self._errors
+
+    def find(self, name: str, partition: int, epoch: int = -1) -> tuple[Topic, PartitionOffsets]:
+        """Raises KafkaError or JjqError. `epoch` is the leader epoch that the client believes to be current."""
+        if name in self._errors:
+            raise KafkaError(self._errors[name].code)
+        if (found := self._offsets.get(name)) is None:
+            raise KafkaError(Code.UNKNOWN_TOPIC_OR_PARTITION)
+        check_partition(partition, found.partitions)
+        topic, offsets = self._client.state.topic(name, found.id), found.partitions[partition]
+        check_epoch(epoch, epoch_of(topic.created_at, offsets.lineage))
+        return topic, offsets
+
+    def hold_s(self, topic: Topic, offsets: PartitionOffsets) -> float:
+        return hold_s(topic.created_at, self._now) if offsets.end else 0.0
+
+
+async def list_offsets(client: Client, request: Request) -> Reply:
+    reply, held_s = await asyncio.to_thread(_list_offsets, client, request)
+    if held_s:
+        await asyncio.sleep(held_s)
+        reply, _ = await asyncio.to_thread(_list_offsets, client, request)
+    return reply
+
+
+def _list_offsets(client: Client, request: Request) -> tuple[Reply, float]:
+    """The reply, and how long it is too early for it."""
+    client.check_token()
+    partitions, holds = Partitions(client, (each.name for each in request.body.topics)), [0.0]
+    by_time: dict[tuple[str, int], set[int]] = {}
+    for topic in request.body.topics:
+        for each in topic.partitions:
+            by_time.setdefault((topic.name, each.timestamp), set()).add(each.partition_index)
+
+    @functools.cache
+    def seek_together(topic: Topic, milliseconds: int) -> dict[int, tuple[int, int]]:
+        numbers = sorted(each for each in by_time[topic.name, milliseconds] if 0 <= each < topic.partitions)
+        try:
+            return _seek(client, topic, numbers, milliseconds)
+        except (DamagedSegment, DataLoss):  # each partition then reports its own error
+            return {}
+
+    def offset_at(topic: Topic, offsets: PartitionOffsets, milliseconds: int) -> tuple[int, int]:
+        if milliseconds in (_LATEST, _EARLIEST):
+            return offsets.end if milliseconds == _LATEST else offsets.start, NO_TIMESTAMP
+        if milliseconds < 0:
+            raise KafkaError(Code.UNSUPPORTED_VERSION)
+        found = seek_together(topic, milliseconds).get(offsets.partition)
+        return found or _seek(client, topic, [offsets.partition], milliseconds)[offsets.partition]
+
+    def answer(name: str, asked: Any) -> Reply:
+        reply: Reply = {"partition_index": asked.partition_index}
+        try:
+            with client.translated():
+                topic, offsets = partitions.find(name, asked.partition_index, asked.current_leader_epoch)
+                reply["offset"], reply["timestamp"] = offset_at(topic, offsets, asked.timestamp)
+                if reply["offset"] > 0:
+                    holds.append(partitions.hold_s(topic, offsets))
+                if reply["offset"] >= 0:
+                    reply["leader_epoch"] = epoch_of(topic.created_at, offsets.lineage)
+        except KafkaError as error:
+            reply["error_code"] = error.code
+        return reply
+
+    topics = [
+        {"name": topic.name, "partitions": [answer(topic.name, each) for each in topic.partitions]}
+        for topic in request.body.topics
+    ]
+    return {"topics": topics}, max(holds)
+
+
+def _seek(client: Client, topic: Topic, partitions: list[int], milliseconds: int) -> dict[int, tuple[int, int]]:
+    """Each partition's first offset at or after a time, and its timestamp."""
+    found = internals(client.state.store).first_records(topic, partitions, min(milliseconds * 1000, MAX_INT))
+    return dict.fromkeys(partitions, (-1, NO_TIMESTAMP)) | {p: (at, us // 1000) for p, (at, us) in found.items()}
+
+
+def offset_for_leader_epoch(client: Client, request: Request) -> Reply:
+    """After the epoch has changed, a consumer asks how much of what it read is still valid, and goes back there."""
+    partitions = Partitions(client, (each.topic for each in request.body.topics))
+
+    def answer(name: str, asked: Any) -> Reply:
+        reply: Reply = {"partition": asked.partition}
+        try:
+            with client.translated():
+                topic, offsets = partitions.find(name, asked.partition, asked.current_leader_epoch)
+                reply["end_offset"] = end_of_epoch(topic, offsets, asked.leader_epoch)
+                reply["leader_epoch"] = min(asked.leader_epoch, epoch_of(topic.created_at, offsets.lineage))
+        except KafkaError as error:
+            reply["error_code"] = error.code
+        return reply
+
+    return {
+        "topics": [
+            {"topic": topic.topic, "partitions": [answer(topic.topic, each) for each in topic.partitions]}
+            for topic in request.body.topics
+        ]
+    }

@@ -1,0 +1,70 @@
+"""Statements of reads that span many topics, and of many reads that wait."""
+
+import threading
+
+import pytest
+
+from jjq.engine.read import WaitingRead, Wanted, read
+from jjq.postgres import notifications
+from tests.support.costs import counting
+
+pytestmark = pytest.mark.slow
+
+
+def values(part):
+    batch = part.read()
+    return [] if batch is None else batch["value"].to_pylist()
+
+
+def test_a_read_of_many_topics_takes_two_statements(shared):
+    store = shared.open()
+    for number in range(50):
+        store.create_topic(f"t{number}", partitions=2).push(b"%d" % number, partition=1)
+    topics = shared.open().engine.topics_named({f"t{number}" for number in range(50)})
+    with counting() as costs:
+        parts = read([Wanted(topic, partition, 0, 0) for topic in topics for partition in (0, 1)], 1 << 20)
+        found = list(map(values, parts))
+    assert found == [each for topic in topics for each in ([], [topic.name[1:].encode()])]
+    assert costs.round_trips == 2
+
+
+def test_idle_reads_share_one_statement(shared, monkeypatch):
+    store = shared.open()
+    wanted = [Wanted(store.create_topic(f"t{number}"), 0, 0, 0) for number in range(20)]
+    monkeypatch.setattr(notifications.Notifications, "add", lambda *_: None)  # LISTEN would wake them all once
+    monkeypatch.setattr(store.context.coordinator.notifications, "poll_s", 3600)
+    read(wanted, since=0.0)
+    readings = [WaitingRead(store.context, 3600) for _ in wanted]
+    with counting() as costs:
+        for reading, each in zip(readings, wanted, strict=True):
+            assert not reading.poll([each], 1 << 20)[0].has_news()
+        assert costs.round_trips == 0
+        for reading, each in zip(readings, wanted, strict=True):
+            reading.stop()
+            assert not reading.parts([each], 1 << 20)[0].has_news()
+    assert costs.round_trips == 1
+
+
+@pytest.mark.parametrize("change", ["push", "delete"])
+def test_the_last_poll_sees_an_earlier_change_whose_notification_was_lost(shared, monkeypatch, change):
+    store, other = shared.open(), shared.open()
+    wanted = [Wanted(store.create_topic("t"), 0, 0, 0)]
+    monkeypatch.setattr(notifications.Notifications, "_flush", lambda _: None)
+    read(wanted, since=0.0)
+    other.topic("t").push(b"a") if change == "push" else other.delete_topic("t")
+    with WaitingRead(store.context, 0.001) as reading:
+        (part,) = reading.parts(wanted, 1 << 20)
+    assert part.has_news()
+    if change == "push":
+        assert values(part) == [b"a"]
+
+
+def test_a_push_from_another_process_ends_the_wait(shared):
+    store, other = shared.open(), shared.open()
+    wanted = [Wanted(store.create_topic(name), 0, 0, 0) for name in "ab"]
+    read(wanted, since=0.0)
+    pushing = threading.Timer(0.05, other.topic("b").push, [b"x"])
+    pushing.start()
+    with WaitingRead(store.context, 200) as reading:
+        assert list(map(values, reading.parts(wanted, 1 << 20))) == [[], [b"x"]]
+    pushing.join()

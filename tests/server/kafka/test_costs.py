@@ -3,7 +3,7 @@
 import pytest
 
 from tests.support.costs import WIDTHS, counting
-from tests.support.kafka import batch, produce_fields, records_in
+from tests.support.kafka import batch, fetch_fields, produce_fields, records_in
 
 pytestmark = pytest.mark.slow
 
@@ -48,7 +48,7 @@ def test_round_trips_do_not_grow_with_partitions(shared, serve):
         seeks = replies["ListOffsets"].topics[0].partitions
         assert [(each.offset, each.timestamp > 0) for each in seeks] == [(0, True)] * width
         assert [each.committed_offset for each in replies["OffsetFetch"].topics[0].partitions] == [3] * width
-        assert found == {"Metadata": 1, "Produce": 1, "Fetch": 3, "ListOffsets": 4, "OffsetCommit": 7, "OffsetFetch": 3}
+        assert found == {"Metadata": 1, "Produce": 1, "Fetch": 2, "ListOffsets": 4, "OffsetCommit": 7, "OffsetFetch": 3}
 
 
 def test_batches_that_wait_together_share_a_commit(shared, serve):
@@ -62,3 +62,35 @@ def test_batches_that_wait_together_share_a_commit(shared, serve):
         offsets = [wire.receive().responses[0].partition_responses[0].base_offset for _ in batches]
     assert offsets == list(range(1, 21))
     assert costs.round_trips <= 4
+
+
+def test_a_fetch_from_fifty_topics_takes_three_statements(shared, serve):
+    names, writer = [f"t{number}" for number in range(50)], shared.open()
+    for name in names:
+        writer.create_topic(name).push(name)
+    wire = serve(shared.url).wire()
+    wire.call("ApiVersions")
+    with counting() as costs:
+        reply = wire.call("Fetch", topics=[each for name in names for each in fetch_fields(name, 0)["topics"]])
+    assert [[each.value.decode() for each in records_in(t.partitions[0].records)] for t in reply.responses] == [
+        [name] for name in names
+    ]
+    assert costs.round_trips == 3  # the topics, their segments and their records
+
+
+def test_two_hundred_idle_consumers_share_their_statements(shared, serve):
+    """Clients wait for 500 ms by default, so each round is half a second, in which 25 statements are allowed."""
+    broker = serve(shared.url)
+    names = [broker.store.create_topic(f"t{number}").name for number in range(100)]
+    consumers = [(broker.wire(), name) for name in names * 2]
+
+    def fetch_all():
+        for wire, name in consumers:
+            wire.send("Fetch", **fetch_fields(name, 0, max_wait_ms=500, min_bytes=1))
+        return {wire.receive().responses[0].partitions[0].high_watermark for wire, _ in consumers}
+
+    for _ in range(2):  # the start of LISTEN makes every reader check again
+        fetch_all()
+    with counting() as costs:
+        assert [fetch_all() for _ in range(3)] == [{0}] * 3
+    assert costs.round_trips <= 3 * 25

@@ -9,8 +9,8 @@ from jjq.model import GroupOffset
 from jjq.server.auth.guard import NEEDS
 from jjq.server.kafka.codes import Code, KafkaError
 from jjq.server.kafka.epochs import NO_EPOCH, epoch_of, is_own, lineage_of
-from jjq.server.kafka.fetch import Partitions
 from jjq.server.kafka.messages import Reply
+from jjq.server.kafka.offsets import Partitions
 from jjq.server.kafka.state import Client
 from jjq.server.operations.internals import internals
 

@@ -16,14 +16,11 @@ from jjq.errors import JjqError, TooManyRequests, TopicDeleted
 from jjq.server.kafka.codes import Code, KafkaError
 from jjq.server.kafka.epochs import check_epoch, epoch_of, hold_s
 from jjq.server.kafka.messages import Reply, Request
-from jjq.server.kafka.offsets import Partitions
 from jjq.server.kafka.records import Headers, encode_batches
 from jjq.server.kafka.rows import to_values
 from jjq.server.kafka.state import Client, Served, check_partition
 from jjq.server.operations.internals import Loss, Part, WaitingRead, Wanted, batches_of, internals, store_time_us
 from jjq.server.operations.limits import RESPONSE_BYTES
-
-__all__ = ["Partitions", "fetch"]
 
 _METADATA = ("_timestamp", "_key", "_headers")
 _MIN_RECORD_BYTES = 8
@@ -95,7 +92,7 @@ class _Fetch:
             with self._reporting(cursor):
                 self._client.caller.authorize("read", cursor.name)
         with self._reporting(*self._open_cursors()):
-            topics = {t.name: t for t in internals(state.store).topics_named({c.name for c in self._open_cursors()})}
+            topics = state.topics(each.name for each in self._open_cursors())
             for cursor in self._open_cursors():
                 with self._reporting(cursor):
                     wanted.append(self._wanted(cursor, topics))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import time
 import zlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import NamedTuple
@@ -17,7 +17,7 @@ from jjq.server.auth.guard import ANY, Caller, Guard
 from jjq.server.counters import Requests
 from jjq.server.kafka.codes import Code, KafkaError, code_of
 from jjq.server.kafka.refusals import Refusals
-from jjq.server.operations.internals import cluster_of, owner_of
+from jjq.server.operations.internals import cluster_of, internals, owner_of
 from jjq.server.operations.redaction import without_paths
 from jjq.server.operations.topics import TopicHandles
 from jjq.server.settings import ServerSettings
@@ -80,6 +80,10 @@ class State:
             self._nodes = Nodes(own, {str(each.id): each for each in sorted({own, *found})}, replaced)
             self._nodes_at = time.monotonic()
         return self._nodes
+
+    def topics(self, names: Iterable[str]) -> dict[str, Topic]:
+        """Recent handles for those of the topics that exist."""
+        return self._topics.get_all(names, internals(self.store).topics_named)
 
     def topic(self, name: str, topic_id: str | None = None) -> Topic:
         """A recent handle for a topic, or for the one with this ID."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 import time
 from collections.abc import Callable, Collection, Iterable
 from typing import TypeVar
@@ -11,6 +12,7 @@ from jjq.errors import TopicDeleted
 
 _MAX_TOPICS = 10_000
 _FRESH_S = 2.0  # handles expire because other processes may alter a topic's limits
+_PATIENCE_S = 1.0
 Result = TypeVar("Result")
 
 
@@ -21,6 +23,7 @@ class TopicHandles:
         self._open = open_topic
         self._topics: dict[str, tuple[Topic, float]] = {}  # with the time each was opened
         self._asked: set[str] = set()  # of `get_all`, since it last opened topics
+        self._renewing = threading.Lock()
 
     def get(self, name: str) -> Topic | None:
         topic, opened_at = self._topics.get(name, (None, 0.0))
@@ -31,9 +34,17 @@ class TopicHandles:
         found = {name: self.get(name) for name in names}
         self._asked.update(found)
         if None in found.values():
-            asked, self._asked = {*self._asked.copy(), *found}, set()
-            opened = {topic.name: self.add(topic) for topic in open_all(asked)}
-            found = {name: opened.get(name) for name in found}
+            # Callers that find the handles expired at the same moment wait for one query, unless that hangs.
+            is_alone = self._renewing.acquire(timeout=_PATIENCE_S)
+            try:
+                found = {name: self.get(name) for name in found}
+                if None in found.values():
+                    asked, self._asked = {*self._asked.copy(), *found}, set()
+                    opened = {topic.name: self.add(topic) for topic in open_all(asked)}
+                    found = {name: opened.get(name) for name in found}
+            finally:
+                if is_alone:
+                    self._renewing.release()
         return {name: topic for name, topic in found.items() if topic is not None}
 
     def add(self, topic: Topic) -> Topic:

@@ -5,7 +5,8 @@
 
 Snapshots, inserts and updates become rows. Deletes, tombstones and truncates become deletes. Read the output with
 latest_by_key to get the current table. The key and the column types come from the events; events without a schema need
---columns. An event that cannot be applied exactly stops the job, and its micro-batch is not written.
+--columns. An event that cannot be applied exactly stops the job, and its micro-batch is not written. Skipped
+values, and other possible differences from the table, are logged and recorded in the topic cdc-notes.OUTPUT.
 """
 
 from __future__ import annotations
@@ -56,7 +57,12 @@ def parser() -> jobs.Parser:
     parser.add_argument(
         "--allow-new-columns",
         action="store_true",
-        help="continue if a column was renamed or added with a default; it is null in earlier rows",
+        help="continue if a column was renamed, replaced or added with a default; it is null in earlier rows",
+    )
+    parser.add_argument(
+        "--skip-invalid",
+        action="store_true",
+        help="store null for values that do not fit or are unknown, and leave out unusable records; each is recorded",
     )
     return parser
 
@@ -74,6 +80,7 @@ def main(argv: Sequence[str] | None = None, spark: SparkSession | None = None) -
             placeholder=options.placeholder,
             allow_new_columns=options.allow_new_columns,
             skip_lost=options.skip_lost,
+            skip_invalid=options.skip_invalid,
         )
         with jobs.session("cdc", spark) as spark:
             jobs.run_query(pipeline(spark, replica, options), options, "cdc")

@@ -12,10 +12,22 @@ import pytest
 
 import jjq
 from pyspark_jjq.debezium import Replica
-from tests.support.debezium import INT, TEXT, UNCHANGED, Table, current, decimal, logical, unscaled
+from tests.support.debezium import (
+    COLUMNS,
+    INT,
+    TEXT,
+    UNCHANGED,
+    Query,
+    Table,
+    current,
+    decimal,
+    logical,
+    table_of,
+    unscaled,
+    written,
+)
 from tests.support.stores import assert_intact
 
-COLUMNS = {"id": INT, "n": INT, "note": TEXT}
 NOON = datetime(2024, 2, 29, 12, 0, 0, 123456, tzinfo=UTC)
 NOON_US = 1709208000123456
 
@@ -25,33 +37,6 @@ def store(tmp_path):
     with jjq.open(tmp_path / "store") as opened:
         yield opened
     assert_intact(tmp_path / "store")
-
-
-def table_of(store, columns=COLUMNS, partitions=1, **options):
-    return Table(store.create_topic("events", partitions=partitions, sync="none"), columns, **options)
-
-
-class Query:
-    """Feeds new records to a Replica in micro-batches. Each batch gets a new Replica, as after a restart."""
-
-    def __init__(self, store, **options):
-        self.store, self.options, self.batches, self.positions = store, options, [], {}
-
-    def run(self):
-        topic = self.store.topic("events")
-        ends = {each.partition: each.end for each in topic.offsets()}
-        records = topic.read(self.positions or "earliest", ends).read_all()
-        records = records.rename_columns([name.lstrip("_") for name in records.column_names])
-        self.apply(records, len(self.batches))
-        self.batches.append(records)
-        self.positions = ends
-
-    def apply(self, records, number):
-        Replica(self.store, "events", "orders", partitions=2, **self.options).apply(records, "query", number)
-
-
-def written(store):
-    return sum(each.end for each in store.topic("orders").offsets())
 
 
 def test_snapshot_and_changes_give_the_current_table(store):

@@ -1,10 +1,14 @@
-"""Builds records as Debezium's PostgreSQL connector and Kafka Connect's JsonConverter write them."""
+"""Builds records as Debezium's PostgreSQL connector and Kafka Connect's JsonConverter write them, and applies them."""
 
 import base64
+import contextlib
 import json
+
+from pyspark_jjq.debezium import Replica
 
 UNCHANGED = "__debezium_unavailable_value"
 INT, TEXT = {"type": "int32", "optional": False}, {"type": "string", "optional": True}
+COLUMNS = {"id": INT, "n": INT, "note": TEXT}
 
 
 def logical(kind, name):
@@ -26,7 +30,13 @@ class Table:
     def __init__(self, topic, columns, key=("id",), *, name="orders", value_schema=True, key_schema=True):
         self.topic, self.columns, self.key, self.name = topic, dict(columns), key, name
         self.value_schema, self.key_schema = value_schema, key_schema
-        self.lsn, self.sent = 1000, []
+        self.lsn, self.sent, self.source, self._transaction = 1000, [], {"db": "shop"}, None
+
+    @contextlib.contextmanager
+    def transaction(self):
+        self._transaction = self.lsn
+        yield
+        self._transaction = None
 
     def insert(self, **row):
         self.emit("c", row)
@@ -51,7 +61,8 @@ class Table:
 
     def emit(self, op, after, before=None):
         self.lsn += 8
-        source = {"db": "shop", "schema": "public", "table": self.name, "lsn": self.lsn}
+        source = {"schema": "public", "table": self.name, "lsn": self.lsn, "txId": self._transaction or self.lsn}
+        source |= self.source
         value = {"before": before, "after": after, "source": source, "op": op, "ts_ms": 1}
         if self.value_schema:
             fields = [self._struct(self.columns) | {"field": side} for side in ("before", "after")]
@@ -62,12 +73,44 @@ class Table:
         self.sent.append((key, value))
         self.topic.push(value, key=key)
 
+    def repeat(self, count):
+        """Send the last records again, as Debezium does after a crash. It never starts at a tombstone."""
+        for key, value in self.sent[-count - (self.sent[-count][1] is None) :]:
+            self.topic.push(value, key=key)
+
     def _key(self, row):
         key = {name: row[name] for name in self.key}
         return json.dumps({"schema": self._struct(self.key), "payload": key} if self.key_schema else key).encode()
 
     def _struct(self, names):
         return {"type": "struct", "fields": [self.columns[name] | {"field": name} for name in names]}
+
+
+def table_of(store, columns=COLUMNS, partitions=1, **options):
+    return Table(store.create_topic("events", partitions=partitions, sync="none"), columns, **options)
+
+
+class Query:
+    """Feeds new records to a Replica in micro-batches. Each batch gets a new Replica, as after a restart."""
+
+    def __init__(self, store, **options):
+        self.store, self.options, self.batches, self.positions = store, options, [], {}
+
+    def run(self):
+        topic = self.store.topic("events")
+        ends = {each.partition: each.end for each in topic.offsets()}
+        records = topic.read(self.positions or "earliest", ends).read_all()
+        records = records.rename_columns([name.lstrip("_") for name in records.column_names])
+        self.apply(records, len(self.batches))
+        self.batches.append(records)
+        self.positions = ends
+
+    def apply(self, records, number):
+        Replica(self.store, "events", "orders", partitions=2, **self.options).apply(records, "query", number)
+
+
+def written(store):
+    return sum(each.end for each in store.topic("orders").offsets())
 
 
 def current(store, name="orders"):

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import base64
+import contextlib
 import hashlib
 import json
+import re
 import uuid
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
@@ -13,26 +15,55 @@ from typing import Any
 
 import pyarrow as pa
 
-from jjq import SchemaMismatch
+from jjq import InvalidArgument, SchemaMismatch
 from jjq.integration import DELETED, short_repr
 from pyspark_jjq.debezium.columns import DECODING_ERRORS, ConnectSchema, column_of, contradicts
 
 SNAPSHOT, CREATE, UPDATE, DELETE, TRUNCATE = "rcudt"  # the values of an event's `op`
-TOMBSTONE = "tombstone"
+TOMBSTONE, UNREADABLE = "tombstone", "unreadable"
 
 Key = tuple[Any, ...]  # the values of the key columns, ordered by name
 
 _JSON = json.JSONDecoder(parse_float=Decimal)
+# What Debezium sends for a NOT NULL column without a value: zero as text, a UUID, bytes, JSON, a time or an interval.
+_ZERO = re.compile(r"[0.:Z-]*|A+=+|\{\}|1970-01-01T[0:.]*Z|P(T?0[A-Z])+")
+# The element types of the arrays for which Debezium has a placeholder. Arrays of inet and others look like text ones.
+_WITH_PLACEHOLDER = (
+    "int32",
+    "int64",
+    "bytes",
+    "io.debezium.time.Date",
+    "io.debezium.data.Json",
+    "io.debezium.data.Uuid",
+)
 
 
 class Layout:
     """The columns of one version of a table."""
 
-    def __init__(self, fields: Mapping[str, ConnectSchema]) -> None:
+    def __init__(self, fields: Mapping[str, ConnectSchema], is_declared: bool = False) -> None:
+        self.is_declared = is_declared  # by --columns, in any order
         self.columns = {name: column_of(schema) for name, schema in fields.items()}
         self.schema = pa.schema([(name, column.type) for name, column in self.columns.items()])
         # Adding one of these to a table gives its existing rows a value, without any event.
         self.with_default = {name for name, each in fields.items() if "default" in each or not each.get("optional")}
+        self.names = tuple(fields)
+        self.required = {name: each.get("default") for name, each in fields.items() if not each.get("optional")}
+        self.hides_default = {
+            name
+            for name, each in fields.items()
+            if each["type"] in ("array", "map", "struct") or _type(each) == "bytes"
+        }
+        self.text_arrays = {name for name, each in fields.items() if _type(each.get("items")) == "string"}
+        self.without_placeholder = [
+            name
+            for name, each in fields.items()
+            if each["type"] in ("array", "struct") and _type(each.get("items")) not in _WITH_PLACEHOLDER
+        ]
+
+
+def _type(schema: ConnectSchema | None) -> str | None:
+    return (schema and (schema.get("name") or schema["type"])) or None
 
 
 @dataclass(slots=True)
@@ -40,7 +71,9 @@ class Event:
     """One change. `row` has only the key columns for a delete, and lacks the `unchanged` columns."""
 
     op: str
-    origin: str  # the record's position, for messages
+    topic: str
+    partition: int
+    offset: int
     layout: Layout | None = None
     row: dict[str, Any] = field(default_factory=dict)
     key_names: tuple[str, ...] = ()
@@ -48,6 +81,12 @@ class Event:
     old_key: dict[str, Any] | None = None  # for an update that changes the key
     table: str = ""
     lsn: int | None = None  # PostgreSQL's log position
+    transaction: str = ""  # with `lsn`
+    source: Mapping[str, Any] = field(default_factory=dict)
+    before: Mapping[str, Any] | None = None  # the old values, in their JSON form
+    sent_columns: tuple[str, ...] = ()  # the table's columns; none for a tombstone or a truncate
+    skipped: list[tuple[str | None, Any, str]] = field(default_factory=list)  # columns, values and reasons
+    is_spared: bool = False  # a delete of another row with this key; `row` is the one that stays
 
     @property
     def key(self) -> Key:
@@ -55,10 +94,52 @@ class Event:
 
     @property
     def is_delete(self) -> bool:
-        return self.op in (DELETE, TOMBSTONE)
+        return self.op in (DELETE, TOMBSTONE) and not self.is_spared
 
     def error(self, problem: str) -> SchemaMismatch:
-        return SchemaMismatch(f"{self.origin}: {problem}")
+        return SchemaMismatch(f"offset {self.offset} of partition {self.partition} of {self.topic!r}: {problem}")
+
+    def forget(self, column: str) -> None:
+        """Set a column to null."""
+        self.row.pop(column, None)
+        self.unchanged = [name for name in self.unchanged if name != column]
+
+    def old_values(self) -> dict[str, Any]:
+        """Return the values of `before` that can be decoded."""
+        values = {}
+        for name, value in (self.before or {}).items():
+            with contextlib.suppress(*DECODING_ERRORS):
+                values[name] = layout_of(self).columns[name].decode(value)
+        return values
+
+    def identity_values(self) -> dict[str, Any]:
+        """Return the old values of a delete whose key may be a filler, because another index identifies the row."""
+        if self.op != DELETE or self.lsn is None or not self.before:
+            return {}
+        layout = layout_of(self)
+        real = {name for name, value in self.before.items() if not _is_filler(value, layout.required.get(name))}
+        if real.issuperset(self.key_names) or not real <= layout.required.keys():  # an index has no nullable column
+            return {}
+        others = real.difference(self.key_names)
+        return {name: value for name, value in self.old_values().items() if name in others and type(value) is not float}
+
+
+def _is_filler(value: Any, default: Any) -> bool:
+    return (
+        not value
+        or value == default
+        or type(value) in (list, dict)
+        or bool(type(value) is str and _ZERO.fullmatch(value))
+    )
+
+
+def layout_of(event: Event) -> Layout:
+    assert event.layout is not None  # only a truncate has none
+    return event.layout
+
+
+class _Unreadable(ValueError):
+    """A record that can be skipped, unlike those that show a wrong configuration."""
 
 
 def key_of(row: Mapping[str, Any], names: Sequence[str]) -> Key:
@@ -69,17 +150,27 @@ class Decoder:
     """Turns records into events.
 
     `declared` has the types from --columns, which override those of an envelope. `stored_key` has the key columns of
-    the output topic, if it exists.
+    the output topic, if it exists. With `skip_invalid`, what cannot be decoded is listed in the event's `skipped`.
     """
 
-    def __init__(self, declared: Mapping[str, ConnectSchema], placeholder: str, stored_key: pa.Schema) -> None:
+    def __init__(
+        self, declared: Mapping[str, ConnectSchema], placeholder: str, stored_key: pa.Schema, skip_invalid: bool
+    ) -> None:
+        self._skip_invalid = skip_invalid
+        self._absent: set[str] = set()  # declared columns that an event has lacked, as it does generated ones
         self._declared = declared
-        self._bare = Layout(declared) if declared else None
+        self._bare = Layout(declared, is_declared=True) if declared else None
         self._layouts: list[tuple[Any, Layout]] = []
         # A tombstone's key may lack a schema although values have one. It then takes the types of the last event.
         is_plain = all(pa.types.is_integer(kind) or pa.types.is_string(kind) for kind in stored_key.types)
         self._last = Layout({each.name: {"type": str(each.type)} for each in stored_key}) if is_plain else Layout({})
-        data = placeholder.encode()
+        try:
+            data = bytes.fromhex(placeholder[4:]) if placeholder.startswith("hex:") else placeholder.encode()
+        except ValueError:
+            raise InvalidArgument(f"--placeholder: {placeholder!r} needs pairs of hexadecimal digits") from None
+        if not data:
+            raise InvalidArgument("--placeholder cannot be empty")
+        placeholder = data.decode(errors="replace")
         texts = [placeholder, base64.b64encode(data).decode(), base64.urlsafe_b64encode(data).decode(), data.hex()]
         texts.append(json.dumps({placeholder: placeholder}, separators=(",", ":")))  # hstore
         name_uuid = str(uuid.UUID(bytes=hashlib.md5(data, usedforsecurity=False).digest(), version=3))
@@ -87,32 +178,40 @@ class Decoder:
         self._numbers = list(memoryview(data).cast("b"))  # a numeric array has one element for each byte
         self._containers = [*([each] for each in (*texts, name_uuid)), self._numbers, {placeholder: placeholder}]
 
-    def decode(self, key: bytes | None, value: bytes | None, origin: str) -> Event:
+    def decode(self, key: bytes | None, value: bytes | None, topic: str, partition: int, offset: int) -> Event:
         """Raises SchemaMismatch for a record that cannot be applied exactly."""
-        event = Event(TOMBSTONE, origin)
+        event = Event(TOMBSTONE, topic, partition, offset)
         try:
             self._fill(event, _unwrap(key), _unwrap(value))
         except SchemaMismatch:
             raise
+        except _Unreadable as error:
+            problem = str(error)
         except (*DECODING_ERRORS, AttributeError, RecursionError) as error:
-            raise event.error(
+            problem = (
                 f"this is not a Debezium event in JSON ({type(error).__name__}: {error}); use Kafka Connect's "
                 "JsonConverter for keys and values, without a transformation that flattens events"
-            ) from None
-        return event
+            )
+        else:
+            return event
+        if not self._skip_invalid:
+            raise event.error(f"{problem}. To leave the record out, pass --skip-invalid")
+        text = value and value.decode(errors="backslashreplace")
+        return Event(UNREADABLE, topic, partition, offset, skipped=[(None, text, f"a record is left out: {problem}")])
 
     def _fill(self, event: Event, key: tuple[Any, Any], value: tuple[Any, Any]) -> None:
         (key_schema, key_fields), (schema, payload) = key, value
         if payload is not None:
             event.op, source = payload["op"], payload.get("source") or {}
             if event.op not in (SNAPSHOT, CREATE, UPDATE, DELETE, TRUNCATE):
-                raise event.error(f"the operation {short_repr(event.op)} is not a change to a table")
+                raise _Unreadable(f"the operation {short_repr(event.op)} is not a change to a table")
             event.table = ".".join(source[part] for part in ("db", "schema", "table") if source.get(part))
             event.lsn = source["lsn"] if type(source.get("lsn")) is int else None
+            event.source, event.transaction = source, "" if event.lsn is None else str(source.get("txId") or 0)
             if event.op == TRUNCATE:
                 return
         if not key_fields:
-            raise event.error("the record has no key; give the table a primary key, or set message.key.columns")
+            raise _Unreadable("the record has no key; give the table a primary key, or set message.key.columns")
         event.key_names = tuple(key_fields.keys())
         if payload is None and key_schema is None and key_fields.keys() <= self._last.columns.keys():
             event.layout = self._last
@@ -122,6 +221,9 @@ class Decoder:
             structs = {each["field"]: each for each in schema["fields"]} if schema else None
             event.layout = self._last = self._layout(event, structs and structs["after"]["fields"])
         layout = event.layout
+        if payload is not None:
+            event.before = payload.get("before") and dict(payload["before"])
+            event.sent_columns = layout.names
         if event.is_delete:
             event.row = self._row(event, layout, key_fields)
         else:
@@ -130,10 +232,14 @@ class Decoder:
             event.unchanged = [name for name, each in after.items() if self._is_placeholder(each, event.row.get(name))]
             for name in event.unchanged:
                 event.row.pop(name, None)
+            if layout is self._bare and event.lsn is not None and len(after) < len(layout.names):
+                for name in sorted(layout.columns.keys() - after.keys() - self._absent):
+                    self._absent.add(name)
+                    event.skipped.append((name, None, f"column {name!r} is not in the event, so null is stored"))
         # Debezium turns a changed primary key into a delete and a create, but other producers send one update.
         before = payload.get("before") if event.op == UPDATE else None
         if absent := [name for name in event.key_names if event.row.get(name) is None]:
-            raise event.error(f"the key field {absent[0]!r} is null, or is not a column of the table")
+            raise _Unreadable(f"the key field {absent[0]!r} is null, or is not a column of the table")
         if before and any(before.get(name) not in (None, payload["after"][name]) for name in event.key_names):
             old = {name: before.get(name) for name in event.key_names}
             event.old_key = None if None in old.values() else self._row(event, layout, old)
@@ -170,11 +276,17 @@ class Decoder:
             try:
                 row[name] = column.decode(value)
             except DECODING_ERRORS as error:
-                if not self._is_placeholder(value):
+                if self._is_placeholder(value):
+                    continue
+                problem = f"column {name!r} takes {column.type}, but {short_repr(value)} does not fit: {error}"
+                if not self._skip_invalid:
                     raise event.error(
-                        f"column {name!r} takes {column.type}, but {short_repr(value)} does not fit: {error}; choose "
-                        "its type with --columns, and use a new --output and --checkpoint if that changes the type"
+                        f"{problem}; pass --skip-invalid to store null and record the value. To keep it, choose the "
+                        "type with --columns, and use a new --output and --checkpoint if that changes the type"
                     ) from None
+                if name in event.key_names:
+                    raise _Unreadable(problem) from None
+                event.skipped.append((name, value, f"{problem}, so null is stored"))
         return row
 
     def _is_placeholder(self, value: Any, decoded: Any = None) -> bool:

@@ -1,85 +1,300 @@
-"""Supplies the values that Debezium leaves out of an update, from the earlier rows of a keyed topic.
+"""Completes and corrects events from the earlier rows of their keys.
 
-Each record names its event in a header. That identifies the delete that belongs to a change of key, and an event that
-Debezium sends again after a restart, which must get the same values as the first time.
+Debezium leaves unchanged large values out of an update, and under a deferrable key, a transaction can give one key two
+rows for a while. Each record names its event in a header. That identifies the delete that belongs to a change of key,
+and an event that Debezium sends again after a restart, which must have the same result as the first time.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Any
+import contextlib
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from typing import Any, NamedTuple
 
 import pyarrow as pa
 
 import jjq
 from jjq.integration import DELETED, compute
-from pyspark_jjq.debezium.events import CREATE, DELETE, UPDATE, Event, Key, key_of
+from pyspark_jjq.debezium.events import (
+    CREATE,
+    DELETE,
+    SNAPSHOT,
+    TOMBSTONE,
+    TRUNCATE,
+    UPDATE,
+    Event,
+    Key,
+    key_of,
+    layout_of,
+)
+from pyspark_jjq.debezium.notes import Notes
 
-TABLE_HEADER, EVENT_HEADER = "cdc.table", "cdc.event"
+TABLE_HEADER, EVENT_HEADER, TRANSACTION_HEADER = "cdc.table", "cdc.event", "cdc.transaction"
 
 Row = dict[str, Any]
 
+_TOAST_BYTES = 2000  # PostgreSQL moves the largest values out of a row until it has this size
+_FULL_IDENTITY = "set REPLICA IDENTITY FULL on the table and take a new snapshot into a new topic"
 
-def label(op: str, lsn: int | None) -> bytes | None:
-    """Return the value of EVENT_HEADER."""
-    return None if lsn is None else f"{op}:{lsn}".encode()
+
+def headers_of(event: Event) -> list[tuple[str, bytes]]:
+    pairs = [(TABLE_HEADER, event.table)] if event.table else []
+    if event.lsn is not None:
+        pairs.append((EVENT_HEADER, f"{event.op}:{event.lsn}"))
+        if event.op == CREATE or (event.op == UPDATE and event.before):
+            pairs.append((TRANSACTION_HEADER, event.transaction))
+    return [(name, text.encode()) for name, text in pairs]
 
 
 def header(row: Row, name: str) -> bytes | None:
     return next((each["value"] for each in row["_headers"] or () if each["key"] == name), None)
 
 
+class _Origin(NamedTuple):
+    """What the headers of a record say about its event."""
+
+    op: str = ""
+    lsn: int | None = None
+    transaction: str = ""
+
+    @classmethod
+    def of(cls, row: Row) -> _Origin:
+        op, _, lsn = (header(row, EVENT_HEADER) or b"").decode().partition(":")
+        return cls(op, int(lsn) if lsn else None, (header(row, TRANSACTION_HEADER) or b"").decode())
+
+
+class _State(NamedTuple):
+    """One key after a record."""
+
+    row: Row | None = None
+    lsn: int | None = None
+    hidden: Row | None = None  # an older row that has the same key during `transaction`
+    transaction: str = ""
+    has_survived: bool = False  # the record is of a delete that concerned another row
+
+
 class History:
-    """The earlier values that the incomplete events of one micro-batch need."""
+    """The earlier rows that the events of one micro-batch need. `queues` has the events of each partition."""
 
-    def __init__(self, topic: jjq.Topic | None, events: Sequence[Event]) -> None:
-        incomplete = [event for event in events if event.unchanged]
-        self._labels = {label(event.op, event.lsn) for event in incomplete} - {None}
-        self._moves = {label(DELETE, event.lsn) for event in incomplete if event.op == CREATE} - {None}
-        self._latest: dict[Key, Row | None] = {}
-        self._first: dict[tuple[Key, bytes | None], Row] = {}  # the row that an event produced the first time
-        self._moved: dict[bytes | None, Row | None] = {}  # the row that a delete removed
-        self._is_needed = bool(incomplete)
-        if incomplete and topic is not None:
-            self._load(topic, incomplete, [each.row for each in events if label(each.op, each.lsn) in self._moves])
+    def __init__(
+        self,
+        topic: jjq.Topic | None,
+        queues: Sequence[Sequence[Event]],
+        notes: Notes,
+        *,
+        skip_invalid: bool,
+        allow_new_columns: bool,
+    ) -> None:
+        self._notes, self._skip_invalid, self._allow_new_columns = notes, skip_invalid, allow_new_columns
+        events = [event for queue in queues for event in queue if event.op != TRUNCATE]
+        self._positions = {event.lsn for event in events}
+        # Both halves of a changed key have one log position.
+        created = {event.lsn for event in events if event.op == CREATE} - {None}
+        self._departures = {event.lsn: event for event in events if event.op == DELETE and event.lsn in created}
+        self._moves = {event.lsn for event in events if event.op == CREATE and self._is_incomplete(event)} - {None}
+        self._states: dict[Key, _State] = {}
+        self._first: dict[tuple[Key, int | None, bool], _State] = {}  # the first result of an event
+        self._moved: dict[int | None, Row | None] = {}  # the row that a delete removed
+        needy = [event for queue in queues for event in self._needy(queue)]
+        keyed = [row for event in needy for row in (event.row, event.old_key) if row]
+        names = needy[0].key_names if needy else ()
+        self._keys = {key_of(row, names) for row in keyed}
+        if needy and topic is not None and not self._look_up(topic, names, keyed, events):
+            self._scan(topic, names, keyed)
 
-    def complete(self, event: Event) -> bool:
-        """Fill in an event's unchanged columns and remember its row. Returns False if their values are unknown."""
-        if not self._is_needed:
-            return True
-        old_key = event.old_key and key_of(event.old_key, event.key_names)
-        if event.unchanged:
-            earlier = self._first.get((event.key, label(event.op, event.lsn)))
-            if earlier is None and event.op == UPDATE:
-                earlier = self._latest.get(old_key or event.key)
-            elif earlier is None and event.op == CREATE:
-                earlier = self._moved.get(label(DELETE, event.lsn))
-            if earlier is None or any(earlier.get(name) is None for name in event.unchanged):  # a null is never omitted
+    def _is_incomplete(self, event: Event) -> bool:
+        return bool(event.unchanged or self._doubtful_nulls(event))
+
+    def _doubtful_nulls(self, event: Event) -> list[str]:
+        """The columns in which Debezium may have sent null for an unchanged value."""
+        if event.op == CREATE and event.lsn in self._departures:
+            before = self._departures[event.lsn].before or {}
+        elif event.op == UPDATE and event.lsn is not None and not event.before:
+            before = {}
+        else:
+            return []
+        nulls = (name for name in layout_of(event).without_placeholder if event.row.get(name, ...) is None)
+        return [name for name in nulls if before.get(name) is None]
+
+    def _needy(self, queue: Sequence[Event]) -> Iterator[Event]:
+        """Yield the events whose result can depend on an earlier row."""
+        created: set[tuple[Key, str]] = set()
+        continued = next((event.transaction for event in queue if event.op != TOMBSTONE), None)
+        for event in (event for event in queue if event.op != TRUNCATE):
+            if event.op == CREATE and event.lsn is not None:
+                created.add((event.key, event.transaction))
+            may_share_key = (
+                event.before
+                and event.lsn is not None
+                and (
+                    event.transaction == continued
+                    or event.lsn in self._departures
+                    or (event.key, event.transaction) in created
+                )
+            )
+            if (
+                may_share_key
+                or event.lsn in self._moves
+                or self._is_incomplete(event)
+                or event.identity_values()
+                or (event.op == TOMBSTONE and event is queue[0])
+            ):
+                yield event
+
+    def _look_up(self, topic: jjq.Topic, names: Sequence[str], keyed: Sequence[Row], events: Sequence[Event]) -> bool:
+        """Load the current rows. Returns False if they do not suffice, as when events are repeated."""
+        if not self._moves <= self._departures.keys():
+            return False
+        stored = None
+        with contextlib.suppress(jjq.SchemaMismatch):  # a key can be wider than the topic's so far
+            stored = topic.get_many([{name: row[name] for name in names} for row in keyed], metadata=["_headers"])
+        if stored is None:
+            return False
+        rows, seen = {key_of(row, names): row for row in stored.to_pylist()}, set()
+        for event in events:
+            if (key := event.key) not in self._keys or key in seen or (event.lsn is None and event.op != TOMBSTONE):
+                continue
+            if event.op != TOMBSTONE:
+                seen.add(key)
+            if key not in rows:
+                if (event.op == UPDATE and event.unchanged) or (
+                    event.op == DELETE and (event.lsn in self._moves or event.identity_values())
+                ):
+                    return False
+                continue
+            _, lsn, transaction = _Origin.of(rows[key])
+            is_repeated = lsn is not None and event.lsn is not None and lsn >= event.lsn
+            if is_repeated or (transaction and transaction == event.transaction):
                 return False
-            event.row.update({name: earlier[name] for name in event.unchanged})
-        if old_key:
-            self._latest[old_key] = None
-        self._add(event.key, label(event.op, event.lsn), None if event.is_delete else event.row)
+        for key, row in rows.items():
+            self._add(key, _Origin.of(row), row)
         return True
 
-    def _add(self, key: Key, event: bytes | None, row: Row | None) -> None:
-        if row is None and event in self._moves:
-            self._moved.setdefault(event, self._latest.get(key))
-        elif row is not None and event in self._labels:
-            self._first.setdefault((key, event), row)
-        self._latest[key] = row
-
-    def _load(self, topic: jjq.Topic, incomplete: Sequence[Event], old_keys: Sequence[Row]) -> None:
-        """Scan the topic for the records of the events' keys, and of the keys that their rows had before."""
-        names, schema = list(incomplete[0].key_names), pa.schema(topic.schema)
-        keyed = [row for event in incomplete for row in (event.row, event.old_key) if row] + list(old_keys)
+    def _scan(self, topic: jjq.Topic, names: Sequence[str], keyed: list[Row]) -> None:
+        """Load all records of the events' keys, and of the keys that their rows had before."""
         for batch in topic.read(columns=names, metadata=["_headers"]) if self._moves else ():
             deletes = batch.filter(batch[DELETED]).to_pylist()
-            keyed += [row for row in deletes if header(row, EVENT_HEADER) in self._moves]
+            keyed += [row for row in deletes if _Origin.of(row).lsn in self._moves]
         wanted = {key_of(row, names) for row in keyed}
         candidates = pa.array([row[names[0]] for row in keyed])
-        columns = {name for event in incomplete for name in event.unchanged} & set(schema.names)
-        for batch in topic.read(columns=[*names, *columns], metadata=["_headers"]):
+        for batch in topic.read(metadata=["_headers"]):
             for row in batch.filter(compute.is_in(batch[names[0]], candidates)).to_pylist():
                 if (key := key_of(row, names)) in wanted:
-                    self._add(key, header(row, EVENT_HEADER), None if row[DELETED] else row)
+                    self._add(key, _Origin.of(row), None if row[DELETED] else row)
+
+    def _add(self, key: Key, origin: _Origin, row: Row | None) -> None:
+        (op, lsn, transaction), last = origin, self._states.get(key, _State())
+        if op == DELETE and lsn in self._moves:
+            self._moved.setdefault(lsn, last.row)
+        if op == CREATE and transaction and lsn is not None and (last.lsn or 0) < lsn:
+            state = _State(row, lsn, last.row, transaction)
+        elif op == UPDATE:
+            state = last._replace(row=row, lsn=lsn, has_survived=False)
+        else:
+            state = _State(row, lsn, has_survived=op == DELETE and row is not None)
+        if lsn is not None and op != SNAPSHOT:
+            event = key, lsn, op == DELETE
+            if event in self._first:
+                state = self._first[event]._replace(row=row)
+            elif lsn in self._positions or state.hidden:
+                self._first[event] = state
+        self._states[key] = state
+
+    def is_ready(self, event: Event) -> bool:
+        """Return False for a changed key whose delete has not been applied, as it is in another partition."""
+        return (
+            event.op != CREATE
+            or event.lsn not in self._moves
+            or event.lsn in self._moved
+            or bool(self._repeated(event))
+        )
+
+    def _repeated(self, event: Event) -> _State | None:
+        return None if event.op == SNAPSHOT else self._first.get((event.key, event.lsn, event.op == DELETE))
+
+    def apply(self, event: Event) -> Event | None:
+        """Return what to write for an event, if anything. Raises SchemaMismatch if that is uncertain."""
+        if not self._keys or (key := event.key) not in self._keys:
+            return event
+        state, repeated = self._states.get(key, _State()), self._repeated(event)
+        old_key = event.old_key and key_of(event.old_key, event.key_names)
+        if event.op == TOMBSTONE and state.has_survived:
+            return None
+        if self._is_incomplete(event):
+            updated = self._states.get(old_key or key, _State()).row if event.op == UPDATE else None
+            earlier = self._moved.get(event.lsn) if event.op == CREATE else updated
+            self._complete(event, repeated.row if repeated else earlier)
+        if repeated:
+            event = _survivor(event, repeated.row) if repeated.has_survived else event
+        elif state.hidden and state.transaction == event.transaction:
+            event = _one_of_two(event, state)
+        elif values := event.identity_values():
+            event = self._check_identity(event, values, state.row)
+        if old_key:
+            self._states[old_key] = _State()
+        self._add(key, _Origin(event.op, event.lsn, event.transaction), None if event.is_delete else event.row)
+        return event
+
+    def _complete(self, event: Event, earlier: Row | None) -> None:
+        for name in event.unchanged:
+            event.row[name] = earlier and earlier.get(name)
+            if event.row[name] is None:  # a null is never omitted
+                problem = f"column {name!r} has Debezium's placeholder for an unchanged value, and the earlier value is unknown"
+                self._skip_value(event, name, problem, is_accepted=bool(earlier) and self._allow_new_columns)
+        event.unchanged = ()
+        for name in self._doubtful_nulls(event):
+            if earlier and _may_be_toasted(earlier, name):
+                problem = (
+                    f"column {name!r} had a large value and is now null, which Debezium also sends if it is unchanged"
+                )
+                self._skip_value(event, name, problem, is_accepted=name in layout_of(event).text_arrays)
+
+    def _skip_value(self, event: Event, name: str, problem: str, *, is_accepted: bool) -> None:
+        if not (is_accepted or self._skip_invalid):
+            raise event.error(f"{problem}; {_FULL_IDENTITY}, or pass --skip-invalid to store null")
+        self._notes.add("value", event, f"{problem}, so null is stored; {_FULL_IDENTITY}", name)
+
+    def _check_identity(self, event: Event, values: Row, row: Row | None) -> Event:
+        if row is not None and all(row.get(name) in (None, value) for name, value in values.items()):
+            return event
+        problem = (
+            f"a delete's old value of {min(values)!r} does not belong to its key, as happens with REPLICA IDENTITY "
+            f"USING INDEX; {_FULL_IDENTITY}"
+        )
+        if not self._skip_invalid:
+            raise event.error(f"{problem}, or pass --skip-invalid to leave the deleted row in the output")
+        self._notes.add("event", event, problem, value=event.before)
+        return _survivor(event, row)
+
+
+def _one_of_two(event: Event, state: _State) -> Event:
+    """Apply an event to the row that its old values describe. A tie goes to the older row, which usually leaves."""
+    assert state.row is not None
+    assert state.hidden is not None
+    if event.op == CREATE:
+        raise event.error("a transaction gave three rows the same key; take a new snapshot into a new topic")
+    if not (before := event.old_values()):
+        return event
+    newer, older = (sum(row.get(name) != value for name, value in before.items()) for row in (state.row, state.hidden))
+    if event.op == DELETE:
+        return _survivor(event, state.row if older <= newer else state.hidden)
+    return replace(event, op=CREATE) if older <= newer else event  # like a create, it hides the other row
+
+
+def _survivor(delete: Event, row: Row | None) -> Event:
+    """The row is written again under the delete's log position, so that its tombstone and repetitions spare it too."""
+    return delete if row is None else replace(delete, row=row, is_spared=True)
+
+
+def _may_be_toasted(row: Row, name: str) -> bool:
+    size = _size(row.get(name))
+    return size > 24 and sum(min(size, _size(value)) for value in row.values()) > _TOAST_BYTES  # 24 for a pointer
+
+
+def _size(value: Any) -> int:
+    if isinstance(value, str | bytes):
+        return len(value)
+    if isinstance(value, list | tuple | dict):
+        return sum(map(_size, value.values() if isinstance(value, dict) else value))
+    return 0 if value is None else 8

@@ -5,18 +5,22 @@ from __future__ import annotations
 import contextlib
 import itertools
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 
 import pyarrow as pa
 
 import jjq
 from jjq.integration import DELETED
+from pyspark_jjq.debezium.alterations import Alterations, Columns
 from pyspark_jjq.debezium.columns import parse_columns
-from pyspark_jjq.debezium.events import DELETE, TOMBSTONE, TRUNCATE, Decoder, Event, Key, Layout
-from pyspark_jjq.debezium.history import EVENT_HEADER, TABLE_HEADER, History, header, label
+from pyspark_jjq.debezium.events import DELETE, TOMBSTONE, TRUNCATE, UNREADABLE, Decoder, Event, Key, Layout, layout_of
+from pyspark_jjq.debezium.history import TABLE_HEADER, History, header, headers_of
+from pyspark_jjq.debezium.notes import Notes
 
 _HEADERS = pa.list_(pa.struct([("key", pa.string()), ("value", pa.binary())]))
+_FIRST_OF_SNAPSHOT = ("first", "first_in_data_collection")
+_NEW_SNAPSHOT = "a new snapshot does not remove rows whose delete was missed; if changes were lost, use a new topic"
 
 
 class Replica:
@@ -38,17 +42,21 @@ class Replica:
         placeholder: str = PLACEHOLDER,
         allow_new_columns: bool = False,
         skip_lost: bool = False,
+        skip_invalid: bool = False,
     ) -> None:
         self._store, self._source, self._output, self._partitions = store, source, output, partitions
-        self._allow_new_columns, self._skip_lost = allow_new_columns, skip_lost
-        if not placeholder:
-            raise jjq.InvalidArgument("--placeholder cannot be empty")
+        self._allow_new_columns, self._skip_lost, self._skip_invalid = allow_new_columns, skip_lost, skip_invalid
+        self._tables: dict[str, Columns] | None = None  # after the last micro-batch
         events = store.topic(source)
         if events.schema is not None:
             raise jjq.InvalidArgument(f"topic {source!r} has a schema, but Debezium's events need a topic without one")
         if (topic := self._find_output()) is not None and not topic.key:
             raise jjq.InvalidArgument(f"topic {output!r} has no declared key; choose another --output")
-        self._decoder = Decoder(parse_columns(columns) if columns else {}, placeholder, _key_schema(topic))
+        if topic is not None and topic.config.sequence_by:
+            raise jjq.InvalidArgument(f"topic {output!r} has sequence_by, which deletes lack; choose another --output")
+        self._decoder = Decoder(
+            parse_columns(columns) if columns else {}, placeholder, _key_schema(topic), skip_invalid
+        )
         if events.partitions > 1:  # raises KeyMoved if a key is in two partitions, where its order is unknown
             events.read(columns=[], latest_by_key=True, on_data_loss="skip").close()
 
@@ -60,25 +68,33 @@ class Replica:
         topic = self._find_output()
         if self._is_committed(topic, query_id, batch_id):
             return
-        queues = self._decode(records, batch_id)
-        changes = self._changes(topic, queues)
+        notes = Notes(self._store, self._output)
+        queues = self._decode(records, batch_id, notes)
+        self._check_key(topic, queues)
+        alterations = self._check_columns(topic, queues, notes)
+        changes = self._changes(topic, queues, notes)
         if topic is None:
             changes = list(itertools.dropwhile(lambda event: event.is_delete, changes))  # there is nothing to delete
-        self._check_columns(topic, changes)
         if topic is None and changes:
-            schema, key = _layout(changes[0]).schema, changes[0].key_names
+            schema, key = layout_of(changes[0]).schema, changes[0].key_names
             topic = self._store.create_topic(self._output, partitions=self._partitions, schema=schema, key=key)
         with self._store.stage() as stage:
-            for layout, group in itertools.groupby(changes, _layout):
+            for rows, headers in alterations.corrections():
+                stage.write(self._output, rows, headers=headers)
+            for layout, group in itertools.groupby(changes, layout_of):
                 events = list(group)
                 try:
-                    stage.write(self._output, _table(layout, events), headers=_headers(events), merge_schema=True)
+                    headers = pa.array([headers_of(event) for event in events], _HEADERS)
+                    stage.write(self._output, _table(layout, events), headers=headers, merge_schema=True)
                 except (jjq.SchemaMismatch, pa.ArrowException, UnicodeError) as error:
                     raise events[0].error(
                         f"the rows from here on do not fit topic {self._output!r}: {error}; if a column changed its "
                         "type, take a new snapshot into a new topic"
                     ) from None
+            notes.stage(stage, topic)
             self._store.commit(stage.finish(), _writer(topic, query_id), batch_id)
+        self._tables = None if topic is None else alterations.tables
+        notes.warn()
 
     def _find_output(self) -> jjq.Topic | None:
         with contextlib.suppress(jjq.TopicNotFound):
@@ -98,7 +114,7 @@ class Replica:
             )
         return last >= batch_id
 
-    def _decode(self, records: pa.Table, batch_id: int) -> list[deque[Event]]:
+    def _decode(self, records: pa.Table, batch_id: int, notes: Notes) -> list[deque[Event]]:
         """Return the events of each partition, in order."""
         offsets = self._store.topic(self._source).offsets()
         if batch_id == 0 and not self._skip_lost and any(each.start for each in offsets):
@@ -112,7 +128,11 @@ class Replica:
         queues: dict[int, deque[Event]] = {}
         partition_of: dict[Key, int] = {}
         for partition, offset, key, value in zip(*ordered.to_pydict().values(), strict=True):
-            event = self._decoder.decode(key, value, f"offset {offset} of partition {partition} of {self._source!r}")
+            event = self._decoder.decode(key, value, self._source, partition, offset)
+            for column, skipped, problem in event.skipped:
+                notes.add("value" if column else "event", event, problem, column, skipped)
+            if event.op == UNREADABLE:
+                continue
             if len(offsets) > 1 and (
                 event.op == TRUNCATE or event.old_key or partition_of.setdefault(event.key, partition) != partition
             ):
@@ -123,8 +143,7 @@ class Replica:
             queues.setdefault(partition, deque()).append(event)
         return list(queues.values())
 
-    def _changes(self, topic: jjq.Topic | None, queues: list[deque[Event]]) -> list[Event]:
-        """Return complete rows and deletes. A partition waits if a row's old key is deleted in another one."""
+    def _check_key(self, topic: jjq.Topic | None, queues: list[deque[Event]]) -> None:
         events = [event for queue in queues for event in queue if event.op != TRUNCATE]
         key_names = topic.key if topic is not None else events[0].key_names if events else ()
         for event in events:
@@ -133,35 +152,47 @@ class Replica:
                     f"the key is {', '.join(event.key_names)}, but topic {self._output!r} is keyed by "
                     f"{', '.join(key_names or ())}; take a new snapshot into a new topic"
                 )
-        history = History(topic, events)
-        changes: list[Event] = []
-        while any(queues):
-            waiting = sum(map(len, queues))
-            for queue in queues:
-                while queue and (queue[0].op == TRUNCATE or history.complete(queue[0])):
-                    changes += _expand(queue.popleft(), topic, changes, history)
-            if waiting == sum(map(len, queues)):
-                event = next(queue[0] for queue in queues if queue)
-                raise event.error(
-                    f"column {event.unchanged[0]!r} has Debezium's placeholder for an unchanged value, and the earlier "
-                    "value is unknown; set REPLICA IDENTITY FULL on the table and take a new snapshot into a new topic"
-                )
-        return changes
 
-    def _check_columns(self, topic: jjq.Topic | None, changes: Sequence[Event]) -> None:
-        """Reject a new column that may have values in existing rows, for which Debezium sends no events."""
-        known = set() if topic is None else set(pa.schema(topic.schema).names) - {DELETED}
-        for layout, group in itertools.groupby(changes, _layout):
-            added = layout.columns.keys() - known
-            may_be_renamed = not known <= layout.columns.keys()
-            doubtful = added if may_be_renamed else added & layout.with_default
-            if known and doubtful and not self._allow_new_columns:
-                raise next(group).error(
-                    f"column {min(doubtful)!r} is new and may have been renamed or added with a default, so earlier "
-                    "rows would lack their values; pass --allow-new-columns to leave them null until they change, or "
-                    "until you take a new snapshot"
-                )
-            known |= added
+    def _check_columns(self, topic: jjq.Topic | None, queues: list[deque[Event]], notes: Notes) -> Alterations:
+        tables = dict(self._tables or {})
+        events = [event for queue in queues for event in queue if event.sent_columns]
+        if self._tables is None and topic is not None:
+            tables = self._columns_before(events[0], topic) if events else {}
+            tables |= {table: Columns(names, lsn) for table, names, lsn in notes.stored_columns(topic)}
+        alterations = Alterations(topic, tables, notes, allowed=self._allow_new_columns)
+        alterations.check(events, is_ordered=self._store.topic(self._source).partitions == 1)
+        return alterations
+
+    def _columns_before(self, event: Event, topic: jjq.Topic) -> dict[str, Columns]:
+        """Return the order of the topic's columns in the preceding events, because it is noted only when it changes."""
+        found, partition, stored = {}, event.partition, set(pa.schema(topic.schema).names) - {DELETED}
+        start, end = {partition: max(0, event.offset - 3)}, {partition: event.offset}
+        with contextlib.suppress(jjq.DataLoss, jjq.InvalidArgument):
+            records = self._store.topic(self._source).read(start, end, partitions=[partition]).read_all()
+            for row in records.to_pylist():
+                earlier = self._decoder.decode(row["_key"], row["value"], self._source, partition, row["_offset"])
+                if set(earlier.sent_columns) == stored:
+                    found[earlier.table] = Columns(earlier.sent_columns)
+        return found
+
+    def _changes(self, topic: jjq.Topic | None, queues: list[deque[Event]], notes: Notes) -> list[Event]:
+        """Return complete rows and deletes. A partition waits if a row's old key is deleted in another one."""
+        history = History(
+            topic, queues, notes, skip_invalid=self._skip_invalid, allow_new_columns=self._allow_new_columns
+        )
+        changes: list[Event] = []
+        while waiting := [queue for queue in queues if queue]:
+            queue = next((each for each in waiting if history.is_ready(each[0])), waiting[0])
+            while True:
+                event = queue.popleft()
+                if event.source.get("snapshot") in _FIRST_OF_SNAPSHOT and (topic is not None or changes):
+                    notes.add("snapshot", event, _NEW_SNAPSHOT)
+                for each in _truncation(event, topic, changes, notes) if event.op == TRUNCATE else [event]:
+                    if change := history.apply(each):
+                        changes += _expand(change, changes)
+                if not (queue and history.is_ready(queue[0])):
+                    break
+        return changes
 
 
 def _writer(topic: jjq.Topic | None, query_id: str) -> str:
@@ -173,13 +204,8 @@ def _key_schema(topic: jjq.Topic | None) -> pa.Schema:
     return pa.schema([] if topic is None else [pa.schema(topic.schema).field(name) for name in topic.key or ()])
 
 
-def _expand(event: Event, topic: jjq.Topic | None, earlier: Sequence[Event], history: History) -> list[Event]:
+def _expand(event: Event, earlier: Sequence[Event]) -> list[Event]:
     """Return the records to write for an event."""
-    if event.op == TRUNCATE:
-        deletes = list(_truncation(event, topic, earlier))
-        for delete in deletes:
-            history.complete(delete)
-        return deletes
     if event.op == TOMBSTONE and earlier and earlier[-1].is_delete and earlier[-1].key == event.key:
         return []
     if event.old_key:
@@ -187,9 +213,10 @@ def _expand(event: Event, topic: jjq.Topic | None, earlier: Sequence[Event], his
     return [event]
 
 
-def _truncation(event: Event, topic: jjq.Topic | None, earlier: Sequence[Event]) -> Iterator[Event]:
-    """Yield a delete for each row of the truncated table. Several tables can be routed to one topic."""
+def _truncation(event: Event, topic: jjq.Topic | None, earlier: Sequence[Event], notes: Notes) -> list[Event]:
+    """Return a delete for each row of the truncated table. Several tables can be routed to one topic."""
     latest: dict[Key, Event] = {}
+    blank = Event(DELETE, event.topic, event.partition, event.offset, table=event.table)
     if topic is not None:
         names = tuple(topic.key or ())
         layout = Layout({})
@@ -197,25 +224,30 @@ def _truncation(event: Event, topic: jjq.Topic | None, earlier: Sequence[Event])
         for batch in topic.read(columns=names, metadata=["_headers"], latest_by_key=True):
             for row in batch.to_pylist():
                 table = (header(row, TABLE_HEADER) or b"").decode() or event.table
-                stored = Event("", event.origin, layout, {name: row[name] for name in names}, names, table=table)
+                stored = replace(blank, op="", layout=layout, row=row, key_names=names, table=table)
                 latest[stored.key] = stored
     latest.update((each.key, each) for each in earlier)
-    for each in latest.values():
-        if not each.is_delete and each.table == event.table:
-            key = {name: each.row[name] for name in each.key_names}
-            yield Event(DELETE, event.origin, each.layout, key, each.key_names, table=event.table)
-
-
-def _layout(event: Event) -> Layout:
-    assert event.layout is not None  # only a truncate has none
-    return event.layout
+    rows = [each for each in latest.values() if not each.is_delete]
+    # The name that Debezium gives a table's own topic has no database, so it outlasts a change of that.
+    name = "." + ".".join(event.table.split(".")[-2:])
+    is_own_topic = event.topic == f"{event.source.get('name')}{name}"
+    tables = {event.table, *(each.table for each in rows if is_own_topic and each.table.endswith(name))}
+    for table in sorted({each.table for each in rows} - tables):
+        notes.add(
+            "truncate",
+            event,
+            f"the truncate of {event.table!r} leaves the rows of {table!r}; if that is its former name, take a new "
+            "snapshot into a new topic",
+        )
+    return [
+        replace(
+            blank, layout=each.layout, row={name: each.row[name] for name in each.key_names}, key_names=each.key_names
+        )
+        for each in rows
+        if each.table in tables
+    ]
 
 
 def _table(layout: Layout, events: Sequence[Event]) -> pa.Table:
     rows = pa.Table.from_pylist([event.row for event in events], layout.schema)
     return rows.append_column(DELETED, pa.array([event.is_delete for event in events]))
-
-
-def _headers(events: Sequence[Event]) -> pa.Array:
-    pairs = ([(TABLE_HEADER, each.table.encode()), (EVENT_HEADER, label(each.op, each.lsn))] for each in events)
-    return pa.array([[pair for pair in each if pair[1]] for each in pairs], _HEADERS)

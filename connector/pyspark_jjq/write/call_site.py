@@ -45,7 +45,7 @@ def _user_calls() -> tuple[list[_Call], bool]:
     """The calls between Spark's callback and this package, innermost first, and whether a thread started them."""
     inside, is_thread = 0, False
     frame = inspect.currentframe()
-    places = []
+    places: list[tuple[CodeType, int]] = []
     while frame is not None:
         package = str(frame.f_globals.get("__package__")).partition(".")[0]
         if package == "pyspark":

@@ -1,0 +1,128 @@
+"""Infers ALTER TABLE from the columns of successive events. A database sends no events for the rows that it rewrites."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
+
+import pyarrow as pa
+
+import jjq
+from jjq.integration import DELETED, compute
+from pyspark_jjq.debezium.events import SNAPSHOT, Event, layout_of
+from pyspark_jjq.debezium.history import TABLE_HEADER, header
+from pyspark_jjq.debezium.notes import Notes
+
+
+class Columns(NamedTuple):
+    """A table's columns, and the log position of the first event that had them."""
+
+    names: Sequence[str]
+    lsn: int | None = None
+
+
+class Alterations:
+    """Checks one micro-batch. `tables` has the last columns of each source table, and is updated."""
+
+    def __init__(self, topic: jjq.Topic | None, tables: dict[str, Columns], notes: Notes, *, allowed: bool) -> None:
+        self._topic, self._notes, self._allowed, self.tables = topic, notes, allowed, tables
+        self._stored = [] if topic is None else [name for name in pa.schema(topic.schema).names if name != DELETED]
+        self._known = list(self._stored)
+        self._outdated: dict[str, set[str]] = {}  # by table, the columns whose stored values are those of a dropped one
+
+    def check(self, events: Sequence[Event], *, is_ordered: bool) -> None:
+        """Note changed columns. Raises SchemaMismatch if earlier rows probably have values that the output lacks."""
+        if not is_ordered and all(event.lsn is not None for event in events):
+            events, is_ordered = sorted(events, key=lambda event: event.lsn or 0), True
+        earlier: list[Event] = []
+        for (_, names), group in itertools.groupby(events, lambda event: (event.table, event.sent_columns)):
+            run = list(group)
+            self._check_run(run, names, earlier if is_ordered else None)
+            earlier += run
+
+    def _check_run(self, run: Sequence[Event], names: tuple[str, ...], earlier: Sequence[Event] | None) -> None:
+        event, is_followed = run[0], run[0].table in self.tables
+        last = self.tables.setdefault(event.table, Columns(tuple(self._known) or names))
+        if tuple(last.names) == names and self._known:
+            return
+        unknown = [name for name in names if name not in self._known]
+        self._known += unknown
+        if last.lsn is not None and not unknown:  # earlier events are repeated, or come from another partition
+            event = next((each for each in run if each.lsn is None or each.lsn >= last.lsn), None) or event
+            if event.lsn is not None and event.lsn < last.lsn:
+                return
+        if tuple(last.names) == names:
+            return
+        gone = [name for name in last.names if name not in names]
+        moved = _moved(last.names, names) if event.lsn is not None and not layout_of(event).is_declared else []
+        problems = dict.fromkeys(
+            gone,
+            "is no longer in the events, so it is null in later rows; if it was not dropped, it is generated or took "
+            "the name of another column, and the output is wrong until you take a new snapshot without it",
+        )
+        for name in (name for name in names if name not in last.names or name in moved):
+            if name in unknown or not (earlier is None or event.op == SNAPSHOT):  # a snapshot replaces the rows
+                problems[name] = self._added(name, run, earlier or (), bool(gone), is_followed)
+        self.tables[event.table] = Columns(names, last.lsn if event.lsn is None else event.lsn)
+        for name, problem in problems.items():
+            self._notes.add("columns", event, f"column {name!r} {problem}", name, columns=names)
+        if not problems:
+            self._notes.add("columns", event, "the table's columns have changed", columns=names)
+
+    def _added(
+        self, name: str, run: Sequence[Event], earlier: Sequence[Event], may_be_renamed: bool, is_followed: bool
+    ) -> str:
+        """Return the note for a column that is new in its table."""
+        event, layout = run[0], layout_of(run[0])
+        own = [each for each in earlier if each.table == event.table and each.row.get(name) is not None]
+        if own or any(map(len, self._rows_with(event.table, {name}))):
+            self._require_consent(
+                event, f"column {name!r} was replaced, so earlier rows would keep the old one's values"
+            )
+            if not is_followed:  # it may have been replaced under an earlier version, and have its new values
+                return "was replaced, and earlier rows may have the old one's values; take a new snapshot"
+            self._outdated.setdefault(event.table, set()).add(name)
+            for each in earlier:
+                if each.table == event.table:
+                    each.forget(name)
+            return "was replaced, so it is now null in earlier rows; take a new snapshot to fill it"
+        first = next((each for each in run if not each.is_delete), event)
+        has_value = first.row.get(name) is not None or name in first.unchanged
+        if may_be_renamed or name in layout.with_default or (has_value and name in layout.hides_default):
+            self._require_consent(
+                event,
+                f"column {name!r} is new and may have been renamed or added with a default, so earlier rows would lack their values",
+            )
+        return "is new, and null in earlier rows; if it was renamed or added with a default, take a new snapshot"
+
+    def _require_consent(self, event: Event, problem: str) -> None:
+        if not self._allowed:
+            raise event.error(
+                f"{problem}; pass --allow-new-columns to continue, and take a new snapshot to correct them"
+            )
+
+    def corrections(self) -> Iterator[tuple[pa.RecordBatch, pa.Array]]:
+        """Yield the stored rows without the values of replaced columns, and their headers."""
+        for table, names in self._outdated.items():
+            for batch in self._rows_with(table, names):
+                rows = batch.drop_columns([*names.intersection(self._stored), "_headers"])
+                yield rows, batch["_headers"]
+
+    def _rows_with(self, table: str, names: set[str]) -> Iterator[pa.RecordBatch]:
+        """Yield the current rows of a source table that have a value in one of these columns."""
+        if self._topic is None or not (stored := names.intersection(self._stored)):
+            return
+        for batch in self._topic.read(metadata=["_headers"], latest_by_key=True):
+            tables = (header(row, TABLE_HEADER) or b"" for row in batch.select(["_headers"]).to_pylist())
+            is_own = pa.array([each == table.encode() for each in tables], pa.bool_())
+            has_value = pa.repeat(False, len(batch))
+            for name in stored:
+                has_value = compute.or_(has_value, batch[name].is_valid())
+            yield batch.filter(compute.and_(is_own, has_value))
+
+
+def _moved(before: Sequence[str], after: Sequence[str]) -> list[str]:
+    """PostgreSQL cannot reorder columns, so one that moved towards the end was dropped and added again."""
+    remaining = iter(before)
+    return [name for name in after if name in before and name not in remaining]

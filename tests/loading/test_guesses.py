@@ -265,3 +265,88 @@ def test_advice_for_units_counts_the_blank_lines_above_them(path, gap):
 def test_digits_are_dates_only_with_a_format_of_their_length(path):
     table = load(path, "day,n\n20210607,202106\n20211231,7\n", date_format=["%Y%m%d"])
     assert table.to_pydict() == {"day": [dt.date(2021, 6, 7), dt.date(2021, 12, 31)], "n": [202106, 7]}
+
+
+@BATCHES
+def test_possible_lists_beside_decimal_points_need_a_type(path, batch_bytes):
+    with pytest.raises(InputError, match="--column rooms:string") as caught:
+        load(path, 'rooms,area\n7,20\n"3,5",31\n"8,12",18.75\n', batch_bytes=batch_bytes)
+    assert caught.value.details["line"] == 3
+    assert load(path, None, "rooms:string area:double")["rooms"].to_pylist() == ["7", "3,5", "8,12"]
+    assert load(path, None, "rooms:double area:double")["rooms"].to_pylist() == [7, 3.5, 8.12]
+
+
+@pytest.mark.parametrize(
+    ("text", "values"),
+    [
+        ('a,b\n"3,5",1.5\n"3,05",2\n', [3.5, 3.05]),
+        ("a;b\n3,5;52.52\n4;13.4\n", [3.5, 4]),
+        ('a,b\n"3,5",1.5\n4,v2\n', [3.5, 4]),
+        ('a,b\n"3,5",1.5\n"3,5,7",2\n', ["3,5", "3,5,7"]),
+    ],
+)
+def test_commas_that_the_file_explains_are_accepted(path, text, values):
+    assert load(path, text)["a"].to_pylist() == values
+
+
+@pytest.mark.parametrize("above", ["# nightly, v2\n", "#a,b\n", "# one\n# two, three\n", "# a, b\n# c, d\n"])
+def test_comment_as_wide_as_the_header_needs_a_flag(path, above):
+    line = above.count("\n") + 1
+    with pytest.raises(InputError, match=f"--header-line {line}"):
+        load(path, above + "n,item\n1,nut\n2,bolt\n")
+    assert load(path, header_line=line).to_pydict() == {"n": [1, 2], "item": ["nut", "bolt"]}
+
+
+@pytest.mark.parametrize(
+    ("text", "noted"),
+    [
+        ("# nightly, by cron\nitem,shelf\nnut,a\n", True),
+        ("# x,y\n1,2\n3,4\n", True),
+        ("#,item\nA,nut\n2,bolt\n3,pin\n", False),
+        ("#id,item\n1,nut\n2,bolt\n", False),
+        ("ann,red\nbob,blue\ncy,red\n", True),
+        ("item,shelf\nnut,a\nitem,shelf\npin,b\n", True),
+        ("item,shelf\nshelf,item\n", False),
+    ],
+)
+def test_doubtful_header_is_used_and_reported(path, capsys, text, noted):
+    assert len(load(path, text)) == text.count("\n") - 1
+    assert ("header" in capsys.readouterr().out) == noted
+
+
+def test_first_row_whose_cells_all_recur_is_not_taken_as_the_header(path):
+    with pytest.raises(InputError, match="--no-header"):
+        load(path, "hot,dry\nhot,wet\ncold,dry\n")
+    assert (len(load(path, no_header=True)), len(load(path, header_line=1))) == (3, 2)
+
+
+def test_later_file_without_a_known_column_is_reported(tmp_path, capsys):
+    (tmp_path / "1.csv").write_text("item,shelf\nnut,a\n")
+    (tmp_path / "2.csv").write_text("bolt,b\npin,c\n")
+    with pytest.raises(InputError, match="--header-line 1") as caught:
+        load(tmp_path)
+    assert caught.value.details["file"].endswith("2.csv")
+    assert load(tmp_path, header_line=1).column_names == ["item", "shelf", "bolt", "b"]
+    for text, noted in (("Item,colour\npin,red\n", False), ("x,y,z\npin,red,s\n", True)):
+        (tmp_path / "2.csv").write_text(text)
+        assert (len(load(tmp_path)), "2.csv" in capsys.readouterr().out) == (2, noted)
+
+
+@BATCHES
+@pytest.mark.parametrize("end", ["\n", "\r\n"])
+@pytest.mark.parametrize("delimiter", ["\t", ","])
+def test_rows_between_stray_quotes_are_reported(path, capsys, delimiter, end, batch_bytes):
+    lines = ["n,item,left", "1,cog,9", '2,"Best nut,8', "3,bolt,7", "", '4,nail 2",6', "5,pin,5", ""]
+    with pytest.raises(InputError, match="--quoting none") as caught:
+        load(path, end.join(lines).replace(",", delimiter), batch_bytes=batch_bytes)
+    assert caught.value.details["line"] == 3
+    assert load(path, quoting="none")["n"].to_pylist() == [1, 2, 3, 4, 5]
+    assert (load(path, quoting="double")["n"].to_pylist(), capsys.readouterr().out) == ([1, 2, 5], "")
+    load(path, None, "n:int64 item:string left:int64", batch_bytes=batch_bytes)
+    assert "line 3" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(("value", "noted"), [("a,1\n2,b", True), ("a, b, c\nd", False), ("a,1\nb\n2,c", False)])
+def test_quoted_lines_are_reported_only_if_all_look_like_rows(path, capsys, value, noted):
+    assert load(path, f'n,text,m\n1,"{value}",2\n')["text"].to_pylist() == [value]
+    assert ("--quoting" in capsys.readouterr().out) == noted

@@ -23,13 +23,13 @@ from jjq.cli.usage import UsageError
 from jjq.columns import compute as pc
 from jjq.columns.records import python_value
 from jjq.columns.schema import METADATA_TYPES
+from jjq.loading.csv_syntax import FORMULA_START
 from jjq.loading.sources import FORMAT_BY_SUFFIX, Input
 
 _FORMATS = ("parquet", "json", "csv")
 _CODECS = {".gz": "gzip", ".gzip": "gzip", ".zst": "zstd", ".zstd": "zstd", ".bz2": "bz2"}
 _ROW_GROUP_BYTES = 32 << 20
 _TEXT_ROWS = 10_000  # converted to Python objects at a time
-_FORMULA_START = r"^([\t\r\n]|[\s\p{Z}\p{C}]*[-=+@＝＋－＠])"
 
 
 def _names(text: str) -> list[str]:
@@ -105,6 +105,9 @@ def export(
     if encoder.escaped:
         cells = output.count(encoder.escaped, "cell")
         notifier(as_json=cli.json)(f"prefixed {cells} with ' to prevent spreadsheet formulas; --raw disables this")
+    if encoder.emptied:
+        nulls = output.count(encoder.emptied, "null")
+        notifier(as_json=cli.json)(f"wrote {nulls} of the only column as empty text; --raw writes blank lines")
     if file is not None:
         result = {"topic": topic, "file": str(file), "format": file_format, "records": records}
         cli.show(result, f"{output.count(records, 'record')} exported to {file}")
@@ -174,6 +177,7 @@ class _CsvEncoder:
     def __init__(self, delimiter: str, *, raw: bool) -> None:
         self._delimiter, self._raw = delimiter, raw
         self.escaped = 0
+        self.emptied = 0  # nulls that were written as empty text
 
     def header(self, names: list[str]) -> bytes:
         return self.rows(pa.record_batch({name: [name] for name in names}))
@@ -182,8 +186,12 @@ class _CsvEncoder:
         from pyarrow import csv
 
         columns = [self._cells(column) for column in batch.columns]
-        if len(columns) == 1 and columns[0].null_count:  # readers would skip a blank line
-            columns = [columns[0].cast(pa.string()).fill_null("")]
+        if len(columns) == 1 and columns[0].null_count:
+            # Most readers skip a blank line, but in a text column only that can tell null from empty text.
+            is_text = batch.schema.types[0] in (pa.string(), pa.binary())
+            if not (is_text and self._raw):
+                self.emptied += columns[0].null_count if is_text else 0
+                columns = [columns[0].cast(pa.string()).fill_null("")]
         buffer = pa.BufferOutputStream()
         options = csv.WriteOptions(include_header=False, delimiter=self._delimiter)
         csv.write_csv(pa.record_batch(columns, batch.schema.names), buffer, options)
@@ -201,6 +209,6 @@ class _CsvEncoder:
             column = pa.array(texts, pa.string())
         if self._raw:
             return column
-        formulas = pc.match_substring_regex(column, _FORMULA_START)
+        formulas = pc.match_substring_regex(column, f"^{FORMULA_START}")
         self.escaped += formulas.true_count
         return pc.if_else(formulas, pc.binary_join_element_wise("'", column, ""), column)

@@ -62,7 +62,8 @@ def _header(text: str) -> Header:
 @click.argument("files", nargs=-1, type=arguments.FILE, metavar="[FILE]...")
 @option("--create", "Create the store and topic if needed, with a schema inferred from all input.")
 @option("--column NAME:TYPE", "With --create, override or add a column; repeatable.", arguments.column, multiple=True)
-@option("--key COLUMN", "Column or JSON field that holds the record key.")
+@option("--key COLUMN", "Column or JSON field that holds the record key. This does not declare a topic's key.")
+@option("--from-export", "Load the keys and values that `jjq export` wrote for a topic without a schema.")
 @option(
     "--delete",
     "Delete the keys of these rows from a keyed topic. Without a schema, or with --format lines for a text key, each line is a key.",
@@ -104,6 +105,8 @@ def push(
         raise UsageError("--batch-bytes must be at least 1")
     if column and not create:
         raise UsageError("--column needs --create")
+    if column and reading.from_export:
+        raise UsageError("--from-export is for a topic without a schema; omit --column")
     if metadata["delete"] and create:
         raise UsageError("--delete needs an existing topic; omit --create")
     notify = notifier(as_json=cli.json)
@@ -119,6 +122,13 @@ def push(
                 if not cli.json:
                     rows = [{"COLUMN": name, "TYPE": kind} for name, kind in types.items()]
                     output.show(f"topic {topic} created{'' if types else ' without a schema'}", output.Table(rows))
+            if reading.from_export and target.schema is not None:
+                raise UsageError(f"topic {topic} has a schema, so it loads an export without --from-export")
+            if create and metadata["key"] is not None and not target.key:
+                notify(
+                    f"--key sets the key of each record, but topic {topic} declares no key; for a keyed topic, "
+                    "first create it with `jjq topic create NAME --schema-from FILE --key COLUMN`"
+                )
             for source in sources:
                 source.options = replace(reading, max_record_bytes=target.config.max_record_bytes)
                 if create and target.schema is not None:
@@ -153,6 +163,9 @@ def _create_topic(
     metadata: dict[str, Any],
 ) -> jjq.Topic:
     sources = conventions.sources
+    timestamps = "broker" if metadata["timestamp"] is None else "producer"
+    if sources[0].options.from_export:
+        return store.create_topic(name, timestamps=timestamps, exist_ok=True)
     if not columns and all(
         each.detect_format() == "lines" and not each.consumed and each.file_format is None for each in sources
     ):
@@ -162,7 +175,6 @@ def _create_topic(
     for flag in ("key", "timestamp"):
         if metadata[flag] is not None and (schema is None or metadata[flag] not in schema.names):
             raise UsageError(f"--{flag}: the input has no column {metadata[flag]!r}")
-    timestamps = "broker" if metadata["timestamp"] is None else "producer"
     return store.create_topic(name, schema=schema, timestamps=timestamps, exist_ok=True)
 
 
@@ -206,6 +218,10 @@ class _Load:
     files: list[dict[str, Any]] = field(default_factory=list)  # progress of each input that was started
     finished_bytes: int = 0
 
+    def __post_init__(self) -> None:
+        if self.topic.schema is None and self.timestamp == "_timestamp":
+            self.timestamp = "timestamp"  # its name in the records of an export
+
     @property
     def source(self) -> Source:
         return self.sources[len(self.files) - 1]
@@ -226,8 +242,9 @@ class _Load:
             self.files.append({"file": source.name, "records": 0, "complete": False})
             try:
                 for table in read_tables(source, self._columns(source), self.key, self.conventions):
-                    extracted = self.topic.schema is None and source.file_format == "json"
-                    key = "key" if extracted and self.key is not None else self.key
+                    key = self.key
+                    if schema is None:
+                        table, key = self._plain(table)
                     yield self._deletes(table, key) if self.delete else (table, key)
             except EmptyInput:
                 if len(self.sources) == 1:
@@ -235,6 +252,19 @@ class _Load:
                 source.note("skipped because it is empty")
             self.files[-1]["complete"] = True
             self.finished_bytes += source.consumed
+
+    def _plain(self, table: pa.Table) -> tuple[pa.Table, str | None]:
+        """A batch for a topic without a schema, and its key column. Records with keys are partitioned by them."""
+        from jjq.loading import exported
+
+        key = self.key
+        if exported.has_export_columns(table.column_names):
+            timestamps = self.timestamp is not None or self.topic.config.timestamps == "producer"
+            table = exported.as_records(self.source, table, timestamps=timestamps)
+            key = None if key == "_key" else key
+        elif self.source.file_format == "json":
+            key = None  # the reader has put the field into the column `key`
+        return table, key or ("key" if "key" in table.column_names else None)
 
     def _columns(self, source: Source) -> pa.Schema | None:
         """The columns that an input can fill. Lines and fields without a header have no name, so never `_deleted`."""
@@ -278,7 +308,7 @@ class _Load:
                 if self.headers:
                     table = table.append_column("headers", self._header_column(table))
                 pushed = self.topic.push_table(
-                    table, key=key, partition=self._next_partition(), timestamp=self.timestamp
+                    table, key=key, partition=self._next_partition(key), timestamp=self.timestamp
                 )
                 outcomes.extend(written, pushed.ranges)
                 for each in pushed.ranges:
@@ -330,8 +360,8 @@ class _Load:
             self._add_range(partition, start, end)
         return self._result(duplicate=committed.duplicate)
 
-    def _next_partition(self) -> int | None:
-        if self.partition is not None or self.key is not None or self.topic.key or self.delete:
+    def _next_partition(self, key: str | None) -> int | None:
+        if self.partition is not None or key is not None or self.topic.key or self.delete:
             return self.partition
         # Break ties at random, or every command that pushes a single record would choose partition 0.
         count = self.topic.partitions

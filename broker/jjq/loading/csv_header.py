@@ -171,6 +171,25 @@ def has_values_like(header: Row, data: list[Row]) -> bool:
     return found
 
 
+def header_below_comment(header: Row, data: list[Row]) -> Row | None:
+    """Return the row that looks like the real header, if the presumed one starts like a comment."""
+    if not is_comment(header):
+        return None
+    rows = list(itertools.dropwhile(is_comment, data))
+    return rows[0] if rows and not rows[0].numbers and rows[0].cells and _differs_from(rows[0], rows[1:]) else None
+
+
+def is_comment(row: Row) -> bool:
+    """A cell that is only `#` names a column of row numbers."""
+    return bool(row.cells) and row.cells[0].startswith("#") and row.cells[0].strip() != "#"
+
+
+def repeated_names(header: Row, data: list[Row]) -> list[str]:
+    """Return the cells of a header that are also values of their columns. Copies of the whole header do not count."""
+    rows = [row.cells for row in data if len(row.cells) == len(header.cells) and row.cells != header.cells]
+    return [first for first, *rest in zip(header.cells, *rows, strict=True) if first.strip() and first in rest]
+
+
 def find_unit(rows: list[Row], nulls: Sequence[str]) -> str | None:
     """Return a cell of the first row if that row looks like units or a second header.
 

@@ -14,7 +14,7 @@ from pyarrow import csv
 
 from jjq.base.checks import counted, short_repr
 from jjq.columns import compute as pc
-from jjq.loading import csv_header, csv_totals
+from jjq.loading import csv_header, csv_quotes, csv_totals
 from jjq.loading.csv_layout import SAMPLE_BYTES, TOO_WIDE, detect_layout
 from jjq.loading.csv_syntax import LINE, MAX_FIELDS, Dialect, Fields
 from jjq.loading.names import target_names
@@ -50,6 +50,7 @@ class CsvReader:
         self._reopen = functools.partial(CsvReader, source, known, binary=binary, inferring=inferring)
         self._final_blank_lines = 0
         self._quoting_is_fixed = source.options.quoting is not None
+        self._checks_quotes = source.options.quoting is None
         self._nulls = frozenset(each.encode() for each in (*source.options.null, ""))
         lines = (self._options.header_line or 1) + 2
         head, self._chunks = read_ahead(
@@ -101,14 +102,30 @@ class CsvReader:
         self.names = target_names(source, names, known)
 
     def _check_header(self, header: csv_header.Row) -> None:
-        is_data = csv_header.could_be_data if header.numbers else csv_header.has_values_like
-        if is_data(header, self._sample):
-            raise self._source.error(
-                header.line,
-                f"the first row looks like data; use --no-header, or --header-line {header.line} if it names the columns",
+        source, line = self._source, header.line
+        if below := csv_header.header_below_comment(header, self._sample):
+            raise source.error(
+                line,
+                f"the line could be a comment or the header; use --header-line {below.line} to omit it, or "
+                f"--header-line {line} if it names the columns",
             )
-        if header.numbers:
-            self._source.note(f"the header on line {header.line} contains numbers; if it is data, use --no-header")
+        is_data = csv_header.could_be_data if header.numbers else csv_header.has_values_like
+        repeated = csv_header.repeated_names(header, self._sample)
+        if is_data(header, self._sample) or len(repeated) == header.filled:
+            raise source.error(
+                line, f"the first row looks like data; use --no-header, or --header-line {line} if it names the columns"
+            )
+        if csv_header.is_comment(header) and " " in header.cells[0].strip():
+            source.note(f"line {line} is used as the header; if it is a comment, give the header's --header-line")
+        elif header.numbers:
+            source.note(f"the header on line {line} contains numbers; if it is data, use --no-header")
+        elif repeated:
+            source.note(
+                f"{short_repr(repeated[0])} in the header is also a value of its column; if line {line} is data, "
+                "use --no-header"
+            )
+        elif copy := next((row for row in self._sample if row.cells == header.cells), None):
+            source.note(f"line {copy.line} repeats the header and is loaded as data; if both are data, use --no-header")
 
     def _distinct(self, cells: list[str]) -> list[str]:
         """Name empty and repeated header cells by position, so that --rename and --drop can refer to them."""
@@ -173,8 +190,22 @@ class CsvReader:
                     if index not in self._unnamed or pc.max(pc.binary_length(columns[index])).as_py()
                 }
                 if count := len(columns[0]):
-                    yield Block(named, count, functools.partial(self._line_of, data, dialect, line, first))
+                    block = Block(named, count, functools.partial(self._line_of, data, dialect, line, first))
+                    if self._checks_quotes and b'"' in data and count_lines(data) > count:
+                        self._check_quotes(columns, block)
+                    yield block
                 first += count
+
+    def _check_quotes(self, columns: list[pa.Array], block: Block) -> None:
+        """Report a quoted value whose lines would be rows of the table if its quotes were ordinary characters."""
+        if (found := csv_quotes.find_merged_rows(columns, self.dialect.delimiter)) is None:
+            return
+        line, advice = block.line_of(found.row), "use --quoting none if they are rows, or --quoting double if not"
+        problem = f"quotes join {found.lines} lines that look like rows into one"
+        if self._inferring and found.lines > 2 and self._options.malformed == "fail":
+            raise self._source.error(line, f"{problem}; {advice}")
+        self._source.note(f"line {line}: {problem}; {advice}")
+        self._checks_quotes = False
 
     def _whole_lines(self, chunks: Iterator[bytes]) -> Iterator[bytes]:
         """Regroup the content to end at line breaks, and withhold final blank lines and those of --skip-footer."""

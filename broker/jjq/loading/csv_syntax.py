@@ -14,6 +14,7 @@ from jjq.loading.text import count_lines
 Fields = list[bytes | None]
 
 MAX_FIELDS = 1 << 14  # as in Excel, which can pad every row to this width
+FORMULA_START = r"([\t\r\n]|[\s\p{Z}\p{C}]*[-=+@＝＋－＠])"  # of text that a CSV export prefixes with '
 # Repetitions are possessive or bounded, because the regex engine keeps a stack entry for each one that could be undone.
 _QUOTED_TEXT = {"double": rb'[^"]*+(?:""[^"]*+)*+', "backslash": rb'[^"\\]*+(?:\\.[^"\\]*+)*+', "none": rb"(?!)"}
 _EOL = rb"(?:\r\n|\r|\n)"

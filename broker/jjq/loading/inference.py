@@ -12,7 +12,7 @@ from jjq.columns.buffers import utf8
 from jjq.columns.evolution import merge_schemas
 from jjq.columns.schema import MAX_COLUMNS, TIMESTAMP, check_schema, is_list, is_reserved
 from jjq.errors import SchemaMismatch
-from jjq.loading import evidence, json_reader
+from jjq.loading import evidence, exported, json_reader
 from jjq.loading.columnar import columnar_tables
 from jjq.loading.conventions import Conventions
 from jjq.loading.csv_reader import CsvReader
@@ -44,7 +44,12 @@ def infer_schema(
     if unused := unused_names(sources):
         raise OptionError(f"{unused}; the columns are {', '.join(columns.profiles)}")
     if reserved := [name for name in columns.profiles if is_reserved(name)]:
-        raise SchemaMismatch(f"the column name {reserved[0]!r} is reserved; use --rename or --drop")
+        is_export = exported.has_export_columns(columns.profiles)
+        advice = ", or `jjq push --from-export` for an export of a topic without a schema" if is_export else ""
+        raise SchemaMismatch(f"the column name {reserved[0]!r} is reserved; use --rename or --drop{advice}")
+    if any(each.has_decimal_points for each in columns.profiles.values()):
+        for profile in columns.profiles.values():
+            profile.refuse_possible_lists()
     return check_schema(pa.schema([columns.field(name, notify) for name in {**columns.profiles, **columns.declared}]))
 
 
@@ -59,6 +64,7 @@ class _Columns:
         self._conventions = Conventions(())  # of the current file
         self._known = set(self.declared)
         self._spellings = {name.lower(): name for name in self.declared}
+        self._csv_columns: set[str] = set()
         self._typed: dict[str, pa.Field] = {}  # from Parquet and Arrow files
 
     def add_all(self, sources: Sequence[Source]) -> None:
@@ -85,6 +91,7 @@ class _Columns:
 
     def add_csv(self, source: Source) -> None:
         reader = CsvReader(source, set(self._known), inferring=True)
+        self._check_shared_columns(source, set(reader.named), reader.header_line)
         for block in reader.blocks():
             self.has_rows = True
             for name, cells in block.columns.items():
@@ -92,6 +99,19 @@ class _Columns:
                     profile.add_cells(cells, ColumnParser(source, self._conventions, name), block.line_of)
         for name in reader.named:
             self._profile(name)
+
+    def _check_shared_columns(self, source: Source, names: set[str], line: int) -> None:
+        """The parts that `split` cuts from a file have no header, except for the first."""
+        earlier = self._csv_columns
+        if earlier and names and names.isdisjoint(self._known) and not source.options.header_line:
+            if len(names) == len(earlier):
+                raise source.error(
+                    line,
+                    "the first row names no column of the earlier files; if it is data, join the files with `cat`, "
+                    f"or else use --header-line {line}",
+                )
+            source.note(f"line {line} is used as the header, although it names no column of the earlier files")
+        earlier |= names
 
     def add_json(self, source: Source) -> None:
         parser_for = functools.cache(functools.partial(ColumnParser, source, self._conventions))

@@ -60,6 +60,7 @@ class ReadOptions:
     # and the CSV text for null also counts in quotes.
     spark_rules: bool = False
     skip_empty_rows: bool = False
+    from_export: bool = False
 
 
 def parse_delimiter(text: str) -> str:

@@ -28,6 +28,7 @@ _MAX_DECIMAL_DIGITS = 38
 _IDENTIFIER = re.compile(r"[-−(]?0\d.*|\+.*|[\d ]* [\d ]*|\d+(\.\d+){3,}|.*[.,]|\(\d+\)|\d+-")
 _BARE_EXPONENT = re.compile(r"\d+[eE]\d+")  # also a hexadecimal ID
 _GROUP_SEPARATOR = re.compile(r"[^\d()−-]")
+_PAIR = re.compile(r"\d+,(0|[1-9]\d*)")  # a fraction with a decimal comma, or a list of two numbers
 _VERSIONS = {"1.1": r"^\d\d?\.[1-9]$", "1.10": r"^\d\d?\.[1-9]0$"}
 _TIME_TYPES = {"date": pa.date32(), "local": pa.timestamp("us"), "zoned": TIMESTAMP}
 _NUMBERS = {"integer", "fraction", "exponent", "non-finite", "digits"}
@@ -72,6 +73,8 @@ class Profile:
         self._parser: ColumnParser | None = None
         self._examples: dict[str, str] = {}  # the first value of each spelling that is worth a note
         self._group_counts: set[int] = set()  # of the thousands separators in each integer
+        self._marks: set[str] = set()  # the decimal marks of fractions that cannot be lists
+        self._pair: tuple[str, ColumnParser, int] | None = None  # the first fraction that can, and its line
         self._fields: dict[str, Profile] = {}
         self._items: Profile | None = None
         self._digits = self._scale = 0  # before and after the decimal mark
@@ -93,6 +96,10 @@ class Profile:
                 continue
             if kind is not None:
                 self.kinds.add(kind)
+            if kind == "fraction" and not _PAIR.fullmatch(text.strip()):
+                self._marks.update(re.findall(r"[.,]", text)[-1:])
+            elif kind == "fraction" and self._pair is None:
+                self._pair = text, parser, line_of(cells.index(text.encode()).as_py())
             if kind == "text":
                 self._examples["text"] = text
                 return
@@ -139,6 +146,7 @@ class Profile:
 
     def _add_fractions(self, texts: pa.Array) -> None:
         self.kinds.add("fraction")
+        self._marks.add(".")
         if contains(texts, b"e", b"E"):
             is_scientific = pc.match_substring(pc.ascii_lower(texts), "e")
             parts = pc.split_pattern(pc.ascii_lower(texts.filter(is_scientific)), "e")
@@ -324,6 +332,23 @@ class Profile:
         elif len(self.kinds - {"t", "f"}) > 1:
             example = f", such as {short_repr(examples['text'])}" if "text" in examples else ""
             notify(f"{column} is text, because no other type keeps all its values{example}")
+
+    @property
+    def has_decimal_points(self) -> bool:
+        return "." in self._marks and self._choose() != pa.string()
+
+    def refuse_possible_lists(self) -> None:
+        """Raise InputError if nothing shows that values such as 2,4 are fractions. Other columns have points."""
+        if self._pair is None or self._marks or self.ambiguity or self._choose() == pa.string():
+            return
+        text, parser, line = self._pair
+        if parser.options.decimal is None and not parser.conventions.has_semicolons:
+            name = shlex.quote(parser.name)
+            raise parser.source.error(
+                line,
+                f"column {parser.name!r}: {short_repr(text)} could be a list or a fraction, since other numbers have "
+                f"decimal points; use --column {name}:string or --column {name}:double",
+            )
 
     def _may_be_codes(self) -> bool:
         """Versions, phone numbers and colours have a fixed number of groups, whereas amounts vary in size."""

@@ -13,7 +13,7 @@ from jjq.columns import compute as pc
 from jjq.columns.casting import conform
 from jjq.columns.schema import TIMESTAMP
 from jjq.errors import SchemaMismatch
-from jjq.loading import evidence, json_reader
+from jjq.loading import evidence, exported, json_reader
 from jjq.loading.columnar import columnar_tables
 from jjq.loading.conventions import Conventions
 from jjq.loading.csv_reader import Block, CsvReader
@@ -34,12 +34,18 @@ def read_tables(
     """Yield batches of rows. They may lack some of the topic's columns.
 
     Without a `schema`, the topic stores plain values, and `key` names the JSON field that becomes the column `key`.
+    An export of such a topic keeps its metadata columns; see `exported.as_records`.
     Without `conventions`, this file is the whole load.
     """
     conventions = conventions or Conventions([source])
     if schema is not None:
         conventions.scan_files = functools.partial(evidence.in_files, conventions.sources, schema.names, schema)
     takes_lines = schema is None or (len(schema) == 1 and schema.types[0] in _TEXT_TYPES)
+    from_export = source.options.from_export
+    if from_export and source.detect_format() == "lines" and (source.consumed or source.file_format):
+        raise OptionError(
+            f"{source.name} is not an export in Parquet, JSON or CSV; check --format, or omit --from-export"
+        )
     source.file_format = source.file_format or ("lines" if takes_lines else source.detect_format())
     if source.file_format == "lines":
         if not takes_lines:
@@ -47,6 +53,8 @@ def read_tables(
         if key is not None and schema is None:
             raise OptionError("lines have no columns to take a key from; use --format json")
         tables = _lines(source, (schema or _PLAIN_COLUMNS).field(0))
+    elif source.file_format == "json" and from_export:
+        tables = _json_rows(source, exported.COLUMNS, conventions)
     elif source.file_format == "json":
         tables = _json_values(source, key) if schema is None else _json_rows(source, schema, conventions)
     elif source.file_format == "csv":
@@ -55,7 +63,10 @@ def read_tables(
     else:
         tables = _columnar(source, schema)
     constants = {} if schema is None else _partition_values(source, schema, conventions)
+    stores_lines = schema is None and source.file_format in ("lines", "json") and not from_export
     for table in filter(len, tables):
+        if stores_lines and source.options.file_format != "lines":
+            exported.note_if_export(source, table["value"][0].as_py())
         for name, value in constants.items():
             if name in table.column_names:
                 if not pa.types.is_nested(value.type) and pc.any(pc.not_equal(table[name], value)).as_py():
@@ -127,6 +138,9 @@ def _csv(source: Source, schema: pa.Schema, conventions: Conventions, *, plain: 
     reader = CsvReader(source, schema.names, binary=pa.binary() in schema.types)
     if not reader.names:
         raise EmptyInput(f"{source.name} is empty: it has no CSV columns to load")
+    is_export = plain and exported.has_export_columns(reader.named)
+    if is_export:
+        schema = exported.COLUMNS
     if plain and not set(reader.named) <= set(schema.names):
         raise SchemaMismatch(
             f"{source.name}: a topic without a schema takes the columns `value` and optionally `key`, not "
@@ -143,6 +157,10 @@ def _csv(source: Source, schema: pa.Schema, conventions: Conventions, *, plain: 
         rejections, columns = _Rejections(source, block.line_of, block), {}
         for name, cells in block.columns.items():
             parser, field = ColumnParser(source, conventions, name), schema.field(name)
+            if is_export and field.type == pa.binary():  # an export quotes empty text, so an empty field is null
+                exported.check_cells(source, block, name)
+                columns[name] = cells
+                continue
             columns[name] = parser.convert(cells, field.type, rejections.of(field))
             parser.report()
         yield rejections.apply(pa.table(columns))

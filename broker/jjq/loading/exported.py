@@ -1,0 +1,54 @@
+"""Turns what `jjq export` wrote for a topic without a schema back into records."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+import pyarrow as pa
+
+from jjq.columns import compute as pc
+from jjq.columns.schema import METADATA_TYPES, RAW
+from jjq.loading.csv_reader import Block
+from jjq.loading.csv_syntax import FORMULA_START
+from jjq.loading.sources import Source
+
+COLUMNS = pa.schema([*RAW, *METADATA_TYPES.items()])
+_BASE64_CELL = r'^\{"base64": "[A-Za-z0-9+/]+=*"\}$'
+_NAMES = {"value": "value", "_key": "key", "_headers": "headers", "_timestamp": "timestamp"}
+
+
+def has_export_columns(names: Collection[str]) -> bool:
+    """Return whether these are `value` and metadata columns, whose names no other column may have."""
+    return "value" in names and len(names) > 1 and set(names) <= set(COLUMNS.names)
+
+
+def note_if_export(source: Source, line: bytes) -> None:
+    """A line of an export is also a valid value, so only a flag can say which is meant."""
+    if line.startswith((b'{"value":', b'"value",', b'"value"\t')) and b'"_key"' in line:
+        source.note(
+            "this looks like an export, but each line is stored whole; --from-export loads its keys and values, "
+            "and --format lines confirms whole lines"
+        )
+
+
+def check_cells(source: Source, block: Block, name: str) -> None:
+    """Report the keys or values that the CSV export may have changed. The file does not say whether it did."""
+    cells = block.columns[name]
+    if len(found := pc.indices_nonzero(pc.match_substring_regex(cells, _BASE64_CELL))):
+        raise source.error(
+            block.line_of(found[0].as_py()),
+            f"column {name!r} holds bytes as base64, which CSV cannot tell from text; export to Parquet or JSON",
+        )
+    quoted = cells.filter(pc.starts_with(cells, "'")).cast(pa.string(), safe=False)
+    if pc.match_substring_regex(quoted, f"^'{FORMULA_START}").true_count:
+        source.note(f"column {name!r} is loaded with the ' that an export puts before formulas; export with --raw")
+
+
+def as_records(source: Source, table: pa.Table, *, timestamps: bool) -> pa.Table:
+    """Keep the columns that a push can set, under the names that it takes."""
+    names = [name for name in _NAMES if name in table.column_names]
+    names = [name for name in names if name == "value" or table[name].null_count < len(table)]
+    if "_timestamp" in names and not timestamps:
+        names.remove("_timestamp")
+        source.note("the records get new timestamps; a topic with producer timestamps keeps the exported ones")
+    return table.select(names).rename_columns([_NAMES[name] for name in names])

@@ -22,10 +22,14 @@ def find_merged_rows(columns: list[pa.Array], delimiter: str) -> MergedRows | No
     separator, per_row = delimiter.encode(), len(columns) - 1
     for index, column in enumerate(columns if per_row else ()):
         rows = pc.indices_nonzero(pc.greater_equal(pc.count_substring(column, delimiter), per_row))
-        rows = rows.filter(pc.match_substring_regex(column.take(rows), r"[\r\n]"))
+        if not len(rows):
+            continue
+        lines = pc.split_pattern_regex(column.take(rows), r"[\r\n]", max_splits=1)
+        ends_a_row = pc.equal(pc.count_substring(pc.list_element(lines, 0), delimiter), per_row - index)
+        rows = rows.filter(pc.and_(ends_a_row, pc.greater(pc.list_value_length(lines), 1)))
         for row, value in zip(rows.to_pylist(), column.take(rows).to_pylist(), strict=True):
-            first, *middle, last = (value + b".").splitlines()
-            if (first.count(separator), last.count(separator)) == (per_row - index, index):
+            _, *middle, last = (value + b".").splitlines()  # the last line may be empty
+            if last.count(separator) == index:
                 counts = [line.count(separator) for line in middle if line]
                 if all(count == per_row for count in counts):
                     return MergedRows(row, len(counts) + 2)

@@ -119,7 +119,8 @@ def test_mirror_maker_migrates_topics_settings_and_offsets(each_broker, tmp_path
     resumed = target.consumer("finished")
     resumed.subscribe(["orders"])
     assert sorted(int(each.key()) for each in consume(resumed, 6)) == list(range(300, 306))
-    assert {each.name for each in target.store.topics() if not each.name.endswith(".internal")} == {*SETTINGS, "heartbeats"}
+    names = {each.name for each in target.store.topics() if not each.name.endswith(".internal")}
+    assert names == {*SETTINGS, "heartbeats"}
 
 
 def test_streams_word_count_restores_its_state_and_purges_its_repartition_topic(each_broker, tmp_path):

@@ -76,7 +76,7 @@ _api("Fetch", 1, (4, 11),
             partitions:[partition_index:int32 error_code:int16 high_watermark:int64 last_stable_offset:int64=-1
                 log_start_offset@5:int64=-1 aborted_transactions?:[producer_id:int64 first_offset:int64]
                 preferred_read_replica@11:int32=-1 records?:bytes]]""")
-_api("ListOffsets", 2, (1, 6), flexible=6,
+_api("ListOffsets", 2, (1, 7), flexible=6,
     request="""replica_id:int32 isolation_level@2:int8
         topics:[name:string partitions:[partition_index:int32 current_leader_epoch@4:int32=-1 timestamp:int64]]""",
     response="""throttle_time_ms@2:int32 topics:[name:string

@@ -18,7 +18,7 @@ from jjq.server.kafka.records import NO_TIMESTAMP
 from jjq.server.kafka.state import Client, check_partition
 from jjq.server.operations.internals import internals, store_time_us
 
-_LATEST, _EARLIEST = -1, -2
+_LATEST, _EARLIEST, _HIGHEST_TIMESTAMP = -1, -2, -3
 
 
 class Partitions:
@@ -90,9 +90,18 @@ def _list_offsets(client: Client, request: Request) -> tuple[Reply, float]:
         except (DamagedSegment, DataLoss):  # each partition then reports its own error
             return {}
 
+    @functools.cache
+    def highest_times(topic: Topic) -> dict[int, int]:
+        times = [(each.partition, each.max_timestamp) for each in topic.segments() if each.max_timestamp is not None]
+        return {partition: us // 1000 for partition, us in sorted(times)}
+
     def offset_at(topic: Topic, offsets: PartitionOffsets, milliseconds: int) -> tuple[int, int]:
         if milliseconds in (_LATEST, _EARLIEST):
             return offsets.end if milliseconds == _LATEST else offsets.start, NO_TIMESTAMP
+        if milliseconds == _HIGHEST_TIMESTAMP:
+            if (highest := highest_times(topic).get(offsets.partition)) is None:
+                return -1, NO_TIMESTAMP
+            return _seek(client, topic, [offsets.partition], highest)[offsets.partition]
         if milliseconds < 0:
             raise KafkaError(Code.UNSUPPORTED_VERSION)
         found = seek_together(topic, milliseconds).get(offsets.partition)

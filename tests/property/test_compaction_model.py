@@ -1,17 +1,27 @@
 """Compaction, retention and seeks by time agree with a list model in any order."""
 
+import contextlib
 import tempfile
 from datetime import timedelta
 from pathlib import Path
 
 import pyarrow as pa
+import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
-from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
+from hypothesis.stateful import (
+    RuleBasedStateMachine,
+    initialize,
+    invariant,
+    precondition,
+    rule,
+    run_state_machine_as_test,
+)
 
 import jjq
 from jjq.base.clock import now_us
 from jjq.engine.maintenance.run import Maintenance
+from tests.support.shared import local_shared
 from tests.support.stores import assert_intact, roll
 from tests.support.tiers import by_tier
 
@@ -23,9 +33,12 @@ VALUES = st.lists(st.one_of(st.none(), st.binary(max_size=40), st.just(b"long" *
 class CompactionMachine(RuleBasedStateMachine):
     """One partition with producer timestamps in any order. `rows` holds (timestamp, value) from offset 0."""
 
-    def __init__(self) -> None:
+    def __init__(self, database=None) -> None:
         super().__init__()
-        self.directory = tempfile.TemporaryDirectory(prefix="jjq-model-")
+        self.resources = contextlib.ExitStack()
+        self.location = Path(self.resources.enter_context(tempfile.TemporaryDirectory(prefix="jjq-model-"))) / "store"
+        if database is not None:
+            self.location = self.resources.enter_context(local_shared(database, self.location)).url
         self.store: jjq.Store | None = None
         self.rows: list[tuple[int, bytes | None]] = []
         self.start = 0
@@ -37,13 +50,13 @@ class CompactionMachine(RuleBasedStateMachine):
             self.same()
             assert not assert_intact(self.store).unknown
             self.store.close()
-        self.directory.cleanup()
+        self.resources.close()
 
     @initialize(
         compression=st.sampled_from([None, "lz4", "zstd"]), segment_bytes=st.sampled_from([4096, 10_000, 1 << 20])
     )
     def create(self, compression: str | None, segment_bytes: int) -> None:
-        self.store = jjq.open(Path(self.directory.name) / "store")
+        self.store = jjq.open(self.location)
         self.store.create_topic(
             "t", sync="none", timestamps="producer", compression=compression, segment_bytes=segment_bytes
         )
@@ -129,7 +142,7 @@ class CompactionMachine(RuleBasedStateMachine):
     def reopen(self) -> None:
         assert self.store is not None
         self.store.close()
-        self.store = jjq.open(self.store.path)
+        self.store = jjq.open(self.location)
 
     @invariant()
     def same(self) -> None:
@@ -152,3 +165,9 @@ TestCompactionModel = CompactionMachine.TestCase
 TestCompactionModel.settings = settings(
     max_examples=by_tier(fast=3, default=12, full=25), stateful_step_count=25, deadline=None
 )
+
+
+@pytest.mark.slow
+def test_compaction_model_on_a_shared_store(shared_database):
+    chosen = settings(TestCompactionModel.settings, max_examples=by_tier(default=3, full=25))
+    run_state_machine_as_test(lambda: CompactionMachine(shared_database), settings=chosen)

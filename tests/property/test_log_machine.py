@@ -1,5 +1,6 @@
 """State machine that compares a log, used through two handles, with a list model."""
 
+import contextlib
 import itertools
 import shutil
 import tempfile
@@ -11,7 +12,14 @@ import pyarrow as pa
 import pytest
 from hypothesis import HealthCheck, Phase, settings
 from hypothesis import strategies as st
-from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
+from hypothesis.stateful import (
+    RuleBasedStateMachine,
+    initialize,
+    invariant,
+    precondition,
+    rule,
+    run_state_machine_as_test,
+)
 
 import jjq
 from jjq.api.partitioning import partition_of
@@ -19,7 +27,9 @@ from jjq.directory.log import active
 from jjq.errors import DataLoss, StagedFileMissing, TopicDeleted
 from jjq.model import StagedFile
 from tests.property.log_model import METADATA, US, Mark, Model, Part, Row, active_file, cut_power, read, rows_of, tear
+from tests.support.shared import LARGE, local_shared
 from tests.support.stores import assert_intact, roll
+from tests.support.tiers import by_tier
 
 SYNC = st.sampled_from(["always", "interval", "none"])
 NAMES = st.sampled_from(["plain", "timed", "rows"])
@@ -34,10 +44,13 @@ SCHEMA = pa.schema([("n", pa.int64()), ("s", pa.string())])
 class Log(RuleBasedStateMachine):
     """Topics: `plain` (broker time, two partitions), `timed` (producer time), `rows` (a schema, producer time); they grow."""
 
-    def __init__(self) -> None:
+    def __init__(self, database=None) -> None:
         super().__init__()
         self.root = Path(tempfile.mkdtemp(prefix="jjq-log-"))
         self.path = self.root / "store"
+        self.resources, self.is_shared = contextlib.ExitStack(), database is not None
+        if self.is_shared:
+            self.path = self.resources.enter_context(local_shared(database, self.path)).url
         self.boots = itertools.count()
         self.boot_id = mock.patch("jjq.directory.storage.boot_id", return_value="boot")
         self.boot_id.start()
@@ -154,6 +167,12 @@ class Log(RuleBasedStateMachine):
             positions = topic.push_many(rows, keys=[key] * len(rows), timestamps=times, partition=at)
         assert [each.offset for each in positions] == list(range(part.end, part.end + len(rows)))
         part.rows += [Row(v, key, t) for v, t in zip(rows, times or [None] * len(rows), strict=True)]
+
+    @precondition(lambda self: self.is_shared)
+    @rule(name=st.sampled_from(["plain", "timed"]), which=WHICH, partition=PART, key=KEYS, stamps=STAMPS)
+    def push_an_object(self, name: str, which: int, partition: int, key: bytes | None, stamps: list[int]) -> None:
+        """A large batch is uploaded instead of being stored inline."""
+        self.push(name, which, partition, [LARGE], key, stamps)
 
     @staticmethod
     def table(topic: jjq.Topic, rows: list[Any]) -> pa.Table:
@@ -279,12 +298,14 @@ class Log(RuleBasedStateMachine):
         self.renew()
         self.dead.clear()
 
+    @precondition(lambda self: not self.is_shared)
     @rule(name=NAMES, partition=PART, how=st.sampled_from(["a message", "half a message", "zeros", "half an entry"]))
     def die_while_appending(self, name: str, partition: int, how: str) -> None:
         path = active_file(self.handles[name, 0], self.part(name, partition)[1])
         if path is not None:
             tear(path, how)
 
+    @precondition(lambda self: not self.is_shared)
     @rule(chance=st.one_of(st.just(1.0), st.floats(0, 1)))
     def power_cut(self, chance: float) -> None:
         """Reboot. With a chance below 1, some unsynced data is lost."""
@@ -390,6 +411,7 @@ class Log(RuleBasedStateMachine):
                 assert_intact(self.stores[0])
         finally:
             self.close()
+            self.resources.close()
             self.boot_id.stop()
             self.ahead.stop()
             shutil.rmtree(self.root)
@@ -402,3 +424,9 @@ TestLog.settings = settings(
     # Skip the explain phase, which traces every line and is ten times slower.
     phases=[Phase.explicit, Phase.reuse, Phase.generate, Phase.shrink],
 )
+
+
+@pytest.mark.slow
+def test_log_on_a_shared_store(shared_database):
+    chosen = settings(TestLog.settings, max_examples=by_tier(default=4, full=50))
+    run_state_machine_as_test(lambda: Log(shared_database), settings=chosen)

@@ -5,6 +5,7 @@ import time
 import uuid
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
+from pathlib import Path
 
 import psycopg
 import pytest
@@ -61,6 +62,16 @@ class Shared:
 
     def __exit__(self, *_: object) -> None:
         self.handles.close()
+
+
+@contextlib.contextmanager
+def local_shared(database: services.Database, data: Path) -> Iterator[Shared]:
+    """A shared store whose bucket is a directory, which is the quickest."""
+    created = Shared(database, None)
+    jjq.open(created.url, data=data, maintenance=False).close()
+    with created.handles:
+        yield created
+    created.sql(f"DROP SCHEMA {created.schema} CASCADE")
 
 
 @pytest.fixture(scope="session")

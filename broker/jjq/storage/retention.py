@@ -13,23 +13,18 @@ def expired(segments: Sequence[Segment], active_bytes: int | None, config: Topic
     """Returns the oldest closed segments of a partition that exceed a retention limit.
 
     As in Kafka, at least `retention_bytes` remain. The active segment never expires, but counts towards the byte and
-    segment limits. `active_bytes` is None if it has no records.
+    segment limits. `active_bytes` is None if it has no records. The query `expired_prefixes` has the same rules.
     """
-    count = 0
-    if config.retention_us is not None:
-        while count < len(segments) and segments[count].appended_at < now - config.retention_us:
-            count += 1
-    if config.retention_bytes is not None:
-        left = (active_bytes or 0) + sum(each.length for each in segments[count:])
-        while count < len(segments) and left - segments[count].length >= config.retention_bytes:
-            left -= segments[count].length
-            count += 1
-    if config.retention_segments is not None:
-        there = sum(each.kind != LOST for each in segments[count:]) + (active_bytes is not None)
-        while count < len(segments) and there > config.retention_segments:
-            there -= segments[count].kind != LOST
-            count += 1
-    # As after a repair, the partition must not start with a lost range.
-    while count < len(segments) and segments[count].kind == LOST:
-        count += 1
-    return list(segments[:count])
+    size = (active_bytes or 0) + sum(each.length for each in segments)
+    count = (active_bytes is not None) + sum(each.kind != LOST for each in segments)
+    for index, oldest in enumerate(segments):
+        size -= oldest.length
+        if not (
+            (config.retention_us is not None and oldest.appended_at < now - config.retention_us)
+            or (config.retention_bytes is not None and size >= config.retention_bytes)
+            or (config.retention_segments is not None and count > config.retention_segments)
+            or oldest.kind == LOST  # as after a repair, the partition must not start with a lost range
+        ):
+            return list(segments[:index])
+        count -= oldest.kind != LOST
+    return list(segments)

@@ -56,6 +56,7 @@ class ServerSettings(ProtocolSettings):
     hot_bytes: int = setting(256 << 20, "Memory budget of the hot store")
     cache_bytes: int = setting(256 << 20, "Memory for the segments of a shared store that this broker owns")
     max_request_bytes: int = setting(64 << 20, "Largest request, or Flight message, after decompression")
+    request_memory_bytes: int = setting(128 << 20, "Total size of the requests in progress; large ones wait beyond it")
     max_record_bytes: int = setting(16 << 20, "Largest record, in addition to the topic's limit")
     max_object_bytes: int = setting(4 << 30, "Largest object")
     max_connections: int = setting(
@@ -85,6 +86,7 @@ class ServerSettings(ProtocolSettings):
         check_int(self.default_partitions, "default_partitions", 1, MAX_PARTITIONS)
         check_int(self.cache_bytes, "cache_bytes")
         check_int(self.hot_bytes, "hot_bytes")
+        check_int(self.request_memory_bytes, "request_memory_bytes")
         check_int(self.events_segment_bytes, "events_segment_bytes", 4096, 1 << 40)
         for each in ("max_connections", "max_subscriptions"):
             check_int(getattr(self, each), each, 1)

@@ -10,13 +10,14 @@ import ssl
 import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Coroutine
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future
 from typing import Any, Generic, Protocol, TypeVar
 
 from jjq.server.auth.certificates import reload_certificates, tls_context
 from jjq.server.settings import ServerSettings
+from jjq.server.workers import Workers
 
-_WORKERS = 64  # threads for calls to the store; waiting clients do not occupy one
+_WORKERS = 64  # threads for each kind of call to the store; waiting clients do not occupy one
 _BACKLOG = 1024
 
 
@@ -94,7 +95,7 @@ class TcpServer(ABC, Generic[Connection, Session]):
 
     async def _serve(self, listening: socket.socket, context: ssl.SSLContext | None) -> None:
         loop = asyncio.get_running_loop()
-        loop.set_default_executor(ThreadPoolExecutor(_WORKERS, f"jjq-{self._name}-call"))
+        loop.set_default_executor(Workers(_WORKERS, f"jjq-{self._name}-call"))
         server = await loop.create_server(lambda: self._new_connection(context), sock=listening, backlog=_BACKLOG)
         with contextlib.ExitStack() as running:
             running.callback(server.close)

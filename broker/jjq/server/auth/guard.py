@@ -25,6 +25,7 @@ from jjq.errors import (
 )
 from jjq.server.auth.tokens import ACTIONS, Token, TokenFile, hashed
 from jjq.server.counters import Slots
+from jjq.server.memory import RequestMemory
 from jjq.server.settings import ServerSettings
 
 ANY = "any"  # satisfied by read, write or admin
@@ -227,6 +228,7 @@ class Guard:
         self._clock = clock
         self._mutex = threading.Lock()
         self._subscriptions = Slots(settings.max_subscriptions, "max_subscriptions", retry_after=1.0)
+        self.memory = RequestMemory(settings.request_memory_bytes)
         self._buckets: dict[tuple[str, str], _Bucket] = {}
         self._file = tokens or TokenFile(settings.tokens_file)
         self._now = now or self._file.now_us

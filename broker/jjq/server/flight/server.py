@@ -25,7 +25,7 @@ from jjq.server.flight import channels, objects, planning, subscribers  # noqa: 
 from jjq.server.flight.actions import ACTIONS, Call, FlightState, arguments, report, run
 from jjq.server.flight.cluster import split
 from jjq.server.flight.sessions import refuse_unknown
-from jjq.server.flight.streams import plan_read, put, read
+from jjq.server.flight.streams import Upload, plan_read, put, read
 from jjq.server.operations.internals import describe_existing
 from jjq.server.operations.limits import check_limit
 from jjq.server.protocols import ProtocolServer
@@ -189,12 +189,15 @@ class _Server(flight.FlightServerBase):  # type: ignore[misc]
     def do_action(self, context: flight.ServerCallContext, action: flight.Action) -> list[flight.Result]:
         with self._counted(action.type if action.type in ACTIONS else "unknown"):
             call = self._call(context, action.body.size)
-            body = wire.decode(action.body) if action.body.size else {}
-            try:
-                return [flight.Result(wire.encode(self._act(call, action.type, body)))]
-            except Exception as error:
-                call.caller.failed(error)
-                raise
+            with self._state.guard.memory.hold() as memory:
+                memory.grow(action.body.size)
+                memory.admit()
+                body = wire.decode(action.body) if action.body.size else {}
+                try:
+                    return [flight.Result(wire.encode(self._act(call, action.type, body)))]
+                except Exception as error:
+                    call.caller.failed(error)
+                    raise
 
     def _act(self, call: Call, name: str, body: Any) -> Any:
         """Run an action whose body is either its arguments, or `args` with session and retry fields."""
@@ -274,5 +277,5 @@ class _Server(flight.FlightServerBase):  # type: ignore[misc]
     ) -> None:
         with self._counted("do_put"):
             call = self._call(context, len(descriptor.command or b""))
-            with call.state.sending():
-                put(call, descriptor, reader, writer)
+            with call.state.sending(), self._state.guard.memory.hold() as memory:
+                put(call, descriptor, Upload(call, reader, writer, memory))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import pyarrow as pa
 from pyarrow import flight
@@ -27,6 +27,7 @@ from jjq.server.flight import objects
 from jjq.server.flight.actions import MAX_RANGES, Call, listed, report, texts
 from jjq.server.flight.sessions import refuse_unknown
 from jjq.server.flight.staging import stage_of
+from jjq.server.memory import Hold
 from jjq.server.operations.batches import check_batch, check_rows
 from jjq.server.operations.internals import InconclusiveSearch, find_resent
 from jjq.server.operations.limits import check_limit
@@ -103,61 +104,65 @@ def _check_columns(topic: Topic, wanted: pa.Schema) -> None:
         )
 
 
-def put(
-    call: Call,
-    descriptor: flight.FlightDescriptor,
-    reader: flight.MetadataRecordBatchReader,
-    writer: flight.FlightMetadataWriter,
-) -> None:
+class Upload(NamedTuple):
+    """The two directions of a DoPut. A message holds memory only while the broker works on it, never for the client."""
+
+    call: Call
+    reader: flight.MetadataRecordBatchReader
+    writer: flight.FlightMetadataWriter
+    memory: Hold
+
+    def chunks(self) -> Iterator[tuple[pa.RecordBatch | None, pa.Buffer | None]]:
+        """Yield each validated batch with its metadata."""
+        settings = self.call.state.settings
+        while True:
+            try:
+                chunk = self.reader.read_chunk()
+            except StopIteration:
+                return
+            batch, about = chunk.data, chunk.app_metadata
+            size = 0 if about is None else about.size
+            check_limit("a message", size, settings.max_request_bytes, "max_request_bytes")
+            if batch is not None:
+                size += check_batch(batch, settings.max_record_bytes, settings.max_request_bytes)
+            self.memory.grow(size)
+            self.memory.admit()
+            yield batch, about
+            if self.memory.size:
+                self.memory.settle()
+
+    def tell(self, answer: bytes) -> None:
+        self.memory.settle()
+        try:
+            self.writer.write(pa.py_buffer(answer))
+        except OSError:
+            raise flight.FlightCancelledError("the client disconnected") from None
+
+
+def put(call: Call, descriptor: flight.FlightDescriptor, upload: Upload) -> None:
     """Receive batches. The descriptor is a topic path, or an `append`, `stage` or `object` command."""
     if descriptor.path:
-        _push(call, call.named("push", _topic_name(descriptor)), reader, writer)
+        _push(call, call.named("push", _topic_name(descriptor)), upload)
         return
     command = wire.decode(descriptor.command or b"")
     given = command if isinstance(command, Mapping) else {}
     if "append" in given and given.keys() <= {"append", "session", "producer"}:
         call.topic("push", given["append"])
-        _AppendStream(call, given).take(reader, writer)
+        _AppendStream(call, given).take(upload)
     elif given.keys() == {"stage"} and isinstance(given["stage"], Mapping):
-        _stage(call, given["stage"], reader, writer)
+        _stage(call, given["stage"], upload)
     elif given.keys() == {"object"} and isinstance(given["object"], Mapping):
-        messages = (about for _, about in _chunks(call, reader) if about is not None)
-        _tell(writer, wire.encode(objects.push(call, given["object"], messages)))
+        messages = (about for _, about in upload.chunks() if about is not None)
+        upload.tell(wire.encode(objects.push(call, given["object"], messages)))
     else:
         raise InvalidArgument("the command must be `append`, `stage` or `object`, with its arguments")
 
 
-def _chunks(
-    call: Call, reader: flight.MetadataRecordBatchReader
-) -> Iterator[tuple[pa.RecordBatch | None, pa.Buffer | None]]:
-    """Yield each validated batch with its metadata."""
-    limit = call.state.settings.max_request_bytes
-    while True:
-        try:
-            chunk = reader.read_chunk()
-        except StopIteration:
-            return
-        batch, about = chunk.data, chunk.app_metadata
-        check_limit("a message", 0 if about is None else about.size, limit, "max_request_bytes")
-        if batch is not None:
-            check_batch(batch, call.state.settings.max_record_bytes, limit)
-        yield batch, about
-
-
-def _tell(writer: flight.FlightMetadataWriter, answer: bytes) -> None:
-    try:
-        writer.write(pa.py_buffer(answer))
-    except OSError:
-        raise flight.FlightCancelledError("the client disconnected") from None
-
-
-def _push(
-    call: Call, topic: Topic, reader: flight.MetadataRecordBatchReader, writer: flight.FlightMetadataWriter
-) -> None:
+def _push(call: Call, topic: Topic, upload: Upload) -> None:
     """Serve a generic Flight client: push each batch and reply with its offsets."""
     written: list[PositionRange] = []
     try:
-        for batch, _ in _chunks(call, reader):
+        for batch, _ in upload.chunks():
             if batch is None:
                 continue
             call.caller.may_push(topic.name, batch.num_rows, buffer_bytes(batch))
@@ -165,7 +170,7 @@ def _push(
             done = topic.push_table(batch)
             outcomes.extend(written, done.ranges)
             ranges = [[each.partition, each.start, each.end, each.timestamp] for each in done.ranges]
-            _tell(writer, wire.encode({"ranges": ranges}))
+            upload.tell(wire.encode({"ranges": ranges}))
     except JjqError as error:
         raise outcomes.partial(error, written)  # noqa: B904 - it sets the cause
 
@@ -183,8 +188,8 @@ class _AppendStream:
         if self._producer is not None and not _is_producer(self._producer):
             raise InvalidArgument("producer must be six random non-zero bytes")
 
-    def take(self, reader: flight.MetadataRecordBatchReader, writer: flight.FlightMetadataWriter) -> None:
-        for batch, about in _chunks(self._call, reader):
+    def take(self, upload: Upload) -> None:
+        for batch, about in upload.chunks():
             began, code = time.perf_counter(), "internal"
             self._call.state.requests.begin("append")
             try:
@@ -201,7 +206,7 @@ class _AppendStream:
                 answer = wire.encode({"error": report(error, self._call.state)})
             finally:
                 self._call.state.requests.end("append", code, time.perf_counter() - began)
-            _tell(writer, answer)
+            upload.tell(answer)
 
     def _answer(self, batch: pa.RecordBatch | None, about: bytes) -> bytes:
         one = wire.OneValue.unpack(about) if batch is None else None
@@ -295,9 +300,7 @@ def _stamps(given: object, rows: int) -> Sequence[int] | None:
     return given
 
 
-def _stage(
-    call: Call, args: Mapping[str, Any], reader: flight.MetadataRecordBatchReader, writer: flight.FlightMetadataWriter
-) -> None:
+def _stage(call: Call, args: Mapping[str, Any], upload: Upload) -> None:
     """Receive one staged write: `session`, `handle`, `number`, `rows`, `topic_id` and `Stage.write` arguments."""
     topic = call.topic("commit", args.get("topic_id"))
     call.session = call.state.sessions.get(str(args.get("session")), call.caller.name)
@@ -328,7 +331,7 @@ def _stage(
             )
 
         rows = 0
-        batches = (batch for batch, _ in _chunks(call, reader) if batch is not None)
+        batches = (batch for batch, _ in upload.chunks() if batch is not None)
         for index, batch in enumerate(batches):
             handle.once(number, index, functools.partial(write, batch))
             rows += batch.num_rows
@@ -336,4 +339,4 @@ def _stage(
             # A lost connection looks like the end of the stream.
             raise flight.FlightUnavailableError(f"received {rows:,} of {counted(expected, 'row')}")
         handle.taken.add(number)
-    _tell(writer, wire.encode({"rows": rows}))
+    upload.tell(wire.encode({"rows": rows}))

@@ -35,6 +35,7 @@ from jjq.server.http.routes import (
 from jjq.server.http.routing import Operation, segment
 from jjq.server.http.state import HttpState
 from jjq.server.protocols import PROTOCOLS
+from jjq.server.workers import Work, work
 
 log = logging.getLogger("jjq.server.http")
 
@@ -65,6 +66,11 @@ _HEADERS = [
     (b"cross-origin-resource-policy", b"same-origin"),
     (b"content-security-policy", b"default-src 'self'; base-uri 'none'; form-action 'self'; frame-ancestors 'none'"),
 ]
+
+_WORK: dict[str | None, Work] = {
+    **dict.fromkeys(("push", "commit"), Work.WRITE),
+    **dict.fromkeys(("read", "subscriber.use", "channel.use"), Work.READ),
+}
 
 _PREFLIGHT = {
     "access-control-allow-methods": "GET, POST, PUT, PATCH, DELETE",
@@ -110,7 +116,9 @@ class App:
             finally:
                 counters.begin(name)
             request = Request(self._state, operation, scope, receive, sending)
-            response = await self._answer(request, path_values)
+            work.set(_WORK.get(operation.action, Work.OTHER))
+            with request.memory:
+                response = await self._answer(request, path_values)
             await response(scope, receive, sending)
         except ClientGone:
             pass

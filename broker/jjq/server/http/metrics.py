@@ -81,6 +81,9 @@ class Scrape(Collector):
         if self.stats is not None:
             yield from _store_metrics(self.stats)
         yield from _families("jjq_http", _HTTP, [self.state.broker_stats()])
+        memory = self.state.guard.memory
+        yield _family("jjq_request_memory_bytes", "Size of the requests in progress.", {(): memory.used})
+        yield _family("jjq_request_memory_waiting", "Requests that wait for memory.", {(): memory.waiting})
         counters = {"http": self.state.counters} | {name: each.requests for name, each in self.state.peers.items()}
         for protocol in PROTOCOLS:
             if (requests := counters.get(protocol.name)) is not None:

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import functools
 import ipaddress
 import socket
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, MutableMapping
 from typing import Any, TypeVar
 from urllib.parse import SplitResult, parse_qsl, urlsplit
@@ -22,10 +24,12 @@ from jjq.server.http.errors import RequestError
 from jjq.server.http.parameters import TICKET
 from jjq.server.http.routing import JSON, Operation
 from jjq.server.http.state import HttpState
+from jjq.server.memory import CHECK_S, TOO_SLOW
 from jjq.server.operations.internals import Damaged, describe_existing
 from jjq.server.operations.json_rows import encode_json
 from jjq.server.operations.limits import check_limit
 from jjq.server.operations.redaction import without_paths
+from jjq.server.workers import LARGE_WRITE_BYTES, Work, work
 
 Result = TypeVar("Result")
 Scope = MutableMapping[str, Any]
@@ -53,6 +57,7 @@ class Request:
         self.headers: Mapping[str, str] = _headers(scope)
         self.arguments: dict[str, Any] = {}
         self.caller = Caller("nobody")
+        self.memory = state.guard.memory.hold()  # until the handler returns
         self._ticket: str | None = None
 
     def admit(self) -> None:
@@ -180,7 +185,17 @@ class Request:
 
     async def body(self, max_bytes: int | None = None) -> bytes:
         """Read the entire body. Raises RequestError if it is too large or stalls."""
-        return b"".join([chunk async for chunk in self.chunks(max_bytes)])
+        chunks = []
+        async for chunk in self.chunks(max_bytes):
+            chunks.append(chunk)
+            await self.use_memory(len(chunk))
+        return b"".join(chunks)
+
+    async def use_memory(self, size: int) -> None:
+        """Charge the request for more bytes, and wait if the broker has none to spare."""
+        self.memory.grow(size)
+        _note_size(self.memory.size)
+        await self.memory.admit_async()
 
     async def chunks(self, max_bytes: int | None = None) -> AsyncIterator[bytes]:
         """Yield the body as it arrives."""
@@ -197,11 +212,7 @@ class Request:
             raise _too_large(limit)
         size, more = 0, True
         while more:
-            try:
-                async with asyncio.timeout(_BODY_PAUSE_S):
-                    message = await self.receive()
-            except TimeoutError:
-                raise RequestError("timed out reading the body", "request_timeout") from None
+            message = await self._receive_body()
             if message["type"] == "http.disconnect":
                 raise ClientGone
             chunk: bytes = message.get("body", b"")
@@ -209,7 +220,18 @@ class Request:
             size += len(chunk)
             if size > limit:
                 raise _too_large(limit)
+            _note_size(size)
             yield chunk
+
+    async def _receive_body(self) -> MutableMapping[str, Any]:
+        deadline = time.monotonic() + _BODY_PAUSE_S
+        while not self.memory.is_overdue:
+            if (left := deadline - time.monotonic()) <= 0:
+                raise RequestError("timed out reading the body", "request_timeout")
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(min(left, CHECK_S)):
+                    return await self.receive()
+        raise RequestError(f"{TOO_SLOW}; send it again", "request_timeout")
 
     def _declares_body(self) -> bool:
         return "content-length" in self.headers or "transfer-encoding" in self.headers
@@ -256,6 +278,11 @@ class Request:
         """Wait until the client disconnects. Discards any unread body."""
         while (await self.receive())["type"] != "http.disconnect":
             pass
+
+
+def _note_size(size: int) -> None:
+    if size > LARGE_WRITE_BYTES and work.get() is Work.WRITE:
+        work.set(Work.LARGE_WRITE)
 
 
 def _checked(data: bytes, model: type[Body]) -> Any:

@@ -10,7 +10,6 @@ import socket
 import ssl
 import threading
 from collections.abc import Callable, Mapping
-from concurrent.futures import ThreadPoolExecutor
 
 import uvicorn
 
@@ -23,9 +22,10 @@ from jjq.server.http.state import HttpState
 from jjq.server.http.tls import accept_tls, handshake_limit
 from jjq.server.protocols import ProtocolServer
 from jjq.server.settings import ServerSettings
+from jjq.server.workers import Workers
 from jjq.store import Store
 
-_CALLS = 24  # worker threads; waiting clients do not occupy one
+_CALLS = 24  # worker threads for each kind of call; waiting clients do not occupy one
 _BACKLOG = 1024
 _KEEP_ALIVE_S = 75
 _UNSENT_BYTES = 128 << 10
@@ -115,7 +115,7 @@ class HttpServer:
 
     async def _serve(self, listening: socket.socket, context: ssl.SSLContext | None) -> None:
         loop = self._loop = asyncio.get_running_loop()
-        calls = ThreadPoolExecutor(_CALLS, "jjq-http-call")
+        calls = Workers(_CALLS, "jjq-http-call")
         loop.set_default_executor(calls)
         state = self._state = HttpState(
             self._store, self._settings, self._guard, calls, all_operations(), self.requests, self._peers

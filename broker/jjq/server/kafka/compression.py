@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import pyarrow as pa
 
 from jjq.server.kafka.codes import Code, KafkaError
@@ -14,12 +16,17 @@ _CHUNK_BYTES = 256 << 10
 _MAX_BLOCKS = 1 << 16
 
 
-def decompress(codec: int, data: bytes, limit: int) -> bytes:
-    """Raises KafkaError for an unknown codec, invalid data, or more than `limit` bytes of output."""
+def decompress(codec: int, data: bytes, limit: int, use_memory: Callable[[int], object]) -> bytes:
+    """Raises KafkaError for an unknown codec, invalid data, or more than `limit` bytes of output.
+
+    `use_memory` is given the size of each piece of the output, and may raise.
+    """
     if codec != _SNAPPY and codec not in _STREAMS:
         raise KafkaError(Code.UNSUPPORTED_COMPRESSION_TYPE, f"unknown compression codec {codec}")
     try:
-        return _snappy(data, limit) if codec == _SNAPPY else _stream(_STREAMS[codec], data, limit)
+        if codec == _SNAPPY:
+            return _snappy(data, limit, use_memory)
+        return _stream(_STREAMS[codec], data, limit, use_memory)
     except (OSError, ValueError, pa.ArrowException) as error:
         raise KafkaError(Code.INVALID_RECORD, f"the batch cannot be decompressed: {error}") from error
 
@@ -29,17 +36,18 @@ def check_size(size: int, limit: int) -> None:
         raise KafkaError(Code.MESSAGE_TOO_LARGE, "the decompressed request exceeds the broker's max_request_bytes")
 
 
-def _stream(codec: str, data: bytes, limit: int) -> bytes:
+def _stream(codec: str, data: bytes, limit: int, use_memory: Callable[[int], object]) -> bytes:
     chunks, size = [], 0
     with pa.CompressedInputStream(pa.BufferReader(data), codec) as stream:
         while chunk := stream.read(_CHUNK_BYTES):
             size += len(chunk)
             check_size(size, limit)
+            use_memory(len(chunk))
             chunks.append(chunk)
     return b"".join(chunks)
 
 
-def _snappy(data: bytes, limit: int) -> bytes:
+def _snappy(data: bytes, limit: int, use_memory: Callable[[int], object]) -> bytes:
     blocks = [data]
     if data.startswith(_XERIAL):
         blocks, position = [], _XERIAL_HEADER
@@ -51,6 +59,7 @@ def _snappy(data: bytes, limit: int) -> bytes:
             blocks.append(data[start:position])
     sizes = list(map(_snappy_size, blocks))
     check_size(sum(sizes), limit)
+    use_memory(sum(sizes))
     return b"".join([pa.decompress(block, size, "snappy") for block, size in zip(blocks, sizes, strict=True)])
 
 

@@ -9,11 +9,12 @@ import ssl
 import time
 from collections import deque
 from collections.abc import Callable
-from typing import cast
+from typing import Any, cast
 
 from jjq.errors import JjqError, Unauthorized
 from jjq.server.kafka.codes import ProtocolError
 from jjq.server.kafka.session import Session
+from jjq.server.memory import CHECK_S, TOO_SLOW, Hold
 
 log = logging.getLogger("jjq.server.kafka")
 
@@ -30,16 +31,17 @@ class Connection(asyncio.Protocol):
 
     transport: asyncio.Transport
 
-    def __init__(self, connected: Callable[[Connection], None], tls: ssl.SSLContext | None) -> None:
-        self._connected, self._tls = connected, tls
+    def __init__(self, connected: Callable[[Connection], None], tls: ssl.SSLContext | None, memory: Hold) -> None:
+        self._connected, self._tls, self.memory = connected, tls, memory
         self._input = bytearray()
+        self._taken = 0  # the size of the frames that were last moved out of the input
         self._wanted = 0  # the size of an incomplete frame that is within the limit
         self._changed, self._lost = asyncio.Event(), asyncio.Event()
         self._connected_at = self._active_at = time.monotonic()
         self._writable = True
         self._ended = False  # no more input will arrive, or be read
         self._session: Session | None = None
-        self._waiting: asyncio.Task[list[bytearray]] | None = None  # the running request, if it can be abandoned
+        self._waiting: asyncio.Task[Any] | None = None  # the running request or wait, if it can be abandoned
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = self._socket_transport = cast(asyncio.Transport, transport)
@@ -49,9 +51,11 @@ class Connection(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         self._input += data
         self._active_at = time.monotonic()
-        if len(self._input) >= self._input_limit():
+        was_large = self.memory.is_large
+        self.memory.grow(len(data))
+        if paused := len(self._input) >= self._input_limit() or not self.memory.has_room:
             self.transport.pause_reading()
-        if len(self._input) >= self._wanted:
+        if paused or len(self._input) >= self._wanted or was_large != self.memory.is_large:
             self._changed.set()
 
     def _input_limit(self) -> int:
@@ -94,6 +98,7 @@ class Connection(asyncio.Protocol):
         except Exception:
             log.exception("a Kafka connection failed")
         finally:
+            self.memory.close()
             try:
                 if not self.transport.is_closing():
                     self.transport.close()
@@ -123,16 +128,42 @@ class Connection(asyncio.Protocol):
             if frames and self._ended and session.may_wait(frames[0]):
                 return
             if frames and self._writable:
-                step = asyncio.create_task(session.step(frames))
-                self._waiting = step if session.may_wait(frames[0]) else None
-                await asyncio.wait([step])
-                if step.cancelled():
+                if not await self._answer(session, frames):
                     return
-                output, self._waiting, self._active_at = step.result(), None, time.monotonic()
-                if output and not self.transport.is_closing():
-                    self.transport.write(output[0] if len(output) == 1 else b"".join(output))
-            elif self._ended or not await self._wait(session):
+                continue
+            if self._ended:
                 return
+            if not frames:
+                await self._read_on()
+            if not await self._wait(session):
+                return
+
+    async def _answer(self, session: Session, frames: deque[bytes]) -> bool:
+        """Execute at least one request. Returns False if it was abandoned."""
+        step = asyncio.create_task(session.step(frames))
+        if session.may_wait(frames[0]):  # for as long as its client likes, so it must not overdraw
+            self._waiting = step
+            self.memory.settle(len(self._input) + self._taken - len(frames[0]))
+        while not (await asyncio.wait([step], timeout=CHECK_S))[0]:
+            if (self._waiting is not None or session.is_throttled) and self.memory.is_overdue:
+                step.cancel()
+                raise ProtocolError("it is delaying requests while others wait for request_memory_bytes")
+        if step.cancelled():
+            return False
+        output, self._waiting, self._active_at = step.result(), None, time.monotonic()
+        self.memory.settle(len(self._input) + (self._taken if frames else 0))
+        if output and not self.transport.is_closing():
+            self.transport.write(output[0] if len(output) == 1 else b"".join(output))
+        return True
+
+    async def _read_on(self) -> None:
+        """Continue reading an incomplete frame once there is memory for it."""
+        if not self.memory.try_admit():
+            admitted = self._waiting = asyncio.create_task(self.memory.admit_async())
+            await asyncio.wait([admitted])
+            self._waiting, self._active_at = None, time.monotonic()
+        if not self._ended:
+            self.transport.resume_reading()
 
     def _take_frames(self, session: Session, frames: deque[bytes]) -> None:
         """Move complete frames out of the input. Before authentication, each frame can change the limit of the next."""
@@ -150,7 +181,8 @@ class Connection(asyncio.Protocol):
                 frames.append(bytes(data[start + _PREFIX : end]))
                 start = end
         del self._input[:start]
-        if not self._ended and len(self._input) < self._input_limit():
+        self._taken = start
+        if not self._ended and len(self._input) < self._input_limit() and self.memory.has_room:
             self.transport.resume_reading()
 
     async def _wait(self, session: Session) -> bool:
@@ -162,6 +194,9 @@ class Connection(asyncio.Protocol):
             deadline = self._connected_at + HANDSHAKE_S
         if (left := deadline - time.monotonic()) <= 0:
             return False
+        if self.memory.is_overdue:
+            raise ProtocolError(TOO_SLOW)
+        left = min(left, CHECK_S) if self.memory.is_large else left
         timer = asyncio.get_running_loop().call_later(left, self._changed.set)
         try:
             await self._changed.wait()

@@ -22,6 +22,7 @@ from jjq.server.kafka.codes import Code, KafkaError, ProtocolError
 from jjq.server.kafka.messages import PRODUCE, Reply, Request, api_of, decode
 from jjq.server.kafka.records import NO_TIMESTAMP, Batch, Budget, decode_batch, sequence_of
 from jjq.server.kafka.state import Client, check_partition
+from jjq.server.memory import Hold
 from jjq.server.operations.internals import internals
 from jjq.server.operations.limits import check_limit
 
@@ -42,6 +43,10 @@ def init_producer_id(client: Client, request: Request) -> Reply:
     return {"producer_id": secrets.randbits(ID_BITS)}
 
 
+class NoMemory(Exception):
+    """A request cannot be decoded until the connection's memory is admitted. It is still in the input."""
+
+
 @dataclass(slots=True)
 class _Write:
     topic: Topic
@@ -59,15 +64,20 @@ class _Write:
 class Round:
     """The leading produce requests of a connection's input. Call `write` or `refuse`, and then use `replies`."""
 
-    def __init__(self, client: Client) -> None:
-        self._client = client
+    def __init__(self, client: Client, memory: Hold) -> None:
+        self._client, self._memory = client, memory
+        self._decoded = self._charged = 0  # bytes of memory
+        self.largest = 0  # the size of the largest batch
         self._writes: list[_Write] = []
         self._records = self._bytes = self._batches = 0
         self.replies: list[tuple[Request, Reply]] = []
         self.hold_s = math.inf  # how long the requests can wait without their client sending them again
 
     def read(self, frames: deque[bytes]) -> None:
-        """Take and check requests. A malformed one is left for the next round, unless it is the first."""
+        """Take and check requests. One that is malformed or needs memory is left for the next round.
+
+        If it is the first, this raises ProtocolError or NoMemory.
+        """
         while frames and api_of(frames[0]) is PRODUCE and self._bytes < _ROUND_BYTES and self._batches < _ROUND_BATCHES:
             try:
                 request = decode(frames[0])
@@ -75,12 +85,24 @@ class Round:
                 if self.replies:
                     return
                 raise
+            try:
+                topics = self._add_all(request)
+            except NoMemory:
+                if self.replies:
+                    return
+                raise
             frames.popleft()
             if request.body.acks:
                 timeout_ms = request.body.timeout_ms
                 self.hold_s = min(self.hold_s, _MAX_HOLD_S, timeout_ms / 2000 if timeout_ms > 0 else math.inf)
-            budget = Budget(self._client.state.settings.max_request_bytes)
-            topics = [
+            self.replies.append((request._replace(body=request.body.acks), {"responses": topics}))
+
+    def _add_all(self, request: Request) -> list[Reply]:
+        """Add all batches of a request, or none."""
+        budget = Budget(self._client.state.settings.max_request_bytes, use_memory=self._use_memory)
+        before = len(self._writes), self._records, self._bytes, self._batches, self._decoded, self.largest
+        try:
+            return [
                 {
                     "name": topic.name,
                     "partition_responses": [
@@ -89,7 +111,26 @@ class Round:
                 }
                 for topic in request.body.topic_data
             ]
-            self.replies.append((request._replace(body=request.body.acks), {"responses": topics}))
+        except NoMemory:
+            count, self._records, self._bytes, self._batches, self._decoded, self.largest = before
+            del self._writes[count:]
+            raise
+
+    def _use_memory(self, size: int) -> None:
+        """This runs in a thread pool, so it must not wait. The request is decoded again instead.
+
+        Each interruption doubles the charge, which is kept. That limits the attempts, and keeps the queue moving.
+        """
+        self._decoded += size
+        if self._decoded > self._charged:
+            self._charge(self._decoded)
+            if not self._memory.try_admit():
+                self._charge(self._decoded if self.replies else 2 * self._decoded)
+                raise NoMemory
+
+    def _charge(self, total: int) -> None:
+        self._memory.grow(total - self._charged)
+        self._charged = total
 
     def _add(self, request: Request, name: str, data: Any, budget: Budget) -> Reply:
         client, reply = self._client, {"index": data.index}
@@ -107,7 +148,7 @@ class Round:
                 if not 0 <= data.index < topic.partitions:
                     raise KafkaError(Code.UNKNOWN_TOPIC_OR_PARTITION, f"the topic has no partition {data.index}")
                 batch = decode_batch(data.records or b"", budget)
-                self._bytes += batch.size
+                self._bytes, self.largest = self._bytes + batch.size, max(self.largest, batch.size)
                 _check_sizes(batch, client.state.settings.max_record_bytes)
                 self._writes.append(self._prepare(topic, data.index, batch, reply))
                 self._records += len(batch.values)

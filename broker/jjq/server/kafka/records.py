@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 import struct
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -18,6 +18,7 @@ Headers = list[tuple[str, bytes | None]]
 
 MAX_ITEMS = 1_000_000  # records and headers in one request
 NO_TIMESTAMP = -1
+_ITEMS_BYTES = 16 << 10  # the memory charged for each 256 records or headers, beyond their bytes
 # Base offset, length of the rest, leader epoch, format and CRC.
 _PREFIX = struct.Struct(">qiibI")
 # Attributes, last offset delta, first and highest timestamp, producer ID, epoch, first sequence and record count.
@@ -33,11 +34,14 @@ class Budget:
 
     bytes: int
     items: int = MAX_ITEMS
+    use_memory: Callable[[int], object] = int  # is given the size of what is about to be built, and may raise
 
     def take_items(self, count: int) -> None:
         self.items -= count
         if self.items < 0:
             raise KafkaError(Code.MESSAGE_TOO_LARGE, f"the request has more than {MAX_ITEMS:,} records and headers")
+        if blocks := ((self.items + count) >> 8) - (self.items >> 8):
+            self.use_memory(blocks * _ITEMS_BYTES)
 
 
 class Batch(NamedTuple):
@@ -83,7 +87,7 @@ def decode_batch(data: bytes, budget: Budget) -> Batch:
     body, limit = data[_BATCH_OVERHEAD:], budget.bytes
     if attributes & _CODEC:
         budget.bytes = 0  # a failure may have cost the whole budget, and must not be repeated for each partition
-        body = decompress(attributes & _CODEC, body, limit)
+        body = decompress(attributes & _CODEC, body, limit, budget.use_memory)
     check_size(len(body), limit)
     budget.bytes = limit - len(body)
     return Batch(*_decode_records(body, count, first_ts, budget), len(body), producer_id, epoch, sequence)

@@ -45,11 +45,11 @@ class KafkaServer(TcpServer[Connection, Session]):
         return state, handlers(Coordinator(state))
 
     def _new_connection(self, tls: ssl.SSLContext | None) -> Connection:
-        return Connection(self._connected, tls)
+        return Connection(self._connected, tls, self._guard.memory.hold())
 
     def _begin(self, connection: Connection, peer: tuple[str, int]) -> tuple[Session, Coroutine[Any, Any, None]]:
         state, table = self._shared
-        session = Session(Client(state, peer[0]), table, self.requests)
+        session = Session(Client(state, peer[0]), table, self.requests, connection.memory)
         return session, connection.serve(session, peer[0])
 
     def _refusal(self, reason: str) -> bytes:

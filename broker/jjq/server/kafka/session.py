@@ -27,9 +27,12 @@ from jjq.server.kafka.messages import (
 )
 from jjq.server.kafka.state import Client
 from jjq.server.kafka.throttle import Throttle
+from jjq.server.memory import Hold
+from jjq.server.workers import LARGE_WRITE_BYTES, Work, work
 
 Handler = Callable[[Client, Request], Any]  # a coroutine function runs on the event loop, and any other in a thread
 
+_WORK = {"Produce": Work.WRITE, "Fetch": Work.READ, "ListOffsets": Work.READ}
 _MECHANISM = "PLAIN"
 _HANDSHAKE_BYTES = 64 << 10  # the largest frame before authentication
 _CONTROL_BYTES = 8 << 20  # the largest frame without records
@@ -65,11 +68,12 @@ def handlers(coordinator: Coordinator) -> dict[str, Handler]:
 
 
 class Session:
-    def __init__(self, client: Client, table: dict[str, Handler], requests: Requests) -> None:
-        self._client, self._handlers, self._requests = client, table, requests
+    def __init__(self, client: Client, table: dict[str, Handler], requests: Requests, memory: Hold) -> None:
+        self._client, self._handlers, self._requests, self._memory = client, table, requests, memory
         self._sasl_version: int | None = None  # of the handshake, while its token is awaited
         self._open = False  # the broker had no tokens when the client connected
         self.throttle = Throttle(client)
+        self.is_throttled = False  # it has written nothing of the running request, which can be abandoned
         self.established = False  # the client has authenticated, or need not
         self.failed = False  # close after sending the output
 
@@ -97,6 +101,7 @@ class Session:
             return [refuse_new_group_protocol(frames.popleft())]
         api = api_of(frames[0])
         name, began, result = "unknown" if api is None else api.name, time.monotonic(), "closed"
+        work.set(_WORK.get(name, Work.OTHER))
         self._requests.begin(name)
         try:
             replies = await (self._produce(frames) if api is PRODUCE else self._answer(frames.popleft()))
@@ -137,15 +142,26 @@ class Session:
 
     async def _produce(self, frames: deque[bytes]) -> list[tuple[Request, Reply]]:
         self._check_established()
-        batch = produce.Round(self._client)
+        batch = produce.Round(self._client, self._memory)
 
-        def write() -> TooManyRequests | None:
-            if not batch.replies:
-                batch.read(frames)
-            return self.throttle.write(batch)
+        def read() -> TooManyRequests | None:
+            batch.read(frames)
+            return None if batch.largest > LARGE_WRITE_BYTES else self.throttle.write(batch)  # saves a change of thread
 
-        while (limit := await asyncio.to_thread(write)) is not None:
+        limit = None
+        while not batch.replies:
+            try:
+                limit = await asyncio.to_thread(read)
+            except produce.NoMemory:
+                await self._memory.admit_async()
+        if batch.largest > LARGE_WRITE_BYTES:
+            work.set(Work.LARGE_WRITE)
+            limit = await asyncio.to_thread(self.throttle.write, batch)
+        while limit is not None:
+            self.is_throttled = True
             await self.throttle.wait(batch, limit)
+            self.is_throttled = False
+            limit = await asyncio.to_thread(self.throttle.write, batch)
         return batch.replies
 
     def _is_acknowledged(self, request: Request, reply: Reply) -> bool:

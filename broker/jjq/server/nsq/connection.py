@@ -11,8 +11,10 @@ import time
 from collections.abc import Callable
 from typing import cast
 
+from jjq.server.memory import CHECK_S, TOO_SLOW, Hold
 from jjq.server.nsq.protocol import HEARTBEAT, OK
 from jjq.server.nsq.session import Session
+from jjq.server.workers import LARGE_WRITE_BYTES, Work, work
 
 log = logging.getLogger("jjq.server.nsq")
 
@@ -29,7 +31,10 @@ class Connection(asyncio.Protocol):
 
     transport: asyncio.Transport
 
-    def __init__(self, connected: Callable[[Connection], None], tls: ssl.SSLContext | None, buffer_bytes: int) -> None:
+    def __init__(
+        self, connected: Callable[[Connection], None], tls: ssl.SSLContext | None, buffer_bytes: int, memory: Hold
+    ) -> None:
+        self._memory = memory
         self._connected, self._pending_tls, self._buffer_bytes = connected, tls, buffer_bytes
         self._input = bytearray()
         self._changed = asyncio.Event()
@@ -46,7 +51,8 @@ class Connection(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         self._input += data
         self._read_at = time.monotonic()
-        if len(self._input) >= _INPUT_BYTES:
+        self._memory.grow(len(data))
+        if len(self._input) >= _INPUT_BYTES or not self._memory.has_room:
             self.transport.pause_reading()
         self._changed.set()
 
@@ -76,6 +82,8 @@ class Connection(asyncio.Protocol):
                 try:
                     await self._exchange(session)
                 finally:
+                    self._memory.close()
+                    work.set(Work.OTHER)
                     await asyncio.to_thread(session.close)
                 await self._linger()
         except Exception:
@@ -95,26 +103,43 @@ class Connection(asyncio.Protocol):
                 return
             if session.tls and self._pending_tls is not None:
                 await self._start_tls(self._pending_tls)
+            await self._await_memory(session)
             seconds = self._keep_alive(session)
             if seconds <= 0:
                 return
             await self._wait(session, seconds)
 
     async def _step(self, session: Session, data: bytes, deliver: bool) -> bytes:
-        began = time.monotonic()
+        began, writing = time.monotonic(), Work.LARGE_WRITE if self._memory.size > LARGE_WRITE_BYTES else Work.WRITE
+        work.set(writing if session.consumer is None else Work.READ)
         output = await asyncio.get_running_loop().run_in_executor(None, session.step, data, deliver)
-        now = time.monotonic()
-        if (
-            now - began > _QUIET_S
-        ):  # a slow store delays heartbeats, so that time does not count as the client's silence
-            self._read_at = min(now, self._read_at + now - began)
+        self._excuse(began)
         return output
+
+    def _excuse(self, began: float) -> None:
+        """A slow broker delays heartbeats and input, so that time does not count as the client's silence."""
+        if (now := time.monotonic()) - began > _QUIET_S:
+            self._read_at = min(now, self._read_at + now - began)
+            self._memory.restart_clock()
+
+    async def _await_memory(self, session: Session) -> None:
+        """Give back the memory of executed commands, and continue reading once there is room."""
+        memory, began = self._memory, time.monotonic()
+        if (held := session.parser.held_bytes + len(self._input)) < memory.size:
+            memory.settle(held)
+        if memory.is_overdue:
+            log.info("closing an NSQ connection: %s", TOO_SLOW)
+            raise ConnectionAbortedError(TOO_SLOW)
+        if not (self._input or self._ended or self._stopping):
+            await memory.admit_async()
+            self._excuse(began)
+            self.transport.resume_reading()
 
     def _take_input(self) -> bytes:
         data = bytes(self._input)
         self._input.clear()
         self._changed.clear()
-        if len(data) >= _INPUT_BYTES and not self._ended:
+        if self._memory.has_room and not self._ended:
             self.transport.resume_reading()
         return data
 
@@ -149,6 +174,8 @@ class Connection(asyncio.Protocol):
             deadlines.append(self._connected_at + HANDSHAKE_S)
         if session.parser.incomplete is not None or session.parser.unparsed_bytes:
             deadlines.append(self._read_at + _COMMAND_PAUSE_S)
+        if self._memory.is_large:
+            deadlines.append(now + CHECK_S)
         return min(deadlines) - now
 
     async def _wait(self, session: Session, seconds: float) -> None:

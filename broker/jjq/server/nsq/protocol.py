@@ -90,6 +90,7 @@ class Parser:
         self._max_message_bytes, self._max_body_bytes = min(max_message_bytes, max_body_bytes), max_body_bytes
         self._data, self._position = b"", 0
         self._received = bytearray()  # joined to `_data` only when there is enough, which keeps copying linear
+        self._fed = self._body_at = 0  # positions in the whole input
         self._commands = self._parse()
         self.started = False  # the version has arrived
         self.incomplete: Command | None = None  # the command whose body is still arriving
@@ -98,8 +99,14 @@ class Parser:
     def unparsed_bytes(self) -> int:
         return len(self._data) - self._position + len(self._received)
 
+    @property
+    def held_bytes(self) -> int:
+        """The input that has not become a command yet."""
+        return self.unparsed_bytes if self.incomplete is None else self._fed - self._body_at
+
     def feed(self, data: bytes) -> Iterator[Command]:
         """Add input and iterate over the commands that it completes."""
+        self._fed += len(data)
         self._received += data
         while (command := next(self._commands)) is not None:
             yield command
@@ -128,7 +135,7 @@ class Parser:
             self._position = end + 1
             command = _command(self._data[start:end].decode("latin-1").removesuffix("\r"))
             if command.name in ("PUB", "MPUB", "DPUB", "IDENTIFY", "AUTH"):
-                self.incomplete = command
+                self.incomplete, self._body_at = command, self._fed - self.unparsed_bytes
                 command = command._replace(bodies=(yield from self._bodies(command.name)))
                 self.incomplete = None
             yield command

@@ -19,10 +19,10 @@ _ROW_BYTES = 16  # minimum metadata per row
 _MAX_BYTES = 1 << 30  # memory limit per batch, unless the topic allows more
 
 
-def check_batch(batch: pa.RecordBatch, max_record_bytes: int, max_request_bytes: int) -> None:
+def check_batch(batch: pa.RecordBatch, max_record_bytes: int, max_request_bytes: int) -> int:
     """Check that a batch is valid Arrow and within the broker's limits, even with dictionaries and views expanded.
 
-    Sizes are checked last, because computing them follows the batch's offsets.
+    Returns its expanded size. Sizes are checked last, because computing them follows the batch's offsets.
     """
     if batch.num_columns > MAX_COLUMNS + _METADATA_COLUMNS:
         raise InvalidArgument(f"the batch has {batch.num_columns:,} columns; the limit is {MAX_COLUMNS:,}")
@@ -36,6 +36,7 @@ def check_batch(batch: pa.RecordBatch, max_record_bytes: int, max_request_bytes:
             check_limit(f"a value of column {name!r}", _longest(values), max_record_bytes, "max_record_bytes")
     size = max(buffer_bytes(batch), batch.num_rows, sum(map(_plain_bytes, batch.columns)))
     check_limit("the batch", size, max_request_bytes, "max_request_bytes")
+    return size
 
 
 def check_rows(topic: Topic, batch: pa.RecordBatch | pa.Table) -> None:

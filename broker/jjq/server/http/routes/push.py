@@ -185,9 +185,12 @@ async def arrow_body(request: Request) -> pa.Table:
         raise RequestError(
             f"the Content-Type header must be {ARROW}, not {short_repr(request.media_type)}", "unsupported_media_type"
         )
-    data = await request.body()
+    data, settings = await request.body(), request.state.settings
     try:
-        rows = await request.run(_arrow_table, data, request.state.settings)
+        unpacked = await request.run(_unpacked_bytes, data, settings.max_request_bytes)
+        await request.use_memory(max(0, unpacked - len(data)))
+        rows, expanded = await request.run(_arrow_table, data, settings)
+        await request.use_memory(max(0, expanded - unpacked))
     except JjqError:
         raise
     except (pa.ArrowException, OSError, ValueError) as error:
@@ -216,18 +219,22 @@ async def _push_arrow(request: Request) -> dict[str, Any]:
     return pushed(await request.run(request.state.push, given["topic"], push))
 
 
-def _arrow_table(data: bytes, settings: ServerSettings) -> pa.Table:
-    """Decode an untrusted Arrow stream, checking its size before decompression and its offsets afterwards."""
-    size, limit = 0, settings.max_request_bytes
+def _unpacked_bytes(data: bytes, limit: int) -> int:
+    """Check the size of an untrusted Arrow stream without decompressing it."""
+    size = 0
     for message in pa.ipc.MessageReader.open_stream(data):
         size += flatbuffers.unpacked_bytes(message.metadata.to_pybytes(), memoryview(message.body or b""))
         if size > limit:
             raise RequestError(f"the decompressed body exceeds the limit of {limit:,} bytes", "request_too_large")
+    return size
+
+
+def _arrow_table(data: bytes, settings: ServerSettings) -> tuple[pa.Table, int]:
+    """Decode and validate an untrusted Arrow stream. Returns its size with dictionaries and views expanded, too."""
     with pa.ipc.open_stream(data) as reader:
         found = reader.read_all()
-    for batch in found.to_batches():
-        check_batch(batch, settings.max_record_bytes, limit)
-    return found
+    limits = settings.max_record_bytes, settings.max_request_bytes
+    return found, sum(check_batch(batch, *limits) for batch in found.to_batches())
 
 
 def pushed(positions: Sequence[Position]) -> dict[str, Any]:

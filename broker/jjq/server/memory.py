@@ -1,0 +1,155 @@
+"""The broker's memory budget for the requests that it is receiving or executing, on all ports.
+
+A request is charged for its bytes as they arrive or are decompressed, never for a size that it only announces. While
+the budget is exceeded, large requests pause, and their connections are not read. One at a time may *overdraw* until it
+ends, so incomplete requests that fill the budget cannot wait for each other.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import threading
+import time
+from collections.abc import Callable
+from typing import Self
+
+SMALL_BYTES = 64 << 10  # such a request never waits, so heartbeats and acknowledgements always pass
+# While requests wait, a client that holds memory must keep to this rate, and may fall this far behind it.
+_MIN_BYTES_PER_S = 1 << 20
+_SLACK_S = 5.0
+CHECK_S = 1.0  # how often the owner of a large hold checks `is_overdue`
+TOO_SLOW = "the request arrived too slowly while others were waiting for request_memory_bytes"
+
+
+class RequestMemory:
+    """Thread-safe."""
+
+    def __init__(self, limit: int) -> None:
+        self.limit, self.used = limit, 0
+        self._shortage: tuple[float, float | None] = 0.0, None  # the seconds of earlier ones, and this one's start
+        self._mutex = threading.Lock()
+        self._waiting: dict[Hold, Callable[[], object]] = {}  # oldest first; empty unless `_overdrawing` is set
+        self._overdrawing: Hold | None = None
+
+    @property
+    def waiting(self) -> int:
+        return len(self._waiting)
+
+    def shortage_s(self) -> float:
+        """A clock that runs only while some request waits. Slow clients do no harm at other times."""
+        earlier, since = self._shortage
+        return earlier if since is None else earlier + time.monotonic() - since
+
+    def hold(self) -> Hold:
+        return Hold(self)
+
+    def _charge(self, hold: Hold, size: int) -> None:
+        with self._mutex:
+            hold.size += size
+            self.used += size
+
+    def _admit(self, hold: Hold, wake: Callable[[], object] | None = None) -> bool:
+        """Whether the hold may continue. If not, `wake` is called once it may."""
+        with self._mutex:
+            if hold.has_room:
+                return True
+            if self._overdrawing in (None, hold):
+                self._overdrawing = hold
+                return True
+            if wake is not None:
+                self._waiting[hold] = wake
+                self._shortage = self.shortage_s(), time.monotonic()
+            return False
+
+    def _settle(self, hold: Hold, size: int) -> None:
+        with self._mutex:
+            self.used += size - hold.size
+            hold.size = size
+            if self._overdrawing is hold:
+                self._overdrawing = None
+            if not self._waiting:
+                return
+            self._waiting.pop(hold, None)
+            admitted = list(self._waiting) if self.used <= self.limit else []
+            if self._waiting and not admitted and self._overdrawing is None:
+                self._overdrawing = next(iter(self._waiting))
+                admitted.append(self._overdrawing)
+            wakes = [self._waiting.pop(each) for each in admitted]
+            if not self._waiting:
+                self._shortage = self.shortage_s(), None
+        for wake in wakes:
+            wake()
+
+
+class Hold:
+    """The share of one connection or request. As a context manager, it is closed at the end.
+
+    Its owner calls `grow` for new bytes, and asks for admission before it reads or expands any more.
+    """
+
+    def __init__(self, memory: RequestMemory) -> None:
+        self._memory, self.size, self._closed = memory, 0, False
+        self.restart_clock()
+
+    @property
+    def is_large(self) -> bool:
+        return self.size > SMALL_BYTES
+
+    @property
+    def has_room(self) -> bool:
+        """Whether it may grow without overdrawing, as reading ahead must."""
+        return self.size <= SMALL_BYTES or self._memory.used <= self._memory.limit
+
+    @property
+    def is_overdue(self) -> bool:
+        """Whether others have waited too long for this client. Only meaningful while the broker waits for it."""
+        return self.is_large and self._memory.shortage_s() > self._due
+
+    def restart_clock(self) -> None:
+        """The time so far was not the client's."""
+        self._due = self._memory.shortage_s() + _SLACK_S
+
+    def grow(self, size: int) -> None:
+        latest = self._memory.shortage_s() + _SLACK_S
+        self._due = min(self._due + size / _MIN_BYTES_PER_S, latest) if self.is_large else latest
+        if not self._closed:
+            self._memory._charge(self, size)
+
+    def settle(self, size: int = 0) -> None:
+        """A request has ended. Keep `size` bytes for those that follow it, and let another request overdraw."""
+        self._memory._settle(self, size)
+        self.restart_clock()
+
+    def try_admit(self) -> bool:
+        """Whether it may continue without waiting."""
+        return self.has_room or self._memory._admit(self)
+
+    def admit(self) -> None:
+        """Block until it may continue. Never call this in a thread pool, which the admitted requests need."""
+        if not self.has_room and not self._memory._admit(self, (admitted := threading.Event()).set):
+            admitted.wait()
+
+    async def admit_async(self) -> None:
+        """Wait until it may continue. After a cancellation, call `settle` or `close`."""
+        if self.has_room:
+            return
+        loop, admitted = asyncio.get_running_loop(), asyncio.Event()
+
+        def wake() -> None:
+            with contextlib.suppress(RuntimeError):  # the loop is closed
+                loop.call_soon_threadsafe(admitted.set)
+
+        if not self._memory._admit(self, wake):
+            await admitted.wait()
+            self.restart_clock()
+
+    def close(self) -> None:
+        self._closed = True
+        self.settle()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()

@@ -1,0 +1,41 @@
+"""The threads in which a protocol server calls the store. Each kind of call has its own, so none can starve another."""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextvars import ContextVar
+from typing import Any, TypeVar
+
+Result = TypeVar("Result")
+
+LARGE_WRITE_BYTES = 128 << 10  # a shared store may upload such a batch, once it is encoded
+
+
+class Work(enum.Enum):
+    """Reads and large writes can wait for object storage for a minute."""
+
+    READ = enum.auto()
+    WRITE = enum.auto()
+    LARGE_WRITE = enum.auto()
+    OTHER = enum.auto()
+
+
+# Set at the start of each request. The tasks that it creates inherit the value.
+work: ContextVar[Work] = ContextVar("work", default=Work.OTHER)
+
+
+class Workers(ThreadPoolExecutor):
+    """An event loop's default executor, with up to `count` threads for each value of `work`."""
+
+    def __init__(self, count: int, name: str) -> None:
+        super().__init__(count, name)
+        self._pools = {each: ThreadPoolExecutor(count, name) for each in Work}
+
+    def submit(self, call: Callable[..., Result], /, *arguments: Any, **named: Any) -> Future[Result]:
+        return self._pools[work.get()].submit(call, *arguments, **named)
+
+    def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
+        for pool in self._pools.values():
+            pool.shutdown(wait, cancel_futures=cancel_futures)

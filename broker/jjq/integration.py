@@ -10,7 +10,7 @@ import os
 from jjq.api.latest import check_history, check_placement, read_before, read_latest, warn_of_ordinary_marker
 from jjq.base.backoff import Backoff
 from jjq.base.checks import counted, reject_tilde, short_repr, unique
-from jjq.base.clock import host, parse_instant, to_us
+from jjq.base.clock import format_duration, host, parse_instant, to_us
 from jjq.base.suggestions import did_you_mean
 from jjq.base.urls import is_connection_string, is_database_url, without_password
 from jjq.catalog.writers import run_with_call
@@ -51,6 +51,7 @@ __all__ = [
     "describe_unknown_columns",
     "did_you_mean",
     "file_identity",
+    "format_duration",
     "holds",
     "host",
     "is_connection_string",

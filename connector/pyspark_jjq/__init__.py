@@ -4,7 +4,8 @@ Spark imports every installed `pyspark_*` module when it first looks up any data
 it. Heavy imports (jjq, pyarrow) are therefore deferred until a topic is read or written.
 """
 
+from pyspark_jjq.catalog.registration import register_catalog
 from pyspark_jjq.foreach_batch import write_batches
 from pyspark_jjq.source import DefaultSource
 
-__all__ = ["DefaultSource", "write_batches"]
+__all__ = ["DefaultSource", "register_catalog", "write_batches"]

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 from pyspark.sql.datasource import DataSource
 
+from pyspark_jjq.catalog import REQUEST_OPTION
 from pyspark_jjq.errors import message_first
 
 if TYPE_CHECKING:
@@ -32,6 +33,7 @@ class DefaultSource(DataSource):
 
     _warned = False  # whether ignored options were logged; pickled copies inherit this
     _inferred = False  # whether Spark asked for the schema, which it does unless the user or a table supplies one
+    _scan: DataSourceReader | None = None  # the read that the catalog asked for
 
     @classmethod
     def name(cls) -> str:
@@ -43,6 +45,8 @@ class DefaultSource(DataSource):
         from pyspark_jjq.stores import open_topics
         from pyspark_jjq.tables import defined, is_definition, with_options
 
+        if REQUEST_OPTION in self.options:
+            return self._answer_catalog()
         table = defined(self.options) if is_definition(self.options) else None
         options = self._parsed(self.options if table is None else table)
         schema = spark_schema(open_topics(options.path, options.selection), options)
@@ -57,6 +61,8 @@ class DefaultSource(DataSource):
         from pyspark_jjq.stores import open_topics
         from pyspark_jjq.tables import to_read, warn_about_read
 
+        if self._scan is not None:
+            return self._scan
         options = self._parsed(to_read(self.options, schema))
         warn_about_read(self.options, schema)
         rows = Rows.of(open_topics(options.path, options.selection), schema, options)
@@ -100,13 +106,28 @@ class DefaultSource(DataSource):
     def writer(self, schema: StructType, overwrite: bool) -> DataSourceWriter:
         from pyspark_jjq.write.writer import BatchWriter
 
-        return BatchWriter(self.options, schema, overwrite)
+        return BatchWriter(self._sink_options(), schema, overwrite)
 
     @message_first()
     def streamWriter(self, schema: StructType, overwrite: bool) -> DataSourceStreamWriter:
         from pyspark_jjq.write.writer import StreamWriter
 
-        return StreamWriter(self.options, schema, overwrite)
+        return StreamWriter(self._sink_options(), schema, overwrite)
+
+    def _answer_catalog(self) -> StructType:
+        """Answer a request of the catalog's adapter. For a read, this source then stands for that read."""
+        from pyspark_jjq.catalog.requests import answer
+
+        given = answer(self.options[REQUEST_OPTION])
+        self._scan, self.options, self._inferred = given.reader, dict(given.options or {}), True
+        return given.as_schema()
+
+    def _sink_options(self) -> Mapping[str, str]:
+        if REQUEST_OPTION not in self.options:
+            return self.options
+        from pyspark_jjq.catalog.requests import sink_options
+
+        return sink_options(self.options[REQUEST_OPTION])
 
     def _parsed(self, given: Mapping[str, str]) -> SourceOptions:
         from pyspark_jjq.options.parse import parse_source, warn_ignored

@@ -13,3 +13,11 @@ def test_types_filters_and_streams(version: str) -> None:
     output = python("-m", "pytest", *options, "tests/spark/test_every_version.py", path=(pyspark(version),))
     assert f"Spark {version}" in output
     assert " passed" in output
+
+
+@pytest.mark.parametrize("version", ["4.0.0", "4.1.0", "4.2.0"])
+def test_catalog(version: str) -> None:
+    options = ["-qs", "--all", "--tb=short", "-Wignore", "--noconftest", "-p", "tests.compat.spark_plugin"]
+    output = python("-m", "pytest", *options, "tests/spark/test_catalog.py", path=(pyspark(version),))
+    assert f"Spark {version}" in output
+    assert " passed" in output

@@ -63,7 +63,7 @@ SECTIONS: dict[str, list[click.Command]] = {
         diagnostics.bench,
     ],
     "Broker": [serve.serve, tokens.group, cluster.group],
-    "Spark": [jobs.job, jobs.demo],
+    "Spark": [jobs.job, jobs.demo, jobs.spark_jar],
     "Shell": [completion],
 }
 

@@ -1,0 +1,86 @@
+"""The topic that CREATE TABLE, saveAsTable or toTable asks for."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Collection, Mapping
+from typing import Any
+
+from pyspark.sql.types import ArrayType, CharType, DataType, MapType, StringType, StructField, StructType, VarcharType
+
+from jjq import InvalidArgument
+from jjq.integration import DELETED
+from pyspark_jjq.catalog.properties import INHERITED_KEY, setting_name, settings_of
+from pyspark_jjq.schemas import topic_schema
+from pyspark_jjq.write.columns import check_names
+
+_PROVIDERS = ("jjq", "parquet")  # saveAsTable and toTable name Spark's default format unless they are given one
+_FROM_SPARK = ("provider", "owner", "table_type")
+_CLAUSES = {
+    "location": "LOCATION or path, because the catalog names the store",
+    "external": "EXTERNAL, because every topic of the store is already a table",
+    "comment": "the table's COMMENT, because topics have none; columns may have comments",
+    "collation": "DEFAULT COLLATION; use COLLATE on the columns",
+}
+
+
+def topic_arguments(
+    schema: StructType, properties: Mapping[str, str], options: Mapping[str, str], *, partitioned: bool, changes: bool
+) -> dict[str, Any]:
+    """Return the arguments of `create_topic`. `options` are those of the write that follows. Raises InvalidArgument."""
+    if partitioned:
+        raise InvalidArgument(
+            "a topic is not partitioned or clustered by column values; use TBLPROPERTIES (partitions 4, key 'id') instead"
+        )
+    if not schema.fields:
+        raise InvalidArgument("a new table needs a column list or AS SELECT; an existing topic is already a table")
+    options = {name.lower(): value for name, value in options.items()}
+    given = _own_properties(properties) | {name: value for name, value in options.items() if setting_name(name)}
+    settings = settings_of(given)
+    if changes and DELETED in schema.names and "key" not in settings:
+        settings = _inherited(schema) | settings
+    not_stored = {options.get("deletecolumn", "").lower()}
+    if "timestampcolumn" in options:
+        settings["timestamps"] = "producer"
+        not_stored |= {options["timestampcolumn"].lower()} & {"_timestamp"}
+    key = [name.lower() for name in settings.get("key", ())]
+    columns = StructType([_column(each, key) for each in schema if each.name.lower() not in not_stored])
+    check_names(columns.names)
+    return {"schema": topic_schema(columns), **settings}
+
+
+def _own_properties(properties: Mapping[str, str]) -> dict[str, str]:
+    """Return TBLPROPERTIES and OPTIONS, after checking the other clauses, which Spark also passes as properties."""
+    if (provider := properties.get("provider", "jjq")).lower() not in _PROVIDERS:
+        raise InvalidArgument(f'the catalog stores tables as topics, not as {provider}; use USING jjq or format("jjq")')
+    for name, clause in _CLAUSES.items():
+        if name in properties:
+            raise InvalidArgument(f"remove {clause}")
+    return {name.removeprefix("option."): value for name, value in properties.items() if name not in _FROM_SPARK}
+
+
+def _inherited(schema: StructType) -> dict[str, Any]:
+    """Return the settings of the keyed topic that the column `_deleted` was read from."""
+    settings = settings_of(json.loads(schema[DELETED].metadata.get(INHERITED_KEY, "{}")))
+    if "key" not in settings or not set(settings["key"]) <= set(schema.names):
+        raise InvalidArgument(
+            f"the deletes in column {DELETED} need a key; first run CREATE TABLE … TBLPROPERTIES (key 'id')"
+        )
+    return settings
+
+
+def _column(field: StructField, key: Collection[str]) -> StructField:
+    if _forbids_nulls(field.dataType) or not (field.nullable or field.name.lower() in key):
+        raise InvalidArgument(f"column {field.name!r} has NOT NULL, which a topic enforces only for its key; remove it")
+    if isinstance(field.dataType, CharType | VarcharType):  # Spark enforces the length that this metadata declares
+        declared = {"__CHAR_VARCHAR_TYPE_STRING": field.dataType.simpleString()}
+        return StructField(field.name, StringType(), metadata=field.metadata | declared)
+    return field
+
+
+def _forbids_nulls(kind: DataType) -> bool:
+    if isinstance(kind, StructType):
+        return any(not each.nullable or _forbids_nulls(each.dataType) for each in kind)
+    if isinstance(kind, MapType):
+        return _forbids_nulls(kind.valueType)
+    return isinstance(kind, ArrayType) and _forbids_nulls(kind.elementType)

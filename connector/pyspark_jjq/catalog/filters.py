@@ -1,0 +1,105 @@
+"""Translation of the filters that the adapter passes on to the predicates of the option `where`.
+
+Spark checks every filter again, so a part that jjq cannot evaluate exactly counts as true. A filter is a tree of
+`{"name", "children"}`, `{"column"}` and `{"type", "value"}`. Values are text; strings and binary values are Base64.
+"""
+
+from __future__ import annotations
+
+import base64
+import json
+from collections.abc import Iterable, Mapping, Sequence
+from decimal import Decimal
+from typing import Any
+
+import pyarrow as pa
+
+from pyspark_jjq.read.where.columns import Fields, comparable, resolve
+from pyspark_jjq.read.where.predicates import NEVER, Column, Compare, IsNull, Junction, Matches, OneOf, Predicate
+
+Node = Mapping[str, Any]
+
+ALWAYS: Predicate = Junction(True)
+# Each comparison's Arrow function, and that of its negation.
+_ORDERINGS = {
+    "<": ("less", "greater_equal"),
+    "<=": ("less_equal", "greater"),
+    ">": ("greater", "less_equal"),
+    ">=": ("greater_equal", "less"),
+}
+_MATCHES = {"STARTS_WITH": "starts_with", "ENDS_WITH": "ends_with", "CONTAINS": "match_substring"}
+
+
+def translate(filters: Sequence[Node], fields: Fields) -> Predicate:
+    """Return a predicate that is true at least wherever all the filters are."""
+    return all_of(_predicate(each, False, fields) for each in filters)
+
+
+def all_of(predicates: Iterable[Predicate]) -> Predicate:
+    """Return a flat conjunction, without the IS NOT NULL that Spark adds for each compared column."""
+    parts = [
+        part for each in predicates for part in (each.parts if isinstance(each, Junction) and each.every else [each])
+    ]
+    implied = [IsNull(each.column, True) for each in parts if isinstance(each, Compare | OneOf | Matches)]
+    parts = [each for each in parts if each not in implied]
+    return parts[0] if len(parts) == 1 else Junction(True, tuple(parts))
+
+
+def _predicate(node: Node, negated: bool, fields: Fields) -> Predicate:
+    name, children = node.get("name", ""), node.get("children", ())
+    if name == "NOT":
+        return _predicate(children[0], not negated, fields)
+    if name in ("AND", "OR"):
+        parts = tuple(_predicate(each, negated, fields) for each in children)
+        if (name == "AND") != negated:
+            return all_of(parts)
+        return ALWAYS if ALWAYS in parts else Junction(False, parts)
+    if not children or "column" not in children[0]:
+        return ALWAYS
+    try:
+        return _comparison(name, children[0]["column"], children[1:], negated, fields)
+    except (ValueError, OverflowError, pa.ArrowException):
+        return ALWAYS
+
+
+def _comparison(name: str, path: Sequence[str], literals: Sequence[Node], negated: bool, fields: Fields) -> Predicate:
+    nested, field = resolve(path, fields)
+    if name in ("IS_NULL", "IS_NOT_NULL"):
+        return IsNull(nested, negated ^ (name == "IS_NOT_NULL"))
+    if name not in ("=", "<>", "<=>", "IN", *_ORDERINGS, *_MATCHES):
+        return ALWAYS
+    if any(json.loads(each.get("type", "null")) != field.dataType.jsonValue() for each in literals):
+        return ALWAYS  # an operand is not a literal of the column's own type
+    column = comparable(path, fields)
+    constants = tuple(_constant(each["value"], column) for each in literals if each["value"] is not None)
+    if name == "<=>" and not constants:
+        return IsNull(nested, negated)
+    negated ^= name == "<>"
+    if not literals:
+        return ALWAYS  # the result of an empty IN depends on the session's settings
+    if not constants or (negated and len(constants) < len(literals)):
+        return NEVER  # neither a comparison with null nor its negation is true
+    if name in _ORDERINGS:
+        return Compare(column, _ORDERINGS[name][negated], constants[0])
+    if name in _MATCHES:
+        return Matches(column, _MATCHES[name], constants[0], negated)
+    equal = OneOf(column, constants, negated)
+    return Junction(False, (equal, IsNull(column))) if name == "<=>" and negated else equal
+
+
+def _constant(text: str, column: Column) -> Any:
+    """Return a value in the form of the column's statistics. Raises ValueError or OverflowError if it has none."""
+    kind = column.type
+    if pa.types.is_string(kind):
+        return base64.b64decode(text).decode().encode()  # Spark's strings need not be valid UTF-8
+    if pa.types.is_binary(kind):
+        return base64.b64decode(text)
+    if pa.types.is_boolean(kind):
+        return text == "true"
+    if pa.types.is_floating(kind):
+        return float(text)
+    if pa.types.is_decimal(kind):
+        return pa.scalar(Decimal(text), kind).as_py()
+    if pa.types.is_integer(kind) or pa.types.is_date32(kind) or (pa.types.is_timestamp(kind) and kind.unit == "us"):
+        return pa.scalar(int(text), kind).as_py()
+    raise ValueError(f"{kind} is not compared")

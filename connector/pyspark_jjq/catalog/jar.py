@@ -1,0 +1,87 @@
+"""Compilation of the catalog's Java adapter with Janino, which comes with Spark, so that users need no JDK."""
+
+from __future__ import annotations
+
+import atexit
+import hashlib
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+import zipfile
+from importlib import resources
+from pathlib import Path
+
+import pyspark
+from pyspark.find_spark_home import _find_spark_home
+
+from jjq import JjqError
+
+# Calls of static interface methods need the class files of Java 8.
+_JANINO = (
+    "-XX:TieredStopAtLevel=1",
+    "-Dorg.codehaus.janino.UnitCompiler.defaultTargetVersion=8",
+    "org.codehaus.commons.compiler.samples.CompilerDemo",
+)
+
+
+def sources() -> dict[str, bytes]:
+    """The Java files by name. The package may be inside a zip file."""
+    return {each.name: each.read_bytes() for each in (resources.files("pyspark_jjq.catalog") / "java").iterdir()}
+
+
+def write_jar(target: Path, java_home: str | None = None, class_path: str | None = None) -> None:
+    """Compile the adapter and replace `target` atomically. The defaults are the Java and Spark that pyspark starts."""
+    java_home = java_home or os.environ.get("JAVA_HOME")
+    java = os.path.join(java_home, "bin", "java") if java_home else "java"
+    class_path = class_path or os.pathsep.join(map(str, sorted(Path(_find_spark_home(), "jars").glob("*.jar"))))
+    with tempfile.TemporaryDirectory(prefix=".jjq-", dir=target.parent) as scratch:
+        files, classes, jar = sources(), Path(scratch, "classes"), Path(scratch, "new.jar")
+        for name, text in files.items():
+            Path(scratch, name).write_bytes(text)
+        command = [java, "-cp", class_path, *_JANINO, "-classpath", class_path, "-d", str(classes)]
+        command += [str(Path(scratch, name)) for name in files]
+        try:
+            done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
+        except OSError as error:
+            raise JjqError(f"cannot run {java}: {error.strerror}; install Java 17 or later, or set JAVA_HOME") from None
+        if done.returncode:
+            raise JjqError(f"cannot compile the catalog for Spark {pyspark.__version__}: {done.stdout}{done.stderr}")
+        with zipfile.ZipFile(jar, "w", zipfile.ZIP_DEFLATED) as archive:
+            for each in sorted(classes.rglob("*.class")):
+                archive.write(each, each.relative_to(classes))
+        jar.replace(target)
+
+
+def cached_jar(spark_version: str, java_home: str | None = None, class_path: str | None = None) -> Path:
+    """Return the jar for these sources and this Spark, compiling it on first use."""
+    digest = hashlib.sha256(repr((spark_version, sorted(sources().items()))).encode()).hexdigest()
+    jar = _private_directory() / f"jjq-catalog-{digest[:16]}.jar"
+    if not zipfile.is_zipfile(jar):
+        write_jar(jar, java_home, class_path)
+    return jar
+
+
+def _private_directory() -> Path:
+    """The user's cache, or a temporary directory if that is read-only or if others could put code into it."""
+    try:
+        cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "jjq", "catalog").absolute()
+        cache.mkdir(0o700, parents=True, exist_ok=True)
+        found = cache.stat()
+        if found.st_uid == os.getuid() and not found.st_mode & 0o022 and os.access(cache, os.W_OK):
+            return cache
+    except (OSError, RuntimeError):  # the user may have no home directory
+        pass
+    temporary = tempfile.mkdtemp(prefix="jjq-catalog-")
+    atexit.register(shutil.rmtree, temporary, ignore_errors=True)
+    return Path(temporary)
+
+
+if __name__ == "__main__":  # run by `jjq spark-jar FILE`
+    try:
+        write_jar(Path(sys.argv[1]))
+    except JjqError as failure:
+        sys.exit(f"jjq: {failure.message}")
+    except OSError as failure:
+        sys.exit(f"jjq: cannot write {sys.argv[1]}: {failure.strerror}")

@@ -1,0 +1,78 @@
+package jjq.spark;
+
+import com.fasterxml.jackson.databind.JsonNode;
+import com.fasterxml.jackson.databind.ObjectMapper;
+import com.fasterxml.jackson.databind.node.ObjectNode;
+import java.io.IOException;
+import java.util.Collections;
+import org.apache.spark.sql.connector.catalog.SupportsRead;
+import org.apache.spark.sql.connector.catalog.SupportsWrite;
+import org.apache.spark.sql.connector.catalog.Table;
+import org.apache.spark.sql.connector.catalog.TableProvider;
+import org.apache.spark.sql.connector.expressions.Transform;
+import org.apache.spark.sql.connector.read.Scan;
+import org.apache.spark.sql.connector.write.LogicalWriteInfo;
+import org.apache.spark.sql.connector.write.WriteBuilder;
+import org.apache.spark.sql.types.DataType;
+import org.apache.spark.sql.types.StructType;
+import org.apache.spark.sql.util.CaseInsensitiveStringMap;
+
+/**
+ * One request to the Python data source, which requests.py answers. The request is an option, and the answer comes
+ * back in place of an inferred schema. Spark caches a source's plan, so every call has a new source.
+ */
+final class Call {
+  static final ObjectMapper JSON = new ObjectMapper();
+
+  private final TableProvider source = newSource();
+  private final CaseInsensitiveStringMap options;
+
+  Call(String operation, ObjectNode arguments) {
+    ObjectNode request = JSON.createObjectNode().put("operation", operation);
+    request.setAll(arguments);
+    options = new CaseInsensitiveStringMap(Collections.singletonMap("jjq.catalog", request.toString()));
+  }
+
+  /** Spark has no public way to create a Python data source. */
+  private static TableProvider newSource() {
+    try {
+      Class<?> type = Class.forName("org.apache.spark.sql.execution.datasources.v2.python.PythonDataSourceV2");
+      Object source = type.getConstructor().newInstance();
+      type.getMethod("setShortName", String.class).invoke(source, "jjq");
+      return (TableProvider) source;
+    } catch (ReflectiveOperationException error) {
+      throw new IllegalStateException("jjq's catalog does not work on this Spark; use format(\"jjq\")", error);
+    }
+  }
+
+  static StructType schema(JsonNode json) {
+    return (StructType) DataType.fromJson(json.toString());
+  }
+
+  /** Python's errors arrive as Spark's AnalysisException. */
+  JsonNode answer() {
+    try {
+      return JSON.readTree(source.inferSchema(options).fields()[0].metadata().getString("answer"));
+    } catch (IOException error) {
+      throw new IllegalStateException(error);
+    }
+  }
+
+  /** The read that the answer has prepared. */
+  Scan scan(StructType schema) {
+    return ((SupportsRead) table(schema)).newScanBuilder(options).build();
+  }
+
+  WriteBuilder write(final LogicalWriteInfo given) {
+    final CaseInsensitiveStringMap request = options;
+    return ((SupportsWrite) table(given.schema())).newWriteBuilder(new LogicalWriteInfo() {
+      @Override public CaseInsensitiveStringMap options() { return request; }
+      @Override public String queryId() { return given.queryId(); }
+      @Override public StructType schema() { return given.schema(); }
+    });
+  }
+
+  private Table table(StructType schema) {
+    return source.getTable(schema, new Transform[0], options);
+  }
+}

@@ -1,0 +1,209 @@
+package jjq.spark;
+
+import com.fasterxml.jackson.databind.JsonNode;
+import com.fasterxml.jackson.databind.node.ObjectNode;
+import java.util.HashMap;
+import java.util.Map;
+import java.util.Set;
+import org.apache.spark.sql.AnalysisException;
+import org.apache.spark.sql.catalyst.analysis.NoSuchNamespaceException;
+import org.apache.spark.sql.catalyst.analysis.NoSuchTableException;
+import org.apache.spark.sql.catalyst.analysis.TableAlreadyExistsException;
+import org.apache.spark.sql.connector.catalog.Identifier;
+import org.apache.spark.sql.connector.catalog.NamespaceChange;
+import org.apache.spark.sql.connector.catalog.StagedTable;
+import org.apache.spark.sql.connector.catalog.StagingTableCatalog;
+import org.apache.spark.sql.connector.catalog.SupportsNamespaces;
+import org.apache.spark.sql.connector.catalog.Table;
+import org.apache.spark.sql.connector.catalog.TableChange;
+import org.apache.spark.sql.connector.catalog.TableWritePrivilege;
+import org.apache.spark.sql.connector.expressions.Transform;
+import org.apache.spark.sql.types.StructType;
+import org.apache.spark.sql.util.CaseInsensitiveStringMap;
+import scala.util.Failure;
+
+/**
+ * A store's topics as Spark tables. These classes only pass Spark's calls on to Python, which has all the rules.
+ *
+ * <p>Janino compiles them, so they use no lambdas, and cast the results of generic methods.
+ */
+@SuppressWarnings("deprecation") // the overloads with a StructType are the ones that every Spark 4 falls back to
+public final class Catalog implements StagingTableCatalog, SupportsNamespaces {
+  private volatile String name;
+  private volatile CaseInsensitiveStringMap store;
+
+  /** register_catalog calls this again to change the store. Tables that are already loaded keep theirs. */
+  @Override
+  public void initialize(String name, CaseInsensitiveStringMap options) {
+    this.name = name;
+    this.store = options;
+  }
+
+  @Override
+  public String name() {
+    return name;
+  }
+
+  @Override
+  public String[] defaultNamespace() {
+    return new String[] {"default"};
+  }
+
+  @Override
+  public Identifier[] listTables(String[] namespace) throws NoSuchNamespaceException {
+    String[] names = names("tables", namespace);
+    Identifier[] found = new Identifier[names.length];
+    for (int i = 0; i < names.length; i++) {
+      found[i] = Identifier.of(namespace, names[i]);
+    }
+    return found;
+  }
+
+  @Override
+  public boolean tableExists(Identifier id) {
+    return !new Call("load", about(id)).answer().isNull();
+  }
+
+  @Override
+  public Table loadTable(Identifier id) throws NoSuchTableException {
+    return loadToRead(id, about(id));
+  }
+
+  @Override
+  public Table loadTable(Identifier id, long timestamp) throws NoSuchTableException {
+    return loadToRead(id, about(id).put("timestamp", timestamp));
+  }
+
+  @Override
+  public Table loadTable(Identifier id, Set<TableWritePrivilege> privileges) throws NoSuchTableException {
+    return load(id, about(id));
+  }
+
+  @Override
+  public Table loadTable(Identifier id, String version) {
+    throw refuse("version");
+  }
+
+  @Override
+  public Table createTable(Identifier id, StructType schema, Transform[] partitioning, Map<String, String> properties)
+      throws TableAlreadyExistsException {
+    return new NewTable(id, about(id), schema, partitioning, properties).create(CaseInsensitiveStringMap.empty());
+  }
+
+  @Override
+  public StagedTable stageCreate(
+      Identifier id, StructType schema, Transform[] partitioning, Map<String, String> properties) {
+    return new NewTable(id, about(id), schema, partitioning, properties);
+  }
+
+  /** Without staging, Spark would replace a table by dropping it first. */
+  @Override
+  public StagedTable stageReplace(
+      Identifier id, StructType schema, Transform[] partitioning, Map<String, String> properties) {
+    throw refuse("replace");
+  }
+
+  @Override
+  public StagedTable stageCreateOrReplace(
+      Identifier id, StructType schema, Transform[] partitioning, Map<String, String> properties) {
+    throw refuse("replace");
+  }
+
+  @Override
+  public Table alterTable(Identifier id, TableChange... changes) {
+    throw refuse("alter");
+  }
+
+  @Override
+  public void renameTable(Identifier from, Identifier to) {
+    throw refuse("rename");
+  }
+
+  @Override
+  public boolean dropTable(Identifier id) {
+    return new Call("drop", about(id)).answer().get("dropped").asBoolean();
+  }
+
+  @Override
+  public String[][] listNamespaces() throws NoSuchNamespaceException {
+    return listNamespaces(new String[0]);
+  }
+
+  @Override
+  public String[][] listNamespaces(String[] parent) throws NoSuchNamespaceException {
+    String[] names = names("namespaces", parent);
+    String[][] found = new String[names.length][];
+    for (int i = 0; i < names.length; i++) {
+      found[i] = new String[] {names[i]};
+    }
+    return found;
+  }
+
+  @Override
+  public Map<String, String> loadNamespaceMetadata(String[] namespace) throws NoSuchNamespaceException {
+    listNamespaces(namespace);
+    return new HashMap<String, String>();
+  }
+
+  @Override
+  public void createNamespace(String[] namespace, Map<String, String> metadata) {
+    throw refuse("namespace");
+  }
+
+  @Override
+  public void alterNamespace(String[] namespace, NamespaceChange... changes) {
+    throw refuse("namespace");
+  }
+
+  @Override
+  public boolean dropNamespace(String[] namespace, boolean cascade) {
+    throw refuse("namespace");
+  }
+
+  private ObjectNode within(String[] namespace) {
+    ObjectNode arguments = Call.JSON.createObjectNode().put("catalog", name);
+    return arguments.putPOJO("store", store.asCaseSensitiveMap()).putPOJO("namespace", namespace);
+  }
+
+  private ObjectNode about(Identifier id) {
+    return within(id.namespace()).put("name", id.name());
+  }
+
+  private Table load(Identifier id, ObjectNode arguments) throws NoSuchTableException {
+    JsonNode answer = new Call("load", arguments).answer();
+    if (answer.isNull()) {
+      throw new NoSuchTableException(id);
+    }
+    return new TopicTable(arguments.get("store"), answer);
+  }
+
+  /**
+   * After a NoSuchTableException, Spark takes jjq.NAME for a file in the format jjq, and reports that it cannot query
+   * such files. The same error in its parent class reaches the user.
+   */
+  private Table loadToRead(Identifier id, ObjectNode arguments) throws NoSuchTableException {
+    try {
+      return load(id, arguments);
+    } catch (NoSuchTableException missing) {
+      if (name.equalsIgnoreCase("jjq") && id.namespace().length == 0) {
+        // Scala throws the checked exception that this method cannot declare.
+        new Failure<Object>(new AnalysisException(missing.getCondition(), missing.messageParameters())).get();
+      }
+      throw missing;
+    }
+  }
+
+  private String[] names(String operation, String[] namespace) throws NoSuchNamespaceException {
+    JsonNode answer = new Call(operation, within(namespace)).answer();
+    if (answer.isNull()) {
+      throw new NoSuchNamespaceException(namespace);
+    }
+    return (String[]) (Object) Call.JSON.convertValue(answer, String[].class);
+  }
+
+  /** Python raises the error, with its advice. */
+  private static RuntimeException refuse(String statement) {
+    new Call("refuse", Call.JSON.createObjectNode().put("statement", statement)).answer();
+    return new UnsupportedOperationException(statement);
+  }
+}

@@ -1,0 +1,41 @@
+package jjq.spark;
+
+import com.fasterxml.jackson.databind.JsonNode;
+import com.fasterxml.jackson.databind.node.ObjectNode;
+
+/**
+ * The ends of the topics that one query reads. Python finds each once, so all scans of a table see the same rows.
+ *
+ * <p>Spark does not tell a scan its query. But one thread builds all scans of a query before it plans any, so they share
+ * the thread's moment until one of them is planned. A moment is therefore never earlier than its scans, and every
+ * micro-batch has a new one.
+ */
+final class Moment {
+  private static final ThreadLocal<Moment> OPEN = new ThreadLocal<Moment>();
+
+  private volatile boolean closed;
+  private JsonNode ends = Call.JSON.createObjectNode();
+
+  @SuppressWarnings("cast")
+  static Moment ofQuery() {
+    Moment moment = (Moment) OPEN.get();
+    if (moment == null || moment.closed) {
+      moment = new Moment();
+      OPEN.set(moment);
+    }
+    return moment;
+  }
+
+  /** Callers hold this object's lock from here until {@link #keep}. */
+  ObjectNode addTo(ObjectNode arguments) {
+    closed = true;
+    ObjectNode copy = arguments.deepCopy();
+    copy.set("moment", ends);
+    return copy;
+  }
+
+  JsonNode keep(JsonNode answer) {
+    ends = answer.get("moment");
+    return answer;
+  }
+}

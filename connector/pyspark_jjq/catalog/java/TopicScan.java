@@ -1,0 +1,105 @@
+package jjq.spark;
+
+import com.fasterxml.jackson.databind.JsonNode;
+import com.fasterxml.jackson.databind.node.ObjectNode;
+import java.util.OptionalLong;
+import org.apache.spark.sql.connector.metric.CustomMetric;
+import org.apache.spark.sql.connector.read.Batch;
+import org.apache.spark.sql.connector.read.InputPartition;
+import org.apache.spark.sql.connector.read.PartitionReaderFactory;
+import org.apache.spark.sql.connector.read.Statistics;
+import org.apache.spark.sql.connector.read.SupportsReportStatistics;
+import org.apache.spark.sql.connector.read.streaming.MicroBatchStream;
+import org.apache.spark.sql.types.StructType;
+
+/** A batch or streaming read. Python's rows may have further columns after those of the schema, which Spark ignores. */
+final class TopicScan implements SupportsReportStatistics, Batch {
+  private final Moment moment = Moment.ofQuery();
+  private final String name;
+  private final ObjectNode arguments;
+  private final StructType schema;
+  private Batch planned;
+  private JsonNode size;
+
+  TopicScan(String name, ObjectNode arguments, StructType schema) {
+    this.name = name;
+    this.arguments = arguments;
+    this.schema = schema;
+  }
+
+  @Override
+  public StructType readSchema() {
+    return schema;
+  }
+
+  @Override
+  public String description() {
+    return name;
+  }
+
+  @Override
+  public synchronized Statistics estimateStatistics() {
+    if (size == null) {
+      size = new Call("size", arguments).answer();
+    }
+    final long bytes = size.get("bytes").asLong();
+    return new Statistics() {
+      @Override public OptionalLong sizeInBytes() { return OptionalLong.of(bytes); }
+      @Override public OptionalLong numRows() { return OptionalLong.empty(); }
+    };
+  }
+
+  @Override
+  public CustomMetric[] supportedCustomMetrics() {
+    return new Call("scan", arguments).scan(schema).supportedCustomMetrics();
+  }
+
+  @Override
+  public MicroBatchStream toMicroBatchStream(String checkpoint) {
+    Call call = new Call("stream", arguments);
+    return call.scan(Call.schema(call.answer().get("schema"))).toMicroBatchStream(checkpoint);
+  }
+
+  @Override
+  public Batch toBatch() {
+    return this;
+  }
+
+  @Override
+  public InputPartition[] planInputPartitions() {
+    return planned().planInputPartitions();
+  }
+
+  @Override
+  public PartitionReaderFactory createReaderFactory() {
+    return planned().createReaderFactory();
+  }
+
+  private Batch planned() {
+    synchronized (moment) {
+      if (planned == null) {
+        Call call = new Call("scan", moment.addTo(arguments));
+        planned = call.scan(Call.schema(moment.keep(call.answer()).get("schema"))).toBatch();
+      }
+      return planned;
+    }
+  }
+
+  /** Spark reuses the shuffle or broadcast of an equal scan. */
+  @Override
+  public boolean equals(Object other) {
+    return other instanceof TopicScan
+        && moment == ((TopicScan) other).moment
+        && arguments.equals(((TopicScan) other).arguments);
+  }
+
+  @Override
+  public int hashCode() {
+    return schema.hashCode();
+  }
+
+  @Override
+  public String toString() {
+    return name;
+  }
+}

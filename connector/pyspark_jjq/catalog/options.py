@@ -1,0 +1,84 @@
+"""The options of a catalog, and those that a query may add to a read or write of one of its tables."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+
+from jjq import InvalidArgument
+from pyspark_jjq import versions
+from pyspark_jjq.options.parse import BROKER_OPTIONS, COLUMN_OPTIONS, parse_sink, parse_source
+from pyspark_jjq.options.selection import OPTIONS as SELECTION_OPTIONS
+from pyspark_jjq.options.values import suggest_name
+
+CONNECTION = ("path", "url", "data", *(each.name for each in BROKER_OPTIONS))
+
+# The options that a table decides, and what to use instead.
+_DECIDED = {
+    **dict.fromkeys(CONNECTION, "set it in register_catalog"),
+    **dict.fromkeys((*SELECTION_OPTIONS, "createTopic"), "the table's name selects the topic"),
+}
+_DECIDED_READ = {
+    **_DECIDED,
+    **dict.fromkeys(COLUMN_OPTIONS, "select the columns, such as _offset and _headers"),
+    "liveRead": "every query and micro-batch reads the current rows",
+    "pushDownPredicate": "filters are always pushed down",
+}
+_DECIDED_BATCH = {
+    **_DECIDED_READ,
+    "latestByKey": "a keyed topic's table already has the latest rows",
+    "includeDeletes": "deletes are in the table changes.NAME",
+}
+_SAME_ROWS = frozenset({"minpartitions", "maxrecordsperpartition", "failondataloss"})
+_TIME_TRAVEL = "timestampasof"  # Spark has already loaded the table as of that time
+
+
+class Connection:
+    """A catalog's options, which name its store."""
+
+    def __init__(self, given: Mapping[str, str]) -> None:
+        self._options = {name.lower(): value for name, value in given.items()}
+        for name in self._options.keys() - map(str.lower, CONNECTION):
+            raise InvalidArgument(f"a catalog has no option {name!r}; {suggest_name(name, CONNECTION)}")
+        if not self._options.keys() & {"path", "url", "broker"}:
+            raise InvalidArgument("the catalog names no store; set path, url or broker")
+
+    def location(self) -> str:
+        """The argument of `open_store`. Raises InvalidArgument."""
+        parse_source(self._source("any"))
+        return parse_sink(self._sink("any")).path
+
+    def batch(self, topic: str, given: Mapping[str, str]) -> dict[str, str]:
+        """The source options of a batch read. Raises InvalidArgument."""
+        own = _checked(given, _DECIDED_BATCH, ignored=[_TIME_TRAVEL])
+        if versions.SPARK < (4, 3) and (changing := sorted(own.keys() - _SAME_ROWS)):
+            raise InvalidArgument(
+                f"{changing[0]} needs Spark 4.3 in a batch read of a table, because earlier versions apply it to every "
+                'reference to the table; filter by columns such as _offset and _timestamp, or use format("jjq")',
+                option=changing[0],
+            )
+        return own | self._source(topic)
+
+    def stream(self, topic: str, given: Mapping[str, str]) -> dict[str, str]:
+        """The source options of a stream, which by default starts with the rows that the table already has."""
+        return {"startingoffsets": "earliest"} | _checked(given, _DECIDED_READ) | self._source(topic)
+
+    def write(self, topic: str, given: Mapping[str, str]) -> dict[str, str]:
+        """The sink options of a write. Raises InvalidArgument."""
+        return _checked(given, _DECIDED) | self._sink(topic) | {"createtopic": "false"}
+
+    def _source(self, topic: str) -> dict[str, str]:
+        return {name: value for name, value in self._options.items() if name != "data"} | {"topic": topic}
+
+    def _sink(self, topic: str) -> dict[str, str]:
+        unused = "path" if "broker" in self._options else None  # only reads use a broker's files directly
+        return {name: value for name, value in self._options.items() if name != unused} | {"topic": topic}
+
+
+def _checked(given: Mapping[str, str], decided: Mapping[str, str], ignored: Collection[str] = ()) -> dict[str, str]:
+    own = {name.lower(): value for name, value in given.items() if name.lower() not in ignored}
+    for name, instead in decided.items():
+        if name.lower() in own:
+            raise InvalidArgument(
+                f"remove the option {name}, which is not for a catalog's table; {instead}", option=name
+            )
+    return own

@@ -1,0 +1,71 @@
+"""`register_catalog`. Spark imports this module on every data source lookup, so other imports are inside functions."""
+
+from __future__ import annotations
+
+import os
+import re
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from pyspark.sql import SparkSession
+
+CATALOG_CLASS = "jjq.spark.Catalog"
+_MUTABLE_LOADER = "org.apache.spark.util.MutableURLClassLoader"
+
+
+def register_catalog(spark: SparkSession, name: str = "jjq", **options: Any) -> None:
+    """Make a store's topics the tables of a Spark catalog, such as `jjq.flights`.
+
+    `options` are the connection options of `format("jjq")`: `path`, `url`, or `broker` with its token and TLS files.
+    The first call on a machine compiles a small adapter, which a Spark Connect server must already have. Registering a
+    name again changes its store. Raises InvalidArgument.
+    """
+    from jjq import InvalidArgument
+    from pyspark_jjq.catalog.options import Connection
+    from pyspark_jjq.options.parse import local
+
+    if not re.fullmatch(r"\w+", name, re.ASCII) or name.lower() == "spark_catalog":
+        raise InvalidArgument(f"a catalog's name is letters, digits and underscores, and not spark_catalog: {name!r}")
+    given = {key.lower(): str(value) for key, value in options.items() if value is not None}
+    Connection(given).location()
+    setting = f"spark.sql.catalog.{name}"
+    known = spark.conf.get(setting, None)
+    if known not in (None, CATALOG_CLASS):
+        raise InvalidArgument(f"the session already has another catalog named {name!r}; choose another name")
+    remote = type(spark).__module__.startswith("pyspark.sql.connect.")
+    if given.get("path") and not remote:
+        given["path"] = os.path.abspath(local(given["path"]))
+    settings = {f"{setting}.{key}": value for key, value in given.items()}
+    earlier = {key: spark.conf.get(key) for key in spark.conf.getAll if key.startswith(f"{setting}.")}
+    if remote and known and earlier != settings:
+        raise InvalidArgument(
+            f"on Spark Connect, catalog {name!r} keeps the options that it has; choose another name, or start a new session"
+        )
+    if not remote:
+        _add_jar(spark)
+    for key in earlier.keys() - settings.keys():
+        spark.conf.unset(key)
+    for key, value in {**settings, setting: CATALOG_CLASS}.items():
+        spark.conf.set(key, value)
+    if not remote:  # a session keeps the catalogs that it has used, with their first options
+        jvm: Any = spark._jvm
+        catalog = spark._jsparkSession.sessionState().catalogManager().catalog(name)
+        catalog.initialize(name, jvm.org.apache.spark.sql.util.CaseInsensitiveStringMap(given))
+
+
+def _add_jar(spark: SparkSession) -> None:
+    """Add the adapter to the class loader of spark-submit, or else with ADD JAR, which not every thread sees."""
+    from py4j.java_gateway import is_instance_of
+
+    from pyspark_jjq.catalog.jar import cached_jar
+
+    jvm: Any = spark._jvm
+    system = jvm.java.lang.System
+    jar = cached_jar(spark.version, system.getProperty("java.home"), system.getProperty("java.class.path"))
+    loader, outermost = jvm.java.lang.Thread.currentThread().getContextClassLoader(), None
+    while loader is not None and is_instance_of(spark.sparkContext._gateway, loader, "java.net.URLClassLoader"):
+        loader, outermost = loader.getParent(), loader
+    if outermost is not None and is_instance_of(spark.sparkContext._gateway, outermost, _MUTABLE_LOADER):
+        outermost.addURL(jvm.java.io.File(str(jar)).toURI().toURL())
+    else:
+        spark.sql(f'ADD JAR "{jar.as_uri()}"')

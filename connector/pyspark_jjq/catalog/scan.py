@@ -1,0 +1,104 @@
+"""Batch reads of a table: its columns and filters, its moment, its row count and its size."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
+
+import pyarrow as pa
+
+from jjq import InvalidArgument, Slice, Topic
+from pyspark_jjq.catalog.filters import ALWAYS, Node, all_of, translate
+from pyspark_jjq.catalog.table import Table
+from pyspark_jjq.options.boundaries import Instant
+from pyspark_jjq.options.parse import SourceOptions
+from pyspark_jjq.read.reader import BatchReader
+from pyspark_jjq.read.rows import Rows
+from pyspark_jjq.read.where.columns import comparable
+from pyspark_jjq.read.where.predicates import Compare
+from pyspark_jjq.stores import TopicView, open_store, snapshot, with_retries
+
+Ends = Sequence[Sequence[int]]  # the end offset and lineage of each partition
+
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+_COMPRESSION_RATIO = 6  # high, because Spark can run out of memory when it broadcasts an underestimated table
+_VALUE_BYTES = 8  # what Spark's rows take for each value, beside the contents of a variable-length one
+
+
+def current_ends(table: Table, options: SourceOptions) -> Ends:
+    view = with_retries(lambda: snapshot(options.path, options.selection, must_exist=True))[table.topic]
+    return [(each.end, each.lineage) for each in view.offsets.values()]
+
+
+def is_counted(table: Table, topic: Topic) -> bool:
+    """Return whether a table has one row for each offset in its range."""
+    by_time = table.as_of_us is not None and topic.config.timestamps == "producer"
+    return not (topic.key or topic.config.cleanup_policy == "compact" or by_time)
+
+
+class TableReader(BatchReader):
+    """A read of a table up to the ends that all scans of its query share, or without those to its current ends."""
+
+    def __init__(
+        self, table: Table, options: SourceOptions, columns: Sequence[str], filters: Sequence[Node], ends: Ends | None
+    ) -> None:
+        topic = open_store(options.path).topic(table.topic)
+        table.check_same(topic.id)
+        self._table, self._ends, self._compressed = table, ends, topic.config.compression is not None
+        self._fixed_bytes = sum(_width(each.type) for each in topic.schema or ())
+        options, timely = replace(options, latest_by_key=table.latest), ALWAYS
+        if table.as_of_us is not None:
+            if options.ending is not None:
+                raise InvalidArgument("TIMESTAMP AS OF cannot be combined with an ending option; remove one of them")
+            end = _end_time(table.as_of_us)
+            if table.latest or topic.config.timestamps == "broker":
+                options = replace(options, ending=Instant(end.isoformat()))
+            else:  # the records are in any order of time
+                columns = [*columns, time := table.metadata_name("_timestamp")]
+                timely = Compare(comparable([time], {time: table.select([time])[0]}), "less", end)
+        schema = table.select(columns or [table.metadata_name("_partition")])  # a batch needs a column to have rows
+        rows = Rows.of([topic], schema, options, pruned=True)
+        where = all_of([rows.where or ALWAYS, timely, translate(filters, {each.name: each for each in schema})])
+        super().__init__(options, replace(rows, where=None if where == ALWAYS else where))
+
+    def _views(self) -> dict[str, TopicView]:
+        view = super()._views()[self._table.topic]
+        self._table.check_same(view.id)
+        if self._ends is not None:
+            offsets = {
+                p: replace(view.offsets[p], start=min(view.offsets[p].start, end), end=end, lineage=lineage)
+                for p, (end, lineage) in enumerate(self._ends)
+            }
+            view = replace(view, offsets=offsets)
+        return {view.name: view}
+
+    def _planned(self) -> list[Slice]:
+        return [each for task in self.partitions() for each in task.value]
+
+    def count(self) -> int:
+        """The number of records in the range. Planning reports lost records, as it does for a read."""
+        return sum(each.end - each.start for each in self._planned())
+
+    def size(self) -> int:
+        """Estimate the bytes of the rows in Spark, erring on the high side."""
+        slices = self._planned()
+        count = sum(each.end - each.start for each in slices)
+        size = count * _VALUE_BYTES * (1 + len(self.rows.schema))
+        if all(_width(each.type) for each in self.rows.arrow_schema):
+            return size
+        stored = sum(each.bytes for each in slices) * (_COMPRESSION_RATIO if self._compressed else 1)
+        return size + max(0, stored - int(count * self._fixed_bytes))
+
+
+def _width(kind: pa.DataType) -> float:
+    """The bytes of a value, or 0 if they vary."""
+    return kind.bit_width / 8 if pa.types.is_primitive(kind) or pa.types.is_decimal(kind) else 0
+
+
+def _end_time(as_of_us: int) -> datetime:
+    """The exclusive end of the records that exist at a time."""
+    try:
+        return _EPOCH + timedelta(microseconds=as_of_us + 1)
+    except OverflowError:
+        raise InvalidArgument("TIMESTAMP AS OF must be in the years 1 to 9999") from None

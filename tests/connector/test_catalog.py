@@ -1,0 +1,305 @@
+"""The rules of the SQL catalog, through the requests that its Java adapter sends."""
+
+import base64
+import json
+import pickle
+from datetime import UTC, datetime
+
+import pyarrow as pa
+import pytest
+from pyspark.sql import types as t
+
+import jjq
+from jjq.integration import to_us
+from pyspark_jjq import DefaultSource, versions
+from pyspark_jjq.catalog import REQUEST_OPTION, filters
+from pyspark_jjq.read.where.predicates import OneOf
+from tests.support import predicates
+from tests.support.readers import drain, location_option, rows
+
+USERS = pa.schema([("id", pa.int64()), ("name", pa.string())])
+ID, NAME = t.StructField("id", t.LongType()), t.StructField("name", t.StringType())
+
+
+class Adapter:
+    def __init__(self, store):
+        self.store = location_option(store)
+
+    def source(self, operation, **arguments):
+        request = {"operation": operation, "catalog": "jjq", "store": self.store, "namespace": [], "options": {}}
+        return DefaultSource({REQUEST_OPTION: json.dumps(request | arguments)})
+
+    def call(self, operation, **arguments):
+        source = self.source(operation, **arguments)
+        return json.loads(source.schema()[0].metadata["answer"]), pickle.loads(pickle.dumps(source))
+
+    def ask(self, operation, **arguments):
+        return self.call(operation, **arguments)[0]
+
+    def table(self, name, **arguments):
+        *namespace, name = name.split("/")
+        return self.ask("load", namespace=namespace, name=name, **arguments)["table"]
+
+    def scan(self, table, **arguments):
+        answer, source = self.call("scan", table=table, **{"moment": {}} | arguments)
+        reader = source.reader(t.StructType.fromJson(answer["schema"]))
+        return [tuple(row.values()) for row in rows(reader, reader.partitions())]
+
+    def create(self, name, *fields, **arguments):
+        *namespace, name = name.split("/")
+        defaults = {"schema": t.StructType(list(fields)).json(), "properties": {}, "partitioned": False}
+        return self.ask("create", namespace=namespace, name=name, **defaults | arguments)
+
+
+@pytest.fixture
+def adapter(store):
+    return Adapter(store)
+
+
+@pytest.fixture
+def users(store):
+    topic = store.create_topic("users", schema=USERS, key="id")
+    topic.push_many([{"id": 1, "name": "Ann"}, {"id": 2, "name": "Bob"}, {"id": 1, "name": "Anna"}])
+    topic.delete({"id": 2})
+    return topic
+
+
+def call(name, *children):
+    return {
+        "name": name,
+        "children": [{"column": each.split(".")} if isinstance(each, str) else each for each in children],
+    }
+
+
+def literal(kind, value):
+    return {"type": json.dumps(kind), "value": base64.b64encode(value).decode() if isinstance(value, bytes) else value}
+
+
+def test_a_keyed_topic_is_its_rows_and_its_changes(adapter, users):
+    assert adapter.scan(adapter.table("users")) == [(1, "Anna")]
+    assert adapter.scan(adapter.table("users"), filters=[call("=", "name", literal("string", b"Ann"))]) == []
+    changes = adapter.table("CHANGES/users")
+    assert adapter.scan(changes)[-1] == (2, None, True)
+    assert adapter.scan(changes, columns=["_offset", "id"]) == [(0, 1), (1, 2), (2, 1), (3, 2)]
+    assert len(adapter.scan(changes, columns=[])) == 4
+    assert adapter.ask("load", name="users")["counted"] is False
+
+
+def test_names_match_exactly_or_else_in_any_case(adapter, store):
+    for name in ("Orders.EU", "log", "LOG", "changes"):
+        store.create_topic(name)
+    assert [adapter.table(name)["topic"] for name in ("orders.eu", "LOG", "changes")] == ["Orders.EU", "LOG", "changes"]
+    assert [adapter.ask("load", name=name) for name in ("other", "not a name")] == [None, None]
+    assert adapter.ask("load", namespace=["Orders"], name="EU") is None
+    for operation, name in (("load", "Log"), ("drop", "orders.eu")):
+        with pytest.raises(jjq.InvalidArgument):
+            adapter.ask(operation, name=name)
+    assert [adapter.ask("drop", name="Orders.EU")["dropped"] for _ in range(2)] == [True, False]
+    assert [adapter.ask("tables", namespace=each) for each in ([], ["changes"], ["x"])] == [
+        ["LOG", "changes", "log"],
+        [],
+        None,
+    ]
+
+
+def test_scans_with_one_moment_ignore_later_records_and_partitions(adapter, store, users):
+    log = store.create_topic("log")
+    log.push(b"a")
+    tables = adapter.table("log"), adapter.table("users")
+    counted = adapter.ask("count", table=tables[0], moment={})
+    moment = adapter.ask("scan", table=tables[1], moment=counted["moment"])["moment"]
+    users.push({"id": 1, "name": "Annie"})
+    store.alter_topic("log", partitions=2).push(b"c", partition=1)
+    log.push(b"b", partition=0)
+    assert adapter.scan(tables[0], columns=["value"], moment=moment) == [(b"a",)]
+    assert adapter.scan(tables[1], moment=moment) == [(1, "Anna")]
+    assert adapter.scan(adapter.table("users", timestamp=2**52), moment=moment) == [(1, "Anna")]
+    assert [adapter.ask("count", table=tables[0], moment=each)["count"] for each in (moment, {})] == [1, 3]
+    log.empty()
+    assert adapter.ask("count", table=tables[0], moment=moment)["count"] == 0
+
+
+def test_a_loaded_table_follows_widening_but_not_a_new_topic(adapter, store):
+    topic = store.create_topic("t", schema=pa.schema([("n", pa.int32())]))
+    table = adapter.table("t")
+    topic.push_table(pa.table({"n": [1], "new": ["a"]}), merge_schema=True)
+    assert adapter.scan(table) == [(1,)]
+    store.delete_topic("t")
+    store.create_topic("t", schema=pa.schema([("n", pa.int32())]))
+    with pytest.raises(jjq.TopicDeleted):
+        adapter.scan(table)
+
+
+@pytest.mark.parametrize("key", [None, "id"])
+def test_as_of_includes_its_time_in_any_order_of_timestamps(adapter, store, key):
+    topic = store.create_topic("t", schema=USERS, key=key, timestamps="producer")
+    for day in (3, 1, 2):
+        topic.push({"id": day}, timestamp=datetime(2024, 1, day, tzinfo=UTC))
+    second = to_us(datetime(2024, 1, 2, tzinfo=UTC))
+    for time, expected in ((second, [1, 2]), (second - 1, [1]), (-1, [])):
+        assert [row[0] for row in adapter.scan(adapter.table("t", timestamp=time), columns=["id"])] == expected
+    assert adapter.ask("load", name="t", timestamp=second)["counted"] is False
+
+
+UNKNOWN = call("=", {}, literal("long", "1"))
+ONE, NULL = literal("long", "1"), literal("long", None)
+
+
+@pytest.mark.embedded
+def test_filters_are_exact_or_left_out(adapter, store):
+    predicates.create_topic(store)
+    table, every = adapter.table("t"), [0, 1, 2, 3, 4]
+    cases = [
+        (call("<=", "id", ONE), [0, 1]),
+        (call("<>", "big", literal("long", "0")), [0, 2, 3]),
+        (call("NOT", call("<=>", "big", literal("long", "0"))), [0, 2, 3, 4]),
+        (call("<=>", "big", NULL), [4]),
+        (call("IN", "id", ONE, NULL), [1]),
+        (call("NOT", call("IN", "id", ONE, NULL)), []),
+        (call("=", "f", literal("float", "0.10000000149011612")), [0]),
+        (call(">", "d", literal("double", "Infinity")), [2]),
+        (call("<", "price", literal("decimal(5,2)", "0.10")), [0, 1]),
+        (call("STARTS_WITH", "the text", literal("string", b"it'")), [1]),
+        (call("=", "raw", literal("binary", b"\xff")), [2]),
+        (call("=", "ok", literal("boolean", "false")), [1, 3]),
+        (call("=", "day", literal("date", "19845")), [1]),
+        (call("=", "at", literal("timestamp", str(to_us(predicates.TIMES[2])))), [2]),
+        (call("<", "wall", literal("timestamp_ntz", str(to_us(predicates.TIMES[1])))), [0]),
+        (call("IS_NULL", "place.lat"), [1, 4]),
+        (call("AND", UNKNOWN, call(">", "id", ONE)), [2, 3, 4]),
+        (call("NOT", call("OR", UNKNOWN, call(">", "id", ONE))), [0, 1]),
+        (call("OR", UNKNOWN, call(">", "id", ONE)), every),
+        (call("NOT", call("AND", UNKNOWN, call(">", "id", ONE))), every),
+        (call("=", "id", "big"), every),
+        (call("=", "tiny", ONE), every),
+        (call("=", "the text", literal("string collate UTF8_LCASE", b"IT'S")), every),
+        (call("<", "the text", literal("string", b"\xff")), every),
+        (call("<", "day", literal("date", "5000000")), every),
+        (call("NOT", call("IN", "big")), every),
+    ]
+    assert [[row[0] for row in adapter.scan(table, filters=[each])] for each, _ in cases] == [ids for _, ids in cases]
+
+
+def test_an_equality_stands_without_the_null_check_that_spark_adds():
+    translated = filters.translate([call("IS_NOT_NULL", "id"), call("=", "id", ONE)], {"id": ID})
+    assert (type(translated), translated.constants) == (OneOf, (1,))
+
+
+@pytest.mark.embedded
+def test_filters_skip_files(adapter, store):
+    predicates.create_topic(store)
+    _, source = adapter.call("scan", table=adapter.table("t"), moment={}, filters=[call("=", "id", ONE)])
+    assert [(each.start, each.end) for task in source.reader(None).partitions() for each in task.value] == [(1, 2)]
+
+
+@pytest.mark.parametrize("key", [None, "id"])
+def test_the_size_covers_the_columns_that_are_read(adapter, store, key):
+    table = pa.table({"id": range(1000), "name": [f"{n:01000}" for n in range(1000)]})
+    store.create_topic("t", schema=USERS, key=key, compression=None).push_table(table)
+    narrow, wide = (adapter.ask("size", table=adapter.table("t"), columns=[name])["bytes"] for name in ("id", "name"))
+    assert narrow == 16_000
+    assert 1_000_000 < wide < 1_200_000
+
+
+@pytest.mark.embedded
+@pytest.mark.parametrize("option", ["Path", "token", "subscribe", "columns", "latestByKey", "includeDeletes", "typo"])
+def test_a_query_cannot_change_what_the_table_decides(adapter, users, option):
+    with pytest.raises(jjq.InvalidArgument):
+        adapter.scan(adapter.table("users"), options={option: "true"})
+
+
+def test_options_that_change_the_rows_need_spark_4_3(adapter, users, monkeypatch):
+    table, options = adapter.table("changes/users"), {"startingOffsets": '{"users":{"0":3}}'}
+    monkeypatch.setattr(versions, "SPARK", (4, 3))
+    assert adapter.scan(table, options=options) == [(2, None, True)]
+    monkeypatch.setattr(versions, "SPARK", (4, 2))
+    assert len(adapter.scan(table, options={"minPartitions": "2", "timestampAsOf": "2030-01-01"})) == 4
+    with pytest.raises(jjq.InvalidArgument):
+        adapter.scan(table, options=options)
+
+
+def test_a_stream_starts_at_the_beginning_and_reads_only_changes(adapter, users):
+    answer, source = adapter.call("stream", table=adapter.table("changes/users"), columns=["_offset"])
+    reader = source.streamReader(t.StructType.fromJson(answer["schema"]))
+    _, [batch] = drain(reader, reader.initialOffset())
+    assert [tuple(row.values()) for row in batch[::3]] == [(0, 1, "Ann", False), (3, 2, None, True)]
+    with pytest.raises(jjq.InvalidArgument):
+        adapter.ask("stream", table=adapter.table("users"))
+
+
+def test_a_write_never_creates_its_topic_again(adapter, store, users):
+    source = adapter.source("write", table=adapter.table("users"))
+    assert source.writer(t.StructType([ID, NAME]), False).target.key == ("id",)
+    store.delete_topic("users")
+    with pytest.raises(jjq.TopicNotFound):
+        source.writer(t.StructType([ID, NAME]), False)
+
+
+def test_properties_are_topic_settings_and_show_as_given(adapter, store):
+    given = {"partitions": "3", "retention": "7 days", "retention_waits": "a,b", "sync": "none", "compression": "lz4"}
+    created = adapter.create("t", ID, properties=given | {"owner": "me", "option.retentionBytes": "1KB"})
+    config = store.topic("t").config
+    assert (config.retention_us, config.retention_waits, config.retention_bytes) == (7 * 86400e6, ("a", "b"), 1024)
+    shown = {each["name"]: each["value"] for each in created["properties"]}
+    assert shown == given | {"provider": "jjq", "retention_bytes": "1024"}
+    adapter.create("copy", ID, properties=shown)
+    assert store.topic("copy").config == config
+    assert adapter.create("t", NAME) is None
+
+
+def test_the_options_of_the_first_write_shape_the_topic(adapter, store):
+    gone, time = t.StructField("gone", t.BooleanType()), t.StructField("_timestamp", t.TimestampType())
+    options = {"key": "id", "sequenceBy": "name", "deleteColumn": "GONE", "timestampColumn": "_timestamp"}
+    adapter.create("t", ID, NAME, gone, time, options=options)
+    topic = store.topic("t")
+    assert topic.schema.names == ["id", "name", "_deleted"]
+    assert (topic.key, topic.config.sequence_by, topic.config.timestamps) == (("id",), "name", "producer")
+
+
+def test_a_copy_of_changes_takes_the_key_of_its_source(adapter, store):
+    source = store.create_topic("t", schema=USERS, key="id", sequence_by="name", partitions=3)
+    columns = t.StructType.fromJson(adapter.table("changes/t")["schema"])
+    adapter.create("changes/copy", *columns)
+    adapter.create("archive", *columns)
+    copy = store.topic("copy")
+    assert (copy.config, copy.partitions, store.topic("archive").key) == (source.config, 3, None)
+    assert copy.schema.equals(source.schema, check_metadata=True)
+    with pytest.raises(jjq.InvalidArgument):
+        adapter.create("changes/other", NAME, columns["_deleted"])
+
+
+@pytest.mark.embedded
+@pytest.mark.parametrize(
+    ("field", "arguments"),
+    [
+        (ID, {"partitioned": True}),
+        *((ID, {"properties": {name: "delta"}}) for name in ("provider", "location", "comment", "partitions", "kye")),
+        (ID, {"properties": {"ephemeral": "true"}}),
+        (ID, {"properties": {"retention": "7"}}),
+        (t.StructField("id", t.LongType(), False), {}),
+        (t.StructField("a", t.ArrayType(t.StructType([t.StructField("id", t.LongType(), False)]))), {}),
+        (t.StructField("_offset", t.LongType()), {}),
+    ],
+)
+def test_what_a_topic_cannot_keep_is_refused(adapter, store, field, arguments):
+    with pytest.raises(jjq.InvalidArgument):
+        adapter.create("t", field, **arguments)
+    assert store.topics() == []
+
+
+def test_a_failed_creation_deletes_only_an_empty_topic(adapter, store):
+    tables = [adapter.create(name, ID)["table"] for name in ("empty", "used")]
+    store.topic("used").push({"id": 1})
+    for table in tables:
+        adapter.ask("abandon", table=table)
+    assert [topic.name for topic in store.topics()] == ["used"]
+
+
+@pytest.mark.embedded
+def test_the_first_table_creates_the_store(adapter, tmp_path):
+    adapter.store = {"path": str(tmp_path / "new")}
+    assert adapter.ask("load", name="t") is None
+    with pytest.raises(jjq.StoreNotFound):
+        adapter.ask("tables")
+    adapter.create("t", ID)
+    assert adapter.ask("tables") == ["t"]

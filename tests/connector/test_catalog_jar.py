@@ -1,0 +1,60 @@
+"""The catalog's Java adapter passes javac's checks, and is compiled once into a private cache."""
+
+import os
+import shutil
+import subprocess
+import zipfile
+from pathlib import Path
+
+import pyspark
+import pytest
+
+from pyspark_jjq.catalog import jar
+from tests.support.brokers import COMMAND
+from tests.support.programs import MissingProgram
+from tests.support.service_fixtures import required
+
+
+def find_javac():
+    if (found := shutil.which("javac")) is None:
+        raise MissingProgram("javac is not on PATH; run: apt-get install default-jdk-headless")
+    return found
+
+
+@pytest.mark.slow
+def test_javac_has_no_warning(tmp_path):
+    sources, jars = Path(jar.__file__).with_name("java").iterdir(), Path(pyspark.__file__).with_name("jars")
+    # The manifests of Spark's jars name files that it does not ship, which is all that `path` would report.
+    options = ["-Xlint:all,-path", "-Werror", "-proc:none", "-J-XX:TieredStopAtLevel=1"]
+    done = subprocess.run(
+        [required(find_javac), *options, "-cp", jars / "*", "-d", tmp_path, *sources], capture_output=True
+    )
+    assert (done.returncode, done.stderr.decode()) == (0, "")
+
+
+@pytest.mark.slow
+def test_the_command_writes_the_jar(tmp_path):
+    subprocess.run([COMMAND, "spark-jar", "a b.jar"], cwd=tmp_path, check=True)
+    assert os.listdir(tmp_path) == ["a b.jar"]
+    with zipfile.ZipFile(tmp_path / "a b.jar") as written:
+        assert "jjq/spark/Catalog.class" in written.namelist()
+    failed = subprocess.run([COMMAND, "spark-jar", "missing/a.jar"], cwd=tmp_path, capture_output=True, text=True)
+    assert (failed.returncode, len(failed.stderr.splitlines())) == (1, 1)
+
+
+def test_a_jar_is_reused_only_if_it_is_intact_private_and_for_this_spark(tmp_path, monkeypatch):
+    written = []
+
+    def write(target, *_):
+        written.append(target)
+        zipfile.ZipFile(target, "w").close()
+
+    monkeypatch.setattr(jar, "write_jar", write)
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
+    first = jar.cached_jar("4.2.0")
+    assert (jar.cached_jar("4.2.0"), written, first.parent.stat().st_mode & 0o777) == (first, [first], 0o700)
+    first.write_bytes(b"PK")
+    assert (jar.cached_jar("4.2.0"), written) == (first, [first, first])
+    assert jar.cached_jar("4.3.0") != first
+    first.parent.chmod(0o777)
+    assert jar.cached_jar("4.2.0").parent != first.parent

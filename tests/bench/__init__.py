@@ -43,4 +43,5 @@ MODULES = (
     "kafka",
     "kafka.rows",
     "kafka.port",
+    "delta",
 )

@@ -33,6 +33,7 @@ def main(arguments: list[str] | None = None) -> int:
     parser.add_argument("names", nargs="*", metavar="NAME", help="benchmarks, or prefixes of names; all by default")
     parser.add_argument("--list", action="store_true", help="list the benchmark names and exit")
     parser.add_argument("--quick", action="store_true", help="smoke test with tiny inputs; timings are not meaningful")
+    parser.add_argument("--scale", type=float, default=1.0, help="multiply the rows of the Delta Lake comparison")
     parser.add_argument("--json", type=Path, metavar="FILE", help="write the results of every round to FILE")
     parser.add_argument("--markdown", action="store_true", help="print the table as Markdown")
     parser.add_argument("--profile", action="store_true", help="profile jjq's side (calling thread only)")
@@ -40,7 +41,7 @@ def main(arguments: list[str] | None = None) -> int:
         "--dir", type=Path, default=ROOT / "out" / "bench", help="working directory on the disk to measure"
     )
     parser.add_argument(
-        "--cache", type=Path, default=CACHE, help="cache directory for Kafka downloads (default: %(default)s)"
+        "--cache", type=Path, default=CACHE, help="cache directory for downloads (default: %(default)s)"
     )
     options = parser.parse_args(arguments)
 
@@ -64,7 +65,9 @@ def main(arguments: list[str] | None = None) -> int:
     for name, benchmark in chosen.items():
         profiler = cProfile.Profile() if options.profile else None
         started = time.perf_counter()
-        rows += benchmark(Run(options.dir, quick=options.quick, profiler=profiler, cache=options.cache))
+        rows += benchmark(
+            Run(options.dir, quick=options.quick, profiler=profiler, cache=options.cache, scale=options.scale)
+        )
         print(f"{name}: {time.perf_counter() - started:.0f} s", file=sys.stderr)
         if profiler is not None:
             pstats.Stats(profiler).sort_stats("tottime").print_stats(30)

@@ -25,16 +25,26 @@ class Run:
     """Settings passed to a benchmark. `quick` selects minimal inputs, whose timings are not meaningful."""
 
     def __init__(
-        self, directory: Path, *, quick: bool = False, profiler: cProfile.Profile | None = None, cache: Path = CACHE
+        self,
+        directory: Path,
+        *,
+        quick: bool = False,
+        profiler: cProfile.Profile | None = None,
+        cache: Path = CACHE,
+        scale: float = 1.0,
     ) -> None:
-        """`cache` is the directory for downloads."""
+        """`cache` is the directory for downloads. `scale` multiplies the sizes that `scaled` returns."""
         self.directory = directory
         self.quick = quick
         self.profiler = profiler
         self.cache = cache
+        self.scale = scale
 
     def amount(self, full: int, quick: int) -> int:
         return quick if self.quick else full
+
+    def scaled(self, full: int, quick: int) -> int:
+        return self.amount(max(quick, round(full * self.scale)), quick)
 
     @contextlib.contextmanager
     def place(self) -> Iterator[Path]:

@@ -18,7 +18,7 @@ from tests.bench.table import Row, at_least, at_most_more, plain
 # Spark benchmarks take at least Spark's startup time, and Kafka comparisons download Kafka.
 BENCHMARKS: dict[str, Benchmark] = {}
 for module in MODULES:
-    if not module.startswith(("spark", "kafka", "release")):
+    if not module.startswith(("spark", "kafka", "delta", "release")):
         BENCHMARKS |= importlib.import_module(f"tests.bench.{module}").BENCHMARKS
 
 

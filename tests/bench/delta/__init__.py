@@ -1,0 +1,64 @@
+"""Comparison of the SQL catalog with Delta Lake, on the same rows and in the same session.
+
+Delta Lake needs a specific Spark version, so both sides run on that version in a separate process (`__main__`). A
+benchmark is skipped if the artifacts cannot be downloaded.
+"""
+
+from __future__ import annotations
+
+import functools
+import os
+import pickle
+import shlex
+import subprocess
+import sys
+from pathlib import Path
+
+from tests.bench.kafka.artifacts import IN_SPARK, Missing, jars, spark
+from tests.bench.run import Run
+from tests.bench.table import Row
+
+ROOT = Path(__file__).resolve().parents[3]
+DELTA = ("io.delta", "delta-spark_4.2_2.13", "4.4.1")
+SPARK = "4.2.0"
+PEER = "Delta Lake"
+SETTINGS = {
+    "spark.sql.extensions": "io.delta.sql.DeltaSparkSessionExtension",
+    "spark.sql.catalog.spark_catalog": "org.apache.spark.sql.delta.catalog.DeltaCatalog",
+    # The defaults of 200 and 50 tasks suit a cluster, and would slow Delta Lake on two cores.
+    "spark.sql.shuffle.partitions": "4",
+    "spark.databricks.delta.snapshotPartitions": "2",
+}
+# Benchmark names, and the row label to show when one is skipped.
+MEASURED = {
+    "delta-queries": "SQL queries of a topic",
+    "delta-keyed": "SQL queries and upserts of a keyed topic",
+    "delta-streams": "streams from table to table",
+}
+
+
+def _environment(cache: Path) -> dict[str, str]:
+    # Delta Lake's other dependencies would shadow the newer versions that Spark has.
+    own = [jar for jar in sorted(jars(cache, *DELTA, IN_SPARK).iterdir()) if jar.name.startswith(("delta", "unity"))]
+    arguments = ["--driver-class-path", os.pathsep.join(map(str, own))]
+    arguments += [word for name, value in SETTINGS.items() for word in ("--conf", f"{name}={value}")]
+    return {name: value for name, value in os.environ.items() if name != "SPARK_HOME"} | {
+        "PYTHONPATH": os.pathsep.join([str(spark(cache, SPARK)), str(ROOT)]),
+        "PYSPARK_SUBMIT_ARGS": shlex.join([*arguments, "pyspark-shell"]),
+    }
+
+
+def _apart(name: str, run: Run) -> list[Row]:
+    try:
+        environment = _environment(run.cache)
+    except Missing as why:
+        return [Row(MEASURED[name], PEER, "s", skipped=str(why))]
+    with run.place() as place:
+        job = place / "job"
+        job.write_bytes(pickle.dumps((name, Run(place, quick=run.quick, scale=run.scale))))
+        subprocess.run([sys.executable, "-m", "tests.bench.delta", job], check=True, cwd=ROOT, env=environment)
+        rows: list[Row] = pickle.loads(job.read_bytes())
+        return rows
+
+
+BENCHMARKS = {name: functools.partial(_apart, name) for name in MEASURED}

@@ -1,0 +1,19 @@
+"""`python -m tests.bench.delta FILE` runs the comparison that FILE names, and replaces its contents with the rows."""
+
+import pickle
+import sys
+from pathlib import Path
+
+from pyspark_jjq import register_catalog
+from tests.bench.delta import workloads
+from tests.bench.spark_session import place, session
+
+MEASUREMENTS = {"delta-queries": workloads.queries, "delta-keyed": workloads.keyed, "delta-streams": workloads.streams}
+
+if __name__ == "__main__":
+    job = Path(sys.argv[1])
+    name, run = pickle.loads(job.read_bytes())
+    with place(run) as here, session() as spark:
+        register_catalog(spark, **here.options)
+        rows = MEASUREMENTS[name](run, here)
+    job.write_bytes(pickle.dumps(rows))

@@ -1,0 +1,144 @@
+"""Queries, upserts and streams that run on a topic and on a Delta table. Both sides must give the same result."""
+
+from __future__ import annotations
+
+import functools
+import itertools
+import statistics
+import tempfile
+import time
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from tests.bench import keyed as changes
+from tests.bench.delta import PEER
+from tests.bench.run import Run, seconds
+from tests.bench.spark_session import Place, session
+from tests.bench.table import Row, at_most
+
+PARTITIONS = 2
+BATCH_ROWS = 250_000
+WARM_UP = 3  # further runs of a query before it is timed, for the JVM's compiler
+
+
+def wide(start: int, count: int) -> pa.Table:
+    """Rows of 20 columns and about 170 bytes. `id` increases, and the other values are random."""
+    generator = np.random.default_rng(start)
+
+    def texts(distinct: int) -> pa.Array:
+        return pc.binary_join_element_wise(
+            "text", pa.array(generator.integers(0, distinct, count)).cast(pa.string()), "-"
+        )
+
+    columns = {"id": pa.arange(start, start + count), "carrier": texts(16), "delay": generator.integers(0, 100, count)}
+    columns |= {f"number{n}": generator.integers(0, 10**6, count) for n in range(7)}
+    columns |= {f"ratio{n}": generator.random(count) for n in range(6)}
+    return pa.table(columns | {f"text{n}": texts(1000) for n in range(4)})
+
+
+def _fill(here: Place, name: str, count: int) -> tuple[str, str]:
+    topic = here.store.create_topic(name, schema=wide(0, 0).schema, partitions=PARTITIONS)
+    for number, start in enumerate(range(0, count, BATCH_ROWS)):
+        rows = wide(start, min(BATCH_ROWS, count - start))
+        topic.push_table(rows, partition=number % PARTITIONS, writer_id=name, batch_id=number)
+    return _with_delta_copy(here, name)
+
+
+def _with_delta_copy(here: Place, name: str) -> tuple[str, str]:
+    """Copy a table to Delta Lake, and return the names of both."""
+    session().table(f"jjq.{name}").write.format("delta").save(str(here.directory / name))
+    return f"jjq.{name}", f"delta.`{here.directory / name}`"
+
+
+def _query(run: Run, tables: tuple[str, str], what: str, text: str, target: float) -> Row:
+    def result(table: str) -> list[object]:
+        return sorted(session().sql(text.format(table)).collect())
+
+    for _ in range(run.amount(WARM_UP, 1)):
+        assert result(tables[0]) == result(tables[1]) != [], text
+    ours, theirs = run.interleave(
+        {each: functools.partial(seconds, lambda t=each: result(t)) for each in tables}
+    ).values()
+    return Row(what, PEER, "s", ours, theirs, at_most(target))
+
+
+def queries(run: Run, here: Place) -> list[Row]:
+    count = run.scaled(4_000_000, 1000)
+    tables, of = _fill(here, "flights", count), f"{count:,} rows"
+    every_column = "SELECT count(*), sum(hash(*)) FROM {} WHERE "
+    recent = f"id >= {count - count // 100}"
+    return [
+        _query(
+            run, tables, f"group by, on 2 of 20 columns, {of}", "SELECT carrier, sum(delay) FROM {} GROUP BY 1", 1.3
+        ),
+        _query(run, tables, f"filter that keeps a scattered 1% of {of}", every_column + "delay = 7", 0.7),
+        _query(run, tables, f"filter that keeps the last 1% of {of}", every_column + recent, 0.7),
+        _query(run, tables, f"count of {of}", "SELECT count(*) FROM {}", 1.5),
+    ]
+
+
+def keyed(run: Run, here: Place) -> list[Row]:
+    """The Delta table has only the current rows, as if it had just been optimised."""
+    count, keys = run.scaled(10_000_000, 2000), run.scaled(1_000_000, 200)
+    changes.build(here.store, "id", count, keys)
+    here.store.maintain()
+    tables, of = _with_delta_copy(here, "id"), f"{keys:,} keys with {count:,} changes"
+    key = changes.changes(0, 1, keys)["id"][0]
+    rows = [
+        _query(run, tables, f"group by, {of}", "SELECT id % 16, max(amount) FROM {} GROUP BY 1", 1.5),
+        _query(run, tables, f"one of {of}", f"SELECT * FROM {{}} WHERE id = {key}", 1),
+    ]
+    updates = f"SELECT id, 'updated' AS name, 1D AS amount, 0L AS version FROM range(0, {keys}, 100, 1)"
+    actions = "WHEN MATCHED THEN UPDATE SET * WHEN NOT MATCHED THEN INSERT *"
+    statements = (
+        f"INSERT INTO {tables[0]} {updates}",
+        f"MERGE INTO {tables[1]} t USING ({updates}) u ON t.id = u.id {actions}",
+    )
+    sides = {each: functools.partial(seconds, lambda text=each: session().sql(text)) for each in statements}
+    ours, theirs = run.interleave(sides, 3).values()
+    assert len({session().sql(f"SELECT count(*), sum(hash(*)) FROM {each}").first() for each in tables}) == 1
+    return [*rows, Row(f"upsert of 1% of {keys:,} keys", f"{PEER}, MERGE", "s", ours, theirs, at_most(1))]
+
+
+def streams(run: Run, here: Place) -> list[Row]:
+    count, numbers = run.scaled(4_000_000, 1000), itertools.count()
+    large, small = _fill(here, "large", count), _fill(here, "small", 100)
+
+    def start(source: str, **trigger: object):
+        name = f"copy{next(numbers)}"
+        writer = session().readStream.table(source).writeStream.trigger(**trigger)
+        writer.option("checkpointLocation", tempfile.mkdtemp(dir=here.directory))
+        if source.startswith("jjq."):
+            return writer.toTable(f"jjq.{name}")
+        return writer.format("delta").start(str(here.directory / name))
+
+    def copy(source: str) -> float:
+        began = time.perf_counter()
+        query = start(source, availableNow=True)
+        query.awaitTermination()
+        taken = time.perf_counter() - began
+        assert sum(each.numInputRows for each in query.recentProgress) == count
+        return taken
+
+    def micro_batch(source: str) -> float:
+        query = start(source, processingTime="0 seconds")
+        try:
+            query.processAllAvailable()
+            for _ in range(run.amount(5, 1)):
+                session().createDataFrame(wide(0, 100)).coalesce(1).writeTo(source).append()
+                query.processAllAvailable()
+            batches = [each for each in query.recentProgress if each.numInputRows and each.batchId]
+        finally:
+            query.stop()
+        return statistics.median(each.durationMs["triggerExecution"] for each in batches) / 1000
+
+    rows = []
+    for what, measure, tables in (
+        ("micro-batch of 100 rows", micro_batch, small),
+        (f"stream copy of {count:,} rows", copy, large),
+    ):
+        ours, theirs = run.interleave({each: functools.partial(measure, each) for each in tables}, 3).values()
+        rows.append(Row(what, PEER, "s", ours, theirs, at_most(1)))
+    return rows

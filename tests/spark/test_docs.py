@@ -19,6 +19,8 @@ ROOT = Path(__file__).resolve().parents[2]
         "README.md",
         "docs/quickstart.md",
         "docs/guides/spark.md",
+        "docs/guides/sql.md",
+        pytest.param("docs/reference/spark-sql.md", marks=pytest.mark.exhaustive),
         "docs/guides/keyed-topics.md",
         "docs/guides/kafka-migration.md",
     ],

@@ -100,7 +100,9 @@ SOURCE_OPTIONS = (
     Option("includeDeletes", "false", "with latestByKey: also return a key's latest record if it is a delete"),
     Option("liveRead", "false", "batch reads: every use of the DataFrame, as in a stream's join, sees current records"),
     Option("failOnNewColumns", "false", "streams: stop, rather than warn, if a topic has a column that is not read"),
-    Option("pushDownPredicate", "false", "batch reads: use filters to skip data; see docs/guides/spark.md before use"),
+    Option(
+        "pushDownPredicate", "false", "batch reads: use filters to skip data; read docs/reference/spark-sql.md first"
+    ),
     Option("columns", "all", "the only columns to read, separated by commas"),
     Option("metadata", "-", f"for topics with a schema, which of {','.join(METADATA_COLUMNS)} to add"),
     Option("includeHeaders", "false", "adds the headers column"),

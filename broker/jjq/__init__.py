@@ -33,7 +33,10 @@ from jjq.errors import (
     KeyMoved,
     ObjectStoreUnavailable,
     OffsetOutOfRange,
+    PipeExists,
+    PipeNotFound,
     RecordTooLarge,
+    RegistryUnavailable,
     SchemaMismatch,
     StagedFileMissing,
     StoreClosed,
@@ -69,6 +72,7 @@ from jjq.model import (
     TopicOffsets,
     WriterInfo,
 )
+from jjq.pipe_settings import PipeInfo
 from jjq.reports import BrokerInfo, LostRange, MaintenanceReport, Problem, RepairReport, VerifyReport
 from jjq.store import Store, connect
 from jjq.store import open_store as open  # noqa: A004 - used as jjq.open
@@ -99,6 +103,9 @@ __all__ = [
     "OffsetOutOfRange",
     "PartitionLag",
     "PartitionOffsets",
+    "PipeExists",
+    "PipeInfo",
+    "PipeNotFound",
     "Position",
     "PositionRange",
     "Positions",
@@ -108,6 +115,7 @@ __all__ = [
     "PushFuture",
     "Record",
     "RecordTooLarge",
+    "RegistryUnavailable",
     "RepairReport",
     "SchemaMismatch",
     "SegmentInfo",

@@ -165,6 +165,24 @@ class ChannelNotFound(JjqError, KeyError):
         return self.message
 
 
+class PipeNotFound(JjqError, KeyError):
+    code = "pipe_not_found"
+
+    def __str__(self) -> str:
+        return self.message
+
+
+class PipeExists(JjqError):
+    code = "pipe_exists"
+
+
+class RegistryUnavailable(JjqError):
+    """A schema registry is unreachable or refuses the credentials. No record is rejected because of it."""
+
+    code = "registry_unavailable"
+    retryable = True
+
+
 class DeliveryExpired(JjqError):
     """Deliveries no longer belong to this consumer, because they timed out or the channel was emptied.
 

@@ -15,6 +15,7 @@ from jjq.api.channel import MAX_IN_FLIGHT, NOT_GIVEN, Channel
 from jjq.api.data_loss import check_on_data_loss
 from jjq.api.handle import HidesInternals
 from jjq.api.objects import digest_of
+from jjq.api.pipes import PipeMethods, Pipes
 from jjq.api.producer import Producer, close_all
 from jjq.api.pubsub import PubSub
 from jjq.api.redis_compat import Name, SubscriberCounts, as_payload, as_text, text_list
@@ -116,7 +117,7 @@ def connect(
 
 
 @suggest_keywords("create_subscriber", "channel", "stage", "commit", "verify")
-class Store(HidesInternals):
+class Store(HidesInternals, PipeMethods):
     """An open store. Close it, or use a `with` block.
 
     It is thread-safe. An embedded store also works in forked children; a remote one does not. `location` is its
@@ -165,6 +166,9 @@ class Store(HidesInternals):
     def _open(self, write: bool = False) -> Backend:
         self.check_open(write)
         return self.backend
+
+    def _pipes(self, write: bool = False) -> Pipes:
+        return self._open(write).pipes
 
     @property
     def create_topics(self) -> bool:

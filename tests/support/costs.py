@@ -18,6 +18,7 @@ _BACKGROUND = (
     "jjq-listen",
     "jjq-maintenance",
     "jjq-notify",
+    "jjq-pipes",
     "jjq-tokens",
 )
 

@@ -12,6 +12,7 @@ import pyarrow as pa
 from jjq.api.channel import Channel
 from jjq.api.dry_run import DryRunTopic
 from jjq.api.handle import StoreState
+from jjq.api.pipes import Pipes
 from jjq.api.pubsub import PubSub
 from jjq.api.stage import CommitRequest, Stage
 from jjq.api.subscriber import Subscriber
@@ -29,6 +30,8 @@ class Backend(Protocol):
     create_topics: bool
     default_partitions: int = 1  # of a topic created on first use, unless it is ephemeral
 
+    @property
+    def pipes(self) -> Pipes: ...
     def close(self) -> None: ...
     def create_topic(
         self, name: str, partitions: int | None, schema: pa.Schema | None, exist_ok: bool, settings: dict[str, Any]

@@ -19,10 +19,17 @@ class Floor:
 
 
 def floors(reads: Statements | Driver, waits: Mapping[str, Waits]) -> dict[tuple[str, int], Floor]:
-    """By topic ID and partition, given each topic's `waits`. Names of consumers that do not exist are ignored."""
+    """By topic ID and partition, given each topic's `waits`. Retention always waits for pipes.
+
+    Names of consumers that do not exist are ignored.
+    """
     waiting = [topic_id for topic_id, names in waits.items() if names]
     rows = reads.rows("first_unread", topic_id=waiting[0] if len(waiting) == 1 else "") if waiting else []
     found: dict[tuple[str, int], Floor] = {}
+    piped = reads.rows("first_unpiped", topic_id=next(iter(waits)) if len(waits) == 1 else "") if waits else []
+    for topic_id, partition, name, offset in sorted(piped, key=lambda row: -row[3]):
+        if topic_id in waits:
+            found[topic_id, partition] = Floor(offset, f"pipe {name}")
     for topic_id, partition, kind, name, position, leased in rows:
         names, offset = waits.get(topic_id), position if leased is None else min(position, leased)
         if names is True or (names and name in names):

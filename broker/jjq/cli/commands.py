@@ -13,6 +13,7 @@ from jjq.cli import (
     export,
     jobs,
     maintenance,
+    pipes,
     pubsub,
     push,
     segments,
@@ -43,7 +44,7 @@ def completion(_: Invocation, shell: str) -> int:
 
 
 SECTIONS: dict[str, list[click.Command]] = {
-    "Topics and records": [topics.group, push.push, tail.tail, export.export],
+    "Topics and records": [topics.group, push.push, tail.tail, export.export, pipes.group],
     "Consumers": [
         subscribers.pop,
         subscribers.peek,

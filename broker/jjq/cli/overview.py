@@ -67,9 +67,21 @@ def blocks(stats: Stats, *, busiest_first: bool = False) -> list[output.Block]:
         output.Table([_subscriber_row(each) for each in subscribers]),
         output.Table([_channel_row(each) for each in channels]),
         output.Table([_group_row(each) for each in groups]),
+        *pipe_blocks(stats.get("pipes", [])),
         "\n".join(f"subscribed: {output.plain(each)}" for each in subscriptions),
         _hot_store(stats["hot"]),
     ]
+
+
+def pipe_blocks(pipes: Sequence[Stats], empty: str = "") -> list[output.Block]:
+    """A table of pipes, and the reason for each one that is stopped or delayed."""
+    rows = [
+        {"PIPE": each["name"], **{name.upper(): each[name] for name in ("source", "target", "format", "state")}}
+        | {name.upper(): output.number(each[name]) for name in ("lag", "rows", "dead")}
+        for each in pipes
+    ]
+    problems = [f"pipe {each['name']} is {each['state']}: {each['problem']}" for each in pipes if each["problem"]]
+    return [output.Table(rows, empty), "\n".join(map(output.plain, problems))]
 
 
 def _head(stats: Stats) -> list[str]:

@@ -22,6 +22,7 @@ from jjq.client import objects, staging
 from jjq.client.channel import RemoteChannel
 from jjq.client.connection import ANSWER_S, Connection
 from jjq.client.direct_read import LocalFiles
+from jjq.client.pipes import RemotePipes
 from jjq.client.pubsub import RemotePubSub
 from jjq.client.session import Session
 from jjq.client.subscriber import RemoteSubscriber
@@ -49,6 +50,10 @@ class Client(Backend):
         self.connection = connection
         self.state = self._session = Session(connection)
         self.create_topics, self.default_partitions = self._session.create_topics, self._session.default_partitions
+
+    @property
+    def pipes(self) -> RemotePipes:
+        return RemotePipes(self.connection)
 
     def close(self) -> None:
         self._session.close()

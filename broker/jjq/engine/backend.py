@@ -26,6 +26,7 @@ from jjq.engine.consume import channel_admin, feed, subscriber_admin, warming
 from jjq.engine.consume.channel import EngineChannel, all_channels
 from jjq.engine.consume.pubsub import EnginePubSub
 from jjq.engine.maintenance.scheduler import MaintenanceScheduler
+from jjq.engine.pipes.admin import EnginePipes
 from jjq.engine.read import WaitingRead
 from jjq.engine.topic_log import all_topics, find_topic, log_reader, open_topic
 from jjq.engine.write import ephemeral, objects, staging
@@ -62,6 +63,10 @@ class Engine(Backend):
         storage.set_maintainer(lambda: self.maintain(None, None).errors, lambda: context.scheduler is not None)
         if not context.read_only:
             ephemeral.forget_other_boots(context)
+
+    @property
+    def pipes(self) -> EnginePipes:
+        return EnginePipes(self.context)
 
     def close(self) -> None:
         self.context.close()

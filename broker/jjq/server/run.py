@@ -70,6 +70,7 @@ class Broker:
                 server = server_class(self._store, settings, guard, self._ended, dict(self._servers))
                 ports[protocol] = self._start(server, protocol)
             self._membership.enter_context(member_of(self._store, settings, ports, list(self._servers.values())))
+            self._membership.enter_context(internals(self._store).pipes.running())
         except BaseException:
             self.stop()
             raise

@@ -19,6 +19,7 @@ from jjq.model import StagedFile
 from jjq.reports import BrokerInfo
 
 _SCOPE = "brokers"
+_ABILITIES = {"pipes": True}
 _REFRESH_S = 1.0
 _RETIRED_S = 30.0  # by then, a session has expired anyway
 _STALE_S = 10.0  # a broker that has not reached the database for this long sends its clients away
@@ -27,6 +28,16 @@ _STALE_S = 10.0  # a broker that has not reached the database for this long send
 def owner_of(segment_id: str, brokers: Iterable[str]) -> str | None:
     """Rendezvous hashing: the highest score wins, so a change of brokers moves only the segments that it must."""
     return max(brokers, key=lambda each: hashlib.blake2b(f"{each} {segment_id}".encode()).digest(), default=None)
+
+
+def _info(body: dict[str, Any]) -> BrokerInfo:
+    known: dict[str, Any] = {field.name: body.get(field.name) for field in fields(BrokerInfo)}
+    return BrokerInfo(**known)
+
+
+def _by_address(brokers: Iterable[BrokerInfo]) -> list[BrokerInfo]:
+    latest = {next(iter(each.urls.values()), each.id): each for each in sorted(brokers, key=lambda one: one.started_at)}
+    return [latest[address] for address in sorted(latest)]
 
 
 class Entry(Protocol):
@@ -56,22 +67,21 @@ class Cluster:
         self.end_session: Callable[[str], object] = lambda _: None  # called for sessions that any broker has retired
         self._retired: deque[tuple[str, float]] = deque(maxlen=2000)
         self._urls: list[str] = []
+        self._pipe_runners: list[str] = []
         self._refreshed = float("-inf")
         self._leaving = threading.Event()
         self._thread: threading.Thread | None = None
 
     def brokers(self) -> list[BrokerInfo]:
         """The live brokers, sorted by address. A restarted broker hides the entry of its predecessor."""
-        latest = {next(iter(each.urls.values()), each.id): each for each in self._oldest_first()}
-        return [latest[address] for address in sorted(latest)]
+        return _by_address(self._oldest_first())
 
     def serving(self, protocol: str) -> dict[str, str]:
         """The ID of the live broker that started last, for each URL that is advertised for a protocol."""
         return {each.urls[protocol]: each.id for each in self._oldest_first() if protocol in each.urls}
 
     def _oldest_first(self) -> list[BrokerInfo]:
-        bodies = sorted(self._registry.members(_SCOPE).values(), key=lambda body: body["started_at"])
-        return [BrokerInfo(**{field.name: body.get(field.name) for field in fields(BrokerInfo)}) for body in bodies]
+        return sorted(map(_info, self._registry.members(_SCOPE).values()), key=lambda each: each.started_at)
 
     def urls(self) -> list[str]:
         """The brokers' Flight URLs, without a query. Empty unless this process is a broker that reaches the database."""
@@ -83,6 +93,10 @@ class Cluster:
     def owns(self, segment_id: str) -> bool:
         return self.own_url is None or self.owner(segment_id) == self.own_url
 
+    def runs_pipe(self, partition: str) -> bool:
+        """Whether this broker decodes a source partition. Brokers of versions without pipes get none."""
+        return owner_of(partition, self._pipe_runners) in (None, self.own_id)
+
     def retire(self, session_id: str) -> None:
         """Tells the other brokers that a session's client has moved here."""
         self._retired.append((session_id, time.monotonic() + _RETIRED_S))
@@ -90,7 +104,7 @@ class Cluster:
     def join(self, describe: Callable[[], BrokerInfo]) -> None:
         """Registers this process as a broker until `leave`."""
         self.own_url = describe().flight
-        entry = self._registry.join(_SCOPE, asdict(describe()))
+        entry = self._registry.join(_SCOPE, asdict(describe()) | _ABILITIES)
         self.own_id = describe().id
         self._refresh()
         self._thread = threading.Thread(target=self._run, args=(entry, describe), name="jjq-cluster", daemon=True)
@@ -99,6 +113,8 @@ class Cluster:
     def _refresh(self) -> None:
         bodies = self._registry.members(_SCOPE).values()
         self._urls = sorted(filter(None, {self.own_url, *(body["flight"] for body in bodies)}))
+        able = [_info(body) for body in bodies if body.get("pipes")]
+        self._pipe_runners = [each.id for each in _by_address(able)]
         self._refreshed = time.monotonic()
         for session_id in {each for body in bodies for each in body.get("retired", ())}:
             self.end_session(session_id)
@@ -108,7 +124,7 @@ class Cluster:
             while not self._leaving.wait(_REFRESH_S):
                 with contextlib.suppress(JjqError):
                     retired = {session_id for session_id, until in list(self._retired) if time.monotonic() < until}
-                    entry.update(asdict(describe()) | {"retired": sorted(retired)})
+                    entry.update(asdict(describe()) | _ABILITIES | {"retired": sorted(retired)})
                     self._refresh()
 
     def leave(self) -> None:

@@ -101,6 +101,11 @@ def restore_writer(catalog: Catalog, writer: WriterInfo, batches: Mapping[int, P
 
 # Like cursors, these tables cannot be rebuilt from files, so they are copied from an older catalog.
 _CARRIED = ("channels", "channel_partitions", "channel_leases", "objects", "object_references", "pushed")
+_CARRIED += ("pipes", "pipe_positions")
+_STALE_PIPE = (
+    "the catalog was rebuilt, so the pipe's position may not match its target; delete both and create the pipe again, "
+    "or resume it and accept repeated or missing rows"
+)
 
 
 def carry_over(older: Catalog, catalog: Catalog) -> None:
@@ -117,6 +122,7 @@ def carry_over(older: Catalog, catalog: Catalog) -> None:
             "drop_lost_pushed",
         ):
             tx.run(statement)
+        tx.run("stop_pipes", problem=_STALE_PIPE)
         # Records pushed since the backup may also refer to these objects.
         tx.run("doubt_object_references", now=now_us())
         for topic_id, *_ in tx.rows("topics"):  # a topic may have gained partitions since the backup

@@ -60,6 +60,11 @@ NEEDS = {
     "channel.unpause": "admin",
     "channel.empty": "admin",
     "channel.delete": "admin",
+    "pipe.list": "read",  # on the source
+    "pipe.create": "admin",  # on the target, as for the next three
+    "pipe.pause": "admin",
+    "pipe.resume": "admin",
+    "pipe.delete": "admin",
     "writer.list": "read",
     "writer.reset": "admin",
     "stats": "read",

@@ -49,6 +49,14 @@ _GROUP = {
     "records": "Records after a Kafka consumer group's committed offsets.",
     "lost": "Records deleted before the group committed them.",
 }
+_PIPE = {
+    "lag_records": "Records of the source that the pipe has yet to decode.",
+    "rows_total": "Rows written.",
+    "dead_total": "Dead letters.",
+    "stopped": "1 if the pipe has stopped, and must be resumed.",
+    "delayed": "1 if the pipe is retrying after a failure.",
+    "paused": "1 if the pipe is paused.",
+}
 _CHANNEL = {
     "depth": "Records waiting for a consumer.",
     "in_flight": "Records in flight.",
@@ -120,6 +128,11 @@ def _store_metrics(stats: dict[str, Any]) -> Iterator[Metric]:
     yield _family("jjq_topic_segments", "Segments by state.", segments, "topic", "state")
     yield from _families("jjq_subscriber_lag", _SUBSCRIBER, stats["subscribers"], subscriber="name", topic="topic")
     yield from _families("jjq_group_lag", _GROUP, stats["groups"], group="name", topic="topic")
+    pipes = [
+        each | {"lag_records": each["lag"]} | {name: each["state"] == name for name in ("stopped", "delayed", "paused")}
+        for each in stats["pipes"]
+    ]
+    yield from _families("jjq_pipe", _PIPE, pipes, pipe="name", source="source", target="target")
     paused = {topic["name"] for topic in topics if topic["paused"]}
     channels = [
         each | {"consumers": len(each["consumers"]), "paused": each["paused"] or each["topic"] in paused}

@@ -21,6 +21,7 @@ from jjq.engine.consume.feed import Feed
 from jjq.engine.consume.shared_reads import SharedReads, SharedRecords
 from jjq.engine.consume.subscriber import EngineSubscriber
 from jjq.engine.event_search import read_matching
+from jjq.engine.pipes.admin import EnginePipes
 from jjq.engine.read import Loss, Part, WaitingRead, Wanted, batches_of, read, rewound
 from jjq.engine.stats import Damaged, describe_existing
 from jjq.engine.topic_log import log_reader
@@ -101,6 +102,10 @@ class Internals(Protocol):
     @property
     def groups(self) -> GroupCatalog:
         """The offsets and generations of Kafka's consumer groups."""
+
+    @property
+    def pipes(self) -> EnginePipes:
+        """The pipes, which a broker runs."""
 
     def hold(self, topic: Topic) -> Holder:
         """Keep an ephemeral topic alive until the holder is released."""

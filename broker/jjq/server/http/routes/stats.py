@@ -16,9 +16,11 @@ from jjq.server.http.parameters import TICKET, TOPIC_FILTER
 from jjq.server.http.records import instant
 from jjq.server.http.requests import Json, Request
 from jjq.server.http.responses import DAMAGE, HEALTH, OBJECTS, shape
+from jjq.server.http.routes.pipes import with_instant
 from jjq.server.http.routing import EVENTS, TEXT, Table, query
 from jjq.server.http.sse import Stream
 from jjq.server.operations.json_rows import encode_json
+from jjq.server.operations.pipes import visible_pipes
 from jjq.server.operations.reports import hide_location
 
 table = Table("Monitoring")
@@ -35,6 +37,7 @@ def visible(request: Request, found: dict[str, Any]) -> dict[str, Any]:
         "cold": hide_location(request.store, found["cold"]),
         "at": instant(found["at"]),
         "damaged": request.visible_damage(found["damaged"]),
+        "pipes": visible_pipes(request.store, request.caller, map(with_instant, found["pipes"])),
         "broker": request.state.broker_stats(),
     }
     if request.caller.can("read", None):
@@ -44,6 +47,7 @@ def visible(request: Request, found: dict[str, Any]) -> dict[str, Any]:
         "at": found["at"],
         "broker": found["broker"],
         "store": {},
+        "pipes": found["pipes"],
         "topics": [each for each in found["topics"] if each["name"] in readable],
         "subscribers": [each for each in found["subscribers"] if each["topic"] in readable],
         "channels": [each for each in found["channels"] if each["topic"] in readable],
@@ -65,6 +69,7 @@ def visible(request: Request, found: dict[str, Any]) -> dict[str, Any]:
         subscribers=OBJECTS,
         channels=OBJECTS,
         groups=OBJECTS,
+        pipes=OBJECTS,
         damaged=[DAMAGE],
         broker=dict,
     ),

@@ -1,0 +1,129 @@
+"""Pipes and their positions. A position moves only from the value that its mover has seen."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass
+from typing import Any, NamedTuple
+
+from jjq.catalog.rows import Driver, Statements, transaction
+from jjq.pipe_settings import PipeSettings
+
+BLOCKED, MAY_SKIP = 1, 2
+
+
+class PipeRow(NamedTuple):
+    """`partitions` is the source's count, or None if it was deleted."""
+
+    id: str
+    name: str
+    source_id: str
+    target_id: str | None
+    stored_settings: str
+    state: str
+    problem: str | None
+    revision: int
+    created_at: int
+    partitions: int | None
+
+    @property
+    def settings(self) -> PipeSettings:
+        return PipeSettings.from_dict(json.loads(self.stored_settings))
+
+    @property
+    def scope(self) -> str:
+        """Of all changes to the pipe; see `Driver.scoped`."""
+        return f"pipe {self.id}"
+
+
+class Progress(NamedTuple):
+    """A pipe's state in one partition; see the table `pipe_positions`."""
+
+    offset: int = 0
+    lineage: int = 0
+    rows: int = 0
+    dead: int = 0
+    blocked: int = 0
+    delay: str | None = None
+
+
+class Overtaken(Exception):
+    """Another process has moved, paused or deleted the pipe. Rolls the transaction back."""
+
+
+@dataclass(frozen=True, slots=True)
+class Move:
+    """A change of progress in some partitions. With a `problem`, the pipe also stops."""
+
+    pipe: PipeRow
+    before: Mapping[int, Progress]
+    after: Mapping[int, Progress]
+    problem: str | None = None
+    target_id: str | None = None
+
+    def apply(self, tx: Statements) -> None:
+        """Runs in a transaction of the pipe's scope. Raises Overtaken."""
+        pipe = self.pipe
+        current = _by_pipe(tx.rows("pipe_positions", id=pipe.id)).get(pipe.id, {})
+        moved = any(current.get(each, Progress()) != self.before[each] for each in self.after)
+        if moved or tx.row("pipe_revision", id=pipe.id) != (pipe.revision,):
+            raise Overtaken
+        _save(tx, pipe.id, self.after)
+        if self.target_id != pipe.target_id and self.target_id is not None:
+            tx.run("set_pipe_target", id=pipe.id, target_id=self.target_id)
+        if self.problem is not None:
+            tx.run("set_pipe_state", id=pipe.id, state="stopped", problem=self.problem)
+
+
+class PipeCatalog:
+    """Each method is one transaction, and changes are durable."""
+
+    def __init__(self, driver: Driver) -> None:
+        self._driver = driver
+
+    def all(self) -> list[PipeRow]:
+        """Sorted by name."""
+        return [PipeRow(*row) for row in self._driver.rows("pipes")]
+
+    def progress(self) -> dict[str, dict[int, Progress]]:
+        """By pipe ID and partition."""
+        return _by_pipe(self._driver.rows("all_pipe_positions"))
+
+    @transaction
+    def add(self, row: dict[str, Any], settings: PipeSettings, starts: Mapping[int, Progress]) -> bool:
+        """Returns False, without changes, if the name is taken."""
+        with self._driver.write(durable=True) as tx:
+            if added := bool(tx.run("add_pipe", **row, settings=json.dumps(asdict(settings)))):
+                _save(tx, row["id"], starts)
+            return added
+
+    @transaction
+    def set_paused(self, pipe: PipeRow, paused: bool, skip: bool) -> None:
+        with self._driver.scoped(pipe.scope).write(durable=True) as tx:
+            tx.run("set_pipe_state", id=pipe.id, state="paused" if paused else "running", problem=None)
+            tx.run("unblock_pipe", id=pipe.id, blocked=MAY_SKIP if skip else BLOCKED if paused else 0)
+
+    @transaction
+    def move(self, move: Move) -> None:
+        with self._driver.scoped(move.pipe.scope).write(durable=True) as tx:
+            move.apply(tx)
+
+    @transaction
+    def drop(self, pipe: PipeRow) -> None:
+        with self._driver.scoped(pipe.scope).write(durable=True) as tx:
+            tx.run("drop_pipe_positions", id=pipe.id)
+            tx.run("drop_pipe", id=pipe.id)
+
+
+def _save(tx: Statements, pipe_id: str, progress: Mapping[int, Progress]) -> None:
+    tx.run_many(
+        "set_pipe_position", [{"id": pipe_id, "partition": p, **each._asdict()} for p, each in progress.items()]
+    )
+
+
+def _by_pipe(rows: list[tuple[Any, ...]]) -> dict[str, dict[int, Progress]]:
+    found: dict[str, dict[int, Progress]] = {}
+    for pipe_id, partition, *values in rows:
+        found.setdefault(pipe_id, {})[partition] = Progress(*values)
+    return found

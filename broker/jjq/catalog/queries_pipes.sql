@@ -1,0 +1,48 @@
+-- Pipes and their positions.
+
+-- name: pipes
+SELECT p.id, p.name, p.source_id, p.target_id, p.settings, p.state, p.problem, p.revision, p.created_at, s.partitions
+FROM pipes p LEFT JOIN topics s ON s.id = p.source_id ORDER BY p.name
+
+-- name: pipe_revision
+SELECT revision FROM pipes WHERE id = :id
+
+-- name: add_pipe
+INSERT INTO pipes VALUES (:id, :name, :source_id, :target_id, :settings, 'running', NULL, 0, :created_at)
+ON CONFLICT DO NOTHING
+
+-- name: set_pipe_state
+UPDATE pipes SET state = :state, problem = :problem, revision = revision + 1 WHERE id = :id
+
+-- name: stop_pipes
+UPDATE pipes SET state = 'stopped', problem = :problem, revision = revision + 1
+
+-- name: set_pipe_target
+UPDATE pipes SET target_id = :target_id WHERE id = :id AND target_id IS NULL
+
+-- name: drop_pipe
+DELETE FROM pipes WHERE id = :id
+
+-- name: pipe_positions
+SELECT pipe_id, partition, next_offset, lineage, row_count, dead_count, blocked, delay FROM pipe_positions
+WHERE pipe_id = :id
+
+-- name: all_pipe_positions
+SELECT pipe_id, partition, next_offset, lineage, row_count, dead_count, blocked, delay FROM pipe_positions
+
+-- name: set_pipe_position
+INSERT INTO pipe_positions VALUES (:id, :partition, :offset, :lineage, :rows, :dead, :blocked, :delay)
+ON CONFLICT (pipe_id, partition) DO UPDATE SET next_offset = excluded.next_offset, lineage = excluded.lineage,
+row_count = excluded.row_count, dead_count = excluded.dead_count, blocked = excluded.blocked, delay = excluded.delay
+
+-- name: unblock_pipe
+UPDATE pipe_positions SET blocked = CASE WHEN blocked > 0 THEN :blocked ELSE 0 END, delay = NULL WHERE pipe_id = :id
+
+-- name: drop_pipe_positions
+DELETE FROM pipe_positions WHERE pipe_id = :id
+
+-- name: first_unpiped
+-- Like first_unread.
+SELECT p.source_id, t.partition, p.name, COALESCE(c.next_offset, 0)
+FROM pipes p JOIN partitions t ON t.topic_id = p.source_id
+LEFT JOIN pipe_positions c ON c.pipe_id = p.id AND c.partition = t.partition WHERE :topic_id IN ('', p.source_id)

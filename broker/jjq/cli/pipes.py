@@ -1,0 +1,129 @@
+"""`jjq pipe`: pipes, which decode a topic of JSON or Avro into a table."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import click
+import pyarrow as pa
+
+import jjq
+from jjq.cli import arguments, output
+from jjq.cli.exits import ERROR, OK, interrupt_on_sigterm
+from jjq.cli.invocation import Invocation, confirm
+from jjq.cli.overview import pipe_blocks
+from jjq.cli.parsing import Group, option
+from jjq.pipe_settings import EPOCH_UNITS, FORMATS
+
+group = Group("pipe", "Manage pipes, which decode JSON or Avro records into a table.")
+_pipe = click.argument("pipe")
+
+
+def _document(pipe: jjq.PipeInfo) -> dict[str, Any]:
+    return output.with_instants(pipe.to_dict(), "created_at")
+
+
+def _show_all(cli: Invocation, pipes: Sequence[jjq.PipeInfo]) -> None:
+    documents: list[Mapping[str, Any]] = [_document(each) for each in pipes]
+    cli.show(documents, *pipe_blocks(documents, "no pipes; create one with `jjq pipe create SOURCE TARGET`"))
+
+
+@group.command(
+    examples=[
+        "jjq pipe create orders orders-table --format json --key id",
+        'jjq pipe create clicks clicks-table --format avro --registry "$SCHEMA_REGISTRY_URL"',
+        "jjq pipe create events events-table --column at:timestamp --epoch-unit ms",
+    ]
+)
+@click.argument("source")
+@click.argument("target")
+@option("--format", "Format of the source's values.", FORMATS, default="json")
+@option("--registry URL", "Schema registry, for Avro. Credentials come from $JJQ_REGISTRY_USER_INFO or _TOKEN.")
+@option(
+    "--key COLUMNS",
+    "Comma-separated columns that identify a row. A null value then deletes its key.",
+    lambda text: [name.strip() for name in text.split(",")],
+)
+@option("--sequence-by COLUMN", "The column that orders the changes of a key.")
+@option("--history TIME", "How long the target keeps replaced and deleted rows.")
+@option("--partitions N", "Partitions of a new target.  [default: as in the source]", arguments.positive)
+@option("--column NAME:TYPE", "Declare a column instead of inferring it; repeatable.", arguments.column, multiple=True)
+@option("--epoch-unit", "Unit of the numbers in timestamp columns. Without it, they do not fit.", EPOCH_UNITS)
+@option("--timezone ZONE", "Zone of the times that have none, such as Europe/Paris.  [default: UTC]")
+@option("--max-columns N", "Limit for inferred columns; 0 fixes the schema.  [default: 500]", arguments.non_negative)
+@option(
+    "--on-error",
+    "What a record that does not fit does.  [default: dead-letter; stop for a keyed target]",
+    ("dead-letter", "stop"),
+)
+@option("--dead-letter TOPIC", "Topic for the records that do not fit.  [default: NAME.dead]")
+@option("--name NAME", "Name of the pipe.  [default: the target's]")
+@arguments.start_option
+@arguments.exist_ok_option
+def create(
+    cli: Invocation, source: str, target: str, column: Sequence[pa.Field], on_error: str | None, **given: Any
+) -> None:
+    """Create a pipe from a topic without a schema to a table.
+
+    A missing target is created with the first rows. Brokers run pipes; without one, use `jjq pipe run`.
+    """
+    with cli.open() as store:
+        schema = pa.schema(column) if column else None
+        pipe = store.create_pipe(
+            source, target, schema=schema, on_error=on_error and on_error.replace("-", "_"), **given
+        )
+    advice = "" if cli.broker_url() else "; a broker runs it, or else `jjq pipe run`"
+    cli.show(_document(pipe), f"pipe {pipe.name} decodes {pipe.source} into {pipe.target}{advice}")
+
+
+@group.command("list", examples=["jjq pipe list --json"])
+def list_pipes(cli: Invocation) -> None:
+    """List pipes with their lag, dead letters and problems."""
+    with cli.open() as store:
+        _show_all(cli, store.pipes())
+
+
+@group.command(examples=["jjq pipe run", "jjq pipe run orders-table --follow"])
+@click.argument("pipe", nargs=-1)
+@option("-f --follow", "Keep running until interrupted.")
+def run(cli: Invocation, pipe: Sequence[str], follow: bool) -> int:
+    """Run all pipes, or the named ones, until they have caught up.
+
+    Exits with code 1 if a pipe is stopped or delayed. With --broker, it waits while the broker runs them.
+    """
+    with interrupt_on_sigterm(), cli.open(maintenance=follow, wait_s=None) as store:
+        pipes = store.run_pipes(pipe or None, follow=follow)
+    _show_all(cli, pipes)
+    return ERROR if any(each.problem for each in pipes) else OK
+
+
+@group.command(examples=["jjq pipe pause orders-table"])
+@_pipe
+def pause(cli: Invocation, pipe: str) -> None:
+    """Pause a pipe; its source keeps the records that it has not read."""
+    with cli.open() as store:
+        store.pause_pipe(pipe)
+        cli.show(_document(store.pipe(pipe)), f"pipe {pipe} paused")
+
+
+@group.command(examples=["jjq pipe resume orders-table", "jjq pipe resume orders-table --skip"])
+@_pipe
+@option("--skip", "Send the record that stopped it to the dead letters, or pass over records that the source lost.")
+def resume(cli: Invocation, pipe: str, skip: bool) -> None:
+    """Resume a paused or stopped pipe."""
+    with cli.open() as store:
+        store.resume_pipe(pipe, skip=skip)
+        cli.show(_document(store.pipe(pipe)), f"pipe {pipe} resumed")
+
+
+@group.command(examples=["jjq pipe delete orders-table --yes"])
+@_pipe
+@arguments.yes_option
+def delete(cli: Invocation, pipe: str, yes: bool) -> None:
+    """Delete a pipe and its position; its topics stay."""
+    with cli.open() as store:
+        found = store.pipe(pipe)
+        confirm(yes, f"This deletes pipe {found.name}, so {found.target} gets no more rows from {found.source}.")
+        store.delete_pipe(pipe)
+    cli.show(_document(found), f"pipe {pipe} deleted")

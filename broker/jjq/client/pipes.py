@@ -1,0 +1,57 @@
+"""The pipes of a store that a broker serves."""
+
+from __future__ import annotations
+
+import time
+from dataclasses import asdict
+from typing import Any
+
+from jjq import wire
+from jjq.base.backoff import Backoff
+from jjq.client.connection import Connection
+from jjq.errors import InvalidArgument
+from jjq.pipe_settings import PipeInfo, PipeSettings
+
+
+class RemotePipes:
+    """Implements `Pipes`."""
+
+    def __init__(self, connection: Connection) -> None:
+        self._connection = connection
+
+    def create(self, settings: PipeSettings, name: str | None, start: Any, exist_ok: bool) -> PipeInfo:
+        given = {key: value for key, value in asdict(settings).items() if value is not None}
+        return PipeInfo.from_dict(
+            self._connection.act(
+                "create_pipe",
+                once=not exist_ok,
+                settings=given,
+                name=name,
+                start=wire.pack_start(start),
+                exist_ok=exist_ok,
+            )
+        )
+
+    def all(self) -> list[PipeInfo]:
+        return [PipeInfo.from_dict(each) for each in self._connection.ask("pipes")]
+
+    def set_paused(self, name: str, paused: bool, skip: bool) -> None:
+        self._connection.act("pause_pipe", once=skip, name=name, paused=paused, skip=skip)
+
+    def delete(self, name: str) -> None:
+        self._connection.act("delete_pipe", once=True, name=name)
+
+    def run(self, names: list[str] | None, follow: bool) -> None:
+        if follow:
+            raise InvalidArgument("a broker runs its pipes continuously, so there is nothing to follow")
+        waiting = {each.name: each.source for each in self.all() if names is None or each.name in names}
+        offsets = self._connection.ask("all_offsets", names=sorted(set(waiting.values())))
+        ends = {name: {each[0]: each[2] for each in partitions} for _, name, partitions in offsets}
+        backoff = Backoff(0.01, 0.5)
+        while any(
+            each.name in waiting
+            and each.state == "running"
+            and any(each.positions.get(p, end) < end for p, end in ends.get(each.source, {}).items())
+            for each in self.all()
+        ):
+            time.sleep(backoff.next())

@@ -1,0 +1,125 @@
+"""Avro values in Confluent's framing: a zero byte, the schema's ID in four bytes, and the encoded value."""
+
+from __future__ import annotations
+
+import contextlib
+import io
+from collections.abc import Callable
+from typing import Any
+
+import pyarrow as pa
+
+from jjq.columns.coercion import CONVERSION_ERRORS
+from jjq.columns.schema import check_schema
+from jjq.decoding.avro_schemas import translate
+from jjq.decoding.declared import AS_IS, top_level
+from jjq.decoding.registry import PREFIX_BYTES, Registry
+from jjq.decoding.rows import RECORD_ERRORS, Rows
+from jjq.errors import InvalidArgument
+
+_READ_ERRORS = (*RECORD_ERRORS, EOFError, IndexError, StopIteration, MemoryError)
+_MAX_READERS = 1000
+
+
+class MissingExtra(InvalidArgument):
+    """This process lacks fastavro."""
+
+
+def require_fastavro() -> Any:
+    try:
+        import fastavro
+    except ImportError as error:
+        raise MissingExtra("the format avro needs fastavro; install jjq with the extra `avro`") from error
+    return fastavro
+
+
+class _Reader:
+    """Reads the values of one schema. Raises ValueError if that is invalid or has no form as columns."""
+
+    def __init__(self, schemas: list[Any]) -> None:
+        fastavro = require_fastavro()
+        try:
+            plain, (self.type, self._fix) = translate(schemas)
+            self._parsed = fastavro.parse_schema(plain)
+            self.columns = check_schema(top_level(self.type))
+        except (*RECORD_ERRORS, TypeError, LookupError, AttributeError, fastavro.schema.SchemaParseException) as error:
+            raise ValueError(f"unusable Avro schema: {error}") from None
+        self._read: Callable[[io.BytesIO, Any], Any] = fastavro.schemaless_reader
+
+    def read(self, data: bytes) -> Any:
+        source = io.BytesIO(data)
+        source.seek(PREFIX_BYTES)
+        try:
+            value = self._read(source, self._parsed)
+        except _READ_ERRORS as error:
+            raise ValueError(f"invalid Avro: {str(error) or 'the value is incomplete'}") from None
+        if extra := len(data) - source.tell():  # fastavro ignores them
+            raise ValueError(f"invalid Avro: {extra:,} bytes follow the value")
+        return value if self._fix is AS_IS else self._fix(value)
+
+    def typed(self, values: list[Any]) -> pa.Array:
+        array = pa.array(values, self.type)
+        array.validate(full=True)  # times of day and decimals may be out of range
+        return array
+
+
+class AvroFormat:
+    def __init__(self, registry: Registry) -> None:
+        self._registry = registry
+        self._readers: dict[bytes, _Reader] = {}
+
+    def _reader(self, prefix: bytes) -> _Reader:
+        if prefix not in self._readers:
+            if len(prefix) < PREFIX_BYTES or prefix[0]:
+                raise ValueError("invalid Avro: the value does not start with a zero byte and a schema ID")
+            if len(self._readers) >= _MAX_READERS:
+                self._readers.clear()
+            self._readers[prefix] = _Reader(self._registry.schemas(int.from_bytes(prefix)))
+        return self._readers[prefix]
+
+    def columns(self, schema_id: int) -> pa.Schema:
+        return self._reader(schema_id.to_bytes(PREFIX_BYTES)).columns
+
+    def key(self, data: bytes) -> Any:
+        """The value of a key that has this format. Raises ValueError."""
+        reader = self._reader(data[:PREFIX_BYTES])
+        value = reader.typed([reader.read(data)])[0].as_py()
+        return value["value"] if list(value) == ["value"] else value
+
+    def read(self, values: pa.Array, indices: pa.Array, rows: Rows) -> None:
+        by_schema: dict[bytes, dict[int, bytes]] = {}
+        for index, data in zip(indices.to_pylist(), values.to_pylist(), strict=True):
+            by_schema.setdefault(data[:PREFIX_BYTES], {})[index] = data
+        for prefix, records in by_schema.items():
+            try:
+                reader = self._reader(prefix)
+            except MissingExtra:
+                raise
+            except ValueError as error:
+                for index in records:
+                    rows.reject(index, error)
+            else:
+                _read_version(reader, records, rows)
+
+
+def _read_version(reader: _Reader, records: dict[int, bytes], rows: Rows) -> None:
+    found = {}
+    for index, data in records.items():
+        try:
+            found[index] = reader.read(data)
+        except RECORD_ERRORS as error:
+            rows.reject(index, error)
+    if not found:
+        return
+    rows.declare(reader.columns)
+    with contextlib.suppress(*CONVERSION_ERRORS):
+        table = pa.Table.from_arrays(reader.typed(list(found.values())).flatten(), names=reader.columns.names)
+        rows.add_table(list(found), table)
+        return
+    objects = {}  # some values are invalid, or the table has other types
+    for index, value in found.items():
+        try:
+            objects[index] = reader.typed([value])[0].as_py()
+        except CONVERSION_ERRORS as error:
+            rows.reject(index, error)
+    rows.add_objects(objects)

@@ -1,0 +1,64 @@
+"""The types that a writer's schema declares, each with the function that gives a parsed value that type."""
+
+from __future__ import annotations
+
+from decimal import Decimal
+from typing import Any, NamedTuple
+
+import pyarrow as pa
+
+from jjq.decoding.rows import column_name
+from jjq.decoding.values import Convert, entries_of, json_text
+
+
+class Declared(NamedTuple):
+    """`fix` is not called for None."""
+
+    type: pa.DataType
+    fix: Convert
+
+
+def _unchanged(value: Any) -> Any:
+    return value
+
+
+AS_IS: Convert = _unchanged  # nested types skip the parts that have this function
+AS_JSON = Declared(pa.string(), json_text)
+
+
+def struct_of(fields: dict[str, Declared]) -> Declared:
+    fixes = {name: each.fix for name, each in fields.items() if each.fix is not AS_IS}
+
+    def fix(value: dict[str, Any]) -> dict[str, Any]:
+        for name, fix_field in fixes.items():
+            if (each := value.get(name)) is not None:
+                value[name] = fix_field(each)
+        return value
+
+    if not fields:
+        return AS_JSON
+    return Declared(pa.struct([(name, each.type) for name, each in fields.items()]), fix if fixes else AS_IS)
+
+
+def list_of(item: Declared) -> Declared:
+    def fix(value: Any) -> Any:
+        return [None if each is None else item.fix(each) for each in value] if type(value) is list else value
+
+    return Declared(pa.list_(item.type), AS_IS if item.fix is AS_IS else fix)
+
+
+def map_of(key: Declared, item: Declared) -> Declared:
+    def fix(value: Any) -> Any:
+        pairs = entries_of(value)
+        return value if pairs is None else [(key.fix(k), None if v is None else item.fix(v)) for k, v in pairs]
+
+    return Declared(pa.map_(key.type, item.type), AS_IS if key.fix is item.fix is AS_IS else fix)
+
+
+def unscaled(data: bytes, scale: int) -> Decimal:
+    """The decimal whose digits are a big-endian two's complement integer."""
+    return Decimal(f"{int.from_bytes(data, signed=True)}e{-scale}")
+
+
+def top_level(kind: pa.StructType) -> pa.Schema:
+    return pa.schema([field.with_name(column_name(field.name)) for field in kind])

@@ -1,0 +1,116 @@
+"""JSON values, optionally in Kafka Connect's envelope or after a schema registry's prefix."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+from decimal import Decimal
+from typing import Any
+
+import pyarrow as pa
+
+from jjq.base.checks import short_repr, unique
+from jjq.columns import compute as pc
+from jjq.columns.json_bulk import cast_times, parse_objects
+from jjq.decoding.connect import ConnectSchemas, is_envelope
+from jjq.decoding.registry import PREFIX_BYTES
+from jjq.decoding.rows import RECORD_ERRORS, Rows
+from jjq.decoding.values import Converters
+from jjq.errors import SchemaMismatch
+
+_PARSER = json.JSONDecoder(parse_float=Decimal, object_pairs_hook=unique)
+_FIRST_ROWS = 10_000  # from which a new schema is inferred
+_CHUNK_ROWS = 500  # that are converted one by one because of an unusual record
+_MAX_EMPTY = 1000
+
+
+class JsonFormat:
+    def __init__(self) -> None:
+        self._connect = ConnectSchemas()
+        self._empty: set[str] = set()  # fields that have no column because they have always been null
+
+    def key(self, data: bytes) -> Any:
+        """The value of a key that has this format. Raises ValueError."""
+        value = _parse(data)
+        return self._connect.unwrap(value)[1] if is_envelope(value) else value
+
+    def read(self, values: pa.Array, indices: pa.Array, rows: Rows) -> None:
+        if self._read_in_bulk(values, indices, rows):
+            return
+        start = 0
+        while start < len(values):
+            size = _CHUNK_ROWS if len(rows.schema) else _FIRST_ROWS
+            chunk = values.slice(start, size), indices.slice(start, size), rows
+            if len(values) <= size or not self._read_in_bulk(*chunk):
+                self._read_each(*chunk)
+            start += size
+
+    def _read_each(self, values: pa.Array, indices: pa.Array, rows: Rows) -> None:
+        objects, declared = {}, []
+        for index, data in zip(indices.to_pylist(), values.to_pylist(), strict=True):
+            try:
+                value = _parse(data)
+                if is_envelope(value):
+                    schema, value = self._connect.unwrap(value)
+                    if schema is not None and not any(schema is each for each in declared):
+                        declared.append(schema)
+                        rows.declare(schema)
+                if type(value) is dict:
+                    objects[index] = value
+                elif value is None:
+                    rows.deletes.append(index)
+                else:
+                    raise ValueError(f"expected a JSON object, not {short_repr(data)}")
+            except RECORD_ERRORS as error:
+                rows.reject(index, error)
+        rows.add_objects(objects)
+        if len(empty := self._empty.union(*objects.values()).difference(rows.schema.names)) <= _MAX_EMPTY:
+            self._empty = {name for name in empty if name.isprintable()}
+
+    def _read_in_bulk(self, values: pa.Array, indices: pa.Array, rows: Rows) -> bool:
+        schema, converters = rows.schema, rows.converters
+        if not len(schema) or not len(values) or {"schema", "payload"}.issubset(schema.names):
+            return False
+        if pc.all(pc.starts_with(values, "\0")).as_py():
+            values = pc.binary_replace_slice(values, 0, PREFIX_BYTES, b"")
+        if values[0].as_py().endswith(b"\n"):
+            values = pc.ascii_rtrim(values.view(pa.string()), "\r\n").view(pa.binary())
+        empty = [pa.field(name, pa.null()) for name in self._empty.difference(schema.names)]
+        epochs = [each.with_type(pa.int64()) if pa.types.is_timestamp(each.type) else each for each in schema]
+        for fields in [epochs] * (converters.epoch_unit is not None) + [list(schema)]:
+            columns = parse_objects(values, pa.schema(fields + empty), lambda *column: _times(*column, converters))
+            if columns is not None:
+                with contextlib.suppress(SchemaMismatch, *RECORD_ERRORS):
+                    typed = [
+                        each if each.type == field.type else _from_epoch(each, field.type, converters)
+                        for each, field in zip(columns, schema, strict=False)
+                    ]
+                    rows.add_table(indices, pa.Table.from_arrays(typed, schema=schema))
+                    return True
+        return False
+
+
+def _parse(data: bytes) -> Any:
+    try:
+        return _PARSER.decode((data[PREFIX_BYTES:] if data[:1] == b"\0" else data).decode().removeprefix("\ufeff"))
+    except (ValueError, ArithmeticError) as error:
+        raise ValueError(f"invalid JSON: {error}") from None
+
+
+def _times(texts: pa.Array, kind: pa.DataType, converters: Converters) -> pa.Array:
+    """Tries the common forms on a sample first, because a cast is slow to fail."""
+    types = [kind, pa.timestamp("us")] if getattr(kind, "tz", None) and converters.zone is None else [kind]
+    for cut in (False, True):
+        if cut:
+            texts = pc.replace_substring_regex(texts, r"(:\d\d\.\d{6})\d+", r"\1", max_replacements=1)
+        for each in types:
+            with contextlib.suppress(ValueError):
+                texts.slice(0, 16).cast(each)
+                return cast_times(texts, each).cast(kind)
+    convert = converters.of(kind)
+    return pa.array([None if each is None else convert(each) for each in texts.to_pylist()], kind)
+
+
+def _from_epoch(numbers: pa.Array, kind: pa.DataType, converters: Converters) -> pa.Array:
+    times = numbers.cast(pa.timestamp(converters.epoch_unit, kind.tz))
+    return cast_times(pc.floor_temporal(times, unit="microsecond") if converters.epoch_unit == "ns" else times, kind)

@@ -1,0 +1,274 @@
+"""Converts decoded values to a column's type. Unlike a direct write, it accepts the forms that producers often use."""
+
+from __future__ import annotations
+
+import json
+import re
+import zoneinfo
+from collections.abc import Callable
+from datetime import UTC, date, datetime, time, timedelta, tzinfo
+from decimal import ROUND_FLOOR, Decimal
+from typing import Any
+
+import pyarrow as pa
+
+from jjq.base.checks import short_repr
+from jjq.base.clock import EARLIEST_US, LATEST_US
+from jjq.columns.coercion import exact_decimal
+from jjq.columns.json_values import decode_base64, fitted, jsonable
+from jjq.columns.schema import MAX_DIGITS, match_names
+from jjq.errors import SchemaMismatch
+
+Convert = Callable[[Any], Any]
+MICROSECONDS = {"s": Decimal(1_000_000), "ms": Decimal(1000), "us": Decimal(1), "ns": Decimal("0.001")}
+_NUMBER = re.compile(r"[-+]?(0|[1-9]\d*)(\.\d+)?([eE][-+]?\d{1,4})?", re.ASCII)
+_NON_FINITE = re.compile(r"nan|[-+]?inf(inity)?", re.IGNORECASE)
+_TIME = re.compile(
+    r"""(?P<local>\d{4}-\d\d-\d\d(?:[T\ ]\d\d(?::\d\d(?::\d\d(?:[.,]\d+)?)?)?)?)
+    (?: \ ?(?P<offset>Z|[-+]\d\d(?::?\d\d(?::\d\d)?)?) (?:\[[\w/+:-]+\]|\ [A-Z]{2,5}|\ [-+]\d{2,4})?
+      | [\ \[](?P<name>UTC|GMT|[A-Z]\w+(?:/[\w+-]+)+)\]?
+    )?""",
+    re.ASCII | re.VERBOSE,
+)
+_EXTRA_DIGITS = re.compile(r"(?<=\.\d{6})\d+")
+_EPOCH, _MICROSECOND = datetime(1970, 1, 1, tzinfo=UTC), timedelta(microseconds=1)
+
+
+class Unfit(ValueError):
+    """A value does not fit its column. `path` names the column and its nested fields."""
+
+    def __init__(self, problem: str) -> None:
+        self.problem, self.path = problem, list[str]()
+
+    def __str__(self) -> str:
+        return f"column {short_repr('.'.join(self.path))}: {self.problem}" if self.path else self.problem
+
+
+class Outgrown(Unfit):
+    """A value may fit after adding a field or widening a number."""
+
+
+def parse_time(text: str) -> date | None:
+    """An ISO date, or a datetime cut to microseconds. Returns None for any other text."""
+    if (match := _TIME.fullmatch(text)) is None:
+        return None
+    try:
+        if len(match["local"]) == 10:
+            return date.fromisoformat(text)
+        value = datetime.fromisoformat(match["local"] + (match["offset"] or ""))
+        return value.replace(tzinfo=zoneinfo.ZoneInfo(match["name"])) if match["name"] else value
+    except (ValueError, KeyError, OSError):
+        return None
+
+
+def as_number(value: Any) -> int | Decimal | None:
+    """A finite number, also if it is written as text. Returns None for anything else."""
+    if type(value) is int or type(value) is Decimal:
+        return value
+    text = repr(value) if type(value) is float else value
+    if type(text) is str and len(text) < 400 and (match := _NUMBER.fullmatch(text)):
+        return Decimal(text) if match[2] or match[3] else int(text)
+    return None
+
+
+def json_text(value: Any) -> str:
+    """A decoded value as JSON, with all digits of its numbers."""
+    if isinstance(value, (list, tuple)):
+        return f"[{','.join(map(json_text, value))}]"
+    if isinstance(value, dict):
+        return "{" + ",".join(f"{json_text(str(key))}:{json_text(each)}" for key, each in value.items()) + "}"
+    return str(value) if isinstance(value, Decimal) else json.dumps(jsonable(value), ensure_ascii=False)
+
+
+def _unfit(value: Any, kind: pa.DataType, error: type[Unfit] = Unfit) -> Unfit:
+    text = json_text(value)
+    return error(f"{text if len(text) <= 80 else text[:77] + '...'} does not fit {kind}")
+
+
+def _text(value: Any) -> str:
+    if type(value) is not str:
+        value = value.isoformat() if isinstance(value, (date, time)) else json_text(value)
+    if not value.isascii():
+        value.encode()  # fails for a lone surrogate
+    return str(value)
+
+
+class Converters:
+    """Builds functions that take a value other than None, and return one that `pa.array` stores unchanged.
+
+    They raise Unfit or another ValueError. With `ignore_new`, unknown fields are left out.
+    """
+
+    def __init__(self, epoch_unit: str | None, timezone: str | None, ignore_new: bool) -> None:
+        self.epoch_unit, self._ignore_new = epoch_unit, ignore_new
+        self.zone: tzinfo | None = zoneinfo.ZoneInfo(timezone) if timezone else None
+
+    def of(self, kind: pa.DataType) -> Convert:
+        is_ = pa.types
+        if is_.is_string(kind):
+            return _text
+        if is_.is_struct(kind):
+            return self._struct(kind)
+        if is_.is_list(kind) or is_.is_map(kind):
+            return self._list(kind) if is_.is_list(kind) else self._map(kind)
+        if is_.is_integer(kind) or is_.is_decimal(kind) or is_.is_floating(kind):
+            return _integer(kind) if is_.is_integer(kind) else _decimal(kind) if is_.is_decimal(kind) else _float(kind)
+        return self._timestamp(kind) if is_.is_timestamp(kind) else lambda value: self._other(value, kind)
+
+    def _struct(self, kind: pa.DataType) -> Convert:
+        fields = {field.name: self.of(field.type) for field in kind}
+
+        def convert(value: Any) -> dict[str, Any]:
+            if type(value) is not dict:
+                raise _unfit(value, kind)
+            row, name = {}, None
+            try:
+                if not value.keys() <= fields.keys():
+                    value = dict(zip(match_names(list(value), list(fields)), value.values(), strict=True))
+                for name, each in value.items():
+                    if each is None:
+                        continue
+                    if name in fields:
+                        row[name] = fields[name](each)
+                    elif not self._ignore_new:
+                        raise Outgrown("it is not in the schema")
+            except (ValueError, ArithmeticError) as error:
+                found = error if isinstance(error, Unfit) else Unfit(str(error))
+                found.path[:0] = [] if name is None else [name]
+                raise found from None
+            return row
+
+        return convert
+
+    def _list(self, kind: pa.DataType) -> Convert:
+        item = self.of(kind.value_type)
+
+        def convert(value: Any) -> list[Any]:
+            if type(value) is not list:
+                raise _unfit(value, kind)
+            return [None if each is None else item(each) for each in value]
+
+        return convert
+
+    def _map(self, kind: pa.DataType) -> Convert:
+        key, item = self.of(kind.key_type), self.of(kind.item_type)
+
+        def convert(value: Any) -> list[Any]:
+            if (pairs := entries_of(value)) is None:
+                raise _unfit(value, kind)
+            return [(key(name), None if each is None else item(each)) for name, each in pairs]
+
+        return convert
+
+    def _microseconds(self, number: int | Decimal) -> int:
+        if self.epoch_unit is None:
+            raise Unfit(f"{number} is a number, and no epoch unit (s, ms, us or ns) is declared")
+        exact = number * MICROSECONDS[self.epoch_unit]
+        if not EARLIEST_US <= exact <= LATEST_US:
+            raise Unfit(f"{number} {self.epoch_unit} is outside the years 1 to 9999")
+        return int(exact.to_integral_value(ROUND_FLOOR))
+
+    def _timestamp(self, kind: pa.DataType) -> Convert:
+        zoned = kind.tz is not None
+
+        def convert(value: Any) -> int:
+            found = parse_time(value) if type(value) is str else value
+            if not isinstance(found, date):
+                if (number := as_number(value)) is None:
+                    raise _unfit(value, kind)
+                return self._microseconds(number)
+            moment = found if isinstance(found, datetime) else datetime.combine(found, time())
+            if moment.tzinfo is None:
+                moment = moment.replace(tzinfo=self.zone if zoned and self.zone else UTC)
+            elif not zoned:
+                if self.zone is None:
+                    raise Unfit(f"{value} has a time zone, but the column has local times and no zone is declared")
+                moment = moment.astimezone(self.zone).replace(tzinfo=UTC)
+            if not EARLIEST_US <= (count := (moment - _EPOCH) // _MICROSECOND) <= LATEST_US:
+                raise Unfit(f"{value} is outside the years 1 to 9999")
+            return count
+
+        return convert
+
+    def _other(self, value: Any, kind: pa.DataType) -> Any:
+        is_, given = pa.types, type(value)
+        if is_.is_boolean(kind) and given is bool:
+            return value
+        if is_.is_binary(kind) and given in (bytes, str, dict):
+            return value if given is bytes else value.encode() if given is str else decode_base64(value)
+        if is_.is_date(kind):
+            found = parse_time(value) if given is str else value
+            if isinstance(found, datetime) and found.time() == time() and not found.utcoffset():
+                return found.date()
+            if type(found) is date:
+                return found
+        if is_.is_time(kind) and given in (time, str):
+            return value if given is time else fitted(_EXTRA_DIGITS.sub("", value), kind)
+        if is_.is_duration(kind) and (number := as_number(value)) is not None:
+            return self._microseconds(number)
+        raise _unfit(value, kind)
+
+
+def entries_of(value: Any) -> list[Any] | None:
+    """The pairs of a map, which is an object or a list of pairs. Returns None for anything else."""
+    if type(value) is dict:
+        return list(value.items())
+    is_pairs = type(value) is list and all(
+        isinstance(each, (list, tuple)) and len(each) == 2 and each[0] is not None for each in value
+    )
+    return value if is_pairs else None
+
+
+def _integer(kind: pa.DataType) -> Convert:
+    limit = 1 << (kind.bit_width - 1)
+
+    def convert(value: Any) -> int:
+        if type(value) is int and -limit <= value < limit:
+            return value
+        if (number := as_number(value)) is None:
+            raise _unfit(value, kind)
+        if not -limit <= number < limit or number != int(number):
+            raise _unfit(value, kind, Outgrown)
+        return int(number)
+
+    return convert
+
+
+def _decimal(kind: pa.DataType) -> Convert:
+    rescale = exact_decimal(kind)
+
+    def convert(value: Any) -> Decimal:
+        if (number := as_number(value)) is None:
+            raise _unfit(value, kind)
+        try:
+            return rescale(number)
+        except ValueError:
+            raise _unfit(value, kind, Outgrown if kind.precision < MAX_DIGITS else Unfit) from None
+
+    return convert
+
+
+def _float(kind: pa.DataType) -> Convert:
+    narrow = kind == pa.float32()
+    safe = 1 << (24 if narrow else 53)
+
+    def convert(value: Any) -> float:
+        if type(value) is Decimal and -safe < (found := float(value)) < safe:
+            return found
+        if (number := as_number(value)) is None:
+            if type(value) is float or (type(value) is str and _NON_FINITE.fullmatch(value)):
+                return float(value)
+            raise _unfit(value, kind)
+        try:
+            return float(fitted(number, kind))
+        except (ValueError, ArithmeticError):
+            raise _unfit(value, kind, Outgrown if narrow else Unfit) from None
+
+    return convert
+
+
+def reason_of(error: Exception) -> str:
+    """Why a record was rejected, as text that any store and terminal can take."""
+    text = "it is nested too deeply" if isinstance(error, RecursionError) else str(error) or type(error).__name__
+    text = error.message if isinstance(error, SchemaMismatch) else text
+    return "".join(each if each.isprintable() else ascii(each)[1:-1] for each in text[:1000])

@@ -1,0 +1,221 @@
+"""Runs pipes. One read waits for the sources of all of them, so an idle pipe costs nothing."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import threading
+import time
+from collections.abc import Callable, Iterator, Sequence
+
+import pyarrow as pa
+
+from jjq.base.backoff import Backoff
+from jjq.catalog.pipes import BLOCKED, MAY_SKIP, Overtaken, PipeCatalog, PipeRow
+from jjq.decoding.avro_format import MissingExtra
+from jjq.decoding.registry import SchemaPending
+from jjq.decoding.values import reason_of
+from jjq.engine.pipes.worker import METADATA, Worker
+from jjq.engine.read import Loss, Part, WaitingRead, Wanted, batches_of
+from jjq.engine.topic_log import open_topic
+from jjq.errors import InvalidArgument, JjqError, TopicDeleted
+from jjq.model import Place
+from jjq.storage.context import Context
+
+log = logging.getLogger("jjq.pipes")
+
+_REFRESH_S = 1.0
+_PIPE_BYTES, _MIN_PARTITION_BYTES, _READ_BYTES = 8 << 20, 256 << 10, 32 << 20
+_REGISTRY_WAIT_S = 0.1  # after this, the other pipes have their turn
+# A pipe that has caught up rests for a multiple of its last batch's time, so that a trickle gives few commits.
+_REST_FACTOR, _MIN_REST_S, _MAX_REST_S = 4, 0.1, 1.0
+_STOP_S = 10.0
+
+
+class _Active:
+    """A running pipe, with the partitions that this process decodes."""
+
+    def __init__(self, context: Context, worker: Worker) -> None:
+        self.worker, self.source = worker, open_topic(context, context.topic_row(worker.pipe.source_id))
+        self.partitions: list[int] = []
+        self.due_at, self.failed, self.backoff = 0.0, False, Backoff(0.2, 10.0)
+
+    def wanted(self) -> list[Wanted]:
+        size = max(_PIPE_BYTES // max(len(self.partitions), 1), _MIN_PARTITION_BYTES)
+        return [Wanted(self.source, p, *self.worker.at(p)[:2], max_bytes=size) for p in self.partitions]
+
+
+class Runner:
+    """Runs the partitions of pipes that `owns` selects. Others may run them too, since only one commit can succeed.
+
+    A `patient` runner waits for a schema registry instead of turning to other pipes.
+    """
+
+    def __init__(self, context: Context, owns: Callable[[PipeRow, int], bool], *, patient: bool = False) -> None:
+        self._context, self._owns, self._catalog = context, owns, PipeCatalog(context.catalog.driver)
+        self._registry_wait_s = None if patient else _REGISTRY_WAIT_S
+        self._active: dict[str, _Active] = {}
+        self._refresh_at, self._is_stale = 0.0, False
+        self._stopping = threading.Event()
+        self._read: WaitingRead | None = None
+
+    def catch_up(self) -> None:
+        """Runs until each pipe has reached its source's present end, or has stopped or failed once."""
+        self._refresh()
+        ends = {key: [p.end for p in each.source.offsets()] for key, each in self._active.items()}
+
+        def is_behind(key: str, each: _Active) -> bool:
+            is_live = not each.failed and each.worker.pipe.state == "running"
+            return is_live and any(each.worker.at(p).offset < end for p, end in enumerate(ends.get(key, ())))
+
+        behind = list(self._active.values())  # all at first, since a position beyond the end is a loss
+        while behind:
+            self._round(behind, 0)
+            if time.monotonic() >= self._refresh_at:
+                self._refresh()
+            behind = [each for key, each in self._active.items() if is_behind(key, each)]
+
+    def follow(self) -> None:
+        """Runs until `stop` is called or the store closes."""
+        backoff = Backoff(0.2, 5.0)
+        while not (self._stopping.is_set() or self._context.closed):
+            try:
+                if time.monotonic() >= self._refresh_at:
+                    self._refresh()
+                now = time.monotonic()
+                live = [each for each in self._active.values() if each.worker.pipe.state == "running"]
+                until = min([self._refresh_at, *(each.due_at for each in live if each.due_at > now)])
+                if ready := [each for each in live if each.due_at <= now]:
+                    self._round(ready, until - now)
+                else:
+                    self._stopping.wait(until - now)
+                backoff.reset()
+            except Exception as error:
+                if not self._context.closed:
+                    log.warning("cannot run pipes: %s", error, exc_info=not isinstance(error, JjqError))
+                    self._refresh_at, self._is_stale = 0.0, True
+                    self._stopping.wait(backoff.next())
+
+    def stop(self) -> None:
+        self._stopping.set()
+        if (read := self._read) is not None:
+            read.stop()
+
+    def _refresh(self) -> None:
+        """One statement, unless something has changed."""
+        active = {}
+        for pipe in self._catalog.all():
+            owned = [p for p in range(pipe.partitions or 1) if pipe.state == "running" and self._owns(pipe, p)]
+            if not owned:
+                continue
+            each = self._active.get(pipe.id)
+            if each is None or each.worker.pipe.revision != pipe.revision or pipe.partitions is None:
+                worker = Worker(self._context, pipe, self._registry_wait_s)
+                try:
+                    each = _Active(self._context, worker)
+                except TopicDeleted:
+                    with contextlib.suppress(Overtaken):
+                        worker.move({}, f"the source {pipe.settings.source!r} was deleted")
+                    continue
+            self._is_stale |= each.partitions != owned
+            each.worker.pipe, each.partitions, active[pipe.id] = pipe, owned, each
+        if self._is_stale and active:
+            progress = self._catalog.progress()
+            for key, each in active.items():
+                each.worker.progress = progress.get(key, {})
+        self._active, self._is_stale, self._refresh_at = active, False, time.monotonic() + _REFRESH_S
+
+    def _round(self, ready: Sequence[_Active], seconds: float) -> None:
+        with WaitingRead(self._context, seconds) as self._read:
+            parts = iter(self._read.parts([one for each in ready for one in each.wanted()], _READ_BYTES))
+        for each in ready:
+            news = [part for _, part in zip(each.partitions, parts, strict=False) if part.has_news()]
+            if news and not self._stopping.is_set():
+                try:
+                    self._advance(each, news)
+                except Overtaken:
+                    self._refresh_at, self._is_stale = 0.0, True
+
+    def _advance(self, active: _Active, parts: list[Part]) -> None:
+        worker, began = active.worker, time.monotonic()
+        try:
+            is_caught_up = _decode(worker, parts)
+        except Overtaken:
+            raise
+        except SchemaPending:
+            active.due_at = time.monotonic() + _REGISTRY_WAIT_S
+        except Exception as error:  # noqa: BLE001 - one pipe's failure must not end the others
+            self._context.check_open(write=True)
+            self._fail(active, parts, error)
+        else:
+            rest = min(max(_REST_FACTOR * (time.monotonic() - began), _MIN_REST_S), _MAX_REST_S)
+            active.due_at = time.monotonic() + rest if is_caught_up else 0.0
+            active.backoff.reset()
+        if worker.pipe.problem is not None:
+            log.warning("pipe %r has stopped: %s", worker.pipe.name, worker.pipe.problem)
+
+    def _fail(self, active: _Active, parts: list[Part], error: Exception) -> None:
+        """Stops the pipe if trying again cannot help, and otherwise delays it."""
+        worker, reason = active.worker, reason_of(error)
+        active.failed, active.due_at = True, time.monotonic() + active.backoff.next()
+        before = {part.wanted.partition: worker.at(part.wanted.partition) for part in parts}
+        if isinstance(error, (InvalidArgument, TopicDeleted)) and not isinstance(error, MissingExtra):
+            worker.move(before, reason)
+        elif any(each.delay != reason for each in before.values()):
+            log.warning("pipe %r is delayed: %s", worker.pipe.name, reason, exc_info=not isinstance(error, JjqError))
+            worker.move({partition: each._replace(delay=reason) for partition, each in before.items()})
+
+
+@contextlib.contextmanager
+def running(context: Context) -> Iterator[None]:
+    """Runs this broker's share of the pipes in a thread, until the block ends."""
+    cluster = context.cluster
+    runner = Runner(context, lambda pipe, p: cluster is None or cluster.runs_pipe(f"{pipe.source_id} {p}"))
+    thread = threading.Thread(target=runner.follow, name="jjq-pipes", daemon=True)
+    thread.start()
+    try:
+        yield
+    finally:
+        runner.stop()
+        thread.join(_STOP_S)
+
+
+def _decode(worker: Worker, parts: list[Part]) -> bool:
+    """Commits the parts' records, or handles their losses. Returns whether it has reached their ends."""
+    batches: list[pa.RecordBatch] = []
+    ends: dict[int, Place] = {}
+    losses: dict[Part, Loss] = {}
+    is_caught_up = True
+    for part, found in zip(parts, batches_of(parts, METADATA), strict=True):
+        if isinstance(found, JjqError):
+            raise found
+        if isinstance(found, Loss):
+            losses[part] = found
+            continue
+        size, end = 0, part.wanted.offset
+        for batch in found:
+            batches.append(batch)
+            size, end = size + batch.nbytes, batch["_offset"][-1].as_py() + 1
+            ends[part.wanted.partition] = end, part.offsets.lineage
+            if size >= part.max_bytes:
+                break
+        is_caught_up &= end >= part.offsets.end
+    if losses:
+        _handle_losses(worker, losses)
+    elif batches:
+        worker.write(pa.concat_batches(batches), ends)
+    return is_caught_up and not losses
+
+
+def _handle_losses(worker: Worker, losses: dict[Part, Loss]) -> None:
+    after, problems = {}, []
+    for part, loss in losses.items():
+        partition = part.wanted.partition
+        before = worker.at(partition)._replace(delay=None)
+        if before.blocked == MAY_SKIP:
+            after[partition] = before._replace(offset=loss.error.earliest, lineage=part.offsets.lineage, blocked=0)
+        else:
+            after[partition] = before._replace(blocked=BLOCKED)
+            problems.append(loss.error.message)
+    more = f" (and {len(problems) - 1} more)" if len(problems) > 1 else ""
+    worker.move(after, f"the source has lost records: {problems[0]}{more}" if problems else None)

@@ -1,0 +1,154 @@
+"""The settings and status of pipes: frozen, validated values."""
+
+from __future__ import annotations
+
+from dataclasses import asdict, dataclass, fields
+from typing import Any, Self
+from urllib.parse import urlsplit
+
+from jjq.base.checks import check_int, short_repr
+from jjq.base.suggestions import did_you_mean
+from jjq.errors import InvalidArgument
+from jjq.model import EPHEMERAL, check_name
+
+FORMATS = ("json", "avro")
+EPOCH_UNITS = ("s", "ms", "us", "ns")
+ON_ERROR = ("dead_letter", "stop")
+REGISTRY_USER_INFO, REGISTRY_TOKEN = "JJQ_REGISTRY_USER_INFO", "JJQ_REGISTRY_TOKEN"
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class Decoding:
+    """How values become rows; see `Store.create_pipe`."""
+
+    format: str = "json"
+    registry: str | None = None
+    epoch_unit: str | None = None
+    timezone: str | None = None
+    max_columns: int = 500
+
+    def __post_init__(self) -> None:
+        _one_of("format", self.format, FORMATS)
+        check_int(self.max_columns, "max_columns", 0, 4000)
+        if self.epoch_unit is not None:
+            _one_of("epoch_unit", self.epoch_unit, EPOCH_UNITS)
+        if self.timezone is not None:
+            _check_timezone(self.timezone)
+        if self.registry is not None:
+            _check_registry(self.registry)
+        elif self.format == "avro":
+            raise InvalidArgument("the format avro needs the URL of a schema registry")
+
+    @classmethod
+    def of(cls, given: dict[str, Any]) -> Self:
+        """The settings with these values, where None stands for the default. Raises InvalidArgument."""
+        names = [each.name for each in fields(cls)]
+        for name in given.keys() - names:
+            hint = did_you_mean(name, names, "'") or f"available: {', '.join(names)}"
+            raise InvalidArgument(f"there is no setting {name!r}; {hint}")
+        return cls(**{name: value for name, value in given.items() if value is not None})
+
+
+@dataclass(frozen=True, kw_only=True, slots=True)
+class PipeSettings(Decoding):
+    """`schema` has the declared columns as Arrow IPC in base64. `dead_letter` is set once the pipe is stored."""
+
+    source: str
+    target: str
+    key: tuple[str, ...] = ()
+    sequence_by: str | None = None
+    history: str | None = None
+    partitions: int | None = None
+    schema: str | None = None
+    on_error: str | None = None
+    dead_letter: str | None = None
+
+    def __post_init__(self) -> None:
+        Decoding.__post_init__(self)
+        key: Any = [self.key] if isinstance(self.key, str) else self.key  # type: ignore[unreachable]
+        if not isinstance(key, (list, tuple)) or not all(isinstance(each, str) and each for each in key):
+            raise InvalidArgument(f"key must be a column name or a list of them, not {short_repr(key)}")
+        object.__setattr__(self, "key", tuple(key))
+        for name in ("sequence_by", "history", "schema"):
+            if not isinstance(getattr(self, name), str | None):
+                raise InvalidArgument(f"{name} must be text, not {short_repr(getattr(self, name))}")
+        if self.on_error is not None:
+            _one_of("on_error", self.on_error, ON_ERROR)
+        names = [self.source, self.target, *([] if self.dead_letter is None else [self.dead_letter])]
+        if any(check_name(each, "topic").endswith(EPHEMERAL) for each in names):
+            raise InvalidArgument("a pipe cannot use an ephemeral topic, which may drop records")
+        if len(set(names)) < len(names):
+            raise InvalidArgument("a pipe's source, target and dead-letter topic must be different topics")
+
+    @classmethod
+    def from_dict(cls, stored: dict[str, Any]) -> PipeSettings:
+        """Ignores the settings of later versions."""
+        return cls(**{each.name: stored[each.name] for each in fields(cls) if each.name in stored})
+
+
+@dataclass(frozen=True, slots=True)
+class PipeInfo:
+    """A pipe's settings and progress.
+
+    `state` is `running`, `paused`, `delayed` (it retries by itself) or `stopped` (until it is resumed), and `problem`
+    says why. `lag` counts the source's records that it has yet to decode, and `positions` has its next offset by
+    partition. `rows` and `dead` count the rows and dead letters that it has written. `created_at` is in microseconds.
+    """
+
+    name: str
+    source: str
+    target: str
+    state: str
+    problem: str | None
+    lag: int
+    rows: int
+    dead: int
+    positions: dict[int, int]
+    format: str
+    registry: str | None
+    key: tuple[str, ...]
+    on_error: str
+    dead_letter: str
+    epoch_unit: str | None
+    timezone: str | None
+    max_columns: int
+    created_at: int
+
+    def to_dict(self) -> dict[str, Any]:
+        """The fields in JSON's types."""
+        return asdict(self) | {"positions": {str(p): at for p, at in self.positions.items()}, "key": list(self.key)}
+
+    @classmethod
+    def from_dict(cls, values: dict[str, Any]) -> PipeInfo:
+        changed = {"positions": {int(p): at for p, at in values["positions"].items()}, "key": tuple(values["key"])}
+        return cls(**{each.name: values[each.name] for each in fields(cls)} | changed)
+
+
+def _one_of(name: str, value: object, choices: tuple[str, ...]) -> None:
+    if value not in choices:
+        raise InvalidArgument(f"{name} must be one of {', '.join(map(repr, choices))}, not {short_repr(value)}")
+
+
+def _check_timezone(name: Any) -> None:
+    import zoneinfo
+
+    try:
+        zoneinfo.ZoneInfo(name)
+    except (ValueError, KeyError, TypeError, OSError):
+        raise InvalidArgument(f"unknown time zone {short_repr(name)}; use a name such as Europe/Paris") from None
+
+
+def _check_registry(url: object) -> None:
+    """The messages leave out the URL, which may have a password."""
+    if isinstance(url, str) and not {"@", "?", "#"}.isdisjoint(url):
+        raise InvalidArgument(
+            "the registry's URL is stored and shown, so it cannot have credentials or a query; set "
+            f"{REGISTRY_USER_INFO} (user:password) or {REGISTRY_TOKEN} in the processes that decode"
+        )
+    try:
+        parts = urlsplit(url) if isinstance(url, str) and url.isascii() and url.isprintable() else urlsplit("")
+        if parts.scheme in ("http", "https") and parts.hostname and parts.port != 0 and " " not in str(url):
+            return
+    except ValueError:
+        pass
+    raise InvalidArgument("registry must be a URL such as http://localhost:8081")

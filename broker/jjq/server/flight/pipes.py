@@ -1,0 +1,39 @@
+"""Flight actions for pipes."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from jjq.base.checks import flag
+from jjq.server.flight.actions import Call, action, named_values
+from jjq.server.operations import pipes as operations
+
+
+@action
+def create_pipe(
+    call: Call, settings: Any, name: Any = None, start: Any = "earliest", exist_ok: Any = False
+) -> dict[str, Any]:
+    """Create a pipe. `settings` has its source, its target and the other arguments of `Store.create_pipe`."""
+    given = named_values(settings, "settings")
+    return operations.create_pipe(call.store, call.caller, given, name, start, flag(exist_ok, "exist_ok"))
+
+
+@action
+def pipes(call: Call) -> list[dict[str, Any]]:
+    return operations.list_pipes(call.store, call.caller)
+
+
+@action
+def pause_pipe(call: Call, name: Any, paused: Any, skip: Any = False) -> None:
+    """Pause or resume a pipe."""
+    operations.find_pipe(call.store, call.caller, name, "pipe.pause" if flag(paused, "paused") else "pipe.resume")
+    if paused:
+        call.store.pause_pipe(name)
+    else:
+        call.store.resume_pipe(name, skip=skip)
+
+
+@action
+def delete_pipe(call: Call, name: Any) -> None:
+    operations.find_pipe(call.store, call.caller, name, "pipe.delete")
+    call.store.delete_pipe(name)

@@ -1,0 +1,148 @@
+"""Routes for pipes."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any, Literal
+
+from msgspec import Meta
+from starlette.responses import Response
+
+from jjq.columns.evolution import schema_to_text
+from jjq.server.http.bodies import NAME, Body, Columns, Start, TopicName
+from jjq.server.http.cursors import checked_start
+from jjq.server.http.parameters import TOPIC
+from jjq.server.http.records import instant
+from jjq.server.http.requests import Json, Request
+from jjq.server.http.responses import OBJECTS, shape
+from jjq.server.http.routes.topics import columns_of
+from jjq.server.http.routing import Table, path, query
+from jjq.server.operations import pipes
+
+table = Table("Pipes")
+
+_PIPE = path("pipe", "Pipe name.")
+_PIPE_INFO = shape(
+    "Pipe",
+    "A pipe's settings and progress. `state` is running, paused, delayed or stopped, and `problem` says why.",
+    **dict.fromkeys(("name", "source", "target", "state", "format", "dead_letter"), str),
+    **dict.fromkeys(("lag", "rows", "dead"), int),
+    problem=str | None,
+    positions=dict,
+)
+
+
+class NewPipe(Body):
+    """Needs read on `source` and admin on `target`. A `registry` needs admin on every topic."""
+
+    source: TopicName
+    target: TopicName
+    name: Annotated[str, Meta(extra_json_schema={"pattern": NAME})] | None = None
+    format: Literal["json", "avro"] = "json"
+    registry: str | None = None
+    key: str | list[str] | None = None
+    sequence_by: str | None = None
+    history: str | None = None
+    partitions: int | None = None
+    schema: Columns | None = None
+    epoch_unit: Literal["s", "ms", "us", "ns"] | None = None
+    timezone: str | None = None
+    max_columns: int | None = None
+    on_error: Literal["dead_letter", "stop"] | None = None
+    dead_letter: TopicName | None = None
+    start: Start = "earliest"
+    exist_ok: bool = False
+
+
+def with_instant(pipe: dict[str, Any]) -> dict[str, Any]:
+    return pipe | {"created_at": instant(pipe["created_at"])}
+
+
+@table.operation(
+    "GET",
+    "/api/pipes",
+    "pipe.list",
+    "List pipes.",
+    returns=shape("Pipes", "Pipes from readable topics into visible ones.", pipes=OBJECTS),
+    scope="list",
+)
+async def list_pipes(request: Request) -> dict[str, Any]:
+    return {"pipes": list(map(with_instant, await request.run(pipes.list_pipes, request.store, request.caller)))}
+
+
+@table.operation(
+    "POST",
+    "/api/pipes",
+    "pipe.create",
+    "Create a pipe.",
+    body=NewPipe,
+    returns=_PIPE_INFO,
+    statuses=[201],
+    scope="body",
+)
+async def create_pipe(request: Request) -> Response:
+    given = await request.document()
+    name, start, exist_ok = given.pop("name", None), given.pop("start", "earliest"), given.pop("exist_ok", False)
+    if given.get("schema") is not None:
+        given["schema"] = schema_to_text(columns_of(given["schema"]))
+
+    def create() -> dict[str, Any]:
+        request.caller.may("read", given["source"])
+        position = checked_start(start, lambda: request.store.topic(given["source"]))
+        return pipes.create_pipe(request.store, request.caller, given, name, position, exist_ok)
+
+    return Json(with_instant(await request.run(create)), 201)
+
+
+async def _pipe(request: Request, operation: str | None = None) -> dict[str, Any]:
+    return await request.run(pipes.find_pipe, request.store, request.caller, request.arguments["pipe"], operation)
+
+
+@table.operation(
+    "GET", "/api/pipes/{pipe}", "pipe.list", "Describe a pipe.", parameters=[_PIPE], returns=_PIPE_INFO, scope="pipe"
+)
+async def describe_pipe(request: Request) -> dict[str, Any]:
+    return with_instant(await _pipe(request))
+
+
+@table.operation("POST", "/api/pipes/{pipe}/pause", "pipe.pause", "Pause a pipe.", parameters=[_PIPE], scope="pipe")
+async def pause_pipe(request: Request) -> None:
+    await request.run(request.store.pause_pipe, (await _pipe(request, "pipe.pause"))["name"])
+
+
+@table.operation(
+    "POST",
+    "/api/pipes/{pipe}/resume",
+    "pipe.resume",
+    "Resume a paused or stopped pipe.",
+    parameters=[_PIPE, query("skip", "Dead-letter the record that stopped it, or pass over lost records.", bool)],
+    scope="pipe",
+)
+async def resume_pipe(request: Request) -> None:
+    name = (await _pipe(request, "pipe.resume"))["name"]
+    await request.run(request.store.resume_pipe, name, skip=bool(request.arguments["skip"]))
+
+
+@table.operation(
+    "DELETE", "/api/pipes/{pipe}", "pipe.delete", "Delete a pipe. Its topics stay.", parameters=[_PIPE], scope="pipe"
+)
+async def delete_pipe(request: Request) -> None:
+    await request.run(request.store.delete_pipe, (await _pipe(request, "pipe.delete"))["name"])
+
+
+@table.operation(
+    "GET",
+    "/api/topics/{topic}/pipe-preview",
+    "read",
+    "Preview the columns that a JSON pipe would infer.",
+    parameters=[TOPIC],
+    returns=shape(
+        "PipePreview",
+        "Of `sampled` records from the start, `rejected` do not fit; `problem` is the first reason.",
+        columns=OBJECTS,
+        sampled=int,
+        rejected=int,
+        problem=str | None,
+    ),
+)
+async def preview_pipe(request: Request) -> dict[str, Any]:
+    return await request.run(lambda: pipes.preview(request.topic()))

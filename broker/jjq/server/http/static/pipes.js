@@ -1,0 +1,116 @@
+// Pipes: their table, and the dialog that creates one for a topic of JSON.
+
+import { button, dangerButton, notify, openDialog } from "./actions.js";
+import { apiPath, get, request } from "./api.js";
+import { card, element, field, figures, hint, input, keyedList, row, select, setText } from "./dom.js";
+import { count, number } from "./format.js";
+import { topicHash, topicLink } from "./routes.js";
+import { numberColumn, OVERVIEW_ROWS, table, textColumn } from "./table.js";
+
+export const pipeTable = () => table({
+  id: "pipes",
+  label: "Pipes",
+  pageRows: OVERVIEW_ROWS,
+  key: (each) => `${each.name} ${each.created_at}`,
+  columns: [
+    { title: "Pipe", kind: "name", node: (each) => topicLink(each.source, "pipes", each.name) },
+    { title: "Source", kind: "name", text: (each) => each.source },
+    numberColumn("Lag", (each) => number(each.lag)),
+    numberColumn("Rows", (each) => number(each.rows)),
+    numberColumn("Dead letters", (each) => number(each.dead), (each) => each.dead),
+    textColumn("State", (each) => each.state, (each) => each.state !== "running"),
+  ],
+});
+
+function pipeCard(pipe, change) {
+  const path = apiPath("pipes", pipe.name);
+  const summary = figures();
+  const problem = element("p", { class: "attention problem" });
+  const pause = button("", () => change("POST", `${path}/${["paused", "stopped"].includes(pipe.state) ? "resume" : "pause"}`));
+  const skip = dangerButton("Skip", `the problem of pipe ${pipe.name}`,
+    "The record that stopped it becomes a dead letter, or lost records are passed over. The table lacks those changes.",
+    () => change("POST", `${path}/resume?skip=true`));
+  const controls = row(pause, skip,
+    dangerButton("Delete", `pipe ${pipe.name}`, "Its position is lost. Its topics stay.", () => change("DELETE", path)));
+  controls.hidden = true;
+  get(apiPath("session"), { topic: pipe.target }).then(({ can }) => { controls.hidden = !can.includes("admin"); }, () => {});
+  const deadLetters = hint("Dead letters are kept in ", topicLink(pipe.dead_letter), ".");
+  const route = hint(`Decodes the ${pipe.format === "json" ? "JSON" : "Avro"} in `, topicLink(pipe.source), " into ", topicLink(pipe.target), ".");
+
+  function update(current) {
+    pipe = current;
+    summary.update([
+      ["Lag", number(pipe.lag)], ["Rows", number(pipe.rows)], ["Dead letters", number(pipe.dead)],
+      ["Key", pipe.key.join(", ") || "–"], ["State", pipe.state],
+    ]);
+    setText(problem, pipe.problem ?? "");
+    setText(pause, ["paused", "stopped"].includes(pipe.state) ? "Resume" : "Pause");
+    [problem.hidden, skip.hidden, deadLetters.hidden] = [!pipe.problem, pipe.state !== "stopped", !pipe.dead];
+  }
+  return { node: card(`Pipe ${pipe.name}`, [controls], summary.node, problem, route, deadLetters), update };
+}
+
+export function pipesTab(topic) {
+  const cards = element("div", { class: "stack" });
+  const placeholder = element("p", { class: "card hint", hidden: true },
+    "No pipe reads or writes this topic. A pipe decodes a topic of JSON or Avro into a table.");
+  const showCards = keyedList(cards, (each) => `${each.name} ${each.created_at}`, (each) => pipeCard(each, change));
+  let generation = 0;
+
+  async function refresh() {
+    const current = ++generation;
+    const { pipes } = await get(apiPath("pipes"));
+    if (current !== generation) return;
+    const own = pipes.filter((each) => [each.source, each.target, each.dead_letter].includes(topic.name));
+    showCards(own);
+    placeholder.hidden = own.length > 0;
+  }
+
+  async function change(method, path) {
+    await request(method, path);
+    await refresh();
+  }
+  return { node: element("div", {}, cards, placeholder), refresh };
+}
+
+function openCreateDialog(source, { columns, sampled, rejected, problem }) {
+  const target = input("target", { required: true, value: `${source}-table` });
+  const keyable = columns.filter(({ type }) => !/^(double|list|map)/.test(type));
+  const key = select("key", [["", "None: keep every record"], ...keyable.map(({ name }) => [name, name])]);
+  const preview = table({
+    id: "preview",
+    label: "Columns",
+    pageRows: OVERVIEW_ROWS,
+    key: (each) => each.name,
+    columns: [{ title: "Column", kind: "name", text: (each) => each.name }, { title: "Type", kind: "name", text: (each) => each.type }],
+  });
+  preview.update(columns);
+  const misfits = rejected ? ` ${count(rejected, "record")} would not fit: ${problem}` : "";
+  openDialog({
+    title: `Create a table from ${source}`,
+    content: [
+      field("Table name", target), field("Key", key), preview.node,
+      hint(`Inferred from the first ${count(sampled, "record")}. Later fields become columns too.${misfits}`),
+    ],
+    label: "Create table",
+    async action() {
+      const pipe = await request("POST", apiPath("pipes"), { source, target: target.value.trim(), key: key.value || null });
+      location.hash = topicHash(source, "pipes");
+      notify(`Pipe ${pipe.name} is filling ${pipe.target}.`);
+    },
+  });
+}
+
+// A button that `offer` reveals if most of the topic's first records are JSON objects.
+export function createTableButton(name) {
+  const preview = () => get(apiPath("topics", name, "pipe-preview"));
+  const node = button("Create table…", async () => openCreateDialog(name, await preview()), { id: "create-table", hidden: true });
+
+  async function offer(topic, session) {
+    if (!node.hidden || topic.columns || topic.config.ephemeral) return;
+    if (!session.can.includes("read") || !session.can_somewhere.includes("admin")) return;
+    const found = await preview().catch(() => null);  // the tab reports a topic that cannot be read
+    node.hidden = !found?.columns.length || found.rejected * 2 > found.sampled;
+  }
+  return { node, offer };
+}

@@ -1,0 +1,86 @@
+"""Pipes for a caller with limited permissions, and the preview of a table."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+import pyarrow as pa
+
+from jjq.api.pipes import not_found
+from jjq.api.topic import Topic
+from jjq.errors import SchemaMismatch
+from jjq.model import check_name
+from jjq.pipe_settings import Decoding, PipeSettings
+from jjq.server.auth.guard import ANY, NEEDS, Caller
+from jjq.server.operations.internals import internals
+from jjq.server.operations.reports import hide_location
+from jjq.store import Store
+
+_PREVIEW_RECORDS, _PREVIEW_BYTES = 1000, 1 << 20
+
+
+def create_pipe(
+    store: Store, caller: Caller, given: dict[str, Any], name: Any, start: Any, exist_ok: bool
+) -> dict[str, Any]:
+    """A registry needs admin on every topic, because brokers will send it requests with their credentials."""
+    settings = PipeSettings.of(given | {each: check_name(given.get(each), "topic") for each in ("source", "target")})
+    name = None if name is None else check_name(name, "pipe")
+    caller.may(NEEDS["read"], settings.source)
+    if settings.registry is not None:
+        caller.may(NEEDS["pipe.create"], None)
+    caller.authorize("pipe.create", settings.target)
+
+    def check_dead_letter(topic: str, is_own: bool) -> None:
+        if not is_own:
+            caller.may(NEEDS["push"], topic)
+
+    created = internals(store).pipes.create(settings, name, start, exist_ok, check_dead_letter)
+    return hide_location(store, created.to_dict())
+
+
+def visible_pipes(store: Store, caller: Caller, pipes: Iterable[Mapping[str, Any]]) -> list[dict[str, Any]]:
+    """The reason for a stop quotes the source's records, so a pipe is shown only to those who may read them."""
+    return [
+        hide_location(store, dict(each))
+        for each in pipes
+        if caller.can(NEEDS["pipe.list"], each["source"]) and caller.can(ANY, each["target"])
+    ]
+
+
+def list_pipes(store: Store, caller: Caller) -> list[dict[str, Any]]:
+    return visible_pipes(store, caller, [each.to_dict() for each in store.pipes()])
+
+
+def find_pipe(store: Store, caller: Caller, name: Any, operation: str | None = None) -> dict[str, Any]:
+    """A visible pipe, after authorizing the operation on its target."""
+    pipes = {each["name"]: each for each in list_pipes(store, caller)}
+    if check_name(name, "pipe") not in pipes:
+        raise not_found(name, list(pipes))
+    if operation is not None:
+        caller.authorize(operation, pipes[name]["target"])
+    return pipes[name]
+
+
+def preview(topic: Topic) -> dict[str, Any]:
+    """The columns that a JSON pipe would infer from a topic's first records."""
+    from jjq.decoding.decoder import Decoder
+
+    if topic.schema is not None:
+        raise SchemaMismatch(f"topic {topic.name!r} already has columns; a pipe decodes a topic without a schema")
+    filled = [each for each in topic.offsets() if each.end > each.start][:8]
+    ends = {each.partition: min(each.end, each.start + _PREVIEW_RECORDS // len(filled)) for each in filled}
+    values: list[bytes] = []
+    size = 0
+    for batch in topic.read(end=ends, partitions=list(ends), columns=["value"]) if ends else ():
+        found = batch.column(0).drop_null().to_pylist()
+        values += [each for each in found if (size := size + len(each)) <= _PREVIEW_BYTES]
+        if size > _PREVIEW_BYTES:
+            break
+    decoded = Decoder(Decoding()).decode(pa.array(values, pa.binary()))
+    return {
+        "columns": [{"name": each.name, "type": str(each.type)} for each in decoded.schema],
+        "sampled": len(values),
+        "rejected": len(decoded.rejected),
+        "problem": decoded.rejected[min(decoded.rejected)] if decoded.rejected else None,
+    }

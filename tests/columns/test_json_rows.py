@@ -7,7 +7,8 @@ from datetime import UTC, datetime
 import pyarrow as pa
 import pytest
 
-from jjq.columns.json_rows import JsonRow, columns_from_json, columns_to_json, parse_row
+from jjq.columns.json_encoding import columns_to_json
+from jjq.columns.json_rows import JsonRow, columns_from_json, parse_row
 from jjq.columns.rows import rows_to_columns
 from jjq.errors import SchemaMismatch
 from jjq.server.operations.json_rows import encode_json
@@ -99,7 +100,7 @@ def test_batch_conversion_agrees_with_row_conversion(shape, with_decimal):
                 as_rows = pa.Table.from_arrays(found, schema=schema).to_pylist()
                 if shape == "map":
                     as_rows = [row if row["c"] is None else row | {"c": dict(row["c"])} for row in as_rows]
-                assert list(map(json.loads, columns_to_json(schema.names, found))) == [
+                assert list(map(json.loads, columns_to_json(schema.names, found).to_pylist())) == [
                     json.loads(encode_json(row)) for row in as_rows
                 ]
                 converted += 1

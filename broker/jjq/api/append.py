@@ -21,9 +21,10 @@ from jjq.columns.buffers import Key, integers, key_to_bytes
 from jjq.columns.deferral import Delay, defer_all, delay_us
 from jjq.columns.evolution import merge_schemas
 from jjq.columns.headers import check_headers, headers_array, headers_size, null_headers
+from jjq.columns.json_bulk import parse_objects
 from jjq.columns.row_format import RowFormat
 from jjq.columns.rows import rows_to_columns
-from jjq.columns.schema import SYSTEM_FIELDS
+from jjq.columns.schema import PLAIN, SYSTEM_FIELDS
 from jjq.columns.tables import check_arrays, decoded_size, is_frame, is_pandas, longest, to_table
 from jjq.errors import InvalidArgument, JjqError
 from jjq.format.requests import OVERHEAD_BYTES, TEMPLATE_ROWS, Append, MorePartitions, as_batch
@@ -437,7 +438,7 @@ def request(
             size += sum(long)
         topic.check_size(size, _most_bytes(topic), "the batch")
         return Append(topic.schema_version, keys, values, headers, stamps=stamps, size=size + OVERHEAD_BYTES)
-    return _rows_request(topic, values, keys, headers, stamps, limit)
+    return _rows_request(topic, values, keys, headers, stamps)
 
 
 def _rows_request(
@@ -446,7 +447,6 @@ def _rows_request(
     keys: Sequence[bytes | None] | None,
     headers: list[Any] | None,
     stamps: list[int] | None,
-    limit: int,
 ) -> Append:
     """`request` for a topic with a schema."""
 
@@ -456,21 +456,52 @@ def _rows_request(
         return rows_to_columns(values, row_format.schema), row_format
 
     columns, row_format = topic.retry_schema(build)
+    names = None if keys is None else pa.array(keys, pa.binary())
+    return _columns_request(
+        topic, row_format, columns, names, None if headers is None else headers_array(headers), stamps
+    )
+
+
+def _columns_request(
+    topic: TopicState,
+    row_format: RowFormat,
+    columns: list[Any],
+    keys: pa.Array | None,
+    headers: pa.Array | None,
+    stamps: list[int] | None,
+) -> Append:
+    rows, limit = len(columns[0]), topic.config.max_record_bytes
     size = sum([each.get_total_buffer_size() for each in columns])  # a fast upper bound of `nbytes`
     if size > (most := _most_bytes(topic)):
         topic.check_size(sum([each.nbytes for each in columns]), most, "the batch")
-    names = None if keys is None else pa.array(keys, pa.binary())
     if row_format.key is not None:
-        names, columns = row_format.key.apply(columns, names)
+        keys, columns = row_format.key.apply(columns, keys)
     batch = pa.RecordBatch.from_arrays(
         [
-            pa.nulls(len(values), pa.binary()) if names is None else names,
-            null_headers(len(values)) if headers is None else headers_array(headers),
+            pa.nulls(rows, pa.binary()) if keys is None else keys,
+            null_headers(rows) if headers is None else headers,
             *columns,
         ],
         schema=row_format.pushed,
     )
     size = batch.get_total_buffer_size()
     if size > limit:  # otherwise no record can exceed it
-        topic.check_records([each for each in batch.columns if each.null_count < len(values)], limit)
+        topic.check_records([each for each in batch.columns if each.null_count < rows], limit)
     return Append(row_format.version, batch=batch, stamps=stamps, size=size + OVERHEAD_BYTES)
+
+
+def array_request(topic: TopicState, values: pa.Array, keys: pa.Array, headers: pa.Array) -> Append | None:
+    """`request` for binary arrays and a column of headers. With a schema, the values are JSON objects.
+
+    The caller sets any producer timestamps. Returns None if a record may be invalid or too large; `request` then decides.
+    """
+    if (row_format := topic._row_format) is not None:
+        columns = parse_objects(values, row_format.schema)
+        return None if columns is None else _columns_request(topic, row_format, columns, keys, headers, None)
+    batch = pa.RecordBatch.from_arrays([keys, headers, values], schema=PLAIN)
+    size, limit = batch.get_total_buffer_size(), topic.config.max_record_bytes
+    if size > _most_bytes(topic):
+        return None
+    if size > limit and (longest(keys) + longest(values) > limit or headers.get_total_buffer_size() > limit):
+        return None
+    return Append(topic.schema_version, batch=batch, size=size + OVERHEAD_BYTES)

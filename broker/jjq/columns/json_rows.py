@@ -17,11 +17,9 @@ from typing import Any
 import pyarrow as pa
 
 from jjq.base.checks import unique
-from jjq.columns import compute as pc
 from jjq.columns.buffers import integers
 from jjq.columns.coercion import CONVERSION_ERRORS, first_out_of_range, to_array
-from jjq.columns.json_values import fitted, jsonable
-from jjq.columns.records import python_value
+from jjq.columns.json_values import fitted
 from jjq.columns.schema import match_names
 from jjq.errors import SchemaMismatch
 
@@ -153,38 +151,3 @@ _PLAIN = {
 
 def _nulls(values: list[Any]) -> pa.Array | None:
     return pa.array([each is None for each in values], pa.bool_()) if None in values else None
-
-
-def columns_to_json(names: Sequence[str], columns: Sequence[pa.Array]) -> list[bytes]:
-    """Each row as a JSON object, in the forms of `jsonable` except that maps are objects. Needs msgspec."""
-    rows = zip(*map(_json_values, columns), strict=True)
-    return list(map(_msgspec().json.Encoder().encode, map(dict, map(zip, itertools.repeat(names), rows))))
-
-
-def _json_values(column: pa.Array) -> list[Any]:
-    kind = column.type
-    finite = pa.types.is_floating(kind) and pc.all(pc.is_finite(column)).as_py()
-    if finite or _PLAIN.get(kind.id, float) is not float:
-        return list(column.to_pylist())
-    try:
-        values = list(map(jsonable, column.to_pylist()))
-    except OverflowError:
-        values = [jsonable(python_value(each)) for each in column]
-    return [_with_objects(each, kind) for each in values] if _has_map(kind) else values
-
-
-def _has_map(kind: pa.DataType) -> bool:
-    return pa.types.is_map(kind) or any(_has_map(kind.field(i).type) for i in range(kind.num_fields))
-
-
-def _with_objects(value: Any, kind: pa.DataType) -> Any:
-    """Turn maps with text or integer keys into objects. One that repeats a key remains a list of pairs."""
-    if value is None or not pa.types.is_nested(kind):
-        return value
-    if pa.types.is_struct(kind):
-        return {each.name: _with_objects(value[each.name], each.type) for each in kind}
-    if not pa.types.is_map(kind):
-        return [_with_objects(each, kind.value_type) for each in value]
-    pairs = [(key, _with_objects(each, kind.item_type)) for key, each in value]
-    plain_keys = pa.types.is_string(kind.key_type) or pa.types.is_integer(kind.key_type)
-    return found if plain_keys and len(found := dict(pairs)) == len(pairs) else pairs

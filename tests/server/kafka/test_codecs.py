@@ -55,7 +55,7 @@ def compressed(data, codec):
 
 
 def decoded(data, limit=1 << 30):
-    found = decode_batch(data, Budget(limit))
+    found = decode_batch(data, Budget(limit)).listed()
     return list(zip(found.timestamps, found.keys, found.values, found.headers or [None] * len(found.keys), strict=True))
 
 

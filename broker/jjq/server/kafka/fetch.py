@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import itertools
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -16,7 +15,8 @@ from jjq.errors import JjqError, TooManyRequests, TopicDeleted
 from jjq.server.kafka.codes import Code, KafkaError
 from jjq.server.kafka.epochs import check_epoch, epoch_of, hold_s
 from jjq.server.kafka.messages import Reply, Request
-from jjq.server.kafka.records import Headers, encode_batches
+from jjq.server.kafka.record_arrays import Columns, milliseconds
+from jjq.server.kafka.records import Buffer, encode_columns
 from jjq.server.kafka.rows import to_values
 from jjq.server.kafka.state import Client, Served, check_partition
 from jjq.server.operations.internals import Loss, Part, WaitingRead, Wanted, batches_of, internals, store_time_us
@@ -38,7 +38,7 @@ class _Cursor:
     offset: int
     room: int
     reply: Reply
-    chunks: list[bytes] = field(default_factory=list)
+    chunks: list[Buffer] = field(default_factory=list)
     failed: bool = False
 
 
@@ -114,7 +114,8 @@ class _Fetch:
         check_partition(cursor.partition, range(topic.partitions))
         served, room = self._served(cursor), max(min(cursor.room, self._room), 1)
         lineage = None if served is None or served.topic_id != topic.id else served.lineage
-        rows = min(max(room // _MIN_RECORD_BYTES, 1), _MAX_ROWS)
+        # Records that turn out not to fit have been read and encoded for nothing, so expect the size of the last ones.
+        rows = min(room // max(_MIN_RECORD_BYTES, served.record_bytes if served else 0) + 1, _MAX_ROWS)
         return Wanted(topic, cursor.partition, cursor.offset, lineage, rows, room)
 
     def _served(self, cursor: _Cursor) -> Served | None:
@@ -145,22 +146,28 @@ class _Fetch:
             if not cursor.chunks:
                 self._client.served.pop((cursor.name, cursor.partition), None)
             raise KafkaError(Code.OFFSET_OUT_OF_RANGE)
-        self._client.served[cursor.name, cursor.partition] = Served(topic.id, offsets.lineage, cursor.offset)
+        self._client.served[cursor.name, cursor.partition] = Served(
+            topic.id, offsets.lineage, cursor.offset, served.record_bytes if served else 0
+        )
 
     def _advance(self, cursor: _Cursor, part: Part, found: Iterator[pa.RecordBatch] | Loss | JjqError) -> None:
         if isinstance(found, Loss):
             raise found.error if found.kind == "missing" else KafkaError(Code.OFFSET_OUT_OF_RANGE)
         if isinstance(found, JjqError):
             raise found
-        topic, lineage, room = part.wanted.topic, part.offsets.lineage, min(cursor.room, self._room)
-        records = itertools.chain.from_iterable(_decoded(topic, each) for each in found)
+        topic, lineage = part.wanted.topic, part.offsets.lineage
         epoch, append_time = epoch_of(topic.created_at, lineage), topic.config.timestamps == "broker"
-        data, count = encode_batches(cursor.offset, epoch, records, append_time, room)
-        if len(data) <= room or not self._size:  # only the first record of a response may exceed the limits
-            cursor.chunks.append(data)
-            cursor.offset, cursor.room = cursor.offset + count, cursor.room - len(data)
-            self._size, self._room = self._size + len(data), self._room - len(data)
-            self._client.served[cursor.name, cursor.partition] = Served(topic.id, lineage, cursor.offset)
+        for batch in found:
+            room = min(cursor.room, self._room)
+            chunks, count = encode_columns(cursor.offset, epoch, _columns(topic, batch), append_time, room)
+            if (size := sum(map(len, chunks))) > room and self._size:  # only a response's first record may exceed it
+                break
+            cursor.chunks += chunks
+            cursor.offset, cursor.room = cursor.offset + count, cursor.room - size
+            self._size, self._room = self._size + size, self._room - size
+            self._client.served[cursor.name, cursor.partition] = Served(topic.id, lineage, cursor.offset, size // count)
+            if count < batch.num_rows or size >= room:
+                break
 
     def reply(self) -> Reply:
         for cursor in self._cursors:
@@ -195,21 +202,9 @@ async def fetch(client: Client, request: Request) -> Reply:
         return fetching.reply()
 
 
-def _decoded(topic: Topic, batch: pa.RecordBatch) -> Iterable[tuple[int, bytes | None, bytes | None, Headers | None]]:
+def _columns(topic: Topic, batch: pa.RecordBatch) -> Columns:
     *columns, timestamps, keys, headers = batch.columns
-    if topic.schema is None:
-        values = columns[0].to_pylist()
-    else:
-        values = to_values(topic, dict(zip(batch.schema.names[: len(columns)], columns, strict=True)))
-    milliseconds = [each // 1000 for each in timestamps.view(pa.int64()).to_pylist()]
-    return zip(milliseconds, keys.to_pylist(), values, _headers(headers), strict=False)
-
-
-def _headers(column: pa.ListArray) -> Iterable[Headers | None]:
-    if column.null_count == len(column):
-        return itertools.repeat(None)
-    bounds = column.offsets.to_pylist()
-    entries = column.values[bounds[0] : bounds[-1]]
-    pairs = list(zip(entries.field(0).to_pylist(), entries.field(1).to_pylist(), strict=True))
-    spans = zip(itertools.pairwise(bounds), column.is_valid().to_pylist(), strict=True)
-    return [pairs[start - bounds[0] : end - bounds[0]] if valid else None for (start, end), valid in spans]
+    values = (
+        columns[0] if topic.schema is None else to_values(topic, dict(zip(batch.schema.names, columns, strict=False)))
+    )
+    return Columns(milliseconds(timestamps), keys, values, headers)

@@ -20,10 +20,11 @@ from jjq.server.auth.guard import NEEDS
 from jjq.server.kafka import rows
 from jjq.server.kafka.codes import Code, KafkaError, ProtocolError
 from jjq.server.kafka.messages import PRODUCE, Reply, Request, api_of, decode
+from jjq.server.kafka.record_arrays import Columns
 from jjq.server.kafka.records import NO_TIMESTAMP, Batch, Budget, decode_batch, sequence_of
 from jjq.server.kafka.state import Client, check_partition
 from jjq.server.memory import Hold
-from jjq.server.operations.internals import internals
+from jjq.server.operations.internals import internals, store_time_us
 from jjq.server.operations.limits import check_limit
 
 NO_TRANSACTIONS = KafkaError(Code.TRANSACTIONAL_ID_AUTHORIZATION_FAILED, "jjq does not support Kafka's transactions")
@@ -151,22 +152,23 @@ class Round:
                 self._bytes, self.largest = self._bytes + batch.size, max(self.largest, batch.size)
                 _check_sizes(batch, client.state.settings.max_record_bytes)
                 self._writes.append(self._prepare(topic, data.index, batch, reply))
-                self._records += len(batch.values)
+                self._records += len(batch.records.values)
         except KafkaError as error:
             self._refuse(name[: _MAX_TOPIC_NAME + 1], reply, sequence_of(data.records), error, exists=topic is not None)
         return reply
 
     def _prepare(self, topic: Topic, partition: int, batch: Batch, reply: Reply) -> _Write:
         """Clients do not retry a refused record, so a cached topic refuses one only if it is still current."""
+        now = store_time_us(self._client.state.store)
         try:
-            return _Write(topic, partition, _request(topic, partition, batch), reply)
+            return _Write(topic, partition, _request(topic, partition, batch, now), reply)
         except (JjqError, KafkaError):
             self._client.state.forget_topic(topic.name)
             current = self._client.state.topic(topic.name)
             if (current.id, current.config) == (topic.id, topic.config):
                 raise
         check_partition(partition, range(current.partitions))
-        return _Write(current, partition, _request(current, partition, batch), reply)
+        return _Write(current, partition, _request(current, partition, batch, now), reply)
 
     def write(self) -> None:
         """Raises TooManyRequests, without writing, while the token is over its rate."""
@@ -243,8 +245,11 @@ def _error_of(request: Append, failure: KafkaError | None, overtakes: bool) -> K
 
 
 def _check_sizes(batch: Batch, limit: int) -> None:
-    for index, (key, value) in enumerate(zip(batch.keys, batch.values, strict=True) if batch.size > limit else ()):
-        headers = batch.headers[index] if batch.headers else None
+    if batch.size <= limit:
+        return
+    records = batch.listed()
+    for index, (key, value) in enumerate(zip(records.keys, records.values, strict=True)):
+        headers = records.headers[index] if records.headers else None
         size = len(key or b"") + len(value or b"") + headers_size(headers or ())
         try:
             check_limit(f"record {index}", size, limit, "max_record_bytes")
@@ -252,13 +257,20 @@ def _check_sizes(batch: Batch, limit: int) -> None:
             raise KafkaError(Code.MESSAGE_TOO_LARGE, error.message, index) from error
 
 
-def _request(topic: Topic, partition: int, batch: Batch) -> Append:
-    values = batch.values if topic.schema is None else rows.to_rows(topic, batch.keys, batch.values)
-    request = append.request(topic, values, batch.keys, batch.headers, None)
+def _request(topic: Topic, partition: int, batch: Batch, now: int) -> Append:
+    topic._refresh_before_rounding()
+    records, request = batch.records, None
+    if isinstance(records, Columns):
+        request = append.array_request(topic, records.values, records.keys, records.headers)
+    if request is None:
+        keys, values, headers, _ = batch.listed()
+        given = values if topic.schema is None else rows.to_rows(topic, keys, values)
+        request = append.request(topic, given, keys, headers, None)
     if topic.key:
         rows.check_partition(topic, request.batch, partition)
-    if request.stamps is not None:
-        request.stamps = _microseconds(batch.timestamps, topic._log.now_us())
+    if topic.config.timestamps == "producer":
+        times = records.timestamps.to_pylist() if isinstance(records, Columns) else records.timestamps
+        request.stamps = _microseconds(times, now)
     if batch.producer_id >= 1 << ID_BITS:
         raise KafkaError(Code.INVALID_RECORD, "the producer ID was not issued by this store")
     if batch.producer_id >= 0:

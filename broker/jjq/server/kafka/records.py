@@ -1,4 +1,7 @@
-"""Kafka's record batch, format 2. The loops are written out, because they run for every record."""
+"""Kafka's record batch, format 2. The loops are written out, because they run for every record of a small batch.
+
+Large batches go through `record_arrays.py`.
+"""
 
 from __future__ import annotations
 
@@ -8,16 +11,21 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import NamedTuple
 
+import pyarrow as pa
 from crc32c import crc32c
 
 from jjq.format.sequences import Sequenced
+from jjq.server.kafka import record_arrays
 from jjq.server.kafka.codes import Code, KafkaError
 from jjq.server.kafka.compression import check_size, decompress
+from jjq.server.kafka.record_arrays import Columns
 
+Buffer = bytes | memoryview
 Headers = list[tuple[str, bytes | None]]
 
 MAX_ITEMS = 1_000_000  # records and headers in one request
 NO_TIMESTAMP = -1
+ARRAY_ROWS = 200  # from this many records on, array operations are faster than a loop
 _ITEMS_BYTES = 16 << 10  # the memory charged for each 256 records or headers, beyond their bytes
 # Base offset, length of the rest, leader epoch, format and CRC.
 _PREFIX = struct.Struct(">qiibI")
@@ -44,17 +52,41 @@ class Budget:
             self.use_memory(blocks * _ITEMS_BYTES)
 
 
-class Batch(NamedTuple):
-    """A decoded batch. Timestamps are in milliseconds, and `producer_id` is negative without idempotence."""
+class Listed(NamedTuple):
+    """Records as Python values. Timestamps are in milliseconds."""
 
     keys: list[bytes | None]
     values: list[bytes | None]
     headers: list[Headers | None] | None
     timestamps: list[int]
+
+
+class Batch(NamedTuple):
+    """A decoded batch. `producer_id` is negative without idempotence."""
+
+    records: Listed | Columns
     size: int  # decompressed
     producer_id: int
     epoch: int
     sequence: int
+
+    def listed(self) -> Listed:
+        return _listed(self.records) if isinstance(self.records, Columns) else self.records
+
+
+def _listed(columns: Columns) -> Listed:
+    keys, values, timestamps = (each.to_pylist() for each in (columns.keys, columns.values, columns.timestamps))
+    return Listed(keys, values, _listed_headers(columns.headers), timestamps)
+
+
+def _listed_headers(column: pa.ListArray) -> list[Headers | None] | None:
+    if column.null_count == len(column):
+        return None
+    bounds = column.offsets.to_pylist()
+    entries = column.values[bounds[0] : bounds[-1]]
+    pairs = list(zip(entries.field(0).to_pylist(), entries.field(1).to_pylist(), strict=True))
+    spans = zip(itertools.pairwise(bounds), column.is_valid().to_pylist(), strict=True)
+    return [pairs[start - bounds[0] : end - bounds[0]] if valid else None for (start, end), valid in spans]
 
 
 def sequence_of(data: bytes | None) -> Sequenced | None:
@@ -90,12 +122,11 @@ def decode_batch(data: bytes, budget: Budget) -> Batch:
         body = decompress(attributes & _CODEC, body, limit, budget.use_memory)
     check_size(len(body), limit)
     budget.bytes = limit - len(body)
-    return Batch(*_decode_records(body, count, first_ts, budget), len(body), producer_id, epoch, sequence)
+    columns = record_arrays.decode(body, count, first_ts, budget.take_items) if count >= ARRAY_ROWS else None
+    return Batch(columns or _decode_records(body, count, first_ts, budget), len(body), producer_id, epoch, sequence)
 
 
-def _decode_records(
-    data: bytes, count: int, first_ts: int, budget: Budget
-) -> tuple[list[bytes | None], list[bytes | None], list[Headers | None] | None, list[int]]:
+def _decode_records(data: bytes, count: int, first_ts: int, budget: Budget) -> Listed:
     keys: list[bytes | None] = []
     values: list[bytes | None] = []
     timestamps: list[int] = []
@@ -155,7 +186,7 @@ def _decode_records(
         raise KafkaError(Code.INVALID_RECORD, f"record {index} is malformed: {reason}", index) from error
     if at != len(data):
         raise KafkaError(Code.INVALID_RECORD, f"the batch has data after its {count} records")
-    return keys, values, headers, timestamps
+    return Listed(keys, values, headers, timestamps)
 
 
 def _decode_headers(data: bytes, at: int, budget: Budget) -> tuple[Headers, int]:
@@ -232,7 +263,7 @@ def encode_batches(
 
     With `append_time`, a batch has only one timestamp, so each change of it starts another batch.
     """
-    varints, batches = _VARINTS, []
+    varints, batches = _VARINTS, list[Buffer]()
     count, room = 0, max_bytes
     for _, run in itertools.groupby(records, lambda record: record[0]) if append_time else [(0, records)]:
         parts: list[bytes] = []
@@ -259,14 +290,34 @@ def encode_batches(
             if timestamp > max_ts:
                 max_ts = timestamp
         if index:
-            header = _HEADER.pack(_APPEND_TIME * append_time, index - 1, first_ts, max_ts, -1, -1, -1, index)
-            data = b"".join(parts)
-            size = _BATCH_OVERHEAD - _LENGTH_END + len(data)
-            batches += [_PREFIX.pack(offset + count, size, epoch, 2, crc32c(data, crc32c(header))), header, data]
+            batches += _framed(offset + count, epoch, append_time, (index, first_ts, max_ts, b"".join(parts)))
             count += index
         if room < 0:
             break
     return Encoded(b"".join(batches), count)
+
+
+def encode_columns(
+    offset: int, epoch: int, columns: Columns, append_time: bool, max_bytes: int
+) -> tuple[list[Buffer], int]:
+    """Like `encode_batches`. Returns the pieces of the data, and the number of records."""
+    if len(columns.timestamps) < ARRAY_ROWS:
+        keys, values, headers, timestamps = _listed(columns)
+        records = zip(timestamps, keys, values, headers or itertools.repeat(None), strict=False)
+        data, count = encode_batches(offset, epoch, records, append_time, max_bytes)
+        return [data], count
+    pieces, count = list[Buffer](), 0
+    for run in record_arrays.encode(columns, append_time, max_bytes, _BATCH_OVERHEAD):
+        pieces += _framed(offset + count, epoch, append_time, run)
+        count += run.records
+    return pieces, count
+
+
+def _framed(offset: int, epoch: int, append_time: bool, run: tuple[int, int, int, Buffer]) -> tuple[bytes, Buffer]:
+    count, first_ts, max_ts, data = run
+    header = _HEADER.pack(_APPEND_TIME * append_time, count - 1, first_ts, max_ts, -1, -1, -1, count)
+    size = _BATCH_OVERHEAD - _LENGTH_END + len(data)
+    return _PREFIX.pack(offset, size, epoch, 2, crc32c(data, crc32c(header))) + header, data
 
 
 def _encode_headers(headers: Headers) -> bytes:

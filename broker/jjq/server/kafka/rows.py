@@ -11,13 +11,13 @@ from jjq.api.topic import Topic
 from jjq.base.checks import short_repr
 from jjq.columns import compute as pc
 from jjq.columns.declared_key import DELETED, KeyFormat
-from jjq.columns.json_rows import JsonRow, columns_to_json
+from jjq.columns.json_encoding import columns_to_json
+from jjq.columns.json_rows import JsonRow
 from jjq.server.kafka.codes import Code, KafkaError
 from jjq.server.operations.json_rows import encode_json
 
 
 def to_rows(topic: Topic, keys: Sequence[bytes | None], values: Sequence[bytes | None]) -> list[JsonRow]:
-    topic._refresh_before_rounding()
     key_format = KeyFormat(topic.schema, topic.key) if topic.key and None in values else None
     return [
         JsonRow(_delete(topic, key_format, keys[index], index) if value is None else value)
@@ -50,9 +50,9 @@ def check_partition(topic: Topic, batch: pa.RecordBatch, partition: int) -> None
             raise KafkaError(Code.INVALID_RECORD, message, index)
 
 
-def to_values(topic: Topic, columns: dict[str, pa.Array]) -> Sequence[bytes | None]:
+def to_values(topic: Topic, columns: dict[str, pa.Array]) -> pa.Array:
     deleted = columns.pop(DELETED) if topic.key else None
     values = columns_to_json(list(columns), list(columns.values()))
     if deleted is None or not deleted.true_count:
         return values
-    return [None if is_delete else value for value, is_delete in zip(values, deleted.to_pylist(), strict=True)]
+    return pc.if_else(pc.fill_null(deleted, False), pa.scalar(None, pa.binary()), values)

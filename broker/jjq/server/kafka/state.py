@@ -99,6 +99,7 @@ class Served(NamedTuple):
     topic_id: str
     lineage: int
     offset: int
+    record_bytes: int  # their average size, or 0
 
 
 @dataclass(eq=False, slots=True)

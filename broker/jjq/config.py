@@ -23,6 +23,7 @@ MAX_PARTITIONS = 1024
 MAX_RECORD_BYTES = (1 << 31) - (1 << 20)
 DAY_US = 86_400_000_000
 GRACE_US = 600_000_000  # how long a file outlives its catalog row, so that planned reads can finish
+HAD_HISTORY = "had_history"  # an entry beside a topic's stored settings
 _TYPES_CHANGED = "upgrade jjq (column types changed): "  # refused by 0.1.0
 _KEYED = "upgrade jjq (keyed topic): "  # refused by 0.1.0 and 0.2.0
 _TABLE = "upgrade jjq (sequence_by or history): "  # refused by 0.1.0 to 0.3.0
@@ -185,6 +186,15 @@ def stored_settings(settings: Mapping[str, Any], *, types_changed: bool = False)
     if settings.get("sequence_by"):
         prefix = _TABLE
     return {**settings, "sync": prefix + TopicConfig.from_dict(settings).sync} if prefix else dict(settings)
+
+
+def has_bases(settings: Mapping[str, Any]) -> bool:
+    """Whether a topic has ever had a `history`, so that rows may be in a base instead of its log."""
+    return bool(settings.get("history_us") or settings.get(HAD_HISTORY))
+
+
+def has_snapshots(settings: Mapping[str, Any]) -> bool:
+    return bool(settings.get("key")) or has_bases(settings)
 
 
 def loaded_settings(stored: Any) -> Any:

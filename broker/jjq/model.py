@@ -266,6 +266,73 @@ class Slice:
         )
 
 
+@dataclass(frozen=True, slots=True)
+class TableSnapshot:
+    """A file with the `rows` of a partition that survive the records `[start, end)`.
+
+    A base replaces those records. Any other snapshot is a cache of them. `max_ts` is their highest timestamp. If some
+    were lost, keys may be missing unless a read starts at `intact_from` or later.
+    """
+
+    uuid: str
+    topic_id: str
+    partition: int
+    is_base: bool
+    start: int
+    end: int
+    lineage: int
+    intact_from: int
+    rows: int
+    length: int
+    crc: int
+    meta_crc: int
+    schema_version: int
+    max_ts: int
+    created_at: int
+    key: str | None = None  # of its copy in object storage
+
+    @property
+    def file(self) -> Segment:
+        """The file as a sealed segment of row numbers. A negative schema version stands for a snapshot's columns."""
+        checks, times = (self.length, self.crc, self.meta_crc), (self.max_ts, self.max_ts, self.max_ts, self.created_at)
+        return Segment(self.uuid, "arrow", 0, self.rows, *checks, -self.schema_version, *times, 0, self.key)
+
+
+class TablePart(NamedTuple):
+    """Some rows of the table that the records `[start, end)` of one partition give, without those from the time `before`.
+
+    They are those with an offset in the ordered `spans` and, if given, one of the record `keys`. A lookup has only keys.
+    """
+
+    partition: int
+    start: int
+    end: int
+    lineage: int | None
+    spans: tuple[tuple[int, int], ...]
+    before: int | None = None
+    keys: tuple[bytes, ...] | None = None
+
+    def after(self, offset: int) -> TablePart:
+        """The remainder after the row at an offset."""
+        return self._replace(
+            spans=tuple((max(start, offset + 1), end) for start, end in self.spans if end > offset + 1)
+        )
+
+
+NOW = -1  # as the end of a `TablePart`
+
+
+class TableRead(NamedTuple):
+    """A read of distinct partitions. `skip` is the policy for data loss. `unfiltered` keeps deletes and keyless records."""
+
+    parts: Sequence[TablePart]
+    user: pa.Schema
+    metadata: tuple[str, ...]
+    skip: bool = False
+    unfiltered: bool = False
+    target_bytes: int = 1 << 20
+
+
 class Ranged(Protocol):
     """An offset range `[start, end)` that can be narrowed."""
 

@@ -100,7 +100,7 @@ class MaintenanceReport:
     topics and `objects` counts removed big objects. `waiting` names the consumers that delay retention. `errors`
     lists failed steps; the other steps still ran. `kept` lists unrecognised files left in the directories of deleted
     topics. `archived`, `evicted` and `cold_deleted` count files that were uploaded to the cold store, lost their local
-    copy, and were deleted from the cold store.
+    copy, and were deleted from the cold store. `snapshots` counts the snapshots of tables that were written.
     """
 
     busy: bool = False
@@ -129,6 +129,8 @@ class MaintenanceReport:
     evicted: int = 0
     evicted_bytes: int = 0
     cold_deleted: int = 0
+    snapshots: int = 0
+    snapshot_bytes: int = 0
 
     def to_dict(self) -> dict[str, Any]:
         return asdict(self)

@@ -21,16 +21,18 @@ import pyarrow as pa
 from jjq.api.partitioning import partition_of_each
 from jjq.api.topic_state import TopicState
 from jjq.base.checks import counted, short_repr
+from jjq.base.clock import iso
 from jjq.columns import compute as pc
 from jjq.columns.declared_key import DELETED, without_deleted
 from jjq.columns.schema import RAW
 from jjq.errors import DataLoss, Hint, InvalidArgument, KeyMoved
-from jjq.format.projection import output_schema
 from jjq.format.sealed import BATCH_BYTES, rebatch
-from jjq.model import PartitionOffsets, Slice
+from jjq.format.statistics import Bounds
+from jjq.model import PartitionOffsets, Slice, TableSnapshot, TopicRow
 from jjq.start import At, Edge, parse_for
 
 Read = Callable[[Sequence[Slice], pa.Schema, Sequence[str]], Iterator[pa.RecordBatch]]  # slices, columns, metadata
+Outline = list[tuple[int, int, list[Bounds | None]]]  # of each batch of a snapshot: first offset, rows, statistics
 Changes = tuple[pa.Array, ...]  # keys, offsets and, with `sequence_by`, that column
 
 EMPTIED = "emptied"  # an entry beside a topic's stored settings: the time and end offsets of its last `empty`
@@ -112,21 +114,44 @@ def check_history(
         if (isinstance(last, At) and last.us < emptied["at"]) or (isinstance(last, int) and last < first):
             first = 0
         if first < each.start and last != 0:
-            raise DataLoss(
-                f"partition {each.partition} of topic {topic.name!r} has lost "
-                f"{counted(each.start - first, 'record')} before offset {each.start}, so keys may be missing",
-                hint=Hint(
-                    "to read the remaining keys, pass on_data_loss='skip'",
-                    cli="to read the remaining keys, add --on-data-loss skip",
-                    http="to read the remaining keys, add on_data_loss=skip",
-                    spark="to read the remaining keys, set failOnDataLoss to false",
-                ),
-                topic=topic.name,
-                partition=each.partition,
-                asked=first,
-                earliest=each.start,
-                lost=each.start - first,
-            )
+            raise missing_keys(topic, each.partition, first, each.start)
+
+
+def emptied_at(row: TopicRow, partition: int) -> int:
+    """The offset at which a partition's table started anew, or 0."""
+    offsets = (row.config.get(EMPTIED) or {}).get("offsets", ())
+    return int(offsets[partition]) if partition < len(offsets) else 0
+
+
+def missing_keys(topic: TopicState, partition: int, first: int, intact_from: int, *, exact: bool = True) -> DataLoss:
+    """The error for a table that lacks the records from `first` on or, unless `exact`, some of them."""
+    return DataLoss(
+        f"partition {partition} of topic {topic.name!r} has lost "
+        f"{counted(intact_from - first, 'record') if exact else 'records'} before offset {intact_from}, so keys may be missing",
+        hint=Hint(
+            "to read the remaining keys, pass on_data_loss='skip'",
+            cli="to read the remaining keys, add --on-data-loss skip",
+            http="to read the remaining keys, add on_data_loss=skip",
+            spark="to read the remaining keys, set failOnDataLoss to false",
+        ),
+        topic=topic.name,
+        partition=partition,
+        asked=first,
+        earliest=intact_from,
+        lost=intact_from - first,
+    )
+
+
+def before_base(topic: TopicState, base: TableSnapshot, asked: int) -> DataLoss:
+    return DataLoss(
+        f"the history of topic {topic.name!r} does not reach back that far: partition {base.partition} has no earlier "
+        f"state than that at offset {base.end}, after {iso(base.max_ts)}; use a later time or offset",
+        topic=topic.name,
+        partition=base.partition,
+        asked=asked,
+        earliest=base.end,
+        lost=max(0, base.end - asked),
+    )
 
 
 def check_placement(topic: TopicState, slices: Sequence[Slice], read: Read) -> None:
@@ -139,8 +164,8 @@ def check_placement(topic: TopicState, slices: Sequence[Slice], read: Read) -> N
         return
 
     def distinct_keys() -> Iterator[tuple[int, pa.Array]]:
-        for own, read_own in _by_partition(slices, read, _NO_COLUMNS, ("_key",)):
-            keys = _last_of_each(_keyed_offsets(topic, own, read_own, None, keyless=[]))[0]
+        for own, read_own in by_partition(slices, read, _NO_COLUMNS, ("_key",)):
+            keys = winners(topic, own, read_own, [])[0]
             if len(keys):
                 yield own[0].partition, keys
 
@@ -182,27 +207,44 @@ def read_latest(
     be: only the survivors in those slices are read. A record without a key raises InvalidArgument, or is left out with
     a warning if `skip_keyless` is set. With `keep_deletes`, the result is each key's last change.
     """
-    column, columns = _integer_key(topic), _with_marker(topic, user)
-    for field in filter(None, (column, _sequence(topic))):
+    column, columns = integer_key(topic), with_marker(topic, user)
+    for field in filter(None, (column, sequence_field(topic))):
         columns = columns if field.name in columns.names else columns.append(field)
     wanted = {p: list(own) for p, own in itertools.groupby(slices if candidates is None else candidates, _partition)}
-    for own, read_own in _by_partition(slices, read, columns, (*metadata, "_key")):
-        partition = own[0].partition
-        keyless: list[int] | None = [] if skip_keyless else None
-        offsets = _last_of_each(_keyed_offsets(topic, own, read_own, column, keyless))[1]
+    for own, read_own in by_partition(slices, read, columns, (*metadata, "_key")):
+        partition, keyless = own[0].partition, list[pa.Array]()
+        offsets = winners(topic, own, read_own, keyless, column)[1]
         if keyless:
-            count = counted(sum(keyless), "record")
-            _log.warning("skipped %s without a key in partition %d of topic %r", count, partition, topic.name)
+            report_keyless(topic, partition, pa.concat_arrays(keyless), skip=skip_keyless)
         if len(offsets):
-            rows = _rows_at(topic, offsets.sort(), wanted.get(partition, ()), read_own, user, metadata, keep_deletes)
-            yield from rebatch(rows, target_bytes)
+            stored = with_marker(topic, user), tuple(dict.fromkeys((*metadata, "_offset")))
+            rows = records_at(offsets.sort(), wanted.get(partition, ()), read_own, *stored)
+            kept = (each if keep_deletes else without_deletes(topic, each) for each in rows)
+            yield from rebatch((each.select([*user.names, *metadata]) for each in kept), target_bytes)
+
+
+def report_keyless(topic: TopicState, partition: int, offsets: pa.Array, *, skip: bool) -> None:
+    """Raises InvalidArgument for records without a key or, with `skip`, logs them."""
+    if not skip:
+        raise InvalidArgument(
+            f"the record at offset {offsets[0]} of partition {partition} of topic {topic.name!r} has no key, so the "
+            "topic cannot be read by key",
+            hint=Hint(
+                "to leave such records out, pass on_data_loss='skip'",
+                cli="to leave such records out, add --on-data-loss skip",
+                http="to leave such records out, add on_data_loss=skip",
+                spark="to leave such records out, set failOnDataLoss to false",
+            ),
+        )
+    count = counted(len(offsets), "record")
+    _log.warning("skipped %s without a key in partition %d of topic %r", count, partition, topic.name)
 
 
 def _partition(piece: Slice) -> int:
     return piece.partition
 
 
-def _by_partition(
+def by_partition(
     slices: Sequence[Slice], read: Read, columns: pa.Schema, metadata: Sequence[str]
 ) -> Iterator[tuple[list[Slice], Read]]:
     """Yields each partition's slices, with a `Read` for them that offers `columns`, `metadata` and `_offset`."""
@@ -236,72 +278,57 @@ def _read_held(
 ) -> Iterator[pa.RecordBatch]:
     """A `Read` of one partition's batches in memory."""
     for batch in batches:
-        numbers, chosen = _numbers(batch.column("_offset")), batch.select([*user.names, *metadata])
+        numbers, chosen = numbers_of(batch.column("_offset")), batch.select([*user.names, *metadata])
         for each in slices:
             first, last = bisect.bisect_left(numbers, each.start), bisect.bisect_left(numbers, each.end)
             if first < last:
                 yield chosen.slice(first, last - first)
 
 
-def _numbers(offsets: pa.Array) -> Sequence[int]:
+def numbers_of(offsets: pa.Array) -> Sequence[int]:
     """A view of an int64 array that `bisect` can search."""
     return (
         memoryview(offsets.buffers()[1]).cast("B")[8 * offsets.offset : 8 * (offsets.offset + len(offsets))].cast("q")
     )
 
 
-def _with_marker(topic: TopicState, user: pa.Schema) -> pa.Schema:
+def with_marker(topic: TopicState, user: pa.Schema) -> pa.Schema:
     """Adds the column that shows whether a record is a delete, if the topic can have deletes."""
     marker = pa.field(DELETED, pa.bool_()) if topic.key else RAW.field(0) if topic.schema is None else None
     return user if marker is None or marker.name in user.names else user.append(marker)
 
 
-def _integer_key(topic: TopicState) -> pa.Field | None:
+def integer_key(topic: TopicState) -> pa.Field | None:
     """The declared key if it is one integer column, which is faster to compare than its text."""
     field = topic.select(topic.key).field(0) if topic.key and len(topic.key) == 1 else None
     return field if field is not None and pa.types.is_integer(field.type) else None
 
 
-def _sequence(topic: TopicState) -> pa.Field | None:
+def sequence_field(topic: TopicState) -> pa.Field | None:
     return None if topic.config.sequence_by is None else topic.select([topic.config.sequence_by]).field(0)
 
 
-def _keyed_offsets(
-    topic: TopicState, slices: Sequence[Slice], read: Read, column: pa.Field | None, keyless: list[int] | None
-) -> Iterator[Changes]:
-    """Records without a key are counted in `keyless`, or raise if that is None."""
-    user = pa.schema(filter(None, (_sequence(topic), column)))
-    for batch in read(slices, user, ("_key", "_offset") if column is None else ("_offset",)):
+def winners(
+    topic: TopicState, slices: Sequence[Slice], read: Read, keyless: list[pa.Array], column: pa.Field | None = None
+) -> Changes:
+    """The winning change of each key, in no particular order. The keys are record keys, or an `integer_key` column.
+
+    The offsets of records without a key are added to `keyless`.
+    """
+    held: list[Changes] = []
+    room, user = _MIN_PENDING_BYTES, pa.schema(filter(None, (sequence_field(topic), column)))
+    for batch in read(slices, user, ("_key", "_offset") if column is None else ("_offset",)) if slices else ():
         *sequence, keys, offsets = batch.columns
         if keys.null_count:
-            if keyless is None:
-                raise InvalidArgument(
-                    f"the record at offset {offsets.filter(keys.is_null())[0]} of partition {slices[0].partition} of "
-                    f"topic {topic.name!r} has no key, so the topic cannot be read by key",
-                    hint=Hint(
-                        "to leave such records out, pass on_data_loss='skip'",
-                        cli="to leave such records out, add --on-data-loss skip",
-                        http="to leave such records out, add on_data_loss=skip",
-                        spark="to leave such records out, set failOnDataLoss to false",
-                    ),
-                )
-            keyless.append(keys.null_count)
+            keyless.append(offsets.filter(keys.is_null()))
             keys, offsets = batch.drop_null().columns
         if len(keys):
-            yield keys.cast(pa.large_binary() if column is None else pa.int64()), offsets, *sequence
-
-
-def _last_of_each(changes: Iterable[Changes]) -> Changes:
-    """The winning change of each key, in no particular order."""
-    held: list[Changes] = []
-    room = _MIN_PENDING_BYTES
-    for some in changes:
-        held.append(some)
-        room -= sum(each.nbytes for each in some)
+            held.append((keys.cast(pa.large_binary() if column is None else pa.int64()), offsets, *sequence))
+            room -= sum(each.nbytes for each in held[-1])
         if room <= 0:
             held = [_deduplicated(held)]
             room = max(_MIN_PENDING_BYTES, _GROWTH * sum(each.nbytes for each in held[0]))
-    return _deduplicated(held) if held else (pa.nulls(0), pa.nulls(0))
+    return _deduplicated(held) if held else (pa.nulls(0, pa.large_binary()), pa.nulls(0, pa.int64()))
 
 
 def _deduplicated(held: Sequence[Changes]) -> Changes:
@@ -322,35 +349,35 @@ def _deduplicated(held: Sequence[Changes]) -> Changes:
     return tuple(each.take(last) for each in columns)
 
 
-def _rows_at(
-    topic: TopicState,
-    offsets: pa.Array,
-    slices: Sequence[Slice],
-    read: Read,
-    user: pa.Schema,
-    metadata: Sequence[str],
-    keep_deletes: bool = False,
+def records_at(
+    offsets: pa.Array, slices: Sequence[Slice], read: Read, user: pa.Schema, metadata: Sequence[str]
 ) -> Iterator[pa.RecordBatch]:
-    """The rows at the sorted `offsets`, by default without the deletes."""
-    numbers = _numbers(offsets)
+    """The records of the slices that are at the sorted `offsets`. `metadata` must have `_offset`."""
+    numbers = numbers_of(offsets)
 
     def between(start: int, end: int) -> tuple[int, int]:
         return bisect.bisect_left(numbers, start), bisect.bisect_left(numbers, end)
 
     spans = ((each, *between(each.start, each.end)) for each in slices)
     wanted = [each.part(numbers[first], numbers[last - 1] + 1) for each, first, last in spans if first < last]
-    columns, names = _with_marker(topic, user), output_schema(user, metadata).names
-    for batch in read(wanted, columns, (*metadata, *["_offset"] * ("_offset" not in metadata))) if wanted else ():
+    for batch in read(wanted, user, metadata) if wanted else ():
         own = batch.column("_offset")
         start, end = own[0].as_py(), own[-1].as_py() + 1
         first, last = between(start, end)
-        if first == last:
-            continue
-        here = offsets[first:last]
-        rows = batch.take(pc.subtract(here, own[0])) if end - start == len(own) else batch.filter(pc.is_in(own, here))
-        if topic.key:
-            if not keep_deletes and (deleted := rows.column(DELETED)).true_count:
-                rows = rows.filter(pc.invert(deleted))
-        elif topic.schema is None and not keep_deletes and (values := rows.column(RAW.names[0])).null_count:
-            rows = rows.filter(values.is_valid())
-        yield rows.select(names)
+        if last - first == end - start == len(own):
+            yield batch
+        elif first < last:
+            here = offsets[first:last]
+            yield (
+                batch.take(pc.subtract(here, own[0])) if end - start == len(own) else batch.filter(pc.is_in(own, here))
+            )
+
+
+def without_deletes(topic: TopicState, rows: pa.RecordBatch) -> pa.RecordBatch:
+    """`rows` must have the columns of `with_marker`."""
+    if topic.key:
+        if (deleted := rows.column(DELETED)).true_count:
+            return rows.filter(pc.invert(deleted))
+    elif topic.schema is None and (values := rows.column(RAW.names[0])).null_count:
+        return rows.filter(values.is_valid())
+    return rows

@@ -8,13 +8,14 @@ from typing import Any, Protocol
 
 import pyarrow as pa
 
+from jjq.api.latest import Outline
 from jjq.api.objects import ObjectRecord, Source
 from jjq.api.stage import CommitRequest, Stage
 from jjq.api.topic_state import TopicSource, TopicState
 from jjq.errors import JjqError
 from jjq.format.requests import Append
 from jjq.format.statistics import Test
-from jjq.model import Commit, PartitionOffsets, Position, SegmentInfo, Slice
+from jjq.model import Commit, PartitionOffsets, Position, SegmentInfo, Slice, TableRead, TableSnapshot
 
 
 class Appender(Protocol):
@@ -118,6 +119,22 @@ class TopicLog(TopicSource, Protocol):
     def plan_intact(self, ranges: Mapping[int, tuple[int, int]]) -> dict[int, list[Slice]]:
         """Lets a backend plan `[start, end)` of several partitions together. It may omit any, and omits any with a gap."""
         return {}
+
+    def reads_tables(self, *, skip: bool) -> bool:
+        """Whether to use the next three methods rather than scan the log, given the policy for data loss."""
+        return True
+
+    def snapshots(self) -> list[TableSnapshot]:
+        """The current snapshots."""
+
+    def read_table(self, topic: Any, request: TableRead) -> Iterator[pa.RecordBatch]:
+        """The rows of each part in offset order, whichever snapshots exist. `topic` is the refreshed `Topic`.
+
+        It plans before it returns, and raises DataLoss then.
+        """
+
+    def outlines(self, topic: Any, snapshots: Sequence[str], columns: Sequence[str]) -> dict[str, Outline]:
+        """The batches of snapshots by ID, for splitting and pruning a read. Those that are unusable have none."""
 
     def segments(self, topic: TopicState, partition: int | None) -> list[SegmentInfo]:
         """See `Topic.segments`."""

@@ -34,6 +34,8 @@ from jjq.catalog.rows import (
     unpack_positions,
     update_topic,
 )
+from jjq.catalog.snapshot_rows import drop_snapshots
+from jjq.catalog.snapshots import SnapshotCatalog
 from jjq.catalog.uploads import UploadCatalog
 from jjq.catalog.writers import known_batch
 from jjq.errors import SubscriberBusy, TopicDeleted
@@ -51,6 +53,7 @@ class Catalog:
         self.retry, self._has_lost_lock = driver.retry, has_lost_lock
         self.objects = ObjectCatalog(driver)
         self.history = HistoryCatalog(driver)
+        self.snapshots = SnapshotCatalog(driver)
         self.uploads = UploadCatalog(driver)
         self.groups = GroupCatalog(driver)
         self._names: dict[str, str] = {}  # topic names by ID, for errors about deleted topics
@@ -304,6 +307,7 @@ class Catalog:
     def drop_topic(self, topic_id: str, garbage: Sequence[str], due_at: int) -> None:
         with self.driver.write(durable=True) as tx:
             tx.run("retire_topic_uploads", topic_id=topic_id, now=self.driver.now_us())
+            drop_snapshots(tx, topic_id, None, self.driver.now_us())
             for name in (
                 "drop_topic_channel_leases",
                 "drop_topic_channel_consumers",

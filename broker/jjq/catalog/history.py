@@ -13,6 +13,7 @@ from contextlib import AbstractContextManager
 from jjq.catalog.garbage import segment_keys
 from jjq.catalog.retention import Floor, Waits, floors
 from jjq.catalog.rows import Driver, Statements, add_garbage, segment_values, transaction
+from jjq.catalog.snapshot_rows import drop_snapshots
 from jjq.errors import StagedFileMissing
 from jjq.model import Segment
 
@@ -52,9 +53,7 @@ class HistoryCatalog:
         return False
 
     def _drop(self, tx: Statements, spans: Sequence[Mapping[str, object]]) -> None:
-        now = self._driver.now_us()
-        tx.run_many("retire_uploads_between", [{**each, "now": now} for each in spans])
-        tx.run_many("drop_segments_between", [dict(each) for each in spans])
+        _drop(tx, spans, self._driver.now_us())
 
     @transaction
     def advance_starts(
@@ -69,13 +68,14 @@ class HistoryCatalog:
         """Sets the first offsets of partitions, and drops the segments that end at or before them.
 
         `move_cursors` also advances subscribers and channels, so that a deliberate deletion is not reported to them
-        as data loss. It needs the topic's lock.
+        as data loss, and drops the table's snapshots. It needs the topic's lock.
         """
         spans = _prefixes(topic_id, starts)
         with self._write(topic_id) as tx:
             tx.run_many("advance_start", spans)
             self._drop(tx, spans)
             if move_cursors:  # including past records that retention removed earlier
+                drop_snapshots(tx, topic_id, due_at, self._driver.now_us())
                 lineages = {row[1]: row[6] for row in tx.rows("partitions", topic_id=topic_id)}
                 places = [
                     {"topic_id": topic_id, "partition": number, "next_offset": start, "lineage": lineages[number]}
@@ -127,22 +127,32 @@ class HistoryCatalog:
         Returns them with their partitions.
         """
         with self._write(topic_id) as tx:
-            slowest = floors(tx, {topic_id: waits})
-            allowed = {
-                p: min(end, slowest[topic_id, p].offset) if (topic_id, p) in slowest else end for p, end in ends.items()
-            }
-            spans = _prefixes(topic_id, allowed)
-            tx.run_many("advance_start_to_segment", spans)
-            rows = tx.rows("segments_before_start", topic_id=topic_id)
-            dropped = [(partition, Segment(*row)) for partition, *row in rows if row[3] <= allowed.get(partition, -1)]
-            self._drop(tx, spans)
-            add_garbage(tx, [key for p, each in dropped for key in segment_keys(topic_id, p, [each])], due_at)
-            return dropped
+            return expire_in(tx, topic_id, ends, waits, due_at, self._driver.now_us())
 
     @transaction
     def drop_garbage(self, paths: Sequence[str]) -> None:
         with self._driver.scoped("garbage").write(durable=False) as tx:
             tx.run_many("drop_garbage", [{"path": path} for path in paths])
+
+
+def expire_in(
+    tx: Statements, topic_id: str, ends: Mapping[int, int], waits: Waits, due_at: int, now: int
+) -> list[tuple[int, Segment]]:
+    """`HistoryCatalog.expire` within a transaction."""
+    slowest = floors(tx, {topic_id: waits})
+    allowed = {p: min(end, slowest[topic_id, p].offset) if (topic_id, p) in slowest else end for p, end in ends.items()}
+    spans = _prefixes(topic_id, allowed)
+    tx.run_many("advance_start_to_segment", spans)
+    rows = tx.rows("segments_before_start", topic_id=topic_id)
+    dropped = [(partition, Segment(*row)) for partition, *row in rows if row[3] <= allowed.get(partition, -1)]
+    _drop(tx, spans, now)
+    add_garbage(tx, [key for p, each in dropped for key in segment_keys(topic_id, p, [each])], due_at)
+    return dropped
+
+
+def _drop(tx: Statements, spans: Sequence[Mapping[str, object]], now: int) -> None:
+    tx.run_many("retire_uploads_between", [{**each, "now": now} for each in spans])
+    tx.run_many("drop_segments_between", [dict(each) for each in spans])
 
 
 class _InputGone(Exception):

@@ -5,6 +5,7 @@ VALUES (:key, :subject, :state, :bytes, :evicted, :now) ON CONFLICT DO NOTHING
 -- name: finish_upload
 UPDATE uploads SET state = 'live' WHERE key = :key AND state = 'pending'
 AND (EXISTS (SELECT 1 FROM segments s WHERE s.uuid = uploads.subject)
+OR EXISTS (SELECT 1 FROM snapshots s WHERE s.uuid = uploads.subject)
 OR EXISTS (SELECT 1 FROM objects o WHERE o.hash = uploads.subject))
 AND NOT EXISTS (SELECT 1 FROM uploads other WHERE other.subject = uploads.subject AND other.state = 'live')
 

@@ -28,7 +28,7 @@ def read_ticket(connection: Connection, ticket: Ticket, schema: pa.Schema) -> It
         if (peer := connection.brokers.peer(owner)) is not None:
             try:
                 stream = peer.do_get(flight.Ticket(part.pack()), connection.options())
-                while (batch := _next(stream)) is not None:
+                while (batch := next_batch(stream)) is not None:
                     yield batch if batch.schema == schema else batch.cast(schema)
                     rows += batch.num_rows
             except (flight.FlightError, pa.ArrowException, OSError):
@@ -44,7 +44,7 @@ def _read_resuming(connection: Connection, ticket: Ticket, schema: pa.Schema) ->
 
         def begin(client: Link, _: bool, left: Ticket = left) -> tuple[Any, Link, Any]:
             stream = client.do_get(flight.Ticket(left.pack()), connection.options())
-            return stream, client, _next(stream)  # errors surface only with the first batch
+            return stream, client, next_batch(stream)  # errors surface only with the first batch
 
         stream, client, batch = connection.persist(begin)
         while batch is not None:
@@ -52,7 +52,7 @@ def _read_resuming(connection: Connection, ticket: Ticket, schema: pa.Schema) ->
             yield batch if batch.schema == schema else batch.cast(schema)
             rows += batch.num_rows
             try:
-                batch = _next(stream)
+                batch = next_batch(stream)
             except (flight.FlightError, pa.ArrowException, OSError) as error:
                 known = known_error(error)
                 if known is not None and not connection.is_outage(known):
@@ -64,7 +64,7 @@ def _read_resuming(connection: Connection, ticket: Ticket, schema: pa.Schema) ->
                 raise StoreError(f"the broker ended the stream after {rows:,} of {counted(total, 'row')}")
 
 
-def _next(stream: flight.FlightStreamReader) -> pa.RecordBatch | None:
+def next_batch(stream: flight.FlightStreamReader) -> pa.RecordBatch | None:
     try:
         return stream.read_chunk().data
     except StopIteration:

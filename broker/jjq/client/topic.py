@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import fields
 from pathlib import Path
 from typing import Any
 
@@ -11,13 +12,14 @@ from pyarrow import flight
 
 from jjq import wire
 from jjq.api.handle import embedded_only
+from jjq.api.latest import Outline
 from jjq.api.objects import ObjectRecord, Source
 from jjq.api.stage import CommitRequest, Stage
 from jjq.api.topic_log import TopicLog
 from jjq.api.topic_state import TopicState
 from jjq.base.checks import MAX_INT
 from jjq.base.clock import now_us
-from jjq.client import objects, staging
+from jjq.client import objects, staging, tables
 from jjq.client.log import RemoteLog
 from jjq.client.reading import read_ticket
 from jjq.client.session import Session
@@ -28,7 +30,17 @@ from jjq.format.projection import output_schema
 from jjq.format.requests import Append, batch_for
 from jjq.format.sealed import BATCH_BYTES
 from jjq.format.statistics import Bounds, Test
-from jjq.model import Commit, PartitionOffsets, Position, SegmentInfo, Slice, TopicRow, segment_from_json
+from jjq.model import (
+    Commit,
+    PartitionOffsets,
+    Position,
+    SegmentInfo,
+    Slice,
+    TableRead,
+    TableSnapshot,
+    TopicRow,
+    segment_from_json,
+)
 from jjq.wire import Ticket
 
 _ROW_BYTES = 24  # the offsets and timestamp that each row adds to a message
@@ -140,6 +152,22 @@ class RemoteTopicLog(TopicLog):
         info = connection.persist(lambda client, _: client.get_flight_info(descriptor, connection.options(60.0)))
         schema, ticket = info.schema, Ticket.unpack(info.endpoints[0].ticket.ticket)
         return pa.RecordBatchReader.from_batches(schema, read_ticket(connection, ticket, schema))
+
+    def reads_tables(self, *, skip: bool) -> bool:
+        return self._session.reads_tables and not skip  # a scan logs what it skips in the caller's process
+
+    def snapshots(self) -> list[TableSnapshot]:
+        known = [each.name for each in fields(TableSnapshot)]
+        return [TableSnapshot(*map(each.get, known)) for each in self._ask("table_snapshots")]
+
+    def read_table(self, topic: Any, request: TableRead) -> Iterator[pa.RecordBatch]:
+        return tables.read_table(self._session.connection, self._id, request)
+
+    def outlines(self, topic: Any, snapshots: Sequence[str], columns: Sequence[str]) -> dict[str, Outline]:
+        return {
+            uuid: [(at, rows, [each and Bounds(*each) for each in bounds]) for at, rows, bounds in batches]
+            for uuid, batches in self._ask("snapshot_outlines", snapshots=list(snapshots), columns=list(columns))
+        }
 
     def segments(self, topic: TopicState, partition: int | None) -> list[SegmentInfo]:
         return [SegmentInfo(**each) for each in self._ask("segments", partition=partition, **self._session.cold_fields)]

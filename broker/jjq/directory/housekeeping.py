@@ -189,7 +189,7 @@ class DirectoryHousekeeping:
         if self._catalog.segment(path.stem) is not None:
             if sidecars.is_staged(note):  # the process died after its commit
                 files.unlink(path)
-        elif self._is_garbage(path):
+        elif self._is_garbage(path) or self._catalog.snapshots.has(path.stem):
             return
         elif sidecars.is_rewrite(note):
             self._remove(path.with_suffix(layout.SEALED), path)

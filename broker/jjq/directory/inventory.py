@@ -24,11 +24,11 @@ def in_use(catalog: Catalog, path: str) -> bool:
 
 
 def is_live(catalog: Catalog, topic_id: str, partition: int, uuid: str) -> bool:
-    """Whether a segment has a catalog row or is the partition's active file."""
+    """Whether a segment or snapshot has a catalog row, or is the partition's active file."""
     with contextlib.suppress(TopicDeleted):  # checked first, because an active file may get its row at any moment
         if catalog.partition(topic_id, partition).active == uuid:
             return True
-    return catalog.segment(uuid) is not None
+    return catalog.segment(uuid) is not None or catalog.snapshots.has(uuid)
 
 
 def knows_topic(catalog: Catalog, topic_id: str) -> bool:

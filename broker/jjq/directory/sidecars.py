@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator, Sequence
+from dataclasses import asdict, fields
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from jjq.directory import layout
-from jjq.model import Segment, segment_from_json, segment_to_json
+from jjq.model import Segment, TableSnapshot, is_id, segment_from_json, segment_to_json
 from jjq.system import files
 
 
@@ -29,8 +30,8 @@ def is_staged(note: dict[str, Any] | None) -> bool:
 
 
 def is_rewrite(note: dict[str, Any] | None) -> bool:
-    """Whether a note belongs to a finished or unfinished output of compaction or repair."""
-    return note is not None and ("writing" in note or read_sidecar(note) is not None)
+    """Whether a note belongs to a finished or unfinished output of maintenance or repair."""
+    return note is not None and ("writing" in note or (read_sidecar(note) or read_base(note)) is not None)
 
 
 def is_torn_note(path: Path, note: dict[str, Any] | None) -> bool:
@@ -78,6 +79,20 @@ def read_sidecar(note: dict[str, Any] | None) -> Sidecar | None:
         )
     except (KeyError, TypeError, ValueError):
         return None
+
+
+def write_base(directory: Path, base: TableSnapshot) -> None:
+    """Durably replaces the note of a base's file with its sidecar, which older versions leave alone."""
+    files.write_small(directory / f"{base.uuid}{layout.NOTE}", layout.to_json({"base": asdict(base)}))
+
+
+def read_base(note: dict[str, Any] | None) -> TableSnapshot | None:
+    """Parses the sidecar of a base. Returns None for any other note."""
+    try:
+        base = TableSnapshot(*((note or {})["base"][each.name] for each in fields(TableSnapshot)))
+    except (KeyError, TypeError):
+        return None
+    return base if is_id(base.uuid) else None
 
 
 class CommittedSegment(NamedTuple):

@@ -23,7 +23,7 @@ from jjq.directory.partitions import LockedPartitions, Logs
 from jjq.errors import JjqError, StagedFileMissing
 from jjq.format.sealed import SealedWriter, file_crc, sealed_path
 from jjq.format.stream import missing_directory
-from jjq.model import Segment, StagedFile, TopicRow, segment_to_json
+from jjq.model import Segment, StagedFile, TableSnapshot, TopicRow, segment_to_json
 from jjq.storage.contracts import CommitBatch, Committed
 from jjq.storage.schema_changes import SchemaChanges
 from jjq.storage.topic_cache import TopicCache
@@ -234,6 +234,17 @@ class DirectorySink:
                 path = self.location(topic_id, partition) / f"{segment.uuid}{layout.NOTE}"
                 sidecars.write_sidecar(path, topic_id, partition, segment, outputs, replaces)
         return [list(each.outputs) for each in rewrites]
+
+    def persist_snapshots(self, snapshots: Sequence[TableSnapshot]) -> list[TableSnapshot]:
+        """A cache keeps its writing note, so that older versions know the file and may remove it."""
+        for each in snapshots:
+            directory = self.location(each.topic_id, each.partition)
+            with files.translated("sync", directory):
+                if each.is_base:
+                    sidecars.write_base(directory, each)
+                else:
+                    files.sync_dir(directory)
+        return list(snapshots)
 
     def discard_rewrite(self, topic_id: str, partition: int, uuids: Sequence[str]) -> None:
         """Each note goes last, so that a crash never leaves an unidentified data file."""

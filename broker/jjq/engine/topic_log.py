@@ -3,20 +3,24 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+import pyarrow as pa
+
+from jjq.api.latest import Outline
 from jjq.api.objects import ObjectRecord, Source, opened, read_source
 from jjq.api.stage import CommitRequest, Stage
 from jjq.api.topic import Topic
 from jjq.api.topic_log import TopicLog
 from jjq.api.topic_state import TopicState
 from jjq.engine import topics
+from jjq.engine.tables import reading
 from jjq.engine.write import ephemeral, objects, staging
 from jjq.errors import JjqError
 from jjq.format.requests import Append
-from jjq.model import Commit, PartitionOffsets, Position, SegmentInfo, Slice, TopicRow
+from jjq.model import Commit, PartitionOffsets, Position, SegmentInfo, Slice, TableRead, TableSnapshot, TopicRow
 from jjq.start import At, Edge, offset_of, parse_for
 from jjq.storage.context import Context
 from jjq.storage.contracts import OffsetRange, PartitionAppender
@@ -128,6 +132,15 @@ class EngineTopicLog(TopicLog):
 
     def plan_intact(self, ranges: Mapping[int, tuple[int, int]]) -> dict[int, list[Slice]]:
         return self.reader.plan_intact(OffsetRange(partition, *each) for partition, each in ranges.items())
+
+    def snapshots(self) -> list[TableSnapshot]:
+        return self._context.catalog.snapshots.current(self._id)
+
+    def read_table(self, topic: Topic, request: TableRead) -> Iterator[pa.RecordBatch]:
+        return reading.read(self._context, topic, request)
+
+    def outlines(self, topic: Topic, snapshots: Sequence[str], columns: Sequence[str]) -> dict[str, Outline]:
+        return reading.outlines(self._context, topic, snapshots, columns)
 
     def segments(self, topic: TopicState, partition: int | None) -> list[SegmentInfo]:
         topic.catch_up()

@@ -46,7 +46,7 @@ def project(
         for field in user
     ]
     for name in metadata:
-        if name == "_offset":
+        if name == "_offset" and name not in indexes:  # a snapshot stores it
             columns.append(pc.arange(base, base + rows))
         elif name == "_partition":
             columns.append(_repeated(part.partition, pa.int32(), rows))

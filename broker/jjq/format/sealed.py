@@ -122,10 +122,17 @@ class SealedWriter:
         self._bounds.add(batch)
         self._types.add(batch)
 
-    def finish(self) -> None:
+    def append(self, data: pa.Buffer) -> int:
+        """Write bytes after the last batch, where Arrow's readers ignore them. Returns their position."""
+        files.pwrite_all(self._descriptor(), [flatbuffers.END_OF_STREAM, data], self.length)
+        self.crc = fmt.crc32c(data, fmt.crc32c(flatbuffers.END_OF_STREAM, self.crc))
+        self.length += len(flatbuffers.END_OF_STREAM) + len(data)
+        return self.length - len(data)
+
+    def finish(self, more_metadata: dict[bytes, bytes] | None = None) -> None:
         """Write the footer and sync the file. The caller syncs the directory, once for all its files."""
         metadata = {**(self._bounds.metadata() or {}), BATCH_SUMMARIES: base64.b64encode(self._summaries)}
-        metadata |= self._types.metadata()
+        metadata |= self._types.metadata() | (more_metadata or {})
         footer = flatbuffers.END_OF_STREAM + make_footer(self.schema, self._blocks, metadata)
         footer += struct.pack("<i", len(footer) - len(flatbuffers.END_OF_STREAM)) + TAIL
         self.crc = fmt.crc32c(footer, self.crc)
@@ -232,25 +239,25 @@ class SealedReader:
 
     def _check_size(self, size: int) -> None:
         if size != self.segment.length:
-            raise self._damaged(f"{counted(size, 'byte')}, but the catalog says {self.segment.length:,}")
+            raise self.damaged(f"{counted(size, 'byte')}, but the catalog says {self.segment.length:,}")
 
     def _load_footer(self, schema: pa.Schema | None) -> None:
         length_at = self.segment.length - len(TAIL) - 4
         if length_at < len(MAGIC):
-            raise self._damaged("too short for an Arrow file")
+            raise self.damaged("too short for an Arrow file")
         footer_length = struct.unpack("<i", self._range(length_at, 4))[0]
         tail_at = length_at - footer_length - len(flatbuffers.END_OF_STREAM)
         if footer_length <= 0 or tail_at < len(MAGIC):
-            raise self._damaged("the footer's length is damaged")
+            raise self.damaged("the footer's length is damaged")
         tail = bytes(self._range(tail_at, self.segment.length - tail_at))
         try:
             head = self._file_head(schema, tail)
             if fmt.crc32c(tail, fmt.crc32c(head)) != self.segment.meta_crc:
-                raise self._damaged("head and footer do not match their checksum")
+                raise self.damaged("head and footer do not match their checksum")
             self._footer = tail[len(flatbuffers.END_OF_STREAM) :][:footer_length]
             self._blocks = flatbuffers.read_blocks(self._footer)
         except flatbuffers.NotAMessage as error:
-            raise self._damaged(str(error)) from error
+            raise self.damaged(str(error)) from error
         self.schema = pa.ipc.open_file(head + tail).schema if schema is None else schema
         self._heads: list[_Head | None] = [None] * len(self._blocks)
 
@@ -258,8 +265,13 @@ class SealedReader:
         """The bytes before the first batch."""
         return bytes(self._data[: len(MAGIC) + len(fmt.stream_head(schema))])
 
-    def _footer_metadata(self) -> dict[bytes, bytes]:
+    def footer_metadata(self) -> dict[bytes, bytes]:
         return flatbuffers.footer_metadata(self._footer)
+
+    def appended(self, position: int, length: int) -> pa.Buffer:
+        """Bytes from `SealedWriter.append`, which the caller verifies."""
+        self._check_length()
+        return self._range(position, length)
 
     def field(self, number: int) -> fmt.SealedField:
         return self._head(number).field
@@ -267,7 +279,7 @@ class SealedReader:
     def _head(self, number: int) -> _Head:
         found = self._try_head(number)
         if isinstance(found, flatbuffers.NotAMessage):
-            raise self._damaged(str(found), number) from found
+            raise self.damaged(str(found), number) from found
         return found
 
     def _try_head(self, number: int) -> _Head | flatbuffers.NotAMessage:
@@ -363,9 +375,9 @@ class SealedReader:
                     raise flatbuffers.NotAMessage(f"column {self.schema.field(i).name!r} does not match its checksum")
             batch = self._decode(message, head, columns)
         except (flatbuffers.NotAMessage, pa.ArrowInvalid, OSError) as error:
-            raise self._damaged(str(error), number) from error
+            raise self.damaged(str(error), number) from error
         if batch.num_rows != field.rows:
-            raise self._damaged(f"{counted(batch.num_rows, 'row')}, but the batch metadata says {field.rows:,}", number)
+            raise self.damaged(f"{counted(batch.num_rows, 'row')}, but the batch metadata says {field.rows:,}", number)
         return batch
 
     def _decode(self, message: pa.Buffer, head: bytes, columns: Sequence[int] | None) -> pa.RecordBatch:
@@ -409,7 +421,7 @@ class SealedReader:
 
     def spans_of_types(self, start: int, end: int, matches: type_index.Matcher) -> list[tuple[int, int]]:
         """The ranges of `[start, end)` whose batches may have a matching event type."""
-        wanted = type_index.matching_batches(self._footer_metadata(), len(self), matches)
+        wanted = type_index.matching_batches(self.footer_metadata(), len(self), matches)
         return self._spans(start, end, wanted.__getitem__) if any(wanted) else []
 
     def _spans(self, start: int, end: int, may_have: Callable[[int], bool]) -> list[tuple[int, int]]:
@@ -458,9 +470,9 @@ class SealedReader:
 
     @functools.cached_property
     def _statistics(self) -> pa.RecordBatch | None:
-        return statistics.read(self._footer_metadata(), len(self))
+        return statistics.read(self.footer_metadata(), len(self))
 
-    def _damaged(self, why: str, number: int | None = None) -> DamagedSegment:
+    def damaged(self, why: str, number: int | None = None) -> DamagedSegment:
         """The error for a batch, or for the whole file."""
         position, first, end = 0, 0, self.segment.rows
         if number is not None:

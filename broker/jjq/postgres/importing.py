@@ -21,8 +21,10 @@ _NOT_COPIED = ("meta", "garbage", "uploads")  # they describe the directory and 
 _ADJUSTMENTS = """
 UPDATE partitions SET active = NULL, boot_id = 'shared';
 UPDATE topics SET config = regexp_replace(config, '"boot_id": "[^"]+"', '"boot_id": "shared"');
+DELETE FROM snapshots WHERE is_base = 0;
 UPDATE uploads u SET state = 'dead', changed_at = now_us() WHERE state = 'pending' OR state = 'live'
 AND NOT EXISTS (SELECT FROM segments s WHERE s.uuid = u.subject)
+AND NOT EXISTS (SELECT FROM snapshots s WHERE s.uuid = u.subject)
 AND NOT EXISTS (SELECT FROM objects o WHERE o.hash = u.subject)
 """
 

@@ -14,7 +14,7 @@ import pyarrow as pa
 
 from jjq.errors import StagedFileMissing
 from jjq.format.sealed import SealedWriter, sealed_path
-from jjq.model import Segment, StagedFile, StagedRows
+from jjq.model import Segment, StagedFile, StagedRows, TableSnapshot
 from jjq.postgres.commits import Commits
 from jjq.postgres.driver import PostgresDriver
 from jjq.storage.bucket.cold import ColdStore, segment_key
@@ -142,6 +142,11 @@ class PostgresSink:
         }
         self._bucket.upload(keys)
         return [[replace(output, key=keys[output.uuid]) for output in each.outputs] for each in rewrites]
+
+    def persist_snapshots(self, snapshots: Sequence[TableSnapshot]) -> list[TableSnapshot]:
+        keys = {each.uuid: segment_key(each.topic_id, each.partition, each.uuid) for each in snapshots}
+        self._bucket.upload(keys)
+        return [replace(each, key=keys[each.uuid]) for each in snapshots]
 
     def discard_rewrite(self, topic_id: str, partition: int, uuids: Sequence[str]) -> None:
         self._bucket.discard({name: segment_key(topic_id, partition, name) for name in uuids})

@@ -20,7 +20,7 @@ from jjq.errors import DamagedSegment
 from jjq.format.requests import Append
 from jjq.format.sealed import SealedReader, SealedWriter
 from jjq.format.stream import StreamReader
-from jjq.model import PartitionOffsets, Segment, Slice, StagedFile, TopicOffsets, TopicRow
+from jjq.model import PartitionOffsets, Segment, Slice, StagedFile, TableSnapshot, TopicOffsets, TopicRow
 from jjq.reports import VerifyReport
 from jjq.storage.bucket.cold import ColdStore
 from jjq.storage.cluster import Cluster
@@ -313,6 +313,9 @@ class SegmentSink(Protocol):
 
     def persist_rewrites(self, rewrites: Sequence[Rewrite]) -> list[list[Segment]]:
         """Makes finished outputs durable, and returns them as the catalog must record them. Raises OSError."""
+
+    def persist_snapshots(self, snapshots: Sequence[TableSnapshot]) -> list[TableSnapshot]:
+        """`persist_rewrites` for the snapshots of one topic, in files from `create_rewrite`. Raises StoreError."""
 
     def discard_rewrite(self, topic_id: str, partition: int, uuids: Sequence[str]) -> None:
         """Removes outputs that the catalog has not taken. Raises OSError."""

@@ -8,6 +8,7 @@ from jjq.catalog.base import Catalog
 from jjq.columns.evolution import schema_from_text
 from jjq.columns.schema import physical
 from jjq.config import TopicConfig
+from jjq.format import snapshots
 from jjq.format.contracts import LogSettings
 from jjq.format.row_template import SingleRowTemplate, row_template
 from jjq.format.template import RowsTemplate
@@ -59,8 +60,11 @@ class TopicMetadata:
         )
 
     def physical(self, version: int) -> pa.Schema:
+        """The columns of the segments of a schema version or, for its negative, of the snapshots."""
         found = self._physical.get(version)
-        if found is None:
+        if found is None and version < 0:
+            found = self._physical[version] = snapshots.layout(self.physical(-version))
+        elif found is None:
             schemas = self._catalog.schemas(self._topic_id)
             if version not in schemas:
                 raise self._catalog.deleted(self._topic_id)

@@ -1,4 +1,4 @@
-"""One maintenance run: rolling, retention, compaction, archiving and garbage collection.
+"""One maintenance run: rolling, retention, compaction, snapshots, archiving and garbage collection.
 
 Any process may run it, one at a time. No partition lock is held while segments are rewritten. Each step leaves the
 store consistent, so the process may die between any two of them.
@@ -16,6 +16,7 @@ from jjq.config import GRACE_US, TopicConfig
 from jjq.engine.consume import ephemeral_channels
 from jjq.engine.maintenance import retention
 from jjq.engine.maintenance.compactor import STEP_ERRORS, Compactor
+from jjq.engine.maintenance.snapshots import Snapshots
 from jjq.engine.write import ephemeral, objects
 from jjq.errors import JjqError, StoreClosed, StoreError, TopicDeleted
 from jjq.model import TopicRow
@@ -69,6 +70,7 @@ class Maintenance:
         )
         self._housekeeping = context.storage.housekeeping(run)
         self._compactor = Compactor(context, self._housekeeping, run, self._due)
+        self._snapshots = Snapshots(context, self._housekeeping, run, self._due)
 
     def __enter__(self) -> Maintenance:
         self._catalog.check_not_replaced()  # never touch the files of a store that has replaced this one
@@ -94,6 +96,7 @@ class Maintenance:
         self._try("rolling", self._roll, valid)
         self._try("retention", self.expire, *valid)
         self._try("compaction", self._compact_changed, valid, {} if seen is None else seen)
+        self._try("snapshots", self._build_snapshots, valid, thorough)
         for topic in topics:
             self._try(topic.name, self._housekeeping.save_topic, topic)
         self._try("ephemeral topics", self._reap_ephemeral)
@@ -184,6 +187,13 @@ class Maintenance:
                 else reader.source.active_bytes([row.partition])[0]
             )
         return 0
+
+    # Tables
+
+    def _build_snapshots(self, topics: list[TopicRow], thorough: bool) -> None:
+        self._snapshots.drop_unusable(topics, thorough=thorough)
+        for topic, parts in self._snapshots.due_caches(topics):
+            self._try(topic.name, self._snapshots.build_caches, topic, parts)
 
     # Compaction
 

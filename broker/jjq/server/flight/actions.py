@@ -201,6 +201,7 @@ def hello(call: Call) -> dict[str, Any]:
         "create_topics": call.store.create_topics,
         "default_partitions": call.state.settings.default_partitions,
         "cold": True,
+        "tables": True,
         "parts": call.state.cluster is not None,
         "now_us": store_time_us(call.store),
         "silence_s": SILENCE_S,

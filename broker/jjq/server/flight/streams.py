@@ -33,7 +33,7 @@ from jjq.server.operations.internals import InconclusiveSearch, find_resent
 from jjq.server.operations.limits import check_limit
 from jjq.wire import Ticket
 
-_MAX_TARGET = 16 << 20
+MAX_TARGET = 16 << 20
 _READ = ("start", "end", "columns", "metadata", "partitions")
 
 
@@ -75,22 +75,22 @@ def read(call: Call, ticket: Ticket) -> tuple[pa.Schema, Iterator[pa.RecordBatch
     if len(ticket.ranges) > MAX_RANGES:
         raise InvalidArgument(f"a ticket is limited to {MAX_RANGES:,} ranges")
     metadata = topic.check_metadata(ticket.metadata)
-    topic.retry_schema(lambda: _check_columns(topic, ticket.schema))
+    topic.retry_schema(lambda: check_columns(topic, ticket.schema))
     slices = [Slice(topic.id, topic.name, r.partition, r.start, r.end, r.lineage, 0) for r in ticket.ranges]
-    target = min(max(ticket.target_bytes, 1), _MAX_TARGET)
+    target = min(max(ticket.target_bytes, 1), MAX_TARGET)
     found = call.store.read_slices(slices, metadata=metadata, schema=ticket.schema, target_bytes=target)
-
-    def batches() -> Iterator[pa.RecordBatch]:
-        for batch in found:
-            call.caller.may("read", topic.name)  # permission can be revoked during a long read
-            if call.state.stopping:
-                raise flight.FlightUnavailableError("the broker is stopping")
-            yield batch
-
-    return output_schema(ticket.schema, metadata), batches()
+    return output_schema(ticket.schema, metadata), streamed(call, topic, found)
 
 
-def _check_columns(topic: Topic, wanted: pa.Schema) -> None:
+def streamed(call: Call, topic: Topic, batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+    for batch in batches:
+        call.caller.may("read", topic.name)  # permission can be revoked during a long read
+        if call.state.stopping:
+            raise flight.FlightUnavailableError("the broker is stopping")
+        yield batch
+
+
+def check_columns(topic: Topic, wanted: pa.Schema) -> None:
     """Require distinct columns of the topic. Others would be filled with nulls, without a memory bound."""
     own = {field.name: field.type for field in (RAW if topic.schema is None else topic.schema)}
     invalid = next(

@@ -53,7 +53,7 @@ class ColdReader(SealedReader):
         self._load_footer(schema)
         self.mapped = len(self._tail)
         self._edges = _run_edges(self._blocks)
-        self._summaries = unpack_summaries(self._footer_metadata().get(BATCH_SUMMARIES))
+        self._summaries = unpack_summaries(self.footer_metadata().get(BATCH_SUMMARIES))
         if len(self._summaries) != len(self):  # older files describe a batch only in its head
             deque(overlapped(self._try_head, range(len(self))), maxlen=0)
             self._summaries = []

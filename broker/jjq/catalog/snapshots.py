@@ -1,0 +1,97 @@
+"""Catalog rows of the snapshots of tables. A partition has at most a base and a cache that are current."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Sequence
+
+from jjq.catalog.history import expire_in
+from jjq.catalog.retention import Waits
+from jjq.catalog.rows import Driver, Statements, transaction
+from jjq.catalog.snapshot_rows import KEPT, add_snapshots, drop_some, snapshot_rows
+from jjq.model import Segment, TableSnapshot
+
+
+class SnapshotCatalog:
+    """Available as `Catalog.snapshots`. Each method is one transaction. Times are in microseconds."""
+
+    def __init__(self, driver: Driver) -> None:
+        self._driver = driver
+
+    def current(self, topic_id: str | None, partitions: Sequence[int] = ()) -> list[TableSnapshot]:
+        """The snapshots that reads may use, of all topics or one, and of at least `partitions`. A base comes first."""
+        return [each for each, is_current in snapshot_rows(self._driver, topic_id, partitions) if is_current]
+
+    def all(self) -> list[tuple[TableSnapshot, bool]]:
+        """Every snapshot, and whether it is current."""
+        return snapshot_rows(self._driver, None)
+
+    def has(self, uuid: str) -> bool:
+        return self._driver.row("snapshot_by_uuid", uuid=uuid) is not None
+
+    def references(self, topic_id: str, partition: int, end: int) -> dict[str, int]:
+        """The offsets of the records before `end` that refer to large objects, by reference ID."""
+        return dict(
+            self._driver.rows("references_before", topic_id=topic_id, partition=partition, end_offset=end, kept=KEPT)
+        )
+
+    def _write(self, topic_id: str) -> contextlib.AbstractContextManager[Statements]:
+        return self._driver.scoped(f"history {topic_id}").write(durable=True)
+
+    @transaction
+    def add_caches(self, caches: Sequence[TableSnapshot], due_at: int) -> None:
+        """Replaces the caches of some partitions of a topic."""
+        with self._write(caches[0].topic_id) as tx:
+            self._replace(tx, caches, due_at)
+
+    @transaction
+    def add_bases(
+        self,
+        bases: Sequence[TableSnapshot],
+        starts: dict[int, int],
+        references: dict[str, bool],
+        waits: Waits,
+        due_at: int,
+    ) -> list[tuple[int, Segment]] | None:
+        """Drops the segments below new bases of a topic, and returns them with their partitions.
+
+        Returns None, without changes, if a log no longer begins at its offset in `starts`, or a consumer in `waits`
+        needs those segments. `references` says which references to large objects the bases keep.
+        """
+        topic_id, ends = bases[0].topic_id, {each.partition: each.end for each in bases}
+        with contextlib.suppress(_Overtaken), self._write(topic_id) as tx:
+            _check_starts(tx, topic_id, {partition: starts[partition] for partition in ends})
+            dropped = expire_in(tx, topic_id, ends, waits, due_at, self._driver.now_us())
+            _check_starts(tx, topic_id, ends)
+            self._replace(tx, bases, due_at)
+            tx.run_many("keep_reference", [{"id": each, "kept": KEPT} for each, kept in references.items() if kept])
+            tx.run_many("drop_object_reference", [{"id": each} for each, kept in references.items() if not kept])
+            return dropped
+        return None
+
+    def _replace(self, tx: Statements, new: Sequence[TableSnapshot], due_at: int) -> None:
+        """Also drops the caches that a new base has passed, which may hold erased values."""
+        by_partition = {each.partition: each for each in new}
+        replaced = [
+            old
+            for old, _ in snapshot_rows(tx, new[0].topic_id)
+            if (own := by_partition.get(old.partition))
+            and (old.is_base == own.is_base or (own.is_base and old.end <= own.end))
+        ]
+        drop_some(tx, replaced, due_at, self._driver.now_us())
+        add_snapshots(tx, new)
+
+    @transaction
+    def drop(self, snapshots: Sequence[TableSnapshot], due_at: int) -> None:
+        """Drops snapshots of one topic that are unusable or no longer current."""
+        with self._write(snapshots[0].topic_id) as tx:
+            drop_some(tx, snapshots, due_at, self._driver.now_us())
+
+
+def _check_starts(tx: Statements, topic_id: str, expected: dict[int, int]) -> None:
+    if not expected.items() <= {(row[1], row[2]) for row in tx.rows("partitions", topic_id=topic_id)}:
+        raise _Overtaken
+
+
+class _Overtaken(Exception):
+    """Rolls back a transaction because its log has changed."""

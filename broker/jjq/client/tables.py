@@ -1,0 +1,88 @@
+"""Reads a table that the broker works out."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+import pyarrow as pa
+from pyarrow import flight
+
+from jjq import wire
+from jjq.client.address import known_error
+from jjq.client.brokers import Link
+from jjq.client.connection import Connection
+from jjq.client.reading import next_batch
+from jjq.format.projection import output_schema
+from jjq.model import TablePart, TableRead
+
+_KEYS_BYTES = 1 << 20  # of the keys in one ticket, which must fit the broker's limit on requests
+
+
+def read_table(connection: Connection, topic_id: str, request: TableRead) -> Iterator[pa.RecordBatch]:
+    """See `TopicLog.read_table`. After a lost connection, it continues from the last row."""
+    if any(each.keys is not None for each in request.parts):
+        reads = (_Read(connection, topic_id, request._replace(parts=each)) for each in _with_few_keys(request.parts))
+        return (batch for each in reads for batch in each.batches())
+    return _Read(connection, topic_id, request).batches()
+
+
+def _with_few_keys(parts: Sequence[TablePart]) -> Iterator[list[TablePart]]:
+    group, room = list[TablePart](), _KEYS_BYTES
+    for part in parts:
+        keys: list[bytes] = []
+        for key in part.keys or ():
+            keys.append(key)
+            if (room := room - len(key) - 24) <= 0:  # with its reference in the ticket
+                yield [*group, part._replace(keys=tuple(keys))]
+                group, keys, room = [], [], _KEYS_BYTES
+        if keys or part.keys is None:
+            group.append(part._replace(keys=part.keys and tuple(keys)))
+    if group:
+        yield group
+
+
+class _Read:
+    """One ticket. The broker plans it at once, and sends an empty batch first."""
+
+    def __init__(self, connection: Connection, topic_id: str, request: TableRead) -> None:
+        self._connection, self._topic_id, self._request = connection, topic_id, request
+        self._metadata = tuple(dict.fromkeys((*request.metadata, "_partition", "_offset")))
+        self._open(request.parts)
+
+    def _open(self, parts: Sequence[TablePart]) -> None:
+        fields = {"parts": parts, "user": wire.pack_schema(self._request.user), "metadata": self._metadata}
+        ticket = flight.Ticket(wire.encode({"table": self._topic_id, **self._request._asdict(), **fields}))
+
+        def begin(client: Link, _: bool) -> tuple[Any, Link]:
+            stream = client.do_get(ticket, self._connection.options())
+            next_batch(stream)  # errors surface only with the first batch
+            return stream, client
+
+        self._stream, self._client = self._connection.persist(begin)
+
+    def batches(self) -> Iterator[pa.RecordBatch]:
+        schema, parts = output_schema(self._request.user, self._request.metadata), self._request.parts
+        is_lookup = any(each.keys is not None for each in parts)
+        held: list[pa.RecordBatch] = []  # a lookup starts again, since the table may have changed
+        while True:
+            try:
+                batch = next_batch(self._stream)
+            except (flight.FlightError, pa.ArrowException, OSError) as error:
+                if (known := known_error(error)) is not None and not self._connection.is_outage(known):
+                    raise known from None
+                self._connection.lose(self._client)
+                self._open(parts)
+                held.clear()
+                continue
+            if batch is None:
+                yield from held
+                return
+            rows = batch.select(schema.names)
+            rows = rows if rows.schema == schema else rows.cast(schema)  # nullability may differ
+            if is_lookup:
+                held.append(rows)
+            elif len(batch):
+                at = [each.partition for each in parts].index(batch["_partition"][-1].as_py())
+                parts = [parts[at].after(batch["_offset"][-1].as_py()), *parts[at + 1 :]]
+                yield rows

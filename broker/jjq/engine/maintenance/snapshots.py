@@ -1,0 +1,194 @@
+"""Builds the snapshots of tables, and drops the records that a `history` no longer keeps below a base."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+from collections.abc import Callable, Iterator, Sequence
+
+import pyarrow as pa
+
+from jjq.api import latest
+from jjq.columns import compute as pc
+from jjq.columns.schema import RAW
+from jjq.config import has_snapshots
+from jjq.engine.tables import reading
+from jjq.engine.tables.files import SnapshotFile, Unusable
+from jjq.engine.tables.planning import Plan, Planner
+from jjq.engine.topic_log import open_topic
+from jjq.errors import DamagedSegment, DataLoss, JjqError
+from jjq.format.codec import NO_TS
+from jjq.model import PartitionOffsets, Slice, TablePart, TableSnapshot, TopicRow
+from jjq.storage.context import Context
+from jjq.storage.snapshot_writer import STORED_METADATA, discard, write
+from jjq.storage.upkeep import Housekeeping, MaintenanceRun
+
+# A snapshot is rebuilt when its tail has half as many records as it has rows. Each record is then written three times
+# at most, on average. A tail below the minimum is as quick to scan.
+TAIL_SHARE = 0.5
+MIN_TAIL_ROWS = 4096
+_UPLOAD_BYTES = 128 << 20  # of finished files that wait in the temporary directory
+
+
+class Snapshots:
+    """The snapshots' part of one maintenance run. `due_at` gives the time until which replaced files stay."""
+
+    def __init__(
+        self, context: Context, housekeeping: Housekeeping, run: MaintenanceRun, due_at: Callable[[], int]
+    ) -> None:
+        self._context, self._catalog, self._housekeeping = context, context.catalog, housekeeping
+        self._run, self._report, self._due_at = run, run.report, due_at
+
+    def drop_unusable(self, topics: Sequence[TopicRow], *, thorough: bool) -> None:
+        """Drops the snapshots that are no longer current and, in a thorough run, the caches whose file is unusable."""
+        names = {topic.id: topic.name for topic in topics}
+        found = self._catalog.snapshots.all()
+        caches = [
+            each
+            for each, is_current in found
+            if thorough and is_current and not each.is_base and each.topic_id in names
+        ]
+
+        def is_usable(cache: TableSnapshot) -> bool:
+            self._run.release_files(cache.uuid)  # an open file outlives its removal
+            with contextlib.suppress(Unusable):
+                file = SnapshotFile(self._context, names[cache.topic_id], cache)
+                if self._run.stop is None and cache.key is None:  # otherwise a read finds the damage
+                    file.check()
+                return True
+            return False
+
+        unusable = {
+            each
+            for each, usable in zip(caches, reading.for_each(self._context, is_usable, caches), strict=True)
+            if not usable
+        }
+        dropped = (each for each, is_current in found if not is_current or each in unusable)
+        for _, own in itertools.groupby(dropped, lambda each: each.topic_id):
+            self._catalog.snapshots.drop(list(own), self._due_at())
+
+    def due_caches(self, topics: Sequence[TopicRow]) -> Iterator[tuple[TopicRow, list[TablePart]]]:
+        """The partitions whose tails have outgrown their snapshots. Two statements answer for all topics."""
+        tables = {
+            topic.name: topic for topic in topics if has_snapshots(topic.config) and not topic.config.get("ephemeral")
+        }
+        if not tables:
+            return
+        newest = {(each.topic_id, each.partition): each for each in self._catalog.snapshots.current(None)}
+        for name, offsets in self._offsets(list(tables)):
+            topic, parts = tables[name], []
+            for each in offsets:
+                known, start = newest.get((topic.id, each.partition)), latest.emptied_at(topic, each.partition)
+                if known is None and each.start != start:
+                    continue  # records have expired
+                tail, rows = (each.end - start, 0) if known is None else (each.end - known.end, known.rows)
+                if tail >= max(MIN_TAIL_ROWS, rows * TAIL_SHARE):
+                    parts.append(TablePart(each.partition, start, each.end, each.lineage, ((start, each.end),)))
+            if parts:
+                yield topic, parts
+
+    def _offsets(self, names: list[str]) -> Iterator[tuple[str, Sequence[PartitionOffsets]]]:
+        try:
+            found = self._context.storage.topics.offsets(names, None)
+        except DamagedSegment:  # readers report it, and the other topics go on
+            for name in names if len(names) > 1 else ():
+                yield from self._offsets([name])
+        else:
+            yield from ((name, each.partitions) for name, each in found.items())
+
+    def build_caches(self, topic: TopicRow, parts: Sequence[TablePart]) -> None:
+        with contextlib.suppress(DataLoss):  # the topic was emptied, or lost its end, since the parts were chosen
+            self.build(topic, parts, lambda built: self._catalog.snapshots.add_caches(built, self._due_at()))
+
+    def build(
+        self,
+        row: TopicRow,
+        parts: Sequence[TablePart],
+        commit: Callable[[list[TableSnapshot]], object],
+        *,
+        is_base: bool = False,
+    ) -> None:
+        """Writes a snapshot of each part, and passes them to `commit`, some at a time. Raises DataLoss."""
+        topic = open_topic(self._context, row)
+        planner = Planner(self._context, topic, skip=False, with_gaps=True)
+        while parts and not self._is_stopped():
+            planned = reading.plan(planner, parts)
+            topic.refresh()  # after planning, so that its columns hold every planned record
+            try:
+                for written in self._written(planner, planned, is_base):
+                    with self._discarding(written):
+                        commit(self._context.sink.persist_snapshots(written))
+                    parts = parts[len(written) :]
+            except Unusable as error:
+                planner.recover(error, parts)
+
+    def _written(self, planner: Planner, planned: reading.Planned, is_base: bool) -> Iterator[list[TableSnapshot]]:
+        """Yields groups of finished files. In a bucket, each group is uploaded together."""
+        topic, group = planner.topic, list[TableSnapshot]()
+        found = reading.winning_records(planner, planned, topic.schema or RAW, STORED_METADATA, for_snapshot=True)
+        try:
+            for (plan, tail), (_, batches) in zip(planned, found, strict=True):
+                group.append(
+                    write(
+                        self._context.storage,
+                        topic.config,
+                        _described(planner, plan, tail, is_base),
+                        self._unless_stopped(batches),
+                    )
+                )
+                if not self._housekeeping.writes_to_bucket or sum(each.length for each in group) >= _UPLOAD_BYTES:
+                    full, group = group, []
+                    yield full
+        except BaseException as error:
+            discard(self._context.storage, group)
+            if not isinstance(error, _Stopped):
+                raise
+        else:
+            yield from [group] if group else []
+
+    @contextlib.contextmanager
+    def _discarding(self, written: Sequence[TableSnapshot]) -> Iterator[None]:
+        """Removes the files that the block has not committed. A failed transaction may still have committed."""
+        try:
+            yield
+        finally:
+            with contextlib.suppress(JjqError):  # a later run cleans up
+                if self._catalog.snapshots.has(written[0].uuid):
+                    self._report.snapshots += len(written)
+                    self._report.snapshot_bytes += sum(each.length for each in written)
+                else:
+                    discard(self._context.storage, written)
+
+    def _unless_stopped(self, batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+        for batch in batches:
+            if self._is_stopped():
+                raise _Stopped
+            yield batch
+
+    def _is_stopped(self) -> bool:
+        return self._run.stop is not None and self._run.stop.is_set()
+
+
+class _Stopped(Exception):
+    """The store is closing."""
+
+
+def _described(planner: Planner, plan: Plan, tail: Sequence[Slice], is_base: bool) -> TableSnapshot:
+    """The row of a new snapshot, without what `write` adds."""
+    (part, earlier, at), topic = plan, planner.topic
+    start = latest.emptied_at(topic.row, part.partition) if earlier is None else earlier.start
+    intact_from, stamps = (
+        (part.start * (part.start > start), [NO_TS]) if earlier is None else (earlier.intact_from, [earlier.max_ts])
+    )
+    for each in tail:
+        assert each.segment is not None
+        intact_from, at = each.start if each.start > at else intact_from, each.end
+        if each.segment.appended_at:
+            stamps.append(each.segment.max_ts)
+        else:  # an active file has no catalog row
+            batches = planner.read([each], pa.schema([]), ("_timestamp",))
+            stamps += [pc.max(batch.column(0).view(pa.int64())).as_py() for batch in batches]
+    intact_from = part.end if at < part.end else intact_from
+    assert part.lineage is not None
+    place = topic.id, part.partition, is_base, min(start, part.start), part.end, part.lineage, intact_from
+    return TableSnapshot("", *place, 0, 0, 0, 0, topic.schema_version, max(stamps), planner.context.now_us())

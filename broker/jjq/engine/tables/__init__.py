@@ -1,0 +1,1 @@
+"""Tables: snapshots combined with the records after them."""

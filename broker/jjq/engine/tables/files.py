@@ -1,0 +1,94 @@
+"""Reads the rows of a snapshot in the columns that its topic has now."""
+
+from __future__ import annotations
+
+import bisect
+import contextlib
+import weakref
+from collections.abc import Collection, Iterator, Sequence
+
+import pyarrow as pa
+
+from jjq.api.latest import numbers_of
+from jjq.errors import DamagedSegment
+from jjq.format.projection import columns_of, output_schema, project
+from jjq.format.sealed import SealedReader
+from jjq.format.snapshots import SnapshotIndex
+from jjq.format.statistics import Bounds
+from jjq.model import Slice, TableSnapshot
+from jjq.storage.bucket.reader import ColdReader
+from jjq.storage.context import Context
+
+_indexes: weakref.WeakKeyDictionary[SealedReader, SnapshotIndex] = weakref.WeakKeyDictionary()
+
+
+class Unusable(Exception):
+    """A snapshot's file is missing or damaged."""
+
+    def __init__(self, snapshot: TableSnapshot, path: str, problem: str) -> None:
+        super().__init__(f"{path}: the snapshot {problem}")
+        self.snapshot, self.path = snapshot, path
+
+
+class SnapshotFile:
+    """An open snapshot. Opening and reading raise Unusable."""
+
+    def __init__(self, context: Context, topic: str, snapshot: TableSnapshot) -> None:
+        self.snapshot, self._reader = snapshot, context.reader(snapshot.topic_id, topic)
+        self._slice = Slice(snapshot.topic_id, topic, snapshot.partition, snapshot.start, snapshot.end, 0, 0)
+        source, file = self._reader.source, snapshot.file
+        with self._translated():
+            self._file = context.hot.plain.file(
+                self._reader, snapshot.partition, file, lambda: source.open_sealed(snapshot.partition, file)
+            )
+        self._index = _indexes.get(self._file) or _indexes.setdefault(self._file, SnapshotIndex(self._file))
+
+    @contextlib.contextmanager
+    def _translated(self) -> Iterator[None]:
+        try:
+            yield
+        except FileNotFoundError as error:
+            path = self._reader.source.missing(self.snapshot.partition, self.snapshot.file, 0, 0).path
+            raise Unusable(self.snapshot, path, "is missing") from error
+        except DamagedSegment as error:
+            raise Unusable(self.snapshot, error.path, "is damaged") from error
+
+    def prefetch(self, spans: Sequence[tuple[int, int]], budget: int) -> None:
+        """Starts to fetch the first rows of the spans from object storage."""
+        if isinstance(self._file, ColdReader) and spans and (batches := self._index.batches_in(*spans[0])):
+            self._file.prefetch(*self._index.row_range(self._file, batches), budget)
+
+    def rows(
+        self, spans: Sequence[tuple[int, int]], user: pa.Schema, metadata: Sequence[str]
+    ) -> Iterator[pa.RecordBatch]:
+        """The rows with an offset in one of the ordered spans. `metadata` must have `_offset`."""
+        columns, output = columns_of(self._file.schema, user, metadata), output_schema(user, metadata)
+        with self._translated():
+            for start, end in spans:
+                if start >= self.snapshot.end or not (batches := self._index.batches_in(start, end)):
+                    continue
+                for _, batch in self._file.scan(*self._index.row_range(self._file, batches), columns):
+                    offsets = numbers_of(batch.column("_offset"))
+                    first, last = bisect.bisect_left(offsets, start), bisect.bisect_left(offsets, end)
+                    if first < last:
+                        yield project(batch[first:last], self._file.schema, 0, self._slice, user, metadata, output)
+
+    def rows_with(self, keys: Collection[bytes], user: pa.Schema, metadata: Sequence[str]) -> Iterator[pa.RecordBatch]:
+        """The rows with one of the keys, in offset order. `metadata` must have `_key`."""
+        columns, output = columns_of(self._file.schema, user, metadata), output_schema(user, metadata)
+        with self._translated():
+            for number, positions in self._index.candidates(self._file, keys).items():
+                batch = self._file.batch(number, columns)
+                stored = batch.column("_key")
+                if found := [at for at in positions if stored[at].as_py() in keys]:
+                    rows = batch.slice(found[0], 1) if len(found) == 1 else batch.take(pa.array(found, pa.int32()))
+                    yield project(rows, self._file.schema, 0, self._slice, user, metadata, output)
+
+    def outline(self, names: Sequence[str]) -> list[tuple[int, int, list[Bounds | None]]]:
+        """See `SnapshotIndex.outline`."""
+        with self._translated():
+            return self._index.outline(self._file, names)
+
+    def check(self) -> None:
+        with self._translated():
+            self._index.check(self._file)

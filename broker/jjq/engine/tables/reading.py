@@ -1,0 +1,123 @@
+"""Reads parts of a table. A read that loses its snapshot plans again from its last row, and gets the same rows."""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+from collections.abc import Callable, Iterator, Sequence
+from typing import TypeVar
+
+import pyarrow as pa
+
+from jjq.api import latest
+from jjq.api.topic import Topic
+from jjq.base.background import overlapped
+from jjq.columns import compute as pc
+from jjq.engine.tables import lookups
+from jjq.engine.tables.files import SnapshotFile, Unusable
+from jjq.engine.tables.merging import merged, working_columns
+from jjq.engine.tables.planning import Plan, Planner, with_ends
+from jjq.errors import DataLoss
+from jjq.format.projection import output_schema
+from jjq.format.sealed import rebatch
+from jjq.model import Slice, TablePart, TableRead, TableSnapshot
+from jjq.storage.context import Context
+
+_AHEAD_BYTES = 4 << 20  # of each snapshot in object storage that is opened before its turn
+
+Result = TypeVar("Result")
+Planned = list[tuple[Plan, list[Slice]]]  # with the slices of each tail
+
+
+def read(context: Context, topic: Topic, request: TableRead) -> Iterator[pa.RecordBatch]:
+    """See `TopicLog.read_table`."""
+    topic = copy.copy(topic)  # another thread may refresh the caller's handle
+    planner = Planner(context, topic, request.skip)
+    user, metadata = working_columns(topic, request.user, request.metadata)
+    if all(each.keys is not None and not each.spans and each.before is None for each in request.parts):
+        return _visible(topic, request, lookups.find(planner, request.parts, user, metadata))
+    parts = with_ends(context, topic, request.parts)
+    rows = _resuming(planner, parts, plan(planner, parts), user, metadata)
+    return rebatch(_visible(topic, request, rows), request.target_bytes)
+
+
+def plan(planner: Planner, parts: Sequence[TablePart]) -> Planned:
+    while True:
+        try:
+            plans = planner.choose(parts)
+            return list(
+                zip(plans, planner.slices([(each.part, each.tail_start, each.part.end) for each in plans]), strict=True)
+            )
+        except DataLoss as error:
+            planner.recover(error, parts)
+
+
+def _resuming(
+    planner: Planner, parts: Sequence[TablePart], planned: Planned, user: pa.Schema, metadata: Sequence[str]
+) -> Iterator[tuple[int, pa.RecordBatch]]:
+    while parts:
+        try:
+            for part, batches in winning_records(planner, planned, user, metadata):
+                keys = None if part.keys is None else pa.array(part.keys, pa.binary())
+                for batch in filter(len, batches):
+                    yield part.partition, batch if keys is None else batch.filter(pc.is_in(batch["_key"], keys))
+                    parts = [part.after(batch["_offset"][-1].as_py()), *parts[1:]]
+                parts = parts[1:]
+        except (Unusable, DataLoss) as error:
+            planner.recover(error, parts)
+            planned = plan(planner, parts)
+
+
+def winning_records(
+    planner: Planner, planned: Planned, user: pa.Schema, metadata: Sequence[str], *, for_snapshot: bool = False
+) -> Iterator[tuple[TablePart, Iterator[pa.RecordBatch]]]:
+    """Yields each part with its `merged` records. The requests of several partitions overlap."""
+    context, topic = planner.context, planner.topic
+    times = {each.part.partition: each.part.before for each, _ in planned if each.part.before is not None}
+    slices = [each for _, tail in planned for each in tail]
+    tails = latest.by_partition(slices, latest.read_before(times, planner.read), user, metadata)
+
+    by_partition = {each.part.partition: each.part for each, _ in planned}
+
+    def opened(snapshot: TableSnapshot) -> SnapshotFile:
+        file = SnapshotFile(context, topic.name, snapshot)
+        file.prefetch(by_partition[snapshot.partition].spans, _AHEAD_BYTES)
+        return file
+
+    files = for_each(context, opened, [each.snapshot for each, _ in planned if each.snapshot])
+    for (part, snapshot, _), tail in planned:
+        file = None if snapshot is None else next(files)
+        read_tail = next(tails)[1] if tail else planner.read
+        yield part, merged(topic, file, tail, read_tail, part.spans, user, metadata, for_snapshot=for_snapshot)
+
+
+def for_each(
+    context: Context, call: Callable[[TableSnapshot], Result], snapshots: Sequence[TableSnapshot]
+) -> Iterator[Result]:
+    """Like `map`, with overlapping calls if the snapshots are in object storage."""
+    if sum(each.key is not None for each in snapshots) < 2:
+        return map(call, snapshots)
+    for each in snapshots:  # or each thread would query them
+        context.metadata(each.topic_id).physical(each.schema_version)
+    return overlapped(call, snapshots)
+
+
+def _visible(topic: Topic, request: TableRead, found: Iterator[tuple[int, pa.RecordBatch]]) -> Iterator[pa.RecordBatch]:
+    names = output_schema(request.user, request.metadata).names
+    for partition, rows in found:
+        if not topic.key and not request.unfiltered and rows["_key"].null_count:
+            latest.report_keyless(topic, partition, rows["_offset"].filter(rows["_key"].is_null()), skip=request.skip)
+            rows = rows.filter(rows["_key"].is_valid())
+        yield (rows if request.unfiltered else latest.without_deletes(topic, rows)).select(names)
+
+
+def outlines(context: Context, topic: Topic, uuids: Sequence[str], columns: Sequence[str]) -> dict[str, latest.Outline]:
+    """See `TopicLog.outlines`."""
+
+    def outline(snapshot: TableSnapshot) -> tuple[str, latest.Outline]:
+        with contextlib.suppress(Unusable):
+            return snapshot.uuid, SnapshotFile(context, topic.name, snapshot).outline(columns)
+        return snapshot.uuid, []
+
+    wanted = [each for each in context.catalog.snapshots.current(topic.id) if each.uuid in uuids]
+    return dict(for_each(context, outline, wanted))

@@ -1,0 +1,134 @@
+"""Snapshot files: sealed files whose rows carry their offsets, followed by an index of their keys.
+
+The rows are in offset order, as reads return them. The index is a sorted array of `CRC32C(key) << 32 | row number`. It
+lies between the batches and the footer, so that only lookups fetch it, a page at a time.
+"""
+
+from __future__ import annotations
+
+import bisect
+import hashlib
+import json
+from collections.abc import Iterable, Iterator, Sequence
+
+import pyarrow as pa
+
+from jjq.columns import compute as pc
+from jjq.format.codec import crc32c
+from jjq.format.sealed import SealedReader, SealedWriter
+from jjq.format.statistics import Bounds
+
+KEY = b"jjq-snapshot"  # in the footer's custom metadata
+BATCH_ROWS = 4096  # a lookup verifies and decodes a whole batch
+_PAGE_BYTES = 32 << 10
+_SEPARATE_PAGES = 4  # more are read as one range
+_ROW = (1 << 32) - 1
+
+
+def layout(physical: pa.Schema) -> pa.Schema:
+    """The columns of a snapshot. With `_offset` second, no version of repair takes the file for a segment."""
+    return physical.insert(1, pa.field("_offset", pa.int64()))
+
+
+def erased(key: bytes) -> bytes:
+    """What a snapshot keeps of a deleted key, which is enough to recognise a late change of it."""
+    return hashlib.blake2b(key, digest_size=16, person=b"jjq-deleted-key").digest()
+
+
+class SnapshotWriter:
+    """Writes batches in the `layout` to a sealed file. It holds eight bytes for each row."""
+
+    def __init__(self, file: SealedWriter) -> None:
+        self.file = file
+        self._offsets: list[int] = []
+        self._rows: list[int] = []
+        self._entries: list[pa.Array] = []
+
+    def write(self, batch: pa.RecordBatch) -> None:
+        first = self.file.rows
+        self._offsets.append(batch.column("_offset")[0].as_py())
+        self._rows.append(first)
+        hashes = pa.array(map(crc32c, batch.column("_key").fill_null(b"").to_pylist()), pa.uint64())
+        rows = pc.arange(first, first + len(batch)).cast(pa.uint64())
+        self._entries.append(pc.bit_wise_or(pc.shift_left(hashes, pa.scalar(32, pa.uint64())), rows))
+        self.file.write(batch)
+
+    def finish(self) -> None:
+        index = pa.py_buffer(b"")
+        if self._entries:
+            index = pa.concat_arrays(self._entries).sort().buffers()[1][: 8 * self.file.rows]
+        pages = [index[at : at + _PAGE_BYTES] for at in range(0, len(index), _PAGE_BYTES)]
+        directory = {
+            "offsets": self._offsets,
+            "rows": self._rows,
+            "index": self.file.append(index),
+            "entries": [_entries(each)[0] for each in pages],
+            "crcs": [crc32c(each) for each in pages],
+        }
+        self.file.finish({KEY: json.dumps(directory, separators=(",", ":")).encode()})
+
+
+def _entries(page: pa.Buffer) -> Sequence[int]:
+    return memoryview(page).cast("B").cast("Q")
+
+
+class SnapshotIndex:
+    """Finds the rows of one snapshot file. Its methods take the open file, which a cache owns."""
+
+    def __init__(self, file: SealedReader) -> None:
+        directory = json.loads(file.footer_metadata()[KEY])
+        self.offsets: list[int] = directory["offsets"]  # of each batch's first row
+        self._rows: list[int] = directory["rows"]
+        self._position: int = directory["index"]
+        self._firsts: list[int] = directory["entries"]  # of each page
+        self._crcs: list[int] = directory["crcs"]
+
+    def batches_in(self, start: int, end: int) -> range:
+        """The numbers of the batches that may have an offset in `[start, end)`."""
+        return range(max(0, bisect.bisect_right(self.offsets, start) - 1), bisect.bisect_left(self.offsets, end))
+
+    def row_range(self, file: SealedReader, batches: range) -> tuple[int, int]:
+        last = self._rows[batches.stop] if batches.stop < len(self._rows) else file.segment.rows
+        return self._rows[batches.start], last
+
+    def candidates(self, file: SealedReader, keys: Iterable[bytes]) -> dict[int, list[int]]:
+        """The ascending positions within each batch of the rows that may have one of the keys."""
+        wanted: dict[int, list[int]] = {}
+        for key in keys:
+            low = crc32c(key) << 32
+            first = max(0, bisect.bisect_right(self._firsts, low) - 1)
+            for page in range(first, bisect.bisect_right(self._firsts, low | _ROW)):
+                wanted.setdefault(page, []).append(low)
+        rows: set[int] = set()
+        for page, entries in self._pages(file, sorted(wanted)):
+            for low in wanted[page]:
+                found = entries[bisect.bisect_left(entries, low) : bisect.bisect_right(entries, low | _ROW)]
+                rows.update(each & _ROW for each in found)
+        by_batch: dict[int, list[int]] = {}
+        for row in sorted(rows):
+            number = bisect.bisect_right(self._rows, row) - 1
+            by_batch.setdefault(number, []).append(row - self._rows[number])
+        return by_batch
+
+    def _pages(self, file: SealedReader, numbers: Sequence[int]) -> Iterator[tuple[int, Sequence[int]]]:
+        for group in [numbers] if len(numbers) > _SEPARATE_PAGES else [[each] for each in numbers]:
+            start, end = group[0] * _PAGE_BYTES, min((group[-1] + 1) * _PAGE_BYTES, 8 * file.segment.rows)
+            data = file.appended(self._position + start, end - start)
+            for number in group:
+                page = data[number * _PAGE_BYTES - start :][:_PAGE_BYTES]
+                if crc32c(page) != self._crcs[number]:
+                    raise file.damaged("the key index does not match its checksum")
+                yield number, _entries(page)
+
+    def outline(self, file: SealedReader, names: Sequence[str]) -> list[tuple[int, int, list[Bounds | None]]]:
+        """The first offset and row count of each batch, with the statistics of the named columns."""
+        bounds = [file.bounds(name) for name in names]
+        ends = [*self._rows[1:], file.segment.rows]
+        return [(at, ends[i] - self._rows[i], [each[i] for each in bounds]) for i, at in enumerate(self.offsets)]
+
+    def check(self, file: SealedReader) -> None:
+        """Reads the whole file. Raises DamagedSegment."""
+        for _ in file.scan(0, file.segment.rows):
+            pass
+        for _ in self._pages(file, range(len(self._crcs))):
+            pass

@@ -1,0 +1,72 @@
+"""Flight actions and tickets for tables, which the broker works out from snapshots and the records after them."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterator, Mapping
+from dataclasses import asdict
+from typing import Any
+
+import pyarrow as pa
+
+from jjq import wire
+from jjq.api.topic import Topic
+from jjq.base.checks import MAX_INT, check_int, flag, short_repr
+from jjq.columns.schema import MAX_COLUMNS
+from jjq.errors import InvalidArgument
+from jjq.format.projection import output_schema
+from jjq.model import NOW, TablePart, TableRead
+from jjq.server.flight.actions import MAX_RANGES, Call, action, listed, texts
+from jjq.server.flight.streams import MAX_TARGET, check_columns, streamed
+
+
+@action
+def table_snapshots(call: Call, topic_id: Any) -> list[Any]:
+    """List the current snapshots of a topic's table."""
+    return [asdict(each) | {"key": None} for each in call.topic("read", topic_id).table_snapshots()]
+
+
+@action
+def snapshot_outlines(call: Call, topic_id: Any, snapshots: Any, columns: Any) -> list[Any]:
+    """Return `id, batches` for snapshots. A batch is its first offset, its rows and the statistics of each column."""
+    topic, names = call.topic("read", topic_id), texts(columns, "columns")
+    if len(names) > MAX_COLUMNS or len(set(names)) < len(names):
+        raise InvalidArgument(f"columns must be at most {MAX_COLUMNS:,} distinct names")
+    return list(topic.snapshot_outlines(texts(snapshots, "snapshots"), names).items())
+
+
+def read(call: Call, ticket: Mapping[str, Any]) -> tuple[pa.Schema, Iterator[pa.RecordBatch]]:
+    """Stream the rows of a `table` ticket, after an empty batch that confirms the plan."""
+    topic = call.topic("read", ticket["table"])
+    if (user := wire.unpack_schema(ticket.get("user"))) is None:
+        raise InvalidArgument("a table ticket needs the columns as `user`")
+    topic.refresh()  # rows are compared in the newest types
+    check_columns(topic, user)
+    parts = [_part(topic, each) for each in listed(ticket.get("parts"), "parts")]
+    topic.check_partitions([each.partition for each in parts])
+    metadata = topic.check_metadata(texts(ticket.get("metadata"), "metadata"))
+    options = (flag(ticket.get(name, False), name) for name in ("skip", "unfiltered"))
+    target = min(check_int(ticket.get("target_bytes", MAX_TARGET), "target_bytes", 1), MAX_TARGET)
+    rows = topic.read_table(TableRead(parts, user, metadata, next(options), next(options), target))
+    schema = output_schema(user, metadata)
+    return schema, itertools.chain([pa.RecordBatch.from_pylist([], schema)], streamed(call, topic, rows))
+
+
+def _part(topic: Topic, given: Any) -> TablePart:
+    if not isinstance(given, list) or len(given) != len(TablePart._fields):
+        raise InvalidArgument(f"a part must be {', '.join(TablePart._fields)}, not {short_repr(given)}")
+    partition, start, end, lineage, spans, before, keys = given
+    edges = [check_int(edge, "an offset") for span in listed(spans, "spans") for edge in listed(span, "a span")]
+    if len(spans) > MAX_RANGES or any(len(each) != 2 for each in spans) or edges != sorted(edges):
+        raise InvalidArgument(f"spans must be at most {MAX_RANGES:,} ordered pairs of offsets")
+    if keys is not None and not all(isinstance(each, bytes) for each in listed(keys, "keys")):
+        raise InvalidArgument(f"keys must be a list of byte strings, not {short_repr(keys)}")
+    return TablePart(
+        topic.check_partition(partition),
+        check_int(start, "start"),
+        check_int(end, "end", NOW),
+        None if lineage is None else check_int(lineage, "lineage"),
+        tuple(map(tuple, spans)),
+        None if before is None else check_int(before, "before", -MAX_INT),
+        None if keys is None else tuple(keys),
+    )

@@ -1,0 +1,46 @@
+"""Writes the file of a snapshot, for maintenance and repair. It is invisible until the catalog adds it."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterable, Sequence
+from dataclasses import replace
+
+import pyarrow as pa
+
+from jjq.config import TopicConfig
+from jjq.errors import JjqError
+from jjq.format.sealed import BATCH_BYTES, rebatch
+from jjq.format.snapshots import BATCH_ROWS, SnapshotWriter
+from jjq.model import TableSnapshot
+from jjq.storage.contracts import Storage
+from jjq.system import files
+
+STORED_METADATA = ("_timestamp", "_offset", "_key", "_headers")
+
+
+def write(
+    storage: Storage, config: TopicConfig, row: TableSnapshot, batches: Iterable[pa.RecordBatch]
+) -> TableSnapshot:
+    """Returns `row` with the ID, size and checksums of a new file. `SegmentSink.persist_snapshots` makes it durable."""
+    schema = storage.metadata.of(row.topic_id).physical(row.file.schema_version)
+    with files.translated("write a snapshot in", storage.sink.location(row.topic_id, row.partition)):
+        file = storage.sink.create_rewrite(row.topic_id, row.partition, schema, config.compression)
+        try:
+            writer = SnapshotWriter(file)
+            for batch in rebatch(batches, BATCH_BYTES, BATCH_ROWS):
+                writer.write(pa.RecordBatch.from_arrays(batch.select(schema.names).columns, schema=schema))
+            writer.finish()
+        except BaseException:
+            with contextlib.suppress(OSError):
+                file.abandon()
+            discard(storage, [replace(row, uuid=file.uuid)])
+            raise
+    return replace(row, uuid=file.uuid, rows=file.rows, length=file.length, crc=file.crc, meta_crc=file.meta_crc)
+
+
+def discard(storage: Storage, snapshots: Sequence[TableSnapshot]) -> None:
+    """Removes files that the catalog has not taken. After a failure, maintenance does."""
+    for each in snapshots:
+        with contextlib.suppress(OSError, JjqError):
+            storage.sink.discard_rewrite(each.topic_id, each.partition, [each.uuid])

@@ -48,3 +48,11 @@ def test_expiry_does_not_scan_the_batches(store):
     with contextlib.closing(sqlite3.connect(store.path / "catalog.db")) as catalog:
         plan = catalog.execute(f"EXPLAIN QUERY PLAN {QUERIES['drop_old_producer_batches']}", {"before": 0}).fetchall()
     assert [step[3].split()[0] for step in plan] == ["SEARCH"]
+
+
+@pytest.mark.slow
+def test_expiry_does_not_scan_the_batches_of_a_shared_store(shared):
+    shared.sql("INSERT INTO producer_batches SELECT 't', 0, n, 0, 0, 1, n, n, n FROM generate_series(1, 5000) n")
+    shared.sql("ANALYZE producer_batches")
+    plan = shared.sql(f"EXPLAIN {QUERIES['drop_old_producer_batches'].replace(':before', '10')}")
+    assert "producer_batches_by_age" in str(plan)

@@ -4,6 +4,7 @@ import contextlib
 import socket
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
 from urllib.parse import urlsplit
 
 import httpx
@@ -142,11 +143,9 @@ def test_a_request_that_is_decoded_again_is_written_once(ports):
     assert ports.store.topic("t").read().read_all()["value"].to_pylist() == [b"first", VALUE]
 
 
-def http_push(value):
-    return b"POST /api/topics/t/records HTTP/1.1\r\nHost: localhost\r\nContent-Length: %d\r\n\r\n%b" % (
-        len(value),
-        value,
-    )
+def http_push(value, topic=b"t"):
+    head = b"POST /api/topics/%b/records HTTP/1.1\r\nHost: localhost\r\nContent-Length: %d\r\n\r\n"
+    return head % (topic, len(value)) + value
 
 
 @pytest.mark.parametrize(
@@ -169,6 +168,23 @@ def test_a_silent_client_loses_its_memory_once_others_wait(ports, monkeypatch, n
     assert ports.topic.read().read_all()["value"].to_pylist() == [VALUE + b"other"]
 
 
+def test_a_trickling_client_is_overdue_only_by_the_time_that_others_waited(monkeypatch):
+    clock = SimpleNamespace(monotonic=lambda: now)
+    monkeypatch.setattr(memory, "time", clock)
+    now, budget = 0, RequestMemory(LIMIT)
+    slow, other = budget.hold(), budget.hold()
+    slow.grow(60 << 20)
+    slow.admit()
+    now = 1000
+    other.grow(LIMIT)
+    assert not budget._admit(other, int)
+    overdue = []
+    for now in range(1001, 1008):  # noqa: B007 - read by the clock
+        slow.grow(1000)
+        overdue.append(slow.is_overdue)
+    assert overdue == [False] * 5 + [True] * 2
+
+
 def test_a_throttled_client_loses_its_memory_once_others_wait(opened, tmp_path, monkeypatch):
     monkeypatch.setattr(memory, "_SLACK_S", 0.1)
     monkeypatch.setattr("jjq.server.kafka.connection.CHECK_S", 0.02)
@@ -187,6 +203,7 @@ def test_a_throttled_client_loses_its_memory_once_others_wait(opened, tmp_path, 
 def test_requests_that_wait_for_the_bucket_leave_threads_for_small_writes(opened, shared, monkeypatch):
     monkeypatch.setattr("jjq.server.tcp._WORKERS", 2)
     monkeypatch.setattr("jjq.server.http.server._CALLS", 2)
+    monkeypatch.setattr("jjq.server.http.batching._THREADS", 2)
     writer = shared.open()
     for number in range(3):
         writer.create_topic(f"old{number}").push(LARGE)
@@ -200,15 +217,17 @@ def test_requests_that_wait_for_the_bucket_leave_threads_for_small_writes(opened
 
     monkeypatch.setattr(ObjectStore, "request", silent)
     try:
+        ports.wire().send("Produce", **produce_fields("t", batch([LARGE])))
+        waiting.wait()
         for name in ("old0", "old1", "old2"):
             ports.wire().send("Fetch", **fetch_fields(name, 0))
             ports.wire().send("Produce", **produce_fields(name, batch([LARGE])))
             ports.send("nsq", b"  V2" + nsq.pub(name, LARGE))
             ports.send("http", f"GET /api/topics/{name}/records?start=0 HTTP/1.1\r\nHost: localhost\r\n\r\n".encode())
-        waiting.wait()
+            ports.send("http", http_push(LARGE, name.encode()))
         for push in PUSHES:
             push(ports, b"small")
         assert httpx.get(f"{ports.urls.http}/livez").status_code == 200
+        assert ports.topic.read().read_all()["value"].to_pylist() == [b"small"] * len(PUSHES)
     finally:
         answering.set()
-    assert ports.topic.read().read_all().num_rows == len(PUSHES)

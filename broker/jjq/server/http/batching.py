@@ -10,12 +10,12 @@ import contextlib
 import copy
 import itertools
 from collections.abc import Callable, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from jjq.errors import JjqError
 from jjq.model import Position
+from jjq.server.workers import LARGE_WRITE_BYTES, Work, Workers, work
 
 _MAX_ROWS = 10_000  # per batch
 _MAX_BYTES = 8 << 20
@@ -57,7 +57,7 @@ class Batcher:
     def __init__(self, push: Push) -> None:
         self._push = push
         self._queues: dict[str, _Queue] = {}
-        self._threads = ThreadPoolExecutor(_THREADS, "jjq-http-push")
+        self._threads = Workers(_THREADS, "jjq-http-push")
         self.pending = 0  # unwritten records
 
     async def push(self, topic: str, item: Item) -> Position:
@@ -110,6 +110,7 @@ class Batcher:
         count = _batch_length(queue.waiting)
         taken = queue.waiting[:count]
         del queue.waiting[:count]
+        work.set(Work.LARGE_WRITE if sum(item.size for item, _ in taken) > LARGE_WRITE_BYTES else Work.WRITE)
         self._threads.submit(self._write, topic, queue, taken, loop)
 
     def _write(self, topic: str, queue: _Queue, taken: Sequence[_Waiting], loop: asyncio.AbstractEventLoop) -> None:

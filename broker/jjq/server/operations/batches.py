@@ -34,7 +34,7 @@ def check_batch(batch: pa.RecordBatch, max_record_bytes: int, max_request_bytes:
         values = column.dictionary if pa.types.is_dictionary(column.type) else column
         if buffer_bytes(values) > max_record_bytes:
             check_limit(f"a value of column {name!r}", _longest(values), max_record_bytes, "max_record_bytes")
-    size = max(buffer_bytes(batch), batch.num_rows, sum(map(_plain_bytes, batch.columns)))
+    size: int = max(buffer_bytes(batch), batch.num_rows, sum(map(_plain_bytes, batch.columns)))
     check_limit("the batch", size, max_request_bytes, "max_request_bytes")
     return size
 

@@ -13,6 +13,7 @@ with jjq.open("data/jjq") as store:
 from jjq._aliases import aliased_module as __getattr__  # noqa: F401
 from jjq.api.accumulator import PushFuture
 from jjq.api.channel import Channel, Delivery
+from jjq.api.groups import GroupInfo, GroupMember, GroupPartition
 from jjq.api.producer import Producer
 from jjq.api.pubsub import PubSub
 from jjq.api.stage import Stage
@@ -27,6 +28,8 @@ from jjq.errors import (
     DataLoss,
     DeliveryExpired,
     Forbidden,
+    GroupBusy,
+    GroupNotFound,
     InvalidArgument,
     InvalidName,
     JjqError,
@@ -92,6 +95,11 @@ __all__ = [
     "Delivery",
     "DeliveryExpired",
     "Forbidden",
+    "GroupBusy",
+    "GroupInfo",
+    "GroupMember",
+    "GroupNotFound",
+    "GroupPartition",
     "InvalidArgument",
     "InvalidName",
     "JjqError",

@@ -183,6 +183,22 @@ class RegistryUnavailable(JjqError):
     retryable = True
 
 
+class GroupNotFound(JjqError, KeyError):
+    """The Kafka consumer group does not exist."""
+
+    code = "group_not_found"
+
+    def __str__(self) -> str:
+        return self.message
+
+
+class GroupBusy(JjqError):
+    """A Kafka consumer group has members, which would overwrite a change to its offsets."""
+
+    code = "group_busy"
+    retryable = True
+
+
 class DeliveryExpired(JjqError):
     """Deliveries no longer belong to this consumer, because they timed out or the channel was emptied.
 

@@ -5,6 +5,7 @@ import pytest
 import jjq
 from jjq import recovery
 from jjq.directory import layout
+from jjq.model import GroupOffset
 from jjq.server.auth.guard import Guard
 from jjq.server.settings import ServerSettings
 from tests.support.brokers import create_token_secret
@@ -45,6 +46,17 @@ def test_awaited_consumers_are_recreated_and_each_holds_retention(store, url, tm
             for delivery in work.receive(100):
                 delivery.ack()
         assert maintain(restored).expired == 2
+
+
+def test_awaited_kafka_group_is_recreated_at_the_oldest_record(store, url, tmp_path):
+    topic = history(store, retention_waits=["billing"])
+    store.context.catalog.groups.commit("billing", None, [GroupOffset(topic.id, "t", 0, 5, 0, b"")])
+    store.alter_topic("t", retention="1 us")
+    assert maintain(store).waiting
+    assert len(recovery.restore(url, tmp_path / "new", adopt=True).consumers) == 1
+    with jjq.open(tmp_path / "new") as restored:
+        assert (maintain(restored).expired, restored.subscribers()) == (0, [])
+        assert [(each["name"], each["records"]) for each in restored.stats()["groups"]] == [("billing", 30)]
 
 
 @pytest.mark.parametrize("waits", [True, ["billing"], ["_work"]])

@@ -59,6 +59,7 @@ class World:
         made.push_file(topic.encode())
         self.store.create_subscriber(topic, f"{topic}-s", exist_ok=True).close()
         self.store.channel(topic, "c", create=True).close()
+        self.store.reset_group(f"{topic}-g", 0, topic=topic, create=True)
         self.store.reset_writer("t-w")
         made.push_table(pa.table({"value": [b"x"]}), writer_id="t-w", batch_id=0)
 
@@ -132,6 +133,9 @@ BY_FLIGHT: dict[str, tuple[str, str, ByFlight]] = {
     "channel.unpause": ("admin", "topic", lambda r, t: r.channel(t, "c").unpause()),
     "channel.empty": ("admin", "topic", lambda r, t: r.channel(t, "c").empty()),
     "channel.delete": ("admin", "topic", lambda r, t: r.delete_channel(t, "c")),
+    "group.list, one": ("read", "topic", lambda r, t: r.group(f"{t}-g")),
+    "group.reset": ("read", "topic", lambda r, t: r.reset_group(f"{t}-g", "latest")),
+    "group.delete": ("read", "topic", lambda r, t: r.delete_group(f"{t}-g")),
     "writer.list": ("read", "store", lambda r, t: r.writers()),
     "writer.reset": ("admin", "store", lambda r, t: r.reset_writer("t-w")),
     "stats": ("read", "store", lambda r, t: r.stats()),
@@ -144,6 +148,7 @@ BY_LIST: dict[str, tuple[str, Callable[[Any], set[str]]]] = {
     "topic.list": ("any", lambda r: {each.name for each in r.topics()}),
     "topic.list, offsets": ("any", lambda r: set(r.offsets())),
     "subscriber.list": ("read", lambda r: {each.topic.name for each in r.subscribers()}),
+    "group.list": ("read", lambda r: {topic for each in r.groups() for topic in each.topics}),
     "channel.list": ("read", lambda r: {each.topic.name for each in r.channels()}),
 }
 
@@ -271,7 +276,7 @@ def _exchange(client: Any, path: Any, options: Any) -> None:
 OPERATIONS = {f"{each.method} {each.path}": each for each in all_operations() if each.action is not None}
 SAMPLES = {
     "topic": "t", "channel": "c", "subscriber": "t-s", "writer": "t-w", "name": "t", "type": "x", "partition": "0",
-    "offset": "0", "start": "0", "end": "1", "topics": "t*,other*",
+    "offset": "0", "start": "0", "end": "1", "topics": "t*,other*", "group": "t-g",
 }  # fmt: skip
 
 
@@ -290,7 +295,7 @@ def sample(operation: Operation) -> str:
 BODIES = {
     "POST /api/subscribers": b'{"topic": "t"}', "POST /api/topics": b'{"name": "t-new"}',
     "PATCH /api/topics/{topic}": b'{"retention_bytes": 1073741824}',
-    "POST /api/subscribers/{subscriber}/seek": b'{"start": 0}',
+    "POST /api/subscribers/{subscriber}/seek": b'{"start": 0}', "POST /api/groups/{group}/reset": b'{"start": 0}',
     "POST /api/subscribers/{subscriber}/commit": b'{"next": ""}',
     "POST /api/commit": b'{"staged": [{"topic": "t"}]}', "POST /api/discard": b'{"staged": [{"topic": "t"}]}',
 }  # fmt: skip

@@ -7,7 +7,11 @@ import uuid
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-from jjq.catalog.rows import Driver, Statements, transaction
+from jjq.base.checks import counted, short_repr
+from jjq.catalog.retention import awaited_groups
+from jjq.catalog.rows import Driver, Statements, topic_row, transaction
+from jjq.config import TopicConfig
+from jjq.errors import GroupBusy, GroupNotFound, InvalidArgument
 from jjq.model import GroupOffset
 
 
@@ -132,14 +136,71 @@ class GroupCatalog:
             tx.run_many("drop_group_offset", [{"name": name, "topic": t, "partition": p} for t, p in partitions])
 
     @transaction
-    def drop(self, name: str) -> bool:
+    def reset(self, name: str, offsets: Sequence[GroupOffset], *, create: bool) -> None:
+        """Raises GroupNotFound or GroupBusy."""
+        now = self._driver.now_us()
         with self._writer(name).write(durable=True) as tx:
+            check_unused(name, _state(tx.row("group_state", name=name, now=now)))
+            if not create and tx.row("group", name=name) is None:
+                raise not_found(name)
+            tx.run("add_group", name=name)
+            tx.run_many("set_group_offset", [{"name": name, **each._asdict()} for each in offsets])
+            tx.run("note_group_commit", name=name, now=now, has_epochs=0)
+
+    @transaction
+    def drop_topic(self, name: str, topic: str, topic_id: str) -> None:
+        """Deletes a group's offsets in one topic. Raises GroupNotFound, GroupBusy or InvalidArgument."""
+        now = self._driver.now_us()
+        with self._writer(name).write(durable=True) as tx:
+            if tx.row("group", name=name) is None:
+                raise not_found(name)
+            if topic in (state := _state(tx.row("group_state", name=name, now=now))).topics:
+                check_unused(name, state)
+            if not tx.run("drop_group_offsets_in_topic", name=name, topic_id=topic_id):
+                raise InvalidArgument(f"group {short_repr(name)} has no offsets in topic {topic!r}")
+
+    @transaction
+    def drop(self, name: str, unused_since: int | None = None) -> bool:
+        """Returns False if the group is missing, or was used after `unused_since`. Raises GroupBusy."""
+        now = self._driver.now_us()
+        with self._writer(name).write(durable=True) as tx:
+            state = _state(tx.row("group_state", name=name, now=now))
+            if unused_since is not None and (state.members or (state.used_at or now) >= unused_since):
+                return False
+            check_unused(name, state)
             tx.run("drop_offsets_of_group", name=name)
             tx.run("drop_group_state", name=name)
             return bool(tx.run("drop_group", name=name))
 
+    def expire(self, age_us: int) -> list[str]:
+        """Deletes the groups that were unused for this long, unless retention waits for them, and returns their names.
+
+        Each deletion is a transaction of its own.
+        """
+        now = self._driver.now_us()
+        if not (unused := self._driver.rows("unused_groups", before=now - age_us)):
+            return []
+        if any(used_at is None for _, used_at in unused):
+            self._driver.run("date_groups", durable=False, now=now)
+        topics = map(topic_row, self._driver.rows("topics"))
+        waits = {each.id: TopicConfig.from_dict(each.config).retention_waits for each in topics}
+        awaited = {row.name for row in awaited_groups(self._driver, waits)}
+        return [name for name, _ in unused if name not in awaited and self.drop(name, now - age_us)]
+
     def _writer(self, name: str) -> Driver:
         return self._driver.scoped(f"group {name}")
+
+
+def not_found(name: str) -> GroupNotFound:
+    return GroupNotFound(f"there is no Kafka consumer group {short_repr(name)}")
+
+
+def check_unused(name: str, state: GroupState) -> None:
+    if state.members:
+        raise GroupBusy(
+            f"group {short_repr(name)} has {counted(len(state.members), 'member')}; stop its consumers first, and wait "
+            "for the session of any that has crashed to time out"
+        )
 
 
 def _state(row: Sequence[Any] | None) -> GroupState:

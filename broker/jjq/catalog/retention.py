@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from jjq.catalog.rows import Driver, Statements
 
-Waits = bool | Collection[str]  # all consumers, none, or those with these names
+Waits = bool | Collection[str]  # all subscribers and channels, none, or the consumers with these names
 
 
 @dataclass(frozen=True, slots=True)
@@ -18,6 +19,23 @@ class Floor:
     consumer: str
 
 
+class GroupPosition(NamedTuple):
+    topic_id: str
+    partition: int
+    name: str
+    offset: int
+
+
+def awaited_groups(reads: Statements | Driver, waits: Mapping[str, Waits]) -> list[GroupPosition]:
+    """The positions of the Kafka groups that `waits` names, in every partition of the topics where they have an offset.
+
+    Tools leave many groups behind, so `True` does not include them.
+    """
+    named = {topic_id: names for topic_id, names in waits.items() if names and not isinstance(names, bool)}
+    rows = reads.rows("group_positions", topic_id=next(iter(named)) if len(named) == 1 else "") if named else []
+    return [GroupPosition(*row[:3], max(row[3] or 0, 0)) for row in rows if row[2] in named.get(row[0], ())]
+
+
 def floors(reads: Statements | Driver, waits: Mapping[str, Waits]) -> dict[tuple[str, int], Floor]:
     """By topic ID and partition, given each topic's `waits`. Retention always waits for pipes.
 
@@ -25,6 +43,7 @@ def floors(reads: Statements | Driver, waits: Mapping[str, Waits]) -> dict[tuple
     """
     waiting = [topic_id for topic_id, names in waits.items() if names]
     rows = reads.rows("first_unread", topic_id=waiting[0] if len(waiting) == 1 else "") if waiting else []
+    rows += [(*each[:2], "group", each.name, each.offset, None) for each in awaited_groups(reads, waits)]
     found: dict[tuple[str, int], Floor] = {}
     piped = reads.rows("first_unpiped", topic_id=next(iter(waits)) if len(waits) == 1 else "") if waits else []
     for topic_id, partition, name, offset in sorted(piped, key=lambda row: -row[3]):

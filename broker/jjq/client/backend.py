@@ -11,6 +11,7 @@ import pyarrow as pa
 from jjq import wire
 from jjq.api.backend import Backend
 from jjq.api.channel import MAX_IN_FLIGHT, Channel
+from jjq.api.groups import GroupInfo, unpack_group
 from jjq.api.handle import embedded_only
 from jjq.api.pubsub import PubSub
 from jjq.api.stage import CommitRequest, Stage
@@ -228,6 +229,19 @@ class Client(Backend):
 
     def delete_channel(self, topic: str, name: str) -> None:
         self.connection.act("delete_channel", once=True, topic=topic, name=name)
+
+    def list_groups(self, topic: str | None) -> list[GroupInfo]:
+        return list(map(unpack_group, self.connection.ask("groups", topic=topic)))
+
+    def group(self, name: str) -> GroupInfo:
+        return unpack_group(self.connection.ask("group", name=name))
+
+    def reset_group(self, name: str, start: Any, topic: str | None, create: bool) -> GroupInfo:
+        packed = wire.pack_start(start)
+        return unpack_group(self.connection.act("reset_group", name=name, start=packed, topic=topic, create=create))
+
+    def delete_group(self, name: str, topic: str | None) -> None:
+        self.connection.act("delete_group", once=True, name=name, topic=topic)
 
     def pubsub(self, settings: dict[str, Any]) -> PubSub:
         return RemotePubSub(self._session, **settings)

@@ -12,6 +12,7 @@ import pyarrow as pa
 
 from jjq.api.backend import Backend
 from jjq.api.channel import Channel
+from jjq.api.groups import GroupInfo
 from jjq.api.objects import ObjectRecord, Pairs
 from jjq.api.pubsub import PubSub
 from jjq.api.stage import CommitRequest, Stage
@@ -22,7 +23,7 @@ from jjq.api.topic_state import Timestamp
 from jjq.base.patterns import glob
 from jjq.catalog.groups import GroupCatalog
 from jjq.engine import topics
-from jjq.engine.consume import channel_admin, feed, subscriber_admin, warming
+from jjq.engine.consume import channel_admin, feed, groups, subscriber_admin, warming
 from jjq.engine.consume.channel import EngineChannel, all_channels
 from jjq.engine.consume.pubsub import EnginePubSub
 from jjq.engine.maintenance.scheduler import MaintenanceScheduler
@@ -197,6 +198,18 @@ class Engine(Backend):
         row = channel_admin.get(self.context, self.topic(topic), name, False, {})
         self.context.catalog.channel_state(row).drop()
         self.context.coordinator.forget_channel(row.id)
+
+    def list_groups(self, topic: str | None) -> list[GroupInfo]:
+        return groups.find_all(self.context, None if topic is None else [self.topic(topic).name])
+
+    def group(self, name: str) -> GroupInfo:
+        return groups.find(self.context, name)
+
+    def reset_group(self, name: str, start: Any, topic: str | None, create: bool) -> GroupInfo:
+        return groups.reset(self.context, name, start, topic, create)
+
+    def delete_group(self, name: str, topic: str | None) -> None:
+        groups.delete(self.context, name, topic)
 
     def pubsub(self, settings: dict[str, Any]) -> PubSub:
         return EnginePubSub(self.context, **settings)

@@ -11,7 +11,7 @@ from jjq.api.channel import Channel
 from jjq.api.subscriber import Subscriber
 from jjq.api.topic import Topic
 from jjq.catalog.uploads import Tiers
-from jjq.engine.consume import subscriber_admin
+from jjq.engine.consume import groups, subscriber_admin
 from jjq.engine.consume.channel import all_channels
 from jjq.engine.maintenance.scheduler import last_run
 from jjq.engine.pipes.admin import EnginePipes
@@ -210,26 +210,16 @@ def _subscriber(subscriber: Subscriber, lag: list[PartitionLag]) -> dict[str, An
 
 
 def _groups(context: Context, topics: set[str]) -> list[dict[str, Any]]:
-    """The lag of each Kafka consumer group in each topic, over the partitions for which it has committed."""
-    committed = [
-        (name, each)
-        for name, offsets in context.catalog.groups.all_offsets().items()
-        for each in offsets
-        if each.topic in topics
-    ]
-    current = context.storage.topics.offsets(sorted({each.topic for _, each in committed}), None) if committed else {}
+    """The lag of each Kafka consumer group in each topic. `positions` has the partitions with a commit."""
     found: dict[tuple[str, str], dict[str, Any]] = {}
-    for name, each in committed:
-        if each.topic in current and current[each.topic].id == each.topic_id and each.offset >= 0:
-            bounds, offset = current[each.topic].partitions[each.partition], each.offset
-            if each.lineage != bounds.lineage:
-                reused = context.reader(each.topic_id, each.topic).check_lineage(each.partition, offset, each.lineage)
-                offset = offset if reused is None else reused
-            empty = {"name": name, "topic": each.topic, "records": 0, "lost": 0, "positions": {}}
-            row = found.setdefault((name, each.topic), empty)
-            row["records"] += max(bounds.end - max(offset, bounds.start), 0)
-            row["lost"] += max(bounds.start - offset, 0)
-            row["positions"][str(each.partition)] = offset
+    for group in groups.find_all(context, topics):
+        for each in group.partitions:
+            empty = {"name": group.name, "topic": each.topic, "records": 0, "lost": 0, "positions": {}}
+            row = found.setdefault((group.name, each.topic), empty)
+            row["records"] += each.records
+            row["lost"] += each.lost
+            if each.position is not None:
+                row["positions"][str(each.partition)] = each.position
     return list(found.values())
 
 

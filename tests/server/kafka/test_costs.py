@@ -1,7 +1,10 @@
 """Round trips to PostgreSQL for each request, which must not grow with the number of partitions or batches."""
 
+import threading
+
 import pytest
 
+from jjq.postgres.connection import Connection
 from tests.support.costs import WIDTHS, counting
 from tests.support.kafka import batch, fetch_fields, produce_fields, records_in
 
@@ -49,6 +52,26 @@ def test_round_trips_do_not_grow_with_partitions(shared, serve):
         assert [(each.offset, each.timestamp > 0) for each in seeks] == [(0, True)] * width
         assert [each.committed_offset for each in replies["OffsetFetch"].topics[0].partitions] == [3] * width
         assert found == {"Metadata": 1, "Produce": 1, "Fetch": 2, "ListOffsets": 4, "OffsetCommit": 7, "OffsetFetch": 3}
+
+
+def test_commit_takes_the_same_statements_for_any_number_of_partitions(shared, serve, monkeypatch):
+    broker, execute, statements = serve(shared.url), Connection.execute, []
+
+    def counted(connection, text, *arguments, **options):
+        if threading.current_thread().name.startswith("jjq-kafka"):
+            statements.extend(text.split(";"))
+        return execute(connection, text, *arguments, **options)
+
+    monkeypatch.setattr(Connection, "execute", counted)
+    wire, counts = broker.wire(), []
+    for width in WIDTHS:
+        topic = broker.store.create_topic(f"t{width}", partitions=width).name
+        for number in range(2):  # the first loads metadata
+            statements.clear()
+            wire.call("OffsetCommit", **requests(topic, width, number)["OffsetCommit"])
+        counts.append(len(statements))
+    assert [each.offset for each in broker.store.context.catalog.groups.offsets("g")] == [2] * sum(WIDTHS)
+    assert counts == [12, 12]
 
 
 def test_batches_that_wait_together_share_a_commit(shared, serve):

@@ -42,9 +42,8 @@ class Member:
         self.wire.send(api, group_id="g", member_id=self.id, generation_id=self.generation, **self.instance, **fields)
 
     def sync(self, **assignments):
-        self.send(
-            "SyncGroup", assignments=[{"member_id": key, "assignment": each} for key, each in assignments.items()]
-        )
+        listed = [{"member_id": key, "assignment": each} for key, each in assignments.items()]
+        self.send("SyncGroup", assignments=listed, protocol_type="consumer", protocol_name="range")
         return self.wire.receive()
 
     def settle(self):

@@ -15,9 +15,10 @@ from typing import Any
 
 from jjq.base.clock import now_us
 from jjq.catalog.base import Catalog
+from jjq.catalog.retention import awaited_groups
 from jjq.config import TopicConfig
 from jjq.directory import layout
-from jjq.model import EPHEMERAL, ChannelRow, SubscriberRow, TopicRow
+from jjq.model import EPHEMERAL, ChannelRow, GroupOffset, SubscriberRow, TopicRow
 from jjq.system import files
 
 
@@ -25,11 +26,16 @@ def describe(root: Path, catalog: Catalog, topics: Collection[TopicRow]) -> dict
     """Returns the fields to add to each archived topic file, by topic ID."""
     has_tokens, waits = (root / layout.TOKENS).exists(), {each.id: _waits(each) for each in topics}
     awaited: dict[str, list[dict[str, Any]]] = {topic_id: [] for topic_id in waits}
+    groups: dict[str, list[str]] = {}
     for row in catalog.subscribers() + catalog.channels() if any(waits.values()) else ():
         names = waits.get(row.topic_id, False)
         if (names if isinstance(names, bool) else row.name in names) and not row.name.endswith(EPHEMERAL):
             awaited[row.topic_id].append(asdict(row) | {"is_channel": isinstance(row, ChannelRow)})
-    return {topic_id: {"has_tokens": has_tokens, "awaited": rows} for topic_id, rows in awaited.items()}
+    found = {topic_id: {"has_tokens": has_tokens, "awaited": rows} for topic_id, rows in awaited.items()}
+    for each in awaited_groups(catalog.driver, waits):
+        if each.partition == 0:
+            groups.setdefault(each.topic_id, []).append(each.name)
+    return {key: each | ({"awaited_groups": groups[key]} if key in groups else {}) for key, each in found.items()}
 
 
 def require_tokens(root: Path, topic_files: Collection[Mapping[str, Any]]) -> bool:
@@ -51,6 +57,9 @@ def recreate_awaited(catalog: Catalog, topic: TopicRow, topic_file: Mapping[str,
             row = SubscriberRow(uuid.uuid4().hex, each["name"], topic.id, each["on_data_loss"], now_us(), topic.name)
             catalog.add_subscriber(row, start)
         created.append(f"{'channel' if each['is_channel'] else 'subscriber'} {each['name']} of topic {topic.name}")
+    for name in topic_file.get("awaited_groups", ()):
+        catalog.groups.commit(name, None, [GroupOffset(topic.id, topic.name, p, *at, b"") for p, at in start.items()])
+        created.append(f"group {name} of topic {topic.name}")
     return created
 
 
@@ -60,9 +69,9 @@ def _stand_ins(catalog: Catalog, topic: TopicRow) -> list[dict[str, Any]]:
     A name that no subscriber can take must have been a channel's.
     """
     waits = _waits(topic)
-    known = (
-        {each.name for each in catalog.subscribers() + catalog.channels() if each.topic_id == topic.id} if waits else ()
-    )
+    consumers = catalog.subscribers() + catalog.channels() if waits else []
+    known = {each.name for each in consumers if each.topic_id == topic.id}
+    known |= {each.name for each in awaited_groups(catalog.driver, {topic.id: waits})}
     names = [f"restored-{topic.id}"] * (waits and not known) if isinstance(waits, bool) else waits
     found, dead_letter = [], f"restored-{topic.id}.dead"
     for name in names:

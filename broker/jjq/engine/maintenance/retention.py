@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 
 from jjq.base.checks import counted
 from jjq.catalog.base import Catalog
-from jjq.catalog.retention import Floor
+from jjq.catalog.retention import Floor, awaited_groups
 from jjq.config import TopicConfig
 from jjq.model import TopicRow
 from jjq.reports import MaintenanceReport
@@ -61,10 +61,11 @@ def warn_unknown_waits(catalog: Catalog, topic: TopicRow) -> None:
     if isinstance(waits, bool):
         return
     known = {each.name for each in catalog.subscribers() + catalog.channels() if each.topic_id == topic.id}
+    known |= {each.name for each in awaited_groups(catalog.driver, {topic.id: waits})}
     for name in waits:
         if name not in known:
             log.warning(
-                "topic %r has no subscriber or channel %r; retention_waits ignores that name until it is created",
+                "topic %r has no subscriber, channel or group %r; retention_waits ignores that name until it has one",
                 topic.name,
                 name,
             )

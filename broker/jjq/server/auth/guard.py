@@ -65,6 +65,9 @@ NEEDS = {
     "pipe.pause": "admin",
     "pipe.resume": "admin",
     "pipe.delete": "admin",
+    "group.list": "read",
+    "group.reset": "read",  # as over Kafka's protocol
+    "group.delete": "read",
     "writer.list": "read",
     "writer.reset": "admin",
     "stats": "read",

@@ -1,0 +1,111 @@
+"""Descriptions of Kafka's consumer groups."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from dataclasses import asdict, dataclass, replace
+from typing import Any
+
+from jjq.base.checks import short_repr
+from jjq.errors import InvalidName
+
+MAX_NAME = 255
+
+
+def check_group_name(name: object) -> str:
+    """Kafka's clients may use any text."""
+    if (
+        isinstance(name, str)
+        and 0 < len(name) <= MAX_NAME
+        and not any(c == "\0" or "\ud800" <= c <= "\udfff" for c in name)
+    ):
+        return name
+    raise InvalidName(f"invalid group name {short_repr(name)}: use 1 to {MAX_NAME} characters other than NUL")
+
+
+@dataclass(frozen=True, slots=True)
+class GroupMember:
+    """A consumer in a Kafka group. It subscribes to `topics`, and has no `partitions` during a rebalance."""
+
+    id: str
+    instance_id: str | None  # of a static member
+    client_id: str
+    host: str
+    topics: list[str]
+    partitions: dict[str, list[int]]  # by topic
+
+
+@dataclass(frozen=True, slots=True)
+class GroupPartition:
+    """A Kafka group's lag in one partition.
+
+    `position` is the committed offset. It is None until the group commits here, and `records` then counts the whole
+    partition. `lost` counts the records that were deleted before the group committed them.
+    """
+
+    topic: str
+    partition: int
+    position: int | None
+    end: int
+    records: int
+    lost: int
+    member: str | None  # the ID of its current reader
+
+
+@dataclass(frozen=True, slots=True)
+class GroupInfo:
+    """A Kafka consumer group. `state` is "empty", "rebalancing" or "stable".
+
+    `topics` are those in which it has offsets or to which its members subscribe. `partitions` has all their partitions,
+    except for the topics that are `damaged`.
+    """
+
+    name: str
+    state: str
+    used_at: int | None  # microseconds since the epoch; None if only version 0.3.0 has used the group
+    topics: list[str]
+    members: list[GroupMember]
+    partitions: list[GroupPartition]
+    damaged: list[str]
+
+    @property
+    def records(self) -> int:
+        """The lag in all partitions."""
+        return sum(each.records for each in self.partitions)
+
+    @property
+    def lost(self) -> int:
+        """The lost records of all partitions."""
+        return sum(each.lost for each in self.partitions)
+
+    def limited_to(self, topics: Collection[str]) -> GroupInfo:
+        """The part of the group that concerns some topics."""
+
+        def kept(names: Collection[str]) -> list[str]:
+            return [each for each in names if each in topics]
+
+        members = [
+            replace(each, topics=kept(each.topics), partitions={t: each.partitions[t] for t in kept(each.partitions)})
+            for each in self.members
+            if kept(each.topics)
+        ]
+        partitions = [each for each in self.partitions if each.topic in topics]
+        return replace(
+            self, topics=kept(self.topics), members=members, partitions=partitions, damaged=kept(self.damaged)
+        )
+
+    def to_dict(self) -> dict[str, Any]:
+        """The fields with `records` and `lost`, as plain values."""
+        return asdict(self) | {"records": self.records, "lost": self.lost}
+
+
+def unpack_group(packed: Mapping[str, Any]) -> GroupInfo:
+    """The inverse of `GroupInfo.to_dict`. It ignores the fields of later versions."""
+
+    def build(kind: Any, values: Mapping[str, Any]) -> Any:
+        return kind(*(values[name] for name in kind.__dataclass_fields__))
+
+    members = [build(GroupMember, each) for each in packed["members"]]
+    partitions = [build(GroupPartition, each) for each in packed["partitions"]]
+    found: GroupInfo = build(GroupInfo, {**packed, "members": members, "partitions": partitions})
+    return found

@@ -1,0 +1,29 @@
+"""Flight actions on Kafka's consumer groups."""
+
+from __future__ import annotations
+
+from dataclasses import asdict
+from typing import Any
+
+from jjq.server.flight.actions import Call, action
+from jjq.server.operations import groups as operations
+
+
+@action
+def groups(call: Call, topic: Any = None) -> list[dict[str, Any]]:
+    return [asdict(each) for each in operations.listed(call.store, call.caller, topic)]
+
+
+@action
+def group(call: Call, name: Any) -> dict[str, Any]:
+    return asdict(operations.described(call.store, call.caller, name))
+
+
+@action
+def reset_group(call: Call, name: Any, start: Any, topic: Any = None, create: bool = False) -> dict[str, Any]:
+    return asdict(operations.reset(call.store, call.caller, name, start, topic, create))
+
+
+@action
+def delete_group(call: Call, name: Any, topic: Any = None) -> None:
+    operations.delete(call.store, call.caller, name, topic)

@@ -1,0 +1,98 @@
+"""Routes for Kafka's consumer groups."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from jjq.api.groups import GroupInfo
+from jjq.server.http.bodies import Body, Start
+from jjq.server.http.parameters import TOPIC_FILTER
+from jjq.server.http.records import instant, start_in
+from jjq.server.http.requests import Request
+from jjq.server.http.responses import OBJECTS, shape
+from jjq.server.http.routing import Table, path, query
+from jjq.server.operations import groups
+
+table = Table("Kafka groups")
+
+NAME = path("group", "Group ID.")
+GROUP = shape(
+    "Group",
+    "A Kafka consumer group, limited to the topics that the token may read. A partition's `position` is null until the "
+    "group commits there.",
+    name=str,
+    state=str,
+    used_at=str | None,
+    topics=list[str],
+    records=int,
+    lost=int,
+    members=OBJECTS,
+    partitions=OBJECTS,
+    damaged=list[str],
+)
+
+
+class GroupReset(Body):
+    start: Start
+    topic: str | None = None
+    create: bool = False
+
+
+def _document(group: GroupInfo) -> dict[str, Any]:
+    return group.to_dict() | {"used_at": instant(group.used_at)}
+
+
+@table.operation(
+    "GET",
+    "/api/groups",
+    "group.list",
+    "List Kafka consumer groups with their members and lag.",
+    parameters=[TOPIC_FILTER],
+    returns=shape("Groups", "The groups of readable topics.", groups=[GROUP]),
+    scope="list",
+)
+async def list_groups(request: Request) -> dict[str, Any]:
+    topic = request.arguments["topic"]
+    return {"groups": await request.run(lambda: [*map(_document, groups.listed(request.store, request.caller, topic))])}
+
+
+@table.operation(
+    "GET",
+    "/api/groups/{group}",
+    "group.list",
+    "Get a group's members and its lag in each partition.",
+    parameters=[NAME],
+    returns=GROUP,
+    scope="group",
+)
+async def describe_group(request: Request) -> dict[str, Any]:
+    return _document(await request.run(groups.described, request.store, request.caller, request.arguments["group"]))
+
+
+@table.operation(
+    "POST",
+    "/api/groups/{group}/reset",
+    "group.reset",
+    "Move a group's offsets, in one topic or in all of its topics. A group with members gets `group_busy`.",
+    parameters=[NAME],
+    body=GroupReset,
+    returns=GROUP,
+    scope="group",
+)
+async def reset_group(request: Request) -> dict[str, Any]:
+    given, name = await request.document(), request.arguments["group"]
+    start, topic, create = start_in(given["start"]), given.get("topic"), given.get("create", False)
+    return _document(await request.run(groups.reset, request.store, request.caller, name, start, topic, create))
+
+
+@table.operation(
+    "DELETE",
+    "/api/groups/{group}",
+    "group.delete",
+    "Delete a group. The topics keep their records. A group with members gets `group_busy`.",
+    parameters=[NAME, query("topic", "Delete only the group's offsets in this topic.")],
+    scope="group",
+)
+async def delete_group(request: Request) -> None:
+    given = request.arguments
+    await request.run(groups.delete, request.store, request.caller, given["group"], given["topic"])

@@ -1,0 +1,60 @@
+"""What a token may see and change of Kafka's consumer groups. Tokens name topics, and a group can have several."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from jjq.api.groups import GroupInfo
+from jjq.errors import GroupNotFound
+from jjq.server.auth.guard import NEEDS, Caller
+from jjq.store import Store
+
+
+def listed(store: Store, caller: Caller, topic: str | None) -> list[GroupInfo]:
+    if topic is not None:
+        caller.authorize("group.list", topic)
+    return [part for each in store.groups(topic) if (part := _visible(caller, each)) is not None]
+
+
+def described(store: Store, caller: Caller, name: str) -> GroupInfo:
+    group = store.group(name)
+    if (part := _visible(caller, group)) is None:
+        _authorize(caller, "group.list", group.topics)
+    return part or group
+
+
+def reset(store: Store, caller: Caller, name: str, start: Any, topic: str | None, create: bool) -> GroupInfo:
+    _authorize_change(store, caller, "group.reset", name, topic)
+    group = store.reset_group(name, start, topic=topic, create=create)
+    return _visible(caller, group) or group.limited_to(())
+
+
+def delete(store: Store, caller: Caller, name: str, topic: str | None) -> None:
+    _authorize_change(store, caller, "group.delete", name, topic)
+    store.delete_group(name, topic=topic)
+
+
+def _visible(caller: Caller, group: GroupInfo) -> GroupInfo | None:
+    if caller.can(NEEDS["group.list"], None):
+        return group
+    readable = {each for each in group.topics if caller.can(NEEDS["group.list"], each)}
+    return group.limited_to(readable) if readable else None
+
+
+def _authorize_change(store: Store, caller: Caller, operation: str, name: str, topic: str | None) -> None:
+    """As over Kafka's protocol, a topic's readers manage a group's offsets in it, but only its owners add a topic."""
+    if topic is not None:
+        caller.authorize(operation, topic)
+    try:
+        topics = store.group(name).topics
+    except GroupNotFound:
+        if topic is None:
+            raise
+        return
+    if topic is None or (topics and topic not in topics):
+        _authorize(caller, operation, topics)
+
+
+def _authorize(caller: Caller, operation: str, topics: list[str]) -> None:
+    for each in topics or (None,):
+        caller.authorize(operation, each, named=False)

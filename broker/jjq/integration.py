@@ -8,6 +8,9 @@ from __future__ import annotations
 import os
 
 from jjq.api.latest import check_history, check_placement, read_before, read_latest, warn_of_ordinary_marker
+from jjq.api.row_keys import record_keys
+from jjq.api.tables import check_placement as check_parts
+from jjq.api.tables import lookup_parts
 from jjq.base.backoff import Backoff
 from jjq.base.checks import counted, reject_tilde, short_repr, unique
 from jjq.base.clock import format_duration, host, parse_instant, to_us
@@ -20,10 +23,10 @@ from jjq.columns.casting import cast, conform, convertible
 from jjq.columns.declared_key import DELETED, KeyFormat, declare, declare_sequence
 from jjq.columns.evolution import as_version, holds, merge_schemas
 from jjq.columns.schema import check_schema, describe_unknown_columns, is_reserved, match_names
-from jjq.config import MAX_PARTITIONS
+from jjq.config import MAX_PARTITIONS, has_bases
 from jjq.format.sealed import SEALED_BATCH_BYTES
 from jjq.format.statistics import Bounds
-from jjq.model import behind, check_name
+from jjq.model import TablePart, TableRead, TableSnapshot, behind, check_name
 from jjq.store import Store
 from jjq.system.platform import boot_id
 
@@ -35,11 +38,15 @@ __all__ = [
     "Bounds",
     "DetachedTopic",
     "KeyFormat",
+    "TablePart",
+    "TableRead",
+    "TableSnapshot",
     "as_version",
     "behind",
     "cast",
     "check_history",
     "check_name",
+    "check_parts",
     "check_placement",
     "check_schema",
     "compute",
@@ -52,16 +59,19 @@ __all__ = [
     "did_you_mean",
     "file_identity",
     "format_duration",
+    "has_bases",
     "holds",
     "host",
     "is_connection_string",
     "is_database_url",
     "is_reserved",
+    "lookup_parts",
     "match_names",
     "merge_schemas",
     "parse_instant",
     "read_before",
     "read_latest",
+    "record_keys",
     "reject_tilde",
     "run_with_call",
     "short_repr",

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import itertools
 import logging
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 
 from jjq import DataLoss, Slice, Topic, TopicDeleted
-from jjq.integration import check_history, store_time_us
+from jjq.integration import TablePart, check_history, check_parts, store_time_us
 from pyspark_jjq.options.boundaries import EARLIEST, LATEST, Boundary, ByTopic, Edge, Instant, TimesByTopic
 from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.read import ranges
@@ -70,6 +71,24 @@ def _positions(options: SourceOptions, boundary: Boundary, view: TopicView, reso
     return {p: EARLIEST.word if inside[p] == -2 else at.offset for p, at in resolved.partitions.items()}
 
 
+def table_parts(
+    options: SourceOptions,
+    topic: Topic,
+    view: TopicView,
+    start: TopicPositions,
+    end: TopicPositions,
+    times: Mapping[int, int],
+) -> dict[int, TablePart]:
+    """Return the part of each selected partition, after the checks of `Topic.read`."""
+    first = _positions(options, options.starting or EARLIEST, view, start)
+    asked = _positions(options, options.ending or LATEST, view, end)
+    last = {p: view.offsets[p].end if times else at.offset for p, at in end.partitions.items()}
+    skip, chosen = not options.fail_on_data_loss, list(view.offsets) if topic.key else range(topic.partitions)
+    parts = topic.table_parts(first, asked, last, chosen, skip, times)
+    check_parts(topic, list(parts.values()), topic.read_table, skip)
+    return {p: parts[p]._replace(lineage=each.lineage) for p, each in view.offsets.items()}
+
+
 def unassigned_slices(options: SourceOptions, view: TopicView, policy: ranges.LossPolicy) -> dict[int, list[Slice]]:
     """Plan the partitions that `assign` leaves out. Options by partition do not name them, so they are read whole."""
     found = None if options.selection.assigned is None else snapshot_named(options.path, [view.name]).get(view.name)
@@ -97,11 +116,16 @@ def table_tasks(
     wanted = {_partition(each[0]): each for each in candidates if each}
     whole = {_partition(each[0]): each for each in history if each}
 
-    store = open_store(options.path)
-    sequenced = {each for each in {topic for topic, _ in wanted} if store.topic_by_id(each).config.sequence_by}
+    @functools.cache
+    def is_sequenced(topic_id: str) -> bool:
+        with contextlib.suppress(TopicDeleted):  # the tasks report it
+            return open_store(options.path).topic_by_id(topic_id).config.sequence_by is not None
+        return False
 
     def since(first: Slice) -> list[Slice]:
-        if first.topic_id in sequenced:  # an earlier record can win too
+        if first.start > whole[_partition(first)][0].start and is_sequenced(
+            first.topic_id
+        ):  # an earlier record can win too
             return list(whole[_partition(first)])
         later = (each for each in whole[_partition(first)] if each.end > first.start)
         return [each.part(first.start, each.end) if each.start < first.start else each for each in later]

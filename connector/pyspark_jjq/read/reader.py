@@ -21,8 +21,10 @@ from jjq import DataLoss, InvalidArgument, Slice, Store, StoreNotFound, Topic, T
 from jjq.integration import (
     SEALED_BATCH_BYTES,
     DetachedTopic,
+    TableRead,
     behind,
     check_placement,
+    has_bases,
     read_before,
     read_latest,
     warn_of_ordinary_marker,
@@ -34,6 +36,7 @@ from pyspark_jjq.read.conversion import Converter
 from pyspark_jjq.read.offsets import TopicPositions
 from pyspark_jjq.read.planning import FILE_OPEN_BYTES, OBJECT_OPEN_BYTES, PACKED_BYTES, tasks
 from pyspark_jjq.read.rows import Rows
+from pyspark_jjq.read.tables import Parts, TablePlan
 from pyspark_jjq.read.where.pruning import prune
 from pyspark_jjq.stores import TopicView, not_visible_error, open_store, release_readers, snapshot, with_retries
 
@@ -42,7 +45,8 @@ class SlicePartition(InputPartition):
     """The input of one task: consecutive slices of one partition, or of several small ones.
 
     With latestByKey, the task returns the records among `candidates` that no later record of the slices replaces. It
-    ignores the records from `times` on, which are by topic ID and partition.
+    ignores the records from `times` on, which are by topic ID and partition. With `parts`, the store works out the
+    rows, and the slices only stand for them.
     """
 
     def __init__(
@@ -51,8 +55,10 @@ class SlicePartition(InputPartition):
         topics: Mapping[str, Any],
         candidates: Sequence[Slice] = (),
         times: Mapping[str, Mapping[int, int]] | None = None,
+        parts: Parts | None = None,
     ) -> None:
         super().__init__(tuple(slices))
+        self.parts = parts
         self.topics = {each.topic_id: topics.get(each.topic_id) for each in slices}
         self.candidates = tuple(candidates)
         self.times = {topic_id: (times or {}).get(topic_id, {}) for topic_id in self.topics}
@@ -89,6 +95,10 @@ def last_change_partitions(
     """Pack a micro-batch into tasks that return each key's last change, if that is in the `matching` slices."""
     topics, created = _definitions(options, matching), latest.table_tasks(options, history, matching, _open_bytes)
     return [SlicePartition(slices, topics, candidates) for slices, candidates in created]
+
+
+def table_partitions(plan: TablePlan) -> list[InputPartition]:
+    return [SlicePartition(slices, {}, parts=parts) for slices, parts in plan.tasks()]
 
 
 def check_keys_stay(options: SourceOptions, policy: ranges.LossPolicy, view: TopicView, slices: list[Slice]) -> None:
@@ -147,7 +157,12 @@ def _read_topic(
     converter = Converter(rows, topic)
     read = functools.partial(_read_surviving, store, policy)
     columns = topic.select(converter.columns)
-    if options.latest_by_key:
+    if task.parts is not None:
+        parts = [each for (topic_id, _), each in task.parts.items() if topic_id == topic.id]
+        is_base = not options.latest_by_key and not topic.key  # a stream of changes keeps records without a key
+        metadata = tuple(converter.metadata)
+        found = topic.read_table(TableRead(parts, columns, metadata, not policy.fail, is_base, SEALED_BATCH_BYTES))
+    elif options.latest_by_key:
         found = read_latest(
             topic,
             slices,
@@ -240,9 +255,16 @@ class BatchReader(DataSourceReader):
         history: list[list[Slice]] = []
         matching: list[list[Slice]] = []
         times: dict[str, dict[int, int]] = {}
+        if (
+            share is not None and options.latest_by_key
+        ):  # this task reads all the parts, so splitting would only repeat work
+            options = replace(options, min_partitions=None, max_records_per_partition=None)
+        tables = TablePlan(options, self.rows)
         try:
             for view, start, end in ranges.batch_ranges(options, views):
                 times[view.id] = latest.end_times(options, view)
+                if self._add_table(tables, view, start, end, times[view.id], share):
+                    continue
                 planned = self._slices(view, start, ranges.positions(view, True) if times[view.id] else end, policy)
                 if share is not None or options.latest_by_key:
                     self._check_topic(view, start, end, times[view.id], planned, policy)
@@ -253,11 +275,40 @@ class BatchReader(DataSourceReader):
             release_readers(views.values())
         if not options.latest_by_key:
             return input_partitions(options, matching)
-        if share is not None:  # this task reads all the parts, so splitting would only repeat work
-            options = replace(options, min_partitions=None, max_records_per_partition=None)
         topics = _definitions(options, matching)
         created = latest.table_tasks(options, history, matching, _open_bytes)
-        return [SlicePartition(slices, topics, candidates, times) for slices, candidates in created]
+        scans = [SlicePartition(slices, topics, candidates, times) for slices, candidates in created]
+        names = list(views)
+        return sorted([*scans, *table_partitions(tables)], key=lambda task: names.index(task.value[0].topic))
+
+    def _add_table(
+        self,
+        tables: TablePlan,
+        view: TopicView,
+        start: TopicPositions,
+        end: TopicPositions,
+        times: Mapping[int, int],
+        share: LivePartition | None,
+    ) -> bool:
+        """Return False if the topic is to be scanned. Snapshots have no deletes, and a scan needs no connection."""
+        if not self.options.latest_by_key or self.options.include_deletes:
+            return False
+        with contextlib.suppress(TopicDeleted):  # the scan reports it
+            if not (topic := open_store(self.options.path).topic_by_id(view.id)).uses_snapshots():
+                return False
+            snapshots, keys = topic.table_snapshots(), tables.wanted_keys(topic)
+            if not (snapshots or keys is not None or topic.config.sequence_by or has_bases(topic.row.config)):
+                return False
+            if self.options.live_read:
+                self.rows.check(topic)
+            parts = latest.table_parts(self.options, topic, view, start, end, times)
+            parts = {p: each for p, each in parts.items() if share is None or share.owns(view.name, p)}
+            if keys is None:
+                tables.add(view, topic, list(parts.values()), snapshots)
+            else:
+                tables.add_lookups(topic, parts, keys)
+            return True
+        return False
 
     def _slices(
         self, topic: TopicView, start: TopicPositions, end: TopicPositions, policy: ranges.LossPolicy

@@ -1,0 +1,96 @@
+"""latestByKey on snapshots, without a JVM."""
+
+import pickle
+import random
+
+import pytest
+
+from pyspark_jjq.read import planning, tables
+from tests.support.cold import maintain
+from tests.support.readers import batch, rows
+from tests.support.tables import eager_snapshots, scanned  # noqa: F401
+
+pytestmark = pytest.mark.usefixtures("eager_snapshots")
+METADATA = ["_partition", "_offset", "_key"]
+
+
+def create(store, **settings):
+    return store.create_topic("t", schema={"id": int, "day": str, "n": int}, sync="none", **{"key": "id"} | settings)
+
+
+def change(topic, count, seed=0):
+    chance = random.Random(seed)
+    topic.push_many(
+        [
+            {"id": chance.randrange(60), "day": chance.choice("aé"), "n": chance.randrange(9), "_deleted": not n % 5}
+            for n in range(count)
+        ]
+    )
+
+
+def plan(store, **options):
+    reader = batch(store, latestByKey=True, metadata=",".join(METADATA), **options)
+    return pickle.loads(pickle.dumps((reader, reader.partitions())))
+
+
+def table(store, **options):
+    return sorted(rows(*plan(store, **options)), key=lambda row: (row["_partition"], row["_offset"]))
+
+
+def spans(store, **options):
+    return [span for task in plan(store, **options)[1] for part in task.parts.values() for span in part.spans]
+
+
+@pytest.mark.parametrize("settings", [{}, {"sequence_by": "n"}], ids=str)
+def test_splits_and_filters_never_uncover_an_older_row(store, settings):
+    change(topic := create(store, partitions=2, **settings), 300)
+    maintain(store)
+    change(topic, 20, seed=1)
+    expected = scanned(topic, METADATA)
+    assert table(store) == table(store, minPartitions=7) == expected
+    reader, tasks = plan(store, maxRecordsPerPartition=6)
+    assert max(len(rows(reader, [task])) for task in tasks) <= 6
+    assert table(store, maxRecordsPerPartition=6) == table(store, maxRecordsPerPartition=3) == expected
+    assert table(store, where="n < 3", minPartitions=3) == [row for row in expected if row["n"] < 3]
+    assert table(store, where="_offset > 140") == [row for row in expected if row["_offset"] > 140]
+    late = '{"t": {"0": 100, "1": 100}}'
+    assert table(store, startingOffsets=late) == [row for row in expected if row["_offset"] >= 100]
+    assert table(store, where="id < 30 AND id IN (1, 2, 3, 4, 5, 6, 40)", startingOffsets=late) == [
+        row for row in expected if row["_offset"] >= 100 and 1 <= row["id"] <= 6
+    ]
+
+
+def test_a_large_partition_is_split_and_pruned(store, monkeypatch):
+    topic = create(store)
+    topic.push_many([{"id": n % 40, "n": n} for n in range(400)])
+    maintain(store)
+    assert spans(store) == [(0, 400)]
+    assert spans(store, where="n BETWEEN 369 AND 372") == [(368, 376)]
+    monkeypatch.setattr(planning, "TASK_BYTES_MAX", topic.table_snapshots()[0].length // 4)
+    monkeypatch.setattr(tables, "TASK_BYTES_MIN", 1)
+    assert len(plan(store)[1]) >= 4
+    assert [row["n"] for row in rows(*plan(store))] == list(range(360, 400))
+
+
+def test_a_task_gets_the_same_rows_after_its_snapshot_is_replaced(store):
+    change(topic := create(store), 200)
+    maintain(store)
+    expected, planned = scanned(topic, METADATA), plan(store, minPartitions=4)
+    change(topic, 200, seed=1)
+    assert maintain(store).snapshots == 1
+    assert rows(*planned) == expected
+
+
+def test_a_filter_on_the_whole_key_is_a_lookup(store):
+    change(topic := create(store, key=["day", "id"], partitions=8), 400)
+    expected = [row for row in scanned(topic, METADATA) if row["day"] == "é" and row["id"] in (1, 2, 3)]
+    assert expected
+    for _ in range(2):
+        (task,) = plan(store, where="day = 'é' AND id IN (1, 2, 3)")[1]
+        assert sorted(key for part in task.parts.values() for key in part.keys) == [
+            b"\xc3\xa9,%d" % n for n in (1, 2, 3)
+        ]
+        assert table(store, where="day = 'é' AND id IN (1, 2, 3)") == expected
+        assert table(store, where="day = 'é' AND id IN (1, 2, 3) AND n < 0") == []
+        assert table(store, where="id = 1") == [row for row in scanned(topic, METADATA) if row["id"] == 1]
+        maintain(store)

@@ -6,6 +6,7 @@ The Spark connector imports only `jjq` and this module. It ships with jjq, so th
 from __future__ import annotations
 
 import os
+from typing import TYPE_CHECKING
 
 from jjq.api.latest import check_history, check_placement, read_before, read_latest, warn_of_ordinary_marker
 from jjq.api.row_keys import record_keys
@@ -24,11 +25,16 @@ from jjq.columns.declared_key import DELETED, KeyFormat, declare, declare_sequen
 from jjq.columns.evolution import as_version, holds, merge_schemas
 from jjq.columns.schema import check_schema, describe_unknown_columns, is_reserved, match_names
 from jjq.config import MAX_PARTITIONS, has_bases
+from jjq.decoding.inference import common_schema
 from jjq.format.sealed import SEALED_BATCH_BYTES
 from jjq.format.statistics import Bounds
 from jjq.model import TablePart, TableRead, TableSnapshot, behind, check_name
+from jjq.pipe_settings import Decoding
 from jjq.store import Store
 from jjq.system.platform import boot_id
+
+if TYPE_CHECKING:
+    from jjq.decoding.decoder import Decoder
 
 __all__ = [
     "DELETED",
@@ -36,6 +42,7 @@ __all__ = [
     "SEALED_BATCH_BYTES",
     "Backoff",
     "Bounds",
+    "Decoding",
     "DetachedTopic",
     "KeyFormat",
     "TablePart",
@@ -49,12 +56,14 @@ __all__ = [
     "check_parts",
     "check_placement",
     "check_schema",
+    "common_schema",
     "compute",
     "conform",
     "convertible",
     "counted",
     "declare",
     "declare_sequence",
+    "decoder",
     "describe_unknown_columns",
     "did_you_mean",
     "file_identity",
@@ -82,6 +91,13 @@ __all__ = [
     "warn_of_ordinary_marker",
     "without_password",
 ]
+
+
+def decoder(settings: Decoding, *, ignore_new: bool = False) -> Decoder:
+    """Create the decoder of pipes, which is imported on first use."""
+    from jjq.decoding.decoder import Decoder
+
+    return Decoder(settings, ignore_new=ignore_new)
 
 
 def file_identity(path: str) -> tuple[str, int, int] | None:

@@ -65,7 +65,8 @@ class PipeSettings(Decoding):
 
     def __post_init__(self) -> None:
         Decoding.__post_init__(self)
-        key: Any = [self.key] if isinstance(self.key, str) else self.key  # type: ignore[unreachable]
+        given: Any = self.key
+        key = [given] if isinstance(given, str) else given
         if not isinstance(key, (list, tuple)) or not all(isinstance(each, str) and each for each in key):
             raise InvalidArgument(f"key must be a column name or a list of them, not {short_repr(key)}")
         object.__setattr__(self, "key", tuple(key))

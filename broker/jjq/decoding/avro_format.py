@@ -77,8 +77,8 @@ class AvroFormat:
             self._readers[prefix] = _Reader(self._registry.schemas(int.from_bytes(prefix)))
         return self._readers[prefix]
 
-    def columns(self, schema_id: int) -> pa.Schema:
-        return self._reader(schema_id.to_bytes(PREFIX_BYTES)).columns
+    def columns(self, prefix: bytes) -> pa.Schema:
+        return self._reader(prefix).columns
 
     def key(self, data: bytes) -> Any:
         """The value of a key that has this format. Raises ValueError."""

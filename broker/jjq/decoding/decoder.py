@@ -13,11 +13,12 @@ from jjq.base.checks import short_repr
 from jjq.columns import compute as pc
 from jjq.columns.declared_key import DELETED, KeyFormat
 from jjq.columns.schema import match_names
-from jjq.decoding.avro_format import AvroFormat, MissingExtra
+from jjq.decoding.avro_format import AvroFormat, MissingExtra, require_fastavro
 from jjq.decoding.json_format import JsonFormat
-from jjq.decoding.registry import Registry
+from jjq.decoding.registry import PREFIX_BYTES, Registry
 from jjq.decoding.rows import RECORD_ERRORS, Decoded, Rows, column_name
 from jjq.decoding.values import Converters
+from jjq.errors import InvalidArgument
 from jjq.pipe_settings import Decoding
 
 NO_COLUMNS = pa.schema([])
@@ -54,11 +55,21 @@ class Decoder:
         return rows.finish()
 
     def subject_columns(self, subject: str) -> pa.Schema:
-        """The columns of all versions of a subject in the registry. Raises ValueError or RegistryUnavailable."""
-        assert self._registry is not None and self._avro is not None  # noqa: PT018
+        """The columns of all versions of a subject in the registry. Raises InvalidArgument or RegistryUnavailable."""
+        assert self._registry is not None
+        try:
+            return self.prefix_columns([each.to_bytes(PREFIX_BYTES) for each in self._registry.subject_ids(subject)])
+        except ValueError as error:
+            raise InvalidArgument(f"subject {subject!r}: {error}") from None
+
+    def prefix_columns(self, prefixes: Sequence[bytes]) -> pa.Schema:
+        """The columns of the Avro values that start with these bytes, ignoring those that name no usable schema."""
+        assert self._avro is not None
+        require_fastavro()
         rows = Rows(NO_COLUMNS, (), self._max_columns, self._converters)
-        for schema_id in self._registry.subject_ids(subject):
-            rows.declare(self._avro.columns(schema_id))
+        for prefix in prefixes:
+            with contextlib.suppress(ValueError):
+                rows.declare(self._avro.columns(prefix))
         return rows.schema
 
     def _add_deletes(self, rows: Rows, key: list[str], keys: pa.Array) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from datetime import date, datetime, time
@@ -10,6 +11,7 @@ from typing import Any
 
 import pyarrow as pa
 
+from jjq.columns.evolution import merge_schemas
 from jjq.columns.schema import MAX_DEPTH, MAX_DIGITS, TIME, TIMESTAMP
 from jjq.decoding.values import as_number, entries_of, parse_time
 from jjq.errors import SchemaMismatch
@@ -58,7 +60,7 @@ def _grown(kind: pa.DataType, given: Iterable[Any], depth: int) -> pa.DataType:
         return pa.map_(kind.key_field, kind.item_field.with_type(_grown(kind.item_type, items, depth + 2)))
     if is_.is_integer(kind) or is_.is_decimal(kind):
         return _widened(kind, [number for each in values if (number := as_number(each)) is not None])
-    if kind == pa.float32() and any(abs(each) > 1 << 24 for each in filter(None, map(as_number, values))):
+    if kind == pa.float32() and any(not -(1 << 24) <= (as_number(each) or 0) <= 1 << 24 for each in values):
         return pa.float64()
     return kind
 
@@ -105,7 +107,7 @@ def _widened(kind: pa.DataType, numbers: Sequence[int | Decimal]) -> pa.DataType
             return pa.float64() if getattr(wider, "scale", 0) else wider
     scale = getattr(kind, "scale", 0)
     whole = kind.precision - scale if pa.types.is_decimal(kind) else _INT64_DIGITS
-    for number in map(Decimal, filter(None, numbers)):
+    for number in (Decimal(each) for each in numbers if each):
         _, digits, exponent = number.as_tuple()
         before = max(whole, number.adjusted() + 1)
         after = max(scale, len(bytes(digits).rstrip(b"\0")) - len(digits) - int(exponent))
@@ -114,3 +116,32 @@ def _widened(kind: pa.DataType, numbers: Sequence[int | Decimal]) -> pa.DataType
             whole, scale = before, min(step, MAX_DIGITS - before)
             kind = pa.decimal128(whole + scale, scale)
     return kind
+
+
+def common_schema(schemas: Sequence[pa.Schema]) -> pa.Schema:
+    """One schema for values from which several were inferred, none of which has been stored."""
+    return pa.schema(_common_fields([field for each in schemas for field in each]))
+
+
+def _common_fields(fields: Sequence[pa.Field]) -> list[pa.Field]:
+    by_name: dict[str, list[pa.Field]] = {}
+    for field in fields:
+        by_name.setdefault(field.name.lower(), []).append(field)
+    return [same[0].with_type(_common([each.type for each in same])) for same in by_name.values()]
+
+
+def _common(kinds: list[pa.DataType]) -> pa.DataType:
+    """Nested types come first, since an empty object or list gave text elsewhere."""
+    is_ = pa.types
+    if structs := list(filter(is_.is_struct, kinds)):
+        return pa.struct(_common_fields([field for each in structs for field in each]))
+    if lists := list(filter(is_.is_list, kinds)):
+        return pa.list_(_common([each.value_type for each in lists]))
+    if maps := list(filter(is_.is_map, kinds)):
+        return pa.map_(pa.string(), _common([each.item_type for each in maps]))
+    if all(is_.is_integer(each) or is_.is_decimal(each) or is_.is_floating(each) for each in kinds):
+        columns = [pa.schema({"number": each}) for each in kinds]
+        return pa.float64() if pa.float64() in kinds else functools.reduce(merge_schemas, columns).field(0).type
+    if set(kinds) <= {pa.date32(), _LOCAL, TIMESTAMP}:
+        return next(each for each in (TIMESTAMP, _LOCAL, pa.date32()) if each in kinds)
+    return kinds[0] if len(set(kinds)) == 1 else pa.string()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import json
 from decimal import Decimal
 from typing import Any
@@ -46,7 +47,7 @@ class JsonFormat:
             start += size
 
     def _read_each(self, values: pa.Array, indices: pa.Array, rows: Rows) -> None:
-        objects, declared = {}, []
+        objects, declared = {}, list[pa.Schema]()
         for index, data in zip(indices.to_pylist(), values.to_pylist(), strict=True):
             try:
                 value = _parse(data)
@@ -78,7 +79,7 @@ class JsonFormat:
         empty = [pa.field(name, pa.null()) for name in self._empty.difference(schema.names)]
         epochs = [each.with_type(pa.int64()) if pa.types.is_timestamp(each.type) else each for each in schema]
         for fields in [epochs] * (converters.epoch_unit is not None) + [list(schema)]:
-            columns = parse_objects(values, pa.schema(fields + empty), lambda *column: _times(*column, converters))
+            columns = parse_objects(values, pa.schema(fields + empty), functools.partial(_times, converters))
             if columns is not None:
                 with contextlib.suppress(SchemaMismatch, *RECORD_ERRORS):
                     typed = [
@@ -97,7 +98,7 @@ def _parse(data: bytes) -> Any:
         raise ValueError(f"invalid JSON: {error}") from None
 
 
-def _times(texts: pa.Array, kind: pa.DataType, converters: Converters) -> pa.Array:
+def _times(converters: Converters, texts: pa.Array, kind: pa.DataType) -> pa.Array:
     """Tries the common forms on a sample first, because a cast is slow to fail."""
     types = [kind, pa.timestamp("us")] if getattr(kind, "tz", None) and converters.zone is None else [kind]
     for cut in (False, True):

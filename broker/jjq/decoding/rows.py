@@ -21,7 +21,6 @@ from jjq.errors import SchemaMismatch
 
 SOURCE = pa.schema({"_source_topic": pa.string(), "_source_partition": pa.int32(), "_source_offset": pa.int64()})
 RECORD_ERRORS = (ValueError, ArithmeticError, RecursionError)  # what an invalid record raises
-Indices = Sequence[int] | pa.Array  # of records in the batch, ascending
 
 
 class Decoded(NamedTuple):
@@ -80,8 +79,8 @@ class Rows:
             raise SchemaMismatch(f"its new fields would exceed the limit of {self._limit:,} columns")
         return schema
 
-    def add_table(self, indices: Indices, table: pa.Table) -> None:
-        """Adds typed rows. Raises SchemaMismatch, and adds none, unless all fit the schema."""
+    def add_table(self, indices: Sequence[int] | pa.Array, table: pa.Table) -> None:
+        """Adds the typed rows of the records at ascending `indices`. Raises SchemaMismatch, and adds none, unless all fit the schema."""
         table = table if table.schema == self.schema else conform(table, self.schema)
         self._parts.append((indices if isinstance(indices, pa.Array) else integers(indices, pa.int64()), table))
 
@@ -154,7 +153,7 @@ class Rows:
         return Decoded(self.schema, columns, indices, self.rejected)
 
     def _column(self, field: pa.Field) -> pa.Array:
-        chunks = []
+        chunks: list[pa.Array] = []
         for indices, table in self._parts:
             has_column = table.schema.get_field_index(field.name) >= 0
             chunks += table[field.name].chunks if has_column else [pa.nulls(len(indices))]

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 
 import pyarrow as pa
 
-from jjq.api.stage import CommitRequest
+from jjq.api.stage import CommitRequest, Stage
 from jjq.api.topic import Topic
 from jjq.catalog.pipes import BLOCKED, MAY_SKIP, Move, PipeCatalog, PipeRow, Progress
 from jjq.columns import compute as pc
@@ -115,7 +115,7 @@ class Worker:
         schema = targets.declared_columns(settings) if target is None else target.schema
         key = settings.key if target is None else target.key or ()
         sequence_by = settings.sequence_by if target is None else target.config.sequence_by
-        own = pa.schema([field for field in schema if field.name not in SOURCE.names])
+        own = pa.schema([field for field in schema or () if field.name not in SOURCE.names])
         decoded = self._decoder.decode(records["value"], own, key, records["_key"])
         origins = [records[name].take(decoded.indices) for name in SOURCE.names]
         decoded = decoded._replace(schema=pa.schema([*decoded.schema, *SOURCE]), columns=decoded.columns + origins)
@@ -153,7 +153,7 @@ class Worker:
         problem = None if first is None else f"partition {first}, offset {stops[first][0]}: {stops[first][1]}"
         return Move(self.pipe, before, after, problem, None if target is None else target.id)
 
-    def _stage_letters(self, stage: staging.EngineStage, records: pa.RecordBatch, rejected: Mapping[int, str]) -> None:
+    def _stage_letters(self, stage: Stage, records: pa.RecordBatch, rejected: Mapping[int, str]) -> None:
         dead = open_topic(self._context, targets.dead_letter_topic(self._context, self._settings, self._source()))
         letters = targets.dead_letters(records, rejected, self.pipe.name)
         if dead.config.timestamps != "producer":
@@ -162,7 +162,7 @@ class Worker:
 
 
 def _stage_rows(
-    stage: staging.EngineStage,
+    stage: Stage,
     target: Topic,
     decoded: Decoded,
     records: pa.RecordBatch,

@@ -24,8 +24,15 @@ _PIPE = path("pipe", "Pipe name.")
 _PIPE_INFO = shape(
     "Pipe",
     "A pipe's settings and progress. `state` is running, paused, delayed or stopped, and `problem` says why.",
-    **dict.fromkeys(("name", "source", "target", "state", "format", "dead_letter"), str),
-    **dict.fromkeys(("lag", "rows", "dead"), int),
+    name=str,
+    source=str,
+    target=str,
+    state=str,
+    format=str,
+    dead_letter=str,
+    lag=int,
+    rows=int,
+    dead=int,
     problem=str | None,
     positions=dict,
 )

@@ -21,13 +21,18 @@ function alertFor(title, subjects) {
   return element("li", {}, `${title} (${number(subjects.length)}): `, ...links, subjects.length > MAX_NAMES ? ", …" : "");
 }
 
+const pipeAlert = ({ name, source, state, problem }) => (
+  element("li", {}, "Pipe ", topicLink(source, "pipes", name), ` is ${state}: ${problem}`)
+);
+
 const showItems = keyedList(byId("alerts"), (node) => node.textContent, (node) => ({ node, update() {} }));
 
-export function showAlerts({ topics, subscribers, channels, groups, damaged, cold }) {
+export function showAlerts({ topics, subscribers, channels, groups, pipes, damaged, cold }) {
   const damagedTopics = [...new Set(damaged.map((each) => each.topic))].map((name) => ({ name }));
   const items = [
     alertFor("Damaged topics; stop the broker and run jjq repair", damagedTopics),
     cold?.warning ? element("li", {}, `Cold store: ${cold.warning}`) : [],
+    pipes.filter((each) => each.problem).slice(0, MAX_NAMES).map(pipeAlert),
     alertFor("Channels with dead letters", channels.filter(hasNewDeadLetters)),
     alertFor("Paused", [...topics, ...channels].filter((each) => each.paused)),
     alertFor("Lost records", [...subscribers, ...groups, ...topics].filter((each) => each.lost || each.segments?.lost)),

@@ -25,7 +25,7 @@ export const pipeTable = () => table({
 function pipeCard(pipe, change) {
   const path = apiPath("pipes", pipe.name);
   const summary = figures();
-  const problem = element("p", { class: "attention problem" });
+  const problem = element("p", { class: "attention" });
   const pause = button("", () => change("POST", `${path}/${["paused", "stopped"].includes(pipe.state) ? "resume" : "pause"}`));
   const skip = dangerButton("Skip", `the problem of pipe ${pipe.name}`,
     "The record that stopped it becomes a dead letter, or lost records are passed over. The table lacks those changes.",

@@ -6,6 +6,7 @@ import { element, figures, hint } from "./dom.js";
 import { number, rate } from "./format.js";
 import { latestTab } from "./latest.js";
 import { storageFigures } from "./overview.js";
+import { createTableButton, pipesTab } from "./pipes.js";
 import { recordsTab } from "./records.js";
 import { topicLink } from "./routes.js";
 import { schemaTab } from "./schema.js";
@@ -15,16 +16,18 @@ import { topicState } from "./topic-list.js";
 
 // A tab takes the topic's description and the session with its permissions on that topic, and returns {node, refresh?, close?}.
 const TABS = {
-  records: recordsTab, table: latestTab, consumers: consumersTab, schema: schemaTab, segments: segmentsTab, settings: settingsTab,
+  records: recordsTab, table: latestTab, consumers: consumersTab, pipes: pipesTab,
+  schema: schemaTab, segments: segmentsTab, settings: settingsTab,
 };
-const NEEDS_READ = ["table", "consumers", "segments"];
+const NEEDS_READ = ["table", "consumers", "pipes", "segments"];
 
 export function topicPage({ history, session }, name) {
   const summary = figures({ id: "topic-summary" });
   const links = new Map(Object.keys(TABS).map((key) => [key, topicLink(name, key, key[0].toUpperCase() + key.slice(1))]));
   const panel = element("div", { id: "panel" });
+  const createTable = createTableButton(name);
   const node = element("div", { class: "stack" },
-    element("h2", { id: "topic-title" }, name),
+    element("div", { class: "heading" }, element("h2", { id: "topic-title" }, name), createTable.node),
     summary.node,
     element("nav", { class: "tabs", "aria-label": "Topic" }, ...links.values()),
     panel);
@@ -47,6 +50,7 @@ export function topicPage({ history, session }, name) {
       const [topic, onTopic] = await Promise.all([get(apiPath("topics", name)), get(apiPath("session"), { topic: name })]);
       if (current !== generation) return;
       for (const key of NEEDS_READ) links.get(key).hidden = !onTopic.can.includes("read");
+      createTable.offer(topic, onTopic);
       tab = TABS[selected](topic, onTopic);
       panel.replaceChildren(tab.node);
       await tab.refresh?.();

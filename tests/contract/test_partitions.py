@@ -13,7 +13,7 @@ import pytest
 
 import jjq
 from jjq.api.accumulator import PushFuture
-from jjq.api.partitioning import partition_of
+from jjq.api.topic_state import partition_of
 from tests.support.messages import mentioning
 from tests.support.partitions import Reopen, elsewhere, grow, topic  # noqa: F401
 

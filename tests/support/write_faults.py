@@ -6,7 +6,7 @@ from functools import partial
 import pytest
 
 import jjq
-from jjq.api.partitioning import partition_of
+from jjq.api.topic_state import partition_of
 from jjq.directory.log.partition import PartitionLog
 from jjq.postgres.appender import PostgresAppender
 

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from array import array
 from typing import Any
 
 import pyarrow as pa
 
-from jjq.api.topic_state import TopicState, partition_of
+from jjq.api.topic_state import TopicState
 from jjq.base.checks import short_repr
 from jjq.columns import compute as pc
 from jjq.columns.casting import cast, conform
@@ -16,6 +17,7 @@ from jjq.columns.keys import column_keys, key_bytes
 from jjq.columns.schema import RAW, SYSTEM_FIELDS, TIMESTAMP, index_advice, is_uuid, match_names
 from jjq.columns.tables import to_table
 from jjq.errors import InvalidArgument, SchemaMismatch
+from jjq.format.codec import crc32c
 
 
 def prepare(
@@ -123,12 +125,20 @@ def split(topic: TopicState, table: pa.Table, partition: int | None, default: in
     found: list[tuple[int, pa.RecordBatch]] = []
     for batch in table.to_batches():
         chosen = partition_of_each(batch.column(1), topic.partitions, default)
-        found.extend((index, batch.filter(pc.equal(chosen, index))) for index in sorted(pc.unique(chosen).to_pylist()))
+        order, at = pc.sort_indices(chosen), 0  # a stable counting sort
+        counts = chosen.value_counts()
+        for index, count in sorted(zip(*(each.to_pylist() for each in counts.flatten()), strict=True)):
+            # A copy, because a writer that buffers a slice would keep the rows of all partitions in memory.
+            found.append((index, batch if count == len(batch) else batch.take(order.slice(at, count))))
+            at += count
     return found
 
 
 def partition_of_each(keys: pa.Array, partitions: int, default: int) -> pa.Array:
-    """The partition of each key: CRC32C of its bytes modulo the number of partitions; a null key goes to `default`."""
+    """`partition_of` for each key, without a Python call for any of them. A null key goes to `default`."""
     encoded = keys.dictionary_encode()
-    routing = pa.array([partition_of(key, partitions) for key in encoded.dictionary.to_pylist()], pa.int32())
+    checksums = array("I", map(crc32c, encoded.dictionary.to_pylist()))
+    hashes = pa.Array.from_buffers(pa.uint32(), len(checksums), [None, pa.py_buffer(checksums)])
+    count = pa.scalar(partitions, pa.uint32())
+    routing = pc.subtract(hashes, pc.multiply(pc.divide(hashes, count), count)).cast(pa.int32())
     return routing.take(encoded.indices).fill_null(default)

@@ -357,6 +357,7 @@ def test_destructive_commands_need_confirmation(cli: Cli) -> None:
         "records": 0,
         "subscribers": ["s"],
         "channels": ["c"],
+        "groups": [],
     }
     assert cli.json("topic", "list") == cli.json("subscriber", "list") == []
 
@@ -373,6 +374,7 @@ def test_a_damaged_topic_is_deleted_though_its_records_cannot_be_counted(cli: Cl
         "records": None,
         "subscribers": [],
         "channels": [],
+        "groups": [],
     }
     assert cli.json("topic", "list") == []
 

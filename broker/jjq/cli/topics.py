@@ -55,7 +55,7 @@ _SETTINGS = (
     ),
     (
         "--retention-waits NAMES",
-        "Keep records until these subscribers and channels have read them: comma-separated names, all or none.",
+        "Keep records until these consumers have read them: comma-separated names, all (but Kafka groups) or none.",
         _consumer_names,
         "none",
     ),
@@ -189,6 +189,7 @@ def describe(cli: Invocation, topic: str) -> None:
         "segments": _segment_limits(config),
         "subscribers": ", ".join(info["subscribers"]) or None,
         "channels": ", ".join(info["channels"]) or None,
+        **({"Kafka groups": ", ".join(info["groups"])} if info["groups"] else {}),
         **({"key": ", ".join(config["key"])} if config.get("key") else {}),
         "schema": "plain values" if info["schema"] is None else f"version {info['schema_version']}",
         **{f"  {name}": kind for name, kind in (info["schema"] or {}).items()},
@@ -265,6 +266,8 @@ def delete(cli: Invocation, topic: str, yes: bool) -> None:
             f"{output.count(len(consumers['subscribers']), 'subscriber')} and "
             f"{output.count(len(consumers['channels']), 'channel')}"
         )
+        if groups := consumers["groups"]:
+            contents += f", and the offsets of {output.count(len(groups), 'Kafka group')}"
         confirm(yes, f"This deletes topic {handle.name} with {contents}.")
         store.delete_topic(handle.name)
     cli.show({"topic": handle.name, "records": records, **consumers}, f"topic {handle.name} deleted, with {contents}")
@@ -295,7 +298,12 @@ def _document(topic: jjq.Topic) -> dict[str, Any]:
 
 
 def _consumers(store: jjq.Store, topic: str) -> dict[str, Any]:
+    try:
+        groups = [each.name for each in store.groups(topic)]
+    except jjq.InvalidArgument:  # the broker is of version 0.3.0 or older
+        groups = [each["name"] for each in store.stats(topic).get("groups", ())]
     return {
+        "groups": groups,
         "subscribers": [each.name for each in store.subscribers(topic)],
         "channels": [each.name for each in store.channels(topic)],
     }

@@ -36,6 +36,7 @@ class ProtocolSettings:
     nsq_port: int | None = setting(None, "NSQ TCP port, usually 4150; off by default, and 0 picks a free one")
     kafka_port: int | None = setting(None, "Kafka port, usually 9092; off by default, and needs the `kafka` extra")
     advertise_kafka_port: int | None = setting(None, "Kafka port for clients, if it is mapped")
+    group_retention: str | None = setting(None, "Delete Kafka groups that are unused for this long, such as 7 days")
 
 
 class ProtocolServer(typing.Protocol):

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from jjq.base.checks import MAX_INT, between, check_int, reject_tilde, short_repr, size
+from jjq.base.clock import parse_duration
 from jjq.base.suggestions import meant
 from jjq.base.urls import is_database_url, without_password
 from jjq.config import MAX_PARTITIONS
@@ -77,6 +78,7 @@ class ServerSettings(ProtocolSettings):
 
     def __post_init__(self) -> None:
         check_ports(self)
+        parse_duration(self.group_retention, "group_retention")
         for each in ("max_request_bytes", "max_record_bytes", "max_object_bytes", "buffer_bytes"):
             check_int(getattr(self, each), each, 1024, 1 << 40)
         if self.advertise_host is not None and not re.fullmatch(r"[\w.-]+|[\w.]*:[\w.]*:[\w.:]*", self.advertise_host):

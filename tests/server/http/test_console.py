@@ -97,8 +97,22 @@ def test_lag_of_a_kafka_group(console: Console, store: jjq.Store) -> None:
     with kafka_serving(store.location) as broker:
         assert broker.wire().commit(MARKUP, "orders", 53) == 0
     console.open()
-    console.expect_column("Lag", ["110", "59", "7"])
-    console.see("td", MARKUP)
+    console.expect_column("Lag", ["110", "67", "59"])
+    console.see("#lag .legend", "Groups 67")
+    console.press(f"orders/{MARKUP}")
+    console.see("h2", f"Kafka group {MARKUP}")
+    console.expect_column("Position", ["53", "no commit"])
+    console.press(f"Reset group {MARKUP}")
+    console.type("start", "-2")
+    console.confirm("Reset")
+    console.expect_column("Lag", ["2", "2"])
+    console.open("topic/orders/settings")
+    console.press("Delete topic orders")
+    console.see("dialog", f"1 Kafka group: {MARKUP}")
+    console.open("topic/orders/consumers")
+    console.press(f"Kafka group {MARKUP}", f"Delete group {MARKUP}")
+    console.confirm("Delete")
+    assert store.groups() == []
 
 
 def test_cold_storage_and_backlog(front: RunningServer, browser: Browser, tmp_path: Path) -> None:

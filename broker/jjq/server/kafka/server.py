@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import functools
 import ssl
+import threading
 from collections.abc import Callable, Coroutine, Mapping
 from typing import Any
 
 import msgspec  # noqa: F401 - topics with a schema need it, so a broker without it must not start
 
+from jjq.base.clock import parse_duration
 from jjq.server.auth.guard import Guard
 from jjq.server.counters import Requests
 from jjq.server.kafka.connection import Connection
 from jjq.server.kafka.coordinator import Coordinator
+from jjq.server.kafka.expiry import start_expiry
 from jjq.server.kafka.session import Handler, Session, handlers
 from jjq.server.kafka.state import Client, Node, State, log
 from jjq.server.protocols import ProtocolServer
@@ -35,6 +38,17 @@ class KafkaServer(TcpServer[Connection, Session]):
         super().__init__("kafka", settings.kafka_port or 0, settings, ended)
         self._store, self._guard = store, guard
         self.requests = Requests()
+        self._stopped = threading.Event()
+
+    def start(self) -> int:
+        port = super().start()
+        if (age_us := parse_duration(self._settings.group_retention, "group_retention")) is not None:
+            start_expiry(self._store, age_us, self._stopped)
+        return port
+
+    def stop(self, grace: float) -> None:
+        self._stopped.set()
+        super().stop(grace)
 
     @functools.cached_property
     def _shared(self) -> tuple[State, dict[str, Handler]]:

@@ -1,10 +1,11 @@
-// The Consumers tab: a topic's subscribers and channels.
+// The Consumers tab: a topic's subscribers, channels and Kafka groups.
 
 import { button, dangerButton, notify, openDialog } from "./actions.js";
 import { rememberRequeued } from "./alerts.js";
 import { apiPath, get, request } from "./api.js";
 import { card, element, field, figures, hint, input, keyedList, setText } from "./dom.js";
 import { age, count, number, size, sum, time } from "./format.js";
+import { groupCard } from "./groups.js";
 import { enteredPosition, partitionSelect, POSITION_EXAMPLES } from "./positions.js";
 import { topicLink } from "./routes.js";
 import { numberColumn, table, textColumn } from "./table.js";
@@ -108,16 +109,19 @@ function channelCard(channel, change, isAdmin) {
 
 export function consumersTab(topic, session) {
   const cards = element("div", { class: "stack" });
-  const placeholder = element("p", { class: "card hint", hidden: true }, "This topic has no subscribers or channels.");
+  const placeholder = element("p", { class: "card hint", hidden: true }, "This topic has no subscribers, channels or Kafka groups.");
   const showCards = keyedList(cards,
-    (each) => each.id ?? `${each.name} ${each.dead_letter}`,
-    (each) => (each.counts ? channelCard : subscriberCard)(each, change, session.can.includes("admin")));
+    (each) => each.id ?? (each.members ? `group ${each.name}` : `channel ${each.name} ${each.dead_letter}`),
+    (each) => {
+      if (each.members) return groupCard(each, change, topic.name);
+      return (each.counts ? channelCard : subscriberCard)(each, change, session.can.includes("admin"));
+    });
   let generation = 0;
 
   async function refresh() {
     const current = ++generation;
     const list = async (kind) => (await get(apiPath(kind), { topic: topic.name }))[kind];
-    const consumers = (await Promise.all([list("subscribers"), list("channels")])).flat();
+    const consumers = (await Promise.all([list("subscribers"), list("channels"), list("groups")])).flat();
     if (current !== generation) return;
     showCards(consumers);
     placeholder.hidden = consumers.length > 0;

@@ -25,6 +25,7 @@ export class StatsHistory {
       pushed: sum(stats.topics, (each) => this.rate(each)),
       subscribers: sum(stats.subscribers, (each) => each.records),
       channels: sum(stats.channels, (each) => each.depth),
+      groups: sum(stats.groups, (each) => each.records),
     });
   }
 

@@ -5,7 +5,7 @@ import { apiPath, get } from "./api.js";
 import { chart } from "./chart.js";
 import { card, element, figures } from "./dom.js";
 import { age, number, rate, size, sum } from "./format.js";
-import { topicLink } from "./routes.js";
+import { groupLink, topicLink } from "./routes.js";
 import { numberColumn, OVERVIEW_ROWS, table, textColumn } from "./table.js";
 import { topicList } from "./topic-list.js";
 
@@ -31,14 +31,20 @@ function totals(stats, session) {
   ];
 }
 
+const GROUP = "Kafka group";
+
+function consumerLink({ kind, topic, name }) {
+  return kind === GROUP ? groupLink(name, `${topic}/${name}`) : topicLink(topic, "consumers", `${topic}/${name}`);
+}
+
 const consumerTable = () => table({
   id: "consumers",
   label: "Consumers",
   pageRows: OVERVIEW_ROWS,
   key: (each) => `${each.kind} ${each.topic} ${each.name}`,
-  empty: "No subscribers or channels.",
+  empty: "No subscribers, channels or Kafka groups.",
   columns: [
-    { title: "Consumer", kind: "name", node: (each) => topicLink(each.topic, "consumers", `${each.topic}/${each.name}`) },
+    { title: "Consumer", kind: "name", node: consumerLink },
     numberColumn("Lag", (each) => number(each.lag)),
     numberColumn("Oldest", (each) => age(each.seconds)),
     numberColumn("In flight", (each) => number(each.in_flight)),
@@ -80,7 +86,7 @@ export function overviewPage({ history, session }) {
   const summary = figures({ id: "totals", class: "figures tiles" });
   const charts = [
     chart("throughput", "Throughput", { pushed: "Records/s" }, rate),
-    chart("lag", "Lag in records", { subscribers: "Subscribers", channels: "Channels" }, number),
+    chart("lag", "Lag in records", { subscribers: "Subscribers", channels: "Channels", groups: "Groups" }, number),
   ];
   const [topics, consumers, writers, brokers] = [topicList(history, session), consumerTable(), writerTable(since), brokerTable(since)];
   const readsAll = session.can.includes("read");
@@ -99,7 +105,7 @@ export function overviewPage({ history, session }) {
     consumers.update([
       ...stats.subscribers.map((each) => ({ ...each, kind: "subscriber", lag: each.records })),
       ...stats.channels.map((each) => ({ ...each, kind: "channel", lag: each.depth })),
-      ...stats.groups.map((each) => ({ ...each, kind: "Kafka group", lag: each.records })),
+      ...stats.groups.map((each) => ({ ...each, kind: GROUP, lag: each.records })),
     ].sort((a, b) => b.lag - a.lag));
   }
 

@@ -9,6 +9,7 @@ import { showAlerts } from "./alerts.js";
 import { apiPath, get, request } from "./api.js";
 import { byId, element, field, input, row, setText } from "./dom.js";
 import { age, count } from "./format.js";
+import { groupPage } from "./groups.js";
 import { StatsHistory } from "./history.js";
 import { overviewPage } from "./overview.js";
 import { currentRoute } from "./routes.js";
@@ -48,15 +49,16 @@ async function updatePage() {
 
 function navigate() {
   if (!context.history.stats) return;
-  const { topic, tab } = currentRoute();
+  const { topic, tab, group } = currentRoute();
   const previous = page;
   closeDialogs();
   notify("");
-  if (!page || page.topic !== topic) {
+  if (!page || page.topic !== topic || page.group !== group) {
     previous?.close?.();
-    page = topic ? topicPage(context, topic) : overviewPage(context);
+    if (group) page = groupPage(group);
+    else page = topic ? topicPage(context, topic) : overviewPage(context);
     byId("page").replaceChildren(page.node);
-    document.title = topic ? `${topic} – jjq` : "jjq";
+    document.title = (topic ?? group) ? `${topic ?? group} – jjq` : "jjq";
     window.scrollTo(0, 0);
     if (previous) byId("main").focus({ preventScroll: true });
   }

@@ -1,10 +1,12 @@
 // The Settings tab: editing, pausing, emptying and deleting a topic.
 
 import { button, dangerButton, form, notify, openDialog, submitButton } from "./actions.js";
-import { apiPath, request } from "./api.js";
+import { apiPath, get, request } from "./api.js";
 import { card, element, field, figures, hint, input, row, select } from "./dom.js";
-import { time } from "./format.js";
+import { count, time } from "./format.js";
 import { settingGroups } from "./setting-fields.js";
+
+const MAX_NAMES = 10;
 
 function control({ name, choices, unset }) {
   if (choices) return select(name, choices.map((each) => [each, each || "none"]));
@@ -56,6 +58,20 @@ function settingsForm(topic, session) {
   return form({ class: "card" }, save, help, ...groups, row(submitButton("Save")));
 }
 
+async function confirmDelete(name, path) {
+  const groups = (await get(apiPath("groups"), { topic: name })).groups.map((each) => each.name);
+  const named = groups.slice(0, MAX_NAMES).join(", ") + (groups.length > MAX_NAMES ? ", …" : "");
+  const lines = [
+    "Its records, subscribers and channels are deleted permanently.",
+    ...(groups.length ? [`So are its offsets in ${count(groups.length, "Kafka group")}: ${named}.`] : []),
+  ];
+  const action = async () => {
+    await request("DELETE", path);
+    location.hash = "#/";
+  };
+  openDialog({ title: `Delete topic ${name}?`, content: lines.map((text) => element("p", {}, text)), label: "Delete", action, danger: true });
+}
+
 function topicControls(topic) {
   const path = apiPath("topics", topic.name);
   let { paused } = topic;
@@ -71,10 +87,7 @@ function topicControls(topic) {
       await request("POST", `${path}/empty`);
       notify(`Emptied topic ${topic.name}.`);
     }),
-    dangerButton("Delete", `topic ${topic.name}`, "Its records, subscribers and channels are deleted permanently.", async () => {
-      await request("DELETE", path);
-      location.hash = "#/";
-    }),
+    button("Delete…", () => confirmDelete(topic.name, path), { class: "danger", "aria-label": `Delete topic ${topic.name}` }),
   ];
 }
 

@@ -1,0 +1,115 @@
+// Kafka consumer groups: a group's page, and its card among a topic's consumers.
+
+import { button, dangerButton, openDialog } from "./actions.js";
+import { apiPath, get, request } from "./api.js";
+import { card, element, field, figures, hint, input, select, setText } from "./dom.js";
+import { number, time } from "./format.js";
+import { enteredPosition, POSITION_EXAMPLES } from "./positions.js";
+import { groupLink, topicLink } from "./routes.js";
+import { numberColumn, table, textColumn } from "./table.js";
+
+function openResetDialog(group, reset) {
+  const start = input("start", { required: true });
+  const single = group.topics.length === 1;
+  const topic = select("topic", [...(single ? [] : [["", "All"]]), ...group.topics.map((each) => [each, each])]);
+  const partition = select("partition", []);
+  const listPartitions = () => partition.replaceChildren(
+    new Option("All", ""), ...group.partitions.filter((each) => each.topic === topic.value).map((each) => new Option(each.partition)),
+  );
+  topic.addEventListener("change", listPartitions);
+  listPartitions();
+  openDialog({
+    title: `Reset ${group.name}`,
+    content: [
+      field("Offset or time (UTC)", start),
+      hint(`For example: earliest, latest, ${POSITION_EXAMPLES}. Stop the group's consumers first.`),
+      field("Topic", topic),
+      field("Partition", partition),
+    ],
+    label: "Reset",
+    action: () => reset({
+      start: partition.value ? { [partition.value]: enteredPosition(start) } : enteredPosition(start), topic: topic.value || null,
+    }),
+  });
+}
+
+const partitionTable = (name, topic) => table({
+  label: `Lag of ${name}`,
+  key: (each) => `${each.topic} ${each.partition}`,
+  empty: "The group has no offsets.",
+  pageRows: topic ? 16 : 100,
+  columns: [
+    ...(topic ? [] : [{ title: "Topic", kind: "name", node: (each) => topicLink(each.topic, "consumers") }]),
+    textColumn("Partition", (each) => String(each.partition)),
+    numberColumn("Lag", (each) => number(each.records)),
+    numberColumn("Position", (each) => String(each.position ?? "no commit")),
+    numberColumn("End", (each) => String(each.end)),
+    numberColumn("Lost", (each) => number(each.lost), (each) => each.lost),
+    textColumn("Client", (each) => each.client),
+  ],
+});
+
+const memberTable = (name) => table({
+  label: `Members of ${name}`,
+  key: (each) => each.id,
+  pageRows: 16,
+  columns: [
+    textColumn("Client", (each) => each.client_id),
+    textColumn("Host", (each) => each.host),
+    numberColumn("Partitions", (each) => number(Object.values(each.partitions).flat().length)),
+    textColumn("Member ID", (each) => each.id),
+  ],
+});
+
+// With a `topic`, the card shows and changes only that part of the group.
+export function groupCard(group, change, topic) {
+  const { name } = group;
+  const path = apiPath("groups", name);
+  const [summary, partitions, members] = [figures(), partitionTable(name, topic), memberTable(name)];
+  const damage = element("p", { class: "attention" });
+  const consequence = "Its consumers then start where auto.offset.reset says. No records are deleted.";
+  const node = card(topic ? groupLink(name, `Kafka group ${name}`) : `Kafka group ${name}`, [
+    button("Reset…", () => openResetDialog(group, (body) => change("POST", `${path}/reset`, body)), { "aria-label": `Reset group ${name}` }),
+    topic
+      ? dangerButton("Delete", `the offsets of group ${name} in ${topic}`, consequence, () => change("DELETE", `${path}?${new URLSearchParams({ topic })}`))
+      : dangerButton("Delete", `group ${name}`, consequence, () => change("DELETE", path)),
+  ], summary.node, damage, partitions.node, element("h3", {}, "Members"), members.node);
+
+  function update(current) {
+    group = current;
+    summary.update([
+      ["Lag", number(group.records)], ["Lost", number(group.lost)], ["State", group.state], ["Members", number(group.members.length)],
+      ...(group.members.length || !group.used_at ? [] : [["Last used (UTC)", time(group.used_at)]]),
+    ]);
+    setText(damage, `Damaged topics are left out: ${group.damaged.join(", ")}`);
+    damage.hidden = group.damaged.length === 0;
+    const clients = new Map(group.members.map((each) => [each.id, `${each.instance_id ?? each.client_id} on ${each.host}`]));
+    partitions.update(group.partitions.map((each) => ({ ...each, client: clients.get(each.member) ?? "–" })));
+    members.update(group.members);
+  }
+  return { node, update };
+}
+
+export function groupPage(name) {
+  const node = element("div", { class: "stack" }, hint("Loading…"));
+  let view = null;
+
+  async function refresh() {
+    try {
+      const group = await get(apiPath("groups", name));
+      if (!view) node.replaceChildren((view = groupCard(group, change)).node);
+      view.update(group);
+    } catch (error) {
+      if (![403, 404].includes(error.status)) throw error;
+      view = null;
+      node.replaceChildren(element("p", { class: "card attention" }, error.message));
+    }
+  }
+
+  async function change(method, path, body) {
+    await request(method, path, body);
+    if (method === "DELETE") location.hash = "#/";
+    else await refresh();
+  }
+  return { node, group: name, update() {}, refresh };
+}

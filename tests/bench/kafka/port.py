@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pyarrow as pa
-from confluent_kafka import Producer
+from confluent_kafka import Consumer, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient
 from pyspark.sql import DataFrame
 from pyspark.sql import functions as f
@@ -23,6 +23,7 @@ from tests.bench.kafka.artifacts import SERVER
 from tests.bench.kafka.broker import Kafka, broker, formatted, free_ports, listens
 from tests.bench.run import Run
 from tests.bench.table import Row, at_least, at_most
+from tests.compat.harness import V0_3
 from tests.support.brokers import COMMAND, environment, serving
 from tests.support.kafka_tools import TOOLS, create_topic, downloaded, java_command, output_of, running
 from tests.support.programs import MissingProgram
@@ -88,7 +89,15 @@ def java_tools(run: Run) -> list[Row]:
             found = run.interleave({k: functools.partial(measure, v, count, size) for k, v in sides.items()}, rounds=3)
             for (index, tool), side in itertools.product(enumerate(("producer", "consumer")), ("synced", "interval")):
                 rates = [[each[index] for each in found[name]] for name in (side, "Kafka")]
-                rows.append(Row(f"Java {tool} tool, {label}, {side}", "Kafka, unsynced", "/s", *rates, at_least(0.5)))
+                rows.append(
+                    Row(
+                        f"Java {tool} tool, {label}, {side}",
+                        "Kafka, unsynced",
+                        "/s",
+                        *rates,
+                        at_least((0.5, 0.7)[index]),
+                    )
+                )
     return rows
 
 
@@ -98,14 +107,17 @@ def _machine_cpu_s() -> float:
     return (user + nice + system + irq + softirq) / os.sysconf("SC_CLK_TCK")
 
 
-def _send(address: str, topic: str, values: list[bytes]) -> None:
+def _send(address: str, topic: str, values: list[bytes], *, keyed: bool = False, **more: object) -> None:
+    """With `keyed`, each record has a key and a header."""
     failures: list[object] = []
     settings = {"acks": "all", "delivery.report.only.error": True, "on_delivery": lambda e, _: failures.append(e)}
-    producer = Producer(CLIENT | settings | {"bootstrap.servers": address})
-    for value in values:
+    producer = Producer(CLIENT | settings | more | {"bootstrap.servers": address})
+    headers = [("trace", b"0123456789abcdef")] if keyed else None
+    for number, value in enumerate(values):
+        key = b"user-%d" % (number % 100_000) if keyed else None
         while True:
             try:
-                producer.produce(topic, value)
+                producer.produce(topic, value, key, headers=headers)
                 break
             except BufferError:
                 producer.poll(0.01)
@@ -113,13 +125,76 @@ def _send(address: str, topic: str, values: list[bytes]) -> None:
     producer.close()
 
 
-def json_to_aggregate(run: Run, kafka: Kafka) -> list[Row]:
-    """The CPU of the client, the broker and Spark together. The JSON is encoded beforehand."""
-    count, names = run.amount(2_000_000, 2000), (f"events{i}" for i in itertools.count())
+def _events(count: int) -> list[bytes]:
     events = (
         (i, i * 7919 % 100_000, f"country {i % 50}", f"item-{i % 9973}", i % 5, i % 999 / 4) for i in range(count)
     )
-    values = [json.dumps(dict(zip(EVENT.names, each, strict=True))).encode() for each in events]
+    return [json.dumps(dict(zip(EVENT.names, each, strict=True))).encode() for each in events]
+
+
+def keyed_producer(run: Run) -> list[Row]:
+    values, names = [bytes(100)] * run.amount(1_000_000, 2000), (f"t{i}" for i in itertools.count())
+    with (
+        run.place() as directory,
+        broker(directory, downloaded(SERVER, run.cache)) as kafka,
+        _jjq(directory) as (ours, _),
+    ):
+
+        def rate(address: str) -> float:
+            create_topic(address, topic := next(names), PARTITIONS)
+            started = time.perf_counter()
+            _send(address, topic, values, keyed=True)
+            seconds = time.perf_counter() - started
+            _delete_topic(address, topic)
+            return len(values) / seconds
+
+        found = run.interleave(
+            {"jjq": functools.partial(rate, ours), "Kafka": functools.partial(rate, kafka)}, rounds=3
+        )
+    what = "confluent-kafka producer, 100 B with a key and a header"
+    return [Row(what, "Kafka, unsynced", "/s", found["jjq"], found["Kafka"], at_least(0.7))]
+
+
+def _receive(address: str, topic: str, count: int) -> None:
+    consumer = Consumer(CLIENT | {"bootstrap.servers": address, "group.id": "g", "enable.auto.commit": False})
+    consumer.assign([TopicPartition(topic, partition, 0) for partition in range(PARTITIONS)])
+    while count:
+        count -= len(consumer.consume(min(count, 10_000), 1))
+    consumer.close()
+
+
+def _process_cpu_s(pid: int) -> float:
+    fields = Path(f"/proc/{pid}/stat").read_text(encoding="utf-8").rpartition(")")[2].split()
+    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+
+
+def typed_json_cpu(run: Run) -> list[Row]:
+    """The broker's CPU time for a topic with a schema. The producer lingers, so that its batches are large."""
+    values = _events(run.amount(1_000_000, 2000))
+
+    def measure(**variables: str) -> tuple[float, float]:
+        with run.place() as directory, serving(directory / "store", "--kafka-port", "0", **variables) as served:
+            with jjq.connect(served.flight) as store:
+                store.create_topic("t", partitions=PARTITIONS, schema=EVENT, timestamps="producer")
+            address, used = served.ready["kafka"].partition("://")[2], [_process_cpu_s(served.process.pid)]
+            _send(address, "t", values, **{"linger.ms": 100})
+            used.append(_process_cpu_s(served.process.pid))
+            _receive(address, "t", len(values))
+            return used[1] - used[0], _process_cpu_s(served.process.pid) - used[1]
+
+    with run.place() as source:
+        released = functools.partial(measure, PYTHONPATH=V0_3.export(source)["PYTHONPATH"])
+        found = run.interleave({"jjq": measure, "released": released}, rounds=3)
+    return [
+        Row(what, "release 0.3.0", "s", *([each[i] for each in side] for side in found.values()), at_most(0.5))
+        for i, what in enumerate(("broker CPU to accept typed JSON", "broker CPU to serve typed JSON"))
+    ]
+
+
+def json_to_aggregate(run: Run, kafka: Kafka) -> list[Row]:
+    """The CPU of the client, the broker and Spark together. The JSON is encoded beforehand."""
+    count, names = run.amount(2_000_000, 2000), (f"events{i}" for i in itertools.count())
+    values = _events(count)
 
     def cpu_s(address: str, topic: str, read: Callable[[], DataFrame]) -> float:
         before = _machine_cpu_s()
@@ -204,5 +279,7 @@ def _or_skipped(benchmark: Callable[[Run], list[Row]], what: str) -> Callable[[R
 
 BENCHMARKS = {
     "kafka-port-rates": _or_skipped(java_tools, "Java producer and consumer tools"),
+    "kafka-port-keys": _or_skipped(keyed_producer, "confluent-kafka producer"),
+    "kafka-port-typed": typed_json_cpu,
     "kafka-port-footprint": _or_skipped(footprint, "broker memory and start time"),
 }

@@ -99,7 +99,7 @@ def test_one_request_at_a_time_overdraws_in_order_of_arrival():
     holds = [budget.hold() for _ in range(4)]
     for hold in holds:
         hold.grow(LIMIT // 2)
-    assert [budget._admit(each, lambda n=n: admitted.append(n)) for n, each in enumerate(holds)] == [True] + [False] * 3
+    assert [budget.admit(each, lambda n=n: admitted.append(n)) for n, each in enumerate(holds)] == [True] + [False] * 3
     holds[0].close()
     assert admitted == [1]
     holds[1].close()
@@ -177,7 +177,7 @@ def test_a_trickling_client_is_overdue_only_by_the_time_that_others_waited(monke
     slow.admit()
     now = 1000
     other.grow(LIMIT)
-    assert not budget._admit(other, int)
+    assert not budget.admit(other, int)
     overdue = []
     for now in range(1001, 1008):  # noqa: B007 - read by the clock
         slow.grow(1000)

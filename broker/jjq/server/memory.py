@@ -44,12 +44,12 @@ class RequestMemory:
     def hold(self) -> Hold:
         return Hold(self)
 
-    def _charge(self, hold: Hold, size: int) -> None:
+    def charge(self, hold: Hold, size: int) -> None:
         with self._mutex:
             hold.size += size
             self.used += size
 
-    def _admit(self, hold: Hold, wake: Callable[[], object] | None = None) -> bool:
+    def admit(self, hold: Hold, wake: Callable[[], object] | None = None) -> bool:
         """Whether the hold may continue. If not, `wake` is called once it may."""
         with self._mutex:
             if hold.has_room:
@@ -62,7 +62,7 @@ class RequestMemory:
                 self._shortage = self.shortage_s(), time.monotonic()
             return False
 
-    def _settle(self, hold: Hold, size: int) -> None:
+    def settle(self, hold: Hold, size: int) -> None:
         with self._mutex:
             self.used += size - hold.size
             hold.size = size
@@ -114,20 +114,20 @@ class Hold:
         latest = self._memory.shortage_s() + _SLACK_S
         self._due = min(self._due + size / _MIN_BYTES_PER_S, latest) if self.is_large else latest
         if not self._closed:
-            self._memory._charge(self, size)
+            self._memory.charge(self, size)
 
     def settle(self, size: int = 0) -> None:
         """A request has ended. Keep `size` bytes for those that follow it, and let another request overdraw."""
-        self._memory._settle(self, size)
+        self._memory.settle(self, size)
         self.restart_clock()
 
     def try_admit(self) -> bool:
         """Whether it may continue without waiting."""
-        return self.has_room or self._memory._admit(self)
+        return self.has_room or self._memory.admit(self)
 
     def admit(self) -> None:
         """Block until it may continue. Never call this in a thread pool, which the admitted requests need."""
-        if not self.has_room and not self._memory._admit(self, (admitted := threading.Event()).set):
+        if not self.has_room and not self._memory.admit(self, (admitted := threading.Event()).set):
             admitted.wait()
 
     async def admit_async(self) -> None:
@@ -140,7 +140,7 @@ class Hold:
             with contextlib.suppress(RuntimeError):  # the loop is closed
                 loop.call_soon_threadsafe(admitted.set)
 
-        if not self._memory._admit(self, wake):
+        if not self._memory.admit(self, wake):
             await admitted.wait()
             self.restart_clock()
 

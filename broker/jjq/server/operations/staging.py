@@ -17,7 +17,7 @@ from jjq.columns.schema import SYSTEM_FIELDS, physical
 from jjq.errors import InvalidArgument, StagedFileMissing
 from jjq.model import MergingFile, StagedFile, StagedRows
 from jjq.server.auth.guard import NEEDS, Caller
-from jjq.server.operations.internals import internals
+from jjq.server.operations.internals import internals, store_time_us
 from jjq.server.operations.rights import check_may_write_as
 from jjq.store import Store
 
@@ -37,13 +37,13 @@ def fingerprint(file: StagedFile) -> StagedFile:
     return replace(file, data=hashlib.sha256(file.data).digest()) if isinstance(file, StagedRows) else file
 
 
-def _check_carried(topic: Topic, rows: StagedRows) -> None:
+def _check_carried(topic: Topic, rows: StagedRows, now_us: int) -> None:
     """Apply a stage's rules to valid rows that come in a commit request, since no broker may have seen them."""
     if rows.schema_version != topic.schema_version:
         raise StagedFileMissing(f"topic {topic.name!r} has changed since these rows were staged; write them again")
     batch = pa.ipc.read_record_batch(pa.py_buffer(rows.data), physical(topic.schema))
     topic.check_records(batch.columns[1:], topic.config.max_record_bytes)
-    age_us = topic._source.now_us() - rows.min_ts, topic._source.now_us() - rows.max_ts
+    age_us = now_us - rows.min_ts, now_us - rows.max_ts
     is_valid = topic.config.timestamps != "broker" or (age_us[0] <= _MAX_AGE_US and age_us[1] >= -_CLOCK_ERROR_US)
     if topic.key:
         user = pa.Table.from_batches([batch]).select(range(len(SYSTEM_FIELDS), batch.num_columns))
@@ -70,6 +70,6 @@ def commit(
         internals(store).check_staged(file)
     topics = {topic_id: store.topic_by_id(topic_id) for topic_id in {each.topic_id for each in carried}}
     for rows in carried:
-        _check_carried(topics[rows.topic_id], rows)
+        _check_carried(topics[rows.topic_id], rows, store_time_us(store))
     result = store.commit(files, **options)
     return {"positions": result.positions, "duplicate": result.duplicate, "transaction": result.transaction}

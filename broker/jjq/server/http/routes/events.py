@@ -24,6 +24,8 @@ from jjq.server.http.requests import Request
 from jjq.server.http.responses import shape
 from jjq.server.http.routing import BINARY, BYTES, EVENTS, JSON, TEXT, Table, as_integer, query
 from jjq.server.http.sse import Stream, TopicSource, field_lines
+from jjq.server.operations.internals import store_time_us
+from jjq.store import Store
 
 table = Table("Events")
 
@@ -176,7 +178,7 @@ async def follow_events(request: Request) -> Stream:
     position = await request.run(
         start_offset, topic, request.arguments["last_event_id"] or None, request.arguments["start"]
     )
-    first_id = await request.run(id_before, topic, position)
+    first_id = await request.run(id_before, request.store, topic, position)
     check = functools.partial(request.allow, "read", topic.name)
     return Stream(
         request, TopicSource(topic, EventEncoding(), {0: (position, lineage)}, record_filter), check, first_id
@@ -230,7 +232,7 @@ def _last_restart(topic: Topic, offset: int) -> int | None:
     return reused(bisect.bisect_left(lineages, True, key=lambda each: reused(each) is None) - 1)
 
 
-def id_before(topic: Topic, position: int) -> str:
+def id_before(store: Store, topic: Topic, position: int) -> str:
     """Return an ID from which a stream resumes at `position`."""
     bounds = topic.offsets()[0]
     if position <= bounds.start:
@@ -239,7 +241,7 @@ def id_before(topic: Topic, position: int) -> str:
     if record is not None:
         return event_id(record.timestamp, 0, record.offset)
     record = _record(topic, position) if position < bounds.end else None
-    return event_id((topic._log.now_us() if record is None else record.timestamp) - 1, 0, 0)
+    return event_id((store_time_us(store) if record is None else record.timestamp) - 1, 0, 0)
 
 
 def _record(topic: Topic, offset: int) -> Record | None:

@@ -28,6 +28,7 @@ from jjq.server.http.responses import PUSHED, shape
 from jjq.server.http.routing import ARROW, BINARY, BYTES, JSON, LINES, TEXT, Table, query
 from jjq.server.http.state import if_any
 from jjq.server.operations.batches import check_batch, check_rows
+from jjq.server.operations.internals import store_time_us
 from jjq.server.operations.rights import check_may_write_as
 from jjq.server.settings import ServerSettings
 
@@ -124,7 +125,7 @@ def _push_document(request: Request, data: bytes) -> Positions:
 
 def _push_documents(request: Request, records: Sequence[Any], atomic: bool, topic: Topic) -> Positions:
     topic.refresh()
-    values, keys, headers, stamps, now = [], [], [], [], topic._log.now_us()
+    values, keys, headers, stamps, now = [], [], [], [], store_time_us(request.store)
     for i, each in enumerate(records):
         what = f"record {i}"
         values.append(value_for(topic, each["value"], what))

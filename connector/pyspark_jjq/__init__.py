@@ -5,7 +5,8 @@ it. Heavy imports (jjq, pyarrow) are therefore deferred until a topic is read or
 """
 
 from pyspark_jjq.catalog.registration import register_catalog
+from pyspark_jjq.decoding import decode
 from pyspark_jjq.foreach_batch import write_batches
 from pyspark_jjq.source import DefaultSource
 
-__all__ = ["DefaultSource", "register_catalog", "write_batches"]
+__all__ = ["DefaultSource", "decode", "register_catalog", "write_batches"]

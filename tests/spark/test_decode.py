@@ -1,0 +1,73 @@
+"""`pyspark_jjq.decode` on frames with Kafka's columns."""
+
+from datetime import datetime
+
+import pytest
+
+import jjq
+import pyspark_jjq
+from tests.pipes.decoding import encoded
+from tests.support.registry import record, serialized, serving
+
+pytestmark = [pytest.mark.spark, pytest.mark.slow]
+
+KAFKA = "key binary, value binary, topic string, partition int, offset long, timestamp timestamp, timestampType int"
+TIME = datetime(2024, 1, 1)  # noqa: DTZ001 - Spark's rows have local times
+
+
+def frame_of(spark, values, keys=None):
+    rows = [(keys and keys[n], encoded(each), "t", 0, n, TIME, 0) for n, each in enumerate(values)]
+    return spark.createDataFrame(rows, KAFKA)
+
+
+def test_json_columns_are_inferred_over_all_partitions(spark):
+    values = [
+        {"id": 1, "x": 1, "o": {}},
+        b"junk",
+        {"id": 2, "x": 1.5, "o": {"at": "2024-01-01T00:00:00.123456789Z"}},
+        None,
+    ]
+    decoded = pyspark_jjq.decode(frame_of(spark, values, [None, None, None, b"1"]), key="id", on_error="keep")
+    assert decoded.dtypes == [
+        *[("id", "bigint"), ("x", "double"), ("o", "struct<at:timestamp>"), ("_deleted", "boolean")],
+        *[("_topic", "string"), ("_partition", "int"), ("_offset", "bigint"), ("_timestamp", "timestamp")],
+        *[("_error", "string"), ("_value", "binary")],
+    ]
+    rows = decoded.selectExpr(
+        "_offset", "id", "x", "unix_micros(o.at)", "_deleted", "_error is null", "_value"
+    ).collect()
+    assert sorted(map(tuple, rows)) == [
+        (0, 1, 1.0, None, False, True, None),
+        (1, None, None, None, None, False, b"junk"),
+        (2, 2, 1.5, 1704067200123456, False, True, None),
+        (3, 1, None, None, True, True, None),
+    ]
+
+
+@pytest.mark.exhaustive
+def test_declared_schema_ignores_other_fields_and_fails_on_a_misfit(spark):
+    frame = frame_of(spark, [{"n": "7", "at": 1000, "other": 1}, {"n": 2**40}])
+    decoded = pyspark_jjq.decode(frame.limit(1), schema="n int, at timestamp", epoch_unit="ms")
+    assert [tuple(each) for each in decoded.selectExpr("n", "unix_seconds(at)").collect()] == [(7, 1)]
+    with pytest.raises(Exception, match="offset 1"):
+        pyspark_jjq.decode(frame, schema="n int").collect()
+
+
+@pytest.mark.exhaustive
+def test_avro_versions_in_a_batch_and_a_stream(spark, tmp_path):
+    with serving() as registry, jjq.open(tmp_path / "store") as store:
+        values = serialized(registry.url, record("R", id="int"), [{"id": 1}])
+        values += serialized(
+            registry.url, record("R", id="long", tags={"type": "array", "items": "string"}), [{"id": 2, "tags": ["a"]}]
+        )
+        options, expected = {"format": "avro", "registry": registry.url}, [(1, None), (2, ["a"])]
+        batch = pyspark_jjq.decode(frame_of(spark, values), **options)
+        assert sorted(map(tuple, batch.select("id", "tags").collect())) == expected
+
+        store.create_topic("orders").push_many(values)
+        stream = spark.readStream.format("jjq").load(str(store.path), topic="orders", startingOffsets="earliest")
+        with pytest.raises(jjq.InvalidArgument):
+            pyspark_jjq.decode(stream, **options)
+        writer = pyspark_jjq.decode(stream, subject="orders-value", **options).writeStream.format("memory")
+        writer.queryName("decoded").trigger(availableNow=True).start().awaitTermination()
+        assert sorted(map(tuple, spark.table("decoded").select("id", "tags").collect())) == expected

@@ -20,6 +20,7 @@ MODULES = (
     "rows",
     "keyed",
     "files",
+    "decoding",
     "contention",
     "segments",
     "consume",

@@ -14,7 +14,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from tests.bench.kafka.artifacts import IN_SPARK, Missing, jars, spark
+from tests.bench.kafka.artifacts import CONNECTOR, IN_SPARK, Missing, jars, spark
 from tests.bench.run import Run
 from tests.bench.table import Row
 
@@ -34,12 +34,14 @@ MEASURED = {
     "delta-queries": "SQL queries of a topic",
     "delta-keyed": "SQL queries and upserts of a keyed topic",
     "delta-streams": "streams from table to table",
+    "delta-pipe": "JSON from a Kafka producer to a table",
 }
 
 
-def _environment(cache: Path) -> dict[str, str]:
+def _environment(cache: Path, with_kafka: bool) -> dict[str, str]:
     # Delta Lake's other dependencies would shadow the newer versions that Spark has.
     own = [jar for jar in sorted(jars(cache, *DELTA, IN_SPARK).iterdir()) if jar.name.startswith(("delta", "unity"))]
+    own += sorted(jars(cache, *CONNECTOR, SPARK, IN_SPARK).iterdir()) if with_kafka else []
     arguments = ["--driver-class-path", os.pathsep.join(map(str, own))]
     arguments += [word for name, value in SETTINGS.items() for word in ("--conf", f"{name}={value}")]
     return {name: value for name, value in os.environ.items() if name != "SPARK_HOME"} | {
@@ -49,14 +51,15 @@ def _environment(cache: Path) -> dict[str, str]:
 
 
 def _apart(name: str, run: Run) -> list[Row]:
+    module = "tests.bench.delta.pipes" if name == "delta-pipe" else "tests.bench.delta"
     try:
-        environment = _environment(run.cache)
+        environment = _environment(run.cache, with_kafka=name == "delta-pipe")
     except Missing as why:
         return [Row(MEASURED[name], PEER, "s", skipped=str(why))]
     with run.place() as place:
         job = place / "job"
-        job.write_bytes(pickle.dumps((name, Run(place, quick=run.quick, scale=run.scale))))
-        subprocess.run([sys.executable, "-m", "tests.bench.delta", job], check=True, cwd=ROOT, env=environment)
+        job.write_bytes(pickle.dumps((name, Run(place, quick=run.quick, cache=run.cache, scale=run.scale))))
+        subprocess.run([sys.executable, "-m", module, job], check=True, cwd=ROOT, env=environment)
         rows: list[Row] = pickle.loads(job.read_bytes())
         return rows
 

@@ -1,0 +1,101 @@
+"""The decoders of pipes, in records per CPU second, against the libraries that they use."""
+
+from __future__ import annotations
+
+import io
+import json
+import time
+from collections.abc import Callable
+from datetime import UTC, datetime, timedelta
+from typing import Any
+
+import fastavro
+import pyarrow as pa
+from pyarrow import json as arrow_json
+
+from jjq.decoding.decoder import Decoder
+from jjq.pipe_settings import Decoding
+from tests.bench.run import Run
+from tests.bench.table import Row, at_least
+from tests.support.registry import record, serving
+
+START = datetime(2026, 1, 1, tzinfo=UTC)
+MILLIS = {"type": "long", "logicalType": "timestamp-millis"}
+EVENT = record("Event", id="long", at=MILLIS, country="string", item=["null", "string"], quantity="int", price="double")
+
+
+def event(number: int) -> dict[str, Any]:
+    values = (
+        START + timedelta(milliseconds=number),
+        f"c{number % 50}",
+        f"item-{number % 9973}",
+        number % 5,
+        number % 999 / 4,
+    )
+    return dict(zip((each["name"] for each in EVENT["fields"]), (number, *values), strict=True))
+
+
+def json_events(count: int, zone: str = "Z") -> list[bytes]:
+    """About 120 bytes each. `zone` follows the milliseconds of their times."""
+    rows = (each | {"at": f"{each['at']:%Y-%m-%dT%H:%M:%S.%f}"[:-3] + zone} for each in map(event, range(count)))
+    return [json.dumps(each).encode() for each in rows]
+
+
+def _compare(run: Run, values: list[bytes], settings: Decoding, peer: Callable[[], object]) -> list[list[float]]:
+    decoder, array = Decoder(settings), pa.array(values, pa.binary())
+    schema = decoder.decode(array[:100]).schema
+
+    def ours() -> None:
+        assert len(decoder.decode(array, schema).indices) == len(values)
+
+    def rate(action: Callable[[], object]) -> float:
+        before = time.process_time()
+        action()
+        return len(values) / (time.process_time() - before)
+
+    return list(run.interleave({"jjq": lambda: rate(ours), "peer": lambda: rate(peer)}).values())
+
+
+def decode_json(run: Run) -> list[Row]:
+    """The peer is given the types, with times as text, and one buffer of lines."""
+    count, rows = run.amount(60_000, 200), []
+    types = {
+        "id": "int64",
+        "at": "string",
+        "country": "string",
+        "item": "string",
+        "quantity": "int64",
+        "price": "double",
+    }
+    options = arrow_json.ReadOptions(use_threads=False), arrow_json.ParseOptions(explicit_schema=pa.schema(types))
+    for what, zone, target in (
+        ("ISO times", "Z", at_least(0.3)),
+        ("times with nine digits", "456789Z", at_least(0.3)),
+        ("times with a zone name", "Z[UTC]", None),
+    ):
+        values = json_events(count, zone)
+        lines = b"\n".join(values)
+        found = _compare(
+            run, values, Decoding(), lambda data=lines: arrow_json.read_json(pa.BufferReader(data), *options)
+        )
+        rows.append(Row(f"JSON to columns per CPU second, {what}", "pyarrow.json", "/s", *found, target))
+    return rows
+
+
+def decode_avro(run: Run) -> list[Row]:
+    """The peer only makes a dict of each value."""
+    parsed, values = fastavro.parse_schema(EVENT), []
+    for number in range(run.amount(30_000, 200)):
+        fastavro.schemaless_writer(buffer := io.BytesIO(), parsed, event(number))
+        values.append(b"\0\0\0\0\1" + buffer.getvalue())
+
+    def peer() -> object:
+        return [fastavro.schemaless_reader(io.BytesIO(each[5:]), parsed) for each in values]
+
+    with serving() as registry:
+        registry.register("events", {"schema": json.dumps(EVENT)})
+        found = _compare(run, values, Decoding(format="avro", registry=registry.url), peer)
+    return [Row("Avro to columns per CPU second", "fastavro alone", "/s", *found, at_least(0.6))]
+
+
+BENCHMARKS = {"pipe-json": decode_json, "pipe-avro": decode_avro}

@@ -5,6 +5,7 @@ import { apiPath, get } from "./api.js";
 import { chart } from "./chart.js";
 import { card, element, figures } from "./dom.js";
 import { age, number, rate, size, sum } from "./format.js";
+import { pipeTable } from "./pipes.js";
 import { groupLink, topicLink } from "./routes.js";
 import { numberColumn, OVERVIEW_ROWS, table, textColumn } from "./table.js";
 import { topicList } from "./topic-list.js";
@@ -89,11 +90,14 @@ export function overviewPage({ history, session }) {
     chart("lag", "Lag in records", { subscribers: "Subscribers", channels: "Channels", groups: "Groups" }, number),
   ];
   const [topics, consumers, writers, brokers] = [topicList(history, session), consumerTable(), writerTable(since), brokerTable(since)];
+  const pipes = pipeTable();
+  const pipesCard = card("Pipes", [], pipes.node);
   const readsAll = session.can.includes("read");
   const node = element("div", { class: "stack overview" },
     summary.node,
     element("div", { class: "pair" }, ...charts.map((each) => each.node)),
     topics.node,
+    pipesCard,
     card("Consumers", [], consumers.node),
     element("div", { class: "pair", hidden: !readsAll },
       card("Spark and other writers", [], writers.node), card("Brokers", [], brokers.node)));
@@ -102,6 +106,8 @@ export function overviewPage({ history, session }) {
     summary.update(totals(stats, session));
     for (const each of charts) each.update(history.samples);
     topics.update();
+    pipes.update(stats.pipes);
+    pipesCard.hidden = stats.pipes.length === 0;
     consumers.update([
       ...stats.subscribers.map((each) => ({ ...each, kind: "subscriber", lag: each.records })),
       ...stats.channels.map((each) => ({ ...each, kind: "channel", lag: each.depth })),

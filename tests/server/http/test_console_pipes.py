@@ -1,0 +1,31 @@
+"""Pipes in the web console."""
+
+import json
+
+import pytest
+
+from tests.server.http.test_console import MARKUP, browser, chromium  # noqa: F401
+from tests.support.console import Console
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+
+
+def test_create_table_and_skip_a_stop(front, browser):  # noqa: F811
+    console, store = Console(browser, front.url), front.store
+    store.create_topic("orders").push_many(
+        [json.dumps({"id": n, "at": "2026-01-01T00:00:00Z", MARKUP: 1.5}) for n in range(3)]
+    )
+    store.topic("orders").push(json.dumps({"id": MARKUP}))
+    console.open("topic/orders")
+    console.press("Create table…")
+    console.expect_column("Column", ["id", "at", MARKUP], "#preview")
+    console.expect_column("Type", ["int64", "timestamp[us, tz=UTC]", "double"], "#preview")
+    console.type("key", "id")
+    console.confirm("Create table")
+    assert [(each.target, each.key, each.state) for each in store.run_pipes()] == [("orders-table", ("id",), "stopped")]
+    console.see("#alerts", MARKUP)
+    console.see("#panel .attention", MARKUP)
+    console.confirm("Skip the problem of pipe orders-table", "Skip")
+    store.run_pipes()
+    console.open()
+    console.expect("#pipes td", ["orders-table", "orders", "0", "3", "1", "running"])

@@ -39,10 +39,12 @@ class TopicConfig:
     key: the columns that identify a row, as a name or a list. It is fixed at creation, and so is the partition count.
     sequence_by: the column that orders the changes of a key. The record with the highest value wins, and the later
         one on a tie. Every record needs a value, deletes too. It is fixed at creation.
+    history_us: how long replaced and deleted rows are kept, in a topic with a key or the cleanup policy `compact`.
+        Older records give way to a snapshot of the rows that were current then, so the table stays whole.
     sync: `always` (on disk when acknowledged), `interval` (a power failure may lose the last `sync_interval_ms`) or
         `none` (the kernel decides). A process crash loses nothing in any mode.
     segment_bytes, segment_rows, segment_age_us: a new segment starts when any of these is reached. The default age
-        is one day, or a seventh of the retention if that is less.
+        is one day, or a seventh of the retention or history if that is less.
     retention_us, retention_bytes, retention_segments: the oldest segments beyond these limits are deleted. Age is
         measured from the append. The active segment counts towards the limits but is kept.
     retention_waits: the subscribers and channels whose unread records retention must keep, or True for all.
@@ -50,8 +52,8 @@ class TopicConfig:
         from the cold store. With 0 bytes, they leave as soon as they are archived.
     timestamps: `broker` (append time, never decreasing) or `producer` (supplied with each record).
     compression: `lz4` or `zstd`, applied to sealed segments. New topics of a shared store default to `zstd`.
-    cleanup_policy: `compact` declares, as in Kafka, that no key may expire. Every record is kept, so the topic cannot
-        have retention limits.
+    cleanup_policy: `compact` declares, as in Kafka, that no key may expire. The topic cannot have retention limits,
+        and keeps every record unless it has a history.
     ephemeral: the topic is never synced, and is deleted when its last holder leaves or the machine reboots.
     max_records, when_full: the approximate capacity of an ephemeral topic (default 10,000), and its policy when
         full: `drop_oldest`, `drop_newest` or `refuse`. Dropped records are counted.
@@ -83,6 +85,7 @@ class TopicConfig:
     cleanup_policy: str = "delete"
     sequence_by: str | None = None
     kafka_settings: tuple[tuple[str, str], ...] = ()
+    history_us: int | None = None
 
     def __post_init__(self) -> None:
         if self.key is not None:
@@ -111,6 +114,15 @@ class TopicConfig:
             raise InvalidArgument(
                 "a topic with the cleanup policy 'compact' keeps every record; remove its retention, or use 'delete'"
             )
+        if self.history_us is not None and not (self.key or self.cleanup_policy == "compact"):
+            raise InvalidArgument(
+                "history keeps the latest record of each key, so the topic needs a key or the cleanup policy 'compact'; "
+                "to delete all old records, use retention"
+            )
+        if self.history_us is not None and any(limits):
+            raise InvalidArgument(
+                "history keeps every current row, but retention and ephemeral topics do not; remove one of the two"
+            )
         if self.max_records is not None and not self.ephemeral:
             raise InvalidArgument("max_records is for ephemeral topics; use retention or retention_bytes instead")
         if not isinstance(self.retention_waits, bool):  # JSON supplies a list
@@ -119,6 +131,7 @@ class TopicConfig:
             "segment_rows",
             "segment_age_us",
             "retention_us",
+            "history_us",
             "local_retention_us",
             "retention_bytes",
             "retention_segments",
@@ -130,9 +143,16 @@ class TopicConfig:
     @property
     def roll_age_us(self) -> int:
         """The age at which a segment rolls, so that a slow topic expires too."""
+        if self.history_us is not None:
+            return min(self.history_step_us, self.segment_age_us or DAY_US)
         if self.segment_age_us is not None:
             return self.segment_age_us
         return DAY_US if self.retention_us is None else max(1, min(DAY_US, self.retention_us // 7))
+
+    @property
+    def history_step_us(self) -> int:
+        """The precision with which maintenance applies the history."""
+        return DAY_US if self.history_us is None else max(1, min(DAY_US, self.history_us // 7))
 
     def to_dict(self) -> dict[str, Any]:
         return asdict(self)
@@ -154,7 +174,12 @@ class TopicConfig:
         return replace(self, **values)
 
 
-_DURATIONS = {"segment_age": "segment_age_us", "retention": "retention_us", "local_retention": "local_retention_us"}
+_DURATIONS = {
+    "segment_age": "segment_age_us",
+    "retention": "retention_us",
+    "local_retention": "local_retention_us",
+    "history": "history_us",
+}
 
 
 def normalise(settings: Mapping[str, Any], beside: Sequence[str] = ()) -> dict[str, Any]:
@@ -185,6 +210,9 @@ def stored_settings(settings: Mapping[str, Any], *, types_changed: bool = False)
     prefix = _KEYED if settings.get("key") else _TYPES_CHANGED if types_changed else ""
     if settings.get("sequence_by"):
         prefix = _TABLE
+    if has_bases(settings):  # for good; the repair of 0.3.0 checks the settings only of a topic with a key
+        stand_in = {"key": settings.get("key") or _TABLE, HAD_HISTORY: True}
+        return {**settings, **stand_in, "sync": _TABLE + TopicConfig.from_dict(settings).sync}
     return {**settings, "sync": prefix + TopicConfig.from_dict(settings).sync} if prefix else dict(settings)
 
 
@@ -200,6 +228,7 @@ def has_snapshots(settings: Mapping[str, Any]) -> bool:
 def loaded_settings(stored: Any) -> Any:
     """The inverse of `stored_settings`."""
     if isinstance(stored, dict) and isinstance(stored.get("sync"), str):
+        stored = stored | {"key": None} if stored.get("key") == _TABLE else stored
         return stored | {"sync": stored["sync"].removeprefix(_TABLE).removeprefix(_KEYED).removeprefix(_TYPES_CHANGED)}
     return stored
 

@@ -130,8 +130,10 @@ def _seal(source: Context) -> None:
 
 def _files(source: Context) -> Iterator[_File]:
     for topic in source.catalog.topics():
+        bases = source.catalog.snapshots.bases(topic.id)
         for partition in range(topic.partitions):
-            for each in source.catalog.segments(topic.id, partition)[1]:
+            own = [each.file for each in bases if each.partition == partition]
+            for each in own + source.catalog.segments(topic.id, partition)[1]:
                 if each.kind == "arrow":
                     path = source.storage.partition_dir(topic.id, partition) / layout.data_name(each)
                     yield _File(

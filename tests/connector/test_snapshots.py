@@ -5,10 +5,11 @@ import random
 
 import pytest
 
+import jjq
 from pyspark_jjq.read import planning, tables
 from tests.support.cold import maintain
-from tests.support.readers import batch, rows
-from tests.support.tables import eager_snapshots, scanned  # noqa: F401
+from tests.support.readers import advance, batch, drain, rows, stream
+from tests.support.tables import eager_snapshots, pass_history, scanned  # noqa: F401
 
 pytestmark = pytest.mark.usefixtures("eager_snapshots")
 METADATA = ["_partition", "_offset", "_key"]
@@ -33,8 +34,12 @@ def plan(store, **options):
     return pickle.loads(pickle.dumps((reader, reader.partitions())))
 
 
+def position(row):
+    return row["_partition"], row["_offset"]
+
+
 def table(store, **options):
-    return sorted(rows(*plan(store, **options)), key=lambda row: (row["_partition"], row["_offset"]))
+    return sorted(rows(*plan(store, **options)), key=position)
 
 
 def spans(store, **options):
@@ -94,3 +99,46 @@ def test_a_filter_on_the_whole_key_is_a_lookup(store):
         assert table(store, where="day = 'é' AND id IN (1, 2, 3) AND n < 0") == []
         assert table(store, where="id = 1") == [row for row in scanned(topic, METADATA) if row["id"] == 1]
         maintain(store)
+
+
+def with_base(store, **settings):
+    topic = create(store, history="1 day", **settings)
+    change(topic, 100)
+    pass_history(store)
+    return topic
+
+
+@pytest.mark.parametrize(
+    "options", [{}, {"maxOffsetsPerTrigger": 3}, {"latestByKey": True, "includeDeletes": True}], ids=str
+)
+def test_a_stream_from_the_beginning_gets_the_base_first(store, options):
+    topic = with_base(store, partitions=2)
+    base = topic.table(metadata=METADATA, columns=topic.schema.names).to_pylist()
+    change(topic, 10, seed=1)
+    reader = stream(store, startingOffsets="earliest", metadata=",".join(METADATA), **options)
+    batches = drain(reader, reader.initialOffset())[1]
+    if "latestByKey" in options:
+        assert (
+            [row["id"] for row in batches[0]] == topic.table()["id"].to_pylist() == [row["id"] for row in table(store)]
+        )
+    else:
+        assert batches[0][: len(base)] == base
+        changes = [row for each in batches for row in each][len(base) :]
+        assert sorted(changes, key=position) == topic.read(metadata=METADATA).read_all().to_pylist()
+
+
+def test_a_stream_that_would_miss_a_delete_stops(store):
+    topic = with_base(store)
+    reader = stream(store, startingOffsets="earliest")
+    end, found = advance(reader, reader.initialOffset())
+    pass_history(store)
+    assert (len(found), advance(reader, end)) == (len(topic.table()), (end, []))
+    topic.delete(found[0]["id"])
+    pass_history(store)
+    with pytest.raises(jjq.DataLoss):
+        advance(reader, end)
+    early = stream(store, startingTimestamp="-1 hour", startingOffsetsByTimestampStrategy="latest")
+    with pytest.raises(jjq.DataLoss):
+        advance(early, early.initialOffset())
+    with pytest.raises(jjq.DataLoss):
+        table(store, endingTimestamp="-1 hour")

@@ -1,6 +1,8 @@
 """Helpers for tests of snapshots and bases."""
 
 import contextlib
+import time
+from datetime import timedelta
 from unittest import mock
 
 import pyarrow as pa
@@ -48,3 +50,18 @@ def snapshot_paths(store):
         return True
 
     return sorted(filter(is_snapshot, store.path.glob("topics/*/*/*.arrow")))
+
+
+def pass_history(store, name="t", *, grace_us=0):
+    """Runs maintenance as if the topic's history had passed since its last record."""
+    kept = store.topic(name).config.history_us
+    store.alter_topic(name, history="1 ms")
+    time.sleep(0.003)
+    report = store.maintain(grace_us=grace_us)
+    store.alter_topic(name, history=kept and timedelta(microseconds=kept))
+    assert report.errors == []
+    return report
+
+
+def files_with(directory, text):
+    return [path for path in directory.rglob("*") if path.is_file() and text in path.read_bytes()]

@@ -52,6 +52,7 @@ UPDATE object_references SET record_offset = -2, created_at = MAX(created_at, :n
 DELETE FROM object_references WHERE record_offset = -2 AND created_at < :before
 AND NOT EXISTS (SELECT 1 FROM segments s WHERE s.topic_id = object_references.topic_id
 AND s.appended_at < object_references.created_at + :margin)
+AND NOT EXISTS (SELECT 1 FROM snapshots s WHERE s.topic_id = object_references.topic_id AND s.is_base = 1)
 AND NOT EXISTS (SELECT 1 FROM partitions p WHERE p.topic_id = object_references.topic_id AND p.active IS NOT NULL
 AND p.end_offset = p.start_offset)
 

@@ -29,9 +29,8 @@ DELETE FROM snapshots WHERE uuid = :uuid
 
 -- A reference from a base's row to a large object has :kept added to its offset, so that no version takes it for expired.
 
--- name: references_before
-SELECT id, record_offset % :kept FROM object_references WHERE topic_id = :topic_id AND partition = :partition
-AND record_offset >= 0 AND record_offset % :kept < :end_offset
+-- name: placed_references
+SELECT id, partition, record_offset FROM object_references WHERE topic_id = :topic_id AND record_offset >= 0
 
 -- name: keep_reference
 UPDATE object_references SET record_offset = record_offset + :kept WHERE id = :id AND record_offset < :kept

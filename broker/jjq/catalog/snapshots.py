@@ -22,6 +22,9 @@ class SnapshotCatalog:
         """The snapshots that reads may use, of all topics or one, and of at least `partitions`. A base comes first."""
         return [each for each, is_current in snapshot_rows(self._driver, topic_id, partitions) if is_current]
 
+    def bases(self, topic_id: str | None = None) -> list[TableSnapshot]:
+        return [each for each in self.current(topic_id) if each.is_base]
+
     def all(self) -> list[tuple[TableSnapshot, bool]]:
         """Every snapshot, and whether it is current."""
         return snapshot_rows(self._driver, None)
@@ -29,20 +32,21 @@ class SnapshotCatalog:
     def has(self, uuid: str) -> bool:
         return self._driver.row("snapshot_by_uuid", uuid=uuid) is not None
 
-    def references(self, topic_id: str, partition: int, end: int) -> dict[str, int]:
-        """The offsets of the records before `end` that refer to large objects, by reference ID."""
-        return dict(
-            self._driver.rows("references_before", topic_id=topic_id, partition=partition, end_offset=end, kept=KEPT)
-        )
+    def references(self, topic_id: str) -> dict[str, tuple[int, int]]:
+        """The partition and offset of each record that refers to a large object, by reference ID."""
+        return {name: (p, at % KEPT) for name, p, at in self._driver.rows("placed_references", topic_id=topic_id)}
 
     def _write(self, topic_id: str) -> contextlib.AbstractContextManager[Statements]:
         return self._driver.scoped(f"history {topic_id}").write(durable=True)
 
     @transaction
-    def add_caches(self, caches: Sequence[TableSnapshot], due_at: int) -> None:
-        """Replaces the caches of some partitions of a topic."""
-        with self._write(caches[0].topic_id) as tx:
-            self._replace(tx, caches, due_at)
+    def replace(self, snapshots: Sequence[TableSnapshot], due_at: int, instead_of: TableSnapshot | None = None) -> bool:
+        """Adds new caches of a topic, or a repaired base. Returns False, without changes, if `instead_of` is gone."""
+        with self._write(snapshots[0].topic_id) as tx:
+            if instead_of is not None and tx.row("snapshot_by_uuid", uuid=instead_of.uuid) is None:
+                return False
+            self._replace(tx, snapshots, due_at)
+            return True
 
     @transaction
     def add_bases(

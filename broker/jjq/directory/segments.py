@@ -10,8 +10,8 @@ from pathlib import Path
 from jjq.catalog.rows import PartitionRow
 from jjq.directory import layout
 from jjq.directory.log.check import check_active, check_segment
-from jjq.format.sealed import SealedReader
-from jjq.format.stream import StreamReader, is_torn
+from jjq.format.sealed import SealedReader, file_crc
+from jjq.format.stream import StreamReader, damaged, is_torn
 from jjq.model import Segment, TopicRow
 from jjq.storage.bucket.object_store import ObjectStore
 from jjq.storage.bucket.reader import check_object, open_sealed
@@ -88,7 +88,10 @@ class PartitionFiles:
         self.check_archived(segment, on_bytes)
 
     def check_local(self, segment: Segment, on_bytes: Callable[[int], None]) -> None:
-        check_segment(self.directory, self.topic.id, self.partition, segment, self.metadata, on_bytes)
+        if segment.schema_version > 0:
+            check_segment(self.directory, self.topic.id, self.partition, segment, self.metadata, on_bytes)
+        elif file_crc(self.path(segment)) != (segment.length, segment.crc):  # a snapshot
+            raise damaged(self.path(segment), 0, (0, 0), "the file does not match the checksum in the catalog")
 
     def check_archived(self, segment: Segment, on_bytes: Callable[[int], None]) -> None:
         check_object(self._cold(), segment, on_bytes)

@@ -14,9 +14,10 @@ from typing import Any, NamedTuple
 from jjq.base.checks import between
 from jjq.catalog.consistency import partition_problems
 from jjq.catalog.rows import MAX_OFFSET, PartitionRow
+from jjq.config import has_bases
 from jjq.engine.write import objects
 from jjq.errors import DamagedSegment, ObjectStoreUnavailable, StoreError, StoreFormat, TopicDeleted
-from jjq.model import Segment, TopicRow
+from jjq.model import Segment, TableSnapshot, TopicRow
 from jjq.reports import RESTORE_OR_REPAIR, RUN_REPAIR, Problem, Progress, ProgressMeter, VerifyReport
 from jjq.storage.bucket.large_objects import check_archived
 from jjq.storage.bucket.object_store import ObjectStore
@@ -147,6 +148,28 @@ class Verifier:
         self._check_objects(partitions)
         for files in partitions:
             self._check_partition(files)
+        for base in self._catalog.snapshots.bases(topic.id) if has_bases(topic.config) else ():
+            self._check_base(partitions[base.partition], base)
+
+    def _check_base(self, files: PartitionSegments, base: TableSnapshot) -> None:
+        """Other snapshots are caches, which maintenance checks and rebuilds."""
+        if base.key is not None and self._bucket_is_down:
+            return
+        try:
+            _, error = _check_object((files, base.file, self._is_sampled()))
+        except ObjectStoreUnavailable as outage:
+            self._outage(outage)
+            return
+        self._report.bytes += base.length
+        if error is not None and base in self._catalog.snapshots.bases(base.topic_id):
+            path = error.path if isinstance(error, DamagedSegment) else files.location(base.file)
+            code, advice = (
+                ("missing", RESTORE_OR_REPAIR) if isinstance(error, FileNotFoundError) else ("damaged", RUN_REPAIR)
+            )
+            message = f"{path} is {code}: it is the base, with the table's rows before offset {base.end}"
+            self._report.problems.append(
+                Problem(code, message, advice, files.topic.name, base.partition, path, base.start, base.end)
+            )
 
     def _check_objects(self, partitions: list[PartitionSegments]) -> None:
         """Checks the segments in object storage with overlapping requests. `_check_segment` reports the outcomes."""

@@ -51,7 +51,8 @@ class SnapshotWriter:
         hashes = pa.array(map(crc32c, batch.column("_key").fill_null(b"").to_pylist()), pa.uint64())
         rows = pc.arange(first, first + len(batch)).cast(pa.uint64())
         self._entries.append(pc.bit_wise_or(pc.shift_left(hashes, pa.scalar(32, pa.uint64())), rows))
-        self.file.write(batch)
+        # A copy, because Arrow pads a slice with the bytes that follow it, which may be those of a deleted row.
+        self.file.write(batch.take(pc.arange(0, len(batch))))
 
     def finish(self) -> None:
         index = pa.py_buffer(b"")

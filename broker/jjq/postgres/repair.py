@@ -10,12 +10,13 @@ from dataclasses import replace
 
 from jjq.errors import DamagedSegment, TopicDeleted
 from jjq.format.codec import NO_TS
-from jjq.model import Segment
+from jjq.model import Segment, TableSnapshot
 from jjq.postgres.segments import PostgresSegments
 from jjq.postgres.storage import PostgresStorage
 from jjq.reports import LostRange, Progress, ProgressMeter, RepairReport
 from jjq.storage.reader import LOST
 from jjq.storage.rewriter import SegmentWriter
+from jjq.storage.snapshot_writer import replace_base
 
 
 def repair(url: str, progress: Progress | None) -> RepairReport:
@@ -52,9 +53,23 @@ def _repair_partition(
             except (DamagedSegment, FileNotFoundError):
                 _replace(storage, files, segment, prefix, report)
         prefix = segment.prefix_max_ts
-    # Leading losses are treated as expired, so that the earliest offset is readable.
-    if leading := list(itertools.takewhile(lambda each: each.kind == LOST, catalog.segments(*key)[1])):
+    if (base := next((each for each in catalog.snapshots.current(key[0], [key[1]]) if each.is_base), None)) is not None:
+        _repair_base(storage, files, base, report)
+    # Leading losses are treated as expired, so that the earliest offset is readable. A base must move with it.
+    elif leading := list(itertools.takewhile(lambda each: each.kind == LOST, catalog.segments(*key)[1])):
         catalog.advance_start(*key, leading[-1].end, [], 0)
+
+
+def _repair_base(storage: PostgresStorage, files: PostgresSegments, base: TableSnapshot, report: RepairReport) -> None:
+    report.bytes += base.length
+    try:
+        files.check(base.file, lambda _: None)
+    except (DamagedSegment, FileNotFoundError):
+        with contextlib.suppress(FileNotFoundError):
+            report.quarantined.append(_quarantine(storage, base.file))
+        spans = [(start, end) for start, end, intact in _ranges(files, base.file) if intact]
+        batches = (batch for span in spans for _, batch in files.scan_range(base.file, *span))
+        replace_base(storage, files, base, batches, report)
 
 
 def _replace(

@@ -47,6 +47,7 @@ class ServerSettings(ProtocolSettings):
     data: str | None = setting(None, "Object storage URL for a new store in PostgreSQL")
     auto_create: bool = setting(True, "Create topics on first use")
     default_partitions: int = setting(1, "Partitions of a topic created on first use, as Kafka's num.partitions")
+    compact_history: str | None = setting(None, "History of new Kafka topics with cleanup.policy=compact, such as 7d")
     host: str = setting("127.0.0.1", "Listen address; 0.0.0.0 for all interfaces")
     advertise_host: str | None = setting(None, "Name under which clients of a cluster reach this broker")
     tls_cert: Path | None = setting(None, "PEM certificate chain for all ports")
@@ -86,6 +87,7 @@ class ServerSettings(ProtocolSettings):
                 f"advertise_host must be a name or address without a port, not {short_repr(self.advertise_host)}"
             )
         check_int(self.default_partitions, "default_partitions", 1, MAX_PARTITIONS)
+        parse_duration(self.compact_history, "compact_history")
         check_int(self.cache_bytes, "cache_bytes")
         check_int(self.hot_bytes, "hot_bytes")
         check_int(self.request_memory_bytes, "request_memory_bytes")
@@ -152,7 +154,7 @@ class ServerSettings(ProtocolSettings):
         return without_password(self.store) if is_database_url(self.store) else str(Path(self.store).absolute())
 
 
-_LISTED_FIRST = ("store", "data", "auto_create", "default_partitions", "host")
+_LISTED_FIRST = ("store", "data", "auto_create", "default_partitions", "compact_history", "host")
 FIELDS = {
     field.name: field
     for field in sorted(dataclasses.fields(ServerSettings), key=lambda each: each.name not in _LISTED_FIRST)

@@ -8,12 +8,15 @@ from dataclasses import replace
 
 import pyarrow as pa
 
+from jjq.base.checks import counted
 from jjq.config import TopicConfig
 from jjq.errors import JjqError
 from jjq.format.sealed import BATCH_BYTES, rebatch
 from jjq.format.snapshots import BATCH_ROWS, SnapshotWriter
 from jjq.model import TableSnapshot
+from jjq.reports import RepairReport
 from jjq.storage.contracts import Storage
+from jjq.storage.upkeep import PartitionSegments
 from jjq.system import files
 
 STORED_METADATA = ("_timestamp", "_offset", "_key", "_headers")
@@ -37,6 +40,29 @@ def write(
             discard(storage, [replace(row, uuid=file.uuid)])
             raise
     return replace(row, uuid=file.uuid, rows=file.rows, length=file.length, crc=file.crc, meta_crc=file.meta_crc)
+
+
+def replace_base(
+    storage: Storage,
+    segments: PartitionSegments,
+    base: TableSnapshot,
+    intact: Iterable[pa.RecordBatch],
+    report: RepairReport,
+) -> None:
+    """Replaces a damaged base with its intact batches. If any is missing, reads of the table report the loss."""
+    saved = write(storage, TopicConfig.from_dict(segments.topic.config), replace(base, key=None), intact)
+    if saved.rows < base.rows:
+        saved = replace(saved, intact_from=base.end)
+    saved = replace(saved, created_at=max(storage.now_us(), base.created_at + 1))
+    if storage.catalog.snapshots.replace(storage.sink.persist_snapshots([saved]), storage.now_us(), instead_of=base):
+        report.saved += saved.rows
+        if saved.rows < base.rows:
+            report.gone.append(
+                f"{counted(base.rows - saved.rows, 'row')} of the table in partition {base.partition} of topic "
+                f"{segments.topic.name!r}, set before offset {base.end}, could not be read from {segments.location(base.file)}"
+            )
+    else:
+        discard(storage, [saved])
 
 
 def discard(storage: Storage, snapshots: Sequence[TableSnapshot]) -> None:

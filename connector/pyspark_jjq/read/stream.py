@@ -14,14 +14,21 @@ from pyspark.sql.datasource import DataSourceStreamReader, InputPartition
 
 from jjq import InvalidArgument, JjqError, PartitionOffsets, Slice, Topic, TopicDeleted
 from pyspark_jjq.errors import message_first
-from pyspark_jjq.options.boundaries import LATEST, Boundary
+from pyspark_jjq.options.boundaries import EARLIEST, LATEST, Boundary
 from pyspark_jjq.options.parse import SourceOptions
-from pyspark_jjq.read import limits, ranges
+from pyspark_jjq.read import limits, ranges, tables
 from pyspark_jjq.read.idle_wait import IdleWait
 from pyspark_jjq.read.new_columns import NewColumns
 from pyspark_jjq.read.offsets import INITIAL, Offsets, Position, TopicPositions
 from pyspark_jjq.read.progress import CheckpointTracker, Follower
-from pyspark_jjq.read.reader import check_keys_stay, input_partitions, last_change_partitions, prune_slices, read_slices
+from pyspark_jjq.read.reader import (
+    check_keys_stay,
+    input_partitions,
+    last_change_partitions,
+    prune_slices,
+    read_slices,
+    table_partitions,
+)
 from pyspark_jjq.read.rows import Rows
 from pyspark_jjq.stores import (
     TopicView,
@@ -84,7 +91,13 @@ class BaseStreamReader(DataSourceStreamReader):
     def _resolve(self, boundary: Boundary, *, end: bool) -> Offsets:
         views = snapshot(self.options.path, self.options.selection, must_exist=True)
         ranges.check_topics(boundary, views, self.options, end=end)
-        return Offsets({name: ranges.resolve(view, boundary, self.options, end=end) for name, view in views.items()})
+        found = {name: ranges.resolve(view, boundary, self.options, end=end) for name, view in views.items()}
+        if not end:
+            found = {
+                name: tables.before_bases(self.options, views[name], at, boundary, self.policy)
+                for name, at in found.items()
+            }
+        return Offsets(found)
 
     def _next_end(self, start: dict[str, object], *, limited: bool) -> dict[str, object]:
         """Return the end of the next micro-batch, or `start` unchanged if there is nothing to read."""
@@ -198,8 +211,10 @@ class BaseStreamReader(DataSourceStreamReader):
         New topics and newly assigned partitions start at the earliest record. A partition added to the topic starts at
         0, so that records already removed from it count as lost.
         """
-        earliest = ranges.positions(view, end=False).partitions
-        known = start.topics.get(view.name)
+        first, known = ranges.positions(view, end=False), start.topics.get(view.name)
+        if known is None or known.id != view.id or first.partitions.keys() - known.partitions.keys():
+            first = tables.before_bases(self.options, view, first, EARLIEST, self.policy)
+        earliest = first.partitions
         if known is None:
             return dict(earliest)
         if known.id != view.id:
@@ -356,6 +371,7 @@ class BaseStreamReader(DataSourceStreamReader):
         views = snapshot_named(self.options.path, list(changed))
         history: list[list[Slice]] = []
         slices: list[list[Slice]] = []
+        bases = tables.TablePlan(self.options, self.rows)
         for name, last in changed.items():
             view = views.get(name)
             if view is None:
@@ -377,6 +393,7 @@ class BaseStreamReader(DataSourceStreamReader):
                 if p not in fewer
             }
             wanted = {p: (since, at) for p, (since, at) in between.items() if since != at}
+            wanted = bases.add_bases(view, wanted)
             planned = list(ranges.plan_all(view, wanted, self.policy).values())
             if self.options.latest_by_key:
                 check_keys_stay(self.options, self.policy, view, [piece for each in planned for piece in each])
@@ -385,8 +402,8 @@ class BaseStreamReader(DataSourceStreamReader):
         release_readers(views.values())
         self._new_columns.check(piece for each in slices for piece in each)
         if self.options.latest_by_key:
-            return last_change_partitions(self.options, history, slices)
-        return input_partitions(self.options, slices)
+            return table_partitions(bases) + last_change_partitions(self.options, history, slices)
+        return table_partitions(bases) + input_partitions(self.options, slices)
 
     def read(self, partition: InputPartition) -> Iterator[pa.RecordBatch]:
         return read_slices(self.options, self.rows, self.policy, partition)

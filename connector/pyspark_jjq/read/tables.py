@@ -15,7 +15,8 @@ from typing import Any, cast
 import pyarrow as pa
 
 from jjq import InvalidArgument, Slice, Topic, TopicDeleted, TopicReader
-from jjq.integration import Bounds, TablePart, TableSnapshot, has_bases, lookup_parts, record_keys
+from jjq.integration import Bounds, TablePart, TableSnapshot, has_bases, lookup_parts, record_keys, store_time_us
+from pyspark_jjq.options.boundaries import EARLIEST, LATEST, Boundary, ByTopic, Instant, TimesByTopic
 from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.read import ranges
 from pyspark_jjq.read.offsets import Position, TopicPositions
@@ -92,6 +93,25 @@ class TablePlan:
                 tail = tail and prune(where, tail, view.reader, stored)
             self.parts[view.id, part.partition] = part
             self.slices.append([*own, *(unplanned if tail is None else tail)])
+
+    def add_bases(
+        self, view: TopicView, wanted: Mapping[int, tuple[Position, Position]]
+    ) -> dict[int, tuple[Position, Position]]:
+        """Add the bases of a micro-batch that starts at the beginning of their tables. Return the ranges that remain.
+
+        A stream that is further on would miss the deletes in a base, so planning its range reports the loss.
+        """
+        rest, parts = dict(wanted), []
+        is_early = any(start.offset < view.offsets[p].start for p, (start, _) in wanted.items())
+        bases = _bases(self._options, view) if is_early else {}
+        for p, (start, end) in wanted.items():
+            if (base := bases.get(p)) is not None and start.offset == base.start and base.end <= end.offset:
+                last = end.offset if self._options.latest_by_key else base.end  # each key once in a micro-batch
+                parts.append(TablePart(p, base.start, last, end.lineage, ((base.start, last),)))
+                rest[p] = replace(end, offset=last), end
+        if parts:
+            self.add(view, open_store(self._options.path).topic_by_id(view.id), parts, list(bases.values()))
+        return rest
 
     def _add_batches(
         self,
@@ -170,19 +190,30 @@ def _joined(slices: Iterator[Slice]) -> tuple[tuple[int, int], ...]:
     return tuple(spans)
 
 
-def bases_of(options: SourceOptions, view: TopicView) -> dict[int, TableSnapshot]:
-    """The bases of a topic's selected partitions."""
+def _bases(options: SourceOptions, view: TopicView) -> dict[int, TableSnapshot]:
     with contextlib.suppress(TopicDeleted):  # reported when its records are planned
-        if any(each.start for each in view.offsets.values()):
-            topic = open_store(options.path).topic_by_id(view.id)
-            found = topic.table_snapshots() if has_bases(topic.row.config) else []
-            return {each.partition: each for each in found if each.is_base and each.partition in view.offsets}
+        topic = open_store(options.path).topic_by_id(view.id)
+        found = topic.table_snapshots() if has_bases(topic.row.config) else []
+        return {each.partition: each for each in found if each.is_base}
     return {}
 
 
-def beginning(options: SourceOptions, view: TopicView) -> TopicPositions:
-    """Where a stream starts at the earliest, which is before the rows of any base."""
-    earliest, bases = ranges.positions(view, end=False).partitions, bases_of(options, view)
-    return TopicPositions(
-        view.id, {p: replace(at, offset=bases[p].start) if p in bases else at for p, at in earliest.items()}
-    )
+def before_bases(
+    options: SourceOptions, view: TopicView, start: TopicPositions, boundary: Boundary, policy: ranges.LossPolicy
+) -> TopicPositions:
+    """Move a stream's start to the beginning of the table, in the partitions where it asks for the earliest record."""
+    inside = boundary.topics[view.name] if isinstance(boundary, ByTopic | TimesByTopic) else boundary
+    if inside == LATEST or not any(each.start for each in view.offsets.values()):
+        return start
+    partitions = dict(start.partitions)
+    for p, base in _bases(options, view).items():
+        if p not in partitions:
+            continue
+        if isinstance(boundary, Instant | TimesByTopic):
+            now = store_time_us(open_store(options.path))
+            if (boundary.at_us(now) if isinstance(boundary, Instant) else boundary.topics[view.name][p]) <= base.max_ts:
+                what = f"the history of topic {view.name!r} does not reach back to the starting time in partition {p}"
+                policy.lost(what, topic=view.name, partition=p, earliest=base.end)
+        elif inside == EARLIEST or (isinstance(inside, Mapping) and inside[p] == -2):
+            partitions[p] = replace(partitions[p], offset=base.start)
+    return replace(start, partitions=partitions)

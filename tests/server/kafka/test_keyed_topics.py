@@ -5,9 +5,12 @@ from decimal import Decimal
 
 import pyarrow as pa
 import pytest
+from confluent_kafka import OFFSET_BEGINNING, TopicPartition
+from confluent_kafka.admin import NewTopic
 
 from jjq.server.kafka.codes import Code
 from tests.support.kafka import batch, records_in
+from tests.support.tables import pass_history
 
 
 def latest(topic):
@@ -61,3 +64,30 @@ def test_record_in_the_wrong_partition_is_refused(broker):
     for value in (b'{"id":7}', None):
         codes = [wire.produce("t", batch([value], keys=[b"7"]), partition).error_code for partition in range(4)]
         assert codes == [0 if partition == right else Code.INVALID_RECORD for partition in range(4)]
+
+
+def test_a_consumer_gets_the_base_at_its_offsets(serve, tmp_path):
+    broker = serve(tmp_path / "store", compact_history="1 hour")
+    admin, config = broker.admin(), {"cleanup.policy": "compact", "delete.retention.ms": "7200000"}
+    admin.create_topics([NewTopic("t", 1, 1, config=config)])["t"].result(30)
+    topic = broker.store.topic("t")
+    assert topic.config.history_us == 7_200_000_000
+    keys = [b"%d" % (n % 7 if n % 3 else n) for n in range(40)]
+    for key in keys:
+        topic.push(b"v" + key, key=key, headers={"h": key})
+    topic.delete_many([keys[-1], keys[-2]])
+    expected = [(row["_offset"], row["_key"], row["value"]) for row in topic.table().to_pylist()]
+    pass_history(broker.store)
+    offset, found, wire = 0, [], broker.wire()
+    while len(found) < len(expected):
+        reply = wire.fetch("t", offset, max_bytes=200)
+        found += [(each.offset, each.key, each.value) for each in records_in(reply.records) if each.offset >= offset]
+        offset = found[-1][0] + 1
+    assert (found, reply.log_start_offset) == (expected, 0)
+    consumer = broker.consumer("g", {"enable.partition.eof": True})
+    consumer.assign([TopicPartition("t", 0, OFFSET_BEGINNING)])
+    *messages, end = (consumer.poll(30) for _ in range(len(expected) + 1))
+    assert [(each.offset(), each.key(), each.value()) for each in messages] == expected
+    assert (messages[0].headers(), end.error().name(), end.offset()) == ([("h", expected[0][1])], "_PARTITION_EOF", 42)
+    topic.push(b"new", key="k")
+    assert consumer.poll(30).offset() == 42

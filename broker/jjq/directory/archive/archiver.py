@@ -14,7 +14,7 @@ import json
 import time
 import uuid
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import replace
+from dataclasses import asdict, replace
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
@@ -31,7 +31,7 @@ from jjq.errors import DamagedSegment, JjqError, ObjectStoreUnavailable, StoreCl
 from jjq.format.codec import crc32c
 from jjq.format.sealed import file_crc
 from jjq.format.stream import damaged
-from jjq.model import Segment, TopicRow, segment_to_json
+from jjq.model import Segment, TableSnapshot, TopicRow, segment_to_json
 from jjq.reports import ProgressMeter
 from jjq.storage.bucket import cold
 from jjq.storage.bucket.large_objects import check_archived
@@ -105,7 +105,11 @@ class Archiver:
         self._uploads.expire(now_us())  # uploads hold the maintenance lock, so pending ones were interrupted
         # Both are fixed before the topic files are saved, which must cover every schema and every deletion.
         uploads, dead_before = self._uploads_due(now, thorough), max(now, now_us()) - grace_us
+        # A topic file says where the log starts, so a restore needs the base that ends there.
+        self._run_phase("archive", [self._bases_due()], self._archive)
         self._save_topics(thorough)
+        if self._bases_due():
+            dead_before = 0
         self._run_phase("archive", uploads, self._archive)
         self._run_phase("evict", [list(self._evictions_due(now))], self._evict)
         # Until a merged segment is uploaded, a restore needs its inputs, which died after its last append.
@@ -162,6 +166,15 @@ class Archiver:
         ]
         return [objects, segments]  # in this order, so that a restore finds the large objects of its records
 
+    def _bases_due(self) -> list[_Archiving]:
+        bases = (each for each in self._catalog.snapshots.bases() if each.key is None)
+        return [
+            _Archiving(
+                self._catalog.name_of(each.topic_id) or each.topic_id, each.length, partial(self._prepare_base, each)
+            )
+            for each in bases
+        ]
+
     def _evictions_due(self, now: int) -> Iterator[_Eviction]:
         by_topic: dict[str, list[LocalObject]] = {}
         for each in (local := self._uploads.local_objects()):
@@ -187,10 +200,13 @@ class Archiver:
         extra = safeguards.describe(self._root, self._catalog, topics)
         texts = {topic.id: topic_file.for_archive(self._catalog, topic, extra[topic.id]) for topic in topics}
         wanted = {key: crc32c(text, self._seed) for key, text in texts.items()}
+        held = {each.topic_id for each in self._catalog.snapshots.bases() if each.key is None}
         if thorough:
             present = {Path(key).stem for key in self._objects.list(cold.TOPICS)}
             saved |= dict.fromkeys(saved.keys() - present)
-        changed = sorted(key for key in saved | wanted if key not in wanted or saved.get(key) != wanted[key])
+        changed = sorted(
+            key for key in (saved | wanted).keys() - held if key not in wanted or saved.get(key) != wanted[key]
+        )
         if not changed:
             return
         self._catalog.set_meta(SAVED_TOPICS, json.dumps(saved | dict.fromkeys(changed)))  # unknown until finished
@@ -203,7 +219,7 @@ class Archiver:
                 self._objects.delete(key)
 
         list(self._objects.map(save, changed))
-        self._catalog.set_meta(SAVED_TOPICS, json.dumps(wanted))
+        self._catalog.set_meta(SAVED_TOPICS, json.dumps(wanted | {key: saved.get(key) for key in held}))
 
     def _note_segment(self, topic_id: str, partition: int, segment: Segment) -> None:
         """Adds the key to the local sidecar, from which repair rebuilds a lost catalog."""
@@ -236,6 +252,15 @@ class Archiver:
             raise damaged(path, 0, (segment.base, segment.end), "the file does not match the checksum in the catalog")
         sidecar = {"topic": topic_id, "partition": partition, "lineage": lineage, "segment": segment_to_json(segment)}
         return _Upload(key, segment.uuid, path, sidecar, partial(self._note_segment, topic_id, partition, segment))
+
+    def _prepare_base(self, base: TableSnapshot) -> _Upload:
+        base = replace(base, key=cold.segment_key(base.topic_id, base.partition, uuid.uuid4().hex))
+        path = self._path(base.topic_id, base.partition, base.file)
+        if file_crc(path) != (base.length, base.crc):
+            raise damaged(path, 0, (base.start, base.end), "the base does not match the checksum in the catalog")
+        return _Upload(
+            str(base.key), base.uuid, path, {"base": asdict(base)}, partial(sidecars.write_base, path.parent, base)
+        )
 
     def _prepare_object(self, file: LocalObject) -> _Upload:
         objects, key = self._large_objects, cold.object_key(file.digest, uuid.uuid4().hex)

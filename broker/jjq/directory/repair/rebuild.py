@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pyarrow as pa
 
+from jjq.api.latest import emptied_at
 from jjq.base.clock import now_us
 from jjq.catalog.base import Catalog
 from jjq.catalog.rows import PartitionRow, Positions
@@ -22,6 +23,7 @@ from jjq.columns.schema import RAW, physical
 from jjq.config import MAX_PARTITIONS, TopicConfig
 from jjq.directory import layout, sidecars, topic_file
 from jjq.directory.log.salvage import DamagedFile
+from jjq.directory.repair.bases import find_base, restore_base
 from jjq.directory.repair.candidates import (
     Candidate,
     RecoveredTopic,
@@ -43,7 +45,7 @@ from jjq.directory.repair.catalog_rows import (
 from jjq.errors import SchemaMismatch
 from jjq.format.codec import NO_TS, stream_head
 from jjq.format.sealed import file_crc
-from jjq.model import Segment, TopicRow, WriterInfo
+from jjq.model import Segment, TableSnapshot, TopicRow, WriterInfo
 from jjq.reports import LostRange, RepairReport
 from jjq.storage.reader import LOST
 from jjq.system import files
@@ -68,6 +70,7 @@ class Rebuild:
         self._topics: dict[str, RecoveredTopic] = {}
         self._found: dict[PartitionId, list[Candidate]] = {}
         self._garbage: list[str] = []
+        self._bases: list[TableSnapshot] = []
 
     def into(self, catalog: Catalog) -> None:
         """Fills a new, empty catalog."""
@@ -79,6 +82,8 @@ class Rebuild:
         for topic in self._topics.values():
             restored = [self._partition(topic, partition) for partition in range(topic.row.partitions)]
             restore_topic(catalog, topic.row, topic.schemas, restored)
+        for base in self._bases:
+            restore_base(catalog, base)
         self._restore_writers(catalog, taken)
         self._restore_consumers(catalog)
         restore_garbage(catalog, self._garbage, now_us())
@@ -322,6 +327,14 @@ class Rebuild:
                 )
         else:
             start = span[0]
+        has_start = any(each.segment.base == start and self._exists(directory, each.segment) for each in found)
+        if (base := find_base(directory, topic, partition, self._older, start, exact=has_start)) is not None:
+            self._bases.append(base)
+            start = base.end
+        elif topic.row.config.get("history_us") and start > emptied_at(topic.row, partition):
+            self._report.gone.append(
+                f"partition {partition} of topic {topic.row.name!r} has no base; the rows set before offset {start} are lost"
+            )
         chain = build_chain(found, start, lambda each: self._exists(directory, each.segment))
         end = chain[-1].segment.end if chain else start
         if span is not None and span[1] > end:

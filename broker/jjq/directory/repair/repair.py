@@ -12,6 +12,7 @@ from itertools import takewhile
 from jjq.base.checks import counted
 from jjq.base.clock import now_us
 from jjq.catalog.garbage import segment_keys
+from jjq.directory.repair.bases import intact_batches
 from jjq.directory.repair.catalog_rows import fill_positions, raise_prefix, replace_active, replace_segment
 from jjq.directory.repair.directory import DirectoryRepair
 from jjq.directory.repair.salvage import salvage_active, salvage_closed
@@ -19,9 +20,10 @@ from jjq.directory.segments import PartitionFiles
 from jjq.directory.storage import DirectoryStorage
 from jjq.errors import DamagedSegment, ObjectStoreUnavailable
 from jjq.format.codec import NO_TS
-from jjq.model import Segment
+from jjq.model import Segment, TableSnapshot
 from jjq.reports import LostRange, Progress, ProgressMeter
 from jjq.storage.reader import LOST
+from jjq.storage.snapshot_writer import replace_base
 
 
 class Repair:
@@ -38,16 +40,17 @@ class Repair:
         topics = self._catalog.topics()
         for topic in topics:
             self._meter.label = topic.name
+            bases = {each.partition: each for each in self._catalog.snapshots.bases(topic.id)}
             for partition in range(topic.partitions):
                 self._storage.restore_partition(topic, partition)
-                self._repair_partition(self._store.segments(topic, partition))
+                self._repair_partition(self._store.segments(topic, partition), bases.get(partition))
             self._storage.save_topic(self._catalog, topic)
         self._repair_positions()
         self._storage.finish(self._catalog)
         self._report.topics, self._report.writers = len(topics), len(self._catalog.writers())
         self._report.subscribers = len(self._catalog.subscribers())
 
-    def _repair_partition(self, files: PartitionFiles) -> None:
+    def _repair_partition(self, files: PartitionFiles, base: TableSnapshot | None) -> None:
         key, prefix = (files.topic.id, files.partition), NO_TS
         for segment in self._catalog.segments(*key)[1]:
             prefix = self._repair_segment(files, segment, prefix)
@@ -55,9 +58,26 @@ class Repair:
         end = self._repair_active(files)
         row, segments = self._catalog.segments(*key)
         self._ends[key] = end, row.lineage
-        # Leading losses are treated as expired, so that the earliest offset is readable.
-        if leading := list(takewhile(lambda each: each.kind == LOST, segments)):
+        if base is not None:
+            self._repair_base(files, base)
+        # Leading losses are treated as expired, so that the earliest offset is readable. A base must move with it.
+        elif leading := list(takewhile(lambda each: each.kind == LOST, segments)):
             self._catalog.advance_start(*key, leading[-1].end, [], now_us())
+
+    def _repair_base(self, files: PartitionFiles, base: TableSnapshot) -> None:
+        self._report.bytes += base.length
+        try:
+            if base.key is None:
+                files.check(base.file, lambda _: None)
+            elif not self._bucket_is_down:
+                self._keep_intact_copies(files, base.file)
+        except ObjectStoreUnavailable as error:
+            self._bucket_is_down = True
+            self._report.notes.append(f"archived segments were not checked: {error}")
+        except (DamagedSegment, OSError) as error:
+            replace_base(self._store, files, base, intact_batches(files, base), self._report)
+            for key in segment_keys(base.topic_id, base.partition, [base.file]):
+                self._storage.quarantine(key, str(error))
 
     def _repair_segment(self, files: PartitionFiles, segment: Segment, prefix: int) -> int:
         """Salvages a closed segment if it is damaged. Takes and returns the running maximum timestamp."""

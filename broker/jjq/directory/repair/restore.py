@@ -36,13 +36,18 @@ def restore(url: object, root: Path, progress: Progress | None, adopt: bool) -> 
     # Everything is fetched first, so that an outage leaves the directory untouched.
     found = _fetch_metadata(settings.objects(), progress, report)
     segments: dict[str, list[Body]] = {}
-    for body in _without_superseded(found[cold.DATA], _fetch_abandoned(settings.objects(), report)):
+    for body in _without_superseded(
+        [each for each in found[cold.DATA] if "base" not in each], _fetch_abandoned(settings.objects(), report)
+    ):
         segments.setdefault(body["topic"], []).append(body)
     topics = {body["id"]: body for body in found[cold.TOPICS] if is_id(body["id"])}
     files.make_dirs(root)
     report.needs_tokens = safeguards.require_tokens(root, topics.values())
     for topic_id, body in topics.items():
         _write_topic(root, body, segments.get(topic_id, []))
+    for base in filter(None, map(sidecars.read_base, found[cold.DATA])):
+        if topics.get(base.topic_id, {}).get("offsets", {}).get(str(base.partition), [None])[0] == base.end:
+            sidecars.write_base(root / layout.partition_key(base.topic_id, base.partition), base)
     for body in found[cold.OBJECTS]:
         path = ObjectFiles(root).sidecar(body["object"])
         if path.is_relative_to(root) and layout.is_store_file(str(path.relative_to(root))):

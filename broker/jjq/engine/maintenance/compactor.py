@@ -7,6 +7,7 @@ both across partitions.
 from __future__ import annotations
 
 import contextlib
+import itertools
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import NamedTuple
@@ -72,7 +73,8 @@ class Compactor:
         plan = compaction.plan_fewest_files if self._housekeeping.writes_to_bucket else compaction.plan
         partitions, jobs = [(row, configs[row.topic_id]) for row in rows], []
         for row, segments, skipped in self._housekeeping.compactable(partitions, bucket_is_down=self._bucket_is_down):
-            if runs := plan(segments, configs[row.topic_id].segment_bytes, frozenset(self._skipped | skipped)):
+            config, skip = configs[row.topic_id], frozenset(self._skipped | skipped)
+            if runs := [run for each in _periods(segments, config) for run in plan(each, config.segment_bytes, skip)]:
                 files = self._context.storage.segments(topics[row.topic_id], row.partition)
                 jobs += [_Job(row, files, run) for run in runs]
         return jobs
@@ -178,6 +180,15 @@ class Compactor:
         self._report.bytes_read += sum(each.length for each in inputs)
         self._report.bytes_written += sum(each.length for each in outputs)
         return True
+
+
+def _periods(segments: Sequence[Segment], config: TopicConfig) -> list[Sequence[Segment]]:
+    """A segment expires with its last record, so with a history, only those of one period are merged."""
+    if config.history_us is None:
+        return [segments]
+    return [
+        list(own) for _, own in itertools.groupby(segments, lambda each: each.appended_at // config.history_step_us)
+    ]
 
 
 _Opener = tuple[Segment, Callable[[], SealedReader]]

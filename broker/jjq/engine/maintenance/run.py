@@ -16,6 +16,7 @@ from jjq.config import GRACE_US, TopicConfig
 from jjq.engine.consume import ephemeral_channels
 from jjq.engine.maintenance import retention
 from jjq.engine.maintenance.compactor import STEP_ERRORS, Compactor
+from jjq.engine.maintenance.history import History
 from jjq.engine.maintenance.snapshots import Snapshots
 from jjq.engine.write import ephemeral, objects
 from jjq.errors import JjqError, StoreClosed, StoreError, TopicDeleted
@@ -71,6 +72,7 @@ class Maintenance:
         self._housekeeping = context.storage.housekeeping(run)
         self._compactor = Compactor(context, self._housekeeping, run, self._due)
         self._snapshots = Snapshots(context, self._housekeeping, run, self._due)
+        self._history = History(context, self._housekeeping, run, self._snapshots)
 
     def __enter__(self) -> Maintenance:
         self._catalog.check_not_replaced()  # never touch the files of a store that has replaced this one
@@ -95,6 +97,7 @@ class Maintenance:
         valid = [topic for topic in topics if self._try(topic.name, TopicConfig.from_dict, topic.config)]
         self._try("rolling", self._roll, valid)
         self._try("retention", self.expire, *valid)
+        self._try("history", self._drop_history, valid)
         self._try("compaction", self._compact_changed, valid, {} if seen is None else seen)
         self._try("snapshots", self._build_snapshots, valid, thorough)
         for topic in topics:
@@ -189,6 +192,10 @@ class Maintenance:
         return 0
 
     # Tables
+
+    def _drop_history(self, topics: list[TopicRow]) -> None:
+        for topic, expired, floors in self._history.due(topics):
+            self._try(topic.name, self._history.drop, topic, expired, floors)
 
     def _build_snapshots(self, topics: list[TopicRow], thorough: bool) -> None:
         self._snapshots.drop_unusable(topics, thorough=thorough)

@@ -37,7 +37,7 @@ class Snapshots:
         self, context: Context, housekeeping: Housekeeping, run: MaintenanceRun, due_at: Callable[[], int]
     ) -> None:
         self._context, self._catalog, self._housekeeping = context, context.catalog, housekeeping
-        self._run, self._report, self._due_at = run, run.report, due_at
+        self._run, self._report, self.due_at = run, run.report, due_at
 
     def drop_unusable(self, topics: Sequence[TopicRow], *, thorough: bool) -> None:
         """Drops the snapshots that are no longer current and, in a thorough run, the caches whose file is unusable."""
@@ -65,7 +65,7 @@ class Snapshots:
         }
         dropped = (each for each, is_current in found if not is_current or each in unusable)
         for _, own in itertools.groupby(dropped, lambda each: each.topic_id):
-            self._catalog.snapshots.drop(list(own), self._due_at())
+            self._catalog.snapshots.drop(list(own), self.due_at())
 
     def due_caches(self, topics: Sequence[TopicRow]) -> Iterator[tuple[TopicRow, list[TablePart]]]:
         """The partitions whose tails have outgrown their snapshots. Two statements answer for all topics."""
@@ -98,7 +98,7 @@ class Snapshots:
 
     def build_caches(self, topic: TopicRow, parts: Sequence[TablePart]) -> None:
         with contextlib.suppress(DataLoss):  # the topic was emptied, or lost its end, since the parts were chosen
-            self.build(topic, parts, lambda built: self._catalog.snapshots.add_caches(built, self._due_at()))
+            self.build(topic, parts, lambda built: self._catalog.snapshots.replace(built, self.due_at()))
 
     def build(
         self,

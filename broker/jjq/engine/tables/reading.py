@@ -17,7 +17,7 @@ from jjq.engine.tables import lookups
 from jjq.engine.tables.files import SnapshotFile, Unusable
 from jjq.engine.tables.merging import merged, working_columns
 from jjq.engine.tables.planning import Plan, Planner, with_ends
-from jjq.errors import DataLoss
+from jjq.errors import DataLoss, StoreError
 from jjq.format.projection import output_schema
 from jjq.format.sealed import rebatch
 from jjq.model import Slice, TablePart, TableRead, TableSnapshot
@@ -109,6 +109,19 @@ def _visible(topic: Topic, request: TableRead, found: Iterator[tuple[int, pa.Rec
             latest.report_keyless(topic, partition, rows["_offset"].filter(rows["_key"].is_null()), skip=request.skip)
             rows = rows.filter(rows["_key"].is_valid())
         yield (rows if request.unfiltered else latest.without_deletes(topic, rows)).select(names)
+
+
+def base_rows(
+    context: Context, topic: Topic, base: TableSnapshot, offset: int, metadata: Sequence[str]
+) -> Iterator[pa.RecordBatch]:
+    """The live rows of a base from an offset on, for a consumer. Raises StoreError if the base has just been replaced."""
+    try:
+        for rows in SnapshotFile(context, topic.name, base).rows([(offset, base.end)], topic.select(None), metadata):
+            if len(live := latest.without_deletes(topic, rows) if topic.key else rows):
+                yield live
+    except Unusable as error:
+        Planner(context, topic, skip=False).recover(error, [TablePart(base.partition, base.start, base.end, None, ())])
+        raise StoreError(f"the base of topic {topic.name!r} was replaced during the read; try again") from error
 
 
 def outlines(context: Context, topic: Topic, uuids: Sequence[str], columns: Sequence[str]) -> dict[str, latest.Outline]:

@@ -9,6 +9,7 @@ exist.
 from __future__ import annotations
 
 import contextlib
+import itertools
 import logging
 import uuid
 from collections.abc import Callable, Iterator
@@ -18,6 +19,7 @@ import pyarrow as pa
 
 from jjq.api.objects import HEADER, ObjectRecord
 from jjq.base.checks import counted
+from jjq.catalog.snapshot_rows import KEPT
 from jjq.columns import compute as pc
 from jjq.errors import DamagedSegment, InvalidArgument, JjqError, StoreClosed, StoreError
 from jjq.format.sealed import BATCH_BYTES
@@ -125,10 +127,15 @@ def _find_records(context: Context, topic_id: str, digests: set[str]) -> Iterato
     wanted = pa.array([f"sha256:{digest}".encode() for digest in digests], pa.binary())
     # This closes torn active files. Otherwise recovery after a reboot could still find a record in their tails.
     context.storage.appender.roll(topic, context.now_us())
+    bases = {each.partition: each.file for each in context.catalog.snapshots.bases(topic_id)}
     for partition in range(topic.partitions):
         offsets = reader.offsets(partition)
         slices = reader.plan(partition, offsets.start, offsets.end, skip_lost=True)
-        for batch in reader.read(slices, pa.schema([]), ("_offset", "_headers"), BATCH_BYTES):
+        in_base = context.storage.segments(topic, partition).scan(bases[partition]) if partition in bases else ()
+        for batch in itertools.chain(
+            (each.select(["_offset", "_headers"]) for _, each in in_base),
+            reader.read(slices, pa.schema([]), ("_offset", "_headers"), BATCH_BYTES),
+        ):
             values = pc.struct_field(pc.list_flatten(batch.column("_headers")), [1])
             if not pc.any(pc.is_in(values, wanted)).as_py():
                 continue
@@ -136,7 +143,8 @@ def _find_records(context: Context, topic_id: str, digests: set[str]) -> Iterato
                 for header in row["_headers"]:
                     digest = (header["value"] or b"").decode("ascii", "replace").removeprefix("sha256:")
                     if header["key"] == HEADER and digest in digests:
-                        yield {"hash": digest, "partition": partition, "record_offset": row["_offset"]}
+                        at = row["_offset"] + KEPT * (row["_offset"] < offsets.start)
+                        yield {"hash": digest, "partition": partition, "record_offset": at}
 
 
 def problems(context: Context) -> list[tuple[str, str]]:

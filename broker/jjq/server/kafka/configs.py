@@ -12,7 +12,8 @@ from dataclasses import replace
 from datetime import timedelta
 from typing import Any, NamedTuple
 
-from jjq.base.checks import short_repr
+from jjq.base.checks import MAX_INT, short_repr
+from jjq.base.clock import parse_duration
 from jjq.base.suggestions import did_you_mean
 from jjq.config import MAX_RECORD_BYTES, TopicConfig
 from jjq.server.kafka.codes import Code, KafkaError
@@ -250,6 +251,11 @@ class Configs:
         for name, text in values.items():
             self.alter(name, SET, text)
 
+    def history(self, default: str) -> timedelta:
+        """The history of a new compacted topic, which is no shorter than its settings promise to keep records."""
+        promised = (int(self._values.get(name, 0)) * 1000 for name in ("delete.retention.ms", "min.compaction.lag.ms"))
+        return timedelta(microseconds=min(MAX_INT, max(parse_duration(default, "history") or 0, *promised)))
+
     def changes(self) -> dict[str, Any]:
         """The topic settings that put the alterations into effect."""
         changed = {name for name in _PARSERS if self._values.get(name) != self._before.get(name)}
@@ -258,6 +264,8 @@ class Configs:
         settings = {
             _APPLIED[name].setting: self._setting(name, self._values.get(name)) for name in changed & {*_APPLIED}
         }
+        if self._config.history_us and not self._config.key and settings.get("cleanup_policy") == "delete":
+            settings["history"] = None
         flushes = any(int(self._values.get(name, _LONG_MAX)) < _LONG_MAX for name in changed.intersection(_FLUSH))
         if flushes and not self._config.ephemeral:
             settings["sync"] = "always"

@@ -10,16 +10,28 @@ from typing import Any
 
 import pyarrow as pa
 
+from jjq.api.latest import emptied_at
 from jjq.api.topic import Topic
 from jjq.errors import JjqError, TooManyRequests, TopicDeleted
+from jjq.model import TableSnapshot
 from jjq.server.kafka.codes import Code, KafkaError
 from jjq.server.kafka.epochs import check_epoch, epoch_of, hold_s
 from jjq.server.kafka.messages import Reply, Request
+from jjq.server.kafka.offsets import bases_of
 from jjq.server.kafka.record_arrays import Columns, milliseconds
-from jjq.server.kafka.records import Buffer, encode_columns
+from jjq.server.kafka.records import Buffer, encode_columns, encode_gap, encode_sparse
 from jjq.server.kafka.rows import to_values
 from jjq.server.kafka.state import Client, Served, check_partition
-from jjq.server.operations.internals import Loss, Part, WaitingRead, Wanted, batches_of, internals, store_time_us
+from jjq.server.operations.internals import (
+    Loss,
+    Part,
+    WaitingRead,
+    Wanted,
+    base_rows,
+    batches_of,
+    internals,
+    store_time_us,
+)
 from jjq.server.operations.limits import RESPONSE_BYTES
 
 _METADATA = ("_timestamp", "_key", "_headers")
@@ -51,6 +63,7 @@ class _Fetch:
         self._has_more = False  # a partition has records that did not fit
         self._cursors: list[_Cursor] = []
         self._replies: list[Reply] = []
+        self._bases: dict[str, dict[int, TableSnapshot]] = {}  # by topic ID and partition, during one poll
         self.hold_s = 0.0  # until the last poll's withheld records may be read
         for topic in body.topics:
             replies = [{"partition_index": each.partition, "high_watermark": -1} for each in topic.partitions]
@@ -67,12 +80,14 @@ class _Fetch:
     def poll(self) -> bool:
         """Read what has arrived, and return whether the response is due."""
         now, due = store_time_us(self._client.state.store), []  # before the offsets are read
-        self.hold_s = 0.0
+        self.hold_s, self._bases = 0.0, {}
         for cursor, part in self._parts():
             with self._reporting(cursor):
-                self._check(cursor, part)
+                base = self._check(cursor, part)
                 if part.offsets.end and (held_s := hold_s(part.wanted.topic.created_at, now)):
                     self.hold_s = held_s
+                elif base is not None:
+                    self._advance_in_base(cursor, part, base)
                 elif cursor.offset < part.offsets.end:
                     due.append((cursor, part))
         found = batches_of([part for _, part in due], _METADATA)
@@ -134,7 +149,8 @@ class _Fetch:
                     cursor.reply["error_code"] = error.code
                 cursor.failed = True
 
-    def _check(self, cursor: _Cursor, part: Part) -> None:
+    def _check(self, cursor: _Cursor, part: Part) -> TableSnapshot | None:
+        """Returns the partition's base if the cursor is in it."""
         topic, offsets, served = part.wanted.topic, part.offsets, self._served(cursor)
         check_epoch(cursor.epoch, epoch_of(topic.created_at, offsets.lineage))
         cursor.reply |= {
@@ -142,12 +158,51 @@ class _Fetch:
             "last_stable_offset": offsets.end,
             "log_start_offset": offsets.start,
         }
-        if part.check() is not None or (served is not None and served.topic_id != topic.id):
+        loss = part.check()
+        base = self._base(topic, cursor) if loss is not None and loss.kind == "expired" else None
+        if base is not None or topic.config.history_us:
+            cursor.reply["log_start_offset"] = emptied_at(topic.row, cursor.partition)
+        if (loss is not None and base is None) or (served is not None and served.topic_id != topic.id):
             if not cursor.chunks:
                 self._client.served.pop((cursor.name, cursor.partition), None)
             raise KafkaError(Code.OFFSET_OUT_OF_RANGE)
         self._client.served[cursor.name, cursor.partition] = Served(
             topic.id, offsets.lineage, cursor.offset, served.record_bytes if served else 0
+        )
+        return base
+
+    def _base(self, topic: Topic, cursor: _Cursor) -> TableSnapshot | None:
+        if topic.id not in self._bases:
+            self._bases[topic.id] = bases_of(topic)
+        base = self._bases[topic.id].get(cursor.partition)
+        return base if base is not None and base.start <= cursor.offset < base.end else None
+
+    def _advance_in_base(self, cursor: _Cursor, part: Part, base: TableSnapshot) -> None:
+        """The base's rows are served at their offsets, like the records of a compacted topic in Kafka."""
+        topic, lineage, self._has_more = part.wanted.topic, part.offsets.lineage, True
+        epoch, append_time = epoch_of(topic.created_at, lineage), topic.config.timestamps == "broker"
+        if self._room <= 0 and self._size:
+            return
+        for batch in base_rows(self._client.state.store, topic, base, cursor.offset, (*_METADATA, "_offset")):
+            offsets, room = batch["_offset"].to_pylist(), min(cursor.room, self._room)
+            data, count = encode_sparse(
+                offsets, epoch, _columns(topic, batch.drop_columns("_offset")), append_time, room
+            )
+            if len(data) > room and self._size:
+                break
+            self._add(cursor, data, offsets[count - 1] + 1, part)
+            if count < len(offsets) or len(data) >= room:
+                break
+        else:
+            if cursor.offset < base.end:
+                self._add(cursor, encode_gap(base.end, epoch), base.end, part)
+
+    def _add(self, cursor: _Cursor, data: Buffer, offset: int, part: Part) -> None:
+        cursor.chunks.append(data)
+        cursor.offset, cursor.room = offset, cursor.room - len(data)
+        self._size, self._room = self._size + len(data), self._room - len(data)
+        self._client.served[cursor.name, cursor.partition] = Served(
+            part.wanted.topic.id, part.offsets.lineage, offset, 0
         )
 
     def _advance(self, cursor: _Cursor, part: Part, found: Iterator[pa.RecordBatch] | Loss | JjqError) -> None:

@@ -9,8 +9,9 @@ from typing import Any
 
 from jjq.api.topic import Topic
 from jjq.base.checks import MAX_INT
+from jjq.config import has_bases
 from jjq.errors import DamagedSegment, DataLoss
-from jjq.model import PartitionOffsets, TopicOffsets
+from jjq.model import PartitionOffsets, TableSnapshot, TopicOffsets
 from jjq.server.kafka.codes import Code, KafkaError
 from jjq.server.kafka.epochs import check_epoch, end_of_epoch, epoch_of, hold_s
 from jjq.server.kafka.messages import Reply, Request
@@ -65,6 +66,14 @@ class Partitions:
         return hold_s(topic.created_at, self._now) if offsets.end else 0.0
 
 
+def bases_of(topic: Topic) -> dict[int, TableSnapshot]:
+    """By partition. A consumer that starts at the beginning gets their rows first."""
+    if not (topic.key or topic.config.cleanup_policy == "compact" or has_bases(topic.row.config)):
+        return {}
+    topic.refresh()  # it may just have been given a history, or wider columns
+    return {each.partition: each for each in topic.table_snapshots() if each.is_base}
+
+
 async def list_offsets(client: Client, request: Request) -> Reply:
     reply, held_s = await asyncio.to_thread(_list_offsets, client, request)
     if held_s:
@@ -95,7 +104,11 @@ def _list_offsets(client: Client, request: Request) -> tuple[Reply, float]:
         times = [(each.partition, each.max_timestamp) for each in topic.segments() if each.max_timestamp is not None]
         return {partition: us // 1000 for partition, us in sorted(times)}
 
+    bases = functools.cache(bases_of)
+
     def offset_at(topic: Topic, offsets: PartitionOffsets, milliseconds: int) -> tuple[int, int]:
+        if milliseconds == _EARLIEST and offsets.start and (base := bases(topic).get(offsets.partition)):
+            return base.start, NO_TIMESTAMP
         if milliseconds in (_LATEST, _EARLIEST):
             return offsets.end if milliseconds == _LATEST else offsets.start, NO_TIMESTAMP
         if milliseconds == _HIGHEST_TIMESTAMP:

@@ -5,9 +5,10 @@ Large batches go through `record_arrays.py`.
 
 from __future__ import annotations
 
+import bisect
 import itertools
 import struct
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -258,23 +259,27 @@ def encode_batches(
     records: Iterable[tuple[int, bytes | None, bytes | None, Headers | None]],
     append_time: bool,
     max_bytes: int,
+    offsets: Sequence[int] | None = None,
 ) -> Encoded:
     """Encode (timestamp, key, value, headers) as far as they fit `max_bytes`, but at least one.
 
-    With `append_time`, a batch has only one timestamp, so each change of it starts another batch.
+    With `append_time`, a batch has only one timestamp, so each change of it starts another batch. `offsets` are
+    those of the records, if they are not consecutive.
     """
     varints, batches = _VARINTS, list[Buffer]()
     count, room = 0, max_bytes
     for _, run in itertools.groupby(records, lambda record: record[0]) if append_time else [(0, records)]:
         parts: list[bytes] = []
-        first_ts = max_ts = index = 0
+        first_ts = max_ts = index = last = 0
+        first = offset + count if offsets is None else offsets[count]
         room -= _BATCH_OVERHEAD
         for timestamp, key, value, headers in run:
             if not index:
                 first_ts = max_ts = timestamp
+            delta = index if offsets is None else offsets[count + index] - first
             body = b"\0%b%b%b%b%b%b%b" % (
                 varints[timestamp - first_ts],
-                varints[index],
+                varints[delta],
                 _NULL if key is None else varints[len(key)],
                 key or b"",
                 _NULL if value is None else varints[len(value)],
@@ -286,11 +291,11 @@ def encode_batches(
             if room < 0 and (index or count):
                 break
             parts += length, body
-            index += 1
+            index, last = index + 1, delta
             if timestamp > max_ts:
                 max_ts = timestamp
         if index:
-            batches += _framed(offset + count, epoch, append_time, (index, first_ts, max_ts, b"".join(parts)))
+            batches += _framed(first, epoch, append_time, (index, first_ts, max_ts, b"".join(parts)), last)
             count += index
         if room < 0:
             break
@@ -313,9 +318,25 @@ def encode_columns(
     return pieces, count
 
 
-def _framed(offset: int, epoch: int, append_time: bool, run: tuple[int, int, int, Buffer]) -> tuple[bytes, Buffer]:
+def encode_sparse(offsets: Sequence[int], epoch: int, columns: Columns, append_time: bool, max_bytes: int) -> Encoded:
+    """Like `encode_batches`, for records at ascending offsets with gaps, as Kafka's compaction leaves them."""
+    keys, values, headers, timestamps = _listed(columns)
+    records = zip(timestamps, keys, values, headers or itertools.repeat(None), strict=False)
+    near = itertools.islice(records, bisect.bisect_left(offsets, offsets[0] + (1 << 31)))  # a delta has 32 bits
+    return encode_batches(offsets[0], epoch, near, append_time, max_bytes, offsets)
+
+
+def encode_gap(end: int, epoch: int) -> bytes:
+    """A batch without records, which moves a consumer to `end`."""
+    return b"".join(_framed(end - 1, epoch, False, (0, NO_TIMESTAMP, NO_TIMESTAMP, b""), 0))
+
+
+def _framed(
+    offset: int, epoch: int, append_time: bool, run: tuple[int, int, int, Buffer], last_delta: int | None = None
+) -> tuple[bytes, Buffer]:
     count, first_ts, max_ts, data = run
-    header = _HEADER.pack(_APPEND_TIME * append_time, count - 1, first_ts, max_ts, -1, -1, -1, count)
+    last_delta = count - 1 if last_delta is None else last_delta
+    header = _HEADER.pack(_APPEND_TIME * append_time, last_delta, first_ts, max_ts, -1, -1, -1, count)
     size = _BATCH_OVERHEAD - _LENGTH_END + len(data)
     return _PREFIX.pack(offset, size, epoch, 2, crc32c(data, crc32c(header))) + header, data
 

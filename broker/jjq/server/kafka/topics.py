@@ -115,6 +115,8 @@ def create_topics(client: Client, request: Request) -> Reply:
             settings = configs.DEFAULTS | wanted.changes()
             if factor > 1:
                 settings.setdefault("kafka_settings", {})[replicas.FACTOR] = str(factor)
+            if settings.get("cleanup_policy") == "compact" and (history := client.state.settings.compact_history):
+                settings["history"] = wanted.history(history)
             TopicConfig().changed(settings)
             if internals(store).lineages([each.name]):
                 raise TopicExists(f"topic {each.name!r} already exists")

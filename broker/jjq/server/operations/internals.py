@@ -10,6 +10,8 @@ import contextlib
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from typing import IO, Any, NamedTuple, Protocol
 
+import pyarrow as pa
+
 from jjq.api.objects import Pairs
 from jjq.api.topic import Topic
 from jjq.api.topic_state import Timestamp
@@ -24,11 +26,12 @@ from jjq.engine.event_search import read_matching
 from jjq.engine.pipes.admin import EnginePipes
 from jjq.engine.read import Loss, Part, WaitingRead, Wanted, batches_of, read, rewound
 from jjq.engine.stats import Damaged, describe_existing
+from jjq.engine.tables import reading
 from jjq.engine.topic_log import log_reader
 from jjq.engine.write.ephemeral import Holder
 from jjq.format.requests import Append
 from jjq.format.statistics import Bounds
-from jjq.model import Position, Slice, StagedFile, TopicLineages
+from jjq.model import Position, Slice, StagedFile, TableSnapshot, TopicLineages
 from jjq.storage.bucket.range_cache import CACHE
 from jjq.storage.cluster import Cluster, owner_of
 from jjq.storage.contracts import InconclusiveSearch
@@ -53,6 +56,7 @@ __all__ = [
     "StoredText",
     "WaitingRead",
     "Wanted",
+    "base_rows",
     "batches_of",
     "cluster_of",
     "dead_letter_use",
@@ -225,3 +229,10 @@ class StoredText:
         with self._context.catalog.driver.write(durable=True) as tx:
             text = next((each for (each,) in tx.rows("meta", key=self._key)), None)
             yield text, lambda value: tx.run("set_meta", key=self._key, value=value)
+
+
+def base_rows(
+    store: Store, topic: Topic, base: TableSnapshot, offset: int, metadata: Sequence[str]
+) -> Iterator[pa.RecordBatch]:
+    """The rows of a base from an offset on, with all columns and then `metadata`, which must have `_offset`."""
+    return reading.base_rows(store.context, topic, base, offset, metadata)

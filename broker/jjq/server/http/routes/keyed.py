@@ -9,6 +9,7 @@ from msgspec import Meta
 
 from jjq.api.data_loss import ON_DATA_LOSS
 from jjq.api.latest import check_history, end_times
+from jjq.api.tables import check_bases, is_earliest
 from jjq.api.topic import Topic
 from jjq.base.checks import size_of
 from jjq.base.clock import iso
@@ -71,9 +72,13 @@ def _page(topic: Topic, given: dict[str, Any]) -> dict[str, Any]:
     if moment or not times:
         last = moved(last, topic.resolve(end, end=True, partitions=list(last)))
     chosen = list(first) if given["partition"] is None else [topic.check_partition(given["partition"])]
+    asked, snapshots = checked_start(start, lambda: topic), topic.table_snapshots()
+    check_bases(topic, [each for each in snapshots if each.partition in chosen], asked, moment or end)
+    bases = {each.partition: each.start for each in snapshots if each.is_base and each.partition in first}
+    first = moved(first, {p: at for p, at in bases.items() if is_earliest(topic, asked)(p)})
     if policy == "error":
-        offsets = (each for each in topic.offsets() if each.partition in chosen)
-        check_history(topic, offsets, checked_start(start, lambda: topic), end, lambda: offsets_of(first))
+        offsets = (each for each in topic.offsets() if each.partition in chosen and each.partition not in bases)
+        check_history(topic, offsets, asked, end, lambda: offsets_of(first))
     columns = None if given["columns"] is None else [each for each in given["columns"].split(",") if each]
     records: list[Record] = []
     size, raw = 0, topic.schema is None and columns != []

@@ -1,0 +1,96 @@
+"""Applies the setting `history`: old segments are replaced by a base, the snapshot of the table at their end."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator, Mapping, Sequence
+from functools import partial
+
+import pyarrow as pa
+
+from jjq.catalog.retention import Floor
+from jjq.columns import compute as pc
+from jjq.config import TopicConfig
+from jjq.engine.maintenance.snapshots import TAIL_SHARE, Snapshots
+from jjq.engine.tables.files import SnapshotFile
+from jjq.errors import DataLoss
+from jjq.model import TablePart, TableSnapshot, TopicRow
+from jjq.storage.context import Context
+from jjq.storage.contracts import OffsetRange
+from jjq.storage.reader import LOST
+from jjq.storage.upkeep import Expired, Housekeeping, MaintenanceRun
+
+
+class History:
+    """The history's part of one maintenance run."""
+
+    def __init__(self, context: Context, housekeeping: Housekeeping, run: MaintenanceRun, snapshots: Snapshots) -> None:
+        self._context, self._catalog, self._housekeeping = context, context.catalog, housekeeping
+        self._run, self._report, self._snapshots = run, run.report, snapshots
+
+    def due(
+        self, topics: Sequence[TopicRow]
+    ) -> Iterator[tuple[TopicRow, list[Expired], Mapping[tuple[str, int], Floor]]]:
+        """The topics with segments older than their history, and the consumers that those wait for."""
+        configs = {topic.id: (topic, TopicConfig.from_dict(topic.config)) for topic in topics}
+        limited = [
+            (topic, TopicConfig(retention_us=each.history_us)) for topic, each in configs.values() if each.history_us
+        ]
+        found: dict[str, list[Expired]] = {}
+        for each in self._housekeeping.expired(limited):
+            found.setdefault(each.topic_id, []).append(each)
+        floors = self._catalog.history.floors({each: configs[each][1].retention_waits for each in found})
+        return ((configs[topic_id][0], expired, floors) for topic_id, expired in found.items())
+
+    def drop(self, topic: TopicRow, expired: Sequence[Expired], floors: Mapping[tuple[str, int], Floor]) -> None:
+        """Moves the bases past the expired segments that the awaited consumers have read."""
+        config, ranges = TopicConfig.from_dict(topic.config), []
+        for each in expired:
+            floor = floors.get((topic.id, each.partition))
+            if floor is not None and floor.offset < each.end:
+                self._report.waiting.append(
+                    f"{topic.name} partition {each.partition}: keeping history for {floor.consumer}, which is at offset {floor.offset}"
+                )
+            ranges.append(OffsetRange(each.partition, 0, each.end if floor is None else min(each.end, floor.offset)))
+        bases = {each.partition: each for each in self._catalog.snapshots.bases(topic.id)}
+        parts, starts = [], {}
+        for wanted, (offsets, segments) in zip(
+            ranges, self._context.reader(topic.id, topic.name).source.cover(ranges), strict=True
+        ):
+            base = bases.get(wanted.partition)
+            end = max((each.end for each in segments if each.end <= wanted.end), default=offsets.start)
+            if end > offsets.start and (base is None or self._is_worth_it(base, end, config)):
+                start, starts[wanted.partition] = offsets.start if base is None else base.start, offsets.start
+                parts.append(TablePart(wanted.partition, start, end, offsets.lineage, ((start, end),)))
+        if parts:
+            with contextlib.suppress(DataLoss):  # the topic has just been emptied
+                self._snapshots.build(topic, parts, partial(self._commit, topic, starts), is_base=True)
+            self._housekeeping.save_topic(topic)
+
+    def _is_worth_it(self, base: TableSnapshot, end: int, config: TopicConfig) -> bool:
+        """In the background, a few old records wait until the base is as old as a segment gets."""
+        is_recent = 0 <= self._run.now() - base.created_at < config.history_step_us
+        return self._run.stop is None or not is_recent or end - base.end >= base.rows * TAIL_SHARE
+
+    def _commit(self, topic: TopicRow, starts: dict[int, int], bases: list[TableSnapshot]) -> None:
+        waits, references = TopicConfig.from_dict(topic.config).retention_waits, dict(self._references(topic, bases))
+        dropped = self._catalog.snapshots.add_bases(bases, starts, references, waits, self._snapshots.due_at()) or []
+        self._report.expired += len(dropped)
+        self._report.expired_records += sum(each.rows for _, each in dropped if each.kind != LOST)
+        self._report.expired_bytes += sum(each.length for _, each in dropped)
+
+    def _references(self, topic: TopicRow, bases: Sequence[TableSnapshot]) -> Iterator[tuple[str, bool]]:
+        """Each reference to a large object below the bases' ends, and whether its record is in the base."""
+        references = self._catalog.snapshots.references(topic.id)
+        for base in bases:
+            if own := {
+                name: at
+                for name, (partition, at) in references.items()
+                if partition == base.partition and at < base.end
+            }:
+                rows = SnapshotFile(self._context, topic.name, base).rows(
+                    [(0, base.end)], pa.schema([]), ("_headers", "_offset")
+                )
+                offsets = pa.chunked_array([each.drop_null()["_offset"] for each in rows], pa.int64())
+                kept = set(offsets.filter(pc.is_in(offsets, pa.array(own.values(), pa.int64()))).to_pylist())
+                yield from ((name, at in kept) for name, at in own.items())

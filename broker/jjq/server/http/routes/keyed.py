@@ -75,7 +75,7 @@ def _page(topic: Topic, given: dict[str, Any]) -> dict[str, Any]:
     asked, snapshots = checked_start(start, lambda: topic), topic.table_snapshots()
     check_bases(topic, [each for each in snapshots if each.partition in chosen], asked, moment or end)
     bases = {each.partition: each.start for each in snapshots if each.is_base and each.partition in first}
-    first = moved(first, {p: at for p, at in bases.items() if is_earliest(topic, asked)(p)})
+    first |= moved(first, {p: at for p, at in bases.items() if is_earliest(topic, asked)(p)})
     if policy == "error":
         offsets = (each for each in topic.offsets() if each.partition in chosen and each.partition not in bases)
         check_history(topic, offsets, asked, end, lambda: offsets_of(first))

@@ -16,6 +16,7 @@ from tests.bench import kafka as bench
 from tests.bench.kafka.artifacts import SERVER, Missing, fetch
 from tests.bench.kafka.broker import broker as kafka_broker
 from tests.bench.run import CACHE
+from tests.server.kafka.test_groups import Member
 from tests.support.kafka import WAIT_S, Clients, batch, consume, deliver, until
 from tests.support.kafka_tools import QUICK_START, TOOLS, create_topic, downloaded, java_command, output_of
 from tests.support.programs import MissingProgram
@@ -179,6 +180,38 @@ def test_sequence_numbers_and_refusals(on_both):
         Code.CORRUPT_MESSAGE,
         [Code.UNKNOWN_TOPIC_OR_PARTITION] * 2,
         Code.OFFSET_OUT_OF_RANGE,
+    ]
+
+
+def test_first_joins_static_leaders_and_foreign_epochs(on_both):
+    def scenario(clients, topic):
+        wire = clients.wire()
+        until(lambda: not wire.call("FindCoordinator", key="g").error_code and not wire.commit("g", topic, 0))
+        offsets = []
+        for epoch in (-1, 0, 7):
+            assert wire.commit("g", topic, 90, epoch=epoch) == 0
+            reply = wire.call("OffsetFetch", group_id="g", topics=[{"name": topic, "partition_indexes": [0]}])
+            offsets.append(reply.topics[0].partitions[0])
+        first = wire.call("JoinGroup", group_id="g", member_id="", **Member(clients, topic).fields)
+        old, restarts = Member(clients, topic, instance="a").settle(), []
+        for version in (5, 9):
+            new = Member(clients, topic, instance="a", version=version)
+            reply = new.join()
+            restarts.append((reply.leader == new.id, len(reply.members), reply.skip_assignment, new.sync().assignment))
+        return {
+            "offsets": [each.committed_offset for each in offsets],
+            "no epoch": offsets[0].committed_leader_epoch,
+            "first join": (first.error_code, bool(first.member_id)),
+            "restarts": restarts,
+            "generations after a restart": [new.generation - old.generation],
+        }
+
+    assert list(on_both(scenario).values()) == [
+        [90] * 3,
+        -1,
+        (Code.MEMBER_ID_REQUIRED, True),
+        [(False, 0, False, b"all"), (True, 1, True, b"all")],
+        [0],
     ]
 
 

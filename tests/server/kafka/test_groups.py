@@ -216,6 +216,18 @@ def test_only_the_later_of_two_brokers_with_one_address_coordinates(shared, serv
     assert member.heartbeat() == 0
 
 
+def test_only_one_of_two_brokers_with_one_address_coordinates_on_a_directory(serve, monkeypatch):
+    monkeypatch.setattr("jjq.server.kafka.state._NODES_FRESH_S", 0)
+    first, second = serve(advertise_kafka_port=9092), serve(advertise_kafka_port=9092)
+    member = Member(first).settle()
+    member.wire = second.wire()
+    member.send("Heartbeat")
+    assert member.wire.is_closed()
+    first.broker.stop()
+    member.wire = second.wire()
+    assert member.heartbeat() == 0
+
+
 def test_lag_is_in_the_statistics_and_metrics(location, serve, capsys):
     broker = serve(location, http=True, http_port=0)
     topic = broker.store.create_topic("t")

@@ -241,7 +241,7 @@ class Coordinator:
             active.close(Code.NOT_COORDINATOR)
         if nodes.replaced:  # the client would ask the same address again, so it has to connect again
             message = (
-                f"a broker that started later also advertises {nodes.own.host}:{nodes.own.port}, so this one serves no "
+                f"another broker also advertises {nodes.own.host}:{nodes.own.port}, so this one serves no "
                 "consumer groups; give each broker its own advertise_host or advertise_kafka_port"
             )
             self._state.refusals.warn("replaced", message)

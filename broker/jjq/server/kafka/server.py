@@ -49,6 +49,8 @@ class KafkaServer(TcpServer[Connection, Session]):
     def stop(self, grace: float) -> None:
         self._stopped.set()
         super().stop(grace)
+        if "_shared" in vars(self):
+            self._shared[0].close()
 
     @functools.cached_property
     def _shared(self) -> tuple[State, dict[str, Handler]]:

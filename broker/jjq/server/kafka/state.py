@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import threading
 import time
 import zlib
 from collections.abc import Iterable, Iterator, Sequence
@@ -17,7 +18,7 @@ from jjq.server.auth.guard import ANY, Caller, Guard
 from jjq.server.counters import Requests
 from jjq.server.kafka.codes import Code, KafkaError, code_of
 from jjq.server.kafka.refusals import Refusals
-from jjq.server.operations.internals import cluster_of, internals, owner_of
+from jjq.server.operations.internals import Lock, cluster_of, internals, lock_address, owner_of
 from jjq.server.operations.redaction import without_paths
 from jjq.server.operations.topics import TopicHandles
 from jjq.server.settings import ServerSettings
@@ -45,7 +46,7 @@ class Node(NamedTuple):
 class Nodes(NamedTuple):
     own: Node
     by_id: dict[str, Node]
-    replaced: bool = False  # a broker that started later advertises the same address
+    replaced: bool = False  # another broker advertises the same address, and serves its groups
 
     def owner(self, name: str) -> Node:
         """The leader of a partition or the coordinator of a group."""
@@ -65,6 +66,8 @@ class State:
         self.store, self.settings, self.guard = store, settings, guard
         self.refusals = Refusals(requests)
         self._nodes, self._nodes_at = Nodes(node, {str(node.id): node}), float("-inf")
+        self._mutex = threading.Lock()
+        self._address_lock: Lock | None = None
         self._topics = TopicHandles(store.topic_on_first_use)
         self.forget_topic = self._topics.forget
 
@@ -77,9 +80,23 @@ class State:
                 host, _, port = url.partition("://")[2].rpartition(":")
                 found[Node.at(host.strip("[]"), int(port))] = broker_id
             replaced = own_id is not None and found.get(own, own_id) != own_id
+            if cluster is None:
+                replaced = not self._holds_address()
             self._nodes = Nodes(own, {str(each.id): each for each in sorted({own, *found})}, replaced)
             self._nodes_at = time.monotonic()
         return self._nodes
+
+    def _holds_address(self) -> bool:
+        """A directory has no list of brokers, so those that may advertise the same address take a lock for it."""
+        if self.store.read_only or not (self.settings.advertise_host or self.settings.advertise_kafka_port):
+            return True
+        with self._mutex:
+            self._address_lock = self._address_lock or lock_address(self.store, self._nodes.own.id)
+            return self._address_lock is not None
+
+    def close(self) -> None:
+        if self._address_lock is not None:
+            self._address_lock.close()
 
     def topics(self, names: Iterable[str]) -> dict[str, Topic]:
         """Recent handles for those of the topics that exist."""

@@ -35,7 +35,7 @@ from jjq.model import Position, Slice, StagedFile, TableSnapshot, TopicLineages
 from jjq.storage.bucket.range_cache import CACHE
 from jjq.storage.cluster import Cluster, owner_of
 from jjq.storage.contracts import InconclusiveSearch
-from jjq.storage.coordinator import Registration
+from jjq.storage.coordinator import Lock, Registration
 from jjq.storage.objects import Upload
 from jjq.store import Store
 from jjq.system.notification import Listener
@@ -50,6 +50,7 @@ __all__ = [
     "Holder",
     "InconclusiveSearch",
     "Internals",
+    "Lock",
     "Loss",
     "Part",
     "SharedRecords",
@@ -63,6 +64,7 @@ __all__ = [
     "describe_existing",
     "find_resent",
     "internals",
+    "lock_address",
     "new_shared_reads",
     "owner_of",
     "read",
@@ -165,6 +167,11 @@ def store_id(store: Store) -> str:
 def cluster_of(store: Store) -> Cluster | None:
     """The brokers of a shared store, or None for a directory."""
     return store.context.cluster
+
+
+def lock_address(store: Store, node_id: int) -> Lock | None:
+    """The right to coordinate Kafka's groups at an advertised address, or None if another broker has it."""
+    return store.context.coordinator.lock_subscriber(f"kafka-{node_id}")  # never a subscriber's ID
 
 
 def store_time_us(store: Store) -> int:

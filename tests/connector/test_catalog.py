@@ -15,7 +15,9 @@ from pyspark_jjq import DefaultSource, versions
 from pyspark_jjq.catalog import REQUEST_OPTION, filters
 from pyspark_jjq.read.where.predicates import OneOf
 from tests.support import predicates
+from tests.support.cold import maintain
 from tests.support.readers import drain, location_option, rows
+from tests.support.tables import eager_snapshots, pass_history  # noqa: F401
 
 USERS = pa.schema([("id", pa.int64()), ("name", pa.string())])
 ID, NAME = t.StructField("id", t.LongType()), t.StructField("name", t.StringType())
@@ -82,7 +84,26 @@ def test_a_keyed_topic_is_its_rows_and_its_changes(adapter, users):
     assert adapter.scan(changes)[-1] == (2, None, True)
     assert adapter.scan(changes, columns=["_offset", "id"]) == [(0, 1), (1, 2), (2, 1), (3, 2)]
     assert len(adapter.scan(changes, columns=[])) == 4
-    assert adapter.ask("load", name="users")["counted"] is False
+    assert [adapter.ask("load", namespace=each, name="users")["counted"] for each in ([], ["changes"])] == [False, True]
+
+
+@pytest.mark.usefixtures("eager_snapshots")
+def test_a_table_with_a_history_is_whole_and_has_the_size_of_its_rows(adapter, store):
+    adapter.create("t", ID, NAME, properties={"key": "id", "history": "1 day"})
+    topic = store.topic("t")
+    topic.push_many([{"id": n % 10, "name": str(n)} for n in range(1000)])
+    maintain(store)
+    table, changes = adapter.table("t"), adapter.table("changes/t")
+    assert adapter.ask("size", table=table, columns=["id"])["bytes"] == 160
+    pass_history(store)
+    topic.push({"id": 0, "name": "new"})
+    assert adapter.ask("size", table=table, columns=["id"])["bytes"] == 176
+    assert adapter.scan(table) == [*((n % 10, str(n)) for n in range(991, 1000)), (0, "new")]
+    assert adapter.ask("count", table=changes, moment={})["count"] == len(adapter.scan(changes)) == 1
+    one = [call("IS_NOT_NULL", "id"), call("=", "id", ONE)]
+    assert adapter.scan(table, filters=one) == [(1, "991")]
+    [task] = adapter.call("scan", table=table, moment={}, filters=one)[1].reader(None).partitions()
+    assert [part.keys for part in task.parts.values()] == [(b"1",)]
 
 
 def test_names_match_exactly_or_else_in_any_case(adapter, store):
@@ -245,6 +266,8 @@ def test_properties_are_topic_settings_and_show_as_given(adapter, store):
     adapter.create("copy", ID, properties=shown)
     assert store.topic("copy").config == config
     assert adapter.create("t", NAME) is None
+    store.alter_topic("t", kafka_settings={"segment.ms": "1"})
+    assert adapter.ask("load", name="t")["properties"] == created["properties"]
 
 
 def test_the_options_of_the_first_write_shape_the_topic(adapter, store):

@@ -158,7 +158,7 @@ def test_tables_are_created_and_described(spark: SparkSession, store: jjq.Store)
         spark.sql("CREATE TABLE jjq.failed AS SELECT id, string(raise_error('no')) AS text FROM range(1)")
     spark.sql("DROP TABLE IF EXISTS jjq.failed")
     assert [spark.catalog.tableExists(f"jjq.{name}") for name in ("failed", "saved")] == [False, True]
-    assert rows(spark, "SHOW NAMESPACES IN jjq") == [("changes",), ("default",)]
+    assert rows(spark, "SHOW NAMESPACES IN jjq") == [("changes",), ("topics",)]
     spark.sql("USE jjq")
     try:
         assert [each.name for each in spark.catalog.listTables()] == ["flights", "items", "saved", "users"]

@@ -10,6 +10,8 @@ import jjq
 from pyspark_jjq import register_catalog
 from tests.spark.test_random_predicates import ROWS, predicate
 from tests.support import predicates
+from tests.support.cold import maintain
+from tests.support.tables import eager_snapshots  # noqa: F401
 from tests.support.tiers import by_tier
 
 pytestmark = [pytest.mark.spark, pytest.mark.timeout(1800)]
@@ -41,6 +43,7 @@ def condition(rng, depth=0):
     return rng.choice(OTHERS) if rng.random() < 0.5 else predicate(rng)
 
 
+@pytest.mark.usefixtures("eager_snapshots")
 def test_random_queries_match_a_plain_read(spark, tmp_path):
     with jjq.open(tmp_path / "store") as store:
         predicates.create_topic(store, ROWS)
@@ -48,6 +51,9 @@ def test_random_queries_match_a_plain_read(spark, tmp_path):
         older = ROWS.set_column(0, "id", pa.array([4, 3, 0, 1, 2]))  # filters must not uncover these rows
         for batch, rows in enumerate((older, ROWS.slice(0, 2), ROWS.slice(2))):
             keyed.push_table(rows, writer_id="keyed", batch_id=batch)
+            if batch == 1:
+                maintain(store)
+                assert keyed.table_snapshots()
         keyed.delete({"id": 1})
     register_catalog(spark, path=tmp_path / "store")
     plain = spark.read.format("jjq").option("path", str(tmp_path / "store")).option("metadata", "_offset,_timestamp")

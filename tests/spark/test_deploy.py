@@ -16,6 +16,7 @@ import pyarrow as pa
 import pytest
 
 import jjq
+from tests.support.brokers import COMMAND
 from tests.support.stores import assert_intact
 
 HERE = Path(__file__).parent
@@ -120,3 +121,34 @@ def test_a_declarative_pipeline_reads_one_topic_and_writes_another_once(
         run(*command, where=tmp_path)
         assert [row["delay"] for row in rows(store, "late")] == expected
         store.topic("flights").push({"carrier": "UA", "delay": 40})
+
+
+@pytest.fixture
+def catalog_jar(tmp_path: Path) -> Path:
+    run(COMMAND, "spark-jar", "catalog.jar", where=tmp_path)
+    return tmp_path / "catalog.jar"
+
+
+def test_executors_need_no_catalog_jar(store: jjq.Store, spark_home: Path, tmp_path: Path) -> None:
+    settings = ("spark.ui.enabled=false", f"spark.executor.extraJavaOptions={os.environ['SPARK_SUBMIT_OPTS']}")
+    cluster = ("--master", "local-cluster[1,2,1024]", *(word for each in settings for word in ("--conf", each)))
+    job = (HERE / "catalog_job.py", store.path)
+    run(spark_home / "bin" / "spark-submit", *cluster, *job, where=tmp_path, XDG_CACHE_HOME=str(tmp_path / "a b"))
+    assert rows(store, "copy") == [{"carrier": "UA", "delay": 31}]
+
+
+@with_connect
+def test_the_catalog_works_on_spark_connect(store: jjq.Store, catalog_jar: Path, tmp_path: Path) -> None:
+    run(sys.executable, HERE / "catalog_job.py", store.path, catalog_jar, where=tmp_path)
+    assert rows(store, "copy") == [{"carrier": "UA", "delay": 31}]
+
+
+def test_spark_sql_uses_the_catalog_jar(store: jjq.Store, catalog_jar: Path, spark_home: Path, tmp_path: Path) -> None:
+    settings = ("spark.sql.catalog.jjq=jjq.spark.Catalog", f"spark.sql.catalog.jjq.path={store.path}")
+    flags = (
+        "--jars",
+        catalog_jar,
+        *(word for each in (*settings, "spark.ui.enabled=false") for word in ("--conf", each)),
+    )
+    query = "SELECT carrier FROM jjq.flights WHERE delay > 15"
+    assert run(spark_home / "bin" / "spark-sql", *flags, "-e", query, where=tmp_path).split()[-1] == "UA"

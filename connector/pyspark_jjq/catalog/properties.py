@@ -13,12 +13,13 @@ from pyspark_jjq.options.values import number, suggest_name
 INHERITED = ("key", "partitions", "sequence_by")  # what a copy of a keyed topic's changes takes from it
 INHERITED_KEY = "jjq.table"  # the metadata of the column `_deleted` that carries them
 
-_EPHEMERAL = ("ephemeral", "max_records", "when_full", "boot_id")  # such a topic would not outlive the statement
+# An ephemeral topic would not outlive the statement, and kafka_settings apply nothing.
+_LEFT_OUT = ("ephemeral", "max_records", "when_full", "boot_id", "kafka_settings")
 # The annotation of each setting. Durations are stored in microseconds, but given as text with a unit.
 _TYPES = {"partitions": "int"} | {
     each.name.removesuffix("_us"): "str | None" if each.name.endswith("_us") else str(each.type)
     for each in fields(TopicConfig)
-    if each.name not in _EPHEMERAL
+    if each.name not in _LEFT_OUT
 }
 
 
@@ -51,7 +52,7 @@ def properties_of(topic: Topic) -> dict[str, str]:
     """Return the properties that would create such a topic."""
     defaults, properties = TopicConfig().to_dict(), {"partitions": str(topic.partitions)}
     for name, value in topic.config.to_dict().items():
-        if value != defaults[name]:
+        if value != defaults[name] and name not in _LEFT_OUT:
             text = ",".join(value) if isinstance(value, tuple) else str(value)
             properties[name.removesuffix("_us")] = format_duration(value) if name.endswith("_us") else text
     return properties

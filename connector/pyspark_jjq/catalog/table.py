@@ -21,7 +21,8 @@ from pyspark_jjq.read.rows import METADATA_TYPES, spark_schema
 from pyspark_jjq.stores import find_topic
 
 CHANGES = "changes"
-DEFAULT = "default"  # another name for the root, as spark.catalog needs a current namespace with a name
+# Another name for the root. spark.catalog needs a current namespace, and takes "default" for its own.
+DEFAULT = "topics"
 
 
 @dataclass(frozen=True)

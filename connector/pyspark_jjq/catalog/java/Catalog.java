@@ -46,7 +46,7 @@ public final class Catalog implements StagingTableCatalog, SupportsNamespaces {
 
   @Override
   public String[] defaultNamespace() {
-    return new String[] {"default"};
+    return new String[] {"topics"};
   }
 
   @Override

@@ -302,3 +302,16 @@ def test_a_copy_without_a_declared_key_is_read_with_a_warning(store, caplog):
     store.create_topic("t", schema={"id": int, "_deleted": bool}).push({"id": 1, "_deleted": True}, key=1)
     assert table(store) == [{"id": 1, "_deleted": True}]
     assert [each.levelname for each in caplog.records] == ["WARNING"]
+
+
+def test_an_ending_broker_time_is_awaited_and_selects_whole_commits(store):
+    topic = users(store, partitions=2)
+    push(topic, "old", [1, 2])
+    with store.stage() as stage:
+        stage.write(topic, pa.table({"id": [1, 2], "name": ["new", "new"]}))
+        files, moment = stage.finish(), (datetime.now(UTC) + timedelta(seconds=0.2)).isoformat()
+        assert names(store, endingTimestamp=moment) == [(1, "old"), (2, "old")]
+        store.commit(files)
+    assert names(store, endingTimestamp=moment) == [(1, "old"), (2, "old")]
+    reader = stream(store, startingTimestamp=moment, startingOffsetsByTimestampStrategy="latest")
+    assert [row["name"] for row in advance(reader, reader.initialOffset())[1]] == ["new", "new"]

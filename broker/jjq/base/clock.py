@@ -23,6 +23,7 @@ _ISO = re.compile(r"^\d{4}-\d{2}-\d{2}([T ].*)?$")
 
 EARLIEST_US = -62_135_596_800_000_000  # 0001-01-01, the minimum of Python's datetime
 LATEST_US = 253_402_300_799_999_999  # 9999-12-31
+_SKEW_US = 2_000_000  # how far the "now" of another machine may be ahead
 
 # Present-day seconds and milliseconds, misread as microseconds, fall in 1970 to 1973.
 SUSPICIOUS_US = range(100_000_000, 100_000_000_000_000)
@@ -60,6 +61,13 @@ def stamp_us(value: datetime | int) -> int:
     if wrong := timestamp_problem(value):
         raise InvalidArgument(f"timestamp {short_repr(value)} {wrong}; pushes take microseconds, or a time with a zone")
     return value
+
+
+def await_instant(ts_us: int, clock_us: int) -> bool:
+    """Sleep until a clock that now shows `clock_us` has passed `ts_us`. Return False at once if that is far ahead."""
+    if 0 <= (ahead := ts_us - clock_us) <= _SKEW_US:
+        time.sleep((ahead + 1) / 1e6)
+    return ahead <= _SKEW_US
 
 
 def seek_time_us(value: object) -> int:

@@ -1,17 +1,18 @@
 """Finds and opens the segment files of a topic.
 
-Readers take no locks. They read the catalog and then the active file's index, and retry if that file was closed in
+Readers hold no locks. They read the catalog and then the active file's index, and retry if that file was closed in
 between.
 """
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from jjq.base.clock import host
+from jjq.base.clock import await_instant, host, now_us
 from jjq.catalog.base import Catalog
 from jjq.catalog.rows import MAX_OFFSET, PartitionRow
 from jjq.directory.log.live import LiveFiles
@@ -158,6 +159,18 @@ class DirectorySource:
         if segment is not None or row is None or end <= row.end_offset:
             return segment
         return _active_segment(row, end, 0)
+
+    def await_writes(self, partitions: Sequence[int], ts: int) -> None:
+        """Writers read the clock while they hold the partition's lock."""
+        for partition in partitions if await_instant(ts, now_us()) else ():
+            path = self._partition_dir(partition) / "lock"
+            with contextlib.suppress(FileNotFoundError), files.reading(path):
+                fd = files.open_lock(path, read_only=True)
+                try:
+                    files.lock(fd, shared=True)
+                finally:
+                    files.set_lock(fd, files.FREE)  # closing is not enough after a fork
+                    files.close(fd)
 
     def active_bytes(self, partitions: Sequence[int]) -> list[int | None]:
         return [self._active_bytes(self._catalog.partition(self.topic_id, each)) for each in partitions]

@@ -15,6 +15,7 @@ from jjq.api.stage import CommitRequest, Stage
 from jjq.api.topic import Topic
 from jjq.api.topic_log import TopicLog
 from jjq.api.topic_state import TopicState
+from jjq.catalog.commit_times import has_commit_times
 from jjq.engine import topics
 from jjq.engine.tables import reading
 from jjq.engine.write import ephemeral, objects, staging
@@ -115,14 +116,17 @@ class EngineTopicLog(TopicLog):
         reader = self.reader
         chosen = range(topic.partitions) if partitions is None else partitions
         parsed = parse_for(position, topic.partitions, "end" if end else "start", self.now_us())
-        offsets = (reader.closed_offsets if closed else reader.source.offsets)(chosen)
         by_time: dict[int, list[int]] = {}
         for partition in chosen:
             if isinstance(one := parsed.get(partition), At):
                 by_time.setdefault(one.us, []).append(partition)
+        by_commit = has_commit_times(topic.row.config)
+        for ts, group in by_time.items() if by_commit and end and not closed else ():
+            reader.await_time(group, ts)
+        offsets = (reader.closed_offsets if closed else reader.source.offsets)(chosen)
         sought: dict[int, int | None] = {}
         for ts, group in by_time.items():
-            sought.update(zip(group, reader.seek_times(group, ts, closed=closed), strict=True))
+            sought.update(zip(group, reader.seek_times(group, ts, closed=closed, by_commit=by_commit), strict=True))
 
         def offset_in(bounds: PartitionOffsets) -> int:
             one = parsed.get(bounds.partition, Edge.LATEST if end else Edge.EARLIEST)

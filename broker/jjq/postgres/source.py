@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import contextlib
+import time
 from collections.abc import Sequence
 
 import pyarrow as pa
 
+from jjq.base.backoff import Backoff
+from jjq.base.clock import await_instant
 from jjq.catalog.rows import MAX_OFFSET
-from jjq.errors import DamagedSegment, JjqError, ObjectStoreUnavailable
+from jjq.errors import DamagedSegment, JjqError, ObjectStoreUnavailable, StoreError
 from jjq.format.sealed import SealedReader
 from jjq.model import PartitionOffsets, Segment, Slice
 from jjq.postgres import inline
@@ -22,6 +25,8 @@ from jjq.storage.contracts import Coverage, OffsetRange, ReadAhead, SegmentLocat
 from jjq.storage.reader import LOST
 from jjq.storage.topic_cache import TopicMetadata
 from jjq.storage.upkeep import Batches
+
+_WRITES_S = 30.0  # how long to wait for running writes; the server ends stalled ones after 10 s
 
 
 class _NoLiveSegments:
@@ -83,6 +88,22 @@ class PostgresSource:
             first or (end.active if not closed and end.active and end.active.rows and end.active.max_ts >= ts else None)
             for end, first in self._tails.first_with(self._topic_id, partitions, ts)
         ]
+
+    def await_writes(self, partitions: Sequence[int], ts: int) -> None:
+        """Waits for the running writes to all topics, because their locks do not name a partition."""
+        [(clock, running)] = self._driver.rows("clock_and_writers")
+        if not await_instant(ts, clock):
+            return
+        if clock <= ts:
+            [(_, running)] = self._driver.rows("clock_and_writers")
+        pauses, deadline = Backoff(0.001, 0.1), time.monotonic() + _WRITES_S
+        while running:
+            if time.monotonic() > deadline:
+                raise StoreError(
+                    f"a write has been running for {_WRITES_S:.0f} s and may still change the table at this time; try again"
+                )
+            time.sleep(pauses.next())
+            running = set(running).intersection(self._driver.rows("clock_and_writers")[0][1])
 
     def active_bytes(self, partitions: Sequence[int]) -> list[int | None]:
         return [

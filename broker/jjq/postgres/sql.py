@@ -30,7 +30,7 @@ _TYPES = {
 }
 _TABLE = re.compile(r"CREATE TABLE (?:IF NOT EXISTS )?(\w+)")
 TABLES = _TABLE.findall(_EVERYTHING)
-_FUNCTIONS = re.findall(r"CREATE FUNCTION (\w+)", _EVERYTHING)
+_FUNCTIONS = re.findall(r"(?:CREATE FUNCTION|FUNCTION .* RENAME TO) (\w+)", _EVERYTHING)
 _NAME_START = re.compile(
     rf"\b(FROM|JOIN|INTO|UPDATE)\s+(?=({'|'.join(TABLES)})\b(?!\.))|\b(?=({'|'.join(_FUNCTIONS)})\()"
 )

@@ -208,6 +208,12 @@ class SegmentSource(Protocol):
     def first_with(self, partitions: Sequence[int], ts: int, *, closed: bool) -> list[Segment | None]:
         """The first segment of each partition that may have a timestamp of at least `ts`. `closed` skips the active."""
 
+    def await_writes(self, partitions: Sequence[int], ts: int) -> None:
+        """Waits until the store's clock has passed `ts`, and every write that read it earlier is visible or has failed.
+
+        Returns at once if `ts` is more than a moment ahead. Works without the right to write.
+        """
+
     def active_bytes(self, partitions: Sequence[int]) -> list[int | None]:
         """The visible size of each partition's active segment, or None if it has none."""
 

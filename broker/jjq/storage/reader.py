@@ -15,6 +15,7 @@ import pyarrow as pa
 
 from jjq.base.background import overlapped
 from jjq.base.checks import counted
+from jjq.catalog.commit_times import pending_at
 from jjq.errors import DamagedSegment, DataLoss, InvalidArgument
 from jjq.format.codec import NO_TS
 from jjq.format.projection import columns_of, output_schema, project
@@ -131,11 +132,32 @@ class LogReader:
         return lowest if offset > lowest else None
 
     def seek_time(self, partition: int, ts: int, *, closed: bool = False) -> int | None:
-        """The first offset with a timestamp of at least `ts` microseconds, or None. `closed` skips the active file."""
+        """The first offset with a timestamp of at least `ts` microseconds, or None. `closed` skips the active file.
+
+        In a topic with commit times, a commit from `ts` on counts too, although its rows were stamped earlier.
+        """
         return self.seek_times((partition,), ts, closed=closed)[0]
 
-    def seek_times(self, partitions: Sequence[int], ts: int, *, closed: bool = False) -> list[int | None]:
-        """`seek_time` for several partitions."""
+    def seek_times(
+        self, partitions: Sequence[int], ts: int, *, closed: bool = False, by_commit: bool = True
+    ) -> list[int | None]:
+        """`seek_time` for several partitions. Without `by_commit`, only the records' timestamps count."""
+        found = self._seek_stamps(partitions, ts, closed)
+        # Asked last, so that the answer has every commit that the search saw.
+        if by_commit and (pending := pending_at(self._catalog.driver, self.topic_id, ts)):
+            for i, bounds in enumerate(self.source.offsets(partitions)):
+                first, stamped = pending.get(bounds.partition), found[i]
+                if first is not None and first < (bounds.end if stamped is None else stamped):
+                    found[i] = max(first, bounds.start)
+        return found
+
+    def await_time(self, partitions: Sequence[int], ts: int) -> None:
+        """Waits until no further record can come before the time `ts`, unless that is more than a moment ahead."""
+        later = zip(partitions, self._seek_stamps(partitions, ts, False), strict=True)
+        if unsettled := [partition for partition, offset in later if offset is None]:
+            self.source.await_writes(unsettled, ts)
+
+    def _seek_stamps(self, partitions: Sequence[int], ts: int, closed: bool) -> list[int | None]:
         found = list(zip(partitions, self.source.first_with(partitions, ts, closed=closed), strict=True))
         streams = [segment for _, segment in found if segment is not None and segment.kind == "arrows"]
         known = {} if self.source.bulk is None else self.source.bulk.seek(self.topic_id, streams, ts)
@@ -149,8 +171,8 @@ class LogReader:
         return list(overlapped(seek, found) if remote > 1 else map(seek, found))
 
     def first_records(self, partitions: Sequence[int], ts: int) -> dict[int, tuple[int, int]]:
-        """The offset and timestamp that `seek_time` finds, for each of the partitions that has such a record."""
-        offsets = zip(partitions, self.seek_times(partitions, ts), strict=True)
+        """The first offset with a timestamp of at least `ts`, and that timestamp, in each partition that has one."""
+        offsets = zip(partitions, self._seek_stamps(partitions, ts, False), strict=True)
         ranges = [OffsetRange(partition, at, at + 1) for partition, at in offsets if at is not None]
         reader = self.snapshot(ranges)
         slices = [part for each in ranges for part in reader.plan(*each)]

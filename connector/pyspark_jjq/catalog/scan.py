@@ -13,6 +13,7 @@ from pyspark_jjq.catalog.filters import ALWAYS, Node, all_of, translate
 from pyspark_jjq.catalog.table import Table
 from pyspark_jjq.options.boundaries import Instant
 from pyspark_jjq.options.parse import SourceOptions
+from pyspark_jjq.read.latest import await_ending
 from pyspark_jjq.read.reader import BatchReader
 from pyspark_jjq.read.rows import Rows
 from pyspark_jjq.read.where.columns import comparable
@@ -27,6 +28,9 @@ _VALUE_BYTES = 8  # what Spark's rows take for each value, beside the contents o
 
 
 def current_ends(table: Table, options: SourceOptions) -> Ends:
+    if table.as_of_us is not None:
+        ending = Instant(_end_time(table.as_of_us).isoformat())
+        with_retries(lambda: await_ending(replace(options, latest_by_key=table.latest, ending=ending)))
     view = with_retries(lambda: snapshot(options.path, options.selection, must_exist=True))[table.topic]
     return [(each.end, each.lineage) for each in view.offsets.values()]
 

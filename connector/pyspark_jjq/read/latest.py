@@ -17,11 +17,25 @@ from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.read import ranges
 from pyspark_jjq.read.offsets import TopicPositions
 from pyspark_jjq.read.planning import cut_rows, tasks
-from pyspark_jjq.stores import TopicView, open_store, snapshot_named
+from pyspark_jjq.stores import TopicView, open_store, open_topics, snapshot_named
 
 log = logging.getLogger("jjq.spark")
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+_LAST_US = 253_402_300_799_999_999  # of a datetime
+
+
+def await_ending(options: SourceOptions) -> None:
+    """Wait for the writes that belong to the table at the ending time. Call this before reading the partitions' ends."""
+    if not options.latest_by_key or not isinstance(ending := options.ending, Instant | TimesByTopic):
+        return
+    for topic in open_topics(options.path, options.selection):
+        if isinstance(ending, Instant):
+            us = ending.at_us(store_time_us(open_store(options.path)))
+        else:
+            us = max(ending.topics.get(topic.name, {}).values(), default=0)
+        if 0 < us < _LAST_US:
+            topic.resolve(_EPOCH + timedelta(microseconds=us), end=True)
 
 
 def end_times(options: SourceOptions, view: TopicView) -> dict[int, int]:

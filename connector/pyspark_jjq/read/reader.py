@@ -247,6 +247,7 @@ class BatchReader(DataSourceReader):
 
     def _views(self) -> dict[str, TopicView]:
         """Return the state of the topics that the read covers. It must ignore records beyond these ends."""
+        latest.await_ending(self.options)
         return snapshot(self.options.path, self.options.selection, must_exist=True)
 
     def _partitions(self, share: LivePartition | None = None) -> list[InputPartition]:

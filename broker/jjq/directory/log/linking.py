@@ -7,6 +7,7 @@ import dataclasses
 from collections.abc import Callable, Iterator, Mapping, Sequence
 
 from jjq.catalog.base import Catalog
+from jjq.catalog.commit_times import add_commit
 from jjq.catalog.rows import (
     PartitionRow,
     Positions,
@@ -88,6 +89,7 @@ def link(
             alter(tx)
         for key, before in rows.items():
             update_partition(tx, _extend(catalog, tx, before, segments[key]), active=None)
+        add_commit(tx, segments, now)
         if also is not None:
             also(tx, positions)
     return None

@@ -11,6 +11,9 @@ import pytest
 import jjq
 from jjq.engine.pipes.runner import Runner
 from jjq.engine.write import staging
+from jjq.migration import migrate
+from jjq.recovery import repair
+from tests.crash.losing import lose_catalog
 from tests.pipes.decoding import encoded
 from tests.support.cluster import wait_until
 from tests.support.registry import record, serialized
@@ -200,13 +203,56 @@ def test_retention_waits_for_a_pipe(store):
     assert (source.offsets()[0].start > 0, column(store)) == (True, list(range(6)))
 
 
+def test_source_and_target_with_a_history(store):
+    source = source_of(store, cleanup_policy="compact", history="1 us")
+    for key, version in [(1, 1), (2, 1), (3, 1), (1, 2), (2, None)]:
+        push(source, version and {"id": key, "v": version}, key=b"%d" % key)
+    wait_until(lambda: store.maintain() and source.offsets()[0].start == 5)
+    store.create_pipe("orders", "table", key="id", history="30 days")
+    push(source, None, key=b"3")
+    push(source, {"id": 4, "v": 1}, key=b"4")
+    store.maintain()
+    assert source.offsets()[0].start == 5
+    assert progress(store)[:2] == ("running", 0)
+    assert (column(store), column(store, "v")) == ([1, 4], [2, 1])
+    assert store.topic("table").config.history_us == 30 * 86_400 * 10**6
+    assert store.create_pipe("orders", "table", name="again", history="30d").key == ("id",)
+
+
+def test_rebuilt_catalog_stops_a_pipe_and_keeps_its_position(tmp_path):
+    with jjq.open(tmp_path / "store", maintenance=False) as store:
+        source = source_of(store, {"id": 1})
+        store.create_pipe("orders", "table")
+        store.run_pipes()
+        store.maintain()
+        push(source, {"id": 2})
+    lose_catalog(tmp_path / "store")
+    repair(tmp_path / "store")
+    with jjq.open(tmp_path / "store", maintenance=False) as store:
+        assert progress(store) == ("stopped", 1, 1, 0)
+        store.resume_pipe("table")
+        assert (progress(store), column(store)) == (("running", 0, 2, 0), [1, 2])
+
+
+@pytest.mark.exhaustive
+def test_migration_keeps_pipes(tmp_path, database, bucket):
+    with jjq.open(tmp_path / "store", maintenance=False) as store:
+        source = source_of(store, {"id": 1})
+        store.create_pipe("orders", "table")
+        store.run_pipes()
+        push(source, {"id": 2})
+    migrate(tmp_path / "store", database.url, data=bucket.url)
+    with jjq.open(database.url, maintenance=False) as store:
+        assert (progress(store), column(store)) == (("running", 0, 2, 0), [1, 2])
+
+
 def test_loss_in_the_source_stops_a_pipe(store):
     source = source_of(store, {"id": 1}, partitions=2)
     push(source, {"id": 2}, partition=1)
     store.create_pipe("orders", "table")
     source.empty()
     push(source, {"id": 3})
-    assert progress(store) == ("stopped", 1, 0, 0)
+    assert progress(store) == ("stopped", 3, 0, 0)
     store.resume_pipe("table", skip=True)
     assert (progress(store), column(store)) == (("running", 0, 1, 0), [3])
 

@@ -1,1 +1,1 @@
-"""Pipes: `admin` stores them, `runner` reads their sources, and `worker` commits what `target` makes of a batch."""
+"""Pipes: `admin` stores them, `runner` reads each `source`, and `worker` commits a batch to its `target`."""

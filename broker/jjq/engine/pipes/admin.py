@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import itertools
 import uuid
-from collections import ChainMap
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import asdict, replace
@@ -14,9 +13,9 @@ from jjq.api.pipes import not_found
 from jjq.catalog.pipes import PipeCatalog, PipeRow, Progress
 from jjq.columns.evolution import schema_from_text
 from jjq.engine import topics
-from jjq.engine.consume.cursors import resolve_positions
+from jjq.engine.pipes.source import source_offsets, start_positions
 from jjq.engine.topic_log import find_topic
-from jjq.errors import DamagedSegment, Hint, InvalidArgument, PipeExists, SchemaMismatch
+from jjq.errors import Hint, InvalidArgument, PipeExists, SchemaMismatch
 from jjq.model import TopicOffsets, check_name
 from jjq.pipe_settings import PipeInfo, PipeSettings
 from jjq.storage.context import Context
@@ -54,7 +53,7 @@ class EnginePipes:
         settings = replace(settings, dead_letter=dead)
         _check_no_loop(known, settings)
         target = check_settings(context, settings)
-        starts = {p: Progress(*place) for p, place in resolve_positions(source, start, "error").items()}
+        starts = {p: Progress(*place) for p, place in start_positions(source, start).items()}
         if target is not None:
             settings = replace(settings, key=tuple(target.config.get("key") or ()))
             added = None if settings.schema is None else schema_from_text(settings.schema)
@@ -109,14 +108,6 @@ class EnginePipes:
         return [_info(each, progress.get(each.id, {}), sources.get(each.source_id)) for each in pipes]
 
 
-def source_offsets(context: Context, names: set[str]) -> dict[str, TopicOffsets]:
-    """By topic ID. A damaged source is left out, so that it does not hide the other pipes."""
-    try:
-        return {each.id: each for each in context.storage.topics.offsets(sorted(names), None).values()}
-    except DamagedSegment:
-        return {} if len(names) == 1 else dict(ChainMap(*(source_offsets(context, {each}) for each in names)))
-
-
 def default_name(known: list[PipeRow], settings: PipeSettings) -> str:
     """The target's name, with `-2`, `-3` and so on while a pipe between other topics has it."""
     route = settings.source, settings.target
@@ -147,7 +138,7 @@ def _info(pipe: PipeRow, progress: dict[int, Progress], source: TopicOffsets | N
         name=pipe.name,
         state="delayed" if delay else pipe.state,
         problem=pipe.problem or delay,
-        lag=sum(max(each.end - max(positions.get(each.partition, 0), each.start), 0) for each in bounds),
+        lag=sum(max(each.end - positions.get(each.partition, 0), 0) for each in bounds),
         rows=sum(each.rows for each in progress.values()),
         dead=sum(each.dead for each in progress.values()),
         positions=positions,

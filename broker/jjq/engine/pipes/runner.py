@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import logging
 import threading
 import time
@@ -15,8 +16,10 @@ from jjq.catalog.pipes import BLOCKED, MAY_SKIP, Overtaken, PipeCatalog, PipeRow
 from jjq.decoding.avro_format import MissingExtra
 from jjq.decoding.registry import SchemaPending
 from jjq.decoding.values import reason_of
+from jjq.engine.pipes.source import bases_of
 from jjq.engine.pipes.worker import METADATA, Worker
 from jjq.engine.read import Loss, Part, WaitingRead, Wanted, batches_of
+from jjq.engine.tables.reading import base_rows
 from jjq.engine.topic_log import open_topic
 from jjq.errors import InvalidArgument, JjqError, TopicDeleted
 from jjq.model import Place
@@ -139,7 +142,7 @@ class Runner:
     def _advance(self, active: _Active, parts: list[Part]) -> None:
         worker, began = active.worker, time.monotonic()
         try:
-            is_caught_up = _decode(worker, parts)
+            is_caught_up = _decode(self._context, worker, parts)
         except Overtaken:
             raise
         except SchemaPending:
@@ -180,30 +183,39 @@ def running(context: Context) -> Iterator[None]:
         thread.join(_STOP_S)
 
 
-def _decode(worker: Worker, parts: list[Part]) -> bool:
+def _decode(context: Context, worker: Worker, parts: list[Part]) -> bool:
     """Commits the parts' records, or handles their losses. Returns whether it has reached their ends."""
     batches: list[pa.RecordBatch] = []
     ends: dict[int, Place] = {}
     losses: dict[Part, Loss] = {}
     is_caught_up = True
+    bases = functools.cache(lambda: bases_of(parts[0].wanted.topic))
     for part, found in zip(parts, batches_of(parts, METADATA), strict=True):
+        topic, partition, end, *_ = part.wanted
+        size, base = 0, None
         if isinstance(found, JjqError):
             raise found
         if isinstance(found, Loss):
-            losses[part] = found
-            continue
-        size, end = 0, part.wanted.offset
+            base = bases().get(partition) if found.kind == "expired" else None
+            if base is None or not base.start <= end < base.end:
+                losses[part] = found
+                continue
+            found = base_rows(context, topic, base, end, METADATA)  # what remains of a compacted topic's older records
         for batch in found:
             batches.append(batch)
             size, end = size + batch.nbytes, batch["_offset"][-1].as_py() + 1
-            ends[part.wanted.partition] = end, part.offsets.lineage
             if size >= part.max_bytes:
                 break
+        else:
+            end = end if base is None else base.end
+        ends[partition] = end, part.offsets.lineage
         is_caught_up &= end >= part.offsets.end
     if losses:
         _handle_losses(worker, losses)
     elif batches:
         worker.write(pa.concat_batches(batches), ends)
+    else:
+        worker.move({p: worker.at(p)._replace(offset=at[0], lineage=at[1], delay=None) for p, at in ends.items()})
     return is_caught_up and not losses
 
 

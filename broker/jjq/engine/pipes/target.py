@@ -67,8 +67,7 @@ def check_target(context: Context, settings: PipeSettings, target: TopicRow) -> 
             "pipe's target; choose a new name, or a topic with columns"
         )
     wanted = _table_settings(settings)
-    if settings.key:
-        wanted["key"] = match_names(settings.key, target.schema.names)
+    wanted["key"] = match_names(settings.key, target.schema.names) or target.config.get("key")
     if settings.sequence_by:
         wanted["sequence_by"] = match_names([settings.sequence_by], target.schema.names)[0]
     topics.create(context, target.name, settings.partitions, None, True, wanted)  # only compares

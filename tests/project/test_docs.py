@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 import jjq
-from jjq import Stage, model, reports
+from jjq import Stage, model, pipe_settings, reports
 from jjq.api.accumulator import PushFuture
 from jjq.api.producer import Producer
 from jjq.columns.schema import METADATA_TYPES
@@ -35,7 +35,7 @@ API = "docs/reference/python-api.md"
 ERRORS = "docs/reference/errors.md"
 TOPICS = "docs/reference/topics.md"
 FORMAT = "docs/reference/file-format.md"
-GUIDES = ("cold-store", "producing", "consuming", "channels", "exactly-once", "keyed-topics", "broker")
+GUIDES = ("cold-store", "producing", "consuming", "channels", "exactly-once", "keyed-topics", "pipes", "broker")
 DURATIONS = {
     "segment_age_us": "segment_age",
     "retention_us": "retention",
@@ -74,7 +74,7 @@ def test_the_python_reference_is_current() -> None:
 
 _VALUES = {
     name: kind
-    for module in (model, objects, reports)
+    for module in (model, objects, pipe_settings, reports)
     for name, kind in vars(module).items()
     if dataclasses.is_dataclass(kind) or hasattr(kind, "_fields")
 }

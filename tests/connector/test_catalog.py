@@ -134,7 +134,7 @@ def test_scans_with_one_moment_ignore_later_records_and_partitions(adapter, stor
     log.push(b"b", partition=0)
     assert adapter.scan(tables[0], columns=["value"], moment=moment) == [(b"a",)]
     assert adapter.scan(tables[1], moment=moment) == [(1, "Anna")]
-    assert adapter.scan(adapter.table("users", timestamp=2**52), moment=moment) == [(1, "Anna")]
+    assert len(adapter.scan(adapter.table("changes/users"), moment=moment)) == 4
     assert [adapter.ask("count", table=tables[0], moment=each)["count"] for each in (moment, {})] == [1, 3]
     log.empty()
     assert adapter.ask("count", table=tables[0], moment=moment)["count"] == 0

@@ -81,7 +81,7 @@ def test_counts_time_travel_and_topics_without_a_schema(spark: SparkSession, sto
     store.create_topic("log").push(b"up", key=b"web", headers={"h": b"1"})
     store.create_topic("copy")
     spark.sql("INSERT INTO jjq.copy SELECT * FROM jjq.log")
-    spark.sql("INSERT INTO jjq.copy (value) VALUES (X'21')")
+    spark.sql("INSERT INTO jjq.copy VALUES (NULL, X'21', NULL, NULL, NULL, NULL, NULL, NULL)")
     assert rows(spark, "SELECT offset, string(key), string(value), headers[0].key FROM jjq.copy") == [
         (0, "web", "up", "h"),
         (1, None, "!", None),
@@ -144,7 +144,7 @@ def test_tables_are_created_and_described(spark: SparkSession, store: jjq.Store)
     properties = {"compression": "zstd", "key": "id", "partitions": "3", "sequence_by": "at"}
     assert dict(rows(spark, "SHOW TBLPROPERTIES jjq.items")) == properties
     spark.sql("INSERT INTO jjq.items VALUES (1, 'new', 2), (1, 'old', 1), (2, 'two', 1)")
-    spark.sql("INSERT INTO jjq.changes.items (id, at, _deleted) VALUES (2, 2, true)")
+    spark.sql("INSERT INTO jjq.changes.items VALUES (2, NULL, 2, true)")
     assert rows(spark, "SELECT * FROM jjq.items") == [(1, "new", 2)]
     with pytest.raises(Exception, match="EXCEED_LIMIT_LENGTH"):
         spark.sql("INSERT INTO jjq.items VALUES (1, 'long', 3)")

@@ -139,7 +139,8 @@ def _reader(request: Request) -> tuple[TableReader, dict[str, Any]]:
     """Return the reader, and the query's moment with this table in it. A request without a moment reads all records."""
     table = Table.from_json(request["table"])
     options = parse_source(Connection(request["store"]).batch(table.topic, request["options"]))
-    moment, key = dict(request.get("moment", {})), f"{table.id} {options.path}"  # a copied store has the same IDs
+    # A copied store has the same IDs. A past time has its own ends, as it waits for the commits that it includes.
+    moment, key = dict(request.get("moment", {})), f"{table.id} {table.as_of_us} {options.path}"
     if "moment" in request and key not in moment:
         moment[key] = current_ends(table, options)
     columns = request.get("columns", table.schema.names)

@@ -37,8 +37,7 @@ def current_ends(table: Table, options: SourceOptions) -> Ends:
 
 def is_counted(table: Table, topic: Topic) -> bool:
     """Return whether a table has one row for each offset in its range."""
-    by_time = table.as_of_us is not None and topic.config.timestamps == "producer"
-    return not (topic.key or topic.config.cleanup_policy == "compact" or by_time)
+    return not table.latest and (table.as_of_us is None or topic.config.timestamps == "broker")
 
 
 class TableReader(BatchReader):
@@ -49,8 +48,7 @@ class TableReader(BatchReader):
     ) -> None:
         topic = open_store(options.path).topic(table.topic)
         table.check_same(topic.id)
-        self._table, self._ends, self._compressed = table, ends, topic.config.compression is not None
-        self._fixed_bytes = sum(_width(each.type) for each in topic.schema or ())
+        self._table, self._ends = table, ends
         options, timely = replace(options, latest_by_key=table.latest), ALWAYS
         if table.as_of_us is not None:
             if options.ending is not None:
@@ -86,13 +84,20 @@ class TableReader(BatchReader):
 
     def size(self) -> int:
         """Estimate the bytes of the rows in Spark, erring on the high side."""
-        slices = self._planned()
+        slices, topic = self._planned(), open_store(self.options.path).topic(self._table.topic)
         count = sum(each.end - each.start for each in slices)
+        if self._table.latest:  # a slice that stands for a snapshot has its bytes, but the offsets of its whole history
+            ends = {each.partition: each.end for each in sorted(slices, key=lambda each: each.end)}
+            used = {each.partition: each for each in topic.table_snapshots() if each.end <= ends.get(each.partition, 0)}
+            count = sum(each.rows for each in used.values()) + sum(
+                max(0, each.end - max(each.start, used[each.partition].end if each.partition in used else 0))
+                for each in slices
+            )
         size = count * _VALUE_BYTES * (1 + len(self.rows.schema))
         if all(_width(each.type) for each in self.rows.arrow_schema):
             return size
-        stored = sum(each.bytes for each in slices) * (_COMPRESSION_RATIO if self._compressed else 1)
-        return size + max(0, stored - int(count * self._fixed_bytes))
+        stored = sum(each.bytes for each in slices) * (_COMPRESSION_RATIO if topic.config.compression else 1)
+        return size + max(0, stored - int(count * sum(_width(each.type) for each in topic.schema or ())))
 
 
 def _width(kind: pa.DataType) -> float:

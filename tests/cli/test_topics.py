@@ -466,3 +466,12 @@ def test_maintain_reports_its_work(cli: Cli) -> None:
     for value in "de":
         cli.run("push", "t", stdin=value)
     assert "subscriber slow" in cli.text("maintain")
+
+
+def test_trim_discards_the_records_before_a_position(cli: Cli) -> None:
+    cli.run("topic", "create", "t")
+    cli.run("push", "t", stdin="a\nb\nc\nd\n")
+    assert "3 records" in cli.error("topic", "trim", "t", "-1", code=2)
+    assert cli.json("topic", "trim", "t", "0=1", "--yes") == {"topic": "t", "records": 1, "starts": {"0": 1}}
+    assert cli.json("topic", "trim", "t", "-1", "--yes") == {"topic": "t", "records": 2, "starts": {"0": 3}}
+    assert cli.json("topic", "describe", "t")["records"] == 1

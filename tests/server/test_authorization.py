@@ -100,6 +100,7 @@ BY_FLIGHT: dict[str, tuple[str, str, ByFlight]] = {
     "topic.alter": ("admin", "topic", lambda r, t: r.alter_topic(t, retention_bytes=1 << 30)),
     "topic.delete": ("admin", "topic", lambda r, t: r.delete_topic(t)),
     "topic.empty": ("admin", "topic", lambda r, t: r.topic(t).empty()),
+    "topic.trim": ("admin", "topic", lambda r, t: r.topic(t).trim("latest")),
     "topic.pause": ("admin", "topic", lambda r, t: r.topic(t).pause()),
     "topic.unpause": ("admin", "topic", lambda r, t: r.topic(t).unpause()),
     "push": ("write", "topic", lambda r, t: r.topic(t).push(b"x")),

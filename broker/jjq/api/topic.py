@@ -595,6 +595,18 @@ class Topic(HidesInternals, TopicState):
         """Removes all records. Offsets continue from the current end, and subscribers move there."""
         self._log.empty(self)
 
+    def trim(self, before: Any) -> dict[int, int]:
+        """Removes the records before a position, and returns the first offset of every partition.
+
+        `before` is an offset, a time, `-N` to keep the last N records, or a mapping of these by partition; see
+        `jjq.start`. As with retention, a consumer that had not read the records reports their loss. `retention_waits`
+        does not apply.
+
+        Raises OffsetOutOfRange, and InvalidArgument for a keyed topic or one with the cleanup policy `compact`.
+        """
+        self.refresh()
+        return self._log.trim(self, self.resolve(before))
+
     @property
     def paused(self) -> bool:
         """Whether delivery by the topic's channels is paused."""

@@ -153,3 +153,6 @@ class TopicLog(TopicSource, Protocol):
 
     def empty(self, topic: TopicState) -> None:
         """See `Topic.empty`."""
+
+    def trim(self, topic: TopicState, offsets: Mapping[int, int]) -> dict[int, int]:
+        """See `Topic.trim`. The offsets are not beyond the ends of their partitions."""

@@ -15,7 +15,7 @@ from jjq.cli import arguments, output
 from jjq.cli.arguments import integer, or_none, positive
 from jjq.cli.file_options import file_options, notifier, open_sources, schema_for
 from jjq.cli.invocation import Invocation, confirm
-from jjq.cli.parsing import Group, Setting, option, settings
+from jjq.cli.parsing import Group, Parsed, Setting, option, settings
 from jjq.cli.usage import UsageError
 from jjq.engine.stats import Damaged, describe_existing
 from jjq.loading.options import ReadOptions
@@ -250,6 +250,25 @@ def empty(cli: Invocation, topic: str, yes: bool) -> None:
     cli.show(
         {"topic": handle.name, "records": records}, f"topic {handle.name} emptied of {output.count(records, 'record')}"
     )
+
+
+@group.command(
+    help="Discard the records before a position.\n\nConsumers that have not read them report the loss. BEFORE is "
+    + arguments.POSITION_HELP,
+    examples=["jjq topic trim greetings 0=1 --yes", "jjq topic trim greetings '-7 days' --yes"],
+)
+@_name
+@click.argument("before", type=Parsed(arguments.position))
+@arguments.yes_option
+def trim(cli: Invocation, topic: str, before: Any, yes: bool) -> None:
+    with cli.open() as store:
+        handle = store.topic(topic)
+        offsets = handle.resolve(before)  # once, so that records written during the question are kept
+        records = sum(max(offsets.get(each.partition, 0) - each.start, 0) for each in handle.offsets())
+        confirm(yes, f"This discards {output.count(records, 'record')} of topic {handle.name}.")
+        starts = handle.trim(offsets)
+    document = {"topic": handle.name, "records": records, "starts": {str(each): at for each, at in starts.items()}}
+    cli.show(document, f"topic {handle.name} trimmed by {output.count(records, 'record')}")
 
 
 @group.command(examples=["jjq topic delete greetings --yes"])

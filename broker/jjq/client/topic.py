@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import fields
 from pathlib import Path
 from typing import Any
@@ -45,6 +45,8 @@ from jjq.wire import Ticket
 
 _ROW_BYTES = 24  # the offsets and timestamp that each row adds to a message
 _PLANNED_AT_ONCE = 100  # partitions per request; each may have thousands of slices
+
+_TRIM_S = 600.0  # the broker may copy a segment of every partition
 
 
 def unpack_topic(packed: dict[str, Any]) -> TopicRow:
@@ -186,6 +188,10 @@ class RemoteTopicLog(TopicLog):
 
     def empty(self, topic: TopicState) -> None:
         self._session.connection.act("empty_topic", topic_id=self._id)
+
+    def trim(self, topic: TopicState, offsets: Mapping[int, int]) -> dict[int, int]:
+        connection = self._session.connection
+        return dict(connection.act("trim_topic", answer_s=_TRIM_S, topic_id=self._id, offsets=list(offsets.items())))
 
 
 class RemoteReader:

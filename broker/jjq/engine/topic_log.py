@@ -18,7 +18,7 @@ from jjq.api.topic_state import TopicState
 from jjq.catalog.commit_times import has_commit_times
 from jjq.engine import topics
 from jjq.engine.tables import reading
-from jjq.engine.write import ephemeral, objects, staging
+from jjq.engine.write import ephemeral, objects, staging, trimming
 from jjq.errors import JjqError
 from jjq.format.requests import Append
 from jjq.model import Commit, PartitionOffsets, Position, SegmentInfo, Slice, TableRead, TableSnapshot, TopicRow
@@ -196,3 +196,6 @@ class EngineTopicLog(TopicLog):
     def empty(self, topic: TopicState) -> None:
         self._context.check_open(write=True)
         topics.empty(self._context, topic)
+
+    def trim(self, topic: TopicState, offsets: Mapping[int, int]) -> dict[int, int]:
+        return trimming.trim(self._context, topic.row, offsets)

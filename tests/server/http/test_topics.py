@@ -93,3 +93,9 @@ def test_a_topic_is_emptied_and_paused(front: RunningServer) -> None:
 
 
 # --- pushing ---------------------------------------------------------------------------------------------------------
+
+
+def test_a_topic_is_trimmed(front: RunningServer) -> None:
+    front.store.create_topic("t", partitions=2).push_many([b"a", b"b", b"c"], partition=1)
+    assert front.json("POST", "/api/topics/t/trim", json={"before": {"1": 2}}) == {"starts": {"0": 0, "1": 2}}
+    assert front.json("GET", "/api/topics/t")["records"] == 1

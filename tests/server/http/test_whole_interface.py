@@ -42,6 +42,7 @@ BY_HTTP = {
         "push_file": f"POST {TOPIC}/objects", "offsets": f"GET {TOPIC}/offsets", "offset_for_timestamp": f"GET {TOPIC}/offsets",
         "resolve": f"GET {TOPIC}/offsets", "read": f"GET {TOPIC}/records", "to_pandas": f"GET {TOPIC}/records",
         "records": f"GET {TOPIC}/records", "segments": f"GET {TOPIC}/segments", "describe": f"GET {TOPIC}",
+        "trim": f"POST {TOPIC}/trim",
         "empty": f"POST {TOPIC}/empty", "pause": f"POST {TOPIC}/pause", "unpause": f"POST {TOPIC}/unpause",
         "delete": f"POST {TOPIC}/deletes", "delete_many": f"POST {TOPIC}/deletes", "scan_polars": f"GET {TOPIC}/records",
     },

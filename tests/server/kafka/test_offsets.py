@@ -3,7 +3,9 @@
 from confluent_kafka import TopicPartition
 from confluent_kafka.admin import OffsetSpec
 
-from tests.support.kafka import WAIT_S
+from jjq.server.kafka.codes import Code
+from tests.support.kafka import WAIT_S, batch, records_in
+from tests.support.kafka_admin import Admin
 
 START_MS = 1_700_000_000_000
 
@@ -24,3 +26,33 @@ def test_highest_timestamp_is_that_of_the_first_such_record(each_broker):
     topic.empty()
     topic.push(b"a", partition=0, timestamp=START_MS * 1000)
     assert highest(0) == (6, START_MS)
+
+
+def test_delete_records_moves_the_start(each_broker):
+    topic = each_broker.store.create_topic("t", partitions=3)
+    for partition in range(3):
+        topic.push_many([b"%d" % n for n in range(10)], partition=partition)
+    wire, out_of_range = each_broker.wire(), (Code.OFFSET_OUT_OF_RANGE, -1)
+    delete = Admin(wire).delete_records
+    unknown = (Code.UNKNOWN_TOPIC_OR_PARTITION, -1)
+    assert delete("t", {0: 4, 1: -1, 2: 11, 3: 0}) == {0: (0, 4), 1: (0, 10), 2: out_of_range, 3: unknown}
+    assert delete("t", {0: 2, 2: -2}) == {0: (0, 4), 2: out_of_range}
+    assert delete("none", {0: 0}) == {0: unknown}
+    assert wire.fetch("t", 3).error_code == Code.OFFSET_OUT_OF_RANGE
+    assert [each.value for each in records_in(wire.fetch("t", 4).records)] == [b"%d" % n for n in range(4, 10)]
+
+
+def test_delete_records_needs_the_delete_policy(broker):
+    admin = Admin(broker.wire())
+    for name, policy, expected in [("a", "compact", (Code.POLICY_VIOLATION, -1)), ("b", "compact,delete", (0, 1))]:
+        admin.create(name, {"cleanup.policy": policy})
+        broker.store.topic(name).push(b"v", key=b"k")
+        assert admin.delete_records(name, {0: 1}) == {0: expected}
+
+
+def test_idempotent_producer_continues_after_its_records_are_deleted(each_broker):
+    each_broker.store.create_topic("t")
+    wire = each_broker.wire()
+    assert wire.produce("t", batch([b"a", b"b"], producer=(1, 0, 0))).base_offset == 0
+    assert Admin(wire).delete_records("t", {0: -1}) == {0: (0, 2)}
+    assert [wire.produce("t", batch([b"c"], producer=(1, 0, 2))).base_offset for _ in range(2)] == [2, 2]

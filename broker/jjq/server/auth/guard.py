@@ -44,6 +44,7 @@ NEEDS = {
     "topic.alter": "admin",
     "topic.delete": "admin",
     "topic.empty": "admin",
+    "topic.trim": "admin",
     "topic.pause": "admin",
     "topic.unpause": "admin",
     "push": "write",  # includes publish, and creating the topic on first use

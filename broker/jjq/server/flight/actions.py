@@ -295,6 +295,12 @@ def empty_topic(call: Call, topic_id: Any) -> None:
 
 
 @action
+def trim_topic(call: Call, topic_id: Any, offsets: Sequence[tuple[int, int]]) -> list[tuple[int, int]]:
+    """Remove the records before each (partition, offset). Return the first offset of every partition."""
+    return list(call.topic("topic.trim", topic_id).trim(dict(offsets)).items())
+
+
+@action
 def pause_topic(call: Call, topic_id: Any, paused: bool) -> None:
     paused = flag(paused, "paused")
     call.store.pause_topic(call.topic("topic.pause" if paused else "topic.unpause", topic_id), paused)

@@ -89,6 +89,10 @@ class NewSubscriber(Body):
     exist_ok: bool = False
 
 
+class Trim(Body):
+    before: Start
+
+
 class Seek(Body):
     start: Start
 

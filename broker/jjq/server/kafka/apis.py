@@ -116,6 +116,10 @@ _api("AlterConfigs", 33, (0, 1),
     request="""resources:[resource_type:int8 resource_name:string configs:[name:string value?:string]]
         validate_only:bool""",
     response=_ALTERED)
+_api("DeleteRecords", 21, (0, 1),
+    request="topics:[name:string partitions:[partition_index:int32 offset:int64]] timeout_ms:int32",
+    response="""throttle_time_ms:int32
+        topics:[name:string partitions:[partition_index:int32 low_watermark:int64 error_code:int16]]""")
 _api("DescribeLogDirs", 35, (0, 2), flexible=2,
     request="topics?:[topic:string partitions:[]int32]",
     response="""throttle_time_ms:int32 results:[error_code:int16 log_dir:string

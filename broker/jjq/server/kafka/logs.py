@@ -1,15 +1,21 @@
-"""Requests about the stored records of partitions."""
+"""The sizes of partitions, and the deletion of their oldest records."""
 
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Sequence
+from typing import Any
 
+from jjq.api.topic import Topic
 from jjq.errors import DamagedSegment, TopicDeleted
 from jjq.server.auth.guard import ANY
 from jjq.server.kafka import replicas
+from jjq.server.kafka.codes import Code
 from jjq.server.kafka.messages import Reply, Request
 from jjq.server.kafka.state import Client
+from jjq.server.kafka.topics import outcome
 
+_END = -1
 _LOG_DIR = "/jjq"  # tools expect an absolute path, and the real location is not for every client to see
 
 
@@ -29,3 +35,30 @@ def describe_log_dirs(client: Client, request: Request) -> Reply:
                 ]
                 topics += [{"name": topic.name, "partitions": sizes}] if sizes else []
     return {"results": [{"log_dir": _LOG_DIR, "topics": topics}]}
+
+
+def delete_records(client: Client, request: Request) -> Reply:
+    topics = []
+    for each in request.body.topics:
+        replies = [{"partition_index": p.partition_index, "low_watermark": -1} for p in each.partitions]
+        shared: Reply = {}
+        with outcome(client, shared, Code.POLICY_VIOLATION, message=False):  # as Kafka's for a compacted topic
+            client.caller.authorize("topic.trim", each.name)
+            _trim(client.state.store.topic(each.name), each.partitions, replies)
+        topics.append({"name": each.name, "partitions": [shared | reply for reply in replies]})
+    return {"topics": topics}
+
+
+def _trim(topic: Topic, asked: Sequence[Any], replies: Sequence[Reply]) -> None:
+    ends, offsets = {each.partition: each.end for each in topic.offsets()}, {}
+    for each, reply in zip(asked, replies, strict=True):
+        if (end := ends.get(each.partition_index)) is None:
+            reply["error_code"] = Code.UNKNOWN_TOPIC_OR_PARTITION
+        elif not _END <= each.offset <= end:
+            reply["error_code"] = Code.OFFSET_OUT_OF_RANGE
+        else:
+            offsets[each.partition_index] = end if each.offset == _END else each.offset
+    starts = topic.trim(offsets)
+    for reply in replies:
+        if "error_code" not in reply:
+            reply["low_watermark"] = starts[reply["partition_index"]]

@@ -48,6 +48,7 @@ def handlers(coordinator: Coordinator) -> dict[str, Handler]:
         "DescribeConfigs": topics.describe_configs,
         "IncrementalAlterConfigs": topics.alter_configs,
         "AlterConfigs": topics.alter_configs,
+        "DeleteRecords": logs.delete_records,
         "DescribeLogDirs": logs.describe_log_dirs,
         "InitProducerId": produce.init_producer_id,
         "Fetch": fetch.fetch,

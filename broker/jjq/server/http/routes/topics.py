@@ -15,7 +15,7 @@ from jjq.columns.type_names import data_type
 from jjq.errors import DamagedSegment, InvalidArgument, StoreError, TopicDeleted
 from jjq.model import SegmentInfo, TopicOffsets
 from jjq.server.auth.guard import ANY
-from jjq.server.http.bodies import NewTopic, TopicChanges
+from jjq.server.http.bodies import NewTopic, TopicChanges, Trim
 from jjq.server.http.cursors import checked_start
 from jjq.server.http.errors import RequestError
 from jjq.server.http.parameters import TOPIC
@@ -174,6 +174,25 @@ async def delete_topic(request: Request) -> None:
 )
 async def empty_topic(request: Request) -> None:
     await request.run(lambda: request.topic().empty())
+
+
+@table.operation(
+    "POST",
+    "/api/topics/{topic}/trim",
+    "topic.trim",
+    "Discard the records before a position.",
+    parameters=[TOPIC],
+    body=Trim,
+    returns=shape("Trimmed", "The first offset of each partition.", starts=dict),
+)
+async def trim_topic(request: Request) -> dict[str, Any]:
+    before = (await request.document())["before"]
+
+    def trim() -> dict[str, Any]:
+        starts = request.topic().trim(checked_start(before, request.topic))
+        return {"starts": {str(partition): offset for partition, offset in starts.items()}}
+
+    return await request.run(trim)
 
 
 @table.operation(

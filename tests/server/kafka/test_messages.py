@@ -1,9 +1,11 @@
 """The table of requests and responses, against kafka-python's classes, which follow Kafka's own definitions."""
 
 import random
+import re
 import subprocess
 import sys
 import uuid
+from pathlib import Path
 
 import pytest
 
@@ -93,3 +95,10 @@ def test_unknown_tagged_fields_are_skipped():
 def test_broker_does_not_need_kafka_python():
     program = "import sys; sys.modules['kafka'] = None; import jjq.server.kafka.server"
     assert subprocess.run([sys.executable, "-c", program], check=False).returncode == 0
+
+
+def test_reference_lists_every_request_with_its_versions():
+    text = (Path(__file__).parents[3] / "docs" / "reference" / "kafka.md").read_text(encoding="utf-8")
+    listed = re.findall(r"`(\w+)` (\d+)(?:\N{EN DASH}(\d+))?(?:,| \|)", text.partition("## Topic settings")[0])
+    found = {name: (int(first), int(last or first)) for name, first, last in listed}
+    assert found == {name: (api.min_version, api.max_version) for name, api in BY_NAME.items()}

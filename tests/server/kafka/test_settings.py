@@ -10,7 +10,7 @@ from jjq.server.kafka.codes import Code
 from jjq.server.kafka.configs import APPEND, DELETE, SET, SUBTRACT
 from jjq.server.run import Broker
 from jjq.server.settings import load
-from tests.support.kafka import Wire
+from tests.support.kafka import Wire, batch
 from tests.support.kafka_admin import EVERY_SETTING, Admin
 
 DAY_US = 86_400_000_000
@@ -193,3 +193,15 @@ def test_log_directories_have_the_size_of_each_partition(each_broker):
     assert size > 5000
     assert sizes(None) == {("other", 0): 0, ("t", 0): 0, ("t", 1): size}
     assert sizes([{"topic": "t", "partitions": [1, 9]}, {"topic": "none", "partitions": [0]}]) == {("t", 1): size}
+
+
+@pytest.mark.parametrize("count", [4, 1000])
+def test_compacted_topic_refuses_records_without_a_key(broker, count):
+    wire = broker.wire()
+    Admin(wire).create("t", {"cleanup.policy": "compact,delete"})
+    data = batch([b"v"] * count, keys=[b"", None, b"k", None, *[b"k"] * (count - 4)])
+    refused = wire.produce("t", data)
+    assert (refused.error_code, [each.batch_index for each in refused.record_errors]) == (Code.INVALID_RECORD, [1, 3])
+    assert wire.produce("t", batch([None], keys=[b"k"])).base_offset == 0
+    Admin(wire).alter("t", ("cleanup.policy", SUBTRACT, "compact"))
+    assert wire.produce("t", data).base_offset == 1

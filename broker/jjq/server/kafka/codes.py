@@ -63,11 +63,11 @@ class Code(IntEnum):
 
 
 class KafkaError(Exception):
-    """Fails one item of a request, such as a partition. `record` is the index of the offending record in its batch."""
+    """Fails one item of a request, such as a partition. `records` are the offending records' indexes in a batch."""
 
-    def __init__(self, code: Code, message: str | None = None, record: int | None = None) -> None:
+    def __init__(self, code: Code, message: str | None = None, *records: int | None) -> None:
         super().__init__(message or code.name)
-        self.code, self.message, self.record = code, message, record
+        self.code, self.message, self.records = code, message, [each for each in records if each is not None]
 
 
 class ProtocolError(Exception):

@@ -180,6 +180,12 @@ def _parse(name: str, text: str) -> Any:
         raise KafkaError(Code.INVALID_CONFIG, f"{name} must be {error}, not {short_repr(text)}") from error
 
 
+def requires_keys(config: TopicConfig) -> bool:
+    """Whether a Kafka client has asked for compaction. Topics of earlier releases go on accepting any record."""
+    policies = _items(dict(config.kafka_settings).get(_POLICY, "")) if config.kafka_settings else []
+    return "compact" in policies and (config.cleanup_policy == "compact" or "delete" in policies)
+
+
 class Configs:
     """A topic's configuration in Kafka's terms. `default` is that of a new topic. Methods raise KafkaError."""
 

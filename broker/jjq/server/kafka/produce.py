@@ -9,6 +9,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
+import pyarrow as pa
+
 from jjq.api import append
 from jjq.api.topic import Topic
 from jjq.base.clock import LATEST_US
@@ -17,7 +19,7 @@ from jjq.errors import JjqError, RecordTooLarge
 from jjq.format.requests import Append
 from jjq.format.sequences import ID_BITS, Sequenced, StaleEpoch, UnknownProducer
 from jjq.server.auth.guard import NEEDS
-from jjq.server.kafka import rows
+from jjq.server.kafka import configs, rows
 from jjq.server.kafka.codes import Code, KafkaError, ProtocolError
 from jjq.server.kafka.messages import PRODUCE, Reply, Request, api_of, decode
 from jjq.server.kafka.record_arrays import Columns
@@ -30,6 +32,7 @@ from jjq.server.operations.limits import check_limit
 NO_TRANSACTIONS = KafkaError(Code.TRANSACTIONAL_ID_AUTHORIZATION_FAILED, "jjq does not support Kafka's transactions")
 _ROUND_BYTES = 8 << 20  # a round takes no further request after this much, decompressed
 _ROUND_BATCHES = 1000
+_MAX_RECORD_ERRORS = 1000
 _MAX_FAILED_BATCHES = 10_000
 _MAX_TOPIC_NAME = 249
 _MAX_HOLD_S = 15.0  # half of the clients' default timeout
@@ -221,8 +224,7 @@ class Round:
     ) -> None:
         client, partition = self._client, reply["index"]
         reply |= {"error_code": error.code, "base_offset": -1, "error_message": error.message}
-        if error.record is not None:
-            reply["record_errors"] = [{"batch_index": error.record, "batch_index_error_message": error.message}]
+        reply["record_errors"] = [{"batch_index": n, "batch_index_error_message": error.message} for n in error.records]
         client.state.refusals.batch(name, partition, client.host, error, exists=exists)
         if batch is None:
             return
@@ -260,6 +262,8 @@ def _check_sizes(batch: Batch, limit: int) -> None:
 def _request(topic: Topic, partition: int, batch: Batch, now: int) -> Append:
     topic._refresh_before_rounding()
     records, request = batch.records, None
+    if not topic.key and configs.requires_keys(topic.config):
+        _check_keys(records.keys)
     if isinstance(records, Columns):
         request = append.array_request(topic, records.values, records.keys, records.headers)
     if request is None:
@@ -276,6 +280,13 @@ def _request(topic: Topic, partition: int, batch: Batch, now: int) -> Append:
     if batch.producer_id >= 0:
         request.sequenced = Sequenced(batch.producer_id, batch.epoch, batch.sequence)
     return request
+
+
+def _check_keys(keys: pa.Array | list[bytes | None]) -> None:
+    if None in keys if isinstance(keys, list) else keys.null_count:
+        listed = keys if isinstance(keys, list) else keys.to_pylist()
+        missing = [index for index, key in enumerate(listed) if key is None][:_MAX_RECORD_ERRORS]
+        raise KafkaError(Code.INVALID_RECORD, "a compacted topic needs a key in every record", *missing)
 
 
 def _microseconds(timestamps: list[int], now: int) -> list[int]:

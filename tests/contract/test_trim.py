@@ -88,6 +88,12 @@ def test_topic_that_keeps_every_key_is_refused(store, settings):
     assert topic.offsets()[0].start == 0
 
 
+def test_topic_that_had_a_history_is_refused(store):
+    store.create_topic("t", cleanup_policy="compact", history="1 day").push(b"a", key=b"k")
+    with pytest.raises(jjq.InvalidArgument):
+        store.alter_topic("t", cleanup_policy="delete", history=None).trim("latest")
+
+
 @pytest.mark.embedded
 @pytest.mark.parametrize("grace_us", [None, 0])
 def test_trim_survives_the_loss_of_the_catalog(store, numbers, directory, grace_us):

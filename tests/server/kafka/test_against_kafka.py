@@ -12,12 +12,14 @@ from confluent_kafka.admin import ConfigResource, NewPartitions, NewTopic
 
 import jjq
 from jjq.server.kafka.codes import Code
+from jjq.server.kafka.configs import APPEND, SUBTRACT
 from tests.bench import kafka as bench
 from tests.bench.kafka.artifacts import SERVER, Missing, fetch
 from tests.bench.kafka.broker import broker as kafka_broker
 from tests.bench.run import CACHE
 from tests.server.kafka.test_groups import Member
 from tests.support.kafka import WAIT_S, Clients, batch, consume, deliver, until
+from tests.support.kafka_admin import EVERY_SETTING, Admin
 from tests.support.kafka_tools import QUICK_START, TOOLS, create_topic, downloaded, java_command, output_of
 from tests.support.programs import MissingProgram
 from tests.support.service_fixtures import required
@@ -280,3 +282,28 @@ def test_the_mirror_job_copies_records_from_kafka_and_back(kafka_address, tmp_pa
         consumer = clients.consumer("mirror")
         consumer.assign([TopicPartition("mirror-out", 0, 0)])
         assert [fields(each) for each in consume(consumer, 3)] == sent
+
+
+def test_settings_and_deletion_of_records(on_both):
+    def scenario(clients, topic):
+        admin, other = Admin(clients.wire()), f"{topic}-configured"
+        created = admin.create(other, EVERY_SETTING)
+        until(lambda: admin.overrides(other))
+        found = {"created": created, "names": sorted(admin.described(other)), "given": admin.overrides(other)}
+        found["subtracted"] = admin.alter(other, ("cleanup.policy", SUBTRACT, "delete"))
+        until(lambda: admin.described(other)["cleanup.policy"] == "compact")
+        found["compacted"] = until(lambda: (r := admin.delete_records(other, {0: 0}))[0][0] not in (3, 6) and r)
+        found["not a list"] = admin.alter(other, ("retention.ms", APPEND, "1"))
+        found["replaced"] = admin.replace(other, {"segment.ms": "5000"})
+        until(lambda: admin.overrides(other) == {"segment.ms": "5000"})
+        messages = [{"partition": p, "value": b"a", "timestamp": START_MS + t} for p in range(2) for t in (1, 9, 9, 2)]
+        deliver(clients.producer(), topic, messages)
+        asked = [{"name": topic, "partitions": [{"partition_index": p, "timestamp": -3} for p in (0, 2)]}]
+        highest = clients.wire().call("ListOffsets", topics=asked).topics[0].partitions
+        found["highest"] = sorted((each.partition_index, each.offset, each.timestamp) for each in highest)
+        found["deleted"] = [admin.delete_records(topic, each) for each in ({0: 3, 1: -1, 2: 1}, {0: 1})]
+        return found
+
+    found = on_both(scenario)
+    assert (found["given"], found["highest"]) == (EVERY_SETTING, [(0, 1, START_MS + 9), (2, -1, -1)])
+    assert found["deleted"] == [{0: (0, 3), 1: (0, 4), 2: (Code.OFFSET_OUT_OF_RANGE, -1)}, {0: (0, 3)}]

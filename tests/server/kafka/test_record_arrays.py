@@ -67,7 +67,7 @@ def test_a_large_malformed_batch_names_its_record():
     at = data.rindex(b"name")
     with pytest.raises(KafkaError) as raised:
         records.decode_batch(sealed(data[:at] + b"\xff" + data[at + 1 :]), records.Budget(1 << 30))
-    assert (raised.value.code, raised.value.record) == (Code.INVALID_RECORD, LARGE - 1)
+    assert (raised.value.code, raised.value.records) == (Code.INVALID_RECORD, [LARGE - 1])
 
 
 def fetch_all(wire, topic, count):

@@ -11,7 +11,7 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 
-from jjq.config import GRACE_US, TopicConfig
+from jjq.config import GRACE_US, TopicConfig, has_bases
 from jjq.errors import InvalidArgument, JjqError, StoreError
 from jjq.model import Segment, TopicRow
 from jjq.reports import MaintenanceReport
@@ -29,11 +29,11 @@ def trim(context: Context, topic: TopicRow, offsets: Mapping[int, int]) -> dict[
     """See `Topic.trim`. The offsets must not be beyond the ends of their partitions."""
     context.check_open(write=True)
     config = TopicConfig.from_dict(topic.config)
-    if config.key or config.cleanup_policy == "compact":
-        reason = "a key" if config.key else "the cleanup policy 'compact'"
+    if config.key or config.cleanup_policy == "compact" or has_bases(topic.config):
+        reason = "has a key" if config.key else "is or was compacted"
         raise InvalidArgument(
-            f"topic {topic.name!r} has {reason}, so trimming it would lose the keys that have not changed since; "
-            "delete single keys, or empty the topic"
+            f"topic {topic.name!r} {reason}, so trimming it would lose the keys that have not changed since; "
+            "delete single keys, give the topic a history, or empty it"
         )
     rows = context.catalog.partitions(topic.id)
     if due := [row for row in rows if offsets.get(row.partition, 0) > row.start_offset]:

@@ -5,9 +5,10 @@ import jjq
 NAMES = [
     "BrokerInfo", "BrokerUnavailable", "Channel", "ChannelCounts", "ChannelNotFound", "Commit", "ConsumerInfo", "DamagedSegment",
     "DataLoss", "Delivery", "DeliveryExpired", "Forbidden", "InvalidArgument", "InvalidName", "JjqError", "KeyMoved",
-    "LostRange", "MaintenanceReport", "ObjectInfo", "ObjectStoreUnavailable", "OffsetOutOfRange", "PartitionLag", "PartitionOffsets", "Position",
+    "LostRange", "MaintenanceReport", "ObjectInfo", "ObjectStoreUnavailable", "OffsetOutOfRange", "PartitionLag", "PartitionOffsets",
+    "PipeExists", "PipeInfo", "PipeNotFound", "Position",
     "PositionRange", "Positions", "Problem", "Producer", "PubSub", "PushFuture", "Record", "RecordTooLarge",
-    "RepairReport", "SchemaMismatch", "SegmentInfo", "Slice", "Stage", "StagedFile", "StagedFileMissing", "Store",
+    "RegistryUnavailable", "RepairReport", "SchemaMismatch", "SegmentInfo", "Slice", "Stage", "StagedFile", "StagedFileMissing", "Store",
     "StoreClosed", "StoreError", "StoreFormat", "StoreNotFound", "StoreReadOnly", "Subscriber", "SubscriberBusy",
     "SubscriberExists", "SubscriberNotFound", "TooManyRequests", "Topic", "TopicConfig", "TopicDeleted", "TopicExists",
     "TopicFull", "TopicNotFound", "TopicOffsets", "TopicReader", "Unauthorized", "VerifyReport", "WriterConflict",

@@ -30,7 +30,7 @@ from tests.support.brokers import Served, serving
 RIGHTS: dict[str, dict[str, tuple[str, ...]]] = {
     "read": {"read": ("t*",)}, "write": {"write": ("t*",)}, "admin": {"admin": ("t*",)},
     "read all": {"read": ("*",)}, "write all": {"write": ("*",)}, "admin all": {"admin": ("*",)},
-    "of another": {"admin": ("other",)},
+    "of another": {"admin": ("other", "other-p")},
 }  # fmt: skip
 MAY: dict[tuple[str, str], set[str]] = {
     ("any", "topic"): {"read", "write", "admin", "read all", "write all", "admin all"},
@@ -59,7 +59,11 @@ class World:
         made.push_file(topic.encode())
         self.store.create_subscriber(topic, f"{topic}-s", exist_ok=True).close()
         self.store.channel(topic, "c", create=True).close()
-        self.store.reset_group(f"{topic}-g", 0, topic=topic, create=True)
+        self.store.reset_group(f"{topic}-g", "earliest", topic=topic, create=True)
+        with contextlib.suppress(jjq.PipeNotFound):  # its source may have been deleted
+            self.store.delete_pipe(f"{topic}-p")
+        self.store.create_pipe(topic, f"{topic}-p", start="latest")
+        self.store.pause_pipe(f"{topic}-p")
         self.store.reset_writer("t-w")
         made.push_table(pa.table({"value": [b"x"]}), writer_id="t-w", batch_id=0)
 
@@ -137,6 +141,11 @@ BY_FLIGHT: dict[str, tuple[str, str, ByFlight]] = {
     "group.list, one": ("read", "topic", lambda r, t: r.group(f"{t}-g")),
     "group.reset": ("read", "topic", lambda r, t: r.reset_group(f"{t}-g", "latest")),
     "group.delete": ("read", "topic", lambda r, t: r.delete_group(f"{t}-g")),
+    "pipe.create": ("admin", "topic", lambda r, t: r.create_pipe(t, f"{t}-table", start="latest")),
+    "pipe.create, registry": ("admin", "store", lambda r, t: r.create_pipe(t, f"{t}-table", registry="http://127.0.0.1:1")),
+    "pipe.pause": ("admin", "topic", lambda r, t: r.pause_pipe(f"{t}-p")),
+    "pipe.resume": ("admin", "topic", lambda r, t: r.resume_pipe(f"{t}-p")),
+    "pipe.delete": ("admin", "topic", lambda r, t: r.delete_pipe(f"{t}-p")),
     "writer.list": ("read", "store", lambda r, t: r.writers()),
     "writer.reset": ("admin", "store", lambda r, t: r.reset_writer("t-w")),
     "stats": ("read", "store", lambda r, t: r.stats()),
@@ -150,6 +159,7 @@ BY_LIST: dict[str, tuple[str, Callable[[Any], set[str]]]] = {
     "topic.list, offsets": ("any", lambda r: set(r.offsets())),
     "subscriber.list": ("read", lambda r: {each.topic.name for each in r.subscribers()}),
     "group.list": ("read", lambda r: {topic for each in r.groups() for topic in each.topics}),
+    "pipe.list": ("read", lambda r: {each.source for each in r.pipes()}),
     "channel.list": ("read", lambda r: {each.topic.name for each in r.channels()}),
 }
 
@@ -277,7 +287,7 @@ def _exchange(client: Any, path: Any, options: Any) -> None:
 OPERATIONS = {f"{each.method} {each.path}": each for each in all_operations() if each.action is not None}
 SAMPLES = {
     "topic": "t", "channel": "c", "subscriber": "t-s", "writer": "t-w", "name": "t", "type": "x", "partition": "0",
-    "offset": "0", "start": "0", "end": "1", "topics": "t*,other*", "group": "t-g",
+    "offset": "0", "start": "0", "end": "1", "topics": "t*,other*", "group": "t-g", "pipe": "t-p",
 }  # fmt: skip
 
 
@@ -298,6 +308,7 @@ BODIES = {
     "PATCH /api/topics/{topic}": b'{"retention_bytes": 1073741824}',
     "POST /api/subscribers/{subscriber}/seek": b'{"start": 0}', "POST /api/groups/{group}/reset": b'{"start": 0}',
     "POST /api/subscribers/{subscriber}/commit": b'{"next": ""}',
+    "POST /api/pipes": b'{"source": "t", "target": "t-table", "start": "latest"}',
     "POST /api/commit": b'{"staged": [{"topic": "t"}]}', "POST /api/discard": b'{"staged": [{"topic": "t"}]}',
 }  # fmt: skip
 

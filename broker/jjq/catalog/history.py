@@ -117,8 +117,8 @@ class HistoryCatalog:
         return False
 
     def floors(self, waits: Mapping[str, Waits]) -> dict[tuple[str, int], Floor]:
-        """See `retention.floors`."""
-        return floors(self._driver, waits)
+        """See `retention.floors`. Pipes only move forward, so the transaction that drops segments need not check them."""
+        return floors(self._driver, waits, pipes=True)
 
     @transaction
     def expire(self, topic_id: str, ends: Mapping[int, int], waits: Waits, due_at: int) -> list[tuple[int, Segment]]:

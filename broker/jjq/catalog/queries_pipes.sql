@@ -43,6 +43,6 @@ DELETE FROM pipe_positions WHERE pipe_id = :id
 
 -- name: first_unpiped
 -- Like first_unread.
-SELECT p.source_id, t.partition, p.name, COALESCE(c.next_offset, 0)
+SELECT p.source_id, t.partition, 'pipe', p.name, COALESCE(c.next_offset, 0), NULL
 FROM pipes p JOIN partitions t ON t.topic_id = p.source_id
 LEFT JOIN pipe_positions c ON c.pipe_id = p.id AND c.partition = t.partition WHERE :topic_id IN ('', p.source_id)

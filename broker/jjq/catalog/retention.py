@@ -36,22 +36,20 @@ def awaited_groups(reads: Statements | Driver, waits: Mapping[str, Waits]) -> li
     return [GroupPosition(*row[:3], max(row[3] or 0, 0)) for row in rows if row[2] in named.get(row[0], ())]
 
 
-def floors(reads: Statements | Driver, waits: Mapping[str, Waits]) -> dict[tuple[str, int], Floor]:
-    """By topic ID and partition, given each topic's `waits`. Retention always waits for pipes.
+def floors(reads: Statements | Driver, waits: Mapping[str, Waits], pipes: bool = False) -> dict[tuple[str, int], Floor]:
+    """By topic ID and partition, given each topic's `waits`. With `pipes`, those count too, whatever the `waits`.
 
     Names of consumers that do not exist are ignored.
     """
     waiting = [topic_id for topic_id, names in waits.items() if names]
     rows = reads.rows("first_unread", topic_id=waiting[0] if len(waiting) == 1 else "") if waiting else []
     rows += [(*each[:2], "group", each.name, each.offset, None) for each in awaited_groups(reads, waits)]
+    if pipes and waits:
+        rows += reads.rows("first_unpiped", topic_id=next(iter(waits)) if len(waits) == 1 else "")
     found: dict[tuple[str, int], Floor] = {}
-    piped = reads.rows("first_unpiped", topic_id=next(iter(waits)) if len(waits) == 1 else "") if waits else []
-    for topic_id, partition, name, offset in sorted(piped, key=lambda row: -row[3]):
-        if topic_id in waits:
-            found[topic_id, partition] = Floor(offset, f"pipe {name}")
     for topic_id, partition, kind, name, position, leased in rows:
         names, offset = waits.get(topic_id), position if leased is None else min(position, leased)
-        if names is True or (names and name in names):
+        if names is True or (names and name in names) or (kind == "pipe" and topic_id in waits):
             slowest = found.get((topic_id, partition))
             if slowest is None or offset < slowest.offset:
                 found[topic_id, partition] = Floor(offset, f"{kind} {name}")

@@ -69,13 +69,8 @@ def test_permissions(tmp_path) -> None:
             [],
         ]
         assert len(owner.stats("orders")["pipes"]) == 1
-        for client, error in ((reader, jjq.Forbidden), (blind, jjq.PipeNotFound)):
-            for call in (client.pause_pipe, client.resume_pipe, client.delete_pipe):
-                with pytest.raises(error):
-                    call("table")
         root.create_topic("table", schema={"id": int})
         assert blind.stats("table")["pipes"] == []
-        owner.delete_pipe("table")
     finally:
         for each in clients:
             each.close()

@@ -24,6 +24,8 @@ BY_HTTP = {
     "Store": {
         "create_topic": "POST /api/topics", "topic": f"GET {TOPIC}", "topics": "GET /api/topics", "offsets": "GET /api/topics",
         "alter_topic": f"PATCH {TOPIC}", "delete_topic": f"DELETE {TOPIC}", "pause_topic": f"POST {TOPIC}/pause",
+        "create_pipe": "POST /api/pipes", "pipes": "GET /api/pipes", "pipe": "GET /api/pipes/{pipe}",
+        "pause_pipe": "POST /api/pipes/{pipe}/pause", "resume_pipe": "POST /api/pipes/{pipe}/resume", "delete_pipe": "DELETE /api/pipes/{pipe}",
         "empty_topic": f"POST {TOPIC}/empty", "create_subscriber": "POST /api/subscribers",
         "subscriber": f"GET {SUBSCRIBER}", "subscribers": "GET /api/subscribers", "delete_subscriber": f"DELETE {SUBSCRIBER}",
         "channel": f"PUT {CHANNEL}", "channels": "GET /api/channels", "delete_channel": f"DELETE {CHANNEL}",
@@ -64,7 +66,16 @@ BY_HTTP = {
 }  # fmt: skip
 # Methods that manage a handle or need an embedded store, and so have no route.
 OF_A_HANDLE = {
-    "Store": {"close", "producer", "reader", "topic_by_id", "set_cold_store", "see_files", "see_cold_store"},
+    "Store": {
+        "close",
+        "producer",
+        "run_pipes",
+        "reader",
+        "topic_by_id",
+        "set_cold_store",
+        "see_files",
+        "see_cold_store",
+    },
     "Topic": {"refresh", "plan"},
     "Subscriber": {"sleep", "wakeup", "close"},
     "PubSub": {"unsubscribe", "punsubscribe", "close", "ping", "reset", "run_in_thread"},

@@ -33,7 +33,7 @@ def drop(
     """Drops expired segments, and reports those that an awaited consumer has not read. Returns whether any went."""
     slowest = {each.partition: floors[each[:2]] for each in expired if each[:2] in floors}
     ends = {
-        each.partition: each.end
+        each.partition: min(each.end, slowest[each.partition].offset) if each.partition in slowest else each.end
         for each in expired
         if each.partition not in slowest or each.first_end <= slowest[each.partition].offset
     }

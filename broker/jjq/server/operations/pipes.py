@@ -53,13 +53,16 @@ def list_pipes(store: Store, caller: Caller) -> list[dict[str, Any]]:
 
 
 def find_pipe(store: Store, caller: Caller, name: Any, operation: str | None = None) -> dict[str, Any]:
-    """A visible pipe, after authorizing the operation on its target."""
-    pipes = {each["name"]: each for each in list_pipes(store, caller)}
-    if check_name(name, "pipe") not in pipes:
-        raise not_found(name, list(pipes))
-    if operation is not None:
-        caller.authorize(operation, pipes[name]["target"])
-    return pipes[name]
+    """A pipe, after authorizing the operation on its target or, without one, the caller to see it."""
+    pipes = {each.name: each.to_dict() for each in store.pipes()}
+    if (pipe := pipes.get(check_name(name, "pipe"))) is None:
+        raise not_found(name, [each["name"] for each in visible_pipes(store, caller, pipes.values())])
+    if operation is None:
+        caller.may(NEEDS["pipe.list"], pipe["source"], named=False)
+        caller.may(ANY, pipe["target"], named=False)
+    else:
+        caller.authorize(operation, pipe["target"], named=False)
+    return hide_location(store, pipe)
 
 
 def preview(topic: Topic) -> dict[str, Any]:

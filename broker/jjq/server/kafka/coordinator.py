@@ -6,7 +6,6 @@ the members of earlier ones.
 
 from __future__ import annotations
 
-from jjq.catalog.groups import GroupState
 from jjq.server.kafka import commits
 from jjq.server.kafka.codes import Code, KafkaError, ProtocolError
 from jjq.server.kafka.commits import USE
@@ -15,6 +14,7 @@ from jjq.server.kafka.messages import Reply, Request, subscribed_topics
 from jjq.server.kafka.produce import NO_TRANSACTIONS
 from jjq.server.kafka.saved_groups import SavedGroup, SavedGroups
 from jjq.server.kafka.state import Client, Nodes, State
+from jjq.server.operations.internals import GroupState
 
 _GROUP = 0  # the type of a coordinator's key; the other is a transaction
 _SESSION_MS = range(1000, 30 * 60_000 + 1)

@@ -12,13 +12,12 @@ import contextlib
 from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 
-from jjq.catalog.groups import GroupState, Membership, SavedMember
 from jjq.errors import JjqError, StoreReadOnly, Unauthorized
 from jjq.server.kafka.codes import Code, KafkaError
 from jjq.server.kafka.group import STABLE, Application, Group, Member
 from jjq.server.kafka.messages import assigned_partitions
 from jjq.server.kafka.state import State
-from jjq.server.operations.internals import internals
+from jjq.server.operations.internals import GroupState, Membership, SavedMember, internals
 
 Result = TypeVar("Result")
 

@@ -15,7 +15,7 @@ import pyarrow as pa
 from jjq.api.objects import Pairs
 from jjq.api.topic import Topic
 from jjq.api.topic_state import Timestamp
-from jjq.catalog.groups import GroupCatalog
+from jjq.catalog.groups import GroupCatalog, GroupState, Membership, SavedMember
 from jjq.engine.consume import dead_letter_topics
 from jjq.engine.consume.channel_admin import ACK_TIMEOUT_US
 from jjq.engine.consume.dead_letter_topics import AppendOnly
@@ -47,12 +47,15 @@ __all__ = [
     "Damaged",
     "EngineSubscriber",
     "Feed",
+    "GroupState",
     "Holder",
     "InconclusiveSearch",
     "Internals",
     "Lock",
     "Loss",
+    "Membership",
     "Part",
+    "SavedMember",
     "SharedRecords",
     "StoredText",
     "WaitingRead",

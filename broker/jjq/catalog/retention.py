@@ -33,7 +33,9 @@ def awaited_groups(reads: Statements | Driver, waits: Mapping[str, Waits]) -> li
     """
     named = {topic_id: names for topic_id, names in waits.items() if names and not isinstance(names, bool)}
     rows = reads.rows("group_positions", topic_id=next(iter(named)) if len(named) == 1 else "") if named else []
-    return [GroupPosition(*row[:3], max(row[3] or 0, 0)) for row in rows if row[2] in named.get(row[0], ())]
+    return [
+        GroupPosition(row[0], row[1], row[2], max(row[3] or 0, 0)) for row in rows if row[2] in named.get(row[0], ())
+    ]
 
 
 def floors(reads: Statements | Driver, waits: Mapping[str, Waits], pipes: bool = False) -> dict[tuple[str, int], Floor]:

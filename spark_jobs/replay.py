@@ -20,6 +20,8 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import functools
+import json
 import re
 import sys
 from collections.abc import Sequence
@@ -33,21 +35,13 @@ from pyspark_jjq import jobs
 
 def pipeline(spark: SparkSession, source: jjq.Topic, options: argparse.Namespace) -> None:
     store = jobs.store_options(options.store)
-    reader = spark.read.format("jjq").options(**store, topic=options.topic)
-    if source.schema is None:
-        reader = reader.option("includeHeaders", True)
-    if options.since is not None:
-        # With this strategy, a range that starts after the last record is empty instead of an error.
-        reader = reader.options(startingTimestamp=options.since, startingOffsetsByTimestampStrategy="latest")
-    if options.until is not None:
-        reader = reader.option("endingTimestamp", options.until)
-    rows = reader.load().where(options.where) if options.where else reader.load()
+    read = functools.partial(load, spark, options.store, source, options.since, options.until)
+    rows = read().where(options.where) if options.where else read()
 
     target = create_output(options, source)  # only now, after Spark has accepted --where
     if options.where and is_table_copy(source, target) and not re.search(r"(?i)\b_deleted\b", options.where):
-        changes = (reader.option("metadata", "_partition,_offset") if source.key else reader).load()
-        copied = spark.read.format("jjq").options(**store, topic=options.output, includeHeaders=not source.key).load()
-        rows = part_of_table(changes, copied, options.where, source)
+        changes = read(metadata="_partition,_offset") if source.key else read()
+        rows = part_of_table(changes, load(spark, options.store, target), options.where, source)
     if source.schema is None:
         rows = rows.drop("topic")
         if target.partitions != source.partitions:
@@ -58,6 +52,34 @@ def pipeline(spark: SparkSession, source: jjq.Topic, options: argparse.Namespace
     if options.name is not None:
         writer = writer.options(writerId=options.name, batchId=0)
     writer.save()
+
+
+def load(
+    spark: SparkSession,
+    location: str,
+    topic: jjq.Topic,
+    since: str | None = None,
+    until: str | None = None,
+    **more: str,
+) -> DataFrame:
+    """Return the records of a range. If `history` has dropped the first ones, their table takes their place."""
+
+    def read(**options: str | None) -> DataFrame:
+        given = {name: value for name, value in options.items() if value is not None}
+        reader = spark.read.format("jjq").options(**jobs.store_options(location), **more, **given, topic=topic.name)
+        return reader.option("includeHeaders", topic.schema is None).load()
+
+    with jjq.open(location, read_only=True) as store:
+        starts = {each.partition: each.start for each in store.topic(topic.name).offsets()}
+    if since is not None or topic.config.history_us is None or not any(starts.values()):
+        # With this strategy, a range that starts after the last record is empty instead of an error.
+        return read(startingTimestamp=since, startingOffsetsByTimestampStrategy="latest", endingTimestamp=until)
+    if until is not None:
+        read(latestByKey="true", endingTimestamp=until).isEmpty()  # fails if the table at that time is gone
+    boundary = json.dumps({topic.name: starts})
+    base = read(latestByKey="true", endingOffsets=boundary)
+    base = base.withColumn("_deleted", F.lit(False)) if topic.key else base
+    return base.unionByName(read(startingOffsets=boundary, endingTimestamp=until))
 
 
 def is_table_copy(source: jjq.Topic, target: jjq.Topic) -> bool:

@@ -9,6 +9,7 @@ import jjq
 from pyspark_jjq.debezium import Replica
 from tests.support.debezium import COLUMNS, INT, TEXT, UNCHANGED, Query, current, logical, table_of, written
 from tests.support.stores import assert_intact
+from tests.support.tables import pass_history
 
 OPTIONAL = INT | {"optional": True}
 FLOATS = {"type": "array", "optional": True, "items": {"type": "double"}}
@@ -303,3 +304,19 @@ def test_placeholders_are_looked_up_without_reading_the_history(query):
     with mock.patch("pyspark_jjq.debezium.history.History._scan", side_effect=AssertionError):
         query.run()
     assert current(query.store) == [(0, 1, "long 0"), (5, 1, "long 1")]
+
+
+def test_earlier_rows_are_found_after_their_history_is_dropped(query):
+    table = table_of(query.store)
+    for key in (1, 2):
+        table.insert(id=key, n=0, note="long")
+    query.run()
+    query.store.alter_topic("orders", history="1 day")
+    assert pass_history(query.store, "orders").expired_records == 2
+    table.update(id=1, n=1, note=UNCHANGED)
+    table.delete(id=2)
+    query.run()
+    table.lsn -= 8  # the rest of a change of key
+    table.insert(id=3, n=1, note=UNCHANGED)
+    query.run()
+    assert current(query.store) == [(1, 1, "long"), (3, 1, "long")]

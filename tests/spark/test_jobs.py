@@ -29,6 +29,7 @@ from spark_jobs import archive, cdc, ingest, mirror, nyc2013, replay, route, ses
 from spark_jobs.submit import spark_environment, spark_submit
 from tests.support.examples import blocks
 from tests.support.stores import assert_intact
+from tests.support.tables import pass_history
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGE = ROOT / "docs" / "guides" / "jobs.md"
@@ -426,6 +427,17 @@ def test_replay_of_part_of_a_compacted_topic_keeps_its_tombstones(spark: SparkSe
         topic.push(value, key=key)
     replay.main(["--store", str(store.path), "--topic", "t", "--output", "copy", "--where", "value = 'DE'"], spark)
     assert read(store, "copy", latest_by_key=True, metadata=["_key"])["_key"].to_pylist() == [b"a"]
+
+
+@pytest.mark.exhaustive
+def test_replay_includes_the_rows_from_before_the_history(spark: SparkSession, store: jjq.Store) -> None:
+    users = store.create_topic("users", schema={"id": int, "land": str}, key="id", history="1 day")
+    users.push_many([{"id": number, "land": "DE" if number < 3 else "US"} for number in (1, 2, 3)])
+    assert pass_history(store, "users").expired_records == 3
+    users.delete(2)
+    for output, flags, wanted in (("all", [], [1, 3]), ("part", ["--where", "land = 'DE'"], [1])):
+        replay.main(["--store", str(store.path), "--topic", "users", "--output", output, *flags], spark)
+        assert sorted(store.topic(output).table()["id"].to_pylist()) == wanted
 
 
 def test_replay_rejects_bad_flags_without_creating_a_topic(spark: SparkSession, store: jjq.Store) -> None:

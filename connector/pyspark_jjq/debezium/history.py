@@ -8,6 +8,7 @@ and an event that Debezium sends again after a restart, which must have the same
 from __future__ import annotations
 
 import contextlib
+import itertools
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
@@ -178,10 +179,13 @@ class History:
             keyed += [row for row in deletes if _Origin.of(row).lsn in self._moves]
         wanted = {key_of(row, names) for row in keyed}
         candidates = pa.array([row[names[0]] for row in keyed])
-        for batch in topic.read(metadata=["_headers"]):
+        starts = {each.partition: each.start for each in topic.offsets()}
+        has_base = topic.config.history_us is not None and any(starts.values())
+        base = topic.read(end=starts, metadata=["_headers"], latest_by_key=True) if has_base else ()
+        for batch in itertools.chain(base, topic.read(starts, metadata=["_headers"])):
             for row in batch.filter(compute.is_in(batch[names[0]], candidates)).to_pylist():
                 if (key := key_of(row, names)) in wanted:
-                    self._add(key, _Origin.of(row), None if row[DELETED] else row)
+                    self._add(key, _Origin.of(row), None if row.get(DELETED) else row)
 
     def _add(self, key: Key, origin: _Origin, row: Row | None) -> None:
         (op, lsn, transaction), last = origin, self._states.get(key, _State())

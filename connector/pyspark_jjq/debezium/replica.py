@@ -116,8 +116,9 @@ class Replica:
 
     def _decode(self, records: pa.Table, batch_id: int, notes: Notes) -> list[deque[Event]]:
         """Return the events of each partition, in order."""
-        offsets = self._store.topic(self._source).offsets()
-        if batch_id == 0 and not self._skip_lost and any(each.start for each in offsets):
+        source = self._store.topic(self._source)
+        offsets, has_base = source.offsets(), source.config.history_us is not None  # a stream starts with the base
+        if batch_id == 0 and not (self._skip_lost or has_base) and any(each.start for each in offsets):
             raise jjq.DataLoss(
                 f"the first records of topic {self._source!r} have been removed, so rows would be missing; take a new "
                 "snapshot, or pass --skip-lost"

@@ -41,7 +41,7 @@ def test_help_examples_parse(context) -> None:
 @pytest.mark.embedded
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("page", ["cli.md", "files.md"])
+@pytest.mark.parametrize("page", ["cli.md", "files.md", "kafka.md"])
 def test_the_examples_run_in_order(cli: Cli, page: str) -> None:
     path = os.pathsep.join([str(Path(sys.executable).parent), cli.environment["PATH"]])
     for where, code in shell_commands(GUIDE.with_name(page)):

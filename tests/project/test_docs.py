@@ -35,7 +35,17 @@ API = "docs/reference/python-api.md"
 ERRORS = "docs/reference/errors.md"
 TOPICS = "docs/reference/topics.md"
 FORMAT = "docs/reference/file-format.md"
-GUIDES = ("cold-store", "producing", "consuming", "channels", "exactly-once", "keyed-topics", "pipes", "broker")
+GUIDES = (
+    "cold-store",
+    "producing",
+    "consuming",
+    "channels",
+    "exactly-once",
+    "keyed-topics",
+    "pipes",
+    "broker",
+    "kafka",
+)
 DURATIONS = {
     "segment_age_us": "segment_age",
     "retention_us": "retention",

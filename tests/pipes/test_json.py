@@ -85,6 +85,10 @@ def test_inferred_types():
     ]
 
 
+def test_long_fraction_keeps_its_digits():
+    assert decode([b'{"x": 0.1234567890123456789012}']).rows == [{"x": Decimal("0.1234567890123456789012")}]
+
+
 def test_stray_value_does_not_decide_a_type():
     found = decode([{"n": "N/A", "only_here": 1}, {"n": 1}, {"n": 2}])
     assert (found.types, found.rows, list(found.rejected)) == ({"n": pa.int64()}, [{"n": 1}, {"n": 2}], [0])

@@ -104,6 +104,17 @@ def test_dead_letters_and_their_retry(store, through_broker):
         store.create_pipe("table-2.dead", "other", dead_letter="orders")
 
 
+def test_dead_letter_keeps_its_large_object(store):
+    source = source_of(store, b"junk")
+    source.push_file(b"large")
+    store.create_pipe("orders", "table")
+    assert progress(store) == ("running", 0, 0, 2)
+    store.delete_topic("orders")
+    store.maintain(grace_us=0)
+    with store.open_object(headers(records(store, "table.dead")[1])["jjq-object"]) as file:
+        assert file.read() == b"large"
+
+
 def test_keyed_target_equals_a_model(store):
     source, model, chance = source_of(store, partitions=3), {}, random.Random(1)
     store.create_pipe("orders", "table", key="id", partitions=4)

@@ -85,8 +85,10 @@ def _first_type(values: Sequence[Any]) -> pa.DataType:
             return pa.map_(pa.string(), _NONE)
     if kind == _NUMBER and any(type(each) in (Decimal, float) for each in values):
         long = (Decimal(each) for each in values if type(each) in (int, Decimal) and len(str(each)) > 15)
-        exact = _widened(_NUMBER, [each for each in values if type(each) in (int, Decimal)])
-        return pa.float64() if all(map(_fits_double, long)) or not pa.types.is_decimal(exact) else exact
+        if all(map(_fits_double, long)):
+            return pa.float64()
+        exact = _widened(pa.decimal128(1), [each for each in values if type(each) in (int, Decimal)])
+        return pa.float64() if exact == pa.decimal128(1) else exact
     return kind
 
 

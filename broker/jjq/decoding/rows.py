@@ -16,7 +16,7 @@ from jjq.columns.declared_key import check_keeps_keys
 from jjq.columns.evolution import merge_schemas
 from jjq.columns.schema import is_reserved
 from jjq.decoding.inference import grown_fields
-from jjq.decoding.values import Converters, Outgrown, reason_of
+from jjq.decoding.values import Converters, NewField, Outgrown, reason_of
 from jjq.errors import SchemaMismatch
 
 SOURCE = pa.schema({"_source_topic": pa.string(), "_source_partition": pa.int32(), "_source_offset": pa.int64()})
@@ -76,7 +76,7 @@ class Rows:
         schema = merge_schemas(self.schema, given)
         check_keeps_keys(self.schema, schema, self._key)
         if width(schema) > max(self._limit, width(self.schema)):
-            raise SchemaMismatch(f"its new fields would exceed the limit of {self._limit:,} columns")
+            raise self._too_wide()
         return schema
 
     def add_table(self, indices: Sequence[int] | pa.Array, table: pa.Table) -> None:
@@ -91,8 +91,9 @@ class Rows:
             objects = self._renamed(objects)
         rows, errors = self._converted(objects, self.schema)
         if self._limit and (outgrown := {i: objects[i] for i in errors if isinstance(errors[i], Outgrown)}):
-            refused = self._grow(outgrown)
-            rows, errors = self._converted(objects, self.schema)
+            before, refused = self.schema, self._grow(outgrown)
+            if self.schema != before:
+                rows, errors = self._converted(objects, self.schema)
             errors |= {index: error for index, error in refused.items() if index in errors}
         for index, error in errors.items():
             self.reject(index, error)
@@ -129,19 +130,30 @@ class Rows:
                 schema = self._holding({index: each for index, each in objects.items() if index not in refused})
             self.schema = schema
             return refused
+        convert_row, is_full = None, False
         for index, each in objects.items():  # some exceed a limit, which must not keep the others out
+            if convert_row is None:
+                convert_row, is_full = self.converters.of(pa.struct(self.schema)), width(self.schema) >= self._limit
             try:
-                schema = self._holding({index: each})
-                self.converters.of(pa.struct(schema))(each)
-                self.schema = schema
+                try:
+                    convert_row(each)
+                except Outgrown as error:
+                    if is_full and isinstance(error, NewField):
+                        raise self._too_wide() from None
+                    schema = self._holding({index: each})
+                    self.converters.of(pa.struct(schema))(each)
+                    self.schema, convert_row = schema, None
             except RECORD_ERRORS as error:
                 refused[index] = error.with_traceback(None)
         return refused
 
+    def _too_wide(self) -> SchemaMismatch:
+        return SchemaMismatch(f"its new fields would exceed the limit of {self._limit:,} columns")
+
     def _holding(self, objects: dict[int, dict[str, Any]]) -> pa.Schema:
         fields = grown_fields(self.schema, list(objects.values()))
         if len(fields) > max(self._limit, len(self.schema)):  # spares the work of merging
-            raise SchemaMismatch(f"its new fields would exceed the limit of {self._limit:,} columns")
+            raise self._too_wide()
         return self._merged(pa.schema(fields))
 
     def finish(self) -> Decoded:

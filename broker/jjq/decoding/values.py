@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import re
 import zoneinfo
-from collections.abc import Callable
+from collections.abc import Callable, Container, Iterable
 from datetime import UTC, date, datetime, time, timedelta, tzinfo
 from decimal import ROUND_FLOOR, Decimal
 from typing import Any
@@ -46,6 +46,14 @@ class Unfit(ValueError):
 
 class Outgrown(Unfit):
     """A value may fit after adding a field or widening a number."""
+
+
+class NewField(Outgrown):
+    """A value has a field that the schema lacks."""
+
+
+def _needs_matching(names: Iterable[str], known: Container[str], folded: Container[str]) -> bool:
+    return any(name not in known and name.lower() in folded for name in names)
 
 
 def parse_time(text: str) -> date | None:
@@ -117,13 +125,14 @@ class Converters:
 
     def _struct(self, kind: pa.DataType) -> Convert:
         fields = {field.name: self.of(field.type) for field in kind}
+        folded = {name.lower() for name in fields}
 
         def convert(value: Any) -> dict[str, Any]:
             if type(value) is not dict:
                 raise _unfit(value, kind)
             row, name = {}, None
             try:
-                if not value.keys() <= fields.keys():
+                if not value.keys() <= fields.keys() and _needs_matching(value, fields, folded):
                     value = dict(zip(match_names(list(value), list(fields)), value.values(), strict=True))
                 for name, each in value.items():
                     if each is None:
@@ -131,7 +140,7 @@ class Converters:
                     if name in fields:
                         row[name] = fields[name](each)
                     elif not self._ignore_new:
-                        raise Outgrown("it is not in the schema")
+                        raise NewField("it is not in the schema")
             except (ValueError, ArithmeticError) as error:
                 found = error if isinstance(error, Unfit) else Unfit(str(error))
                 found.path[:0] = [] if name is None else [name]

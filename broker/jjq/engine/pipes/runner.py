@@ -31,7 +31,7 @@ _REFRESH_S = 1.0
 _PIPE_BYTES, _MIN_PARTITION_BYTES, _READ_BYTES = 8 << 20, 256 << 10, 32 << 20
 _REGISTRY_WAIT_S = 0.1  # after this, the other pipes have their turn
 # A pipe that has caught up rests for a multiple of its last batch's time, so that a trickle gives few commits.
-_REST_FACTOR, _MIN_REST_S, _MAX_REST_S = 4, 0.1, 1.0
+_REST_FACTOR, _MIN_REST_S, _MAX_REST_S = 4, 0.1, 2.0
 _STOP_S = 10.0
 
 

@@ -8,6 +8,8 @@ from typing import Any
 
 import pyarrow as pa
 
+from jjq.api.objects import HEADER as OBJECT
+from jjq.api.objects import digest_of
 from jjq.api.topic import Topic
 from jjq.columns import compute as pc
 from jjq.columns.declared_key import DELETED, KeyFormat, declare, declare_sequence
@@ -98,11 +100,26 @@ def dead_letter_topic(context: Context, settings: PipeSettings, source: TopicRow
     return dead
 
 
+def _has_header(headers: pa.Array, name: str) -> bool:
+    return headers.null_count < len(headers) and bool(pc.any(pc.equal(headers.flatten().field(0), name)).as_py())
+
+
+def large_objects(records: pa.RecordBatch) -> dict[int, str]:
+    """The hash for each record that refers to a large object, by index."""
+    found = {}
+    for index, headers in enumerate(
+        records["_headers"].to_pylist() if _has_header(records["_headers"], OBJECT) else ()
+    ):
+        with contextlib.suppress(InvalidArgument, StopIteration):
+            found[index] = digest_of(next(each["value"] for each in headers or () if each["key"] == OBJECT))
+    return found
+
+
 def with_origins(records: pa.RecordBatch, source: str) -> pa.RecordBatch:
     """Adds the `SOURCE` columns. A pipe's dead letter gets back the origin and headers of the record that it was."""
     origins = [pa.repeat(source, len(records)), records["_partition"], records["_offset"]]
     headers = records["_headers"]
-    if headers.null_count < len(headers) and pc.any(pc.equal(headers.flatten().field(0), PREFIX + "pipe")).as_py():
+    if _has_header(headers, PREFIX + "pipe"):
         rows = [list(each) for each in zip(*(each.to_pylist() for each in (*origins, headers)), strict=True)]
         for row in rows:
             named = {each["key"]: each["value"] for each in row[3] or ()}

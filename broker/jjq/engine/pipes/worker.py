@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 
 import pyarrow as pa
 
 from jjq.api.stage import CommitRequest, Stage
 from jjq.api.topic import Topic
+from jjq.catalog.objects import copy_references
 from jjq.catalog.pipes import BLOCKED, MAY_SKIP, Move, PipeCatalog, PipeRow, Progress
+from jjq.catalog.rows import Positions, Statements
 from jjq.columns import compute as pc
 from jjq.decoding.decoder import Decoder
 from jjq.decoding.rows import SOURCE, Decoded
@@ -22,6 +24,7 @@ from jjq.model import Place, TopicRow
 from jjq.storage.context import Context
 
 METADATA = ("_partition", "_offset", "_timestamp", "_key", "_headers")
+_IS_OBJECT = "the record refers to a large object, which a pipe does not decode"
 _SCHEMA_ATTEMPTS = 3  # other writers may add conflicting columns
 
 
@@ -51,7 +54,7 @@ class Worker:
     def write(self, records: pa.RecordBatch, ends: Mapping[int, Place]) -> None:
         """Commits the records, which have a value and `METADATA`, and moves to `ends` or to one that stops the pipe."""
         records = targets.with_origins(records, self._settings.source)
-        too_large: dict[tuple[int, int], str] = {}
+        too_large = {_position(records, index): _IS_OBJECT for index in targets.large_objects(records)}
         conflicts = 0
         while True:
             try:
@@ -96,10 +99,15 @@ class Worker:
         with staging.EngineStage(self._context, inline_bytes=staging.INLINE_BYTES) as stage:
             if target is not None and len(kept) and not _stage_rows(stage, target, decoded, kept, too_large):
                 return False
-            if decoded.rejected:
-                self._stage_letters(stage, records, decoded.rejected)
+            keep_objects = self._stage_letters(stage, records, decoded.rejected) if decoded.rejected else None
+
+            def also(tx: Statements, positions: Positions) -> None:
+                move.apply(tx)
+                if keep_objects is not None:
+                    keep_objects(tx, positions)
+
             if staged := stage.finish():
-                staging.commit(self._context, CommitRequest(staged), lambda tx, _: move.apply(tx), self.pipe.scope)
+                staging.commit(self._context, CommitRequest(staged), also, self.pipe.scope)
             else:
                 PipeCatalog(self._context.catalog.driver).move(move)
         self._moved(move)
@@ -121,9 +129,11 @@ class Worker:
         decoded = decoded._replace(schema=pa.schema([*decoded.schema, *SOURCE]), columns=decoded.columns + origins)
         if sequence_by is not None and len(decoded.indices):
             decoded = targets.sequenced(decoded, key, sequence_by, target)
-        for (partition, offset), reason in too_large.items():
-            is_it = pc.and_(pc.equal(records["_partition"], partition), pc.equal(records["_offset"], offset))
-            decoded = decoded.only(pc.invert(is_it.take(decoded.indices)), reason)
+        if too_large:
+            positions = zip(records["_partition"].to_pylist(), records["_offset"].to_pylist(), strict=True)
+            refused = {index: too_large[each] for index, each in enumerate(positions) if each in too_large}
+            decoded = decoded.only(pc.invert(pc.is_in(decoded.indices, pa.array(refused, pa.int64()))), None)
+            decoded = decoded._replace(rejected=decoded.rejected | refused)
         return decoded
 
     def _first_misfits(self, records: pa.RecordBatch, rejected: Mapping[int, str]) -> dict[int, tuple[int, str]]:
@@ -153,12 +163,21 @@ class Worker:
         problem = None if first is None else f"partition {first}, offset {stops[first][0]}: {stops[first][1]}"
         return Move(self.pipe, before, after, problem, None if target is None else target.id)
 
-    def _stage_letters(self, stage: Stage, records: pa.RecordBatch, rejected: Mapping[int, str]) -> None:
+    def _stage_letters(
+        self, stage: Stage, records: pa.RecordBatch, rejected: Mapping[int, str]
+    ) -> Callable[[Statements, Positions], None] | None:
+        """Returns what the commit must do to keep the letters' large objects, if they have any."""
         dead = open_topic(self._context, targets.dead_letter_topic(self._context, self._settings, self._source()))
         letters = targets.dead_letters(records, rejected, self.pipe.name)
         if dead.config.timestamps != "producer":
             del letters["timestamp"]
-        stage.write(dead, pa.table(letters))
+        stage.write(dead, pa.table(letters), partition=0)
+        digests, now = list(map(targets.large_objects(records).get, sorted(rejected))), self._context.now_us()
+
+        def keep_objects(tx: Statements, positions: Positions) -> None:
+            copy_references(tx, self.pipe.source_id, dead.id, 0, positions[dead.name][0][0], digests, now)
+
+        return keep_objects if any(digests) else None
 
 
 def _stage_rows(

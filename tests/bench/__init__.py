@@ -19,6 +19,7 @@ MODULES = (
     "push",
     "rows",
     "keyed",
+    "tables",
     "files",
     "decoding",
     "contention",

@@ -1,6 +1,8 @@
 """Snapshots of tables are caches: they make reads cheaper, and never change an answer."""
 
+import contextlib
 import random
+import sqlite3
 from datetime import UTC, datetime, timedelta
 
 import pyarrow as pa
@@ -11,7 +13,7 @@ from jjq.engine.maintenance import snapshots as building
 from jjq.engine.tables import lookups
 from jjq.format import snapshots as snapshot_format
 from jjq.storage.reader import LogReader
-from tests.support.stores import assert_intact
+from tests.support.stores import assert_intact, paths
 from tests.support.tables import eager_snapshots, scanned, snapshot_paths  # noqa: F401
 
 pytestmark = pytest.mark.usefixtures("eager_snapshots")
@@ -177,6 +179,26 @@ def test_empty_and_delete_remove_snapshots(store):
     store.delete_topic("t")
     store.maintain(grace_us=0)
     assert (snapshot_paths(store), store.context.catalog.snapshots.all()) == ([], [])
+
+
+def test_a_snapshot_of_records_that_a_power_cut_lost_is_not_used(tmp_path):
+    with jjq.open(tmp_path, maintenance=False) as store:
+        topic = create(store, partitions=1)
+        topic.push_many([{"id": "a", "n": 1}] * 3)
+        (active,) = paths(tmp_path, "*.arrows")
+        kept = {path: path.read_bytes() for path in (active, active.with_suffix(".index"))}
+        topic.push_many([{"id": "lost"}] * 3)
+        assert store.maintain().snapshots == 1
+    for path, data in kept.items():
+        path.write_bytes(data)
+    with contextlib.closing(sqlite3.connect(tmp_path / "catalog.db")) as catalog, catalog:
+        catalog.execute("UPDATE partitions SET boot_id = 'earlier'")
+    with jjq.open(tmp_path, maintenance=False) as store:
+        topic = store.topic("t")
+        topic.push_many([{"id": "b"}] * 4)
+        for _ in range(2):
+            assert (topic.table()["id"].to_pylist(), topic.get("lost")) == (["a", "b"], None)
+            store.maintain()
 
 
 def test_retention_is_not_undone_by_a_snapshot(store):

@@ -13,6 +13,7 @@ from jjq.base.checks import short_repr
 from jjq.columns.buffers import key_to_bytes
 from jjq.columns.coercion import as_mapping
 from jjq.columns.declared_key import DELETED
+from jjq.columns.json_rows import decode_json, fit_row
 from jjq.columns.row_format import RowFormat
 from jjq.columns.schema import match_names
 from jjq.columns.tables import is_frame, to_table
@@ -42,6 +43,24 @@ def as_row(topic: TopicState, key: Any) -> Mapping[str, Any]:
             f"the key of topic {topic.name!r} is {', '.join(topic.key)}, which {short_repr(key)} does not match"
         )
     return dict(zip(topic.key, values, strict=True))
+
+
+def from_text(topic: TopicState, text: str) -> Any:
+    """A key that a person has typed: the text itself for a column of text or times, and otherwise JSON."""
+    data = text.encode(errors="surrogateescape")
+    if not topic.key or topic.schema is None:
+        return data
+    kind = topic.schema.field(topic.key[0]).type if len(topic.key) == 1 else pa.null()
+    if kind == pa.binary():
+        return data
+    try:
+        is_text = kind == pa.string() or (pa.types.is_temporal(kind) and not text.lstrip("-").isdecimal())
+        return fit_row(dict(as_row(topic, text if is_text else decode_json(data, exact=True))), topic.schema)
+    except ValueError as error:
+        advice = "; give the values as a JSON array" if len(topic.key) > 1 else ""
+        raise InvalidArgument(
+            f"{short_repr(text)} is not a key of topic {topic.name!r} ({', '.join(topic.key)}): {error}{advice}"
+        ) from error
 
 
 def _is_struct_key(topic: TopicState, row: Mapping[str, Any]) -> bool:

@@ -54,6 +54,7 @@ def maintain(cli: Invocation) -> int:
             f"{count(report.expired_records, 'record')} expired ({output.size(report.expired_bytes)})",
             report.expired_records,
         ),
+        (f"{count(report.snapshots, 'snapshot')} written ({output.size(report.snapshot_bytes)})", report.snapshots),
         (f"{count(report.archived, 'file')} archived ({output.size(report.archived_bytes)})", report.archived),
         (f"{count(report.evicted, 'file')} evicted ({output.size(report.evicted_bytes)})", report.evicted),
         (f"{count(report.cold_deleted, 'file')} deleted from the cold store", report.cold_deleted),

@@ -60,6 +60,12 @@ _SETTINGS = (
         "none",
     ),
     (
+        "--history TIME",
+        "In a keyed topic, keep replaced and deleted rows this long; none keeps them.",
+        or_none(str),
+        "none",
+    ),
+    (
         "--local-retention TIME",
         "Keep archived segments on local disk this long; none keeps them.",
         or_none(str),
@@ -110,6 +116,7 @@ def _config(given: dict[str, Any]) -> dict[str, Any]:
     lambda text: [name.strip() for name in text.split(",")],
     cls=Setting,
 )
+@option("--sequence-by COLUMN", "The change of a key with the highest value in this column wins.", str, cls=Setting)
 @arguments.exist_ok_option
 @settings(_SETTINGS)
 @file_options
@@ -191,6 +198,7 @@ def describe(cli: Invocation, topic: str) -> None:
         "channels": ", ".join(info["channels"]) or None,
         **({"Kafka groups": ", ".join(info["groups"])} if info["groups"] else {}),
         **({"key": ", ".join(config["key"])} if config.get("key") else {}),
+        **({"sequence by": config["sequence_by"]} if config.get("sequence_by") else {}),
         "schema": "plain values" if info["schema"] is None else f"version {info['schema_version']}",
         **{f"  {name}": kind for name, kind in (info["schema"] or {}).items()},
     }
@@ -340,6 +348,8 @@ def _summarize(cli: Invocation, topic: jjq.Topic, outcome: str) -> None:
 
 def _retention(config: dict[str, Any]) -> str:
     limits = []
+    if config.get("history_us") is not None:
+        limits.append(f"current rows, and {output.span(config['history_us'] / 1_000_000)} of history")
     if config["retention_us"] is not None:
         limits.append(output.span(config["retention_us"] / 1_000_000))
     if config["retention_bytes"] is not None:

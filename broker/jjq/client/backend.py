@@ -267,9 +267,8 @@ class Client(Backend):
         return found
 
     def maintain(self, progress: Progress | None, grace_us: int | None) -> MaintenanceReport:
-        return MaintenanceReport(
-            **self.connection.ask("maintain", answer_s=_LONG_S, grace_us=grace_us, **self._session.cold_fields)
-        )
+        more = self._session.cold_fields | ({"tables": True} if self._session.reads_tables else {})
+        return MaintenanceReport(**self.connection.ask("maintain", answer_s=_LONG_S, grace_us=grace_us, **more))
 
     def set_cold_store(self, url: object, adopt: bool) -> None:
         raise embedded_only("setting the cold store")

@@ -7,6 +7,7 @@ import json
 import os
 import time
 from collections.abc import Iterator
+from datetime import UTC, datetime
 from decimal import Decimal
 from pathlib import Path
 
@@ -518,6 +519,24 @@ def test_event_source_receives_events(front: RunningServer, browser: Browser) ->
     assert browser.until("return got.length === 1 && got") == [[first, "one\ntwo"]]
     last = front.event("order.created", b"three")
     assert browser.until("return got.length === 2 && got[1]") == [last, "three"]
+
+
+def test_a_key_is_looked_up_and_deleted_with_its_sequence(console: Console, store: jjq.Store) -> None:
+    console.open()
+    console.type("New topic…", "Enter", "users")
+    console.type("columns", "id: string", "Enter", "at: timestamp")
+    console.type("key", "id")
+    console.type("sequence_by", "at", "Enter")
+    console.expect("#topic-title", ["users"])
+    users = store.topic("users")
+    users.push_many([{"id": name, "at": datetime(2026, 1, 1, 0, 0, 0, 999_999, UTC)} for name in ("a", MARKUP)])
+    console.press("Table")
+    console.expect("#table-note", ["2 keys"])
+    console.type("key", "a", "Enter")
+    console.expect_column("id", ["a"])
+    console.confirm('Delete key "a"', "Delete")
+    console.expect("#table-note", ["0 keys"])
+    assert (users.config.sequence_by, users.table()["id"].to_pylist()) == ("at", [MARKUP])
 
 
 def test_keyed_topic_is_created_read_as_a_table_and_changed(console: Console, store: jjq.Store) -> None:

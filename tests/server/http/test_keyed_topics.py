@@ -126,3 +126,23 @@ def test_pages_include_the_base(front):
     assert found == topic.table()["id"].to_pylist()
     assert sorted(found) == list(range(1, 21))
     assert front.code("GET", "/api/topics/t/table", params={"end": "-1 hour"})[1] == "data_loss"
+
+
+def test_look_up_a_key(front):
+    body = {"name": "t", "schema": {"day": "date", "id": "int64", "n": "int64"}, "key": ["day", "id"]}
+    front.json("POST", "/api/topics", json=body | {"sequence_by": "n", "history": "30d"}, status=201)
+    assert front.store.topic("t").config.history_us == 30 * 86_400_000_000
+    row = {"day": "2026-01-31", "id": 7, "n": 2}
+    front.json("POST", "/api/topics/t/records", json={"records": [{"value": row}, {"value": row | {"n": 1}}]})
+    assert rows(front, key='["2026-01-31", 7]') == rows(front, key='{"id": 7, "day": "2026-01-31"}') == [row]
+    assert (rows(front, key='["2026-01-31", 7]', columns="n"), rows(front, key='["2026-01-31", 8]')) == ([{"n": 2}], [])
+    for query in (
+        {"key": "7"},
+        {"key": "2026-01-31,7"},
+        {"key": '[1.5, "x"]'},
+        {"key": '["2026-01-31", 7]', "end": "0"},
+    ):
+        assert front.code("GET", "/api/topics/t/table", params=query)[0] in (400, 422)
+    front.json("POST", "/api/topics/t/deletes", json={"keys": [row]})
+    assert rows(front, key='["2026-01-31", 7]') == []
+    assert front.json("PATCH", "/api/topics/t", json={"history": None})["config"]["history_us"] is None

@@ -384,10 +384,12 @@ def stats(call: Call, topic: Any = None) -> dict[str, Any]:
 
 
 @action
-def maintain(call: Call, grace_us: Any = None, cold: bool = False) -> dict[str, Any]:
-    """Run maintenance and return its report. `cold` adds the cold store's fields."""
+def maintain(call: Call, grace_us: Any = None, cold: bool = False, tables: bool = False) -> dict[str, Any]:
+    """Run maintenance and return its report. `cold` adds the cold store's fields, and `tables` those of snapshots."""
     call.caller.authorize("maintain", None)
-    return _fields(call, call.store.maintain(grace_us=grace_us).to_dict(), cold)
+    omitted = () if flag(tables, "tables") else ("snapshots", "snapshot_bytes")  # older clients reject unknown fields
+    found = _fields(call, call.store.maintain(grace_us=grace_us).to_dict(), cold)
+    return {name: value for name, value in found.items() if name not in omitted}
 
 
 @action

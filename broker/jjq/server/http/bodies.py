@@ -59,6 +59,7 @@ class TopicSettings(Body, kw_only=True):
     retention_segments: int | UnsetType | None = UNSET
     retention_waits: bool | list[Any] | UnsetType = UNSET
     cleanup_policy: str | UnsetType = UNSET
+    history: str | UnsetType | None = UNSET
     timestamps: str | UnsetType = UNSET
     compression: str | UnsetType | None = UNSET
     max_record_bytes: int | str | UnsetType = UNSET
@@ -72,6 +73,7 @@ class NewTopic(TopicSettings):
     name: TopicName
     schema: Columns | UnsetType = UNSET
     key: Annotated[str | list[str], Meta(description="The columns that identify a row.")] | UnsetType | None = UNSET
+    sequence_by: Annotated[str, Meta(description="The column that orders a key's changes.")] | UnsetType | None = UNSET
     exist_ok: bool = False
 
 

@@ -9,6 +9,7 @@ from msgspec import Meta
 
 from jjq.api.data_loss import ON_DATA_LOSS
 from jjq.api.latest import check_history, end_times
+from jjq.api.row_keys import from_text
 from jjq.api.tables import check_bases, is_earliest
 from jjq.api.topic import Topic
 from jjq.base.checks import size_of
@@ -49,6 +50,7 @@ class DeletedKeys(Body):
         TOPIC,
         query("start", "`next` from a response, or a position before which records are ignored.", default="earliest"),
         query("end", "The offsets or time at which to read the table; `latest` by default."),
+        query("key", "Look up this key in the current table. A key of several columns is a JSON array or object."),
         query("columns", "Comma-separated column names."),
         max_records(100),
         PARTITION_FILTER,
@@ -58,8 +60,30 @@ class DeletedKeys(Body):
 )
 async def read_table(request: Request) -> Any:
     topic = await request.run(request.topic)
+    if request.arguments["key"] is not None and topic.key:
+        return await request.answer(await request.run(_row, topic, request.arguments))
     async with request.state.searches:  # reads every key
-        return await request.answer(await request.run(_page, topic, request.arguments))
+        return await request.answer(
+            await request.run(_page if request.arguments["key"] is None else _row, topic, request.arguments)
+        )
+
+
+def _columns(given: dict[str, Any]) -> list[str] | None:
+    return None if given["columns"] is None else [each for each in given["columns"].split(",") if each]
+
+
+def _row(topic: Topic, given: dict[str, Any]) -> dict[str, Any]:
+    if (
+        given["start"] not in (None, "earliest")
+        or given["end"] not in (None, "latest")
+        or given["partition"] is not None
+    ):
+        raise RequestError("key looks up the current row, so it cannot be combined with start, end or partition")
+    topic.refresh()
+    key, columns, policy = from_text(topic, given["key"]), _columns(given), given["on_data_loss"] or "error"
+    rows = topic.get_many([key], columns=columns, metadata=METADATA, on_data_loss=policy)
+    records = (to_records(topic.name, each, topic.schema is None and columns != []) for each in rows.to_batches())
+    return {"records": [record_json(each) for some in records for each in some], "next": None}
 
 
 def _page(topic: Topic, given: dict[str, Any]) -> dict[str, Any]:
@@ -79,7 +103,7 @@ def _page(topic: Topic, given: dict[str, Any]) -> dict[str, Any]:
     if policy == "error":
         offsets = (each for each in topic.offsets() if each.partition in chosen and each.partition not in bases)
         check_history(topic, offsets, asked, end, lambda: offsets_of(first))
-    columns = None if given["columns"] is None else [each for each in given["columns"].split(",") if each]
+    columns = _columns(given)
     records: list[Record] = []
     size, raw = 0, topic.schema is None and columns != []
     with topic._read_latest(offsets_of(first), offsets_of(last), columns, METADATA, chosen, policy, times) as rows:

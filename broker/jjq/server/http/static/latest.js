@@ -16,7 +16,8 @@ export function latestTab(topic, session) {
   const skip = input("skip", { type: "checkbox" });
   const note = element("p", { id: "table-note", class: "hint", role: "status" });
   const more = button("Load more", () => loadPage(query), { hidden: true });
-  const { key } = topic.config;
+  const { key, sequence_by: sequence } = topic.config;
+  const wanted = input("key", { placeholder: key?.length > 1 ? `[${key.join(", ")}] as JSON` : "all", size: 24 });
   const mayDelete = session.can.includes("write") && (key || !topic.columns);
   const columns = topic.columns?.filter(({ name }) => !key || name !== "_deleted");
   const list = recordTable({ columns }, mayDelete ? [{ title: "Actions", node: deleteButton }] : []);
@@ -24,8 +25,11 @@ export function latestTab(topic, session) {
   let query = null;  // replaced by each new query, so that late responses are discarded
 
   function deleteButton(record) {
-    const keys = [key ? Object.fromEntries(key.map((name) => [name, record.value[name]])) : record.key];
-    return dangerButton("Delete", `key ${jsonText(record.key)}`, "The row leaves the table. Its history stays.", async () => {
+    // A delete with the row's own sequence wins, because it is the later record.
+    const names = sequence ? [...key, sequence] : key;
+    const keys = [key ? Object.fromEntries(names.map((name) => [name, record.value[name]])) : record.key];
+    const effect = `The row leaves the table. Its history stays${topic.config.history_us ? " until it expires" : ""}.`;
+    return dangerButton("Delete", `key ${jsonText(record.key)}`, effect, async () => {
       await request("POST", apiPath("topics", topic.name, "deletes"), { keys });
       notify("Key deleted.");
       load();
@@ -43,8 +47,8 @@ export function latestTab(topic, session) {
 
   // Opening a link must not add to the history, or the Back button could never leave it.
   function load(fromAddress = false) {
-    const current = query = { end: enteredPosition(end), on_data_loss: skip.checked ? "skip" : "", max: PAGE_ROWS };
-    if (!fromAddress) showInAddress(topic.name, "table", { end: current.end });
+    const current = query = { key: wanted.value, end: enteredPosition(end), on_data_loss: skip.checked ? "skip" : "", max: PAGE_ROWS };
+    if (!fromAddress) showInAddress(topic.name, "table", { key: current.key, end: current.end });
     list.update(records = []);
     more.hidden = true;
     setText(note, "Loading…");
@@ -54,11 +58,12 @@ export function latestTab(topic, session) {
   }
 
   end.value = currentRoute().parameters.get("end") ?? "";
+  wanted.value = currentRoute().parameters.get("key") ?? "";
   skip.addEventListener("change", () => load());
   const controls = form({ class: "row" }, load,
-    field("As of time (UTC)", end), submitButton("Show"),
+    field("Key", wanted), field("As of time (UTC)", end), submitButton("Show"),
     element("label", { class: "check" }, skip, "Skip expired and keyless records"));
-  const about = hint(`The latest record of each ${key ? `key (${key.join(", ")})` : "record key"}, without deleted keys.`);
+  const about = hint(`The latest record${sequence ? ` by ${sequence}` : ""} of each ${key ? `key (${key.join(", ")})` : "record key"}, without deleted keys.`);
   load(true);
   return { node: element("section", { class: "card" }, about, controls, note, list.node, row(more)), close() { query = null; } };
 }

@@ -37,6 +37,9 @@ export function settingGroups(topic, session) {
       integer("retention_segments", "Segments per partition", "unlimited"),
       retentionWaits,
     ], deletes],
+    (topic.config.key || topic.config.cleanup_policy === "compact") && !topic.config.ephemeral && ["History", [
+      duration("history", "Keep replaced and deleted rows for", "unlimited"),
+    ], "Older changes are deleted permanently. The current rows stay."],
     topic.config.ephemeral && ["Capacity", [
       integer("max_records", "Maximum records", "default"),
       choice("when_full", "When full", ["drop_oldest", "drop_newest", "refuse"]),

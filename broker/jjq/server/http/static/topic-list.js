@@ -27,14 +27,18 @@ function createTopic() {
   const partitions = input("partitions", { type: "number", min: 1, max: 1024, value: 1, required: true });
   const columns = element("textarea", { name: "columns", rows: 3, spellcheck: "false", placeholder: "id: int64\nname: string" });
   const key = input("key", { placeholder: "id" });
+  const sequence = input("sequence_by", { placeholder: "updated_at" });
   openDialog({
     title: "New topic",
     content: [field("Name", name), field("Partitions", partitions),
-      field("Columns (optional)", columns), field("Key columns (optional)", key)],
+      field("Columns (optional)", columns), field("Key columns (optional)", key),
+      field("Column that orders a key's changes (optional)", sequence)],
     label: "Create",
     async action() {
       const keyColumns = key.value.trim() ? key.value.split(",").map((each) => each.trim()) : undefined;
-      const settings = JSON.stringify({ name: name.value.trim(), partitions: Number(partitions.value), key: keyColumns });
+      const settings = JSON.stringify({
+        name: name.value.trim(), partitions: Number(partitions.value), key: keyColumns, sequence_by: sequence.value.trim() || undefined,
+      });
       const body = `${settings.slice(0, -1)}${schemaJson(columns.value)}}`;
       location.hash = topicHash((await request("POST", apiPath("topics"), body)).name);
     },

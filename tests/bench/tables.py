@@ -1,0 +1,114 @@
+"""Tables with snapshots: reads, lookups, disk use and write cost, after maintenance and 1% more changes."""
+
+from __future__ import annotations
+
+import contextlib
+import random
+import sqlite3
+from pathlib import Path
+
+import jjq
+from jjq import recovery
+from tests.bench.cold import Setup, with_bucket
+from tests.bench.keyed import PARTITIONS, SCHEMA, changes, read
+from tests.bench.run import Run, percentile, seconds
+from tests.bench.table import Row, at_most
+
+STEPS = 40  # pushes, each followed by maintenance
+LOOKUPS = 2000
+
+
+def sizes(run: Run) -> tuple[int, int]:
+    return run.scaled(20_000_000, 40_000), run.scaled(1_000_000, 2000)
+
+
+def build(store: jjq.Store, count: int, keys: int, steps: int = 1, **settings: object) -> tuple[int, int]:
+    """Returns the bytes that were pushed, and those that snapshots wrote."""
+    topic = store.create_topic("name", schema=SCHEMA, key="name", partitions=PARTITIONS, sync="none", **settings)
+    pushed = written = 0
+    for step, start in enumerate(range(0, count, count // STEPS), 1):
+        topic.push_table(some := changes(start, count // STEPS, keys), writer_id="bench", batch_id=step)
+        pushed += some.nbytes
+        if step % (STEPS // steps) == 0:
+            written += store.maintain(grace_us=0).snapshot_bytes
+    topic.push_table(changes(count, count // 100, keys))
+    return pushed, written
+
+
+def bytes_under(path: Path) -> int:
+    return sum(each.stat().st_size for each in path.rglob("*") if each.is_file())
+
+
+def stored_alone(run: Run, topic: jjq.Topic) -> int:
+    """The size of a topic that has only the current rows."""
+    with run.place() as place, jjq.open(place, maintenance=False) as store:
+        copy = store.create_topic(
+            "copy", schema=SCHEMA, key="name", partitions=PARTITIONS, compression=topic.config.compression
+        )
+        copy.push_table(topic.table(), writer_id="bench", batch_id=0)
+        return copy.describe()["bytes"]
+
+
+def median_s(look_up, names: list[str]) -> float:
+    return percentile([seconds(lambda name=name: look_up(name)) for name in names], 50)
+
+
+def table_read(run: Run) -> list[Row]:
+    count, keys = sizes(run)
+    with run.place() as long, run.place() as short, contextlib.ExitStack() as opened:
+        stores = [opened.enter_context(jjq.open(each, maintenance=False)) for each in (long, short)]
+        pushed, written = build(stores[0], count, keys, STEPS)
+        build(stores[1], count // 10, keys)
+        reads = run.interleave({each: lambda each=each: read(each, "name", True) for each in (long, short)}, rounds=5)
+        topics = [each.topic("name") for each in stores]
+        rows = topics[0].table()
+        database = opened.enter_context(contextlib.closing(sqlite3.connect(short / "peer.db")))
+        database.execute("CREATE TABLE t (id INTEGER, name TEXT PRIMARY KEY, amount REAL, version INTEGER)")
+        with database:
+            database.executemany("INSERT INTO t VALUES (?, ?, ?, ?)", zip(*rows.to_pydict().values(), strict=True))
+        names = random.Random(0).choices(
+            topics[1].table(columns=["name"])["name"].to_pylist(), k=run.amount(LOOKUPS, 20)
+        )
+        sides = {
+            "long": topics[0].get,
+            "short": topics[1].get,
+            "sqlite": lambda name: database.execute("SELECT * FROM t WHERE name = ?", (name,)).fetchone(),
+        }
+        gets = run.interleave({side: lambda call=call: median_s(call, names) for side, call in sides.items()}, rounds=3)
+    what = f"{count:,} changes to {keys:,} text keys"
+    return [
+        Row(f"latest_by_key of {what}", "a tenth of the changes", "s", reads[long], reads[short], at_most(1.5)),
+        Row("get, p50", "a primary key lookup in SQLite", "s", gets["long"], gets["sqlite"], at_most(50)),
+        Row("get, p50", "a tenth of the changes", "s", gets["long"], gets["short"], at_most(1.5)),
+        Row("bytes that snapshots write", "bytes pushed", "B", [written], [pushed], at_most(5)),
+    ]
+
+
+def table_disk(run: Run) -> list[Row]:
+    with run.place() as place, jjq.open(place, maintenance=False) as store:
+        pushed, written = build(store, *sizes(run), STEPS, history="1 ms")
+        used, alone = bytes_under(place / "topics"), stored_alone(run, store.topic("name"))
+    return [
+        Row("disk with a short history", "the table alone", "B", [used], [alone], at_most(3)),
+        Row("bytes that bases write", "bytes pushed", "B", [written], [pushed], at_most(5)),
+    ]
+
+
+def table_download(run: Run, setup: Setup) -> list[Row]:
+    """A restored store has no local file, so the table comes from its base and segments in the bucket."""
+    with jjq.open(setup.directory / "store", maintenance=False) as store:
+        store.set_cold_store(setup.bucket.url)
+        build(store, *sizes(run), history="1 ms")
+        store.alter_topic("name", history="1 day")
+        store.maintain(grace_us=0)
+        alone = stored_alone(run, store.topic("name"))
+    recovery.restore(setup.bucket.url, setup.directory / "restored")
+    before = setup.proxy.downloaded
+    read(setup.directory / "restored", "name", True)
+    fetched = setup.proxy.downloaded - before
+    return [
+        Row("bytes fetched from a bucket for latest_by_key", "the table alone", "B", [fetched], [alone], at_most(1.5))
+    ]
+
+
+BENCHMARKS = {"table-read": table_read, "table-disk": table_disk, "table-download": with_bucket(table_download)}

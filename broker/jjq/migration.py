@@ -92,6 +92,18 @@ def migrate(
     return report
 
 
+def upgrade(url: str | os.PathLike[str]) -> tuple[int, int]:
+    """Raises a shared store to the latest format, which older versions refuse. Returns its format before and after.
+
+    Raises StoreNotFound, or InvalidArgument for a directory or while a broker of an older version is running.
+    """
+    if not is_database_url(url):
+        raise InvalidArgument(f"{url} is a directory, which needs no upgrade; give the URL of a shared store")
+    from jjq.postgres import upgrading  # psycopg is optional
+
+    return upgrading.upgrade(str(url))
+
+
 def _read_retired(root: Path) -> dict[str, Any]:
     """Returns the identity of a retired directory, or {}. Corrects the checksum that 0.2.0 wrote with a cold store."""
     try:

@@ -1,4 +1,4 @@
-"""`jjq cluster` and `jjq migrate`."""
+"""`jjq cluster`, `jjq migrate` and `jjq upgrade`."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ from dataclasses import asdict
 
 import click
 
-from jjq.cli import output
-from jjq.cli.invocation import Invocation
+from jjq.cli import arguments, output
+from jjq.cli.invocation import Invocation, confirm
 from jjq.cli.parsing import Command, Group, option
 from jjq.cli.progress import progress_bar
 from jjq.cli.usage import UsageError
@@ -62,3 +62,20 @@ def migrate(cli: Invocation, directory: str, url: str, data: str | None) -> None
         f"migrated {output.count(report.topics, 'topic')} to {report.store}; "
         f"copied {output.count(report.copied, 'file')} ({output.size(report.copied_bytes)}){earlier}",
     )
+
+
+@click.command(cls=Command, local_only=True, examples=["jjq upgrade --store postgresql://db/events --yes"])
+@arguments.yes_option
+def upgrade(cli: Invocation, yes: bool) -> None:
+    """Raise a shared store to the latest format.
+
+    In format 2, the small files of a write share one object. Afterwards, jjq 0.3.0 and earlier can use the store only
+    through a newer broker. The store may stay in use.
+    """
+    from jjq import migration
+
+    if isinstance(url := cli.store_path(), str):
+        confirm(yes, "jjq 0.3.0 and earlier will no longer open this store, and this cannot be undone.")
+    before, after = migration.upgrade(url)
+    text = f"the store already has format {after}" if before == after else f"raised the format from {before} to {after}"
+    cli.show({"previous_format": before, "format": after}, text)

@@ -61,6 +61,7 @@ SECTIONS: dict[str, list[click.Command]] = {
         maintenance.repair,
         maintenance.maintain,
         cluster.migrate,
+        cluster.upgrade,
         cold.group,
         diagnostics.check,
         diagnostics.bench,

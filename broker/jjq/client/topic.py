@@ -234,7 +234,7 @@ class RemoteReader:
         return [self._slice(*each) for each in packed]
 
     def _slice(self, partition: int, start: int, end: int, lineage: int, size: int, file: Any = None) -> Slice:
-        segment, url = (segment_from_json(file), file.get("cold_url")) if file else (None, None)
+        segment, url = (segment_from_json(file), file.get("cold_url") or file.get("pack_url")) if file else (None, None)
         return Slice(self._topic_id, self._name, partition, start, end, lineage, size, segment, cold_url=url)
 
     def read(

@@ -81,11 +81,12 @@ class DirectorySink:
     def offload(self, staged: Sequence[StagedFile]) -> None:
         """Files are written where they stay."""
 
-    def persist(self, staged: Sequence[StagedFile]) -> None:
+    def persist(self, staged: Sequence[StagedFile]) -> list[StagedFile]:
         """Syncs the names of finished files. Their contents are already synced."""
         for directory in sorted({self._path(file).parent for file in staged}):
             with files.translated("sync", directory):
                 files.sync_dir(directory)
+        return list(staged)
 
     def local_copy(self, file: StagedFile) -> contextlib.AbstractContextManager[Path]:
         return contextlib.nullcontext(self._path(file))

@@ -7,6 +7,7 @@ and leaves a receipt, so that any process can repeat it safely.
 from __future__ import annotations
 
 import contextlib
+import itertools
 import json
 import os
 import threading
@@ -25,7 +26,7 @@ from jjq.model import StagedFile, TopicRow
 from jjq.postgres.definitions import Backlog, Definition, Definitions
 from jjq.postgres.driver import PostgresDriver
 from jjq.postgres.tails import Tails
-from jjq.storage.bucket.cold import segment_key
+from jjq.storage.bucket.cold import staged_key
 from jjq.storage.contracts import SegmentSink
 from jjq.storage.group_commit import GroupCommit
 from jjq.storage.lifecycle import Lifecycle, OnFirstUse
@@ -213,19 +214,22 @@ class PostgresAppender:
         requests = sorted(requests, key=lambda each: each[0])
         topic, staged = self._metadata.of(topic_id).row(), list[StagedFile]()
         ends = self._tails.ends(topic_id, [partition for partition, _ in requests])
-        described, writer = [], None
+        described, counts, writer = [], list[int](), None
         try:
             for (partition, request), end in zip(requests, ends, strict=True):
-                first, writer = len(staged), PartitionWriter(self._sink, topic, partition, None, staged)
+                writer = PartitionWriter(self._sink, topic, partition, None, staged)
                 writer.add(self._stamped(topic, request, end.prefix_max_ts))
                 writer.finish()
-                files = [asdict(each) | {"key": segment_key(topic_id, partition, each.uuid)} for each in staged[first:]]
+                counts.append(len(staged) - sum(counts))
+            staged = self._sink.persist(staged)
+            remaining = iter(staged)
+            for (partition, request), count in zip(requests, counts, strict=True):
+                files = [asdict(each) | {"key": staged_key(each)} for each in itertools.islice(remaining, count)]
                 receipt = receipt_id(topic_id, partition, request.producer, request.sequence)
                 described.append(
                     {"partition": partition, "request": receipt, "first_ts": request.timestamp, "files": files}
                     | {"rows": request.rows, "sequenced": _sequenced(request)}
                 )
-            self._sink.persist(staged)
             function = "append_sequenced_uploads" if any(each.sequenced for _, each in requests) else "append_uploads"
             reply = self._driver.call(
                 function, topic_id=topic_id, partition_count=partition_count, requests=json.dumps(described)

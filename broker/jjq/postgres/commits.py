@@ -19,7 +19,7 @@ from jjq.format.codec import crc32c, encode
 from jjq.model import StagedFile, StagedRows
 from jjq.postgres.definitions import Backlog, Definition, Definitions
 from jjq.postgres.driver import PostgresDriver
-from jjq.storage.bucket.cold import segment_key
+from jjq.storage.bucket.cold import staged_key
 from jjq.storage.contracts import CommitBatch, Committed
 from jjq.storage.schema_changes import SchemaChanges
 from jjq.storage.stage_writer import decode_rows
@@ -107,7 +107,7 @@ class Commits:
         """A file's entry for the SQL function `commit_files`. Rows are added to `bodies`, in the current schema."""
         entry: dict[str, object] = {name: getattr(file, name) for name in _FIELDS} | {"path": _path(file)}
         if not isinstance(file, StagedRows):
-            return entry | {"key": segment_key(file.topic_id, file.partition, file.uuid)}
+            return entry | {"key": staged_key(file)}
         metadata, version = self._metadata.of(file.topic_id), definitions[file.topic_id].row.schema_version
         rows = decode_rows(file, metadata)
         if file.schema_version < version:  # if it is newer, the definition is stale and the statement says so
@@ -124,7 +124,7 @@ class Commits:
             return self._catalog.deleted(file.topic_id)
         if reason == "committed":
             return committed_before(file.uuid, _path(file))
-        key = segment_key(file.topic_id, file.partition, file.uuid)
+        key = staged_key(file)
         return StagedFileMissing(f"the upload {key} was aborted or has expired; write it again", path=key)
 
     def committed_at(self, staged: Sequence[StagedFile]) -> list[int] | None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import itertools
 import json
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -13,6 +14,7 @@ from jjq.format.sequences import LIFETIME_US
 from jjq.model import ChannelRow, Segment, TopicRow
 from jjq.postgres.driver import PostgresDriver, Row
 from jjq.postgres.statistics import survey
+from jjq.postgres.unpacking import Unpacker
 from jjq.reports import VerifyReport
 from jjq.storage.bucket.cold import GRACE_US, ColdStore
 from jjq.storage.upkeep import FAN_IN, STAGED_US, Compactable, Expired, MaintenanceRun
@@ -31,6 +33,7 @@ class PostgresHousekeeping:
         self._driver, self._catalog, self._cold = driver, catalog, cold
         self._report, self._now, self._stop = run.report, run.now, run.stop
         self._grace_us = GRACE_US if run.grace_us is None else run.grace_us
+        self._unpacker = Unpacker(driver, catalog, cold, run)
 
     def _rows(self, query: str, **values: object) -> list[Row]:
         self._driver.upgrade()
@@ -87,6 +90,7 @@ class PostgresHousekeeping:
     def steps(self, topics: list[TopicRow], *, thorough: bool) -> Iterator[tuple[str, Callable[[], None]]]:
         yield "expired rows", self._expire_rows
         yield "health", self._save_warning
+        yield "packs", functools.partial(self._unpacker.unpack, topics)
         yield "object storage", self._collect
 
     def _expire_rows(self) -> None:

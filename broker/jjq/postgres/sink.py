@@ -12,12 +12,13 @@ from pathlib import Path
 
 import pyarrow as pa
 
-from jjq.errors import StagedFileMissing
+from jjq.errors import JjqError, StagedFileMissing
 from jjq.format.sealed import SealedWriter, sealed_path
 from jjq.model import Segment, StagedFile, StagedRows, TableSnapshot
 from jjq.postgres.commits import Commits
 from jjq.postgres.driver import PostgresDriver
-from jjq.storage.bucket.cold import ColdStore, segment_key
+from jjq.storage.bucket import packs
+from jjq.storage.bucket.cold import ColdStore, segment_key, staged_key
 from jjq.storage.bucket.object_store import OWNER
 from jjq.storage.contracts import CommitBatch, Committed
 from jjq.storage.upkeep import Rewrite
@@ -56,6 +57,35 @@ class Bucket:
         for name in keys:
             self.remove_scratch(name)
 
+    def upload_packed(self, staged: Sequence[StagedFile]) -> dict[str, StagedFile]:
+        """Like `upload`, but small files share packs if the store's format allows. Returns those by their former IDs."""
+        groups = packs.groups(staged)
+        parts = {old.uuid: new for each in groups for old, new in zip(each, packs.as_parts(each), strict=True)}
+        stored = [parts.get(file.uuid, file) for file in staged]
+        keys, sizes = _keys(stored), [file.length for file in stored]
+        rows = {"keys": list(keys.values()), "subjects": list(keys), "sizes": sizes}
+        if not parts or not self._driver.rows("begin_packed_uploads", **rows)[0][0]:
+            self.upload(_keys(staged))
+            return {}
+        try:
+            sources = {keys[file.uuid]: self.scratch(file.uuid) for file in staged if file.uuid not in parts}
+            sources |= {packs.object_of(staged_key(parts[each[0].uuid])): self._joined(each) for each in groups}
+            self.objects().put_many(sources)
+        except BaseException:
+            with contextlib.suppress(JjqError):  # the caller knows only the former IDs
+                self.discard(keys)
+            raise
+        for file in staged:
+            self.remove_scratch(file.uuid)
+        return parts
+
+    def _joined(self, group: Sequence[StagedFile]) -> Path:
+        """Appends the other files to the first."""
+        path = self.scratch(group[0].uuid)
+        with files.translated("stage records in", self._temporary), path.open("ab") as pack:
+            pack.writelines(self.scratch(file.uuid).read_bytes() for file in group[1:])
+        return path
+
     def discard(self, keys: dict[str, str]) -> None:
         """Gives up files, except those that have been committed."""
         for name in keys:
@@ -75,7 +105,7 @@ class Bucket:
 
 
 def _keys(staged: Sequence[StagedFile]) -> dict[str, str]:
-    return {file.uuid: segment_key(file.topic_id, file.partition, file.uuid) for file in staged}
+    return {file.uuid: staged_key(file) for file in staged}
 
 
 class PostgresSink:
@@ -100,10 +130,11 @@ class PostgresSink:
         self._bucket.remove_scratch(file.uuid)
 
     def offload(self, staged: Sequence[StagedFile]) -> None:
-        self.persist(staged)
+        self._bucket.upload(_keys(staged))
 
-    def persist(self, staged: Sequence[StagedFile]) -> None:
-        self._bucket.upload(_keys([file for file in staged if self._bucket.scratch(file.uuid).exists()]))
+    def persist(self, staged: Sequence[StagedFile]) -> list[StagedFile]:
+        parts = self._bucket.upload_packed([file for file in staged if self._bucket.scratch(file.uuid).exists()])
+        return [parts.get(file.uuid, file) for file in staged]
 
     def local_copy(self, file: StagedFile) -> contextlib.AbstractContextManager[Path]:
         return self._bucket.downloaded(_keys([file])[file.uuid], self._bucket.scratch(file.uuid).name)

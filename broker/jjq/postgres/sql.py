@@ -8,7 +8,7 @@ from importlib import resources
 
 from jjq.catalog.statements import QUERIES, additions, load_queries, load_scripts, migrations
 
-FORMAT = 1
+FORMAT = 2  # of a new store. It has the tables of format 1, and allows packs.
 # What later versions add to format 1, by name. Older versions keep working beside these, and none changes once released.
 ADDITIONS = {f"catalog/{name}": text for name, text in additions().items()}
 ADDITIONS |= {f"postgres/{name}": text for name, text in load_scripts("jjq.postgres", "additions").items()}

@@ -19,7 +19,7 @@ from jjq.model import StagedFile
 from jjq.reports import BrokerInfo
 
 _SCOPE = "brokers"
-_ABILITIES = {"pipes": True}
+_ABILITIES = {"pipes": True, "packs": True}
 _REFRESH_S = 1.0
 _RETIRED_S = 30.0  # by then, a session has expired anyway
 _STALE_S = 10.0  # a broker that has not reached the database for this long sends its clients away
@@ -79,6 +79,10 @@ class Cluster:
     def serving(self, protocol: str) -> dict[str, str]:
         """The ID of the live broker that started last, for each URL that is advertised for a protocol."""
         return {each.urls[protocol]: each.id for each in self._oldest_first() if protocol in each.urls}
+
+    def lacking(self, ability: str) -> list[BrokerInfo]:
+        """The live brokers whose version predates a feature."""
+        return _by_address(_info(body) for body in self._registry.members(_SCOPE).values() if not body.get(ability))
 
     def _oldest_first(self) -> list[BrokerInfo]:
         return sorted(map(_info, self._registry.members(_SCOPE).values()), key=lambda each: each.started_at)

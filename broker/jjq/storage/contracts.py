@@ -296,8 +296,8 @@ class SegmentSink(Protocol):
     def offload(self, staged: Sequence[StagedFile]) -> None:
         """Frees the temporary space of finished files ahead of `persist`, if they use any."""
 
-    def persist(self, staged: Sequence[StagedFile]) -> None:
-        """Makes finished files durable, so that any process can commit them."""
+    def persist(self, staged: Sequence[StagedFile]) -> list[StagedFile]:
+        """Makes finished files durable, so that any process can commit them. Returns them, perhaps with new IDs."""
 
     def local_copy(self, file: StagedFile) -> AbstractContextManager[Path]:
         """A persisted file on this machine's disk. Raises FileNotFoundError."""

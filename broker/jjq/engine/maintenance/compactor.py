@@ -23,6 +23,7 @@ from jjq.format.sealed import SealedReader
 from jjq.model import Segment, TopicRow
 from jjq.reports import ProgressMeter
 from jjq.storage.bucket.object_store import ObjectStore
+from jjq.storage.bucket.pack_downloads import PackDownloads
 from jjq.storage.bucket.reader import ColdReader
 from jjq.storage.context import Context
 from jjq.storage.rewriter import SegmentWriter
@@ -82,7 +83,7 @@ class Compactor:
     def _run(self, jobs: Sequence[_Job]) -> None:
         was_down = self._bucket_is_down
         try:
-            with contextlib.closing(_ReadAhead(jobs)) as ahead:
+            with contextlib.closing(_ReadAhead(self._context, jobs)) as ahead:
                 for job in jobs:
                     # After an outage begins, plan again, rather than wait for the bucket in every job.
                     if self._is_stopped() or self._bucket_is_down != was_down:
@@ -197,14 +198,25 @@ _Opener = tuple[Segment, Callable[[], SealedReader]]
 class _ReadAhead:
     """Opens the jobs' inputs in object storage before they are needed, in order and within the pool's limits."""
 
-    def __init__(self, jobs: Sequence[_Job]) -> None:
+    def __init__(self, context: Context, jobs: Sequence[_Job]) -> None:
+        self._context = context
+        self._packs = PackDownloads(context.cold.objects, (each for job in jobs for each in job.run.inputs))
         openers: list[_Opener] = []
         for job in jobs:
             with contextlib.suppress(JjqError):  # the job meets the same error, and reports it
-                openers += [(each, opener) for each in job.run.inputs if (opener := job.files.opener(each))]
+                openers += [(each, opener) for each in job.run.inputs if (opener := self._opener(job, each))]
         self._pending = {segment.uuid for segment, _ in openers}
         self._opened = ObjectStore.map(self._open, openers, lambda each: each[0].length)
-        self.close = self._opened.close
+
+    def _opener(self, job: _Job, segment: Segment) -> Callable[[], SealedReader] | None:
+        if not self._packs.has(segment):
+            return job.files.opener(segment)
+        packs, schema = self._packs, self._context.metadata(job.row.topic_id).physical(segment.schema_version)
+        return lambda: ColdReader(packs.objects, segment, schema, packs.open(str(segment.key)))
+
+    def close(self) -> None:
+        with contextlib.closing(self._packs):
+            self._opened.close()
 
     @staticmethod
     def _open(wanted: _Opener) -> tuple[str, SealedReader | Exception]:

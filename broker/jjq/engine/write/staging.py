@@ -109,7 +109,7 @@ class EngineStage(Stage):
                     writer.finish_in_memory()
                 else:
                     writer.finish()
-            self._context.sink.persist(self._done)
+            self._done[:] = self._context.sink.persist(self._done)
         texts = {version: schema_to_text(schema) for version, schema in self._proposed.items()}
         return [
             MergingFile(**asdict(file), schema=texts[file.schema_version]) if file.schema_version in texts else file

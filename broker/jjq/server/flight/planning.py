@@ -20,7 +20,9 @@ def _packed(each: Slice, files: bool) -> list[Any]:
     """Encode `partition, start, end, lineage, bytes`, and the segment if it is archived, or sealed with `files`."""
     fields: list[Any] = [each.partition, each.start, each.end, each.lineage, each.bytes]
     if each.cold_url and each.segment is not None:
-        fields.append(segment_to_json(each.segment) | {"cold_url": each.cold_url})
+        # Clients before 0.4 cannot read a part of a pack. Without `cold_url`, they ask the broker for its rows.
+        name = "pack_url" if "#" in str(each.segment.key) else "cold_url"
+        fields.append(segment_to_json(each.segment) | {name: each.cold_url})
     elif files and each.segment is not None:
         fields.append(segment_to_json(each.segment) if each.segment.kind == "arrow" else None)
     return fields

@@ -14,7 +14,8 @@ from typing import NamedTuple, Protocol
 from jjq.catalog.base import Catalog
 from jjq.errors import Hint, InvalidArgument, ObjectStoreUnavailable, StoreFormat
 from jjq.format.metadata_json import to_json
-from jjq.storage.bucket import object_url
+from jjq.model import StagedFile
+from jjq.storage.bucket import object_url, packs
 from jjq.storage.bucket.object_store import OWNER, ObjectStore
 
 GRACE_US = 86_400_000_000  # how long an object outlives its records, so that catalog backups and copies stay readable
@@ -40,6 +41,11 @@ class Settings(NamedTuple):
 def segment_key(topic_id: str, partition: int, attempt: str) -> str:
     """`attempt` is a random ID. Keys are flat, because on Azure every delete leaves a marker for its directory."""
     return f"{DATA}/{topic_id}-{partition}-{attempt}.arrow"
+
+
+def staged_key(file: StagedFile) -> str:
+    name = packs.part_name(file)
+    return segment_key(file.topic_id, file.partition, file.uuid) if name is None else f"{DATA}/{name}"
 
 
 def object_key(digest: str, attempt: str) -> str:
@@ -137,7 +143,7 @@ class ColdStore:
             sizes = _sizes(old)
         except ObjectStoreUnavailable:  # the copy is all that is left
             return
-        different, known = sizes.items() - _sizes(new).items(), self._catalog.uploads.known()
+        different, known = sizes.items() - _sizes(new).items(), self._known()
         if missing := [key for key, _ in different if key.removesuffix(SIDECAR) in known]:
             raise InvalidArgument(
                 f"{new.location(min(missing))} is missing or incomplete ({len(missing)} in all); "
@@ -147,7 +153,7 @@ class ColdStore:
     def _record_abandoned(self, objects: ObjectStore) -> None:
         """An adopted backup reuses the offsets of later uploads, so a restore must be able to tell the two apart."""
         described = {key.removesuffix(SIDECAR) for key in objects.list(DATA) if key.endswith(SIDECAR)}
-        keys = sorted(described - self._catalog.uploads.known())
+        keys = sorted(described - self._known())
         if keys or objects.size(ABANDONED) is not None:
             objects.put(ABANDONED, to_json({"keys": keys}))
 
@@ -201,11 +207,14 @@ class ColdStore:
         self._catalog.uploads.drop(keys)
         return len(keys)
 
+    def _known(self) -> set[str]:
+        return set(map(packs.object_of, self._catalog.uploads.known()))
+
     def unknown(self) -> list[str]:
         """Returns the locations of objects that have no catalog row. They are never deleted."""
-        objects, known = self.objects(), self._catalog.uploads.known()
+        objects, known = self.objects(), self._known()
         listed = _sizes(objects)
-        known |= self._catalog.uploads.known()  # rows may have come and gone during the listing
+        known |= self._known()  # rows may have come and gone during the listing
         return [objects.location(key) for key in sorted(listed) if key.removesuffix(SIDECAR) not in known]
 
 

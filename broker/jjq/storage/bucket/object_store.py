@@ -2,6 +2,8 @@
 
 Providers report a missing bucket and a missing object alike. An object therefore counts as missing
 (FileNotFoundError) only while the `owner` object beside it is visible. Every other failure is ObjectStoreUnavailable.
+
+The methods that read also take the key of a part of a pack.
 """
 
 from __future__ import annotations
@@ -23,6 +25,7 @@ import pyarrow as pa
 from jjq.errors import ObjectStoreUnavailable
 from jjq.storage.bucket import object_url, request_pool
 from jjq.storage.bucket.object_client import Client, Fetch
+from jjq.storage.bucket.packs import object_of, part_of
 from jjq.system import files
 
 Item = TypeVar("Item")
@@ -132,6 +135,10 @@ class ObjectStore:
             raise self.unavailable("write", key, f"`{OWNER}` is missing, so the location is unmounted or was removed")
 
     def open(self, key: str) -> ObjectFile:
+        if (part := part_of(key)) is not None:
+            pack, start = self.open(part.pack), part.start
+            return ObjectFile(self, key, part.stored_length(pack.size), lambda at, size: pack._fetch(start + at, size))
+
         def if_present(client: Client, path: str) -> tuple[int, Fetch] | None:
             with contextlib.suppress(FileNotFoundError):
                 return client.open(path)
@@ -147,7 +154,7 @@ class ObjectStore:
 
     def size(self, key: str) -> int | None:
         """The length of an object, or None if it or its bucket is missing."""
-        return self.request("find", key, Client.size)
+        return _size_of(key, self.request("find", object_of(key), Client.size))
 
     def list(self, directory: str = "") -> dict[str, int | None]:
         """The sizes of a directory's entries by key, with None for subdirectories. Empty if it is missing."""
@@ -185,8 +192,10 @@ class ObjectStore:
                 deque(self.map(put, sources, size), maxlen=0)
 
     def sizes(self, keys: Iterable[str]) -> dict[str, int | None]:
-        """`size` by key."""
-        return dict(self.map(lambda key: (key, self.size(key)), keys))
+        """`size` by key, with one request for each object."""
+        objects = {key: object_of(key) for key in keys}
+        found = dict(self.map(lambda key: (key, self.size(key)), dict.fromkeys(objects.values())))
+        return {key: _size_of(key, found[each]) for key, each in objects.items()}
 
     def get_many(self, keys: Iterable[str]) -> dict[str, bytes | None]:
         """The contents of small objects by key, with None for missing ones. A missing bucket is an outage."""
@@ -223,6 +232,11 @@ class ObjectFile:
     def chunks(self) -> Iterator[pa.Buffer]:
         for position in range(0, self.size, CHUNK_BYTES):
             yield self.read(position, min(CHUNK_BYTES, self.size - position))
+
+
+def _size_of(key: str, object_size: int | None) -> int | None:
+    part = part_of(key)
+    return object_size if part is None or object_size is None else part.stored_length(object_size)
 
 
 def _connect(pid: int, url: str) -> Client:

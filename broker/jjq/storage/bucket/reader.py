@@ -22,13 +22,15 @@ from jjq.format import flatbuffers
 from jjq.format.sealed import BATCH_SUMMARIES, MAGIC, SealedReader, unpack_summaries
 from jjq.format.stream import damaged
 from jjq.model import Segment, Slice
-from jjq.storage.bucket.object_store import ObjectStore
+from jjq.storage.bucket.object_store import ObjectFile, ObjectStore
+from jjq.storage.bucket.packs import part_of
 from jjq.storage.bucket.range_cache import CACHE
 
 READ_AHEAD_BYTES = 24 << 20
 _RUN_BYTES = 2 << 20
 _TAIL_BYTES = 32 << 10  # enough for most footers
 _SMALL_FILE_BYTES = 256 << 10  # fetched at once
+_SMALL_PART_BYTES = 1 << 20  # the same for a part of a pack, whose readers usually follow the end of the log
 _CACHED_BYTES = 40 << 20  # per file
 SLICES_AHEAD = 8
 
@@ -39,16 +41,19 @@ class ColdReader(SealedReader):
     Without `schema`, it is read from the object. Any method may raise ObjectStoreUnavailable or FileNotFoundError.
     """
 
-    def __init__(self, objects: ObjectStore, segment: Segment, schema: pa.Schema | None = None) -> None:
+    def __init__(
+        self, objects: ObjectStore, segment: Segment, schema: pa.Schema | None = None, file: ObjectFile | None = None
+    ) -> None:
         assert segment.key is not None
         self.location, self.segment = objects.location(segment.key), segment
-        self._file = objects.open(segment.key)
+        self._file = file or objects.open(segment.key)
         self._mutex = threading.Lock()
         self._fetches: OrderedDict[int, Task[pa.Buffer]] = OrderedDict()  # by run, least recently used first
         self._finished: int | None = None
         self._latest: tuple[int, Sequence[int] | None, pa.RecordBatch] | None = None
         self._check_size(self._file.size)
-        self._tail_at = 0 if segment.length <= _SMALL_FILE_BYTES else segment.length - _TAIL_BYTES
+        is_small = segment.length <= (_SMALL_PART_BYTES if part_of(segment.key) else _SMALL_FILE_BYTES)
+        self._tail_at = 0 if is_small else segment.length - _TAIL_BYTES
         self._tail = self._file.read(self._tail_at, segment.length - self._tail_at)
         self._load_footer(schema)
         self.mapped = len(self._tail)

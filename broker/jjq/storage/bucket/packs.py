@@ -1,0 +1,79 @@
+"""Packs: objects that hold several small sealed files of one topic, end to end.
+
+Each file is a *part*, with its own row in `uploads` under the key `OBJECT#PARTITION:START+LENGTH`. The part's ID holds
+its pack and its start, so a staged file's description needs no further field and older clients can pass it on.
+"""
+
+from __future__ import annotations
+
+import re
+import uuid
+from collections.abc import Iterable, Sequence
+from dataclasses import replace
+from typing import NamedTuple
+
+from jjq.model import StagedFile
+
+PART_BYTES = 8 << 20  # a larger file is worth its own requests
+PACK_BYTES = 64 << 20
+_VERSION_AT, _VERSION = 12, "8"  # a part's ID is a UUID of version 8. All others have version 4.
+_PART = re.compile(r"([^#]+)#\d+:(\d+)\+(\d+)")
+
+
+class Part(NamedTuple):
+    pack: str  # the object's key
+    start: int
+    length: int
+
+    def stored_length(self, pack_length: int) -> int:
+        """How much of the part is there, if the pack was truncated."""
+        return max(0, min(self.length, pack_length - self.start))
+
+
+def part_of(key: str | None) -> Part | None:
+    """Where a key's bytes are, or None if it names an entire object."""
+    found = _PART.fullmatch(key or "")
+    return found and Part(found[1], int(found[2]), int(found[3]))
+
+
+def object_of(key: str) -> str:
+    return key.partition("#")[0]
+
+
+def groups(files: Iterable[StagedFile]) -> list[list[StagedFile]]:
+    """The files of each pack to write. Those that are large, or would be alone, are left out."""
+    done: list[list[StagedFile]] = []
+    filling: dict[str, tuple[list[StagedFile], int]] = {}
+    for file in files:
+        if file.length <= PART_BYTES:
+            group, size = filling.get(file.topic_id, ([], PACK_BYTES))
+            if size + file.length > PACK_BYTES:
+                group, size = [], 0
+                done.append(group)
+            group.append(file)
+            filling[file.topic_id] = group, size + file.length
+    return [each for each in done if len(each) > 1]
+
+
+def as_parts(files: Sequence[StagedFile]) -> list[StagedFile]:
+    """The files with the IDs that they have in a new pack."""
+    random = uuid.uuid4().hex
+    pack = random[8:_VERSION_AT] + _VERSION + random[_VERSION_AT + 1 :]
+    parts, start = [], 0
+    for file in files:
+        parts.append(replace(file, uuid=f"{start ^ _mask(pack):08x}{pack}"))
+        start += file.length
+    return parts
+
+
+def part_name(file: StagedFile) -> str | None:
+    """The last component of a part's key, or None for another file. It binds the part to its topic and partition."""
+    if file.uuid[_VERSION_AT : _VERSION_AT + 1] != _VERSION:
+        return None
+    pack = file.uuid[8:]
+    return f"{file.topic_id}-{pack}.pack#{file.partition}:{int(file.uuid[:8], 16) ^ _mask(pack)}+{file.length}"
+
+
+def _mask(pack: str) -> int:
+    """People abbreviate IDs, so the first digits must differ between packs too."""
+    return int(pack[-8:], 16)

@@ -77,3 +77,16 @@ def test_lines_fill_a_single_text_column_and_name_text_keys_to_delete(cli):
         store.alter_topic("users", add_columns={"age": int})
     cli.run("push", "users", "gone.txt", "--delete", "--format", "lines")
     assert table(cli) == [{"name": "a", "age": None}]
+
+
+def test_get_with_sequence_by_and_history(cli):
+    config = cli.json(*CREATE, "--key", "name", "--sequence-by", "id", "--history", "30d")["config"]
+    assert (config["sequence_by"], config["history_us"]) == ("id", 30 * 86_400_000_000)
+    (cli.directory / "rows.csv").write_text("id,name\n2,007\n1,007\n1,b\n1,c\n")
+    (cli.directory / "gone.csv").write_text("id,name\n1,c\n")
+    cli.run("push", "users", "rows.csv")
+    cli.run("push", "users", "gone.csv", "--delete")
+    found = cli.lines("get", "users", "b", "7", "c", "007")
+    assert [each["value"] for each in found] == [{"id": 1, "name": "b"}, {"id": 2, "name": "007"}]
+    cli.run("get", "users", "c", code=4)
+    assert cli.json("topic", "alter", "users", "--history", "none")["config"]["history_us"] is None

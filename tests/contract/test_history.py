@@ -4,6 +4,7 @@ import io
 import time
 from datetime import UTC, datetime
 
+import pyarrow as pa
 import pytest
 
 import jjq
@@ -67,6 +68,27 @@ def test_states_before_the_base_raise_data_loss(store):
         topic.read(0)
     assert names(topic, end=late) == names(topic, end=3) == {1: "a", 2: "b"}
     assert (names(topic, start=late), names(topic, start=1)) == ({3: "c"}, {2: "b", 3: "c"})
+
+
+def test_a_time_between_staging_and_a_commit_in_the_base_raises_data_loss(store):
+    topic = create(store)
+    push(topic, "a", [1])
+    with store.stage() as stage:
+        stage.write(topic, pa.table({"id": [2]}))
+        staged, between = stage.finish(), now()
+        store.commit(staged)
+    pass_history(store)
+    with pytest.raises(jjq.DataLoss):
+        topic.table(between)
+
+
+def test_a_group_that_is_reset_to_the_beginning_gets_the_base(store):
+    push(topic := create(store), "a", [1, 1])
+    pass_history(store)
+    assert topic.describe()["snapshot_bytes"] > topic.describe()["bytes"] == 0
+    for start, offset in (("latest", 2), ("earliest", 0)):
+        store.reset_group("g", start, topic="t", create=True)
+        assert [each.position for each in store.group("g").partitions] == [offset]
 
 
 def test_a_late_change_loses_to_a_delete_in_the_base(store):

@@ -47,6 +47,7 @@ GUIDES = (
     "kafka",
 )
 DURATIONS = {
+    "history_us": "history",
     "segment_age_us": "segment_age",
     "retention_us": "retention",
     "local_retention_us": "local_retention",

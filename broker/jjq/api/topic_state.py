@@ -48,11 +48,13 @@ class TopicState:
         self._source = source
         self._next_partition = itertools.count()
         self._row_format: RowFormat | None = None
+        self._settings: Mapping[str, Any] | None = None
         self._set_row(row)
 
     def _set_row(self, row: TopicRow) -> None:
+        if row.config != self._settings:  # every lookup refreshes, and checking them is slow
+            self.config, self._settings = TopicConfig.from_dict(row.config), row.config
         self._row = row
-        self.config = TopicConfig.from_dict(row.config)
         if row.schema is not None and (self._row_format is None or self._row_format.version != row.schema_version):
             self._row_format = RowFormat(row.schema, row.schema_version, self.config.key, self.config.sequence_by)
         bounded = self.config.ephemeral and self.config.when_full != "drop_oldest"

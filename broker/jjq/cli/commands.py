@@ -13,6 +13,7 @@ from jjq.cli import (
     export,
     groups,
     jobs,
+    lookup,
     maintenance,
     pipes,
     pubsub,
@@ -45,7 +46,7 @@ def completion(_: Invocation, shell: str) -> int:
 
 
 SECTIONS: dict[str, list[click.Command]] = {
-    "Topics and records": [topics.group, push.push, tail.tail, export.export, pipes.group],
+    "Topics and records": [topics.group, push.push, tail.tail, lookup.get, export.export, pipes.group],
     "Consumers": [
         subscribers.pop,
         subscribers.peek,

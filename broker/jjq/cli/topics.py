@@ -188,6 +188,7 @@ def describe(cli: Invocation, topic: str) -> None:
         "created": info["created_at"],
         "records": output.number(info["records"]),
         "size": output.size(info["bytes"]),
+        **({"snapshots": output.size(info["snapshot_bytes"])} if info.get("snapshot_bytes") else {}),
         "sync": config["sync"] + (f" {config['sync_interval_ms']} ms" if config["sync"] == "interval" else ""),
         "timestamps": config["timestamps"],
         "retention": _retention(config),

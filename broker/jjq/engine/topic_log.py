@@ -16,6 +16,7 @@ from jjq.api.topic import Topic
 from jjq.api.topic_log import TopicLog
 from jjq.api.topic_state import TopicState
 from jjq.catalog.commit_times import has_commit_times
+from jjq.config import has_snapshots
 from jjq.engine import topics
 from jjq.engine.tables import reading
 from jjq.engine.write import ephemeral, objects, staging, trimming
@@ -179,6 +180,11 @@ class EngineTopicLog(TopicLog):
             "partitions": partitions,
             "records": sum(each["records"] for each in partitions),
             "bytes": sum(each["bytes"] for each in partitions),
+            **(
+                {"snapshot_bytes": sum(each.length for each in self.snapshots())}
+                if has_snapshots(topic.row.config)
+                else {}
+            ),
         }
 
     def directory(self, partition: int) -> Path:

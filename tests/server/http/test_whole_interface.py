@@ -46,6 +46,7 @@ BY_HTTP = {
         "records": f"GET {TOPIC}/records", "segments": f"GET {TOPIC}/segments", "describe": f"GET {TOPIC}",
         "trim": f"POST {TOPIC}/trim",
         "empty": f"POST {TOPIC}/empty", "pause": f"POST {TOPIC}/pause", "unpause": f"POST {TOPIC}/unpause",
+        "get": f"GET {TOPIC}/table", "get_many": f"GET {TOPIC}/table", "table": f"GET {TOPIC}/table",
         "delete": f"POST {TOPIC}/deletes", "delete_many": f"POST {TOPIC}/deletes", "scan_polars": f"GET {TOPIC}/records",
     },
     "Subscriber": {

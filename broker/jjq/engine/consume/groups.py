@@ -6,6 +6,7 @@ from collections.abc import Collection, Mapping
 from typing import Any
 
 from jjq.api.groups import GroupInfo, GroupMember, GroupPartition
+from jjq.api.tables import is_earliest
 from jjq.catalog.groups import GroupState, check_unused, not_found
 from jjq.engine.consume.cursors import resolve_positions
 from jjq.engine.topic_log import find_topic
@@ -44,6 +45,9 @@ def reset(context: Context, name: str, start: Any, topic: str | None, create: bo
     offsets = []
     for each in (find_topic(context, each) for each in names):
         places = resolve_positions(each, start, "error")
+        for base in each.table_snapshots():  # as for a consumer, the beginning is before the rows of a base
+            if base.is_base and is_earliest(each, start)(base.partition):
+                places[base.partition] = base.start, places[base.partition][1]
         chosen = start if isinstance(start, Mapping) else places
         offsets += [GroupOffset(each.id, each.name, partition, *places[partition], b"") for partition in chosen]
     context.catalog.groups.reset(name, offsets, create=create)

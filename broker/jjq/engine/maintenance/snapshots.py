@@ -184,7 +184,8 @@ def _described(planner: Planner, plan: Plan, tail: Sequence[Slice], is_base: boo
         assert each.segment is not None
         intact_from, at = each.start if each.start > at else intact_from, each.end
         if each.segment.appended_at:
-            stamps.append(each.segment.max_ts)
+            # With broker timestamps, staged rows count from their commit.
+            stamps += [each.segment.max_ts, *[each.segment.appended_at] * (topic.config.timestamps == "broker")]
         else:  # an active file has no catalog row
             batches = planner.read([each], pa.schema([]), ("_timestamp",))
             stamps += [pc.max(batch.column(0).view(pa.int64())).as_py() for batch in batches]

@@ -1,0 +1,38 @@
+"""The command `get`."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import click
+
+from jjq.api.row_keys import from_text
+from jjq.cli.exits import NOTHING, OK
+from jjq.cli.invocation import Invocation
+from jjq.cli.parsing import Command, option
+from jjq.cli.records import output_option, record_printer
+from jjq.columns.records import METADATA, to_records
+
+
+@click.command(
+    cls=Command, examples=["jjq get users 42", "jjq get orders '[\"acme\", 7]' '[\"acme\", 8]' --output table"]
+)
+@click.argument("topic")
+@click.argument("keys", nargs=-1, required=True, metavar="KEY...")
+@option("--columns NAMES", "Comma-separated columns to print.", lambda text: [each.strip() for each in text.split(",")])
+@option("--on-data-loss", "What to do if records have expired or are damaged.", ("error", "skip"), default="error")
+@output_option
+def get(
+    cli: Invocation, topic: str, keys: Sequence[str], columns: list[str] | None, on_data_loss: str, layout: str | None
+) -> int:
+    """Print the current row of each key.
+
+    A key of several columns is a JSON array or object. The exit code is 4 if no key has a row.
+    """
+    print_records = record_printer(cli, layout)
+    with cli.open() as store:
+        handle = store.topic(topic)
+        wanted = [from_text(handle, each) for each in keys]
+        rows = handle.get_many(wanted, columns=columns, metadata=METADATA, on_data_loss=on_data_loss)
+    print_records(each for batch in rows.to_batches() for each in to_records(topic, batch, handle.schema is None))
+    return OK if len(rows) else NOTHING

@@ -216,3 +216,11 @@ def test_consumer_reads_a_recreated_topic_from_its_start(broker, monkeypatch):
     broker.store.create_topic("t").push_many([b"%d" % i for i in range(5)])
     consumer.resume(consumer.assignment())
     assert [each.value() for each in consume(consumer, 5)] == [b"%d" % i for i in range(5)]
+
+
+def test_groups_are_listed_by_type(broker):
+    broker.store.create_topic("t")
+    wire = broker.wire()
+    assert wire.commit("g", "t", 0) == 0
+    listed = [wire.call("ListGroups", types_filter=each).groups for each in ([], ["Classic"], ["consumer"])]
+    assert [[each.group_type for each in groups] for groups in listed] == [["classic"], ["classic"], []]

@@ -1,9 +1,13 @@
 """Seeking to the highest timestamp, and deleting records."""
 
+import pytest
 from confluent_kafka import TopicPartition
 from confluent_kafka.admin import OffsetSpec
 
+import jjq
 from jjq.server.kafka.codes import Code
+from tests.support.brokers import create_token_secret
+from tests.support.costs import WIDTHS, counting
 from tests.support.kafka import WAIT_S, batch, records_in
 from tests.support.kafka_admin import Admin
 
@@ -56,3 +60,36 @@ def test_idempotent_producer_continues_after_its_records_are_deleted(each_broker
     assert wire.produce("t", batch([b"a", b"b"], producer=(1, 0, 0))).base_offset == 0
     assert Admin(wire).delete_records("t", {0: -1}) == {0: (0, 2)}
     assert [wire.produce("t", batch([b"c"], producer=(1, 0, 2))).base_offset for _ in range(2)] == [2, 2]
+
+
+def test_tokens_limit_deletion_settings_and_sizes(tmp_path, serve):
+    rights = {"user": {"read": "t", "write": "t"}, "admin": {"admin": "t"}}
+    secrets = [create_token_secret(tmp_path / "store", name, **each) for name, each in rights.items()]
+    broker = serve()
+    for name in ("t", "secret"):
+        broker.store.create_topic(name).push(b"a")
+    user, admin = wires = [broker.wire() for _ in secrets]
+    assert [wire.log_in(secret) for wire, secret in zip(wires, secrets, strict=True)] == [0, 0]
+    denied = Code.TOPIC_AUTHORIZATION_FAILED
+    assert Admin(user).delete_records("t", {0: 1}) == Admin(admin).delete_records("secret", {0: 1}) == {0: (denied, -1)}
+    assert Admin(user).replace("t", {"retention.ms": "1"}) == denied
+    assert [each.name for each in user.call("DescribeLogDirs", topics=None).results[0].topics] == ["t"]
+    assert broker.values("t") == broker.values("secret") == [b"a"]
+    assert Admin(admin).delete_records("t", {0: 1}) == {0: (0, 1)}
+
+
+@pytest.mark.exhaustive
+def test_round_trips_of_a_trim_grow_only_with_the_inline_segments_that_it_copies(shared):
+    found = []
+    with jjq.open(shared.url, maintenance=False) as store:
+        for width in WIDTHS:
+            topic = store.create_topic(f"t{width}", partitions=width)
+            for partition in range(width):
+                topic.push_many([b"a"] * 3, partition=partition)
+            with counting() as inline:
+                topic.trim(1)
+            with counting() as sealed:
+                topic.trim(2)
+            found.append((inline.round_trips - width, sealed.round_trips, sealed.store_wide_locks))
+    assert found[0][1:] == found[1][1:] == (found[0][1], 0)
+    assert found[1][0] <= found[0][0] + 2  # a connection may have to be opened

@@ -171,10 +171,10 @@ _api("DescribeGroups", 15, (0, 5), flexible=5,
             members:[member_id:string group_instance_id@4?:string=null client_id:string client_host:string
                 member_metadata:bytes member_assignment:bytes]
             authorized_operations@3:int32=-0x80000000]""")
-_api("ListGroups", 16, (0, 4), flexible=3,
-    request="states_filter@4:[]string",
+_api("ListGroups", 16, (0, 5), flexible=3,
+    request="states_filter@4:[]string types_filter@5:[]string",
     response="""throttle_time_ms@1:int32 error_code:int16
-        groups:[group_id:string protocol_type:string group_state@4:string]""")
+        groups:[group_id:string protocol_type:string group_state@4:string group_type@5:string]""")
 _api("DeleteGroups", 42, (0, 2), flexible=2,
     request="groups_names:[]string",
     response="throttle_time_ms:int32 results:[group_id:string error_code:int16]")

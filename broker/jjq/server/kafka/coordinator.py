@@ -16,6 +16,7 @@ from jjq.server.kafka.saved_groups import SavedGroup, SavedGroups
 from jjq.server.kafka.state import Client, Nodes, State
 from jjq.server.operations.internals import GroupState
 
+_TYPE = "classic"  # of every group
 _GROUP = 0  # the type of a coordinator's key; the other is a transaction
 _SESSION_MS = range(1000, 30 * 60_000 + 1)
 _MAX_NAME = 255
@@ -177,6 +178,8 @@ class Coordinator:
 
     async def list_groups(self, client: Client, request: Request) -> Reply:
         """Clients ask every broker, so each lists the groups that it coordinates."""
+        if request.body.types_filter and _TYPE not in map(str.lower, request.body.types_filter):
+            return {}
         active = {name: (group.state, set(group.topics)) for name, group in self._groups.active.items()}
         wanted = {each.lower() for each in request.body.states_filter or ()}
 
@@ -192,7 +195,7 @@ class Coordinator:
             return found
 
         try:
-            return {"groups": await self._call(visible)}
+            return {"groups": [each | {"group_type": _TYPE} for each in await self._call(visible)]}
         except KafkaError as error:
             return {"error_code": error.code}
 

@@ -155,7 +155,7 @@ class TopicConfig:
         return DAY_US if self.history_us is None else max(1, min(DAY_US, self.history_us // 7))
 
     def to_dict(self) -> dict[str, Any]:
-        return asdict(self)
+        return asdict(self) | {"kafka_settings": [list(each) for each in self.kafka_settings]}  # as JSON returns it
 
     @classmethod
     def from_dict(cls, values: Mapping[str, Any]) -> TopicConfig:

@@ -3,6 +3,7 @@
 import threading
 from datetime import UTC, datetime
 
+import pyarrow as pa
 import pytest
 
 import jjq
@@ -159,4 +160,16 @@ def test_trim_runs_beside_pushes_and_maintenance(store, location):
         topic.trim(-5)
     assert topic.trim(-5) == {0: 95}
     assert values(topic) == list(range(95, 100))
+    assert_intact(location)
+
+
+def test_files_of_one_commit_are_trimmed_separately(store, location):
+    topic = store.create_topic("wide", partitions=3, schema={"n": int, "text": str})
+    table = pa.table({"n": range(6000), "text": [f"{n:0>400}" for n in range(6000)]})
+    topic.push_table(table, key="n", writer_id="loader", batch_id=1)
+    before = [topic.read(partitions=[each]).read_all()["n"].to_pylist() for each in range(3)]
+    topic.trim({0: "latest", 1: 5})
+    assert store.maintain(grace_us=0).errors == []
+    after = [topic.read(partitions=[each]).read_all()["n"].to_pylist() for each in range(3)]
+    assert after == [[], before[1][5:], before[2]]
     assert_intact(location)

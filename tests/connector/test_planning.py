@@ -5,6 +5,7 @@ import math
 from collections.abc import Iterable
 from dataclasses import dataclass
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -145,6 +146,13 @@ def test_the_task_count_follows_the_data_and_its_partitions() -> None:
     assert len(sizes([[Piece(0, 10_000, 1023 * MB)]])) == 8
     assert len(sizes([[Piece(0, 10_000, 10_239 * MB)]])) == 80
     assert len(sizes([[Piece(0, 1000, 10 * MB)] for _ in range(100)])) == 100
+
+
+@pytest.mark.parametrize(("cores", "count"), [(1, 2), (2, 2), (4, 4), (64, 4)])
+def test_a_small_driver_reads_two_similar_partitions_in_two_tasks(cores: int, count: int) -> None:
+    ranges = [[Piece(0, 1000, 99 * MB)], [Piece(0, 1000, 101 * MB)]]
+    assert len(tasks(ranges, lambda _: FILE_OPEN_BYTES, driver_cores=cores)) == count
+    assert len(tasks([[Piece(0, 10_000, 1023 * MB)]], lambda _: 0, driver_cores=cores)) == 8
 
 
 def test_many_small_objects_are_spread_over_tasks() -> None:

@@ -7,10 +7,11 @@ from dataclasses import dataclass
 from typing import Generic, Protocol, Self, TypeVar
 
 # Spark's overhead per task (45 ms in Python and 20 ms in the JVM) equals reading about 20 MB, so tasks are large. A
-# source does not know the executors' cores. A read is cut into FEW_TASKS before its tasks grow beyond the minimum.
+# source does not know the executors' cores. A read is cut into a few tasks before those grow beyond the minimum.
 TASK_BYTES_MIN = 32 << 20
 TASK_BYTES_MAX = 128 << 20
 FEW_TASKS = 4
+_UNEVEN = 1.1  # a partition of up to this many shares stays one task, since one more task may cost a whole round
 # Partitions with a smaller backlog are packed together, so 40 partitions of ten rows need only one task.
 PACKED_BYTES = 4 << 20
 # The cost of opening a file and of requesting an object, as the bytes that could be read instead.
@@ -139,25 +140,27 @@ def tasks(
     open_bytes: Callable[[AnyRange], int],
     at_least: int = 1,
     max_rows: int | None = None,
+    driver_cores: int = FEW_TASKS,
 ) -> list[tuple[AnyRange, ...]]:
     """Split and pack each partition's slices into tasks, keeping their order.
 
     `open_bytes` gives the fixed cost of a slice. There are `at_least` tasks if there are enough records, and none
-    exceeds `max_rows`.
+    exceeds `max_rows`. A driver with few cores probably runs the tasks itself, so it gets fewer.
     """
+    few = max(2, min(FEW_TASKS, driver_cores))
     weighted = [[_Weighted(r, r.start, r.end, r.bytes + open_bytes(r)) for r in each] for each in ranges]
-    done = [tuple(each.piece for each in task) for task in _by_size(weighted, 1)]
+    done = [tuple(each.piece for each in task) for task in _by_size(weighted, 1, few)]
     if len(done) < at_least:
-        done = max(done, _by_size(ranges, at_least), key=len)
+        done = max(done, _by_size(ranges, at_least, few), key=len)
     if max_rows is not None:
         done = [part for task in done for part in cut_rows(task, max_rows)]
     return done
 
 
-def _by_size(ranges: Sequence[Sequence[AnyRange]], at_least: int) -> list[tuple[AnyRange, ...]]:
+def _by_size(ranges: Sequence[Sequence[AnyRange]], at_least: int, few: int) -> list[tuple[AnyRange, ...]]:
     sized = [(each, sum(piece.bytes for piece in each)) for each in ranges if each]
     total = sum(size for _, size in sized)
-    usual = min(TASK_BYTES_MAX, max(TASK_BYTES_MIN, -(-total // FEW_TASKS)))
+    usual = min(TASK_BYTES_MAX, max(TASK_BYTES_MIN, int(total * _UNEVEN / few)))
     target = max(1, min(usual, -(-total // at_least))) if at_least > 1 else usual
     limit = min(PACKED_BYTES, target)
     done = [task for each, size in sized if size >= limit for task in cut(each, target)]

@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import itertools
+import os
 import zlib
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
@@ -84,7 +85,8 @@ def _open_bytes(piece: Slice) -> int:
 
 def input_partitions(options: SourceOptions, slices: Sequence[Sequence[Slice]]) -> list[InputPartition]:
     """Pack slices into tasks."""
-    created = tasks(slices, _open_bytes, options.min_partitions or 1, options.max_records_per_partition)
+    cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+    created = tasks(slices, _open_bytes, options.min_partitions or 1, options.max_records_per_partition, cores)
     topics = _definitions(options, slices)
     return [SlicePartition(each, topics) for each in created]
 

@@ -113,6 +113,8 @@ class SealedWriter:
         head = bytes(message.head)
         body = message.body[-1]
         files.pwrite_all(self._descriptor(), [head, body], self.length)
+        if self.durable and len(body) >= BATCH_BYTES:  # the disk works while the caller produces the next batch
+            files.begin_writing(self._fd, self.length, len(head) + len(body))
         self.crc = fmt.crc32c(body, fmt.crc32c(head, self.crc))
         self._blocks.append((self.length, len(head), len(body)))
         self.length += len(head) + len(body)

@@ -151,6 +151,19 @@ def write_shared_store(directory: Path, release: Release) -> None:
     pack(release, "shared_store", directory)
 
 
+def write_packed_store(directory: Path, release: Release) -> None:
+    """Shared format 2. The IDs 0 to 99 are in two packs, and one part of the second was discarded."""
+    with backed_up(directory) as url, jjq.open(url, maintenance=False) as store:
+        topic = store.create_topic("t", partitions=4, schema={"id": int})
+        for discarded in (0, 1):
+            with store.stage() as stage:
+                stage.write(topic, pa.table({"id": range(100)}), key="id")
+                files = stage.finish()
+            store.discard(files[:discarded])
+            store.commit(files[discarded:])
+    pack(release, "packed_store", directory)
+
+
 @contextlib.contextmanager
 def backed_up(directory: Path) -> Iterator[str]:
     """Yields the URL of a new shared store. Then saves its database as `catalog.sql` and its objects in `bucket/`."""

@@ -18,7 +18,7 @@ FIXTURES = {
     f"{name}.tar.xz": f"fixtures:write_{name}"
     for name in (
         *("store", "checkpoint", "cold_store", "widened_topic", "shared_store"),
-        *("batches_checkpoints", "keyed_store", "keyed_shared_store"),
+        *("batches_checkpoints", "keyed_store", "keyed_shared_store", "packed_store"),
     )
 }
 # Saved exactly as observed.

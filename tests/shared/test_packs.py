@@ -13,10 +13,17 @@ from jjq import recovery
 from jjq.base.clock import now_us
 from jjq.config import DAY_US
 from jjq.engine.maintenance.run import Maintenance
+from jjq.server.auth.guard import Guard
+from jjq.server.flight.server import FlightServer
+from jjq.server.settings import ServerSettings
 from jjq.storage.bucket import pack_downloads, packs
-from tests.support import clouds
+from jjq.storage.bucket.cold import staged_key
+from pyspark_jjq import DefaultSource
+from tests.support import clouds, readers
 from tests.support.costs import WIDTHS
 from tests.support.shared import LARGE, Shared, local_shared, values
+
+pytestmark = pytest.mark.slow
 
 KEYS = [b"key %d" % number for number in range(1000)]
 HOUR_US = DAY_US // 24
@@ -41,6 +48,7 @@ def objects(tmp_path):
 @pytest.fixture
 def relayed(shared_database, minio, bucket):
     with clouds.Relay(minio.port) as relay, Shared(shared_database, bucket.through(relay.port)) as shared:
+        relay.store_url = shared.url
         yield shared.open(), relay
 
 
@@ -63,6 +71,7 @@ def assert_intact(store):
     assert (report.problems, report.unknown) == ([], [])
 
 
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("partitions", WIDTHS)
 def test_requests_do_not_depend_on_the_number_of_partitions(relayed, partitions):
     store, relay = relayed
@@ -84,6 +93,31 @@ def test_requests_do_not_depend_on_the_number_of_partitions(relayed, partitions)
     assert maintain(store, 2 * DAY_US).removed == 8
     assert requests() == {"HEAD": 8, "DELETE": 8}
     assert sorted(values(topic)) == sorted(KEYS * 8)
+
+
+@pytest.mark.parametrize("through_broker", [False, True])
+def test_spark_tasks_fetch_only_their_parts(relayed, tmp_path, through_broker):
+    store, relay = relayed
+    staged = stage(store, store.create_topic("t", partitions=4))
+    store.commit(staged)
+    settings = ServerSettings(store=tmp_path, flight_port=0)
+    server = FlightServer(store, settings, Guard(settings))
+    place = {"broker": f"jjq://127.0.0.1:{server.start()}"}
+    try:
+        source = DefaultSource({"topic": "t", **(place if through_broker else {"url": relay.store_url})})
+        reader = source.reader(source.schema())
+        relay.requests.clear()
+        assert sorted(readers.values(reader, reader.partitions())) == sorted(KEYS)
+    finally:
+        readers.close_stores()
+        server.stop(30)
+    assert store.stats()["hot"]["segments"] == []  # the broker read nothing
+    ranges = {
+        f"bytes={part.start}-{part.start + part.length - 1}" for part in map(packs.part_of, map(staged_key, staged))
+    }
+    assert Counter(each.headers["Range"] for each in relay.requests if ".pack" in each.path) == {None: 4} | Counter(
+        ranges
+    )
 
 
 def test_parts_are_arrow_files_and_each_topic_has_its_own_pack(store, objects):

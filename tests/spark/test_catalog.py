@@ -7,6 +7,7 @@ from pathlib import Path
 import pyarrow as pa
 import pytest
 from pyspark.errors import AnalysisException, PySparkException
+from pyspark.ml.functions import array_to_vector
 from pyspark.sql import SparkSession
 from pyspark.sql.streaming import DataStreamWriter
 
@@ -165,6 +166,27 @@ def test_tables_are_created_and_described(spark: SparkSession, store: jjq.Store)
         assert rows(spark, "SELECT count(*) FROM changes.users") == [(4,)]
     finally:
         spark.sql("USE spark_catalog")
+
+
+@pytest.mark.exhaustive
+def test_types_keep_their_comparisons(spark: SparkSession, store: jjq.Store) -> None:
+    values = "'Ab' AS plain, 'Ab' COLLATE UTF8_LCASE AS folded, parse_json('[1]') AS any, INTERVAL 2 DAYS AS span"
+    frame = spark.sql(f"SELECT {values}, DATE '1582-10-10' AS day, map('a', 1) AS pairs, array(1.5D) AS vector")
+    frame = frame.withColumn("vector", array_to_vector("vector"))
+    frame.write.saveAsTable("jjq.types")
+    matching = [
+        "plain = 'aB' COLLATE UTF8_LCASE",
+        "plain COLLATE UTF8_LCASE LIKE 'a%'",
+        "folded IN ('AB', 'c')",
+        "any IS NOT NULL AND vector IS NOT NULL",
+        "span > INTERVAL 1 DAY",
+        "day = DATE '1582-10-10'",
+        "pairs.a = 1",
+    ]
+    assert repr(spark.table("jjq.types").where(" AND ".join(matching)).collect()) == repr(frame.collect())
+    spark.sql("CREATE TABLE jjq.padded (code CHAR(3))")
+    store.topic("padded").push({"code": "a"})
+    assert rows(spark, "SELECT * FROM jjq.padded WHERE code = 'a '") == [("a  ",)]
 
 
 @pytest.mark.exhaustive

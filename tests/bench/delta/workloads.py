@@ -52,6 +52,11 @@ def _with_delta_copy(here: Place, name: str) -> tuple[str, str]:
     return f"jjq.{name}", f"delta.`{here.directory / name}`"
 
 
+def _delta_path(table: str) -> str | None:
+    """Delta Lake cannot stream a table that is named by its path."""
+    return table.removeprefix("delta.").strip("`") if table.startswith("delta.") else None
+
+
 def _query(run: Run, tables: tuple[str, str], what: str, text: str, target: float) -> Row:
     def result(table: str) -> list[object]:
         return sorted(session().sql(text.format(table)).collect())
@@ -106,11 +111,15 @@ def streams(run: Run, here: Place) -> list[Row]:
     count, numbers = run.scaled(4_000_000, 1000), itertools.count()
     large, small = _fill(here, "large", count), _fill(here, "small", 100)
 
+    session().createDataFrame(wide(0, 100)).createOrReplaceTempView("added")
+
     def start(source: str, **trigger: object):
         name = f"copy{next(numbers)}"
-        writer = session().readStream.table(source).writeStream.trigger(**trigger)
+        reader, path = session().readStream, _delta_path(source)
+        frame = reader.table(source) if path is None else reader.format("delta").load(path)
+        writer = frame.writeStream.trigger(**trigger)
         writer.option("checkpointLocation", tempfile.mkdtemp(dir=here.directory))
-        if source.startswith("jjq."):
+        if path is None:
             return writer.toTable(f"jjq.{name}")
         return writer.format("delta").start(str(here.directory / name))
 
@@ -127,7 +136,7 @@ def streams(run: Run, here: Place) -> list[Row]:
         try:
             query.processAllAvailable()
             for _ in range(run.amount(5, 1)):
-                session().createDataFrame(wide(0, 100)).coalesce(1).writeTo(source).append()
+                session().sql(f"INSERT INTO {source} SELECT /*+ COALESCE(1) */ * FROM added")
                 query.processAllAvailable()
             batches = [each for each in query.recentProgress if each.numInputRows and each.batchId]
         finally:

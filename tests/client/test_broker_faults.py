@@ -11,8 +11,11 @@ from pathlib import Path
 
 import pyarrow as pa
 import pytest
+from pyarrow import flight
 
 import jjq
+from jjq import wire
+from jjq.client.address import known_error
 from jjq.directory.sink import DirectorySink
 from jjq.format.sealed import SealedWriter
 from jjq.server.auth.guard import Guard
@@ -365,3 +368,40 @@ def test_client_that_leaves_during_a_stage_write_leaves_no_file(
     for each in (leaving, writing):
         each.join(30)
     assert [path.name for path in (directory / "topics" / topic.id / "0").iterdir() if path.name != "lock"] == []
+
+
+def test_a_table_read_and_a_lookup_resume_after_a_disconnect(store: jjq.Store, network: Proxy) -> None:
+    topic = store.create_topic("t", schema={"id": int, "text": str}, key="id", partitions=2, sync="none")
+    topic.push_many([{"id": n % 6000, "text": f"{n:1000}"} for n in range(9000)])
+    assert store.maintain().snapshots == 2
+    topic.delete_many(range(0, 6000, 7))
+    for read in (topic.table, lambda: topic.get_many(range(6000))):
+        expected, connections = read(), network.connections
+        network.cut_after = 3_500_000
+        assert read().equals(expected)
+        assert (len(expected), network.connections > connections) == (5142, True)
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        {"parts": [[0, 0, 1, None, [[1, 0]], None, None]]},
+        {"parts": [[0, 0, 1, None, [], None, ["text"]]]},
+        {"parts": [[0, 0, 99, None, [[0, 99]], None, None]]},
+        {"parts": [[0, 0, 1, None, [], None, None]] * 2},
+        {"parts": [[5, 0, 1, None, [], None, None]]},
+        {"parts": [[0]]},
+        {"metadata": ["other"]},
+        {"user": None},
+        {"skip": "yes"},
+    ],
+)
+def test_invalid_table_tickets_are_refused(store: jjq.Store, network: Proxy, change: dict) -> None:
+    topic = store.create_topic("t", schema={"id": int}, key="id")
+    topic.push({"id": 1})
+    ticket = {"table": topic.id, "parts": [], "user": wire.pack_schema(topic.schema), "metadata": []}
+    with flight.connect(f"grpc://127.0.0.1:{network.port}") as client:
+        assert client.do_get(flight.Ticket(wire.encode(ticket))).read_all().num_rows == 0
+        with pytest.raises(flight.FlightError) as raised:
+            client.do_get(flight.Ticket(wire.encode(ticket | change))).read_all()
+    assert isinstance(known_error(raised.value), jjq.InvalidArgument)

@@ -4,6 +4,7 @@ import pytest
 from pyspark.errors import StreamingQueryException
 
 from pyspark_jjq.testing import topics
+from tests.support.tables import pass_history
 
 USER = {"id": int, "name": str}
 
@@ -64,3 +65,17 @@ def test_a_copy_stops_at_a_new_column_and_its_restart_copies_it(t):
         t.run(loaded, into="copy", mergeSchema=True)
     t.run(t.stream("source", failOnNewColumns=True), into="copy", mergeSchema=True)
     assert t.store.topic("copy").read().read_all().to_pydict() == {"id": [1, 2], "age": [None, 30]}
+
+
+@pytest.mark.sampled
+def test_a_table_with_a_base_is_read_and_copied_by_a_stream(t):
+    users = t.store.create_topic("users", schema=USER, key="id", history="1 day")
+    users.push_many([{"id": n % 9000, "name": str(n)} for n in range(12_000)])
+    pass_history(t.store, "users")
+    users.push_many([{"id": 1, "name": "new"}, {"id": 2, "_deleted": True}])
+    expected = users.table().sort_by("id")
+    frame = t.frame("users", latestByKey=True, minPartitions=3)
+    assert (frame.rdd.getNumPartitions() >= 3, frame.toArrow().sort_by("id").equals(expected)) == (True, True)
+    assert [tuple(row) for row in t.frame("users", latestByKey=True, where="id IN (1, 2)").collect()] == [(1, "new")]
+    t.run(t.stream("users", startingOffsets="earliest"), into="copy", key="id")
+    assert t.store.topic("copy").table().sort_by("id").equals(expected)

@@ -33,7 +33,9 @@ def main(arguments: list[str] | None = None) -> int:
     parser.add_argument("names", nargs="*", metavar="NAME", help="benchmarks, or prefixes of names; all by default")
     parser.add_argument("--list", action="store_true", help="list the benchmark names and exit")
     parser.add_argument("--quick", action="store_true", help="smoke test with tiny inputs; timings are not meaningful")
-    parser.add_argument("--scale", type=float, default=1.0, help="multiply the rows of the Delta Lake comparison")
+    parser.add_argument(
+        "--scale", type=float, default=1.0, help="multiply the rows of the Delta Lake and table benchmarks"
+    )
     parser.add_argument("--json", type=Path, metavar="FILE", help="write the results of every round to FILE")
     parser.add_argument("--markdown", action="store_true", help="print the table as Markdown")
     parser.add_argument("--profile", action="store_true", help="profile jjq's side (calling thread only)")

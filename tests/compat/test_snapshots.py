@@ -47,7 +47,11 @@ def sizes(location, *names):
 
 @pytest.fixture(params=["directory", pytest.param("shared", marks=pytest.mark.exhaustive)])
 def location(request, tmp_path):
-    return tmp_path if request.param == "directory" else request.getfixturevalue("shared").url
+    if request.param == "directory":
+        return tmp_path
+    shared = request.getfixturevalue("shared")
+    shared.sql("UPDATE store SET format = 1")  # as if the release had created it
+    return shared.url
 
 
 def test_the_release_changes_topics_that_have_snapshots(location):

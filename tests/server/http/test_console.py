@@ -78,7 +78,7 @@ def console(front: RunningServer, store: jjq.Store, browser: Browser) -> Console
 
 def test_overview_updates_and_keeps_the_focus(console: Console, store: jjq.Store) -> None:
     console.open()
-    console.expect("#lag .legend", ["Subscribers 110", "Channels 59"])
+    console.expect("#lag .legend", ["Subscribers 110", "Channels 59", "Groups 0"])
     console.expect_column("Lag", ["110", "59"])
     console.expect_column("Addresses", [console.url])
     console.type("Sort topics", "Most")
@@ -158,7 +158,7 @@ def test_tab_order_reaches_records_and_dialogs_return_the_focus(console: Console
     console.open("topic/notes")
     console.see("#records-note", "0 records")
     keys = console.browser.keys
-    keys("Tab", "Enter", *["Tab"] * 13)  # the skip link, one alert, six tabs and the form
+    keys("Tab", "Enter", *["Tab"] * 14)  # the skip link, one alert, seven tabs and the form
     assert console.texts(":focus") == ["Push…"]
     keys("Enter", "007", "Tab", "k", "Enter")
     console.expect_column("Value", ["007"])

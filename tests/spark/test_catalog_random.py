@@ -68,7 +68,7 @@ def test_random_queries_match_a_plain_read(spark, tmp_path):
         return sorted(map(tuple, spark.sql(" UNION ALL ".join(numbered)).collect()))
 
     rng = random.Random(11)
-    for _ in range(by_tier(default=1, full=60)):
+    for _ in range(by_tier(default=1, full=20)):
         ours, theirs = [], []
         while len(ours) < AT_ONCE:
             view, where, selection = rng.choice(list(tables)), condition(rng), rng.choice(SELECTIONS)

@@ -138,6 +138,19 @@ def test_large_objects_live_as_long_as_their_rows(store):
         topic.delete(2) if len(expected) == 2 else topic.empty()
 
 
+def test_retention_in_place_of_the_history_drops_the_base(store):
+    topic = create(store)
+    topic.push_file(io.BytesIO(b"content"), {"id": 1})
+    pass_history(store)
+    push(topic, "a", [2])
+    store.alter_topic("t", history=None, retention="1 ms")
+    time.sleep(0.003)
+    assert store.maintain(grace_us=0).errors == []
+    assert (store.list_objects(), topic.describe()["snapshot_bytes"], names(topic, on_data_loss="skip")) == ([], 0, {})
+    with pytest.raises(jjq.DataLoss):
+        topic.table()
+
+
 def test_the_base_stays_without_a_history_and_goes_with_empty(store):
     topic = create(store)
     push(topic, "a", [1])

@@ -26,10 +26,17 @@ def add_snapshots(tx: Statements, snapshots: Sequence[TableSnapshot]) -> None:
 
 def drop_snapshots(tx: Statements, topic_id: str, due_at: int | None, now: int) -> None:
     """Drops the snapshots of a topic that is being emptied or, without `due_at`, deleted with its files."""
-    found = [each for each, _ in snapshot_rows(tx, topic_id)]
-    drop_some(tx, found, due_at, now)
-    bases = [{"topic_id": topic_id, "partition": each.partition, "kept": KEPT} for each in found if each.is_base]
-    tx.run_many("drop_kept_references", bases)
+    drop_for_good(tx, [each for each, _ in snapshot_rows(tx, topic_id)], due_at, now)
+
+
+def drop_for_good(tx: Statements, snapshots: Sequence[TableSnapshot], due_at: int | None, now: int) -> None:
+    """Drops snapshots that nothing replaces, and releases the large objects of the bases among them."""
+    drop_some(tx, snapshots, due_at, now)
+    bases = [
+        {"topic_id": each.topic_id, "partition": each.partition, "kept": KEPT} for each in snapshots if each.is_base
+    ]
+    if bases:
+        tx.run_many("drop_kept_references", bases)
 
 
 def drop_some(tx: Statements, snapshots: Sequence[TableSnapshot], due_at: int | None, now: int) -> None:

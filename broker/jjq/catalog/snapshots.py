@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from jjq.catalog.history import expire_in
 from jjq.catalog.retention import Waits
 from jjq.catalog.rows import Driver, Statements, transaction
-from jjq.catalog.snapshot_rows import KEPT, add_snapshots, drop_some, snapshot_rows
+from jjq.catalog.snapshot_rows import KEPT, add_snapshots, drop_for_good, drop_some, snapshot_rows
 from jjq.model import Segment, TableSnapshot
 
 
@@ -89,7 +89,7 @@ class SnapshotCatalog:
     def drop(self, snapshots: Sequence[TableSnapshot], due_at: int) -> None:
         """Drops snapshots of one topic that are unusable or no longer current."""
         with self._write(snapshots[0].topic_id) as tx:
-            drop_some(tx, snapshots, due_at, self._driver.now_us())
+            drop_for_good(tx, snapshots, due_at, self._driver.now_us())
 
 
 def _check_starts(tx: Statements, topic_id: str, expected: dict[int, int]) -> None:

@@ -132,6 +132,10 @@ class MaintenanceReport:
     snapshots: int = 0
     snapshot_bytes: int = 0
 
+    def __setstate__(self, state: tuple[None, dict[str, Any]]) -> None:
+        """A pickle from an earlier version lacks the later fields."""
+        MaintenanceReport.__init__(self, **state[1])
+
     def to_dict(self) -> dict[str, Any]:
         return asdict(self)
 

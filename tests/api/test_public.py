@@ -4,7 +4,8 @@ import jjq
 
 NAMES = [
     "BrokerInfo", "BrokerUnavailable", "Channel", "ChannelCounts", "ChannelNotFound", "Commit", "ConsumerInfo", "DamagedSegment",
-    "DataLoss", "Delivery", "DeliveryExpired", "Forbidden", "InvalidArgument", "InvalidName", "JjqError", "KeyMoved",
+    "DataLoss", "Delivery", "DeliveryExpired", "Forbidden", "GroupBusy", "GroupInfo", "GroupMember", "GroupNotFound", "GroupPartition",
+    "InvalidArgument", "InvalidName", "JjqError", "KeyMoved",
     "LostRange", "MaintenanceReport", "ObjectInfo", "ObjectStoreUnavailable", "OffsetOutOfRange", "PartitionLag", "PartitionOffsets",
     "PipeExists", "PipeInfo", "PipeNotFound", "Position",
     "PositionRange", "Positions", "Problem", "Producer", "PubSub", "PushFuture", "Record", "RecordTooLarge",
@@ -28,9 +29,9 @@ def test_topic_lists_only_its_public_members(tmp_path) -> None:
     with jjq.open(tmp_path, maintenance=False) as store:
         topic = store.create_topic("t")
         assert [name for name in dir(topic) if not name.startswith("_")] == [
-            "config", "created_at", "delete", "delete_many", "describe", "empty", "id", "key", "name",
+            "config", "created_at", "delete", "delete_many", "describe", "empty", "get", "get_many", "id", "key", "name",
             "offset_for_timestamp", "offsets", "partitions", "pause", "paused", "plan", "push", "push_file", "push_many", "push_table", "read", "records", "refresh",
-            "resolve", "scan_polars", "schema", "schema_version", "segments", "to_pandas", "unpause",
+            "resolve", "scan_polars", "schema", "schema_version", "segments", "table", "to_pandas", "trim", "unpause",
         ]  # fmt: skip
         assert topic.check_partition(0) == 0
 

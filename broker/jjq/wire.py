@@ -267,6 +267,11 @@ def _kinds(kind: type[JjqError] = JjqError) -> Iterator[type[JjqError]]:
 KINDS = {each.code: each for each in _kinds()}
 
 
+def settle(error: JjqError) -> None:
+    """Mark an error as the recorded result of a request, as opposed to a refusal to run it."""
+    error._settled = True
+
+
 def pack_error(error: JjqError, store: str) -> dict[str, Any]:
     """Encodes an error for a client, hiding the store's path, `store`."""
     details: dict[str, Any] = {}

@@ -122,7 +122,7 @@ def push_many(
         pairs = defer_all(pairs, len(values), log.now_us() + delay_us(delay))
     if atomic:
         topic.catch_up()
-    topic._refresh_before_rounding()
+    topic.refresh_before_rounding()
     while True:
         default, partition_count = topic.choose(partition, None)
         routing = None
@@ -274,7 +274,7 @@ def prepared(
     if merge_schema:
         topic.refresh()
     elif is_pandas(data):
-        topic._refresh_before_rounding()
+        topic.refresh_before_rounding()
     data = to_table(data, topic.schema)  # once, as a reader cannot be read again
     check_arrays(data.schema.names, data.columns)
     topic.check_size(decoded_size(data), topic.config.max_batch_bytes, "the batch")
@@ -389,7 +389,7 @@ def single_request(
         size += len(key or b"") + (headers_size(headers[0]) if headers else 0)
     timestamps = None if timestamp is None else [timestamp]
     if size is None or size > topic._record_bytes:  # a row's size is only an upper bound
-        topic._refresh_before_rounding()
+        topic.refresh_before_rounding()
         return request(topic, [value], [key], headers, timestamps)
     version = topic.schema_version if row_format is None else row_format.version
     stamps = topic.stamps(timestamps, 1)

@@ -42,7 +42,7 @@ def record_of(topic: TopicState, source: Source, value: Any, headers: Headers) -
             f"{{{topic.schema.names[0]!r}: ...}}), or use a topic without a schema"
         )
     if topic.schema is not None:  # checked before the upload, and reduced to the types that a broker receives
-        topic._refresh_before_rounding()
+        topic.refresh_before_rounding()
         row = topic.retry_schema(lambda: rows_to_table([value], topic.schema))
         value = {name: python_value(row[name][0]) for name in row.column_names}
     if topic.schema is None and value is None:

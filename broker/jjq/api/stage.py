@@ -82,7 +82,7 @@ class Stage(metaclass=_BackendDispatch):
                 )
         if isinstance(topic, TopicState):
             if is_pandas(data):
-                topic._refresh_before_rounding()
+                topic.refresh_before_rounding()
             topic_id, schema = topic.id, topic.schema
         else:
             topic_id, schema = self._find_topic(check_name(topic, "topic"))

@@ -86,7 +86,7 @@ class TableReads(TopicState):
                     raise
                 user = latest.table_columns(self, columns)
         stored, values = list(dict.fromkeys((*metadata, "_key"))), pa.array(wanted, pa.binary())
-        with self._read_latest("earliest", "latest", user.names, stored, None, on_data_loss) as rows:
+        with self.read_latest("earliest", "latest", user.names, stored, None, on_data_loss) as rows:
             user = latest.table_columns(self, user.names)
             return (
                 wanted,
@@ -111,7 +111,7 @@ class TableReads(TopicState):
     def snapshot_outlines(self, snapshots: Sequence[str], columns: Sequence[str]) -> dict[str, latest.Outline]:
         return self._log.outlines(self, snapshots, columns)
 
-    def _read_latest(
+    def read_latest(
         self,
         start: Any,
         end: Any,

@@ -55,9 +55,10 @@ class Topic(HidesInternals, TableReads):
     """A thread-safe handle for one topic. It is bound to the topic's `id`, not to a name that may be reused."""
 
     _internal = frozenset({
-        "catch_up", "catch_up_with", "check_metadata", "check_partition", "check_partitions", "check_producer_timestamps",
-        "check_records", "check_size", "choose", "directory", "most_at_once", "plain", "plan_read", "push_chosen", "reader",
-        "read_table", "retry_schema", "row", "select", "snapshot_outlines", "stamps", "table_parts", "table_snapshots",
+        "catch_up", "catch_up_with", "check_metadata", "check_partition", "check_partitions",
+        "check_producer_timestamps", "check_records", "check_size", "choose", "deletion", "directory", "most_at_once",
+        "plain", "plan_read", "push_chosen", "read_latest", "read_table", "reader", "refresh_before_rounding",
+        "retry_schema", "row", "select", "snapshot_outlines", "stamps", "table_parts", "table_snapshots",
         "uses_snapshots",
     })  # fmt: skip
 
@@ -152,15 +153,15 @@ class Topic(HidesInternals, TableReads):
         columns), and the record has `_deleted` set. With `sequence_by`, it must be a row that has that column too.
         Without a schema, `key` is a record key and the value is null.
         """
-        value, record_key = self._deletion(key)
+        value, record_key = self.deletion(key)
         return self.push(value, key=record_key, headers=headers, timestamp=timestamp)
 
     def delete_many(self, keys: Iterable[Any], *, atomic: bool = False) -> Positions:
         """`delete` for several keys, or for the rows of a table or frame, with the guarantees of `push_many`."""
-        pairs = [self._deletion(key) for key in row_keys.listed(self, keys, "delete")]
+        pairs = [self.deletion(key) for key in row_keys.listed(self, keys, "delete")]
         return self.push_many([value for value, _ in pairs], keys=[key for _, key in pairs], atomic=atomic)
 
-    def _deletion(self, key: Any) -> tuple[Any, bytes | None]:
+    def deletion(self, key: Any) -> tuple[Any, bytes | None]:
         """The value and record key of a delete."""
         if self.schema is None:
             return None, key_to_bytes(key)
@@ -328,7 +329,7 @@ class Topic(HidesInternals, TableReads):
         metadata = None if metadata is None else list_of(metadata, str, "metadata must be a list of names")
         partitions = None if partitions is None else list_of(partitions, int, "partitions must be a list of numbers")
         if flag(latest_by_key, "latest_by_key"):
-            return self._read_latest(start, end, columns, metadata, partitions, on_data_loss)
+            return self.read_latest(start, end, columns, metadata, partitions, on_data_loss)
         if on_data_loss == "error":  # skipping is always done here, so that the caller's process logs it
             found = self._log.read_range(start, end, columns=columns, metadata=metadata, partitions=partitions)
             if found is not None:

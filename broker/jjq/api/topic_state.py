@@ -73,7 +73,7 @@ class TopicState:
         if self._source.is_stale(self._row):
             self.refresh()
 
-    def _refresh_before_rounding(self) -> None:
+    def refresh_before_rounding(self) -> None:
         """Refreshes the handle if it has a `float` column, which another writer may have widened."""
         if self._row_format is not None and self._row_format.rounds:
             self.refresh()

@@ -260,7 +260,7 @@ def _check_sizes(batch: Batch, limit: int) -> None:
 
 
 def _request(topic: Topic, partition: int, batch: Batch, now: int) -> Append:
-    topic._refresh_before_rounding()
+    topic.refresh_before_rounding()
     records, request = batch.records, None
     if not topic.key and configs.requires_keys(topic.config):
         _check_keys(records.keys)

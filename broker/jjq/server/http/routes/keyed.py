@@ -106,7 +106,7 @@ def _page(topic: Topic, given: dict[str, Any]) -> dict[str, Any]:
     columns = _columns(given)
     records: list[Record] = []
     size, raw = 0, topic.schema is None and columns != []
-    with topic._read_latest(offsets_of(first), offsets_of(last), columns, METADATA, chosen, policy, times) as rows:
+    with topic.read_latest(offsets_of(first), offsets_of(last), columns, METADATA, chosen, policy, times) as rows:
         parts = (batch.slice(at, _DECODED_ROWS) for batch in rows for at in range(0, len(batch), _DECODED_ROWS))
         for record in (each for part in parts for each in to_records(topic.name, part, raw)):
             if len(records) == given["max"] or size >= RESPONSE_BYTES:
@@ -143,7 +143,7 @@ def _delete(request: Request, data: bytes) -> Positions:
     keys: list[Any] = []
     for i, key in enumerate(body["keys"]):
         if topic.schema is not None:
-            keys.append(row_for(topic, topic._deletion(key)[0], f"key {i}"))
+            keys.append(row_for(topic, topic.deletion(key)[0], f"key {i}"))
         else:
             keys.append(key if type(key) is int else plain_bytes(key, f"key {i}"))
         request.check_record(size_of(keys[-1] or b""))

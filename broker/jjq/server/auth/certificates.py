@@ -1,4 +1,4 @@
-"""TLS certificate validation and reloading. Only HTTP reloads: gRPC reads its certificate once, at startup."""
+"""TLS certificate validation and reloading. Flight cannot reload: gRPC reads its certificate once, at startup."""
 
 from __future__ import annotations
 
@@ -139,7 +139,7 @@ async def reload_certificates(context: ssl.SSLContext, settings: ServerSettings)
             log.error("cannot use the new certificate; keeping the previous one: %s", error)  # noqa: TRY400
         else:
             warn_if_expiring(settings)
-            log.info("certificate reloaded for new HTTP connections; Flight uses it after a restart")
+            log.info("certificate reloaded for new connections; Flight uses it after a restart")
 
 
 def _signature(settings: ServerSettings) -> object:

@@ -13,7 +13,7 @@ from jjq.api import notebook
 from jjq.api.backend import Backend
 from jjq.api.channel import MAX_IN_FLIGHT, NOT_GIVEN, Channel
 from jjq.api.data_loss import check_on_data_loss
-from jjq.api.groups import GroupInfo, check_group_name
+from jjq.api.group_methods import GroupMethods
 from jjq.api.handle import HidesInternals
 from jjq.api.objects import digest_of
 from jjq.api.pipes import PipeMethods, Pipes
@@ -118,7 +118,7 @@ def connect(
 
 
 @suggest_keywords("create_subscriber", "channel", "stage", "commit", "verify")
-class Store(HidesInternals, PipeMethods):
+class Store(HidesInternals, GroupMethods, PipeMethods):
     """An open store. Close it, or use a `with` block.
 
     It is thread-safe. An embedded store also works in forked children; a remote one does not. `location` is its
@@ -471,33 +471,6 @@ class Store(HidesInternals, PipeMethods):
     def brokers(self) -> list[BrokerInfo]:
         """The live brokers of a shared store, sorted by address. A directory store has none."""
         return self._open().brokers()
-
-    def groups(self, topic: str | None = None) -> list[GroupInfo]:
-        """The Kafka consumer groups, sorted by name. With `topic`, only the part of each that concerns that topic."""
-        return self._open().list_groups(_optional(check_name, topic, "topic"))
-
-    def group(self, name: str) -> GroupInfo:
-        """A Kafka consumer group's members and lag. Raises GroupNotFound."""
-        return self._open().group(check_group_name(name))
-
-    def reset_group(self, name: str, start: Any, *, topic: str | None = None, create: bool = False) -> GroupInfo:
-        """Moves a Kafka consumer group's offsets to `start`, in `topic` or in all its topics; see `jjq.start`.
-
-        A mapping moves only the partitions that it names. `create` adds a missing group, and needs `topic`. Raises
-        GroupNotFound, or GroupBusy while the group has members.
-        """
-        if flag(create, "create") and topic is None:
-            raise InvalidArgument("a group cannot be created without a topic")
-        return self._open(write=True).reset_group(
-            check_group_name(name), start, _optional(check_name, topic, "topic"), create
-        )
-
-    def delete_group(self, name: str, *, topic: str | None = None) -> None:
-        """Deletes a Kafka consumer group, or only its offsets in `topic`.
-
-        Raises GroupNotFound, or GroupBusy while the group has members, or has members that subscribe to `topic`.
-        """
-        self._open(write=True).delete_group(check_group_name(name), _optional(check_name, topic, "topic"))
 
     def writers(self) -> list[WriterInfo]:
         """The exactly-once writers, sorted by ID."""

@@ -26,7 +26,8 @@ from jjq.model import PartitionOffsets, Slice
 from jjq.storage.cache import SegmentPins
 from jjq.storage.context import Context
 from jjq.storage.contracts import OffsetRange
-from jjq.storage.reader import LogReader, fetch_streams, snapshots
+from jjq.storage.many_topics import fetch_streams, snapshots
+from jjq.storage.reader import LogReader
 from jjq.system.notification import Listener
 
 MAX_ROWS = 64 << 10

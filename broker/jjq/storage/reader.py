@@ -17,7 +17,6 @@ from jjq.base.background import overlapped
 from jjq.base.checks import counted
 from jjq.catalog.commit_times import pending_at
 from jjq.errors import DamagedSegment, DataLoss, InvalidArgument
-from jjq.format.codec import NO_TS
 from jjq.format.projection import columns_of, output_schema, project
 from jjq.format.sealed import SealedReader, rebatch
 from jjq.format.statistics import Bounds, Test
@@ -27,11 +26,11 @@ from jjq.model import PartitionOffsets, Segment, SegmentInfo, Slice
 from jjq.storage.bucket.object_store import ObjectStore
 from jjq.storage.bucket.reader import SLICES_AHEAD, ColdReader, read_ahead
 from jjq.storage.contracts import Coverage, OffsetRange, Storage, StreamRange
+from jjq.storage.segment_infos import describe
 from jjq.storage.snapshot import Snapshot, estimate_bytes
 from jjq.storage.upkeep import Batches
 
 LOST = "lost"  # the segment kind for records that repair could not recover
-_STATES = {"arrows": "rolled", "arrow": "sealed"}
 _FETCH_BYTES = 8 << 20  # of streams that one read fetches together
 _FETCH_RANGES = 1024
 _CACHED_BOUNDS = 1 << 14  # cached column statistics, a few hundred bytes each
@@ -198,29 +197,7 @@ class LogReader:
     def segment_infos(self, partitions: Sequence[int]) -> list[SegmentInfo]:
         """Every segment of these partitions, oldest first within each."""
         listed = zip(partitions, self.source.listing(partitions), strict=True)
-        return [info for partition, (segments, active) in listed for info in self._infos(partition, segments, active)]
-
-    def _infos(self, partition: int, segments: Sequence[Segment], active: str | None) -> Iterator[SegmentInfo]:
-        ids = [None, *(each.uuid for each in segments), None]
-        for i, each in enumerate(segments):
-            yield SegmentInfo(
-                topic=self.topic,
-                partition=partition,
-                id=each.uuid,
-                state="active" if each.uuid == active else _STATES.get(each.kind, each.kind),
-                start=each.base,
-                end=each.end,
-                rows=each.rows,
-                bytes=each.length,
-                min_timestamp=each.min_ts if each.min_ts != NO_TS and each.rows else None,
-                max_timestamp=each.max_ts if each.max_ts != NO_TS and each.rows else None,
-                appended_at=each.appended_at,
-                checksum=f"crc32c:{each.crc:08x}",
-                schema_version=each.schema_version,
-                previous=ids[i],
-                next=ids[i + 2],
-                **self.source.locate(partition, each)._asdict(),
-            )
+        return [info for partition, found in listed for info in describe(self.topic, self.source, partition, *found)]
 
     def plan(
         self, partition: int, start: int, end: int, *, lineage: int | None = None, skip_lost: bool = False
@@ -603,35 +580,3 @@ class LogReader:
 
     def after_fork(self) -> None:
         self.source.after_fork()
-
-
-def snapshots(ranges: Sequence[tuple[LogReader, OffsetRange]], since: float | None) -> list[LogReader | None]:
-    """`LogReader.snapshot` for ranges of any topics of a store, in one round trip. See `BulkReads.cover` for `since`.
-
-    A range gets None if its reader needs no snapshot, or its topic was deleted.
-    """
-    if not ranges or (bulk := ranges[0][0].source.bulk) is None:
-        return [None] * len(ranges)
-    covered = bulk.cover([(reader.topic_id, each) for reader, each in ranges], since)
-    by_reader: dict[LogReader, list[tuple[OffsetRange, Coverage]]] = {}
-    for (reader, each), found in zip(ranges, covered, strict=True):
-        if found is not None:
-            by_reader.setdefault(reader, []).append((each, found))
-    taken = {reader: reader._with_snapshot(*zip(*pairs, strict=True)) for reader, pairs in by_reader.items()}
-    for snapshot in taken.values():  # they share one lookup of the bucket's address
-        snapshot._cold = next(iter(taken.values()))._cold
-    return [None if found is None else taken[reader] for (reader, _), found in zip(ranges, covered, strict=True)]
-
-
-def fetch_streams(planned: Iterable[tuple[LogReader, Sequence[Slice]]]) -> None:
-    """Fetches the stream records among the slices of snapshots in one round trip. Reading them then needs none."""
-    wanted = [
-        (reader, reader._snapshot, StreamRange(each.segment, each.start, each.end))
-        for reader, slices in planned
-        for each in slices
-        if reader._snapshot is not None and each.segment is not None and each.segment.kind == "arrows"
-    ]
-    if wanted and (bulk := wanted[0][0].source.bulk) is not None:
-        fetched = bulk.scan([(reader.topic_id, each) for reader, _, each in wanted])
-        for (_, snapshot, each), batches in zip(wanted, fetched, strict=True):
-            snapshot.streams[each] = batches

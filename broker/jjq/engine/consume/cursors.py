@@ -14,7 +14,8 @@ from jjq.errors import DamagedSegment, DataLoss
 from jjq.model import PartitionLag, PartitionOffsets, Place, Slice
 from jjq.storage.bucket.reader import estimate_timestamp
 from jjq.storage.contracts import OffsetRange
-from jjq.storage.reader import LogReader, fetch_streams
+from jjq.storage.many_topics import fetch_streams
+from jjq.storage.reader import LogReader
 
 
 def resolve_positions(topic: Topic, start: Any, on_data_loss: str) -> dict[int, Place]:

@@ -11,6 +11,7 @@ import jjq
 from tests.support.examples import python_blocks, run_block
 
 ROOT = Path(__file__).resolve().parents[2]
+SEQUELS = {"docs/guides/spark.md": ["docs/guides/spark-updates.md"]}  # pages that continue another's examples
 
 
 @pytest.mark.parametrize(
@@ -26,15 +27,15 @@ ROOT = Path(__file__).resolve().parents[2]
     ],
 )
 def test_examples_run_in_order(name: str, spark: SparkSession, tmp_path: Path) -> None:
-    blocks = python_blocks(ROOT / name)
-    assert any(block.is_spark for block in blocks)
+    blocks = [(page, block) for page in (name, *SEQUELS.get(name, ())) for block in python_blocks(ROOT / page)]
+    assert any(block.is_spark for _, block in blocks)
     names: dict[str, Any] = {"__name__": "__main__"}
     with contextlib.ExitStack() as opened:
-        for block in blocks:
+        for page, block in blocks:
             # Spark has a different working directory, so relative paths would resolve differently.
             here = block._replace(code=block.code.replace('"data/', f'"{tmp_path}/data/'))
             try:
-                run_block(ROOT / name, here, names)
+                run_block(ROOT / page, here, names)
             finally:
                 for value in names.values():
                     if isinstance(value, jjq.Store):

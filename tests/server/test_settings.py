@@ -12,6 +12,7 @@ import pytest
 import jjq
 from jjq.cli.serve import serve
 from jjq.errors import InvalidArgument, StoreError
+from jjq.pipe_settings import REGISTRY_TOKEN, REGISTRY_USER_INFO
 from jjq.server.http.app import all_operations
 from jjq.server.settings import FIELDS, ServerSettings, from_environment, load
 
@@ -278,6 +279,10 @@ def test_the_pod_and_its_service_listen_where_the_broker_does() -> None:
     for each in container["env"]:
         if each["value"].startswith("/"):
             assert any(each["value"].startswith(f"{path}/") for path in mounted), each
+
+
+def test_registry_credentials_are_allowed_in_the_environment() -> None:
+    assert from_environment({REGISTRY_USER_INFO: "me:secret", REGISTRY_TOKEN: "secret"}) == {}
 
 
 def test_the_file_may_start_with_a_byte_order_mark(tmp_path: Path) -> None:

@@ -17,6 +17,7 @@ import pytest
 
 import jjq
 from jjq import Stage, model, pipe_settings, reports
+from jjq.api import groups
 from jjq.api.accumulator import PushFuture
 from jjq.api.producer import Producer
 from jjq.columns.schema import METADATA_TYPES
@@ -85,7 +86,7 @@ def test_the_python_reference_is_current() -> None:
 
 _VALUES = {
     name: kind
-    for module in (model, objects, pipe_settings, reports)
+    for module in (groups, model, objects, pipe_settings, reports)
     for name, kind in vars(module).items()
     if dataclasses.is_dataclass(kind) or hasattr(kind, "_fields")
 }

@@ -521,7 +521,7 @@ class Store(HidesInternals, GroupMethods, PipeMethods):
         return self._open().maintain(progress, grace_us)
 
     def stats(self, topic: str | None = None) -> dict[str, Any]:
-        """Statistics for the store or one topic; `docs/guides/operations.md` explains them.
+        """Statistics for the store or one topic; `docs/reference/storage.md` explains them.
 
         Topics and consumers with damaged files are listed under `damaged` instead.
         """

@@ -34,7 +34,7 @@ SETTINGS = {jjq.Producer: "store.producer", jjq.PubSub: "store.pubsub"}  # calls
 LINKS = {
     "`jjq.start`": "[positions](topics.md#positions)",
     "`jjq.TopicConfig`": "[`jjq.TopicConfig`](topics.md#settings)",
-    "`docs/guides/operations.md`": "the [operations guide](../guides/operations.md)",
+    "`docs/reference/storage.md`": "the [storage reference](storage.md#statistics)",
 }
 WIDTH = 120
 

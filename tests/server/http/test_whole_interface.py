@@ -35,6 +35,8 @@ BY_HTTP = {
         "pubsub": "GET /api/stream", "pubsub_channels": "GET /api/stats", "pubsub_numsub": "GET /api/stats",
         "pubsub_numpat": "GET /api/stats", "await_records": "GET /api/records",
         "brokers": "GET /api/cluster",
+        "groups": "GET /api/groups", "group": "GET /api/groups/{group}", "reset_group": "POST /api/groups/{group}/reset",
+        "delete_group": "DELETE /api/groups/{group}",
         "writers": "GET /api/writers", "reset_writer": "DELETE /api/writers/{writer}", "maintain": "POST /api/maintain",
         "topic_on_first_use": f"POST {TOPIC}/records", "cold_status": "GET /api/stats",
         "stats": "GET /api/stats", "verify": "POST /api/verify",

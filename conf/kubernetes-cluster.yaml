@@ -4,7 +4,7 @@
 #   kubectl create secret tls jjq-tls --cert tls.crt --key tls.key                  # for jjq and *.jjq-brokers.NAMESPACE.svc
 # Create the store and its first token with the same JJQ_STORE, JJQ_DATA and credentials:
 #   jjq topic create orders && jjq token create operator --admin '*'
-# Clients connect to jjq+tls://jjq:4750 and discover the individual brokers.
+# Clients connect to jjq+tls://jjq:4750, or with Kafka's protocol to jjq:9092, and discover the individual brokers.
 apiVersion: v1
 kind: Service
 metadata:
@@ -17,6 +17,7 @@ spec:
   selector: {app: jjq}
   ports:
     - {name: flight, port: 4750, targetPort: flight}
+    - {name: kafka, port: 9092, targetPort: kafka}
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
@@ -39,6 +40,7 @@ spec:
   ports:
     - {name: flight, port: 4750, targetPort: flight}
     - {name: http, port: 4751, targetPort: http}
+    - {name: kafka, port: 9092, targetPort: kafka}
 ---
 apiVersion: apps/v1
 kind: StatefulSet
@@ -86,11 +88,13 @@ spec:
             - {name: JJQ_DATA, value: "s3://your-bucket/jjq"}
             - {name: JJQ_ADVERTISE_HOST, value: "$(POD).jjq-brokers.$(NAMESPACE).svc"}
             - {name: JJQ_HOST, value: 0.0.0.0}
+            - {name: JJQ_KAFKA_PORT, value: "9092"}
             - {name: JJQ_TLS_CERT, value: /etc/jjq/tls/tls.crt}
             - {name: JJQ_TLS_KEY, value: /etc/jjq/tls/tls.key}
           ports:
             - {name: flight, containerPort: 4750}
             - {name: http, containerPort: 4751}
+            - {name: kafka, containerPort: 9092}
           startupProbe:
             tcpSocket: {port: http}
             periodSeconds: 2

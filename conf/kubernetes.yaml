@@ -1,10 +1,10 @@
 # A broker on Kubernetes: one replica with its own volume, because a directory store belongs to one machine.
 # For several brokers, see kubernetes-cluster.yaml.
 # First push the image from conf/Containerfile to your registry, set its name below, and create the secrets:
-#   kubectl create secret tls jjq-tls --cert tls.crt --key tls.key
+#   kubectl create secret tls jjq-tls --cert tls.crt --key tls.key     # for jjq and jjq.NAMESPACE.svc
 #   jjq token create operator --admin '*' --tokens tokens.json      # prints the token; the file holds only its hash
 #   kubectl create secret generic jjq-tokens --from-file tokens.json
-# Token changes and new HTTP certificates take effect once Kubernetes updates the mounted files.
+# Token changes and new HTTP and Kafka certificates take effect once Kubernetes updates the mounted files.
 # Flight needs a restart before the old certificate expires: kubectl rollout restart statefulset jjq
 apiVersion: v1
 kind: Service
@@ -16,6 +16,7 @@ spec:
   ports:
     - {name: flight, port: 4750, targetPort: flight}
     - {name: http, port: 4751, targetPort: http}
+    - {name: kafka, port: 9092, targetPort: kafka}
 ---
 apiVersion: apps/v1
 kind: StatefulSet
@@ -48,14 +49,19 @@ spec:
           image: jjq:0.4.0.dev0
           args: [serve]
           env:
+            - {name: NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
             - {name: JJQ_STORE, value: /data/store}
+            # Kafka's clients connect to this name after their first request, from any namespace.
+            - {name: JJQ_ADVERTISE_HOST, value: "jjq.$(NAMESPACE).svc"}
             - {name: JJQ_HOST, value: 0.0.0.0}
+            - {name: JJQ_KAFKA_PORT, value: "9092"}
             - {name: JJQ_TOKENS, value: /etc/jjq/tokens/tokens.json}
             - {name: JJQ_TLS_CERT, value: /etc/jjq/tls/tls.crt}
             - {name: JJQ_TLS_KEY, value: /etc/jjq/tls/tls.key}
           ports:
             - {name: flight, containerPort: 4750}
             - {name: http, containerPort: 4751}
+            - {name: kafka, containerPort: 9092}
           startupProbe:
             tcpSocket: {port: http}
             periodSeconds: 2

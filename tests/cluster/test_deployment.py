@@ -18,7 +18,8 @@ def test_each_pod_advertises_its_name_in_the_headless_service():
     settings = load({}, variables)
     assert brokers["spec"]["serviceName"] == headless["metadata"]["name"]
     assert settings.advertised_host == f"POD.{headless['metadata']['name']}.NAMESPACE.svc"
-    assert settings.flight_port == headless["spec"]["ports"][0]["port"]
+    ports = {each["name"]: each["port"] for each in headless["spec"]["ports"]}
+    assert ports == {"flight": settings.flight_port, "kafka": settings.kafka_port}
 
 
 @pytest.mark.parametrize(("host", "expected"), [("0.0.0.0", None), ("::", None), ("::1", "::1"), ("a", "a")])

@@ -212,15 +212,16 @@ def test_commented_out_sample_values_are_valid(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("name", "wanted"),
     [
-        ("jjq.service", {"JJQ_STORE"}), ("Containerfile", {"JJQ_STORE", "JJQ_HOST"}),
-        ("kubernetes.yaml", {"JJQ_STORE", "JJQ_HOST", "JJQ_TOKENS", "JJQ_TLS_CERT", "JJQ_TLS_KEY"}),
+        ("jjq.service", {"JJQ_STORE"}), ("Containerfile", {"JJQ_STORE", "JJQ_HOST", "JJQ_KAFKA_PORT"}),
+        ("kubernetes.yaml", {"JJQ_STORE", "JJQ_HOST", "JJQ_TOKENS", "JJQ_TLS_CERT", "JJQ_TLS_KEY", "JJQ_KAFKA_PORT",
+                             "JJQ_ADVERTISE_HOST"}),
     ],
 )  # fmt: skip
 def test_service_files_set_only_known_settings(name: str, wanted: set[str]) -> None:
     text = (ROOT / "conf" / name).read_text(encoding="utf-8")
     found = set(re.findall(r"\bJJQ_\w+", text))
     assert found == wanted
-    assert len(from_environment(dict.fromkeys(found, "x"))) == len(wanted)
+    assert len(from_environment(dict.fromkeys(found, "1"))) == len(wanted)
 
 
 def test_service_files_use_only_known_options() -> None:
@@ -271,13 +272,13 @@ def test_the_pod_and_its_service_listen_where_the_broker_does() -> None:
     (container,) = stateful["spec"]["template"]["spec"]["containers"]
     ports = {each["name"]: each["containerPort"] for each in container["ports"]}
     default = load({}, {}, None)
-    assert ports == {"flight": default.flight_port, "http": default.http_port}
+    assert ports == {"flight": default.flight_port, "http": default.http_port, "kafka": 9092}
     assert {each["targetPort"]: each["port"] for each in service["spec"]["ports"]} == ports
     assert stateful["spec"]["replicas"] == 1
     assert stateful["spec"]["template"]["spec"]["terminationGracePeriodSeconds"] > default.stop_grace_s
     mounted = {each["mountPath"] for each in container["volumeMounts"]}
     for each in container["env"]:
-        if each["value"].startswith("/"):
+        if each.get("value", "").startswith("/"):
             assert any(each["value"].startswith(f"{path}/") for path in mounted), each
 
 

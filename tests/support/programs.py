@@ -53,6 +53,9 @@ _SOURCES: dict[str, tuple[Callable[[str, Path], None], str, str, str]] = {
     "postgres": (_from_conda, "postgresql", "bin", "micromamba install -c conda-forge postgresql"),
     "pgbouncer": (_from_debian, "pgbouncer", "usr/sbin", "apt-get install pgbouncer"),
     "redis-server": (_from_conda, "redis-server", "bin", "micromamba install -c conda-forge redis-server"),
+    "prometheus": (_from_debian, "prometheus", "usr/bin", "apt-get install prometheus"),
+    "promtool": (_from_debian, "prometheus", "usr/bin", "apt-get install prometheus"),
+    "docker-compose": (_from_conda, "docker-compose", "bin", "micromamba install -c conda-forge docker-compose"),
     "azurite-blob": (_from_npm, "azurite", "node_modules/.bin", "npm install --global azurite"),
 }
 

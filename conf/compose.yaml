@@ -1,0 +1,70 @@
+# A broker on a shared store, with its PostgreSQL and S3 server, for one machine; see docs/guides/deployment.md.
+#   docker compose -f conf/compose.yaml up --build --wait
+# There is no TLS and no token, so only the broker's ports are published, and only on 127.0.0.1.
+name: jjq
+
+services:
+  broker:
+    build: {context: .., dockerfile: conf/Containerfile}
+    environment:
+      JJQ_STORE: postgresql://jjq@postgres:5432/jjq
+      JJQ_DATA: s3://jjq/data?endpoint_override=s3:9000&scheme=http&region=us-east-1&allow_bucket_creation=true
+      # Kafka's clients connect to this name after their first request. For clients in containers, set it to `broker`.
+      JJQ_ADVERTISE_HOST: ${JJQ_ADVERTISE_HOST:-127.0.0.1}
+      # Lets other containers, such as Prometheus, reach HTTP by the service's name.
+      JJQ_ORIGINS: http://broker:4751
+      JJQ_ALLOW_INSECURE: "true"
+      PGPASSWORD: &database-password ${POSTGRES_PASSWORD:-local-password}
+      AWS_ACCESS_KEY_ID: &bucket-user jjq
+      AWS_SECRET_ACCESS_KEY: &bucket-password ${S3_PASSWORD:-local-password}
+      AWS_EC2_METADATA_DISABLED: "true"
+    ports:
+      - 127.0.0.1:4750:4750
+      - 127.0.0.1:4751:4751
+      - 127.0.0.1:9092:9092
+    depends_on:
+      postgres: {condition: service_healthy}
+      s3: {condition: service_healthy}
+    healthcheck:
+      test: [CMD, python, -c, "import urllib.request; urllib.request.urlopen('http://127.0.0.1:4751/readyz')"]
+      interval: 5s
+      start_period: 60s
+    # Longer than stop_grace_s, so that requests finish and clients are notified.
+    stop_grace_period: 30s
+    restart: unless-stopped
+
+  postgres:
+    image: docker.io/library/postgres:18
+    environment:
+      POSTGRES_USER: jjq
+      POSTGRES_PASSWORD: *database-password
+      POSTGRES_DB: jjq
+    volumes:
+      - postgres:/var/lib/postgresql
+    healthcheck:
+      # Over TCP, because the image first runs a temporary server that has only a Unix socket.
+      test: [CMD, pg_isready, --dbname, "postgresql://jjq@127.0.0.1:5432/jjq"]
+      interval: 5s
+      start_period: 60s
+    restart: unless-stopped
+
+  s3:
+    image: quay.io/minio/minio:RELEASE.2025-01-20T14-49-07Z
+    command: [server, /data, --address, "0.0.0.0:9000"]
+    environment:
+      MINIO_ROOT_USER: *bucket-user
+      MINIO_ROOT_PASSWORD: *bucket-password
+      MINIO_BROWSER: "off"
+      MINIO_UPDATE: "off"
+      MINIO_CALLHOME_ENABLE: "off"
+    volumes:
+      - s3:/data
+    healthcheck:
+      test: [CMD, curl, --fail, --silent, "http://127.0.0.1:9000/minio/health/cluster"]
+      interval: 5s
+      start_period: 60s
+    restart: unless-stopped
+
+volumes:
+  postgres:
+  s3:

@@ -105,7 +105,8 @@ def test_metrics_are_in_prometheus_format(front: RunningServer) -> None:
     front.json("POST", "/api/subscribers", status=201, json={"topic": "orders", "name": "billing"})
     front.json("POST", "/api/topics/orders/channels/workers/receive")
     front.json("POST", "/api/topics/orders/pause", status=204)
-    front.store.context.catalog.set_meta(LAST_RUN, json.dumps({"at": now_us() - 5_000_000}))
+    run = {"at": now_us() - 5_000_000, "took_us": 1_500_000, "did": {"errors": ["a: failed", "b: failed"]}}
+    front.store.context.catalog.set_meta(LAST_RUN, json.dumps(run))
     answer = front.client.get("/metrics")
     assert answer.headers["content-type"].startswith("text/plain; version=0.0.4")
     kinds, samples = {}, {}
@@ -128,6 +129,7 @@ def test_metrics_are_in_prometheus_format(front: RunningServer) -> None:
     ]
     assert found == [0, 1, 1, 1, 0]
     assert samples["jjq_maintenance_age_seconds", ""] >= 5
+    assert (samples["jjq_maintenance_duration_seconds", ""], samples["jjq_maintenance_errors", ""]) == (1.5, 2)
     assert samples["jjq_http_requests_total", 'operation="pub",status="200"'] == 1
     assert samples["jjq_http_request_duration_seconds_count", 'operation="pub"'] == 1
     assert samples["jjq_http_request_duration_seconds_bucket", 'le="+Inf",operation="pub"'] == 1

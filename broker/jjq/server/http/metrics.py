@@ -71,6 +71,11 @@ _CHANNEL = {
     "consumers": "Connected consumers.",
     "paused": "1 if the channel or its topic is paused.",
 }
+_MAINTENANCE = {
+    "age_seconds": "Time since the last background maintenance.",
+    "duration_seconds": "Duration of the last background maintenance.",
+    "errors": "Steps that failed in the last background maintenance.",
+}
 
 
 @dataclass
@@ -139,8 +144,15 @@ def _store_metrics(stats: dict[str, Any]) -> Iterator[Metric]:
         for each in stats["channels"]
     ]
     yield from _families("jjq_channel", _CHANNEL, channels, channel="name", topic="topic")
-    age = None if stats["maintenance"] is None else (stats["at"] - stats["maintenance"]["at"]) / 1e6
-    yield _family("jjq_maintenance_age_seconds", "Time since the last background maintenance.", {(): age})
+    runs = [
+        {
+            "age_seconds": (stats["at"] - run["at"]) / 1e6,
+            "duration_seconds": run["took_us"] / 1e6,
+            "errors": len(run["did"].get("errors", ())),
+        }
+        for run in filter(None, [stats["maintenance"]])
+    ]
+    yield from _families("jjq_maintenance", _MAINTENANCE, runs)
 
 
 def _families(prefix: str, fields: dict[str, str], rows: list[dict[str, Any]], **labels: str) -> Iterator[Metric]:

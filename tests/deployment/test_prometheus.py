@@ -1,0 +1,185 @@
+"""Every query of the alert rules and the dashboard, against a Prometheus that scrapes a broker."""
+
+import contextlib
+import json
+import re
+import socket
+import time
+from pathlib import Path
+
+import httpx
+import pytest
+import yaml
+
+import jjq
+from tests.support import services
+from tests.support.brokers import create_token_secret, serving
+from tests.support.kafka import Wire, batch
+from tests.support.service_fixtures import required
+
+pytestmark = pytest.mark.exhaustive
+
+CONF = Path(__file__).resolve().parents[2] / "conf"
+RULES = CONF / "prometheus-alerts.yaml"
+DASHBOARD = json.loads((CONF / "grafana-dashboard.json").read_text(encoding="utf-8"))
+VARIABLES = {"$job": "jjq", "$topic": ".*", "$__rate_interval": "1m"}
+
+
+class Prometheus(services.Server):
+    """Scrapes one broker every second, and evaluates the rules as they are and in a faster copy."""
+
+    program = "prometheus"
+
+    def __init__(self, target, token):
+        super().__init__()
+        self._job = {
+            "job_name": "jjq",
+            "authorization": {"credentials": token},
+            "static_configs": [{"targets": [target]}],
+        }
+
+    def prepare(self):
+        groups = yaml.safe_load(re.sub(r"(offset |increase)15m", r"\g<1>3s", RULES.read_text(encoding="utf-8")))
+        for group in groups["groups"]:
+            group["rules"] = [rule | {"for": "0s"} if "for" in rule else rule for rule in group["rules"]]
+        (self.directory / "faster.yaml").write_text(json.dumps(groups))
+        config = {
+            "global": {"scrape_interval": "1s", "evaluation_interval": "1s"},
+            "rule_files": [str(RULES), "faster.yaml"],
+            "scrape_configs": [self._job],
+        }
+        (self.directory / "prometheus.yaml").write_text(json.dumps(config))
+
+    def arguments(self):
+        address = f"{services.HOST}:{self.port}"
+        return ["--config.file=prometheus.yaml", "--storage.tsdb.path=data", f"--web.listen-address={address}"]
+
+    def is_ready(self):
+        return super().is_ready() and self._get("/-/ready").is_success
+
+    def _get(self, path, **parameters):
+        return httpx.get(f"http://{services.HOST}:{self.port}{path}", params=parameters, timeout=60, trust_env=False)
+
+    def api(self, path, **parameters):
+        answer = self._get(f"/api/v1/{path}", **parameters).json()
+        assert answer["status"] == "success", (parameters, answer)
+        return answer["data"]
+
+    def query(self, expression):
+        for name, value in VARIABLES.items():
+            expression = expression.replace(name, value)
+        return self.api("query", query=expression)["result"]
+
+    def rules(self, file):
+        return [rule for each in self.api("rules")["groups"] if each["file"].endswith(file) for rule in each["rules"]]
+
+
+def eventually(read, expected):
+    deadline = time.monotonic() + 90
+    while (found := read()) != expected and time.monotonic() < deadline:
+        time.sleep(0.5)
+    assert found == expected
+
+
+def create_faults(store, cold, registry):
+    orders = store.create_topic("orders")
+    orders.push_many([b'{"id": 1}', b"not JSON", b'{"id": 3}'])
+    store.create_subscriber("orders", "billing").close()
+    store.channel("orders", "workers", create=True, start="earliest").close()
+    store.reset_group("audit", "earliest", topic="orders", create=True)
+    store.create_pipe("orders", "log")
+    store.create_pipe("orders", "current", key="id")
+    store.create_topic("clicks").push(b"\0\0\0\0\1\0")
+    store.create_pipe("clicks", "decoded", format="avro", registry=registry)
+    trimmed = store.create_topic("trimmed")
+    trimmed.push_many([b"a", b"b"])
+    store.create_subscriber("trimmed", "late").close()
+    trimmed.trim(2)
+    store.create_topic("typed", schema={"id": "int64"})
+    cold.mkdir()
+    store.set_cold_store(cold)
+    cold.rename(cold.with_name("unmounted"))
+    store.create_topic("archived", segment_rows=1).push_many([b"a", b"b"])
+
+
+@pytest.fixture(scope="module")
+def unreachable_registry():
+    with socket.socket() as reserved:  # it never listens
+        reserved.bind((services.HOST, 0))
+        yield f"http://{services.HOST}:{reserved.getsockname()[1]}"
+
+
+@pytest.fixture(scope="module")
+def prometheus(tmp_path_factory, unreachable_registry):
+    path = tmp_path_factory.mktemp("monitored") / "store"
+    reader, writer = create_token_secret(path, "prometheus", read="*"), create_token_secret(path, "app", write="*")
+    with jjq.open(path, maintenance=False) as store:
+        create_faults(store, path.with_name("cold"), unreachable_registry)
+    with (
+        serving(path, "--kafka-port", "0") as broker,
+        contextlib.closing(Wire(int(broker.ready["kafka"].rpartition(":")[2]))) as wire,
+        required(Prometheus, broker.http.removeprefix("http://"), reader) as server,
+    ):
+        assert wire.log_in(writer) == 0
+        assert wire.produce("typed", batch([b"not JSON"])).error_code
+        for count in (1, 2):
+            assert wire.produce("orders", batch([b"{}"]), partition=9).error_code
+            retried = 'jjq_kafka_refused_batches_total{retriable="true"}'
+            eventually(lambda: [each["value"][1] for each in server.query(retried)], [str(count)])  # noqa: B023
+        eventually(lambda: len(server.query("jjq_maintenance_age_seconds")), 1)
+        yield server
+
+
+def test_each_fault_raises_its_alert(prometheus):
+    def alerts():
+        return [alert for rule in prometheus.rules("faster.yaml") for alert in rule.get("alerts", [])]
+
+    def subjects():
+        common = ("alertname", "job", "severity")
+        return {
+            (labels["alertname"], *(value for name, value in sorted(labels.items()) if name not in common))
+            for labels in (alert["labels"] for alert in alerts())
+            # These depend on the machine's disk, and on whether the pipe ran before the first scrape.
+            if not labels["alertname"].startswith(("JjqDisk", "JjqPipeDeadLetters"))
+        }
+
+    expected = {
+        ("JjqSubscriberLag", "billing", "orders"),
+        ("JjqChannelLag", "workers", "orders"),
+        ("JjqGroupLag", "audit", "orders"),
+        ("JjqPipeLag", "decoded", "clicks"),
+        ("JjqUnreadRecordsDeleted", "late", "trimmed"),
+        ("JjqKafkaRecordsRefused", "invalid_record", "typed"),
+        ("JjqKafkaProducersRetrying", "unknown_topic_or_partition", "orders"),
+        ("JjqPipeStopped", "current"),
+        ("JjqPipeDelayed", "decoded"),
+        ("JjqMaintenanceFailing",),
+    }
+    eventually(subjects, expected)
+    for alert in alerts():
+        assert not re.search(r"<|  ", alert["annotations"]["summary"]), "a template failed, or a label is missing"
+
+
+def test_every_rule_is_evaluated_on_metrics_that_exist(prometheus):
+    eventually(lambda: {rule["health"] for rule in prometheus.rules(RULES.name)}, {"ok"})
+    queries = " ".join(rule["query"] for rule in prometheus.rules(RULES.name))
+    selectors = set(re.findall(r"(?<!:)\b(?:jjq_\w+|up)\b(?:\{.*?\})?", queries))
+    assert {each for each in selectors if not prometheus.query(each)} == {"jjq_damaged"}  # exists only with damage
+
+
+def test_every_dashboard_query_returns_the_labels_of_its_legend(prometheus):
+    for target in (each for panel in DASHBOARD["panels"] for each in panel.get("targets", [])):
+        found = prometheus.query(target["expr"])
+        legend = set(re.findall(r"\{\{(\w+)\}\}", target.get("legendFormat", "")))
+        assert found, target
+        assert all(set(each["metric"]) == legend for each in found), target
+
+
+def test_dashboard_variables_list_the_job_and_its_topics(prometheus):
+    found = {}
+    for variable in DASHBOARD["templating"]["list"]:
+        if variable["type"] == "query":
+            selector, label = re.fullmatch(r"label_values\((.+), (\w+)\)", variable["query"]).groups()
+            found[variable["name"]] = {each["metric"][label] for each in prometheus.query(selector)}
+    assert found["job"] == {"jjq"}
+    assert found["topic"] >= {"orders", "clicks", "typed"}

@@ -1,5 +1,7 @@
 """Keyed topics on the command line."""
 
+import json
+
 import pytest
 
 pytestmark = pytest.mark.sampled(2, fast=1)
@@ -90,3 +92,12 @@ def test_get_with_sequence_by_and_history(cli):
     assert [each["value"] for each in found] == [{"id": 1, "name": "b"}, {"id": 2, "name": "007"}]
     cli.run("get", "users", "c", code=4)
     assert cli.json("topic", "alter", "users", "--history", "none")["config"]["history_us"] is None
+
+
+def test_get_takes_a_binary_key_as_it_is_printed(cli):
+    cli.run("topic", "create", "users", "--column", "id:binary", "--key", "id")
+    keys = [{"base64": "/wA="}, '{"base64": "YQ=="}', "{a"]
+    (cli.directory / "rows.jsonl").write_text("".join(json.dumps({"id": each}) + "\n" for each in keys))
+    cli.run("push", "users", "rows.jsonl")
+    found = cli.lines("get", "users", json.dumps(keys[0]), *keys[1:])
+    assert [each["value"]["id"] for each in found] == keys

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
@@ -14,6 +15,7 @@ from jjq.columns.buffers import key_to_bytes
 from jjq.columns.coercion import as_mapping
 from jjq.columns.declared_key import DELETED
 from jjq.columns.json_rows import decode_json, fit_row
+from jjq.columns.json_values import decode_base64
 from jjq.columns.row_format import RowFormat
 from jjq.columns.schema import match_names
 from jjq.columns.tables import is_frame, to_table
@@ -49,10 +51,10 @@ def from_text(topic: TopicState, text: str) -> Any:
     """A key that a person has typed: the text itself for a column of text or times, and otherwise JSON."""
     data = text.encode(errors="surrogateescape")
     if not topic.key or topic.schema is None:
-        return data
+        return _typed_bytes(data)
     kind = topic.schema.field(topic.key[0]).type if len(topic.key) == 1 else pa.null()
     if kind == pa.binary():
-        return data
+        return _typed_bytes(data)
     try:
         is_text = kind == pa.string() or (pa.types.is_temporal(kind) and not text.lstrip("-").isdecimal())
         return fit_row(dict(as_row(topic, text if is_text else decode_json(data, exact=True))), topic.schema)
@@ -61,6 +63,16 @@ def from_text(topic: TopicState, text: str) -> Any:
         raise InvalidArgument(
             f"{short_repr(text)} is not a key of topic {topic.name!r} ({', '.join(topic.key)}): {error}{advice}"
         ) from error
+
+
+def _typed_bytes(data: bytes) -> bytes:
+    """The text itself, unless it is the JSON in which bytes that are not UTF-8 are printed."""
+    with contextlib.suppress(ValueError):
+        if data.startswith(b"{"):
+            decoded = decode_base64(decode_json(data))
+            if decoded.decode(errors="ignore").encode() != decoded:
+                return decoded
+    return data
 
 
 def _is_struct_key(topic: TopicState, row: Mapping[str, Any]) -> bool:

@@ -8,6 +8,8 @@ import pytest
 from confluent_kafka import OFFSET_BEGINNING, TopicPartition
 from confluent_kafka.admin import NewTopic
 
+from jjq.engine.read import batches_of
+from jjq.server.kafka import fetch
 from jjq.server.kafka.codes import Code
 from tests.support.kafka import batch, records_in
 from tests.support.tables import pass_history
@@ -91,3 +93,18 @@ def test_a_consumer_gets_the_base_at_its_offsets(serve, tmp_path):
     assert (messages[0].headers(), end.error().name(), end.offset()) == ([("h", expected[0][1])], "_PARTITION_EOF", 42)
     topic.push(b"new", key="k")
     assert consumer.poll(30).offset() == 42
+
+
+def test_a_fetch_that_the_base_overtakes_does_not_reset_the_consumer(broker, monkeypatch):
+    topic = broker.store.create_topic("t", cleanup_policy="compact", history="1 day")
+    topic.push_many([b"1", b"2", b"3"], keys=["a", "b", "a"])
+
+    def read_after_the_base_has_moved(parts, metadata):
+        if parts:
+            pass_history(broker.store)
+        return batches_of(parts, metadata)
+
+    monkeypatch.setattr(fetch, "batches_of", read_after_the_base_has_moved)
+    wire = broker.wire()
+    assert (wire.fetch("t", 0).error_code, topic.offsets()[0].start) == (0, 3)
+    assert [(each.offset, each.value) for each in records_in(wire.fetch("t", 0).records)] == [(1, b"2"), (2, b"3")]

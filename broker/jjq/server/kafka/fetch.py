@@ -207,6 +207,8 @@ class _Fetch:
 
     def _advance(self, cursor: _Cursor, part: Part, found: Iterator[pa.RecordBatch] | Loss | JjqError) -> None:
         if isinstance(found, Loss):
+            if found.kind == "expired":  # since `_check`; the next fetch finds out whether a base has the records
+                return
             raise found.error if found.kind == "missing" else KafkaError(Code.OFFSET_OUT_OF_RANGE)
         if isinstance(found, JjqError):
             raise found

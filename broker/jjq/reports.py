@@ -228,7 +228,7 @@ class RestoreReport:
     def __str__(self) -> str:
         lines = [f"{self.path}: restored {counted(len({each.topic for each in self.partitions}), 'topic')}"]
         for each in self.partitions:
-            found = "no archived records"
+            found = f"no archived records from offset {each.end} on" if each.end else "no archived records"
             if each.appended_at is not None:
                 found = f"offsets {each.start} to {each.end - 1}, appended up to {iso(each.appended_at)}"
             lines.append(f"{each.topic} partition {each.partition}: {found}")

@@ -8,7 +8,7 @@ import pyarrow as pa
 import pytest
 
 import jjq
-from tests.support.tables import eager_snapshots, pass_history  # noqa: F401
+from tests.support.tables import eager_snapshots, files_with, pass_history  # noqa: F401
 
 pytestmark = pytest.mark.usefixtures("eager_snapshots")
 SCHEMA = {"id": int, "name": str, "version": int}
@@ -115,6 +115,37 @@ def test_compacted_topics_keep_the_last_record_of_each_record_key(store):
     topic.push(None, key="a", partition=0)
     with pytest.raises(jjq.KeyMoved):
         topic.table(on_data_loss="skip")
+
+
+@pytest.mark.parametrize("maintain", [jjq.Store.maintain, pass_history], ids=["cache", "base"])
+def test_snapshots_do_not_revive_a_key_that_was_deleted_in_another_partition(store, maintain):
+    topic = store.create_topic("t", cleanup_policy="compact", history="1 day", partitions=2)
+    topic.push_many([b"old", b"kept"], keys=["moved", "kept"], partition=0)
+    topic.push_many([None, b"x", None], keys=["moved", "gone", "gone"], partition=1)
+    for _ in range(2):
+        assert maintain(store).snapshots
+        with pytest.raises(jjq.KeyMoved):
+            topic.get("moved")
+        topic.push_many([b"y", None] * 2, keys=["gone"] * 4, partition=1)
+    topic.push(None, key="moved", partition=0)
+    pass_history(store)
+    assert topic.table()["value"].to_pylist() == [b"kept"]
+    assert store.verify().ok
+
+
+def test_a_base_erases_the_deleted_record_keys_of_a_later_cache(tmp_path):
+    with jjq.open(tmp_path, maintenance=False) as store:
+        settings = {"history": "1 ms", "partitions": 2, "segment_rows": 2, "retention_waits": True}
+        topic = store.create_topic("t", cleanup_policy="compact", **settings)
+        topic.push_many([b"x", None], keys=["secret"] * 2, partition=0)
+        slow = store.create_subscriber("t", "slow", start="earliest")
+        time.sleep(0.003)
+        topic.push_many([b"1", b"2"], keys=["a", "b"], partition=0)
+        assert store.maintain().snapshots == 1
+        slow.seek({0: 2})
+        pass_history(store)
+        assert (topic.offsets()[0].start, files_with(tmp_path, b"secret")) == (2, [])
+        assert topic.table()["value"].to_pylist() == [b"1", b"2"]
 
 
 def test_retention_waits_holds_the_history(store):

@@ -11,8 +11,10 @@ import pyarrow as pa
 from jjq.catalog.retention import Floor
 from jjq.columns import compute as pc
 from jjq.config import TopicConfig
+from jjq.engine.maintenance import moved_keys
 from jjq.engine.maintenance.snapshots import TAIL_SHARE, Snapshots
 from jjq.engine.tables.files import SnapshotFile
+from jjq.engine.topic_log import open_topic
 from jjq.errors import DataLoss
 from jjq.model import TablePart, TableSnapshot, TopicRow
 from jjq.storage.context import Context
@@ -63,9 +65,18 @@ class History:
                 start, starts[wanted.partition] = offsets.start if base is None else base.start, offsets.start
                 parts.append(TablePart(wanted.partition, start, end, offsets.lineage, ((start, end),)))
         if parts:
+            self._drop_caches_with_deletes(topic, parts)
             with contextlib.suppress(DataLoss):  # the topic has just been emptied
                 self._snapshots.build(topic, parts, partial(self._commit, topic, starts), is_base=True)
             self._housekeeping.save_topic(topic)
+
+    def _drop_caches_with_deletes(self, topic: TopicRow, parts: Sequence[TablePart]) -> None:
+        """A cache that reaches beyond the new base would keep the deleted keys that the base erases."""
+        if moved_keys.can_hide(open_topic(self._context, topic)):
+            ends = {each.partition: each.end for each in parts}
+            found = self._catalog.snapshots.current(topic.id, list(ends))
+            if caches := [each for each in found if not each.is_base and each.end > ends.get(each.partition, each.end)]:
+                self._catalog.snapshots.drop(caches, self._snapshots.due_at())
 
     def _is_worth_it(self, base: TableSnapshot, end: int, config: TopicConfig) -> bool:
         """In the background, a few old records wait until the base is as old as a segment gets."""

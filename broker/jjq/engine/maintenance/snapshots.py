@@ -12,6 +12,7 @@ from jjq.api import latest
 from jjq.columns import compute as pc
 from jjq.columns.schema import RAW
 from jjq.config import has_snapshots
+from jjq.engine.maintenance import moved_keys
 from jjq.engine.tables import reading
 from jjq.engine.tables.files import SnapshotFile, Unusable
 from jjq.engine.tables.planning import Plan, Planner
@@ -125,7 +126,13 @@ class Snapshots:
     def _written(self, planner: Planner, planned: reading.Planned, is_base: bool) -> Iterator[list[TableSnapshot]]:
         """Yields groups of finished files. In a bucket, each group is uploaded together."""
         topic, group = planner.topic, list[TableSnapshot]()
-        found = reading.winning_records(planner, planned, topic.schema or RAW, STORED_METADATA, for_snapshot=True)
+        keeps_deletes = moved_keys.can_hide(topic)
+        found = reading.winning_records(
+            planner, planned, topic.schema or RAW, STORED_METADATA, for_snapshot=not keeps_deletes
+        )
+        if keeps_deletes and is_base:
+            needed = moved_keys.base_filter(planner, planned)
+            found = ((part, map(needed, batches)) for part, batches in found)
         try:
             for (plan, tail), (_, batches) in zip(planned, found, strict=True):
                 group.append(

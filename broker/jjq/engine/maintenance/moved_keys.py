@@ -1,0 +1,55 @@
+"""Keeps the deletes that show that an undeclared key is in two partitions.
+
+A snapshot normally has no deletes. If one were dropped while its key has a row in another partition, reads would return
+that row instead of raising KeyMoved. A cache of such a topic therefore keeps all deletes, and a base keeps those.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import pyarrow as pa
+
+from jjq.api.tables import table_starts
+from jjq.api.topic_state import TopicState
+from jjq.columns import compute as pc
+from jjq.columns.schema import RAW
+from jjq.engine.tables import reading
+from jjq.engine.tables.planning import Planner
+from jjq.model import TablePart, TableRead
+
+_VALUE = RAW.names[0]
+_METADATA = ("_key", "_offset")
+
+
+def can_hide(topic: TopicState) -> bool:
+    """Whether a delete can be in another partition than the row of its key."""
+    return topic.schema is None and topic.partitions > 1
+
+
+def base_filter(planner: Planner, planned: reading.Planned) -> Callable[[pa.RecordBatch], pa.RecordBatch]:
+    """Returns a function that removes the deletes which the planned bases do not need."""
+    deleted = [
+        rows["_key"].filter(rows[_VALUE].is_null()).drop_null()
+        for _, batches in reading.winning_records(planner, planned, RAW, _METADATA)
+        for rows in batches
+    ]
+    needed = _with_rows(planner, pa.chunked_array(deleted, pa.binary()))
+    return lambda rows: rows.filter(pc.or_(rows[_VALUE].is_valid(), pc.is_in(rows["_key"], needed)))
+
+
+def _with_rows(planner: Planner, keys: pa.ChunkedArray) -> pa.ChunkedArray:
+    """Those of the keys that have a row in any partition. A row that is written later is newer than the delete."""
+    if not len(keys):
+        return keys
+    offsets = planner.topic.offsets()
+    starts = table_starts(offsets, planner.context.catalog.snapshots.bases(planner.topic.id))
+    spans = ((each, (starts[each.partition], each.end)) for each in offsets)
+    parts = [TablePart(each.partition, *span, each.lineage, (span,)) for each, span in spans if span[0] < span[1]]
+    # Arrow hashes the keys again for each batch, so batches are larger than they are.
+    request = TableRead(parts, RAW, ("_key",), skip=True, unfiltered=True, target_bytes=max(8 << 20, 8 * keys.nbytes))
+    found = [
+        rows["_key"].filter(pc.and_(rows[_VALUE].is_valid(), pc.is_in(rows["_key"], keys)))
+        for rows in reading.read(planner.context, planner.topic, request)
+    ]
+    return pa.chunked_array(found, pa.binary())

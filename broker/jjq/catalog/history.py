@@ -117,12 +117,12 @@ class HistoryCatalog:
         return False
 
     def floors(self, waits: Mapping[str, Waits]) -> dict[tuple[str, int], Floor]:
-        """See `retention.floors`. Pipes only move forward, so the transaction that drops segments need not check them."""
+        """See `retention.floors`. It includes pipes."""
         return floors(self._driver, waits, pipes=True)
 
     @transaction
     def expire(self, topic_id: str, ends: Mapping[int, int], waits: Waits, due_at: int) -> list[tuple[int, Segment]]:
-        """Drops the segments that end at or before `ends`, and that the consumers in `waits` have read.
+        """Drops the segments that end at or before `ends`, and that pipes and the consumers in `waits` have read.
 
         Returns them with their partitions.
         """
@@ -141,11 +141,10 @@ def expire_in(
     """`HistoryCatalog.expire` within a transaction."""
     slowest = floors(tx, {topic_id: waits})
     allowed = {p: min(end, slowest[topic_id, p].offset) if (topic_id, p) in slowest else end for p, end in ends.items()}
-    spans = _prefixes(topic_id, allowed)
-    tx.run_many("advance_start_to_segment", spans)
+    tx.run_many("advance_start_to_segment", _prefixes(topic_id, allowed))
     rows = tx.rows("segments_before_start", topic_id=topic_id)
     dropped = [(partition, Segment(*row)) for partition, *row in rows if row[3] <= allowed.get(partition, -1)]
-    _drop(tx, spans, now)
+    _drop(tx, _prefixes(topic_id, dict(sorted((p, each.end) for p, each in dropped))), now)
     add_garbage(tx, [key for p, each in dropped for key in segment_keys(topic_id, p, [each])], due_at)
     return dropped
 

@@ -49,7 +49,7 @@ class Progress(NamedTuple):
 
 
 class Overtaken(Exception):
-    """Another process has moved, paused or deleted the pipe. Rolls the transaction back."""
+    """Another process has moved, paused or deleted the pipe, or moved a new one's start. Rolls the transaction back."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,10 +90,18 @@ class PipeCatalog:
         """By pipe ID and partition."""
         return _by_pipe(self._driver.rows("all_pipe_positions"))
 
+    def earliest(self, source_id: str) -> dict[int, int]:
+        """The first offset that each partition of a source still has."""
+        return _earliest(self._driver, source_id)
+
     @transaction
-    def add(self, row: dict[str, Any], settings: PipeSettings, starts: Mapping[int, Progress]) -> bool:
-        """Returns False, without changes, if the name is taken."""
+    def add(
+        self, row: dict[str, Any], settings: PipeSettings, starts: Mapping[int, Progress], earliest: Mapping[int, int]
+    ) -> bool:
+        """Returns False, without changes, if the name is taken. Raises Overtaken if `earliest` has changed."""
         with self._driver.write(durable=True) as tx:
+            if _earliest(tx, row["source_id"]) != earliest:
+                raise Overtaken
             if added := bool(tx.run("add_pipe", **row, settings=json.dumps(asdict(settings)))):
                 _save(tx, row["id"], starts)
             return added
@@ -114,6 +122,10 @@ class PipeCatalog:
         with self._driver.scoped(pipe.scope).write(durable=True) as tx:
             tx.run("drop_pipe_positions", id=pipe.id)
             tx.run("drop_pipe", id=pipe.id)
+
+
+def _earliest(reads: Statements | Driver, topic_id: str) -> dict[int, int]:
+    return {row[1]: row[2] for row in reads.rows("partitions", topic_id=topic_id)}
 
 
 def _save(tx: Statements, pipe_id: str, progress: Mapping[int, Progress]) -> None:

@@ -5,12 +5,12 @@ from __future__ import annotations
 import itertools
 import uuid
 from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import asdict, replace
 from typing import Any
 
 from jjq.api.pipes import not_found
-from jjq.catalog.pipes import PipeCatalog, PipeRow, Progress
+from jjq.catalog.pipes import Overtaken, PipeCatalog, PipeRow, Progress
 from jjq.columns.evolution import schema_from_text
 from jjq.engine import topics
 from jjq.engine.pipes.source import source_offsets, start_positions
@@ -53,16 +53,20 @@ class EnginePipes:
         settings = replace(settings, dead_letter=dead)
         _check_no_loop(known, settings)
         target = check_settings(context, settings)
-        starts = {p: Progress(*place) for p, place in start_positions(source, start).items()}
+        earliest, places = self._catalog.earliest(source.id), start_positions(source, start)
         if target is not None:
             settings = replace(settings, key=tuple(target.config.get("key") or ()))
             added = None if settings.schema is None else schema_from_text(settings.schema)
             if added is not None or target.config.get("timestamps") != "producer":
                 topics.alter(context, topics.state_of(context, target), None, added, {"timestamps": "producer"})
         ids = {"id": uuid.uuid4().hex, "source_id": source.id, "target_id": target and target.id}
-        if not self._catalog.add(ids | {"name": name, "created_at": context.now_us()}, settings, starts):
-            return self._existing(self._find(name), settings, exist_ok)
-        return self._describe([self._find(name)])[0]
+        while True:  # retention does not wait for the pipe yet, so it may pass the start
+            starts = {p: Progress(*place) for p, place in places.items()}
+            with suppress(Overtaken):
+                if self._catalog.add(ids | {"name": name, "created_at": context.now_us()}, settings, starts, earliest):
+                    return self._describe([self._find(name)])[0]
+                return self._existing(self._find(name), settings, exist_ok)
+            earliest, places = self._catalog.earliest(source.id), start_positions(source, start)
 
     def _existing(self, pipe: PipeRow, wanted: PipeSettings, exist_ok: bool) -> PipeInfo:
         if not exist_ok:

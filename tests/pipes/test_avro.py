@@ -171,3 +171,14 @@ def test_credentials_come_from_the_environment(registry, monkeypatch, variable, 
     with pytest.raises(jjq.InvalidArgument) as raised:
         Decoding(registry=registry.url.replace("//", "//me:secret@"))
     assert "secret" not in str(raised.value)
+
+
+def test_field_that_becomes_a_union_keeps_plain_values(registry):
+    def version(kind, value):
+        nested = {"o": record("O", x=kind), "l": {"type": "array", "items": kind}, "m": {"type": "map", "values": kind}}
+        row = {"x": value, "o": {"x": value}, "l": [value], "m": {"k": value}}
+        return serialized(registry.url, record("R", x=kind, **nested), [row])
+
+    wider = ["null", "string", "long"]
+    found = decode(registry, [*version(["null", "string"], "a"), *version(wider, "b"), *version(wider, 5)])
+    assert found.rows == [{"x": each, "o": {"x": each}, "l": [each], "m": [("k", each)]} for each in "ab5"]

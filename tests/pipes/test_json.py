@@ -89,6 +89,20 @@ def test_long_fraction_keeps_its_digits():
     assert decode([b'{"x": 0.1234567890123456789012}']).rows == [{"x": Decimal("0.1234567890123456789012")}]
 
 
+@pytest.mark.parametrize(
+    ("text", "kind"),
+    [
+        ("99999999999999.99", Decimal),
+        ("0.33333333333333333", Decimal),
+        ("0.10000000000000001", float),
+        ("5e-324", float),
+    ],
+)
+def test_new_column_is_a_double_only_if_that_keeps_the_digits(text, kind):
+    [row] = decode([b'{"x": %s}' % text.encode()]).rows
+    assert (type(row["x"]), row["x"]) == (kind, kind(text))
+
+
 def test_stray_value_does_not_decide_a_type():
     found = decode([{"n": "N/A", "only_here": 1}, {"n": 1}, {"n": 2}])
     assert (found.types, found.rows, list(found.rejected)) == ({"n": pa.int64()}, [{"n": 1}, {"n": 2}], [0])
@@ -110,6 +124,7 @@ def test_stray_value_does_not_decide_a_type():
         (pa.float64(), b'"Infinity"', pa.float64(), float("inf")),
         (pa.decimal128(5, 2), b'"19.99"', pa.decimal128(5, 2), Decimal("19.99")),
         (pa.string(), b'{"a": [1.10, null]}', pa.string(), '{"a":[1.10,null]}'),
+        (pa.string(), b"NaN", pa.string(), "NaN"),
         (pa.date32(), b'"2024-01-31T00:00:00"', pa.date32(), date(2024, 1, 31)),
         (pa.time64("us"), b'"09:30:00.1234567"', pa.time64("us"), time(9, 30, 0, 123456)),
     ],
@@ -204,6 +219,10 @@ def test_connect_schema_declares_types_and_units():
         (["s"], b"{a", {"s": "{a"}),
         (["n", "s"], b'{"s": "a", "n": 1}', {"n": 1, "s": "a"}),
         (["n", "s"], b"1,a", {"n": 1, "s": "a"}),
+        (["s"], b"Struct{s=a,b}", {"s": "a,b"}),
+        (["n", "s"], b"Struct{s=a,n=1}", {"n": 1, "s": "a"}),
+        (["s"], b"Struct{id=a}", None),
+        (["n"], (0x313233).to_bytes(8), None),
         (["n"], b"user-42", None),
         (["n"], (42).to_bytes(8), None),
         (["s"], b'{"id": 1}', None),

@@ -9,6 +9,8 @@ import pyarrow as pa
 import pytest
 
 import jjq
+from jjq.catalog.history import HistoryCatalog
+from jjq.catalog.pipes import PipeCatalog
 from jjq.engine.pipes.runner import Runner
 from jjq.engine.write import staging
 from jjq.migration import migrate
@@ -157,6 +159,32 @@ def test_sequence_orders_changes_and_deletes(store):
     assert dict(zip(column(store), column(store, "v"), strict=True)) == {3: 1, 4: 2}
 
 
+@pytest.mark.parametrize("sequence_by", [None, "v"])
+def test_key_that_moves_between_partitions_keeps_its_last_change(store, sequence_by):
+    source = source_of(store, partitions=2)
+    changes = [(1, 1, 1), (1, 2, 1), (1, 3, 1), (1, 3, None), (0, 1, 2), (0, 2, None), (0, 3, 2), (0, 4, 1)]
+    for step, (partition, key, v) in enumerate(changes):
+        push(source, v and {"id": key, "v": v}, key=b"%d" % key, partition=partition, timestamp=TIME + step)
+    push(source, {"id": 4, "v": 2}, timestamp=TIME - 1)  # a slow clock does not reorder a partition
+    store.create_pipe("orders", "table", key="id", sequence_by=sequence_by)
+    store.run_pipes()
+    assert dict(zip(column(store), column(store, "v"), strict=True)) == {1: 2, 3: 2, 4: 2}
+
+
+@pytest.mark.parametrize(("values", "last"), [(("9", "10"), 10), (("010", "009"), "010")])
+def test_sequence_numbers_in_text_are_ordered_as_numbers(store, values, last):
+    source_of(store, *({"id": 1, "v": each} for each in values))
+    store.create_pipe("orders", "table", key="id", sequence_by="v")
+    assert (progress(store), column(store, "v")) == (("running", 0, 2, 0), [last])
+
+
+def test_delete_with_a_sequence_is_ordered_like_a_row(store):
+    deletes = [{"id": 1, "v": 4, "_deleted": True}, {"id": 2, "v": 6, "_deleted": True}]
+    source_of(store, {"id": 1, "v": 5}, *deletes, {"id": 2, "v": 5})
+    store.create_pipe("orders", "table", key="id", sequence_by="v")
+    assert (progress(store)[0], column(store)) == ("running", [1])
+
+
 def test_pause_start_and_delete(store, through_broker):
     source = source_of(store, {"id": 1}, {"id": 2})
     store.create_pipe("orders", "table", start={0: 1}, schema={"id": "int16"})
@@ -212,6 +240,34 @@ def test_retention_waits_for_a_pipe(store):
     store.run_pipes()
     store.maintain()
     assert (source.offsets()[0].start > 0, column(store)) == (True, list(range(6)))
+
+
+def test_retention_that_has_begun_waits_for_a_new_pipe(store, monkeypatch):
+    source_of(store, *({"id": n} for n in range(6)), segment_rows=2, retention="1 us")
+    expire = HistoryCatalog.expire
+
+    def late(*arguments):
+        store.create_pipe("orders", "table")
+        return expire(*arguments)
+
+    monkeypatch.setattr(HistoryCatalog, "expire", late)
+    store.maintain()
+    assert progress(store) == ("running", 0, 6, 0)
+
+
+def test_new_pipe_starts_after_what_retention_has_just_removed(store, monkeypatch):
+    source = source_of(store, *({"id": n} for n in range(6)), segment_rows=2, retention_segments=1)
+    add = PipeCatalog.add
+
+    def late(*arguments):
+        store.maintain()
+        return add(*arguments)
+
+    monkeypatch.setattr(PipeCatalog, "add", late)
+    store.create_pipe("orders", "table")
+    push(source, {"id": 6})
+    assert (start := source.offsets()[0].start) > 0
+    assert (progress(store)[:2], column(store)) == (("running", 0), list(range(start, 7)))
 
 
 def test_source_and_target_with_a_history(store):
@@ -278,6 +334,18 @@ def test_deleted_topic_stops_a_pipe(store, deleted):
     store.create_topic(deleted, schema={"id": int} if deleted == "table" else None)
     assert progress(store)[::2] == ("stopped", 1)
     assert deleted in store.pipe("table").problem
+
+
+def test_source_deleted_under_a_running_pipe_gives_the_usual_problem(store):
+    source_of(store)
+    store.create_pipe("orders", "first")
+    runner = Runner(store.context, lambda *_: True)
+    runner._refresh()
+    store.create_pipe("orders", "second")
+    store.delete_topic("orders")
+    runner._round(list(runner._active.values()), 0)
+    runner._refresh()
+    assert {(each.state, each.problem) for each in store.pipes()} == {("stopped", store.pipe("second").problem)}
 
 
 @pytest.mark.parametrize("rival", ["run_pipes", "pause_pipe", "delete_pipe"])

@@ -39,7 +39,7 @@ class _Reader:
     def __init__(self, schemas: list[Any]) -> None:
         fastavro = require_fastavro()
         try:
-            plain, (self.type, self._fix) = translate(schemas)
+            plain, (self.type, self._fix), self.unions = translate(schemas)
             self._parsed = fastavro.parse_schema(plain)
             self.columns = check_schema(top_level(self.type))
         except (*RECORD_ERRORS, TypeError, LookupError, AttributeError, fastavro.schema.SchemaParseException) as error:
@@ -61,6 +61,22 @@ class _Reader:
         array = pa.array(values, self.type)
         array.validate(full=True)  # times of day and decimals may be out of range
         return array
+
+    def for_column(self, value: Any, kind: pa.DataType, column: pa.DataType | None) -> Any:
+        """Replaces a union with its branch's value where the table has a plain type, as from an older version."""
+        is_ = pa.types
+        if value is None or column is None or kind == column:
+            return value
+        if kind in self.unions and not is_.is_struct(column):
+            return next((self.for_column(v, kind[k].type, column) for k, v in value.items() if v is not None), None)
+        if is_.is_struct(kind) and is_.is_struct(column):
+            types = {each.name.lower(): each.type for each in column}
+            return {k: self.for_column(v, kind[k].type, types.get(k.lower())) for k, v in value.items()}
+        if is_.is_list(kind) and is_.is_list(column):
+            return [self.for_column(each, kind.value_type, column.value_type) for each in value]
+        if is_.is_map(kind) and is_.is_map(column):
+            return [(k, self.for_column(v, kind.item_type, column.item_type)) for k, v in value]
+        return value
 
 
 class AvroFormat:
@@ -117,9 +133,10 @@ def _read_version(reader: _Reader, records: dict[int, bytes], rows: Rows) -> Non
         rows.add_table(list(found), table)
         return
     objects = {}  # some values are invalid, or the table has other types
+    table_type = pa.struct(rows.schema) if reader.unions else None
     for index, value in found.items():
         try:
-            objects[index] = reader.typed([value])[0].as_py()
+            objects[index] = reader.for_column(reader.typed([value])[0].as_py(), reader.type, table_type)
         except CONVERSION_ERRORS as error:
             rows.reject(index, error)
     rows.add_objects(objects)

@@ -46,15 +46,18 @@ _LOGICAL = {
 _NUMERIC_UNIONS = {frozenset(("int", "long")): pa.int64(), frozenset(("float", "double")): pa.float64()}
 
 
-def translate(schemas: Sequence[Any]) -> tuple[dict[str, Any], Declared]:
-    """The plain form and type of the last schema, which may refer to the others. Any other type is a field `value`."""
+def translate(schemas: Sequence[Any]) -> tuple[dict[str, Any], Declared, set[pa.DataType]]:
+    """The plain form and type of the last schema, which may refer to the others, and the structs that are unions.
+
+    Any other type than a record is a field `value`.
+    """
     translator = _Translator()
     for each in schemas[:-1]:
         translator.walk(each, "")
     plain, declared = translator.walk(schemas[-1], "")
     if isinstance(plain, dict) and plain["type"] == "record" and plain["fields"]:
-        return plain, declared
-    return translator.record({"value": plain}), struct_of({"value": declared})
+        return plain, declared, translator.unions
+    return translator.record({"value": plain}), struct_of({"value": declared}), translator.unions
 
 
 class _Translator:
@@ -64,6 +67,7 @@ class _Translator:
         self._named: dict[str, tuple[dict[str, Any], str]] = {}  # with the namespace around the definition
         self._open: dict[str, str] = {}  # the plain name of each record that is being translated
         self._numbers = itertools.count()
+        self.unions: set[pa.DataType] = set()
 
     def _new_name(self) -> str:
         if (number := next(self._numbers)) > 4 * MAX_COLUMNS:
@@ -130,7 +134,9 @@ class _Translator:
                 name = (given if isinstance(given, str) else given.get("name") or given["type"]).rpartition(".")[2]
                 name = f"{name}_{index}" if name in fields else name
                 plain[index], fields[name] = self.record({name: branch}), declared
-        return plain, struct_of(fields)
+        union = struct_of(fields)
+        self.unions.add(union.type)
+        return plain, union
 
 
 def _is_empty(plain: Any) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import re
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from typing import Any
@@ -36,6 +37,12 @@ def is_envelope(value: Any) -> bool:
         return False
     schema = value.get("schema", "")
     return schema is None or (type(schema) is dict and "type" in schema)
+
+
+def struct_fields(text: str) -> dict[str, str]:
+    """The fields of `Struct{a=1,b=x}`, which is how Connect's StringConverter writes a key."""
+    _, *parts = re.split(r"(?:^|,)(\w+)=", text.removeprefix("Struct{").removesuffix("}"))
+    return dict(zip(parts[::2], parts[1::2], strict=True))
 
 
 class ConnectSchemas:

@@ -14,6 +14,7 @@ from jjq.columns import compute as pc
 from jjq.columns.declared_key import DELETED, KeyFormat
 from jjq.columns.schema import match_names
 from jjq.decoding.avro_format import AvroFormat, MissingExtra, require_fastavro
+from jjq.decoding.connect import struct_fields
 from jjq.decoding.json_format import JsonFormat
 from jjq.decoding.registry import PREFIX_BYTES, Registry
 from jjq.decoding.rows import RECORD_ERRORS, Decoded, Rows, column_name
@@ -92,7 +93,7 @@ class Decoder:
         rows.add_objects(deletes)
 
     def _key_columns(self, data: bytes, key: list[str], schema: pa.Schema, from_text: Any) -> dict[str, Any]:
-        """Reads a key as Avro, as JSON, or else as text."""
+        """Reads a key as Avro, as JSON, as Connect's struct, or else as text."""
         kind, value = schema.field(key[0]).type, None
         if data[:1] == b"\0" and (self._avro is not None or kind != pa.binary()):
             try:
@@ -104,6 +105,8 @@ class Decoder:
         elif data[:1] in (b"{", b'"'):
             with contextlib.suppress(ValueError):
                 value = self._json.key(data)
+        elif data.startswith(b"Struct{") and data.endswith(b"}"):
+            value = struct_fields(data.decode())
         if value is None:
             if len(key) == 1 and not (pa.types.is_struct(kind) or kind == pa.binary()):
                 return {key[0]: data.decode() if kind != pa.bool_() else from_text(data)[key[0]]}

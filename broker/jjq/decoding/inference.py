@@ -93,8 +93,12 @@ def _first_type(values: Sequence[Any]) -> pa.DataType:
 
 
 def _fits_double(number: Decimal) -> bool:
+    """Whether a double has all its digits. Some producers print more of a double's digits than identify it."""
     _, digits, exponent = number.as_tuple()
-    return abs(number) <= 1 << 53 if exponent == 0 else len(bytes(digits).rstrip(b"\0")) <= _DOUBLE_DIGITS
+    if exponent == 0:
+        return abs(number) <= 1 << 53
+    count, nearest = len(bytes(digits).rstrip(b"\0")) or 1, float(number)
+    return count <= _DOUBLE_DIGITS and number in (Decimal(repr(nearest)), Decimal(f"{nearest:.{count - 1}e}"))
 
 
 def _widened(kind: pa.DataType, numbers: Sequence[int | Decimal]) -> pa.DataType:

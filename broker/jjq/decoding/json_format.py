@@ -32,6 +32,8 @@ class JsonFormat:
 
     def key(self, data: bytes) -> Any:
         """The value of a key that has this format. Raises ValueError."""
+        if data.startswith(bytes(PREFIX_BYTES)):  # no schema has the ID 0, and a number's last bytes may be digits
+            raise ValueError("it is binary, not text or JSON")
         value = _parse(data)
         return self._connect.unwrap(value)[1] if is_envelope(value) else value
 

@@ -94,6 +94,8 @@ def _unfit(value: Any, kind: pa.DataType, error: type[Unfit] = Unfit) -> Unfit:
 
 
 def _text(value: Any) -> str:
+    if type(value) is float:
+        return json.dumps(value)  # NaN and the infinities as they were sent
     if type(value) is not str:
         value = value.isoformat() if isinstance(value, (date, time)) else json_text(value)
     if not value.isascii():

@@ -162,7 +162,9 @@ class Runner:
         worker, reason = active.worker, reason_of(error)
         active.failed, active.due_at = True, time.monotonic() + active.backoff.next()
         before = {part.wanted.partition: worker.at(part.wanted.partition) for part in parts}
-        if isinstance(error, (InvalidArgument, TopicDeleted)) and not isinstance(error, MissingExtra):
+        if isinstance(error, TopicDeleted) and self._context.catalog.topic_by_id(worker.pipe.source_id) is None:
+            self._refresh_at = 0.0  # which stops the pipe
+        elif isinstance(error, (InvalidArgument, TopicDeleted)) and not isinstance(error, MissingExtra):
             worker.move(before, reason)
         elif any(each.delay != reason for each in before.values()):
             log.warning("pipe %r is delayed: %s", worker.pipe.name, reason, exc_info=not isinstance(error, JjqError))

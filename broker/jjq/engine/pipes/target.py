@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 from collections.abc import Mapping
 from typing import Any
 
@@ -134,6 +135,16 @@ def with_origins(records: pa.RecordBatch, source: str) -> pa.RecordBatch:
     return pa.record_batch(columns | dict(zip(SOURCE.names, origins, strict=True)))
 
 
+def in_time_order(records: pa.RecordBatch) -> pa.RecordBatch:
+    """Merges the partitions by timestamp, and keeps the order of each. A key moves when partitions are added."""
+    ends = pc.run_end_encode(records["_partition"]).run_ends.to_pylist()
+    if len(ends) < 2:
+        return records
+    times = records["_timestamp"].cast(pa.int64())
+    rising = [pc.cumulative_max(times[start:end]) for start, end in itertools.pairwise([0, *ends])]
+    return records.take(pc.sort_indices(pa.concat_arrays(rising)))
+
+
 def dead_letters(records: pa.RecordBatch, reasons: Mapping[int, str], pipe: str) -> dict[str, pa.Array]:
     """The columns of the letters for some records, as a topic without a schema takes them."""
     order = sorted(reasons)
@@ -144,6 +155,17 @@ def dead_letters(records: pa.RecordBatch, reasons: Mapping[int, str], pipe: str)
         headers.append([*((each["key"], each["value"]) for each in own or ()), *zip(_OWN_HEADERS, added, strict=True)])
     columns = {"value": chosen["value"], "key": chosen["_key"], "timestamp": chosen["_timestamp"]}
     return columns | {"headers": headers_array(headers)}
+
+
+def with_numeric_sequence(decoded: Decoded, name: str, declared: pa.Schema) -> pa.Schema | None:
+    """The columns to declare if an inferred `sequence_by` column has whole numbers in text, where "9" follows "10"."""
+    [name] = match_names([name], decoded.schema.names)
+    if name in declared.names or (index := decoded.schema.get_field_index(name)) < 0:
+        return None
+    values = decoded.columns[index]
+    if values.type != pa.string() or not pc.all(pc.match_substring_regex(values, r"^(0|[1-9]\d{0,37})$")).as_py():
+        return None
+    return declared.append(pa.field(name, pa.int64()))
 
 
 def sequenced(decoded: Decoded, key: tuple[str, ...], name: str, target: Topic | None) -> Decoded:

@@ -82,6 +82,8 @@ class Worker:
         """Returns False if it must be repeated, having created the target or added to `too_large`."""
         target, stops = self._target(), dict[int, tuple[int, str]]()
         keyed = bool(self._settings.key if target is None else target.key)
+        if keyed:
+            records = targets.in_time_order(records)
         while True:
             decoded = self._decode(records, target, too_large)
             if (self._settings.on_error or ("stop" if keyed else "dead_letter")) != "stop":
@@ -125,6 +127,8 @@ class Worker:
         sequence_by = settings.sequence_by if target is None else target.config.sequence_by
         own = pa.schema([field for field in schema or () if field.name not in SOURCE.names])
         decoded = self._decoder.decode(records["value"], own, key, records["_key"])
+        if target is None and sequence_by and (numeric := targets.with_numeric_sequence(decoded, sequence_by, own)):
+            decoded = self._decoder.decode(records["value"], numeric, key, records["_key"])
         origins = [records[name].take(decoded.indices) for name in SOURCE.names]
         decoded = decoded._replace(schema=pa.schema([*decoded.schema, *SOURCE]), columns=decoded.columns + origins)
         if sequence_by is not None and len(decoded.indices):

@@ -63,3 +63,7 @@ def test_ordinary_rows_are_parsed():
 def test_unusual_texts_are_declined(texts):
     items = pa.list_(pa.struct([("x", pa.int8())]))
     assert parsed(texts, pa.schema({"n": pa.int64(), "s": pa.string(), "l": items, "none": pa.null()})) is None
+
+
+def test_the_integer_minus_zero_is_left_to_the_row_parser():
+    assert parse_objects(pa.array([b'{"x":1.5}', b'{"x":-0}']), pa.schema({"x": pa.float64()})) is None

@@ -78,6 +78,8 @@ def _converted(column: pa.Array, kind: pa.DataType, times: ParseTimes) -> pa.Arr
         exact = pc.less(pc.abs(column), float(1 << 24 if kind == pa.float32() else 1 << 53))
         if pc.all(exact).as_py() is False:
             raise ValueError("a number may have been rounded")
+        if pc.min(column.view(pa.int64())).as_py() == -(1 << 63):
+            raise ValueError("a negative zero may have been the integer -0")
         return column.cast(kind)
     if not is_.is_nested(kind):
         return column

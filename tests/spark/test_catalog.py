@@ -2,6 +2,7 @@
 
 import threading
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pyarrow as pa
@@ -64,6 +65,16 @@ def test_queries_and_statements(spark: SparkSession, store: jjq.Store) -> None:
 
 
 @pytest.mark.exhaustive
+def test_a_catalog_is_registered_from_another_thread(spark: SparkSession, store: jjq.Store, tmp_path: Path) -> None:
+    def register_and_count() -> tuple[bool, int]:
+        register_catalog(spark, "threaded", path=tmp_path / "store")
+        still_inactive = spark._jvm.org.apache.spark.sql.classic.SparkSession.getActiveSession().isEmpty()
+        return still_inactive, spark.table("threaded.flights").count()
+
+    with ThreadPoolExecutor(1) as pool:
+        assert pool.submit(register_and_count).result() == (True, 3)
+
+
 def test_counts_time_travel_and_topics_without_a_schema(spark: SparkSession, store: jjq.Store) -> None:
     then = max(store.topic("users").read(metadata=["_timestamp"]).read_all()["_timestamp"].to_pylist())
     store.topic("users").push({"id": 5, "name": "Eve"})

@@ -47,10 +47,24 @@ def register_catalog(spark: SparkSession, name: str = "jjq", **options: Any) -> 
         spark.conf.unset(key)
     for key, value in {**settings, setting: CATALOG_CLASS}.items():
         spark.conf.set(key, value)
-    if not remote:  # a session keeps the catalogs that it has used, with their first options
-        jvm: Any = spark._jvm
+    if not remote:
+        _initialize(spark, name, given)
+
+
+def _initialize(spark: SparkSession, name: str, options: dict[str, str]) -> None:
+    """Give the catalog its options. A session keeps the catalogs that it has used, with their first options."""
+    jvm: Any = spark._jvm
+    sessions = jvm.org.apache.spark.sql.classic.SparkSession
+    active = sessions.getActiveSession()
+    sessions.setActiveSession(spark._jsparkSession)  # Spark looks for catalogs in the thread's active session
+    try:
         catalog = spark._jsparkSession.sessionState().catalogManager().catalog(name)
-        catalog.initialize(name, jvm.org.apache.spark.sql.util.CaseInsensitiveStringMap(given))
+    finally:
+        if active.isDefined():
+            sessions.setActiveSession(active.get())
+        else:
+            sessions.clearActiveSession()
+    catalog.initialize(name, jvm.org.apache.spark.sql.util.CaseInsensitiveStringMap(options))
 
 
 def _add_jar(spark: SparkSession) -> None:

@@ -101,10 +101,10 @@ def test_batched_requests_each_get_their_own_result(topic, monkeypatch, uncertai
 
 def lose_reply(monkeypatch, refusals):
     """The broker drops its next reply to a stream, and then refuses one stream with each of these errors."""
-    tell, sending, pending = streams._tell, FlightState.sending, []
+    tell, sending, pending = streams.Upload.tell, FlightState.sending, []
 
     def lose(*args):
-        monkeypatch.setattr(streams, "_tell", tell)
+        monkeypatch.setattr(streams.Upload, "tell", tell)
         pending.extend(refusals)
         raise flight.FlightUnavailableError("connection lost")
 
@@ -113,7 +113,7 @@ def lose_reply(monkeypatch, refusals):
             raise pending.pop()
         return sending(served)
 
-    monkeypatch.setattr(streams, "_tell", lose)
+    monkeypatch.setattr(streams.Upload, "tell", lose)
     monkeypatch.setattr(FlightState, "sending", refuse)
 
 

@@ -30,8 +30,9 @@ def test_a_large_push_counts_from_the_end_of_its_upload(topic):
     persist, moments = PostgresSink.persist, []
 
     def upload(sink, files):
-        persist(sink, files)
+        persisted = persist(sink, files)
         moments.append(datetime.now(UTC))
+        return persisted
 
     with mock.patch.object(PostgresSink, "persist", upload):
         topic.push({"id": 1, "data": LARGE})

@@ -92,7 +92,7 @@ class Broker:
         self._store = self._store or settings.open_store(
             hot_bytes=settings.hot_bytes, create_topics=settings.auto_create
         )
-        self._store.backend.default_partitions = settings.default_partitions
+        internals(self._store).default_partitions = settings.default_partitions
         return self._store
 
     def _start(self, server: ProtocolServer, protocol: Protocol) -> int:

@@ -80,6 +80,8 @@ __all__ = [
 class Internals(Protocol):
     """The operations of an embedded store that only a broker uses. All are thread-safe."""
 
+    default_partitions: int  # of topics that are created on first use
+
     def listen(
         self, topics: Callable[[], Iterable[Topic]], *, channel: int | None = None, topic_list: bool = False
     ) -> Listener:

@@ -146,6 +146,6 @@ if __name__ == "__main__":
     measure = ("--all" in given or "--coverage" in sys.argv) and "--no-coverage" not in sys.argv
     try:
         longest = LONGEST_ALL_S if "--all" in given else LONGEST_S
-        sys.exit(not run(*given, longest_s=longest, coverage=COVERAGE if measure else None))
+        sys.exit(not run("--durations=15", *given, longest_s=longest, coverage=COVERAGE if measure else None))
     except KeyboardInterrupt:
         sys.exit(128 + signal.SIGINT)

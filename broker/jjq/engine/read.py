@@ -9,6 +9,7 @@ A shared store answers for all positions in two statements. A directory does not
 from __future__ import annotations
 
 import contextlib
+import itertools
 import time
 from collections.abc import Callable, Iterator, Sequence
 from typing import Literal, NamedTuple, Self, TypeVar
@@ -139,11 +140,11 @@ class Part:
         """Consecutive records from the position on, in batches of about `max_bytes`. The caller may stop at any.
 
         The first is read now. An error after it ends the batches, and is left to the next read. The topic's handle is
-        refreshed if the records have a newer schema. `max_objects` limits the archived files to open.
+        refreshed if the records have a newer schema. `max_objects` limits the segments, if any of them is archived.
         """
 
         def start(slices: list[Slice]) -> Iterator[pa.RecordBatch]:
-            if slices[0].cold_url:
+            if any(each.cold_url for each in slices):
                 slices = self._slices = slices[:max_objects]
             rest = self.reader.read(slices, self.schema(slices, columns), metadata, self.max_bytes, cache=pins)
             first = next(rest, None)
@@ -211,7 +212,7 @@ def read(
     for part in due:
         part.max_bytes = max(1, min(part.max_bytes, max_bytes // len(due)))
         with contextlib.suppress(DataLoss):  # the part reports it
-            planned.append((part.reader, part.slices))
+            planned.append((part.reader, list(itertools.takewhile(lambda each: not each.cold_url, part.slices))))
     fetch_streams(planned)
     return parts
 

@@ -93,8 +93,6 @@ class LogReader:
             return slices
         found: list[Slice] = []
         for each in slices:
-            if bool(each.cold_url) != bool(slices[0].cold_url):
-                break
             if each.bytes >= max_bytes:
                 rows = max(1, (each.end - each.start) * max_bytes // max(1, each.bytes))
                 return [*found, each.part(each.start, each.start + rows)]

@@ -47,6 +47,11 @@ def commands() -> list[list[str]]:
     return [shlex.split(line) for line in text.splitlines()]
 
 
+def change_capture_commands() -> list[list[str]]:
+    """Return the job's command from the change capture guide. It needs a database, so no test runs it to its end."""
+    return [shlex.split(block.code) for block in blocks(PAGE.with_name("change-capture.md"), "text")][:1]
+
+
 def job_of(command: list[str]) -> tuple[ModuleType, list[str]]:
     if command[:2] == ["jjq", "job"]:
         return importlib.import_module(f"spark_jobs.{command[2]}"), command[3:]
@@ -114,7 +119,7 @@ def refused(main: Callable[..., None], words: list[str], *arguments: Any) -> str
 def test_every_command_in_the_guide_parses(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("JJQ_STORE", "data/jjq")
     seen = set()
-    for command in commands():
+    for command in commands() + change_capture_commands():
         if command[0] == "spark-submit" or command[:2] == ["jjq", "job"]:
             job, words = job_of(command)
             assert isinstance(job.parser().parse_args(words), argparse.Namespace)
@@ -567,7 +572,7 @@ def test_missing_store_is_reported_without_a_stack_trace(
     job: ModuleType, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("JJQ_STORE", str(tmp_path / "nowhere"))
-    (words,) = [words for found, words in map(job_of, commands()[3:]) if found is job][-1:]
+    (words,) = [words for found, words in map(job_of, commands()[3:] + change_capture_commands()) if found is job][-1:]
     monkeypatch.setattr(sys, "argv", ["job", *[word.replace("data/", f"{tmp_path}/") for word in words]])
     (tmp_path / "nyc2013").mkdir()
     (tmp_path / "nyc2013" / "airlines.csv").write_text("carrier,name\n")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from typing import Any
 
 from jjq.api.backend import Backend
@@ -11,9 +12,9 @@ from jjq.errors import InvalidArgument
 from jjq.model import check_name
 
 
-class GroupMethods:
-    def _open(self, write: bool = False) -> Backend:
-        raise NotImplementedError
+class GroupMethods(ABC):
+    @abstractmethod
+    def _open(self, write: bool = False) -> Backend: ...
 
     def groups(self, topic: str | None = None) -> list[GroupInfo]:
         """The Kafka consumer groups, sorted by name. With `topic`, only the part of each that concerns that topic."""

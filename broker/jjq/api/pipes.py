@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from datetime import timedelta
 from typing import Any, Protocol
@@ -31,9 +32,9 @@ def not_found(name: str, known: Sequence[str]) -> PipeNotFound:
     return PipeNotFound(f"there is no pipe {name!r}{hint and f'; {hint}'}")
 
 
-class PipeMethods:
-    def _pipes(self, write: bool = False) -> Pipes:
-        raise NotImplementedError
+class PipeMethods(ABC):
+    @abstractmethod
+    def _pipes(self, write: bool = False) -> Pipes: ...
 
     def create_pipe(
         self,

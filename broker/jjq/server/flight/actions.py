@@ -14,7 +14,7 @@ from typing import Any
 import jjq
 from jjq import wire
 from jjq.api.topic import Topic
-from jjq.base.checks import flag, short_repr
+from jjq.base.checks import check_int, flag, short_repr
 from jjq.config import stored_settings
 from jjq.errors import DamagedSegment, InvalidArgument, JjqError, StoreError, StoreFormat, TopicNotFound
 from jjq.model import StagedFile, TopicRow
@@ -295,9 +295,14 @@ def empty_topic(call: Call, topic_id: Any) -> None:
 
 
 @action
-def trim_topic(call: Call, topic_id: Any, offsets: Sequence[tuple[int, int]]) -> list[tuple[int, int]]:
+def trim_topic(call: Call, topic_id: Any, offsets: Any) -> list[tuple[int, int]]:
     """Remove the records before each (partition, offset). Return the first offset of every partition."""
-    return list(call.topic("topic.trim", topic_id).trim(dict(offsets)).items())
+    topic, before = call.topic("topic.trim", topic_id), {}
+    for each in listed(offsets, "offsets"):
+        if not isinstance(each, list) or len(each) != 2:
+            raise InvalidArgument("each of the offsets must be a partition and an offset")
+        before[topic.check_partition(each[0])] = check_int(each[1], "an offset")
+    return list(topic.trim(before).items())
 
 
 @action

@@ -202,7 +202,7 @@ def test_flight_table_covers_every_operation() -> None:
         assert NEEDS[name.partition(",")[0]] == action
 
 
-@pytest.mark.sampled(fast=5)
+@pytest.mark.sampled(20, fast=5)
 @pytest.mark.parametrize("operation", BY_FLIGHT)
 def test_flight_enforces_token_permissions(world: World, remotes: dict[str, Any], operation: str) -> None:
     action, scope, run = BY_FLIGHT[operation]
@@ -345,7 +345,7 @@ def test_http_asks_unauthenticated_clients_for_a_token(world: World, name: str) 
     )
 
 
-@pytest.mark.sampled(fast=5)
+@pytest.mark.sampled(30, fast=5)
 @pytest.mark.parametrize("name", OPERATIONS)
 def test_http_enforces_token_permissions(world: World, name: str) -> None:
     operation = OPERATIONS[name]

@@ -184,7 +184,7 @@ class Compactor:
 
 
 def _periods(segments: Sequence[Segment], config: TopicConfig) -> list[Sequence[Segment]]:
-    """A segment expires with its last record, so with a history, only those of one period are merged."""
+    """With a history, merge only segments of the same period, because a segment expires with its last record."""
     if config.history_us is None:
         return [segments]
     return [

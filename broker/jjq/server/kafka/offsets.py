@@ -83,7 +83,7 @@ async def list_offsets(client: Client, request: Request) -> Reply:
 
 
 def _list_offsets(client: Client, request: Request) -> tuple[Reply, float]:
-    """The reply, and how long it is too early for it."""
+    """The reply, and the seconds to wait before computing it again because a topic is too new, or 0."""
     client.check_token()
     partitions, holds = Partitions(client, (each.name for each in request.body.topics)), [0.0]
     by_time: dict[tuple[str, int], set[int]] = {}

@@ -1,6 +1,7 @@
 """JSON as producers send it becomes rows, and a record that does not fit is rejected on its own."""
 
 import base64
+import json
 import random
 from datetime import UTC, date, datetime, time
 from decimal import Decimal
@@ -10,6 +11,8 @@ import pytest
 
 from jjq.columns.schema import TIMESTAMP
 from jjq.decoding import json_format
+from jjq.decoding.decoder import Decoder
+from jjq.pipe_settings import Decoding
 from tests.columns.test_json_rows import LEAVES, SHAPES, VALUES
 from tests.pipes.decoding import decode
 
@@ -103,6 +106,23 @@ def test_new_column_is_a_double_only_if_that_keeps_the_digits(text, kind):
     assert (type(row["x"]), row["x"]) == (kind, kind(text))
 
 
+@pytest.mark.parametrize("form", ['{"x": %s}', '{"x":[2.5,%s]}', '{"o": {"x":\n%s}}', '{"x": [{"y": %s}]}'])
+def test_only_a_declared_double_rounds(form):
+    inferred = Decoder(Decoding()).decode(pa.array([(form % 1.5).encode()])).schema
+    declared = pa.schema(pa.array([json.loads(form % 1.5)]).type)
+    exact = ["0.30000000000000004", "-0.10000000000000001", "5e-324", "1.50000000000000000000"]
+    exact += ["38.472965491325798", "9.330411330793604e-10", "9.3148087421190128E16", "1.21620836573125274E18"]
+    rounded = ["1.123456789012345678", "-99999999999999.99", "12345678901234567891e-10", "1e-400"]
+    rounded += ["9.999999999999999E13", "0.00123456789012345678", "1234567890123.45678", "0." + "0" * 350 + "1"]
+    for text in exact + rounded:
+        values = [(form % each).encode() for each in (0.5, text)]
+        expected = list(map(json.loads, values))
+        assert decode(values, declared).rows == expected
+        found = decode(values, inferred)
+        assert (found.rows, list(found.rejected)) == ((expected, []) if text in exact else (expected[:1], [1])), text
+    assert list(decode([(form % f'"{rounded[0]}"').encode()], inferred).rejected) == [0]
+
+
 def test_stray_value_does_not_decide_a_type():
     found = decode([{"n": "N/A", "only_here": 1}, {"n": 1}, {"n": 2}])
     assert (found.types, found.rows, list(found.rejected)) == ({"n": pa.int64()}, [{"n": 1}, {"n": 2}], [0])
@@ -112,7 +132,7 @@ def test_stray_value_does_not_decide_a_type():
     ("kind", "text", "wider", "value"),
     [
         (pa.int32(), b"3000000000", pa.int64(), 3_000_000_000),
-        (pa.int32(), b"1.5", pa.float64(), 1.5),
+        (pa.int32(), b"1.5", pa.decimal128(21, 2), Decimal("1.5")),
         (pa.int64(), b"10.5", pa.decimal128(21, 2), Decimal("10.5")),
         (pa.int64(), b"0.30000000000000004", pa.decimal128(38, 19), Decimal("0.30000000000000004")),
         (pa.int64(), b"18446744073709551615", pa.decimal128(20, 0), 2**64 - 1),
@@ -267,6 +287,7 @@ def test_ordinary_batches_are_parsed_in_bulk(monkeypatch):
     decoder = json_format.JsonFormat()
     monkeypatch.setattr("jjq.decoding.decoder.JsonFormat", lambda: decoder)
     values = [{"n": 1, "at": "2024-01-01T00:00:00.123456789Z", "coupon": None, "o": {"l": [1.5]}}] * 3
+    values.append({"n": 2**62, "id": "0000001e-1234-1234567890123456789e1", "o": {"l": [1 / 7000, 0.1 + 0.2]}})
     first = decode(values)
     monkeypatch.setattr(decoder, "_read_each", None)
     assert decode(values, first.types) == first

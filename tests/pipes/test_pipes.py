@@ -106,6 +106,20 @@ def test_dead_letters_and_their_retry(store, through_broker):
         store.create_pipe("table-2.dead", "other", dead_letter="orders")
 
 
+def test_inferred_double_rounds_only_for_a_pipe_that_declares_it(store, through_broker):
+    source = source_of(store, {"x": 1.5})
+    store.create_pipe("orders", "table")
+    store.run_pipes()
+    push(source, b'{"x": 1.123456789012345678}', {"x": 0.1 + 0.2, "later": [{"y": 0.5}]})
+    store.run_pipes()
+    push(source, b'{"later": [{"y": 1.123456789012345678}]}')
+    assert (progress(store), column(store, "x")) == (("running", 0, 2, 2), [1.5, 0.1 + 0.2])
+    store.create_pipe("table.dead", "table", schema={"x": float})
+    assert (progress(store, "table-2"), column(store, "x")[-1]) == (("running", 0, 1, 1), 1.1234567890123457)
+    push(source, b'{"x": 1.123456789012345678}')
+    assert progress(store) == ("running", 0, 2, 3)
+
+
 def test_dead_letter_keeps_its_large_object(store):
     source = source_of(store, b"junk")
     source.push_file(b"large")

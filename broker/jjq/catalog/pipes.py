@@ -32,6 +32,10 @@ class PipeRow(NamedTuple):
         return PipeSettings.from_dict(json.loads(self.stored_settings))
 
     @property
+    def is_keyed(self) -> bool:
+        return bool(json.loads(self.stored_settings)["key"])
+
+    @property
     def scope(self) -> str:
         """Of all changes to the pipe; see `Driver.scoped`."""
         return f"pipe {self.id}"
@@ -111,6 +115,11 @@ class PipeCatalog:
         with self._driver.scoped(pipe.scope).write(durable=True) as tx:
             tx.run("set_pipe_state", id=pipe.id, state="paused" if paused else "running", problem=None)
             tx.run("unblock_pipe", id=pipe.id, blocked=MAY_SKIP if skip else BLOCKED if paused else 0)
+
+    @transaction
+    def set_settings(self, pipe: PipeRow, settings: PipeSettings) -> None:
+        with self._driver.scoped(pipe.scope).write(durable=True) as tx:
+            tx.run("set_pipe_settings", id=pipe.id, settings=json.dumps(asdict(settings)))
 
     @transaction
     def move(self, move: Move) -> None:

@@ -14,6 +14,9 @@ ON CONFLICT DO NOTHING
 -- name: set_pipe_state
 UPDATE pipes SET state = :state, problem = :problem, revision = revision + 1 WHERE id = :id
 
+-- name: set_pipe_settings
+UPDATE pipes SET settings = :settings, revision = revision + 1 WHERE id = :id
+
 -- name: stop_pipes
 UPDATE pipes SET state = 'stopped', problem = :problem, revision = revision + 1
 

@@ -13,7 +13,7 @@ import pyarrow as pa
 
 from jjq.columns.evolution import merge_schemas
 from jjq.columns.schema import MAX_DEPTH, MAX_DIGITS, TIME, TIMESTAMP
-from jjq.decoding.values import as_number, entries_of, parse_time
+from jjq.decoding.values import INFERRED, as_number, entries_of, fits_double, parse_time
 from jjq.errors import SchemaMismatch
 
 _NONE, _OBJECT, _LIST, _NUMBER = pa.null(), pa.struct([]), pa.list_(pa.null()), pa.int64()
@@ -21,7 +21,7 @@ _LOCAL = pa.timestamp("us")
 _KINDS = {bool: pa.bool_(), dict: _OBJECT, list: _LIST, bytes: pa.binary(), date: pa.date32(), time: TIME}
 _KINDS |= dict.fromkeys((int, Decimal, float), _NUMBER)
 _SCALES = (0, 2, 6, 12, 19)  # few steps, because each one changes the schema
-_INT64_DIGITS, _DOUBLE_DIGITS = 19, 17
+_INT64_DIGITS = 19
 _MAP_NAMES = 50  # a new nested object with more names than this, few of which repeat, is a map
 
 
@@ -37,9 +37,18 @@ def grown_fields(fields: Iterable[pa.Field], objects: Sequence[dict[str, Any]], 
                     value
                 )
     for name, values in columns.items():
-        field = found[name] if name in found else pa.field(name, _NONE)
-        found[name] = field.with_type(_grown(field.type, values, depth + 1))
+        if name in found:
+            found[name] = found[name].with_type(_grown(found[name].type, values, depth + 1))
+        else:
+            found[name] = _inferred_field(name, _grown(_NONE, values, depth + 1))
     return list(found.values())
+
+
+def _inferred_field(name: str, kind: pa.DataType) -> pa.Field:
+    item = kind
+    while pa.types.is_list(item) or pa.types.is_map(item):
+        item = item.item_type if pa.types.is_map(item) else item.value_type
+    return pa.field(name, kind, metadata={INFERRED: b"true"} if item == pa.float64() else None)
 
 
 def _grown(kind: pa.DataType, given: Iterable[Any], depth: int) -> pa.DataType:
@@ -85,32 +94,22 @@ def _first_type(values: Sequence[Any]) -> pa.DataType:
             return pa.map_(pa.string(), _NONE)
     if kind == _NUMBER and any(type(each) in (Decimal, float) for each in values):
         long = (Decimal(each) for each in values if type(each) in (int, Decimal) and len(str(each)) > 15)
-        if all(map(_fits_double, long)):
+        if all(map(fits_double, long)):
             return pa.float64()
         exact = _widened(pa.decimal128(1), [each for each in values if type(each) in (int, Decimal)])
         return pa.float64() if exact == pa.decimal128(1) else exact
     return kind
 
 
-def _fits_double(number: Decimal) -> bool:
-    """Whether a double has all its digits. Some producers print more of a double's digits than identify it."""
-    _, digits, exponent = number.as_tuple()
-    if exponent == 0:
-        return abs(number) <= 1 << 53
-    count, nearest = len(bytes(digits).rstrip(b"\0")) or 1, float(number)
-    return count <= _DOUBLE_DIGITS and number in (Decimal(repr(nearest)), Decimal(f"{nearest:.{count - 1}e}"))
-
-
 def _widened(kind: pa.DataType, numbers: Sequence[int | Decimal]) -> pa.DataType:
-    """An int64 widens to a decimal, since a double would round the stored values. Numbers that none holds are ignored."""
+    """An int64 widens to a decimal, since a double would round some values. Numbers that none holds are ignored."""
     if pa.types.is_integer(kind):
         limit = 1 << (kind.bit_width - 1)
         numbers = [each for each in numbers if not (-limit <= each < limit and each == int(each))]
         if not numbers:
             return kind
         if kind != _NUMBER:
-            wider = _widened(_NUMBER, numbers)
-            return pa.float64() if getattr(wider, "scale", 0) else wider
+            return _widened(_NUMBER, numbers)
     scale = getattr(kind, "scale", 0)
     whole = kind.precision - scale if pa.types.is_decimal(kind) else _INT64_DIGITS
     for number in (Decimal(each) for each in numbers if each):
@@ -133,7 +132,7 @@ def _common_fields(fields: Sequence[pa.Field]) -> list[pa.Field]:
     by_name: dict[str, list[pa.Field]] = {}
     for field in fields:
         by_name.setdefault(field.name.lower(), []).append(field)
-    return [same[0].with_type(_common([each.type for each in same])) for same in by_name.values()]
+    return [_inferred_field(same[0].name, _common([each.type for each in same])) for same in by_name.values()]
 
 
 def _common(kinds: list[pa.DataType]) -> pa.DataType:

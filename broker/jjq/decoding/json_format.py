@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import json
+from collections.abc import Iterable
 from decimal import Decimal
 from typing import Any
 
@@ -16,13 +17,20 @@ from jjq.columns.json_bulk import cast_times, parse_objects
 from jjq.decoding.connect import ConnectSchemas, is_envelope
 from jjq.decoding.registry import PREFIX_BYTES
 from jjq.decoding.rows import RECORD_ERRORS, Rows
-from jjq.decoding.values import Converters
+from jjq.decoding.values import Converters, is_inferred
 from jjq.errors import SchemaMismatch
 
 _PARSER = json.JSONDecoder(parse_float=Decimal, object_pairs_hook=unique)
 _FIRST_ROWS = 10_000  # from which a new schema is inferred
 _CHUNK_ROWS = 500  # that are converted one by one because of an unusual record
 _MAX_EMPTY = 1000
+# Matches each fraction that an inferred double may refuse: one with over 17 digits, or a large or tiny one.
+_LONG_FRACTION = r"[:,\[]\s*-?(?:{})".format(
+    "|".join(
+        [rf"[1-9]\d{{{whole - 1}}}\.\d{{{18 - whole}}}" for whole in range(1, 14)]
+        + [r"0\.0*[1-9]\d{17}", r"\d{14,}[.eE]", r"[\d.]{16,}[eE]\+?\d", r"[\d.]+[eE]-\d{3}", r"0\.0{20}"]
+    )
+)
 
 
 class JsonFormat:
@@ -74,6 +82,8 @@ class JsonFormat:
         schema, converters = rows.schema, rows.converters
         if not len(schema) or not len(values) or {"schema", "payload"}.issubset(schema.names):
             return False
+        if _has_inferred(schema) and pc.any(pc.match_substring_regex(values, _LONG_FRACTION)).as_py():
+            return False
         if pc.all(pc.starts_with(values, "\0")).as_py():
             values = pc.binary_replace_slice(values, 0, PREFIX_BYTES, b"")
         if values[0].as_py().endswith(b"\n"):
@@ -98,6 +108,10 @@ def _parse(data: bytes) -> Any:
         return _PARSER.decode((data[PREFIX_BYTES:] if data[:1] == b"\0" else data).decode().removeprefix("\ufeff"))
     except (ValueError, ArithmeticError) as error:
         raise ValueError(f"invalid JSON: {error}") from None
+
+
+def _has_inferred(fields: Iterable[pa.Field]) -> bool:
+    return any(is_inferred(f) or _has_inferred(map(f.type.field, range(f.type.num_fields))) for f in fields)
 
 
 def _times(converters: Converters, texts: pa.Array, kind: pa.DataType) -> pa.Array:

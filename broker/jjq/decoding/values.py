@@ -20,6 +20,8 @@ from jjq.columns.schema import MAX_DIGITS, match_names
 from jjq.errors import SchemaMismatch
 
 Convert = Callable[[Any], Any]
+INFERRED = b"jjq.inferred"  # metadata of a field whose doubles nobody has declared, so that they refuse longer numbers
+_SAFE_DIGITS, _DOUBLE_DIGITS, _SAFE_EXPONENT = 15, 17, 300
 MICROSECONDS = {"s": Decimal(1_000_000), "ms": Decimal(1000), "us": Decimal(1), "ns": Decimal("0.001")}
 _NUMBER = re.compile(r"[-+]?(0|[1-9]\d*)(\.\d+)?([eE][-+]?\d{1,4})?", re.ASCII)
 _NON_FINITE = re.compile(r"nan|[-+]?inf(inity)?", re.IGNORECASE)
@@ -79,6 +81,25 @@ def as_number(value: Any) -> int | Decimal | None:
     return None
 
 
+def fits_double(number: Decimal) -> bool:
+    """Whether a double has all its digits. Some producers print more of a double's digits than identify it."""
+    _, digits, exponent = number.as_tuple()
+    if len(digits) <= _SAFE_DIGITS and abs(number.adjusted()) < _SAFE_EXPONENT:
+        return True
+    if exponent == 0:
+        return abs(number) <= 1 << 53
+    count, nearest = _significant(number), float(number)
+    return count <= _DOUBLE_DIGITS and number in (Decimal(repr(nearest)), Decimal(f"{nearest:.{count - 1}e}"))
+
+
+def _significant(number: Decimal) -> int:
+    return len(bytes(number.as_tuple().digits).rstrip(b"\0")) or 1
+
+
+def is_inferred(field: pa.Field) -> bool:
+    return INFERRED in (field.metadata or ())
+
+
 def json_text(value: Any) -> str:
     """A decoded value as JSON, with all digits of its numbers."""
     if isinstance(value, (list, tuple)):
@@ -113,20 +134,22 @@ class Converters:
         self.epoch_unit, self._ignore_new = epoch_unit, ignore_new
         self.zone: tzinfo | None = zoneinfo.ZoneInfo(timezone) if timezone else None
 
-    def of(self, kind: pa.DataType) -> Convert:
+    def of(self, kind: pa.DataType, inferred: bool = False) -> Convert:
         is_ = pa.types
+        if inferred and is_.is_floating(kind):
+            return _exact_double
         if is_.is_string(kind):
             return _text
         if is_.is_struct(kind):
             return self._struct(kind)
         if is_.is_list(kind) or is_.is_map(kind):
-            return self._list(kind) if is_.is_list(kind) else self._map(kind)
+            return self._list(kind, inferred) if is_.is_list(kind) else self._map(kind, inferred)
         if is_.is_integer(kind) or is_.is_decimal(kind) or is_.is_floating(kind):
             return _integer(kind) if is_.is_integer(kind) else _decimal(kind) if is_.is_decimal(kind) else _float(kind)
         return self._timestamp(kind) if is_.is_timestamp(kind) else lambda value: self._other(value, kind)
 
     def _struct(self, kind: pa.DataType) -> Convert:
-        fields = {field.name: self.of(field.type) for field in kind}
+        fields = {field.name: self.of(field.type, is_inferred(field)) for field in kind}
         folded = {name.lower() for name in fields}
 
         def convert(value: Any) -> dict[str, Any]:
@@ -151,8 +174,8 @@ class Converters:
 
         return convert
 
-    def _list(self, kind: pa.DataType) -> Convert:
-        item = self.of(kind.value_type)
+    def _list(self, kind: pa.DataType, inferred: bool) -> Convert:
+        item = self.of(kind.value_type, inferred)
 
         def convert(value: Any) -> list[Any]:
             if type(value) is not list:
@@ -161,8 +184,8 @@ class Converters:
 
         return convert
 
-    def _map(self, kind: pa.DataType) -> Convert:
-        key, item = self.of(kind.key_type), self.of(kind.item_type)
+    def _map(self, kind: pa.DataType, inferred: bool) -> Convert:
+        key, item = self.of(kind.key_type), self.of(kind.item_type, inferred)
 
         def convert(value: Any) -> list[Any]:
             if (pairs := entries_of(value)) is None:
@@ -276,6 +299,28 @@ def _float(kind: pa.DataType) -> Convert:
             raise _unfit(value, kind, Outgrown if narrow else Unfit) from None
 
     return convert
+
+
+_double = _float(pa.float64())
+
+
+def _exact_double(value: Any) -> Any:
+    result = _double(value)
+    if type(value) is not float and type(number := as_number(value)) is Decimal and not _may_be_double(number):
+        raise Unfit(f"{_unfit(value, pa.float64())} without rounding; to allow that, declare the column's type")
+    return result
+
+
+def _may_be_double(number: Decimal) -> bool:
+    """RapidJSON and Java 17 print digits that identify a double without being the nearest ones.
+
+    Such text cannot be told from a decimal of the same length. It passes unless rounding could change the hundredths.
+    """
+    if fits_double(number):
+        return True
+    if abs(number) >= 1 << 53:
+        return _significant(number) <= _DOUBLE_DIGITS + 1 and number == number.to_integral_value()
+    return _significant(number) <= _DOUBLE_DIGITS and -_SAFE_EXPONENT < number.adjusted() < 13
 
 
 def reason_of(error: Exception) -> str:

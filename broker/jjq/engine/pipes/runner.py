@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import itertools
 import logging
 import threading
 import time
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 
 import pyarrow as pa
@@ -16,9 +18,10 @@ from jjq.catalog.pipes import BLOCKED, MAY_SKIP, Overtaken, PipeCatalog, PipeRow
 from jjq.decoding.avro_format import MissingExtra
 from jjq.decoding.registry import SchemaPending
 from jjq.decoding.values import reason_of
+from jjq.engine.pipes.order import Batch, counts, merged
 from jjq.engine.pipes.source import bases_of
 from jjq.engine.pipes.worker import METADATA, Worker
-from jjq.engine.read import Loss, Part, WaitingRead, Wanted, batches_of
+from jjq.engine.read import Loss, Part, WaitingRead, Wanted, batches_of, read
 from jjq.engine.tables.reading import base_rows
 from jjq.engine.topic_log import open_topic
 from jjq.errors import InvalidArgument, JjqError, TopicDeleted
@@ -41,11 +44,14 @@ class _Active:
     def __init__(self, context: Context, worker: Worker) -> None:
         self.worker, self.source = worker, open_topic(context, context.topic_row(worker.pipe.source_id))
         self.partitions: list[int] = []
+        self.shares = Counter[int]()  # of each partition in the last batch, while a keyed pipe is behind
         self.due_at, self.failed, self.backoff = 0.0, False, Backoff(0.2, 10.0)
 
     def wanted(self) -> list[Wanted]:
-        size = max(_PIPE_BYTES // max(len(self.partitions), 1), _MIN_PARTITION_BYTES)
-        return [Wanted(self.source, p, *self.worker.at(p)[:2], max_bytes=size) for p in self.partitions]
+        shares = self.shares or Counter(self.partitions)
+        unit = _PIPE_BYTES / shares.total()
+        sizes = {p: max(int(unit * shares[p]), _MIN_PARTITION_BYTES) for p in self.partitions}
+        return [Wanted(self.source, p, *self.worker.at(p)[:2], max_bytes=size) for p, size in sizes.items()]
 
 
 class Runner:
@@ -101,15 +107,14 @@ class Runner:
 
     def stop(self) -> None:
         self._stopping.set()
-        if (read := self._read) is not None:
-            read.stop()
+        if (waiting := self._read) is not None:
+            waiting.stop()
 
     def _refresh(self) -> None:
         """One statement, unless something has changed."""
         active = {}
         for pipe in self._catalog.all():
-            owned = [p for p in range(pipe.partitions or 1) if pipe.state == "running" and self._owns(pipe, p)]
-            if not owned:
+            if pipe.state != "running" or not (owned := self._owned(pipe)):
                 continue
             each = self._active.get(pipe.id)
             if each is None or each.worker.pipe.revision != pipe.revision or pipe.partitions is None:
@@ -128,28 +133,35 @@ class Runner:
                 each.worker.progress = progress.get(key, {})
         self._active, self._is_stale, self._refresh_at = active, False, time.monotonic() + _REFRESH_S
 
+    def _owned(self, pipe: PipeRow) -> list[int]:
+        """A keyed pipe merges its partitions, so it has one owner."""
+        partitions = range(pipe.partitions or 1)
+        if pipe.is_keyed:
+            return list(partitions) if self._owns(pipe, 0) else []
+        return [each for each in partitions if self._owns(pipe, each)]
+
     def _round(self, ready: Sequence[_Active], seconds: float) -> None:
         with WaitingRead(self._context, seconds) as self._read:
             parts = iter(self._read.parts([one for each in ready for one in each.wanted()], _READ_BYTES))
         for each in ready:
-            news = [part for _, part in zip(each.partitions, parts, strict=False) if part.has_news()]
-            if news and not self._stopping.is_set():
+            own = list(itertools.islice(parts, len(each.partitions)))
+            if any(part.has_news() for part in own) and not self._stopping.is_set():
                 try:
-                    self._advance(each, news)
+                    self._advance(each, own)
                 except Overtaken:
                     self._refresh_at, self._is_stale = 0.0, True
 
     def _advance(self, active: _Active, parts: list[Part]) -> None:
         worker, began = active.worker, time.monotonic()
         try:
-            is_caught_up = _decode(self._context, worker, parts)
+            is_caught_up = _decode(self._context, active, parts)
         except Overtaken:
             raise
         except SchemaPending:
             active.due_at = time.monotonic() + _REGISTRY_WAIT_S
         except Exception as error:  # noqa: BLE001 - one pipe's failure must not end the others
             self._context.check_open(write=True)
-            self._fail(active, parts, error)
+            self._fail(active, [part for part in parts if part.has_news()], error)
         else:
             rest = min(max(_REST_FACTOR * (time.monotonic() - began), _MIN_REST_S), _MAX_REST_S)
             active.due_at = time.monotonic() + rest if is_caught_up else 0.0
@@ -185,12 +197,41 @@ def running(context: Context) -> Iterator[None]:
         thread.join(_STOP_S)
 
 
-def _decode(context: Context, worker: Worker, parts: list[Part]) -> bool:
+def _decode(context: Context, active: _Active, parts: list[Part]) -> bool:
     """Commits the parts' records, or handles their losses. Returns whether it has reached their ends."""
+    worker, earlier_ends = active.worker, None
+    if worker.pipe.is_keyed and len(parts) > 1 and (active.shares or not parts[0].reader.is_remote):
+        # A directory does not read all ends at one moment, and the first read has divided its bytes evenly.
+        earlier_ends = {part.wanted.partition: part.offsets.end for part in parts}
+        parts = read(active.wanted())
+    parts = [part for part in parts if part.has_news()]
+    if worker.pipe.is_keyed:
+        source = context.catalog.topic_by_id(worker.pipe.source_id)
+        if source is None or source.partitions != len(active.partitions):
+            raise Overtaken  # a new partition may have earlier records
+    batches, ends, losses = _read_records(context, parts)
+    if losses:
+        _handle_losses(worker, losses)
+        return False
+    unfinished = [each.wanted.partition for each in parts if ends[each.wanted.partition][0] < each.offsets.end]
+    if not batches:
+        worker.move({p: worker.at(p)._replace(offset=at[0], lineage=at[1], delay=None) for p, at in ends.items()})
+        return not unfinished
+    batch = Batch(pa.concat_batches(batches), ends)
+    if worker.pipe.is_keyed:
+        batch = merged(batch, unfinished, earlier_ends)
+        active.shares = counts(batch.records) if unfinished else Counter()
+    worker.write(batch)
+    return not unfinished
+
+
+def _read_records(
+    context: Context, parts: list[Part]
+) -> tuple[list[pa.RecordBatch], dict[int, Place], dict[Part, Loss]]:
+    """The parts' records, the positions after them, and the losses of the others."""
     batches: list[pa.RecordBatch] = []
     ends: dict[int, Place] = {}
     losses: dict[Part, Loss] = {}
-    is_caught_up = True
     bases = functools.cache(lambda: bases_of(parts[0].wanted.topic))
     for part, found in zip(parts, batches_of(parts, METADATA), strict=True):
         topic, partition, end, *_ = part.wanted
@@ -211,14 +252,7 @@ def _decode(context: Context, worker: Worker, parts: list[Part]) -> bool:
         else:
             end = end if base is None else base.end
         ends[partition] = end, part.offsets.lineage
-        is_caught_up &= end >= part.offsets.end
-    if losses:
-        _handle_losses(worker, losses)
-    elif batches:
-        worker.write(pa.concat_batches(batches), ends)
-    else:
-        worker.move({p: worker.at(p)._replace(offset=at[0], lineage=at[1], delay=None) for p, at in ends.items()})
-    return is_caught_up and not losses
+    return batches, ends, losses
 
 
 def _handle_losses(worker: Worker, losses: dict[Part, Loss]) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import itertools
 from collections.abc import Mapping
 from typing import Any
 
@@ -39,6 +38,14 @@ def _table_settings(settings: PipeSettings) -> dict[str, Any]:
 
 def declared_columns(settings: PipeSettings) -> pa.Schema:
     return pa.schema([]) if settings.schema is None else schema_from_text(settings.schema)
+
+
+def own_columns(settings: PipeSettings, target: Topic | None) -> pa.Schema:
+    """The columns to decode. One that this pipe declares no longer counts as inferred, if another pipe added it."""
+    declared = {field.name: field for field in declared_columns(settings)}
+    fields = declared.values() if target is None else target.schema or ()
+    own = (field for field in fields if field.name not in SOURCE.names)
+    return pa.schema([given if (given := declared.get(each.name, each)).type == each.type else each for each in own])
 
 
 def check_settings(context: Context, settings: PipeSettings) -> TopicRow | None:
@@ -133,16 +140,6 @@ def with_origins(records: pa.RecordBatch, source: str) -> pa.RecordBatch:
         *origins, headers = (pa.array(each, kind) for each, kind in zip(zip(*rows, strict=True), kinds, strict=True))
     columns = dict(zip(records.schema.names, records.columns, strict=True)) | {"_headers": headers}
     return pa.record_batch(columns | dict(zip(SOURCE.names, origins, strict=True)))
-
-
-def in_time_order(records: pa.RecordBatch) -> pa.RecordBatch:
-    """Merges the partitions by timestamp, and keeps the order of each. A key moves when partitions are added."""
-    ends = pc.run_end_encode(records["_partition"]).run_ends.to_pylist()
-    if len(ends) < 2:
-        return records
-    times = records["_timestamp"].cast(pa.int64())
-    rising = [pc.cumulative_max(times[start:end]) for start, end in itertools.pairwise([0, *ends])]
-    return records.take(pc.sort_indices(pa.concat_arrays(rising)))
 
 
 def dead_letters(records: pa.RecordBatch, reasons: Mapping[int, str], pipe: str) -> dict[str, pa.Array]:

@@ -2,25 +2,26 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 
 import pyarrow as pa
 
 from jjq.api.stage import CommitRequest, Stage
 from jjq.api.topic import Topic
 from jjq.catalog.objects import copy_references
-from jjq.catalog.pipes import BLOCKED, MAY_SKIP, Move, PipeCatalog, PipeRow, Progress
+from jjq.catalog.pipes import BLOCKED, MAY_SKIP, Move, Overtaken, PipeCatalog, PipeRow, Progress
 from jjq.catalog.rows import Positions, Statements
 from jjq.columns import compute as pc
 from jjq.decoding.decoder import Decoder
 from jjq.decoding.rows import SOURCE, Decoded
 from jjq.decoding.values import reason_of
 from jjq.engine.pipes import target as targets
+from jjq.engine.pipes.order import Batch, counts
 from jjq.engine.topic_log import open_topic
 from jjq.engine.write import staging
 from jjq.errors import InvalidArgument, RecordTooLarge, SchemaMismatch
-from jjq.model import Place, TopicRow
+from jjq.model import TopicRow
 from jjq.storage.context import Context
 
 METADATA = ("_partition", "_offset", "_timestamp", "_key", "_headers")
@@ -51,14 +52,14 @@ class Worker:
         if move.problem is not None:
             self.pipe = self.pipe._replace(state="stopped", problem=move.problem)
 
-    def write(self, records: pa.RecordBatch, ends: Mapping[int, Place]) -> None:
-        """Commits the records, which have a value and `METADATA`, and moves to `ends` or to one that stops the pipe."""
-        records = targets.with_origins(records, self._settings.source)
+    def write(self, batch: Batch) -> None:
+        """Commits the records, which have a value and `METADATA`, up to the first that stops the pipe."""
+        records = targets.with_origins(batch.records, self._settings.source)
         too_large = {_position(records, index): _IS_OBJECT for index in targets.large_objects(records)}
         conflicts = 0
         while True:
             try:
-                if self._attempt(records, ends, too_large):
+                if self._attempt(Batch(records, batch.ends), too_large):
                     return
             except SchemaMismatch:
                 if (conflicts := conflicts + 1) == _SCHEMA_ATTEMPTS:
@@ -70,34 +71,31 @@ class Worker:
             if (row := context.catalog.topic(self._settings.target)) is None:
                 return None
             targets.check_target(context, self._settings, row)
+            if not self._settings.key and (key := row.config.get("key")):  # created after the pipe
+                PipeCatalog(context.catalog.driver).set_settings(pipe, replace(self._settings, key=key))
+                raise Overtaken
         elif (row := context.catalog.topic_by_id(pipe.target_id)) is None:
             raise InvalidArgument(
                 f"the target {self._settings.target!r} was deleted; to rebuild it, delete the pipe and create it again"
             )
         return open_topic(context, row)
 
-    def _attempt(
-        self, records: pa.RecordBatch, ends: Mapping[int, Place], too_large: dict[tuple[int, int], str]
-    ) -> bool:
+    def _attempt(self, batch: Batch, too_large: dict[tuple[int, int], str]) -> bool:
         """Returns False if it must be repeated, having created the target or added to `too_large`."""
-        target, stops = self._target(), dict[int, tuple[int, str]]()
-        keyed = bool(self._settings.key if target is None else target.key)
-        if keyed:
-            records = targets.in_time_order(records)
+        target, stop = self._target(), None
+        stops = (self._settings.on_error or ("stop" if self._settings.key else "dead_letter")) == "stop"
         while True:
+            records = batch.records
             decoded = self._decode(records, target, too_large)
-            if (self._settings.on_error or ("stop" if keyed else "dead_letter")) != "stop":
+            if not stops or (index := self._first_misfit(records, decoded.rejected)) is None:
                 break
-            if not (found := self._first_misfits(records, decoded.rejected)):
-                break
-            stops |= found  # decodes again, so that the later records add no columns
-            limits = pa.array([stops.get(p, ends.get(p, (0,)))[0] for p in range(max(ends) + 1)], pa.int64())
-            records = records.filter(pc.less(records["_offset"], limits.take(records["_partition"])))
+            stop = *_position(records, index), decoded.rejected[index]
+            batch = batch.first(index)  # decodes again, so that the later records add no columns
         kept = records if len(decoded.indices) == len(records) else records.take(decoded.indices)
         if target is None and len(kept):
             targets.create_target(self._context, self._settings, decoded.schema, self._source())
             return False
-        move = self._move(ends, stops, kept, records.take(pa.array(decoded.rejected, pa.int64())), target)
+        move = self._move(batch, stop, kept, records.take(pa.array(decoded.rejected, pa.int64())), target)
         with staging.EngineStage(self._context, inline_bytes=staging.INLINE_BYTES) as stage:
             if target is not None and len(kept) and not _stage_rows(stage, target, decoded, kept, too_large):
                 return False
@@ -122,10 +120,9 @@ class Worker:
         self, records: pa.RecordBatch, target: Topic | None, too_large: Mapping[tuple[int, int], str]
     ) -> Decoded:
         settings = self._settings
-        schema = targets.declared_columns(settings) if target is None else target.schema
         key = settings.key if target is None else target.key or ()
         sequence_by = settings.sequence_by if target is None else target.config.sequence_by
-        own = pa.schema([field for field in schema or () if field.name not in SOURCE.names])
+        own = targets.own_columns(settings, target)
         decoded = self._decoder.decode(records["value"], own, key, records["_key"])
         if target is None and sequence_by and (numeric := targets.with_numeric_sequence(decoded, sequence_by, own)):
             decoded = self._decoder.decode(records["value"], numeric, key, records["_key"])
@@ -140,31 +137,29 @@ class Worker:
             decoded = decoded._replace(rejected=decoded.rejected | refused)
         return decoded
 
-    def _first_misfits(self, records: pa.RecordBatch, rejected: Mapping[int, str]) -> dict[int, tuple[int, str]]:
-        """The offset and reason of each partition's first rejected record, other than one that it may skip."""
-        found: dict[int, tuple[int, str]] = {}
-        for index in sorted(rejected):
-            partition, offset = _position(records, index)
-            if (self.at(partition).blocked, self.at(partition).offset) != (MAY_SKIP, offset):
-                found.setdefault(partition, (offset, rejected[index]))
-        return found
+    def _first_misfit(self, records: pa.RecordBatch, rejected: Mapping[int, str]) -> int | None:
+        """The index of the first rejected record that may not be skipped."""
+        return next((index for index in sorted(rejected) if not self._may_skip(*_position(records, index))), None)
+
+    def _may_skip(self, partition: int, offset: int) -> bool:
+        return (self.at(partition).blocked, self.at(partition).offset) == (MAY_SKIP, offset)
 
     def _move(
         self,
-        ends: Mapping[int, Place],
-        stops: Mapping[int, tuple[int, str]],
+        batch: Batch,
+        stop: tuple[int, int, str] | None,
         kept: pa.RecordBatch,
         dead: pa.RecordBatch,
         target: Topic | None,
     ) -> Move:
-        rows, letters = _counts(kept), _counts(dead)
-        first = min(stops, default=None)  # only the record that the problem names may be skipped
-        before, after = {each: self.at(each) for each in ends}, {}
-        for partition, (offset, lineage) in ends.items():
+        """`stop` has the partition, offset and reason of a record that stops the pipe."""
+        rows, letters = counts(kept), counts(dead)
+        before, after = {each: self.at(each) for each in batch.ends}, {}
+        for partition, (offset, lineage) in batch.ends.items():
             totals = before[partition].rows + rows[partition], before[partition].dead + letters[partition]
-            blocked = BLOCKED if partition == first else 0
-            after[partition] = Progress(stops.get(partition, (offset,))[0], lineage, *totals, blocked)
-        problem = None if first is None else f"partition {first}, offset {stops[first][0]}: {stops[first][1]}"
+            blocked = BLOCKED if stop and partition == stop[0] else MAY_SKIP * self._may_skip(partition, offset)
+            after[partition] = Progress(offset, lineage, *totals, blocked)
+        problem = None if stop is None else "partition {}, offset {}: {}".format(*stop)
         return Move(self.pipe, before, after, problem, None if target is None else target.id)
 
     def _stage_letters(
@@ -196,7 +191,7 @@ def _stage_rows(
     extra = {"headers": records["_headers"]} | ({} if target.key else {"keys": records["_key"]})
     if target.config.timestamps == "producer":
         extra["timestamps"] = records["_timestamp"]
-    runs = {None: len(table)} if target.key else _counts(records)  # a partition's records are adjacent
+    runs = {None: len(table)} if target.key else counts(records)  # a partition's records are adjacent
     start = 0
     for partition, count in runs.items():
         try:
@@ -216,8 +211,3 @@ def _stage_rows(
 
 def _position(records: pa.RecordBatch, index: int) -> tuple[int, int]:
     return records["_partition"][index].as_py(), records["_offset"][index].as_py()
-
-
-def _counts(records: pa.RecordBatch) -> Counter[int]:
-    """By partition, in order of appearance."""
-    return Counter({each["values"]: each["counts"] for each in pc.value_counts(records["_partition"]).to_pylist()})

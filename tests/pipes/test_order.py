@@ -1,0 +1,138 @@
+"""A keyed pipe applies a key's changes in the order in which they were sent, whichever partitions they are in."""
+
+import random
+
+import pytest
+
+from jjq.engine import read
+from jjq.engine.pipes import runner
+from tests.pipes.decoding import encoded
+from tests.pipes.test_pipes import TIME, column, progress, push, source_of
+
+
+def versions(store):
+    return dict(zip(column(store), column(store, "v"), strict=True))
+
+
+@pytest.fixture
+def small_batches(monkeypatch):
+    monkeypatch.setattr(runner, "_PIPE_BYTES", 4000)
+    monkeypatch.setattr(runner, "_MIN_PARTITION_BYTES", 200)
+
+
+@pytest.mark.usefixtures("small_batches")
+@pytest.mark.parametrize("sequence_by", [None, "v"])
+def test_backlog_across_added_partitions_equals_a_model(store, sequence_by):
+    source_of(store, partitions=2)
+    chance, model = random.Random(1), {}
+    for phase, partitions in enumerate((2, 3, 5)):
+        source = store.alter_topic("orders", partitions=partitions)
+        steps = {step: chance.randrange(100) for step in range(200 * phase, 200 * phase + 200)}
+        values = {step: {"id": key, "v": step} if chance.random() < 0.8 else None for step, key in steps.items()}
+        model |= {key: values[step] for step, key in steps.items()}
+        for partition in range(partitions):
+            own = [step for step, key in steps.items() if key % partitions == partition]
+            keys, times = [b"%d" % steps[step] for step in own], [TIME + step for step in own]
+            source.push_many([encoded(values[step]) for step in own], keys=keys, timestamps=times, partition=partition)
+    store.create_pipe("orders", "table", key="id", sequence_by=sequence_by)
+    assert progress(store)[:2] == ("running", 0)
+    assert versions(store) == {key: row["v"] for key, row in model.items() if row}
+
+
+def test_stop_holds_back_the_later_records_of_every_partition(store):
+    source = source_of(store, partitions=2)
+    changes = [(1, {"id": 2, "v": 1}), (0, b"junk"), (0, {"id": 1, "v": 1}), (1, {"id": 1, "v": 2})]
+    for step, (partition, value) in enumerate(changes):
+        push(source, value, partition=partition, timestamp=TIME + step)
+    store.create_pipe("orders", "table", key="id")
+    assert (progress(store), versions(store)) == (("stopped", 3, 1, 0), {2: 1})
+    store.resume_pipe("table", skip=True)
+    assert (progress(store), versions(store)) == (("running", 0, 3, 1), {1: 2, 2: 1})
+
+
+@pytest.mark.usefixtures("small_batches")
+def test_skip_applies_to_a_record_that_waits_for_other_partitions(store):
+    source = source_of(store, partitions=2)
+    push(source, b"junk", timestamp=TIME + 1)
+    store.create_pipe("orders", "table", key="id")
+    assert progress(store)[0] == "stopped"
+    source.push_many([encoded({"id": n}) for n in range(100)], timestamps=[TIME] * 100, partition=1)
+    store.resume_pipe("table", skip=True)
+    assert progress(store) == ("running", 0, 100, 1)
+
+
+def test_one_broker_runs_all_partitions(store):
+    source = source_of(store, partitions=2)
+    push(source, {"id": 1, "v": 1}, partition=1, timestamp=TIME)
+    push(source, {"id": 1, "v": 2}, partition=0, timestamp=TIME + 1)
+    store.create_pipe("orders", "table", key="id")
+    lags = []
+    for share in (1, 0):
+        runner.Runner(store.context, lambda _, partition, own=share: partition == own).catch_up()
+        lags.append(store.pipe("table").lag)
+    assert (lags, versions(store)) == ([2, 0], {1: 2})
+
+
+def test_target_created_after_its_pipe_gives_it_a_key(store):
+    source = source_of(store, partitions=2)
+    store.create_pipe("orders", "table")
+    store.create_topic("table", schema={"id": int, "v": int}, key="id")
+    push(source, {"id": 1, "v": 1}, partition=1, timestamp=TIME)
+    push(source, {"id": 1, "v": 2}, partition=0, timestamp=TIME + 1)
+    assert (progress(store), versions(store)) == (("running", 0, 2, 0), {1: 2})
+    assert (store.pipe("table").key, store.pipe("table").on_error) == (("id",), "stop")
+
+
+def test_partition_that_the_runner_has_not_noticed_is_not_passed_over(store):
+    source_of(store)
+    store.create_pipe("orders", "table", key="id")
+    running = runner.Runner(store.context, lambda *_: True)
+    running._refresh()
+    source = store.alter_topic("orders", partitions=2)
+    push(source, {"id": 1, "v": 1}, partition=1, timestamp=TIME)
+    push(source, {"id": 1, "v": 2}, partition=0, timestamp=TIME + 1)
+    running._round(list(running._active.values()), 0)
+    assert (progress(store), versions(store)) == (("running", 0, 2, 0), {1: 2})
+
+
+@pytest.mark.embedded
+@pytest.mark.parametrize("check", [1, 2])
+def test_records_that_arrive_between_two_partitions_checks_keep_their_order(store, monkeypatch, check):
+    source = source_of(store, partitions=2)
+    push(source, {"id": 2, "v": 1}, timestamp=TIME)
+    store.create_pipe("orders", "table", key="id")
+    offsets, checks = read.Part.offsets.fget, []
+
+    def late(part):
+        if part.wanted.partition == 1 and part not in checks:
+            checks.append(part)
+            if len(checks) == check:
+                push(source, {"id": 1, "v": 1}, partition=0, timestamp=TIME + 1)
+                push(source, {"id": 1, "v": 2}, partition=1, timestamp=TIME + 2)
+        return offsets(part)
+
+    monkeypatch.setattr(read.Part, "offsets", property(late))
+    store.run_pipes()
+    assert (progress(store), versions(store)) == (("running", 0, 3, 0), {1: 2, 2: 1})
+
+
+def test_record_from_the_future_is_applied_at_once(store):
+    source = source_of(store, partitions=2)
+    push(source, {"id": 1, "v": 1}, timestamp=3 * TIME)
+    push(source, {"id": 2, "v": 1}, partition=1)
+    store.create_pipe("orders", "table", key="id")
+    running = runner.Runner(store.context, lambda *_: True)
+    running._refresh()
+    running._round(list(running._active.values()), 0)
+    assert versions(store) == {1: 1, 2: 1}
+
+
+def test_busy_partition_gets_most_of_each_batch(store, monkeypatch):
+    monkeypatch.setattr(runner, "_PIPE_BYTES", 100_000)
+    monkeypatch.setattr(runner, "_MIN_PARTITION_BYTES", 1000)
+    source, sizes, write = source_of(store, partitions=100), [], runner.Worker.write
+    source.push_many([encoded({"id": n}) for n in range(5000)], partition=7)
+    store.create_pipe("orders", "table", key="id", partitions=1)
+    monkeypatch.setattr(runner.Worker, "write", lambda self, batch: [sizes.append(len(batch[0])), write(self, batch)])
+    assert progress(store) == ("running", 0, 5000, 0)
+    assert len(sizes) <= 6, sizes

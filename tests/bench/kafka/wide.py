@@ -35,15 +35,21 @@ def stream(run: Run, kafka: Kafka) -> list[Row]:
             copy = _encoded(parsed)
             return stream_rate(here.run_stream(copy, "kafka", **kafka.options(topic="copy"), **writing))
 
+        def through_jjq() -> float:
+            return stream_rate(here.run_stream(here.read_stream("flights"), "jjq", **sink))
+
+        # Kafka's rounds take over a minute, after which Spark stops its idle Python workers. A running stream keeps them.
         sides = {
-            "ours": lambda: stream_rate(here.run_stream(here.read_stream("flights"), "jjq", **sink)),
+            "after a pause": through_jjq,
+            "ours": through_jjq,
             "kafka": lambda: through_kafka({}, {}),
             "tuned": lambda: through_kafka(CONSUMER, PRODUCER),
         }
         figures = run.interleave(sides, 3)
-        assert here.read("copy").count() == kafka.read("copy").count() // 2 >= part * parts
+        assert here.read("copy").count() == kafka.read("copy").count() >= part * parts
     what, peer = "distant store, keyed and typed stream, 24 partitions to 24", f"{CONNECTOR}, from_json and to_json"
     return [
-        Row(what, peer, "/s", figures["ours"], figures["kafka"], at_least(3)),
-        Row(what, f"{peer}, tuned", "/s", figures["ours"], figures["tuned"]),
+        Row(what, peer, "/s", figures["ours"], figures["kafka"]),
+        Row(what, f"{peer}, tuned", "/s", figures["ours"], figures["tuned"], at_least(2)),
+        Row(f"{what}, after a pause", f"{peer}, tuned", "/s", figures["after a pause"], figures["tuned"]),
     ]

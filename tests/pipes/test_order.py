@@ -39,6 +39,32 @@ def test_backlog_across_added_partitions_equals_a_model(store, sequence_by):
     assert versions(store) == {key: row["v"] for key, row in model.items() if row}
 
 
+@pytest.mark.parametrize("error_s", [-3600, -5, 5, 3600, 10**9])
+def test_a_wrong_clock_does_not_reorder_other_records(store, monkeypatch, error_s):
+    monkeypatch.setattr(runner, "_PIPE_BYTES", 20_000)
+    monkeypatch.setattr(runner, "_MIN_PARTITION_BYTES", 10_000)
+    source, chance, model = source_of(store, partitions=3), random.Random(1), {}
+    partitions = [[], [], []]
+    for step in range(3000):
+        key, time = chance.randrange(1000), TIME + step * 100_000
+        model[key] = step
+        chance.choice(partitions).append(({"id": key, "v": step}, time))
+        if step % 50 == 25:
+            chance.choice(partitions).extend([({"id": -1, "v": 0}, time + error_s * 10**6)] * chance.randint(1, 3))
+    for partition, own in enumerate(partitions):
+        source.push_many([encoded(row) for row, _ in own], timestamps=[time for _, time in own], partition=partition)
+    store.create_pipe("orders", "table", key="id")
+    assert (progress(store)[:2], versions(store)) == (("running", 0), model | {-1: 0})
+
+
+def test_first_record_from_a_fast_clock_does_not_delay_the_next(store):
+    source = source_of(store, partitions=2)
+    for partition, key, v, time in [(0, 9, 0, 2_000_000), (0, 1, 1, 0), (1, 1, 2, 10_000)]:
+        push(source, {"id": key, "v": v}, partition=partition, timestamp=TIME + time)
+    store.create_pipe("orders", "table", key="id")
+    assert (progress(store)[0], versions(store)) == ("running", {9: 0, 1: 2})
+
+
 def test_stop_holds_back_the_later_records_of_every_partition(store):
     source = source_of(store, partitions=2)
     changes = [(1, {"id": 2, "v": 1}), (0, b"junk"), (0, {"id": 1, "v": 1}), (1, {"id": 1, "v": 2})]

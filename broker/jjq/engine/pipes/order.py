@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import bisect
 import itertools
 from collections import Counter
 from collections.abc import Collection, Mapping
@@ -11,6 +12,9 @@ import pyarrow as pa
 
 from jjq.columns import compute as pc
 from jjq.model import Place
+
+_DISORDER_US = 1_000_000  # that batching and retries cause among producers with correct clocks
+_LOOKAHEAD = 8  # one record in this many is read only to check the timestamps before it
 
 
 class Batch(NamedTuple):
@@ -42,16 +46,50 @@ def merged(batch: Batch, unfinished: Collection[int], earlier_ends: Mapping[int,
     if any(each not in spans for each in unfinished):
         return batch.first(0)
     times = records["_timestamp"].cast(pa.int64())
-    order = pc.sort_indices(pa.concat_arrays([pc.cumulative_max(times[start:end]) for start, end in bounds]))
+    order = pc.sort_indices(pa.concat_arrays([_rising(times[start:end]) for start, end in bounds]))
     records, count = records.take(order) if len(spans) > 1 else records, len(records)
     if unfinished:
-        last_read = pa.array([spans[each][1] - 1 for each in unfinished], order.type)
-        count = pc.index(pc.is_in(order, last_read), True).as_py() + 1
+        last = [end - 1 - (end - start) // _LOOKAHEAD for start, end in map(spans.__getitem__, unfinished)]
+        count = pc.index(pc.is_in(order, pa.array(last, order.type)), True).as_py() + 1
     if earlier_ends is not None:
         limits = pa.array([earlier_ends[each] for each in range(len(earlier_ends))], pa.int64())
         earlier = pc.indices_nonzero(pc.less(records["_offset"], limits.take(records["_partition"])))
         count = min(count, earlier[-1].as_py() + 1 if len(earlier) else 0)
     return Batch(records, batch.ends).first(count)
+
+
+def _rising(times: pa.Array) -> pa.Array:
+    """One partition's timestamps, adjusted so that they never fall.
+
+    A record from a fast clock would delay all that follow it, so it takes the time of the next ordinary record. The
+    ordinary records are the most that are already in order.
+    """
+    rising = pc.cumulative_max(times)
+    if pc.max(pc.subtract(rising, times)).as_py() <= _DISORDER_US:
+        return rising
+    values = times.to_pylist()
+    ordinary, start = _longest_rising(values), 0
+    for index, following in itertools.pairwise([*ordinary, ordinary[-1]]):
+        limit = values[following] + _DISORDER_US  # a single earlier record may itself be the wrong one
+        for each in range(start, index):
+            if values[each] > limit:
+                values[each] = values[index]
+        start = index + 1
+    return pc.cumulative_max(pa.array(values, pa.int64()))
+
+
+def _longest_rising(values: list[int]) -> list[int]:
+    """The indices of a longest subsequence that never falls."""
+    lowest_ends: list[int] = []  # of the subsequences of each length
+    lengths = []
+    for value in values:
+        lengths.append(length := bisect.bisect_right(lowest_ends, value))
+        lowest_ends[length : length + 1] = [value]
+    found: list[int] = []
+    for index in reversed(range(len(values))):
+        if lengths[index] == len(lowest_ends) - 1 - len(found):
+            found.append(index)
+    return found[::-1]
 
 
 def counts(records: pa.RecordBatch) -> Counter[int]:

@@ -45,6 +45,29 @@ def test_everything_works_behind_pgbouncer_in_transaction_mode(database, bucket,
         assert store.verify().ok
 
 
+def server_keepalives(store):
+    names = ("tcp_keepalives_idle", "tcp_keepalives_interval", "tcp_keepalives_count", "tcp_user_timeout")
+    query = "SELECT name, setting::int FROM pg_settings WHERE name LIKE 'tcp%' AND source = 'session'"
+    found = store.context.storage.database.call(lambda each: dict(each.execute(query).fetchall()))
+    return [found[name] for name in names if name in found]
+
+
+@pytest.mark.parametrize(
+    ("options", "expected"),
+    [
+        ({}, [10, 5, 4, 30_000]),
+        ({"keepalives_idle": 60, "tcp_user_timeout": 0}, [60, 5, 4, 0]),
+        ({"keepalives": 0}, []),
+    ],
+)
+def test_the_server_probes_the_client_with_the_keepalives_of_the_url(shared, options, expected):
+    assert server_keepalives(shared.open(**options)) == expected
+
+
+def test_keepalives_are_not_set_in_the_sessions_of_a_pooler(shared, pgbouncer):
+    assert server_keepalives(shared.open(pgbouncer.port)) == []
+
+
 def test_a_notification_wakes_a_reader_of_another_handle(shared, monkeypatch):
     monkeypatch.setattr(notifications, "SAFETY_POLL_S", 3600.0)
     topic, reading = shared.open().create_topic("t"), shared.open()

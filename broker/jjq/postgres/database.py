@@ -1,6 +1,6 @@
 """Pooled connections to PostgreSQL, with retries and error translation.
 
-No session state is kept, so PgBouncer's transaction mode works.
+No call depends on session state, so PgBouncer's transaction mode works.
 """
 
 from __future__ import annotations
@@ -37,6 +37,13 @@ _NO_SLOT = re.compile(
 )
 _REJECTED = ("authentication failed", "no password supplied", "does not exist", "pg_hba.conf", "permission denied")
 _CLOCK = "SELECT (extract(epoch FROM clock_timestamp()) * 1000000)::bigint, pg_backend_pid()"
+# The server's settings for libpq's. By default, it keeps the session of a vanished client for over two hours.
+_KEEPALIVES = {
+    "tcp_keepalives_idle": "keepalives_idle",
+    "tcp_keepalives_interval": "keepalives_interval",
+    "tcp_keepalives_count": "keepalives_count",
+    "tcp_user_timeout": "tcp_user_timeout",
+}
 _CLOCK_STEP_US = 500_000
 MIN_REPLY_S = 12.0  # a statement may have to wait until a frozen client has lost its locks
 _inherited: list[object] = []  # pools of parent processes, which must be neither used nor closed
@@ -64,7 +71,7 @@ class _Connector:
         started = time.monotonic()
         try:
             connection = Connection.connect(autocommit=True, prepare_threshold=None, **self._url.parameters)
-            process = self.read_clock(connection)
+            process = self.read_clock(connection, self._keepalives(connection))
         except psycopg.Error as error:
             self.failure = started, error.with_traceback(None)  # its frames hold the password
             raise
@@ -72,10 +79,20 @@ class _Connector:
         connection.adapters.register_loader("numeric", IntLoader)  # the type of a sum of integers
         return connection
 
-    def read_clock(self, connection: Connection) -> int:
+    def _keepalives(self, connection: Connection) -> str:
+        """Columns that make the server watch its end of the connection as libpq does. A pooler's session is not ours."""
+        given = {name: str(value) for name, value in self._url.parameters.items()}
+        direct = f"pg_backend_pid() = {connection.info.backend_pid}"
+        return "".join(
+            f", CASE WHEN {direct} THEN set_config('{setting}', '{int(given[name])}', false) END"
+            for setting, name in _KEEPALIVES.items()
+            if given[name].isdecimal() and given.get("keepalives") != "0"
+        )
+
+    def read_clock(self, connection: Connection, more_columns: str = "") -> int:
         """Measures the offset of the server's clock, and returns the ID of the server's process."""
         before = now_us()
-        ((server, process),) = connection.execute(_CLOCK)
+        ((server, process, *_),) = connection.execute(_CLOCK + more_columns)
         after = now_us()
         self.clock_offset_us = server - min(max(server, before), after)  # zero if the clocks may be equal
         self.uptime_offset_us = after - time.monotonic_ns() // 1000

@@ -15,7 +15,7 @@ from jjq.base.urls import without_password
 from jjq.errors import InvalidArgument
 
 _OWN_OPTIONS = {"schema": "jjq", "pool_size": "8", "idle_s": "10", "retry_s": "30", "max_backlog_bytes": "1 GiB"}
-# These detect a vanished server within about 30 seconds.
+# With these, each end detects that the other has vanished within about 30 seconds.
 _LIBPQ_DEFAULTS = {"keepalives_idle": 10, "keepalives_interval": 5, "keepalives_count": 4, "tcp_user_timeout": 30_000}
 _FORM = "expected postgresql://user@host:port/database?option=value"
 

@@ -354,6 +354,7 @@ def test_paths_are_taken_out_of_messages() -> None:
     cases = {
         "there is no topic 'x' in /srv/data/jjq; did you mean 'y'?": "there is no topic 'x' in the store; did you mean 'y'?",
         "/srv/data/jjq/topics/ab/0/c.arrows: the active file is missing": "(a store file): the active file is missing",
+        "cannot use the store at /srv/data/jjq: it is full": "cannot use the store: it is full",
         "cannot read '/etc/secret/key'": "cannot read '(a file)'",
         "use 1/2 or a/b": "use 1/2 or a/b",
         "GET /api/topics/{topic}/records has no parameter 'x'": "GET /api/topics/{topic}/records has no parameter 'x'",

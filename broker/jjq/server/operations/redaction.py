@@ -9,4 +9,4 @@ _PATH = re.compile(r"(?<![\w.:/}])/(?!(?:api|topic|channel|static)/)(?:[\w.@+-]+
 def without_paths(text: str, location: str) -> str:
     """Redact the store's location and other file paths, which operating system errors may contain."""
     text = re.sub(rf"{re.escape(location)}/[^\s:;,'\")]*", "(a store file)", text)
-    return _PATH.sub("(a file)", text.replace(location, "the store"))
+    return _PATH.sub("(a file)", re.sub(rf"(the store at )?{re.escape(location)}", "the store", text))

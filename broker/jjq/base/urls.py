@@ -1,7 +1,8 @@
-"""Recognises database URLs and removes passwords from text that may be shown."""
+"""Recognises database URLs and loopback hosts, and removes passwords from text that may be shown."""
 
 from __future__ import annotations
 
+import ipaddress
 import re
 from typing import TypeGuard
 
@@ -35,6 +36,14 @@ def is_connection_string(text: str) -> bool:
 def is_database_url(location: object) -> TypeGuard[str]:
     """Whether a store's location names a shared store."""
     return isinstance(location, str) and location.startswith(("postgresql://", "postgres://"))
+
+
+def is_loopback(host: str) -> bool:
+    """Whether a name or address can be reached only from its own machine."""
+    try:
+        return ipaddress.ip_address(host.strip("[]")).is_loopback
+    except ValueError:
+        return host == "localhost"
 
 
 def without_password(url: str) -> str:

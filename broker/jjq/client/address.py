@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ipaddress
 import os
 import re
 import socket
@@ -13,6 +12,7 @@ from typing import Any
 
 from jjq import wire
 from jjq.base.checks import short_repr
+from jjq.base.urls import is_loopback
 from jjq.errors import InvalidArgument, JjqError
 
 _URL = re.compile(r"(jjq(?:\+tls)?)://(\[[0-9A-Fa-f:.]+\]|[\w.-]+)(?::([0-9]{1,5}))?/?")
@@ -57,10 +57,7 @@ class Address:
 
     @property
     def is_loopback(self) -> bool:
-        try:
-            return ipaddress.ip_address(self.host.strip("[]")).is_loopback
-        except ValueError:
-            return self.host == "localhost"
+        return is_loopback(self.host)
 
     def __str__(self) -> str:
         return f"jjq{'+tls' if self.tls else ''}://{self.host}:{self.port}"

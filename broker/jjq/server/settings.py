@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-import ipaddress
 import math
 import os
 import re
@@ -17,7 +16,7 @@ from typing import Any
 from jjq.base.checks import MAX_INT, between, check_int, reject_tilde, short_repr, size
 from jjq.base.clock import parse_duration
 from jjq.base.suggestions import meant
-from jjq.base.urls import is_database_url, without_password
+from jjq.base.urls import is_database_url, is_loopback, without_password
 from jjq.config import MAX_PARTITIONS
 from jjq.directory import layout
 from jjq.directory.root import directory_of
@@ -131,12 +130,7 @@ class ServerSettings(ProtocolSettings):
 
     @property
     def on_loopback(self) -> bool:
-        if self.host == "localhost":
-            return True
-        try:
-            return ipaddress.ip_address(self.host).is_loopback
-        except ValueError:
-            return False
+        return is_loopback(self.host)
 
     @property
     def tokens_file(self) -> Path:

@@ -68,7 +68,7 @@ class Cluster:
         self._retired: deque[tuple[str, float]] = deque(maxlen=2000)
         self._urls: list[str] = []
         self._pipe_runners: list[str] = []
-        self._refreshed = float("-inf")
+        self._refreshed = self._returned = float("-inf")
         self._leaving = threading.Event()
         self._thread: threading.Thread | None = None
 
@@ -90,6 +90,13 @@ class Cluster:
     def urls(self) -> list[str]:
         """The brokers' Flight URLs, without a query. Empty unless this process is a broker that reaches the database."""
         return self._urls if time.monotonic() - self._refreshed < _STALE_S else []
+
+    def was_absent_since(self, moment: float) -> bool:
+        """Whether the other brokers may have taken this one for dead since a monotonic time. It makes no query."""
+        return self.own_id is not None and (self._is_absent() or self._returned > moment)
+
+    def _is_absent(self) -> bool:
+        return time.monotonic() - self._refreshed > 0.7 * _STALE_S  # the entry was renewed a little earlier
 
     def owner(self, segment_id: str) -> str | None:
         return owner_of(segment_id, self._urls)
@@ -119,6 +126,8 @@ class Cluster:
         self._urls = sorted(filter(None, {self.own_url, *(body["flight"] for body in bodies)}))
         able = [_info(body) for body in bodies if body.get("pipes")]
         self._pipe_runners = [each.id for each in _by_address(able)]
+        if self._is_absent():
+            self._returned = time.monotonic()
         self._refreshed = time.monotonic()
         for session_id in {each for body in bodies for each in body.get("retired", ())}:
             self.end_session(session_id)

@@ -1,8 +1,10 @@
 """Consumer groups, one request at a time: rebalances, fencing, and lag."""
 
 import struct
+import time
 
 import httpx
+import psycopg
 import pytest
 
 from jjq.cli import main
@@ -202,6 +204,19 @@ def test_group_keeps_its_members_when_brokers_come_and_go(shared, serve, monkeyp
 
 
 @pytest.mark.slow
+def test_broker_that_lost_the_database_does_not_remove_the_members_that_it_missed(shared, serve, monkeypatch):
+    monkeypatch.setattr("jjq.server.kafka.state._NODES_FRESH_S", 0)
+    monkeypatch.setattr("jjq.storage.cluster._STALE_S", 2.0)
+    broker = serve(shared.url)
+    broker.store.create_topic("t")
+    member = Member(broker, session_timeout_ms=2000).settle()
+    with psycopg.connect(shared.database.url) as blocking:
+        blocking.execute(f"LOCK TABLE {shared.schema}.heartbeats")
+        time.sleep(2.5)  # the session ends here, although the member could have moved to another coordinator
+    assert (member.heartbeat(), member.commit(3)) == (0, 0)
+
+
+@pytest.mark.slow
 def test_only_the_later_of_two_brokers_with_one_address_coordinates(shared, serve, monkeypatch):
     monkeypatch.setattr("jjq.server.kafka.state._NODES_FRESH_S", 0)
     older = serve(shared.url, advertise_kafka_port=9092)
@@ -214,6 +229,20 @@ def test_only_the_later_of_two_brokers_with_one_address_coordinates(shared, serv
     later.broker.stop()
     member.wire = older.wire()
     assert member.heartbeat() == 0
+
+
+@pytest.mark.slow
+def test_broker_on_loopback_gets_no_partitions_or_groups_beside_one_with_a_name(shared, serve, monkeypatch):
+    monkeypatch.setattr("jjq.server.kafka.state._NODES_FRESH_S", 0)
+    local, named = serve(shared.url), serve(shared.url, advertise_host="a.invalid")
+    local.store.create_topic("t", partitions=16)
+    for wire in (named.wire(), local.wire()):
+        reply = wire.call("Metadata", topics=[{"name": "t"}])
+        assert [(each.host, each.node_id) for each in reply.brokers] == [("a.invalid", reply.controller_id)]
+        assert {each.leader_id for each in reply.topics[0].partitions} == {reply.controller_id}
+        assert {wire.call("FindCoordinator", key=f"g{n}").host for n in range(16)} == {"a.invalid"}
+    named.broker.stop()
+    assert Member(local).settle().heartbeat() == 0
 
 
 def test_only_one_of_two_brokers_with_one_address_coordinates_on_a_directory(serve, monkeypatch):

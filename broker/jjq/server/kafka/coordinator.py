@@ -237,6 +237,8 @@ class Coordinator:
         active = self._groups.active.get(name)
         nodes, saved = await self._call(check, None if active is None else active.topics)
         if nodes.coordinates(name):
+            if active is not None and active.is_stale:
+                active.close(Code.NOT_COORDINATOR)
             if active is not None and name not in self._groups.active:  # it has just been emptied or closed
                 return await self._admit(client, name, joining)
             return self._groups.get(name, saved)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import base64
 import contextlib
+import time
 from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 
@@ -17,7 +18,7 @@ from jjq.server.kafka.codes import Code, KafkaError
 from jjq.server.kafka.group import STABLE, Application, Group, Member
 from jjq.server.kafka.messages import assigned_partitions
 from jjq.server.kafka.state import State
-from jjq.server.operations.internals import GroupState, Membership, SavedMember, internals
+from jjq.server.operations.internals import GroupState, Membership, SavedMember, cluster_of, internals
 
 Result = TypeVar("Result")
 
@@ -34,6 +35,7 @@ class SavedGroup(Group):
         self._saved_generation = saved.generation  # ahead of `generation` until all members have been told
         self._unsaved = self._closed = False
         self._saving = asyncio.Lock()
+        self._loaded_at = time.monotonic()
         if (found := saved.membership) is not None:
             self.protocol_type, self.protocol, self.leader = found.protocol_type, found.protocol, found.leader
             members = [_loaded(each, found.protocol_type) for each in found.members]
@@ -43,6 +45,12 @@ class SavedGroup(Group):
     def lifetime_s(self) -> float:
         """How long the saved members count without a renewal."""
         return max((each.application.session_s for each in self.members.values()), default=0) + 2 * RENEW_S
+
+    @property
+    def is_stale(self) -> bool:
+        """Whether another broker may have coordinated it meanwhile. Members that seem silent may have moved there."""
+        cluster = cluster_of(self._owner.state.store)
+        return cluster is not None and cluster.was_absent_since(self._loaded_at)
 
     async def save(self) -> None:
         """Wait until the catalog has every change. Raises KafkaError."""
@@ -73,7 +81,7 @@ class SavedGroup(Group):
         generation, lifetime_s = None if new_generation else self._saved_generation, self.lifetime_s
 
         def write() -> tuple[str, int] | None:
-            if self._closed or not self._owner.state.nodes().coordinates(self.name):
+            if self._closed or not self._owner.state.nodes().coordinates(self.name) or self.is_stale:
                 return None
             return self._owner.catalog.save(self.name, self.revision, generation, membership, lifetime_s)
 

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from jjq.api.topic import Topic
+from jjq.base.urls import is_loopback
 from jjq.errors import Forbidden, JjqError, Unauthorized
 from jjq.format.sequences import Sequenced
 from jjq.server.auth.guard import ANY, Caller, Guard
@@ -48,9 +49,14 @@ class Nodes(NamedTuple):
     by_id: dict[str, Node]
     replaced: bool = False  # another broker advertises the same address, and serves its groups
 
+    @property
+    def controller(self) -> Node:
+        """Any broker takes administrative requests, but clients look for this one in the list."""
+        return self.by_id.get(str(self.own.id)) or next(iter(self.by_id.values()))
+
     def owner(self, name: str) -> Node:
         """The leader of a partition or the coordinator of a group."""
-        return self.own if len(self.by_id) == 1 else self.by_id[owner_of(name, self.by_id) or ""]
+        return self.controller if len(self.by_id) == 1 else self.by_id[owner_of(name, self.by_id) or ""]
 
     def coordinator(self, group: str) -> Node:
         return self.owner(f"group {group}")
@@ -82,7 +88,9 @@ class State:
             replaced = own_id is not None and found.get(own, own_id) != own_id
             if cluster is None:
                 replaced = not self._holds_address()
-            self._nodes = Nodes(own, {str(each.id): each for each in sorted({own, *found})}, replaced)
+            # Clients on other machines could not reach the partitions and groups of a broker on a loopback address.
+            listed = {each for each in (own, *found) if not is_loopback(each.host)} or {own, *found}
+            self._nodes = Nodes(own, {str(each.id): each for each in sorted(listed)}, replaced)
             self._nodes_at = time.monotonic()
         return self._nodes
 

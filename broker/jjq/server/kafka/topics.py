@@ -52,7 +52,7 @@ def metadata(client: Client, request: Request) -> Reply:
     return {
         "brokers": [{"node_id": each.id, "host": each.host, "port": each.port} for each in nodes.by_id.values()],
         "cluster_id": store.id,
-        "controller_id": nodes.own.id,
+        "controller_id": nodes.controller.id,
         "topics": topics,
     }
 

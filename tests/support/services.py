@@ -41,6 +41,11 @@ DUMMY_CREDENTIALS = {
     "AWS_SHARED_CREDENTIALS_FILE": os.devnull,
     "AZURE_STORAGE_KEY": AZURE_KEY,
 }
+MINIO_SETTINGS = {
+    "MINIO_ROOT_USER": ACCESS_KEY,
+    "MINIO_ROOT_PASSWORD": SECRET_KEY,
+    **dict.fromkeys(["MINIO_UPDATE", "MINIO_CALLHOME_ENABLE", "MINIO_BROWSER"], "off"),
+}
 
 
 def use_dummy_credentials() -> None:
@@ -198,8 +203,7 @@ class Minio(_ObjectServer):
         return ["server", "data", "--address", f"{HOST}:{self.port}", "--certs-dir", "certs", "--quiet"]
 
     def environment(self) -> dict[str, str]:
-        disabled = dict.fromkeys(["MINIO_UPDATE", "MINIO_CALLHOME_ENABLE", "MINIO_BROWSER"], "off")
-        return {"MINIO_ROOT_USER": ACCESS_KEY, "MINIO_ROOT_PASSWORD": SECRET_KEY, **disabled}
+        return MINIO_SETTINGS
 
     def is_ready(self) -> bool:
         with contextlib.closing(http.client.HTTPConnection(HOST, self.port, timeout=5)) as connection:

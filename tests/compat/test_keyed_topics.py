@@ -98,6 +98,7 @@ def test_the_key_survives_a_rebuild_of_the_catalog_by_any_version(tmp_path, rele
 
 @pytest.mark.exhaustive
 def test_release_and_its_broker_refuse_a_keyed_topic_in_a_shared_store(shared):
+    shared.sql("UPDATE store SET format = 1")  # as if the release had created it
     create(shared.url)
     assert_refused(V0_2, shared.url)
     with broker(shared.url, "--no-http", release=V0_2) as addresses, jjq.connect(addresses["flight"]) as client:

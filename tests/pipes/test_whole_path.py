@@ -76,8 +76,8 @@ def java_producer(address, log):
     # The tool gives up sooner than the producer does by default.
     options = ["--bootstrap-server", address, "--message-send-max-retries", 2**31 - 1, "--request-timeout-ms", 30_000]
     with running([*tool, *options, "--reader-property", "parse.key=true"], log, stdin=subprocess.PIPE) as process:
-        yield process
-        process.stdin.close()
+        with process.stdin:
+            yield process
 
 
 @pytest.mark.sampled(1)
@@ -102,7 +102,11 @@ def test_tables_equal_a_model_despite_kills(store, backend, location, registry, 
             producer.produce(topic, value, key, on_delivery=lambda error, _: errors.extend([error] * bool(error)))
 
         def settle(condition):
-            wait_until(lambda: [node.revive() for node in nodes] and not producer.flush(0.05) and condition(), 300)
+            try:
+                wait_until(lambda: [node.revive() for node in nodes] and not producer.flush(0.05) and condition(), 300)
+            except AssertionError as error:
+                error.add_note(f"{len(producer)} undelivered, {len(clicks)} clicks, {errors}, {store.pipes()}")
+                raise
 
         def round_of_records():
             for key in chance.sample(range(KEYS), 10):

@@ -20,7 +20,7 @@ from tests.support.stores import assert_intact
 
 pytestmark = [pytest.mark.slow, pytest.mark.crash, pytest.mark.timeout(600)]
 
-# The broker kills itself just before or after the second commit of its pipes.
+# The broker kills itself just before or after the second commit of its pipes, or a later one if a rival overtakes that.
 PROGRAM = """
 import itertools, os, runpy, signal, sys
 from jjq.engine.write import staging
@@ -28,7 +28,7 @@ from jjq.engine.write import staging
 moment, commit, count = sys.argv.pop(1), staging.commit, itertools.count(1)
 
 def commit_and_die(*arguments):
-    lethal = next(count) == 2
+    lethal = next(count) >= 2
     if not (lethal and moment == "before"):
         result = commit(*arguments)
     if lethal and moment != "never":

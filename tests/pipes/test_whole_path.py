@@ -75,9 +75,9 @@ def java_producer(address, log):
     tool = [*java_command(TOOLS), *QUICK_START, "org.apache.kafka.tools.ConsoleProducer", "--topic", "users"]
     # The tool gives up sooner than the producer does by default.
     options = ["--bootstrap-server", address, "--message-send-max-retries", 2**31 - 1, "--request-timeout-ms", 30_000]
-    with running([*tool, *options, "--reader-property", "parse.key=true"], log, stdin=subprocess.PIPE) as process:
-        with process.stdin:
-            yield process
+    command = [*tool, *options, "--reader-property", "parse.key=true"]
+    with running(command, log, stdin=subprocess.PIPE) as process, process.stdin:
+        yield process
 
 
 @pytest.mark.sampled(1)

@@ -83,4 +83,7 @@ def shared_database(postgres: services.Postgres) -> services.Database:
 def shared(shared_database: services.Database, bucket: services.Bucket) -> Iterator[Shared]:
     with Shared(shared_database, bucket) as created:
         yield created
-    created.sql(f"DROP SCHEMA IF EXISTS {created.schema} CASCADE")
+    for attempts_left in reversed(range(5)):  # a request that the test left running may still hold a lock
+        with contextlib.suppress(*[psycopg.errors.DeadlockDetected] * bool(attempts_left)):
+            created.sql(f"DROP SCHEMA IF EXISTS {created.schema} CASCADE")
+            break

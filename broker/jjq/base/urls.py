@@ -39,7 +39,7 @@ def is_database_url(location: object) -> TypeGuard[str]:
 
 
 def is_loopback(host: str) -> bool:
-    """Whether a name or address can be reached only from its own machine."""
+    """Whether a host is `localhost` or a loopback address such as 127.0.0.1."""
     try:
         return ipaddress.ip_address(host.strip("[]")).is_loopback
     except ValueError:

@@ -20,7 +20,7 @@ from jjq.columns.schema import MAX_DIGITS, match_names
 from jjq.errors import SchemaMismatch
 
 Convert = Callable[[Any], Any]
-INFERRED = b"jjq.inferred"  # metadata of a field whose doubles nobody has declared, so that they refuse longer numbers
+INFERRED = b"jjq.inferred"  # field metadata that marks an inferred double, which refuses numbers that it would round
 _SAFE_DIGITS, _DOUBLE_DIGITS, _SAFE_EXPONENT = 15, 17, 300
 MICROSECONDS = {"s": Decimal(1_000_000), "ms": Decimal(1000), "us": Decimal(1), "ns": Decimal("0.001")}
 _NUMBER = re.compile(r"[-+]?(0|[1-9]\d*)(\.\d+)?([eE][-+]?\d{1,4})?", re.ASCII)

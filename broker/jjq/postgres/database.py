@@ -1,6 +1,6 @@
 """Pooled connections to PostgreSQL, with retries and error translation.
 
-No call depends on session state, so PgBouncer's transaction mode works.
+jjq works behind PgBouncer in transaction mode, because no call relies on the state of a PostgreSQL session.
 """
 
 from __future__ import annotations
@@ -37,7 +37,8 @@ _NO_SLOT = re.compile(
 )
 _REJECTED = ("authentication failed", "no password supplied", "does not exist", "pg_hba.conf", "permission denied")
 _CLOCK = "SELECT (extract(epoch FROM clock_timestamp()) * 1000000)::bigint, pg_backend_pid()"
-# The server's settings for libpq's. By default, it keeps the session of a vanished client for over two hours.
+# PostgreSQL's keepalive settings, each with the libpq option that supplies its value. Without them, the server keeps
+# the session of an unreachable client for over two hours.
 _KEEPALIVES = {
     "tcp_keepalives_idle": "keepalives_idle",
     "tcp_keepalives_interval": "keepalives_interval",
@@ -80,7 +81,7 @@ class _Connector:
         return connection
 
     def _keepalives(self, connection: Connection) -> str:
-        """Columns that make the server watch its end of the connection as libpq does. A pooler's session is not ours."""
+        """SELECT expressions that set the server's keepalives. They do nothing behind a pooler, which shares sessions."""
         given = {name: str(value) for name, value in self._url.parameters.items()}
         direct = f"pg_backend_pid() = {connection.info.backend_pid}"
         return "".join(

@@ -13,8 +13,8 @@ import pyarrow as pa
 from jjq.columns import compute as pc
 from jjq.model import Place
 
-_DISORDER_US = 1_000_000  # that batching and retries cause among producers with correct clocks
-_LOOKAHEAD = 8  # one record in this many is read only to check the timestamps before it
+_DISORDER_US = 1_000_000  # batching and retries can put correct timestamps this far out of order
+_LOOKAHEAD = 8  # the last eighth of a partial read is held back; it shows whether earlier timestamps are wrong
 
 
 class Batch(NamedTuple):
@@ -62,7 +62,7 @@ def _rising(times: pa.Array) -> pa.Array:
     """One partition's timestamps, adjusted so that they never fall.
 
     A record from a fast clock would delay all that follow it, so it takes the time of the next ordinary record. The
-    ordinary records are the most that are already in order.
+    ordinary records are the longest subsequence whose timestamps are already in order.
     """
     rising = pc.cumulative_max(times)
     if pc.max(pc.subtract(rising, times)).as_py() <= _DISORDER_US:

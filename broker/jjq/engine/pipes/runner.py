@@ -44,7 +44,7 @@ class _Active:
     def __init__(self, context: Context, worker: Worker) -> None:
         self.worker, self.source = worker, open_topic(context, context.topic_row(worker.pipe.source_id))
         self.partitions: list[int] = []
-        self.shares = Counter[int]()  # of each partition in the last batch, while a keyed pipe is behind
+        self.shares = Counter[int]()  # records by partition in the last batch of a keyed pipe with a backlog
         self.due_at, self.failed, self.backoff = 0.0, False, Backoff(0.2, 10.0)
 
     def wanted(self) -> list[Wanted]:
@@ -134,7 +134,7 @@ class Runner:
         self._active, self._is_stale, self._refresh_at = active, False, time.monotonic() + _REFRESH_S
 
     def _owned(self, pipe: PipeRow) -> list[int]:
-        """A keyed pipe merges its partitions, so it has one owner."""
+        """The source partitions to decode here. A keyed pipe gets all or none, because one process must order them."""
         partitions = range(pipe.partitions or 1)
         if pipe.is_keyed:
             return list(partitions) if self._owns(pipe, 0) else []
@@ -201,7 +201,8 @@ def _decode(context: Context, active: _Active, parts: list[Part]) -> bool:
     """Commits the parts' records, or handles their losses. Returns whether it has reached their ends."""
     worker, earlier_ends = active.worker, None
     if worker.pipe.is_keyed and len(parts) > 1 and (active.shares or not parts[0].reader.is_remote):
-        # A directory does not read all ends at one moment, and the first read has divided its bytes evenly.
+        # Read again. A directory store checks its partitions one after another, so the first read can miss a record.
+        # That read also limits all partitions to the same size, which is too little for a busy one in a backlog.
         earlier_ends = {part.wanted.partition: part.offsets.end for part in parts}
         parts = read(active.wanted())
     parts = [part for part in parts if part.has_news()]

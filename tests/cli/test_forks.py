@@ -26,6 +26,7 @@ pytestmark = pytest.mark.slow
         (("pop", "s"), b"", 4),
     ],
 )
+@pytest.mark.sampled(3)
 def test_a_fork_matches_a_fresh_process(cli: Cli, arguments: tuple[str, ...], stdin: bytes, code: int) -> None:
     found = []
     for fresh in (False, True):

@@ -33,6 +33,7 @@ def rows(cli: Cli) -> list[dict[str, object]]:
 
 @pytest.mark.parametrize(("name", "delimiter"), [("in.csv", ","), ("in.tsv", "\t")])
 @pytest.mark.parametrize("case", BAD_QUOTES)
+@pytest.mark.sampled(4)
 def test_unbalanced_quote_is_refused_with_its_line(cli: Cli, case: str, name: str, delimiter: str) -> None:
     (cli.directory / name).write_text(("id,title\n" + BAD_QUOTES[case]).replace(",", delimiter))
     cli.run("topic", "create", "t", "--column", "id:int64", "--column", "title:string")
@@ -49,6 +50,7 @@ def test_valid_quotes_are_accepted(cli: Cli) -> None:
 
 
 @pytest.mark.parametrize("case", DEEP_JSON)
+@pytest.mark.sampled(3)
 def test_deep_json_is_refused(cli: Cli, case: str) -> None:
     (cli.directory / "in.jsonl").write_text(DEEP_JSON[case] + "\n")
     assert "in.jsonl, line " in cli.error("topic", "create", "t", "--schema-from", "in.jsonl")

@@ -184,6 +184,7 @@ HEADERS = [["source", "web"], ["source", "a=b"], ["empty", ""]]
     [("lines", "a\nb\n"), ("json", '{"k": 1}\n{"k": 2}\n'), ("json", ""), ("csv", "value,key\na,k\nb,\n")],
     ids=["lines", "json", "nothing", "csv"],
 )
+@pytest.mark.sampled(4)
 def test_headers_apply_to_every_record(cli: Cli, format_: str, data: str, atomic: tuple[str, ...]) -> None:
     cli.run("topic", "create", "t", "--partitions", "2")
     pushed = cli.json("push", "t", "--format", format_, *GIVEN, *atomic, stdin=data)["records"]

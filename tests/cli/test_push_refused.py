@@ -105,6 +105,7 @@ COLUMN_CASES: dict[str, tuple[list[str], bytes, int, str]] = {
 
 @pytest.mark.parametrize(("arguments", "stdin", "code", "says"), RAW_CASES.values(), ids=RAW_CASES.keys())
 @pytest.mark.on_disk
+@pytest.mark.sampled(6)
 def test_invalid_input_for_a_topic_without_a_schema(
     cli: Cli, arguments: list[str], stdin: bytes, code: int, says: str
 ) -> None:

@@ -55,6 +55,7 @@ def numbers(cli: Cli, *arguments: str) -> list[int]:
         (["--start", "5", "--end", "-9"], []),
     ],
 )
+@pytest.mark.sampled(6)
 def test_tail_prints_the_last_records_or_a_range(flights: Cli, arguments: list[str], expected: range) -> None:
     assert numbers(flights, *arguments) == list(expected)
 
@@ -262,6 +263,7 @@ def test_expired_records_are_an_error_with_advice(cli: Cli) -> None:
         ([], 2, "TOPIC"),
     ],
 )
+@pytest.mark.sampled(6)
 def test_tail_errors(flights: Cli, arguments: list[str], code: int, says: str) -> None:
     assert says in flights.error("tail", *arguments, code=code)
 
@@ -378,6 +380,7 @@ def test_concurrent_pops_share_the_records(cli: Cli) -> None:
         (["subscriber", "delete", "ss", "--yes"], 1, "did you mean 's'"),
     ],
 )
+@pytest.mark.sampled(6)
 def test_subscriber_errors(flights: Cli, arguments: list[str], code: int, says: str) -> None:
     assert says in flights.error(*arguments, code=code)
     assert [each["records"] for each in flights.json("subscriber", "list")] == [20]

@@ -50,6 +50,7 @@ def test_an_unknown_or_missing_command_leads_to_help(cli: Cli) -> None:
     ],
     ids=" ".join,
 )
+@pytest.mark.sampled(6)
 def test_an_empty_list_is_reported_on_stderr(cli: Cli, arguments: tuple[str, ...]) -> None:
     with cli.open() as store:
         if "t" in arguments:

@@ -173,6 +173,7 @@ def opens(location):
 
 @pytest.mark.crash
 @pytest.mark.parametrize("step", ["disk change", "statement"])
+@pytest.mark.sampled(1)
 def test_migration_with_a_cold_store_resumes_after_a_kill_at_every_step(tiered, database, tmp_path, step):
     for number in itertools.count(1, by_tier(default=13, full=1)):
         path, data = copy_store(tiered, tmp_path / str(number)), tmp_path / f"data-{number}"

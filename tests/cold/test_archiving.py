@@ -189,7 +189,7 @@ def test_ephemeral_topics_stay_local(store, bucket):
     assert list(bucket.sizes()) == [f"{store.id}/owner"]
 
 
-@pytest.mark.parametrize("segments", [20, 200])
+@pytest.mark.parametrize("segments", [20, pytest.param(200, marks=pytest.mark.exhaustive)])
 def test_requests_overlap(tmp_path, bucket, segments):
     """One request at a time, archiving and evicting would take five per segment and deleting four."""
     with clouds.Relay(bucket.port) as relay, jjq.open(tmp_path / "store") as store:

@@ -47,6 +47,7 @@ def spans(store, **options):
 
 
 @pytest.mark.parametrize("settings", [{}, {"sequence_by": "n"}], ids=str)
+@pytest.mark.sampled(2)
 def test_splits_and_filters_never_uncover_an_older_row(store, settings):
     change(topic := create(store, partitions=2, **settings), 300)
     maintain(store)

@@ -1,8 +1,8 @@
 """Fixtures that run each contract test embedded, through a broker and on a shared store.
 
 A test marked `embedded` runs only embedded. One that takes the `directory` fixture does not run on a shared store.
-Without --all, only a sample of the slow tests runs on a shared store. Tests of reading also run on topics
-that are evicted to a bucket.
+Without --all, only a sample of the tests runs on a shared store. Tests of reading also run on topics that are evicted
+to a bucket.
 """
 
 import inspect
@@ -25,12 +25,10 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     if "backend" in metafunc.fixturenames:
         embedded = metafunc.definition.get_closest_marker("embedded") is not None
         uses_files = "directory" in inspect.signature(metafunc.function).parameters
-        is_slow = metafunc.definition.get_closest_marker("slow") is not None
-        sampled = shared_store_case(metafunc)
-        shared = sampled if is_slow else pytest.param("shared", marks=pytest.mark.slow)
+        shared = shared_store_case(metafunc)
         reads = metafunc.definition.path.stem.removeprefix("test_") in eviction.MODULES
         reads &= "segments" not in metafunc.function.__code__.co_names  # eviction rolls and seals them
-        in_bucket = [shared, pytest.param("evicted", marks=sampled.marks)] if reads else [shared]
+        in_bucket = [shared, pytest.param("evicted", marks=shared.marks)] if reads else [shared]
         metafunc.parametrize(
             "backend", BACKENDS[:1] if embedded else BACKENDS if uses_files else [*BACKENDS, *in_bucket]
         )

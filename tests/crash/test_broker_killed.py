@@ -103,6 +103,7 @@ PUSHES: dict[str, tuple[pa.Schema | None, Callable[[jjq.Topic], object]]] = {
 
 
 @pytest.mark.parametrize(("schema", "push"), PUSHES.values(), ids=PUSHES)
+@pytest.mark.sampled(3)
 def test_executed_but_unanswered_push_is_not_repeated(
     amid: Amid, schema: pa.Schema | None, push: Callable[[jjq.Topic], object]
 ) -> None:
@@ -162,6 +163,7 @@ def test_writer_commit_is_applied_once(amid: Amid) -> None:
         pytest.param(50, "none", marks=[pytest.mark.soak, pytest.mark.timeout(900)]),
     ],
 )
+@pytest.mark.sampled(1)
 def test_acknowledged_records_are_stored_once_despite_repeated_broker_kills(
     tmp_path: Path, kills: int, sync: str
 ) -> None:

@@ -164,7 +164,7 @@ def test_every_flipped_bit_is_detected_or_harmless(damaged: Damaged) -> None:
     assert not damaged.notices("mended", by_topic)
 
 
-@pytest.mark.sampled(5)
+@pytest.mark.sampled(3)
 @pytest.mark.slow
 @pytest.mark.parametrize("read", READERS.values(), ids=READERS)
 def test_flipped_bit_in_any_byte_is_detected_by_a_new_reader(damaged: Damaged, read: Read) -> None:
@@ -329,6 +329,7 @@ def exhaust(offsets: Iterator[int], found: list[int]) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("state", ["active", "rolled", "sealed"])
+@pytest.mark.sampled(1)
 def test_read_returns_intact_records_before_the_damage_and_none_after(state: str, tmp_path: Path) -> None:
     with jjq.open(tmp_path) as store:
         topic = store.create_topic("t", compression="lz4")

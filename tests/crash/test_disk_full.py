@@ -27,7 +27,7 @@ from tests.support.tiers import sample
 ROOMS = 12  # number of free-space levels to try
 
 
-@pytest.mark.sampled(22, fast=2)
+@pytest.mark.sampled(11, fast=2)
 @pytest.mark.parametrize("sync", ["always", "none"])
 @pytest.mark.parametrize("scenario", SCENARIOS, ids=str)
 def test_operation_on_a_full_disk_is_atomic(scenario: Scenario, sync: str, place: Path) -> None:

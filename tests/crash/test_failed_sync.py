@@ -28,7 +28,7 @@ def attempt(scenario: Scenario, store: jjq.Store) -> JjqError | None:
     return None
 
 
-@pytest.mark.sampled(44, fast=6)
+@pytest.mark.sampled(22, fast=6)
 @pytest.mark.parametrize("for_good", [False, True], ids=["once", "until mended"])
 @pytest.mark.parametrize("sync", SYNC_MODES)
 @pytest.mark.parametrize("scenario", SCENARIOS, ids=str)

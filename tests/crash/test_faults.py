@@ -95,7 +95,7 @@ def lost_end(failed: Operation, state: State, before: State, store: jjq.Store) -
     return True
 
 
-@pytest.mark.sampled(22, fast=2)
+@pytest.mark.sampled(11, fast=2)
 @pytest.mark.parametrize("sync", SYNC_MODES)
 @pytest.mark.parametrize("scenario", SCENARIOS, ids=str)
 def test_failed_operation_is_atomic(scenario: Scenario, sync: str, place: Path) -> None:

@@ -60,6 +60,7 @@ def maintain(path: Path, after_us: int) -> list[str]:
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(("make", "after_us"), [(make_rolled, 2 * DAY_US), (make_expiring, 3 * DAY_US)])
+@pytest.mark.sampled(1)
 def test_maintenance_survives_a_kill_at_any_step(make: object, after_us: int, place: Path) -> None:
     assert callable(make)
     template = place / "template"

@@ -176,6 +176,7 @@ def commit_over_two(path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("continued", [False, True])
+@pytest.mark.sampled(1)
 def test_interrupted_commit_is_recovered_atomically(place: Path, continued: bool) -> None:
     template = place / "template"
     with jjq.open(template) as store:

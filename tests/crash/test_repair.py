@@ -149,7 +149,7 @@ def test_one_flipped_bit_costs_at_most_one_batch(made: Any, state: str, place: P
         shutil.rmtree(path)
 
 
-@pytest.mark.sampled(fast=1)
+@pytest.mark.sampled(1, fast=1)
 @pytest.mark.parametrize("state", ["rolled", "active"])
 def test_a_damaged_or_missing_index_costs_nothing(made: Any, state: str, place: Path) -> None:
     template, before = made

@@ -157,6 +157,7 @@ def prepare(front: RunningServer) -> None:
     store.channel("t", "c", create=True).close()
 
 
+@pytest.mark.sampled(40)
 @pytest.mark.parametrize("name", OPERATIONS)
 @settings(
     max_examples=by_tier(fast=3, default=12, full=25),

@@ -137,6 +137,7 @@ def test_remote_access_needs_tls_and_tokens_unless_overridden(store: Path, certi
         ("server", "directory", "cannot be read"), ("server", "locked", "openssl pkey -in"),
     ],
 )  # fmt: skip
+@pytest.mark.sampled(3)
 def test_invalid_certificates_are_refused_before_a_port_opens(
     store: Path, certificates: Certificates, cert: str, key: str, said: str
 ) -> None:

@@ -72,6 +72,7 @@ def test_relative_times(local, set_clock, skew_s):
 
 @pytest.mark.slow
 @both_ways
+@pytest.mark.sampled(1)
 def test_tokens_and_tickets(database, tmp_path, skew_s):
     with jjq.open(database.url, data=tmp_path / "data", maintenance=False) as store:
         store.create_topic("t", timestamps="producer")

@@ -60,6 +60,7 @@ def test_a_small_micro_batch_takes_ten_round_trips_and_no_object(request, store,
     [{}, {"maxOffsetsPerTrigger": 5000}, {"maxBytesPerTrigger": 1 << 24}, {"where": "id >= 0"}],
     ids=lambda options: "".join(options),
 )
+@pytest.mark.sampled(4)
 def test_planning_takes_ten_round_trips_and_an_idle_poll_two(store, partitions, options):
     store.create_topic("t", schema={"id": int}, partitions=partitions)
     reader = readers.stream(store, startingOffsets="earliest", **options)

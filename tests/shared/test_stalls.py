@@ -37,6 +37,7 @@ def test_the_queued_sessions_of_a_frozen_client_never_get_the_lock(shared, datab
 
 
 @pytest.mark.parametrize("moment", ["idle", "sending", "sending many", "receiving"])
+@pytest.mark.sampled(2)
 def test_a_client_that_freezes_in_a_transaction_loses_the_lock(shared, database_proxy, monkeypatch, moment):
     frozen, other = shared.open(database_proxy.port, application_name="frozen", retry_s=600), shared.open()
     monkeypatch.setitem(sql._QUERIES, "large_result", "SELECT repeat('x', 1000000) FROM generate_series(1, 200)")

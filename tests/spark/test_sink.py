@@ -106,6 +106,7 @@ def test_columns_match_by_name_are_widened_and_may_be_missing(spark: SparkSessio
         ("select 1L as a", {"partitions": "1"}, r"InvalidArgument.*partitions.*1.*'t'.*2"),
     ],
 )
+@pytest.mark.sampled(5)
 def test_mismatched_frame_is_refused_before_a_task_runs(
     spark: SparkSession, store: jjq.Store, sql: str, options: dict[str, str], says: str
 ) -> None:
@@ -213,6 +214,7 @@ def test_a_topic_is_copied_row_by_row_as_from_kafka(spark: SparkSession, store: 
         ("select 'a' as value", {"topic": None}, r'InvalidArgument.*"topic"'),
     ],
 )
+@pytest.mark.sampled(2)
 def test_non_kafka_columns_are_refused(
     spark: SparkSession, store: jjq.Store, sql: str, options: dict[str, Any], says: str
 ) -> None:

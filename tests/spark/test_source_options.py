@@ -186,6 +186,7 @@ CONDITIONS = [
 
 
 @pytest.mark.parametrize("condition", CONDITIONS)
+@pytest.mark.sampled(2)
 def test_filtered_out_segments_are_not_read(
     pushing: SparkSession, store: jjq.Store, hours: jjq.Topic, condition: str
 ) -> None:

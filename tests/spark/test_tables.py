@@ -224,6 +224,7 @@ def test_create_table_as_select_is_refused_with_advice_and_creates_nothing(
         ("SELECT * FROM jjq.`{path}`", "jjq"),
     ],
 )
+@pytest.mark.sampled(3)
 def test_sql_can_only_append_to_a_topic(spark: SparkSession, store: jjq.Store, sql: str, says: str) -> None:
     spark.sql(f"CREATE TABLE flights USING jjq OPTIONS ({options(store)})")
     with pytest.raises(Exception, match=says):

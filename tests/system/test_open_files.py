@@ -29,12 +29,14 @@ def run(workload, target, count, limit):
 
 
 @pytest.mark.parametrize(("workload", "count", "limit"), [*SIZES, ("consumers", 64, 64), ("stores", 48, 128)])
+@pytest.mark.sampled(2)
 def test_embedded(tmp_path, workload, count, limit):
     result = run(workload, tmp_path / "store", count, limit)
     assert result.returncode == 0, result.stderr
 
 
 @pytest.mark.parametrize(("workload", "count", "limit"), SIZES)
+@pytest.mark.sampled(1)
 def test_broker(tmp_path, workload, count, limit):
     with serving(tmp_path / "store", through=limited(limit)) as broker:
         result = run(workload, broker.flight, count, limit)

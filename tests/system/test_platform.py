@@ -34,8 +34,8 @@ def on_darwin(*arguments):
     "selection", ["not broker and not shared", pytest.param("broker or shared", marks=pytest.mark.exhaustive)]
 )
 def test_the_contract_holds_on_the_portable_path(selection):
-    options = ["-q", "-p", "no:cacheprovider", *by_tier(default=["--fast"], full=[])]
-    assert " passed" in on_darwin("-m", "pytest", *options, "tests/contract", "-k", selection)
+    tests = by_tier(default=["--fast", "tests/contract/test_push_and_read.py"], full=["tests/contract"])
+    assert " passed" in on_darwin("-m", "pytest", "-q", "-p", "no:cacheprovider", *tests, "-k", selection)
 
 
 @simulated

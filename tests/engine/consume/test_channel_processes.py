@@ -114,6 +114,7 @@ def test_a_deferred_record_wakes_a_waiting_consumer_in_time(store: jjq.Store, an
 
 
 @pytest.mark.parametrize("how", ["requeue", "close", "die", "time out"])
+@pytest.mark.sampled(2)
 def test_returned_record_wakes_a_waiting_consumer(store: jjq.Store, another: Callable[..., Other], how: str) -> None:
     first = another(ack_timeout=1.0 if how == "time out" else 600.0)
     store.topic("t").push(b"a")

@@ -87,6 +87,7 @@ def wait_for_one(path: Path, how: str, ready: Connection, result: Connection) ->
 
 @pytest.mark.parametrize("how", ["pop", "iteration"])
 @pytest.mark.parametrize("end", ["push", "delete topic", "delete subscriber"])
+@pytest.mark.sampled(3)
 def test_wait_in_another_process_ends_on_a_record_or_an_error(tmp_path: Path, how: str, end: str) -> None:
     context = multiprocessing.get_context("spawn")
     with jjq.open(tmp_path / "store") as store:

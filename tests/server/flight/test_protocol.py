@@ -238,7 +238,7 @@ JSON = st.recursive(
 NOT_FUZZED = {"close_session", "maintain", "verify"}
 
 
-@pytest.mark.sampled(fast=8)
+@pytest.mark.sampled(38, fast=8)
 @pytest.mark.parametrize("name", sorted(ACTIONS.keys() - NOT_FUZZED))
 def test_actions_answer_any_input_without_leaking_internals(front: RunningServer, name: str) -> None:
     topic = front.store.create_topic("t", exist_ok=True)

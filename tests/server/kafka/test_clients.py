@@ -34,6 +34,7 @@ def outcome(futures):
     return error and error.args[0].code()
 
 
+@pytest.mark.sampled(1)
 def test_confluent_round_trip_with_every_codec(each_broker):
     broker, codecs = each_broker, ["none", "gzip", "snappy", "lz4", "zstd"]
     fields = [dict(key=key, value=value, headers=headers or [], timestamp=ts) for key, value, headers, ts in RECORDS]  # noqa: C408

@@ -37,8 +37,8 @@ _NO_SLOT = re.compile(
 )
 _REJECTED = ("authentication failed", "no password supplied", "does not exist", "pg_hba.conf", "permission denied")
 _CLOCK = "SELECT (extract(epoch FROM clock_timestamp()) * 1000000)::bigint, pg_backend_pid()"
-# PostgreSQL's keepalive settings, each with the libpq option that supplies its value. Without them, the server keeps
-# the session of an unreachable client for over two hours.
+# Maps each PostgreSQL keepalive setting to the libpq option whose value it copies. With the default settings, the
+# server keeps the session of an unreachable client open for over two hours.
 _KEEPALIVES = {
     "tcp_keepalives_idle": "keepalives_idle",
     "tcp_keepalives_interval": "keepalives_interval",

@@ -134,7 +134,10 @@ class Runner:
         self._active, self._is_stale, self._refresh_at = active, False, time.monotonic() + _REFRESH_S
 
     def _owned(self, pipe: PipeRow) -> list[int]:
-        """The source partitions to decode here. A keyed pipe gets all or none, because one process must order them."""
+        """Return the source partitions that this process handles.
+
+        One process handles all partitions of a keyed pipe, so that it can merge their records by timestamp.
+        """
         partitions = range(pipe.partitions or 1)
         if pipe.is_keyed:
             return list(partitions) if self._owns(pipe, 0) else []
@@ -201,8 +204,9 @@ def _decode(context: Context, active: _Active, parts: list[Part]) -> bool:
     """Commits the parts' records, or handles their losses. Returns whether it has reached their ends."""
     worker, earlier_ends = active.worker, None
     if worker.pipe.is_keyed and len(parts) > 1 and (active.shares or not parts[0].reader.is_remote):
-        # Read again. A directory store checks its partitions one after another, so the first read can miss a record.
-        # That read also limits all partitions to the same size, which is too little for a busy one in a backlog.
+        # A second read is needed for two reasons. A directory store reads partitions in turn, so the first read can
+        # include a newer record and miss an older one that arrived in a partition it had already read. The first read
+        # also gives every partition the same byte limit, which is too small for a busy partition with a backlog.
         earlier_ends = {part.wanted.partition: part.offsets.end for part in parts}
         parts = read(active.wanted())
     parts = [part for part in parts if part.has_news()]

@@ -1,7 +1,10 @@
 """The codecs for large batches, against the loops that small batches use."""
 
+import importlib
 import json
 import random
+import subprocess
+import sys
 
 import pyarrow as pa
 import pytest
@@ -108,3 +111,15 @@ def test_one_bad_record_refuses_a_large_batch(broker, settings, last, code):
     topic = broker.store.create_topic("t", **settings)
     assert broker.wire().produce("t", built([*[(0, None, b"{}", None)] * LARGE, last])).error_code == code
     assert topic.offsets()[0].end == 0
+
+
+def test_importing_the_servers_does_not_import_pandas():
+    importlib.import_module("pandas")  # checks that it is installed
+    program = """
+import importlib, pkgutil, sys
+import jjq.server
+for module in pkgutil.walk_packages(jjq.server.__path__, "jjq.server."):
+    importlib.import_module(module.name)
+print("jjq.server.kafka.record_arrays" in sys.modules, "pandas" in sys.modules)
+"""
+    assert subprocess.check_output([sys.executable, "-c", program], text=True).split() == ["True", "False"]

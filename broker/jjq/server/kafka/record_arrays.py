@@ -19,7 +19,10 @@ from jjq.columns.schema import HEADERS
 Numbers = np.ndarray[Any, np.dtype[np.int64]]
 
 _MAX_HEADERS = 32  # of one record; each takes a pass over the batch
-_EMPTY, _ZERO = pa.scalar(b""), pa.scalar(b"\0")
+# These are b"" and b"\0". pa.scalar would import pandas and delay the broker's start.
+_EMPTY, _ZERO = pa.Array.from_buffers(
+    pa.binary(), 2, [None, pa.py_buffer(np.array([0, 0, 1], np.int32)), pa.py_buffer(b"\0")]
+)
 
 
 class Columns(NamedTuple):

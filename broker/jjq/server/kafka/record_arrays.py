@@ -19,7 +19,8 @@ from jjq.columns.schema import HEADERS
 Numbers = np.ndarray[Any, np.dtype[np.int64]]
 
 _MAX_HEADERS = 32  # of one record; each takes a pass over the batch
-# These are b"" and b"\0". pa.scalar would import pandas and delay the broker's start.
+# Arrow scalars for the empty byte string and for one zero byte. They are built from buffers because pa.scalar()
+# imports pandas, which would slow the broker's start.
 _EMPTY, _ZERO = pa.Array.from_buffers(
     pa.binary(), 2, [None, pa.py_buffer(np.array([0, 0, 1], np.int32)), pa.py_buffer(b"\0")]
 )

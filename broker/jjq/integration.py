@@ -8,10 +8,11 @@ from __future__ import annotations
 import os
 from typing import TYPE_CHECKING
 
-from jjq.api.latest import check_history, check_placement, read_before, read_latest, warn_of_ordinary_marker
 from jjq.api.row_keys import record_keys
-from jjq.api.tables import check_placement as check_parts
-from jjq.api.tables import lookup_parts
+from jjq.api.tables.history import check_history
+from jjq.api.tables.latest import check_placement, read_before, read_latest, warn_of_ordinary_marker
+from jjq.api.tables.planning import check_placement as check_parts
+from jjq.api.tables.planning import lookup_parts
 from jjq.base.backoff import Backoff
 from jjq.base.checks import counted, reject_tilde, short_repr, unique
 from jjq.base.clock import format_duration, host, parse_instant, to_us
@@ -26,6 +27,18 @@ from jjq.columns.evolution import as_version, holds, merge_schemas
 from jjq.columns.schema import check_schema, describe_unknown_columns, is_reserved, match_names
 from jjq.config import MAX_PARTITIONS, has_bases
 from jjq.decoding.inference import common_schema
+from jjq.filters.predicates import (
+    NEVER,
+    Column,
+    Compare,
+    CompareColumns,
+    IsNull,
+    Junction,
+    Matches,
+    OneOf,
+    Predicate,
+    paths,
+)
 from jjq.format.sealed import SEALED_BATCH_BYTES
 from jjq.format.statistics import Bounds
 from jjq.model import TablePart, TableRead, TableSnapshot, behind, check_name
@@ -39,12 +52,21 @@ if TYPE_CHECKING:
 __all__ = [
     "DELETED",
     "MAX_PARTITIONS",
+    "NEVER",
     "SEALED_BATCH_BYTES",
     "Backoff",
     "Bounds",
+    "Column",
+    "Compare",
+    "CompareColumns",
     "Decoding",
     "DetachedTopic",
+    "IsNull",
+    "Junction",
     "KeyFormat",
+    "Matches",
+    "OneOf",
+    "Predicate",
     "TablePart",
     "TableRead",
     "TableSnapshot",
@@ -78,6 +100,7 @@ __all__ = [
     "match_names",
     "merge_schemas",
     "parse_instant",
+    "paths",
     "read_before",
     "read_latest",
     "record_keys",

@@ -42,8 +42,8 @@ class DefaultSource(DataSource):
     @message_first()
     def schema(self) -> StructType:
         from pyspark_jjq.read.rows import spark_schema
+        from pyspark_jjq.session_tables import defined, is_definition, with_options
         from pyspark_jjq.stores import open_topics
-        from pyspark_jjq.tables import defined, is_definition, with_options
 
         if REQUEST_OPTION in self.options:
             return self._answer_catalog()
@@ -58,8 +58,8 @@ class DefaultSource(DataSource):
         from pyspark_jjq import versions
         from pyspark_jjq.read.reader import BatchReader
         from pyspark_jjq.read.rows import Rows
+        from pyspark_jjq.session_tables import to_read, warn_about_read
         from pyspark_jjq.stores import open_topics
-        from pyspark_jjq.tables import to_read, warn_about_read
 
         if self._scan is not None:
             return self._scan
@@ -80,8 +80,8 @@ class DefaultSource(DataSource):
         from pyspark_jjq import versions
         from pyspark_jjq.read.legacy_stream import LegacyStreamReader
         from pyspark_jjq.read.rows import Rows
+        from pyspark_jjq.session_tables import to_read
         from pyspark_jjq.stores import open_topics
-        from pyspark_jjq.tables import to_read
 
         options = self._parsed(to_read(self.options, schema))
         topics = open_topics(options.path, options.selection)

@@ -10,10 +10,9 @@ import pytest
 from pyspark.sql import types as t
 
 import jjq
-from jjq.integration import to_us
+from jjq.integration import OneOf, to_us
 from pyspark_jjq import DefaultSource, versions
 from pyspark_jjq.catalog import REQUEST_OPTION, filters
-from pyspark_jjq.read.where.predicates import OneOf
 from tests.support import predicates
 from tests.support.cold import maintain
 from tests.support.readers import drain, location_option, rows

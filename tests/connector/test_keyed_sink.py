@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 from pyspark.sql.types import StringType, StructField, StructType, VariantType
 
 import jjq
-from pyspark_jjq.tables import defined
+from pyspark_jjq.session_tables import defined
 from pyspark_jjq.write import complete
 from tests.support import readers
 from tests.support.writers import LATE_TASK, micro_batch, run_tasks, sink

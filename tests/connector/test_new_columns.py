@@ -5,7 +5,7 @@ import pytest
 from pyspark.sql.types import LongType, StructField, StructType
 
 import jjq
-from pyspark_jjq import DefaultSource, tables
+from pyspark_jjq import DefaultSource, session_tables
 from tests.support.readers import advance, json_round_trip, location_option, rows, source, stream
 
 ONLY_ID = StructType([StructField("id", LongType())])
@@ -95,7 +95,7 @@ def test_a_given_schema_omits_existing_columns_without_a_warning(store, caplog):
 @pytest.mark.parametrize(("options", "warnings"), [({}, 1), ({"columns": "id"}, 0)])
 def test_a_table_that_lacks_a_column_warns_unless_it_selects_columns(store, caplog, options, warnings):
     store.create_topic("t", schema={"id": int, "name": str}).push({"id": 1})
-    schema = tables.with_options(ONLY_ID, location_option(store) | {"topic": "t"} | options)
+    schema = session_tables.with_options(ONLY_ID, location_option(store) | {"topic": "t"} | options)
     reader = DefaultSource({"startingOffsets": "earliest"}).streamReader(schema)
     assert advance(reader, reader.initialOffset())[1] == [{"id": 1}]
     assert len(warned(caplog)) == warnings

@@ -12,7 +12,7 @@ from pyspark.sql.pandas.types import from_arrow_schema, to_arrow_type
 import jjq
 from pyspark_jjq import DefaultSource
 from pyspark_jjq.schemas import DETAILS
-from pyspark_jjq.tables import with_options
+from pyspark_jjq.session_tables import with_options
 from pyspark_jjq.write.writer import BatchWriter
 from tests.support.readers import advance, batch, location_option, rows, source, stream
 from tests.support.writers import LATE_TASK, run_task

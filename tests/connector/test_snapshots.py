@@ -6,7 +6,7 @@ import random
 import pytest
 
 import jjq
-from pyspark_jjq.read import planning, tables
+from pyspark_jjq.read import planning, table_tasks
 from tests.support.cold import maintain
 from tests.support.readers import advance, batch, drain, rows, stream
 from tests.support.tables import eager_snapshots, pass_history, scanned  # noqa: F401
@@ -73,7 +73,7 @@ def test_a_large_partition_is_split_and_pruned(store, monkeypatch):
     assert spans(store) == [(0, 400)]
     assert spans(store, where="n BETWEEN 369 AND 372") == [(368, 376)]
     monkeypatch.setattr(planning, "TASK_BYTES_MAX", topic.table_snapshots()[0].length // 4)
-    monkeypatch.setattr(tables, "TASK_BYTES_MIN", 1)
+    monkeypatch.setattr(table_tasks, "TASK_BYTES_MIN", 1)
     assert len(plan(store)[1]) >= 4
     assert [row["n"] for row in rows(*plan(store))] == list(range(360, 400))
 

@@ -10,7 +10,7 @@ import pytest
 
 import jjq
 from jjq.engine.maintenance import snapshots as building
-from jjq.engine.tables import lookups
+from jjq.engine.snapshots import lookups
 from jjq.format import snapshots as snapshot_format
 from jjq.storage.reader import LogReader
 from tests.support.stores import assert_intact, paths

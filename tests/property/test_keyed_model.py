@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule, run_state_machine_as_test
 
 import jjq
-from jjq.api import latest
+from jjq.api.tables import latest
 from jjq.columns.declared_key import declare
 from jjq.columns.row_format import RowFormat
 from jjq.columns.rows import rows_to_columns

@@ -5,7 +5,7 @@ import pickle
 import pytest
 
 import jjq
-from pyspark_jjq import tables
+from pyspark_jjq import session_tables
 from pyspark_jjq.options.parse import parse_sink, parse_source
 from tests.support import readers
 from tests.support.shared import LARGE
@@ -24,7 +24,7 @@ def test_options_keep_the_password_but_do_not_show_it():
     assert options.path.full == URL
     assert "s3cret" not in f"{options} {options.path}"
     with pytest.raises(jjq.InvalidArgument, match="PGPASSWORD"):
-        tables.defined({"option.url": URL})
+        session_tables.defined({"option.url": URL})
 
 
 @pytest.mark.parametrize(

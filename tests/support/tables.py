@@ -9,7 +9,7 @@ import pyarrow as pa
 import pytest
 
 from jjq.engine.maintenance import snapshots
-from jjq.engine.tables import merging
+from jjq.engine.snapshots import merging
 from jjq.storage import snapshot_writer
 
 

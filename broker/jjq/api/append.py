@@ -20,12 +20,12 @@ from jjq.base.checks import flag, short_repr
 from jjq.columns.buffers import Key, integers, key_to_bytes
 from jjq.columns.deferral import Delay, defer_all, delay_us
 from jjq.columns.evolution import merge_schemas
+from jjq.columns.frames import check_arrays, decoded_size, is_frame, is_pandas, longest, to_table
 from jjq.columns.headers import check_headers, headers_array, headers_size, null_headers
 from jjq.columns.json_bulk import parse_objects
 from jjq.columns.row_format import RowFormat
 from jjq.columns.rows import rows_to_columns
 from jjq.columns.schema import PLAIN, SYSTEM_FIELDS
-from jjq.columns.tables import check_arrays, decoded_size, is_frame, is_pandas, longest, to_table
 from jjq.errors import InvalidArgument, JjqError
 from jjq.format.requests import OVERHEAD_BYTES, TEMPLATE_ROWS, Append, MorePartitions, as_batch
 from jjq.format.sealed import BATCH_BYTES

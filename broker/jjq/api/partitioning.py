@@ -12,10 +12,10 @@ from jjq.base.checks import short_repr
 from jjq.columns import compute as pc
 from jjq.columns.casting import cast, conform
 from jjq.columns.declared_key import KeyFormat, check_keeps_keys
+from jjq.columns.frames import to_table
 from jjq.columns.headers import header_column, null_headers
 from jjq.columns.keys import column_keys, key_bytes
 from jjq.columns.schema import RAW, SYSTEM_FIELDS, TIMESTAMP, index_advice, is_uuid, match_names
-from jjq.columns.tables import to_table
 from jjq.errors import InvalidArgument, SchemaMismatch
 from jjq.format.codec import crc32c
 

@@ -14,11 +14,11 @@ from jjq.base.checks import short_repr
 from jjq.columns.buffers import key_to_bytes
 from jjq.columns.coercion import as_mapping
 from jjq.columns.declared_key import DELETED
+from jjq.columns.frames import is_frame, to_table
 from jjq.columns.json_rows import decode_json, fit_row
 from jjq.columns.json_values import decode_base64
 from jjq.columns.row_format import RowFormat
 from jjq.columns.schema import match_names
-from jjq.columns.tables import is_frame, to_table
 from jjq.errors import InvalidArgument
 
 

@@ -15,7 +15,7 @@ import pyarrow as pa
 from jjq.api.handle import StoreState
 from jjq.api.topic_state import TopicState
 from jjq.base.checks import check_int, flag, list_of, short_repr
-from jjq.columns.tables import is_pandas, to_table
+from jjq.columns.frames import is_pandas, to_table
 from jjq.errors import InvalidArgument
 from jjq.model import StagedFile, check_name
 

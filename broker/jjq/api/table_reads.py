@@ -12,12 +12,13 @@ from typing import Any
 
 import pyarrow as pa
 
-from jjq.api import latest, row_keys, tables
+from jjq.api import row_keys
 from jjq.api.data_loss import (
     check_on_data_loss,
     read_skipping_loss,
     resolve_skipping_loss,
 )
+from jjq.api.tables import history, latest, planning
 from jjq.api.topic_log import TopicLog, TopicReader
 from jjq.api.topic_state import TopicState
 from jjq.columns import compute as pc
@@ -25,6 +26,7 @@ from jjq.config import has_bases, has_snapshots
 from jjq.errors import DamagedSegment, DataLoss, SchemaMismatch
 from jjq.format.projection import output_schema
 from jjq.format.sealed import SEALED_BATCH_BYTES
+from jjq.format.statistics import Outline
 from jjq.model import (
     PartitionOffsets,
     Slice,
@@ -77,7 +79,7 @@ class TableReads(TopicState):
         self.refresh()
         wanted, user = row_keys.record_keys(self, keys), latest.table_columns(self, columns)
         while self.key and self._log.reads_tables(skip=False):
-            row, request = self.row, TableRead(tables.lookup_parts(self, wanted), user, metadata, skip)
+            row, request = self.row, TableRead(planning.lookup_parts(self, wanted), user, metadata, skip)
             try:
                 return wanted, user, list(self.read_table(request))
             except (DataLoss, SchemaMismatch):
@@ -108,7 +110,7 @@ class TableReads(TopicState):
     def read_table(self, request: TableRead) -> Iterator[pa.RecordBatch]:
         return self._log.read_table(self, request)
 
-    def snapshot_outlines(self, snapshots: Sequence[str], columns: Sequence[str]) -> dict[str, latest.Outline]:
+    def snapshot_outlines(self, snapshots: Sequence[str], columns: Sequence[str]) -> dict[str, Outline]:
         return self._log.outlines(self, snapshots, columns)
 
     def read_latest(
@@ -135,7 +137,7 @@ class TableReads(TopicState):
         _, added, slices = self.plan_read(start, last, columns, metadata, chosen if self.key else None, on_data_loss)
         try:  # after planning, so that expiry in between is noticed
             offsets = (each for each in self.offsets() if each.partition in chosen)
-            latest.check_history(self, offsets, start, end, lambda: self.resolve(start, partitions=chosen))
+            history.check_history(self, offsets, start, end, lambda: self.resolve(start, partitions=chosen))
         except (DataLoss, DamagedSegment) as error:
             if not skip:
                 raise
@@ -170,7 +172,7 @@ class TableReads(TopicState):
         while True:
             parts = self.table_parts(start, end, last, chosen if self.key else range(self.partitions), skip, times)
             try:
-                tables.check_placement(self, list(parts.values()), self.read_table, skip)
+                planning.check_placement(self, list(parts.values()), self.read_table, skip)
                 user = latest.table_columns(self, columns)
                 rows = self.read_table(TableRead([parts[each] for each in chosen], user, added, skip))
                 return pa.RecordBatchReader.from_batches(output_schema(user, added), rows)
@@ -201,10 +203,10 @@ class TableReads(TopicState):
             )
         snapshots = self.table_snapshots() if any(each.start for each in offsets) else []
         self.refresh()  # its columns now hold every record before the ends
-        tables.check_bases(self, [each for each in snapshots if each.partition in firsts], start, end)
-        starts, is_earliest = tables.table_starts(offsets, snapshots), tables.is_earliest(self, start)
+        history.check_bases(self, [each for each in snapshots if each.partition in firsts], start, end)
+        starts, is_earliest = history.table_starts(offsets, snapshots), history.is_earliest(self, start)
         try:
-            latest.check_history(
+            history.check_history(
                 self, (replace(each, start=starts[each.partition]) for each in offsets), start, end, lambda: firsts
             )
         except DataLoss as error:
@@ -213,5 +215,6 @@ class TableReads(TopicState):
             _logger.warning("%s", error.message)
         firsts = {p: starts[p] if is_earliest(p) else at for p, at in firsts.items()}
         return {
-            p: tables.table_part(self, p, starts[p], firsts[p], lasts[p], lineages.get(p), times.get(p)) for p in chosen
+            p: planning.table_part(self, p, starts[p], firsts[p], lasts[p], lineages.get(p), times.get(p))
+            for p in chosen
         }

@@ -8,13 +8,12 @@ from typing import Any, Protocol
 
 import pyarrow as pa
 
-from jjq.api.latest import Outline
 from jjq.api.objects import ObjectRecord, Source
 from jjq.api.stage import CommitRequest, Stage
 from jjq.api.topic_state import TopicSource, TopicState
 from jjq.errors import JjqError
 from jjq.format.requests import Append
-from jjq.format.statistics import Test
+from jjq.format.statistics import Outline, Test
 from jjq.model import Commit, PartitionOffsets, Position, SegmentInfo, Slice, TableRead, TableSnapshot
 
 

@@ -13,9 +13,9 @@ from jjq.base.checks import list_of, short_repr
 from jjq.base.clock import stamp_us
 from jjq.columns.buffers import to_bytes
 from jjq.columns.declared_key import DELETED
+from jjq.columns.frames import first_larger
 from jjq.columns.row_format import Row, RowFormat
 from jjq.columns.schema import METADATA_TYPES, RAW, describe_unknown_columns
-from jjq.columns.tables import first_larger
 from jjq.config import TopicConfig
 from jjq.errors import Hint, InvalidArgument, RecordTooLarge, SchemaMismatch
 from jjq.format.codec import crc32c

@@ -17,8 +17,8 @@ from jjq.client.connection import put_stream
 from jjq.client.journal import Journal
 from jjq.client.session import Session
 from jjq.columns.coercion import has_list_view
+from jjq.columns.frames import check_arrays
 from jjq.columns.schema import NO_LIST_VIEWS
-from jjq.columns.tables import check_arrays
 from jjq.columns.views import buffer_bytes, materialize, without_views
 from jjq.errors import BrokerUnavailable, JjqError, SchemaMismatch
 from jjq.format.codec import tight

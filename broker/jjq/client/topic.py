@@ -12,14 +12,13 @@ from pyarrow import flight
 
 from jjq import wire
 from jjq.api.handle import embedded_only
-from jjq.api.latest import Outline
 from jjq.api.objects import ObjectRecord, Source
 from jjq.api.stage import CommitRequest, Stage
 from jjq.api.topic_log import TopicLog
 from jjq.api.topic_state import TopicState
 from jjq.base.checks import MAX_INT
 from jjq.base.clock import now_us
-from jjq.client import objects, staging, tables
+from jjq.client import objects, staging, table_stream
 from jjq.client.log import RemoteLog
 from jjq.client.reading import read_ticket
 from jjq.client.session import Session
@@ -29,7 +28,7 @@ from jjq.errors import JjqError
 from jjq.format.projection import output_schema
 from jjq.format.requests import Append, batch_for
 from jjq.format.sealed import BATCH_BYTES
-from jjq.format.statistics import Bounds, Test
+from jjq.format.statistics import Bounds, Outline, Test
 from jjq.model import (
     Commit,
     PartitionOffsets,
@@ -163,7 +162,7 @@ class RemoteTopicLog(TopicLog):
         return [TableSnapshot(*map(each.get, known)) for each in self._ask("table_snapshots")]
 
     def read_table(self, topic: Any, request: TableRead) -> Iterator[pa.RecordBatch]:
-        return tables.read_table(self._session.connection, self._id, request)
+        return table_stream.read_table(self._session.connection, self._id, request)
 
     def outlines(self, topic: Any, snapshots: Sequence[str], columns: Sequence[str]) -> dict[str, Outline]:
         return {

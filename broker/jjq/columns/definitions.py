@@ -16,8 +16,8 @@ from uuid import UUID
 import pyarrow as pa
 
 from jjq.base.checks import short_repr
+from jjq.columns.frames import is_frame, is_pandas, to_table
 from jjq.columns.schema import MAX_DEPTH, MAX_DIGITS, TIME, TIMESTAMP, check_schema
-from jjq.columns.tables import is_frame, is_pandas, to_table
 from jjq.columns.type_names import data_type
 from jjq.errors import InvalidArgument, SchemaMismatch
 

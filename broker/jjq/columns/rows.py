@@ -12,9 +12,9 @@ import pyarrow as pa
 
 from jjq.base.checks import short_repr
 from jjq.columns.coercion import CONVERSION_ERRORS, all_of_type, as_mapping, to_array
+from jjq.columns.frames import is_frame
 from jjq.columns.json_rows import JsonRow, columns_from_json, parse_row
 from jjq.columns.schema import match_names, unknown_columns_error
-from jjq.columns.tables import is_frame
 from jjq.errors import Hint, SchemaMismatch
 
 

@@ -27,7 +27,7 @@ from jjq.model import PartitionOffsets, Slice
 from jjq.storage.cache import SegmentPins
 from jjq.storage.context import Context
 from jjq.storage.contracts import OffsetRange
-from jjq.storage.many_topics import fetch_streams, snapshots
+from jjq.storage.many_topics import fetch_streams, pin_readers
 from jjq.storage.reader import LogReader
 from jjq.system.notification import Listener
 
@@ -65,10 +65,10 @@ class Part:
 
     __slots__ = ("_offsets", "_slices", "max_bytes", "reader", "wanted")
 
-    def __init__(self, wanted: Wanted, snapshot: LogReader | None = None) -> None:
+    def __init__(self, wanted: Wanted, pinned: LogReader | None = None) -> None:
         self.wanted, self.max_bytes = wanted, wanted.max_bytes
-        self.reader = snapshot or log_reader(wanted.topic)
-        self._offsets = None if snapshot is None else snapshot.offsets(wanted.partition)
+        self.reader = pinned or log_reader(wanted.topic)
+        self._offsets = None if pinned is None else pinned.offsets(wanted.partition)
         self._slices: list[Slice] | None = None
 
     @property
@@ -202,7 +202,7 @@ def read(
     records are left until they are read. With `since`, positions at the end of the log may get the result of another
     reader's check, if that began after this `time.monotonic` and no change has been announced since.
     """
-    parts = list(map(Part, wanted, snapshots([(log_reader(each.topic), _range(each)) for each in wanted], since)))
+    parts = list(map(Part, wanted, pin_readers([(log_reader(each.topic), _range(each)) for each in wanted], since)))
     due = []
     for part in parts:
         if part.known_rows and max_rows > 0:

@@ -9,7 +9,6 @@ from typing import Any
 
 import pyarrow as pa
 
-from jjq.api.latest import Outline
 from jjq.api.objects import ObjectRecord, Source, opened, read_source
 from jjq.api.stage import CommitRequest, Stage
 from jjq.api.topic import Topic
@@ -18,10 +17,11 @@ from jjq.api.topic_state import TopicState
 from jjq.catalog.commit_times import has_commit_times
 from jjq.config import has_snapshots
 from jjq.engine import topics
-from jjq.engine.tables import reading
+from jjq.engine.snapshots import reading
 from jjq.engine.write import ephemeral, objects, staging, trimming
 from jjq.errors import JjqError
 from jjq.format.requests import Append
+from jjq.format.statistics import Outline
 from jjq.model import Commit, PartitionOffsets, Position, SegmentInfo, Slice, TableRead, TableSnapshot, TopicRow
 from jjq.start import At, Edge, offset_of, parse_for
 from jjq.storage.context import Context

@@ -199,3 +199,6 @@ def _scalar(value: Any, kind: pa.DataType) -> Any:
         return pa.scalar(value, kind)
     except pa.ArrowInvalid:  # unvalidated Arrow data may hold a decimal that exceeds its precision
         return None
+
+
+Outline = list[tuple[int, int, list[Bounds | None]]]  # of each batch of a snapshot: first offset, rows, statistics

@@ -13,8 +13,8 @@ from typing import IO, Any
 import pyarrow as pa
 
 from jjq.columns import compute as pc
+from jjq.columns.frames import check_arrays, decoded_size
 from jjq.columns.schema import FROM_INDEX
-from jjq.columns.tables import check_arrays, decoded_size
 from jjq.loading.names import target_names
 from jjq.loading.options import InputError
 from jjq.loading.sources import Source

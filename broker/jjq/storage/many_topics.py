@@ -1,4 +1,4 @@
-"""Takes the snapshots of several topics' readers, and fetches their records, in one round trip each."""
+"""Pins several topics' readers, and fetches their records, in one round trip each."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ from jjq.storage.contracts import Coverage, OffsetRange, StreamRange
 from jjq.storage.reader import LogReader
 
 
-def snapshots(ranges: Sequence[tuple[LogReader, OffsetRange]], since: float | None) -> list[LogReader | None]:
-    """`LogReader.snapshot` for ranges of any topics of a store, in one round trip. See `BulkReads.cover` for `since`.
+def pin_readers(ranges: Sequence[tuple[LogReader, OffsetRange]], since: float | None) -> list[LogReader | None]:
+    """`LogReader.pinned` for ranges of any topics of a store, in one round trip. See `BulkReads.cover` for `since`.
 
-    A range gets None if its reader needs no snapshot, or its topic was deleted.
+    A range gets None if its reader needs no pinning, or its topic was deleted.
     """
     if not ranges or (bulk := ranges[0][0].source.bulk) is None:
         return [None] * len(ranges)
@@ -21,21 +21,21 @@ def snapshots(ranges: Sequence[tuple[LogReader, OffsetRange]], since: float | No
     for (reader, each), found in zip(ranges, covered, strict=True):
         if found is not None:
             by_reader.setdefault(reader, []).append((each, found))
-    taken = {reader: reader._with_snapshot(*zip(*pairs, strict=True)) for reader, pairs in by_reader.items()}
-    for snapshot in taken.values():  # they share one lookup of the bucket's address
-        snapshot._cold = next(iter(taken.values()))._cold
+    taken = {reader: reader._pinned_to(*zip(*pairs, strict=True)) for reader, pairs in by_reader.items()}
+    for pinned in taken.values():  # they share one lookup of the bucket's address
+        pinned._cold = next(iter(taken.values()))._cold
     return [None if found is None else taken[reader] for (reader, _), found in zip(ranges, covered, strict=True)]
 
 
 def fetch_streams(planned: Iterable[tuple[LogReader, Sequence[Slice]]]) -> None:
-    """Fetches the stream records among the slices of snapshots in one round trip. Reading them then needs none."""
+    """Fetches the stream records among the slices of pinned readers in one round trip. Reading them then needs none."""
     wanted = [
-        (reader, reader._snapshot, StreamRange(each.segment, each.start, each.end))
+        (reader, reader._pinned, StreamRange(each.segment, each.start, each.end))
         for reader, slices in planned
         for each in slices
-        if reader._snapshot is not None and each.segment is not None and each.segment.kind == "arrows"
+        if reader._pinned is not None and each.segment is not None and each.segment.kind == "arrows"
     ]
     if wanted and (bulk := wanted[0][0].source.bulk) is not None:
         fetched = bulk.scan([(reader.topic_id, each) for reader, _, each in wanted])
-        for (_, snapshot, each), batches in zip(wanted, fetched, strict=True):
-            snapshot.streams[each] = batches
+        for (_, pinned, each), batches in zip(wanted, fetched, strict=True):
+            pinned.streams[each] = batches

@@ -26,8 +26,8 @@ from jjq.model import PartitionOffsets, Segment, SegmentInfo, Slice
 from jjq.storage.bucket.object_store import ObjectStore
 from jjq.storage.bucket.reader import SLICES_AHEAD, ColdReader, read_ahead
 from jjq.storage.contracts import Coverage, OffsetRange, Storage, StreamRange
+from jjq.storage.pinned import PinnedState, estimate_bytes
 from jjq.storage.segment_infos import describe
-from jjq.storage.snapshot import Snapshot, estimate_bytes
 from jjq.storage.upkeep import Batches
 
 LOST = "lost"  # the segment kind for records that repair could not recover
@@ -59,12 +59,12 @@ class LogReader:
         self._cold = storage.cold.objects  # called only for segments that have a key
         # Sealed files are immutable, so repeated filters can reuse their statistics without opening them.
         self._whole_bounds = functools.lru_cache(maxsize=_CACHED_BOUNDS)(self._read_whole_bounds)
-        self._snapshot: Snapshot | None = None
-        self._origin: LogReader | None = None  # the reader that `_snapshot` was taken from
+        self._pinned: PinnedState | None = None
+        self._origin: LogReader | None = None  # the reader that `_pinned` was taken from
 
     @property
     def is_remote(self) -> bool:
-        """Whether every question about a partition costs a round trip, unless it is put to a `snapshot`."""
+        """Whether every question about a partition costs a round trip, unless it is put to a `pinned` reader."""
         return self.source.bulk is not None
 
     @property
@@ -72,18 +72,18 @@ class LogReader:
         """The reader that sees the current state."""
         return self._origin or self
 
-    def snapshot(self, ranges: Iterable[OffsetRange]) -> LogReader:
+    def pinned(self, ranges: Iterable[OffsetRange]) -> LogReader:
         """A reader for one thread that plans within `ranges`, and has their partitions' offsets, without round trips.
 
         It sees the state at this call. A reader that is not remote returns itself, and so sees any later state.
         """
         if not self.is_remote or not (wanted := list(ranges)):
             return self.origin
-        return self._with_snapshot(wanted, self.source.cover(wanted))
+        return self._pinned_to(wanted, self.source.cover(wanted))
 
-    def _with_snapshot(self, ranges: Sequence[OffsetRange], covered: Sequence[Coverage]) -> LogReader:
+    def _pinned_to(self, ranges: Sequence[OffsetRange], covered: Sequence[Coverage]) -> LogReader:
         reader = copy.copy(self)
-        reader._snapshot = Snapshot(self._catalog, self.topic_id, ranges, covered)
+        reader._pinned = PinnedState(self._catalog, self.topic_id, ranges, covered)
         reader._origin, reader._cold = self.origin, functools.cache(self.origin._cold)
         return reader
 
@@ -104,11 +104,11 @@ class LogReader:
         """Whether reading on from a segment up to `end` would open another, or fetch or decompress a batch."""
         if self.live.mapped(partition, segment.uuid) is not None:
             return False
-        # Remote streams are fetched with the next snapshot.
+        # Remote streams are fetched when the reader is next pinned.
         return segment.key is not None or (not self.is_remote and (segment.end < end or compressed))
 
     def offsets(self, partition: int) -> PartitionOffsets:
-        return (self._snapshot and self._snapshot.offsets(partition)) or self.source.offsets((partition,))[0]
+        return (self._pinned and self._pinned.offsets(partition)) or self.source.offsets((partition,))[0]
 
     def closed_offsets(self, partitions: Sequence[int]) -> list[PartitionOffsets]:
         """The offsets covered by closed segments, for use when an active one is unreadable."""
@@ -117,10 +117,10 @@ class LogReader:
 
     def check_lineage(self, partition: int, offset: int, lineage: int) -> int | None:
         """Return the start of the lineage that reused this offset, or None if the offset is still valid."""
-        if self._snapshot and (known := self._snapshot.offsets(partition)) and offset <= known.end:
+        if self._pinned and (known := self._pinned.offsets(partition)) and offset <= known.end:
             if known.lineage <= lineage:
                 return None
-            starts = [start for number, start in self._snapshot.lineages.get(partition, ()) if number > lineage]
+            starts = [start for number, start in self._pinned.lineages.get(partition, ()) if number > lineage]
         elif self.source.lineage(partition, offset) <= lineage:
             return None
         else:
@@ -171,7 +171,7 @@ class LogReader:
         """The first offset with a timestamp of at least `ts`, and that timestamp, in each partition that has one."""
         offsets = zip(partitions, self._seek_stamps(partitions, ts, False), strict=True)
         ranges = [OffsetRange(partition, at, at + 1) for partition, at in offsets if at is not None]
-        reader = self.snapshot(ranges)
+        reader = self.pinned(ranges)
         slices = [part for each in ranges for part in reader.plan(*each)]
         batches = reader.read(slices, pa.schema([]), ("_timestamp",), 1)
         times = [each for batch in batches for each in batch.column(0).view(pa.int64()).to_pylist()]
@@ -208,7 +208,7 @@ class LogReader:
         if start >= end:
             return []
         wanted = OffsetRange(partition, start, end)
-        found = None if self._snapshot is None else self._snapshot.cover(wanted)
+        found = None if self._pinned is None else self._pinned.cover(wanted)
         if found is None or end > found.offsets.end:
             return self.origin._slices(wanted, self.source.cover((wanted,))[0], lineage, skip_lost, self._cold)
         return self._slices(wanted, found, lineage, skip_lost, self._cold)
@@ -275,7 +275,7 @@ class LogReader:
 
         A range that is empty or has lost or reused offsets gives None. `plan` and `check_lineage` give the cause.
         """
-        reader = self.snapshot(OffsetRange(each[0], each[1], each[3]) for each in ranges if each[1] < each[3])
+        reader = self.pinned(OffsetRange(each[0], each[1], each[3]) for each in ranges if each[1] < each[3])
 
         def plan(partition: int, start: int, begun: int, end: int, lineage: int) -> list[Slice] | None:
             if start >= end or (begun < lineage and reader.check_lineage(partition, start, begun) is not None):
@@ -290,7 +290,7 @@ class LogReader:
     def plan_intact(self, ranges: Iterable[OffsetRange]) -> dict[int, list[Slice]]:
         """Plans the partitions that have lost nothing together, if that saves round trips."""
         wanted, found = [each for each in ranges if each.start < each.end] if self.is_remote else [], {}
-        reader = self.snapshot(wanted)
+        reader = self.pinned(wanted)
         for each in wanted:
             with contextlib.suppress(DataLoss):
                 found[each.partition] = reader.plan(*each)
@@ -433,7 +433,7 @@ class LogReader:
         unplanned = [OffsetRange(each.partition, each.start, each.end) for each in slices if each.segment is None]
         if not self.is_remote or len(unplanned) < 2:
             return slices
-        reader, found = self.snapshot(unplanned), []
+        reader, found = self.pinned(unplanned), []
         for each in slices:
             parts = [each]
             if each.segment is None:
@@ -447,7 +447,7 @@ class LogReader:
         if (bulk := self.source.bulk) is None:
             yield from (None for _ in slices)
             return
-        fetched = {} if self._snapshot is None else self._snapshot.streams
+        fetched = {} if self._pinned is None else self._pinned.streams
         ranges = [
             StreamRange(each.segment, each.start, each.end) if each.segment and each.segment.kind == "arrows" else None
             for each in slices

@@ -14,8 +14,8 @@ from typing import Any
 
 import pyarrow as pa
 
+from jjq.integration import NEVER, Column, Compare, IsNull, Junction, Matches, OneOf, Predicate
 from pyspark_jjq.read.where.columns import Fields, comparable, resolve
-from pyspark_jjq.read.where.predicates import NEVER, Column, Compare, IsNull, Junction, Matches, OneOf, Predicate
 
 Node = Mapping[str, Any]
 

@@ -9,6 +9,7 @@ from datetime import UTC, datetime, timedelta
 import pyarrow as pa
 
 from jjq import InvalidArgument, Slice, Topic
+from jjq.integration import Compare
 from pyspark_jjq.catalog.filters import ALWAYS, Node, all_of, translate
 from pyspark_jjq.catalog.table import Table
 from pyspark_jjq.options.boundaries import Instant
@@ -17,7 +18,6 @@ from pyspark_jjq.read.latest import await_ending
 from pyspark_jjq.read.reader import BatchReader
 from pyspark_jjq.read.rows import Rows
 from pyspark_jjq.read.where.columns import comparable
-from pyspark_jjq.read.where.predicates import Compare
 from pyspark_jjq.stores import TopicView, open_store, snapshot, with_retries
 
 Ends = Sequence[Sequence[int]]  # the end offset and lineage of each partition

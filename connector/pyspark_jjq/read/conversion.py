@@ -8,7 +8,7 @@ from jjq import SchemaMismatch, Topic
 from jjq.integration import as_version
 from pyspark_jjq.read.rows import METADATA_TYPES, Rows
 from pyspark_jjq.schemas import spark_field
-from pyspark_jjq.tables import is_table, widening_advice
+from pyspark_jjq.session_tables import is_table, widening_advice
 
 # Kafka's codes for CreateTime and LogAppendTime.
 _TIMESTAMP_TYPES = {"producer": 0, "broker": 1}

@@ -11,8 +11,8 @@ from jjq import SchemaMismatch, Slice, Topic, TopicDeleted
 from jjq.integration import DELETED
 from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.read.rows import Rows
+from pyspark_jjq.session_tables import is_table, selects_columns
 from pyspark_jjq.stores import open_store
-from pyspark_jjq.tables import is_table, selects_columns
 
 log = logging.getLogger("jjq.spark")
 

@@ -9,13 +9,13 @@ from dataclasses import replace
 from pyspark.sql.datasource import Filter
 
 from jjq import Slice
+from jjq.integration import Junction
 from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.read import ranges
 from pyspark_jjq.read.offsets import Position, TopicPositions
 from pyspark_jjq.read.reader import BatchReader
 from pyspark_jjq.read.rows import Rows
 from pyspark_jjq.read.where.filters import translate
-from pyspark_jjq.read.where.predicates import Junction
 from pyspark_jjq.read.where.pruning import prune
 from pyspark_jjq.stores import TopicView
 

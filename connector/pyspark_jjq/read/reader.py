@@ -37,7 +37,7 @@ from pyspark_jjq.read.conversion import Converter
 from pyspark_jjq.read.offsets import TopicPositions
 from pyspark_jjq.read.planning import FILE_OPEN_BYTES, OBJECT_OPEN_BYTES, PACKED_BYTES, tasks
 from pyspark_jjq.read.rows import Rows
-from pyspark_jjq.read.tables import Parts, TablePlan
+from pyspark_jjq.read.table_tasks import Parts, TablePlan
 from pyspark_jjq.read.where.pruning import prune
 from pyspark_jjq.stores import TopicView, not_visible_error, open_store, release_readers, snapshot, with_retries
 

@@ -27,13 +27,12 @@ from pyspark.sql.types import (
 )
 
 from jjq import InvalidArgument, Topic
-from jjq.integration import DELETED, holds, merge_schemas
+from jjq.integration import DELETED, Predicate, holds, merge_schemas, paths
 from pyspark_jjq import versions
 from pyspark_jjq.options.parse import COLUMN_OPTIONS, SourceOptions
 from pyspark_jjq.options.values import suggest_name
-from pyspark_jjq.read.where.predicates import Predicate, paths
 from pyspark_jjq.schemas import check_details, spark_field, topic_schema
-from pyspark_jjq.tables import is_table, widening_advice
+from pyspark_jjq.session_tables import is_table, widening_advice
 
 HEADERS = ArrayType(StructType([StructField("key", StringType()), StructField("value", BinaryType())]))
 

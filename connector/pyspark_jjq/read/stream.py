@@ -16,7 +16,7 @@ from jjq import InvalidArgument, JjqError, PartitionOffsets, Slice, Topic, Topic
 from pyspark_jjq.errors import message_first
 from pyspark_jjq.options.boundaries import EARLIEST, LATEST, Boundary
 from pyspark_jjq.options.parse import SourceOptions
-from pyspark_jjq.read import limits, ranges, tables
+from pyspark_jjq.read import limits, ranges, table_tasks
 from pyspark_jjq.read.idle_wait import IdleWait
 from pyspark_jjq.read.new_columns import NewColumns
 from pyspark_jjq.read.offsets import INITIAL, Offsets, Position, TopicPositions
@@ -94,7 +94,7 @@ class BaseStreamReader(DataSourceStreamReader):
         found = {name: ranges.resolve(view, boundary, self.options, end=end) for name, view in views.items()}
         if not end:
             found = {
-                name: tables.before_bases(self.options, views[name], at, boundary, self.policy)
+                name: table_tasks.before_bases(self.options, views[name], at, boundary, self.policy)
                 for name, at in found.items()
             }
         return Offsets(found)
@@ -213,7 +213,7 @@ class BaseStreamReader(DataSourceStreamReader):
         """
         first, known = ranges.positions(view, end=False), start.topics.get(view.name)
         if known is None or known.id != view.id or first.partitions.keys() - known.partitions.keys():
-            first = tables.before_bases(self.options, view, first, EARLIEST, self.policy)
+            first = table_tasks.before_bases(self.options, view, first, EARLIEST, self.policy)
         earliest = first.partitions
         if known is None:
             return dict(earliest)
@@ -371,7 +371,7 @@ class BaseStreamReader(DataSourceStreamReader):
         views = snapshot_named(self.options.path, list(changed))
         history: list[list[Slice]] = []
         slices: list[list[Slice]] = []
-        bases = tables.TablePlan(self.options, self.rows)
+        bases = table_tasks.TablePlan(self.options, self.rows)
         for name, last in changed.items():
             view = views.get(name)
             if view is None:

@@ -20,8 +20,8 @@ from jjq import Commit, Forbidden, InvalidArgument, JjqError, StagedFile, Store,
 from jjq.integration import check_name, counted
 from pyspark_jjq.errors import message_first
 from pyspark_jjq.options.parse import SinkOptions, parse_sink
+from pyspark_jjq.session_tables import to_write
 from pyspark_jjq.stores import open_store, with_retries
-from pyspark_jjq.tables import to_write
 from pyspark_jjq.versions import DataSourceStreamArrowWriter
 from pyspark_jjq.write.complete import Replacement
 from pyspark_jjq.write.destination import Destination, destination

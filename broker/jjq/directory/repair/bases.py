@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pyarrow as pa
 
-from jjq.api.latest import emptied_at
+from jjq.api.tables.history import emptied_at
 from jjq.base.clock import now_us
 from jjq.catalog.base import Catalog
 from jjq.catalog.snapshot_rows import add_snapshots

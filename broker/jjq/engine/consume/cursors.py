@@ -34,7 +34,7 @@ def resolve_positions(topic: Topic, start: Any, on_data_loss: str) -> dict[int, 
 def lags_of(topic: Topic, positions: Mapping[int, Place]) -> list[PartitionLag]:
     """The lag from each position to the end of its partition, in the order of partitions."""
     ordered = sorted(positions.items())
-    reader = log_reader(topic).snapshot(OffsetRange(partition, at[0], MAX_OFFSET) for partition, at in ordered)
+    reader = log_reader(topic).pinned(OffsetRange(partition, at[0], MAX_OFFSET) for partition, at in ordered)
     unread = [_unread(reader, partition, at) for partition, at in ordered]
     fetch_streams((reader, _oldest(each.slices)) for each in unread)
     return [_lag(topic, reader, at[0], each) for (_, at), each in zip(ordered, unread, strict=True)]

@@ -274,7 +274,7 @@ class Feed:
         before: dict[int, int] = {}
         others = [other for other in self._windows if other != partition]
         with contextlib.suppress(JjqError):  # reading those partitions will report it
-            reader = log_reader(self._topic).snapshot(OffsetRange(other, 0, 0) for other in others)
+            reader = log_reader(self._topic).pinned(OffsetRange(other, 0, 0) for other in others)
             for other in others:
                 with contextlib.suppress(JjqError):
                     before[other] = reader.offsets(other).end

@@ -6,7 +6,7 @@ from collections.abc import Collection, Mapping
 from typing import Any
 
 from jjq.api.groups import GroupInfo, GroupMember, GroupPartition
-from jjq.api.tables import is_earliest
+from jjq.api.tables.history import is_earliest
 from jjq.catalog.groups import GroupState, check_unused, not_found
 from jjq.engine.consume.cursors import resolve_positions
 from jjq.engine.topic_log import find_topic

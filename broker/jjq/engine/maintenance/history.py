@@ -13,7 +13,7 @@ from jjq.columns import compute as pc
 from jjq.config import TopicConfig
 from jjq.engine.maintenance import moved_keys
 from jjq.engine.maintenance.snapshots import TAIL_SHARE, Snapshots
-from jjq.engine.tables.files import SnapshotFile
+from jjq.engine.snapshots.files import SnapshotFile
 from jjq.engine.topic_log import open_topic
 from jjq.errors import DataLoss
 from jjq.model import TablePart, TableSnapshot, TopicRow

@@ -10,12 +10,12 @@ from collections.abc import Callable
 
 import pyarrow as pa
 
-from jjq.api.tables import table_starts
+from jjq.api.tables.history import table_starts
 from jjq.api.topic_state import TopicState
 from jjq.columns import compute as pc
 from jjq.columns.schema import RAW
-from jjq.engine.tables import reading
-from jjq.engine.tables.planning import Planner
+from jjq.engine.snapshots import reading
+from jjq.engine.snapshots.locator import Locator
 from jjq.model import TablePart, TableRead
 
 _VALUE = RAW.names[0]
@@ -27,29 +27,29 @@ def can_hide(topic: TopicState) -> bool:
     return topic.schema is None and topic.partitions > 1
 
 
-def base_filter(planner: Planner, planned: reading.Planned) -> Callable[[pa.RecordBatch], pa.RecordBatch]:
+def base_filter(locator: Locator, planned: reading.Planned) -> Callable[[pa.RecordBatch], pa.RecordBatch]:
     """Returns a function that removes the deletes which the planned bases do not need."""
     deleted = [
         rows["_key"].filter(rows[_VALUE].is_null()).drop_null()
-        for _, batches in reading.winning_records(planner, planned, RAW, _METADATA)
+        for _, batches in reading.winning_records(locator, planned, RAW, _METADATA)
         for rows in batches
     ]
-    needed = _with_rows(planner, pa.chunked_array(deleted, pa.binary()))
+    needed = _with_rows(locator, pa.chunked_array(deleted, pa.binary()))
     return lambda rows: rows.filter(pc.or_(rows[_VALUE].is_valid(), pc.is_in(rows["_key"], needed)))
 
 
-def _with_rows(planner: Planner, keys: pa.ChunkedArray) -> pa.ChunkedArray:
+def _with_rows(locator: Locator, keys: pa.ChunkedArray) -> pa.ChunkedArray:
     """Those of the keys that have a row in any partition. A row that is written later is newer than the delete."""
     if not len(keys):
         return keys
-    offsets = planner.topic.offsets()
-    starts = table_starts(offsets, planner.context.catalog.snapshots.bases(planner.topic.id))
+    offsets = locator.topic.offsets()
+    starts = table_starts(offsets, locator.context.catalog.snapshots.bases(locator.topic.id))
     spans = ((each, (starts[each.partition], each.end)) for each in offsets)
     parts = [TablePart(each.partition, *span, each.lineage, (span,)) for each, span in spans if span[0] < span[1]]
     # Arrow hashes the keys again for each batch, so batches are larger than they are.
     request = TableRead(parts, RAW, ("_key",), skip=True, unfiltered=True, target_bytes=max(8 << 20, 8 * keys.nbytes))
     found = [
         rows["_key"].filter(pc.and_(rows[_VALUE].is_valid(), pc.is_in(rows["_key"], keys)))
-        for rows in reading.read(planner.context, planner.topic, request)
+        for rows in reading.read(locator.context, locator.topic, request)
     ]
     return pa.chunked_array(found, pa.binary())

@@ -8,14 +8,14 @@ from collections.abc import Callable, Iterator, Sequence
 
 import pyarrow as pa
 
-from jjq.api import latest
+from jjq.api.tables import history
 from jjq.columns import compute as pc
 from jjq.columns.schema import RAW
 from jjq.config import has_snapshots
 from jjq.engine.maintenance import moved_keys
-from jjq.engine.tables import reading
-from jjq.engine.tables.files import SnapshotFile, Unusable
-from jjq.engine.tables.planning import Plan, Planner
+from jjq.engine.snapshots import reading
+from jjq.engine.snapshots.files import SnapshotFile, Unusable
+from jjq.engine.snapshots.locator import Locator, Plan
 from jjq.engine.topic_log import open_topic
 from jjq.errors import DamagedSegment, DataLoss, JjqError
 from jjq.format.codec import NO_TS
@@ -79,7 +79,7 @@ class Snapshots:
         for name, offsets in self._offsets(list(tables)):
             topic, parts = tables[name], []
             for each in offsets:
-                known, start = newest.get((topic.id, each.partition)), latest.emptied_at(topic, each.partition)
+                known, start = newest.get((topic.id, each.partition)), history.emptied_at(topic, each.partition)
                 if known is None and each.start != start:
                     continue  # records have expired
                 tail, rows = (each.end - start, 0) if known is None else (each.end - known.end, known.rows)
@@ -111,27 +111,27 @@ class Snapshots:
     ) -> None:
         """Writes a snapshot of each part, and passes them to `commit`, some at a time. Raises DataLoss."""
         topic = open_topic(self._context, row)
-        planner = Planner(self._context, topic, skip=False, with_gaps=True)
+        locator = Locator(self._context, topic, skip=False, with_gaps=True)
         while parts and not self._is_stopped():
-            planned = reading.plan(planner, parts)
+            planned = reading.plan(locator, parts)
             topic.refresh()  # after planning, so that its columns hold every planned record
             try:
-                for written in self._written(planner, planned, is_base):
+                for written in self._written(locator, planned, is_base):
                     with self._discarding(written):
                         commit(self._context.sink.persist_snapshots(written))
                     parts = parts[len(written) :]
             except Unusable as error:
-                planner.recover(error, parts)
+                locator.recover(error, parts)
 
-    def _written(self, planner: Planner, planned: reading.Planned, is_base: bool) -> Iterator[list[TableSnapshot]]:
+    def _written(self, locator: Locator, planned: reading.Planned, is_base: bool) -> Iterator[list[TableSnapshot]]:
         """Yields groups of finished files. In a bucket, each group is uploaded together."""
-        topic, group = planner.topic, list[TableSnapshot]()
+        topic, group = locator.topic, list[TableSnapshot]()
         keeps_deletes = moved_keys.can_hide(topic)
         found = reading.winning_records(
-            planner, planned, topic.schema or RAW, STORED_METADATA, for_snapshot=not keeps_deletes
+            locator, planned, topic.schema or RAW, STORED_METADATA, for_snapshot=not keeps_deletes
         )
         if keeps_deletes and is_base:
-            needed = moved_keys.base_filter(planner, planned)
+            needed = moved_keys.base_filter(locator, planned)
             found = ((part, map(needed, batches)) for part, batches in found)
         try:
             for (plan, tail), (_, batches) in zip(planned, found, strict=True):
@@ -139,7 +139,7 @@ class Snapshots:
                     write(
                         self._context.storage,
                         topic.config,
-                        _described(planner, plan, tail, is_base),
+                        _described(locator, plan, tail, is_base),
                         self._unless_stopped(batches),
                     )
                 )
@@ -180,10 +180,10 @@ class _Stopped(Exception):
     """The store is closing."""
 
 
-def _described(planner: Planner, plan: Plan, tail: Sequence[Slice], is_base: bool) -> TableSnapshot:
+def _described(locator: Locator, plan: Plan, tail: Sequence[Slice], is_base: bool) -> TableSnapshot:
     """The row of a new snapshot, without what `write` adds."""
-    (part, earlier, at), topic = plan, planner.topic
-    start = latest.emptied_at(topic.row, part.partition) if earlier is None else earlier.start
+    (part, earlier, at), topic = plan, locator.topic
+    start = history.emptied_at(topic.row, part.partition) if earlier is None else earlier.start
     intact_from, stamps = (
         (part.start * (part.start > start), [NO_TS]) if earlier is None else (earlier.intact_from, [earlier.max_ts])
     )
@@ -194,9 +194,9 @@ def _described(planner: Planner, plan: Plan, tail: Sequence[Slice], is_base: boo
             # With broker timestamps, staged rows count from their commit.
             stamps += [each.segment.max_ts, *[each.segment.appended_at] * (topic.config.timestamps == "broker")]
         else:  # an active file has no catalog row
-            batches = planner.read([each], pa.schema([]), ("_timestamp",))
+            batches = locator.read([each], pa.schema([]), ("_timestamp",))
             stamps += [pc.max(batch.column(0).view(pa.int64())).as_py() for batch in batches]
     intact_from = part.end if at < part.end else intact_from
     assert part.lineage is not None
     place = topic.id, part.partition, is_base, min(start, part.start), part.end, part.lineage, intact_from
-    return TableSnapshot("", *place, 0, 0, 0, 0, topic.schema_version, max(stamps), planner.context.now_us())
+    return TableSnapshot("", *place, 0, 0, 0, 0, topic.schema_version, max(stamps), locator.context.now_us())

@@ -22,7 +22,7 @@ from jjq.engine.pipes.order import Batch, counts, merged
 from jjq.engine.pipes.source import bases_of
 from jjq.engine.pipes.worker import METADATA, Worker
 from jjq.engine.read import Loss, Part, WaitingRead, Wanted, batches_of, read
-from jjq.engine.tables.reading import base_rows
+from jjq.engine.snapshots.reading import base_rows
 from jjq.engine.topic_log import open_topic
 from jjq.errors import InvalidArgument, JjqError, TopicDeleted
 from jjq.model import Place

@@ -17,7 +17,7 @@ from jjq.base.checks import counted
 from jjq.catalog.rows import Positions, Statements
 from jjq.catalog.writers import check_same_call
 from jjq.columns.evolution import merge_schemas, schema_to_text
-from jjq.columns.tables import check_arrays
+from jjq.columns.frames import check_arrays
 from jjq.engine import topics
 from jjq.errors import Hint, JjqError, WriterConflict
 from jjq.model import Commit, MergingFile, StagedFile, TopicRow

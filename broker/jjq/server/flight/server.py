@@ -21,7 +21,7 @@ from jjq.errors import Forbidden, InvalidArgument, JjqError, StoreClosed, Unauth
 from jjq.format.codec import tight
 from jjq.server.auth.guard import Guard
 from jjq.server.counters import Requests
-from jjq.server.flight import channels, groups, objects, pipes, planning, subscribers, tables  # noqa: F401
+from jjq.server.flight import channels, groups, objects, pipes, planning, subscribers, table_tickets  # noqa: F401
 from jjq.server.flight.actions import ACTIONS, Call, FlightState, arguments, report, run
 from jjq.server.flight.cluster import split
 from jjq.server.flight.sessions import refuse_unknown
@@ -261,7 +261,7 @@ class _Server(flight.FlightServerBase):  # type: ignore[misc]
             if isinstance(about, dict) and about.keys() == {"object"}:
                 schema, batches = objects.read(call, about["object"])
             elif isinstance(about, dict) and "table" in about:
-                schema, batches = tables.read(call, about)
+                schema, batches = table_tickets.read(call, about)
             else:
                 schema, batches = read(call, wire.Ticket.unpack(ticket.ticket))
             return flight.GeneratorStream(schema, self._each(batches))

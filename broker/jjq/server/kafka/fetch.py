@@ -10,7 +10,7 @@ from typing import Any
 
 import pyarrow as pa
 
-from jjq.api.latest import emptied_at
+from jjq.api.tables.history import emptied_at
 from jjq.api.topic import Topic
 from jjq.errors import JjqError, TooManyRequests, TopicDeleted
 from jjq.model import TableSnapshot

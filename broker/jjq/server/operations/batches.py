@@ -8,8 +8,8 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from jjq.api.topic import Topic
+from jjq.columns.frames import is_variable, longest
 from jjq.columns.schema import MAX_COLUMNS, NO_LIST_VIEWS, RAW, match_names
-from jjq.columns.tables import is_variable, longest
 from jjq.columns.views import buffer_bytes, is_view, view_lengths
 from jjq.errors import InvalidArgument
 from jjq.server.operations.limits import check_limit

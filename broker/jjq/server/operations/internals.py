@@ -25,8 +25,8 @@ from jjq.engine.consume.subscriber import EngineSubscriber
 from jjq.engine.event_search import read_matching
 from jjq.engine.pipes.admin import EnginePipes
 from jjq.engine.read import Loss, Part, WaitingRead, Wanted, batches_of, read, rewound
+from jjq.engine.snapshots import reading
 from jjq.engine.stats import Damaged, describe_existing
-from jjq.engine.tables import reading
 from jjq.engine.topic_log import log_reader
 from jjq.engine.write.ephemeral import Holder
 from jjq.format.requests import Append

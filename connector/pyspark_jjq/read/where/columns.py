@@ -8,9 +8,9 @@ from dataclasses import replace
 import pyarrow as pa
 from pyspark.sql.types import StringType, StructField, StructType
 
+from jjq.integration import Column
 from pyspark_jjq import versions
 from pyspark_jjq.options.values import suggest_name
-from pyspark_jjq.read.where.predicates import Column
 
 Fields = Mapping[str, StructField]
 

@@ -14,7 +14,7 @@ from sqlglot import Dialect, exp
 from sqlglot.errors import ParseError, SqlglotError
 
 from jjq import InvalidArgument
-from jjq.integration import short_repr
+from jjq.integration import NEVER, Column, Compare, CompareColumns, IsNull, Junction, OneOf, Predicate, short_repr
 from pyspark_jjq.read.where.columns import Fields, comparable, resolve
 from pyspark_jjq.read.where.literals import (
     MAX_DIGITS,
@@ -25,7 +25,6 @@ from pyspark_jjq.read.where.literals import (
     literal,
     with_spark_literals,
 )
-from pyspark_jjq.read.where.predicates import NEVER, Column, Compare, CompareColumns, IsNull, Junction, OneOf, Predicate
 
 # Each operator's Arrow function, and that of its negation.
 _FUNCTIONS = {

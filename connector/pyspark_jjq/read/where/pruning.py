@@ -10,8 +10,7 @@ from typing import Any
 import pyarrow as pa
 
 from jjq import Slice, TopicReader
-from jjq.integration import Bounds, to_us
-from pyspark_jjq.read.where.predicates import Compare, Junction, OneOf, Predicate, paths
+from jjq.integration import Bounds, Compare, Junction, OneOf, Predicate, paths, to_us
 
 _LOWEST, _HIGHEST = -(2**63), 2**63
 

@@ -8,9 +8,9 @@ from typing import Annotated, Any, Literal
 from msgspec import Meta
 
 from jjq.api.data_loss import ON_DATA_LOSS
-from jjq.api.latest import check_history, end_times
 from jjq.api.row_keys import from_text
-from jjq.api.tables import check_bases, is_earliest
+from jjq.api.tables.history import check_bases, check_history, is_earliest
+from jjq.api.tables.latest import end_times
 from jjq.api.topic import Topic
 from jjq.base.checks import size_of
 from jjq.base.clock import iso

@@ -13,7 +13,7 @@ import bisect
 import functools
 import itertools
 import logging
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 import pyarrow as pa
@@ -21,21 +21,17 @@ import pyarrow as pa
 from jjq.api.partitioning import partition_of_each
 from jjq.api.topic_state import TopicState
 from jjq.base.checks import counted, short_repr
-from jjq.base.clock import iso
 from jjq.columns import compute as pc
 from jjq.columns.declared_key import DELETED, without_deleted
 from jjq.columns.schema import RAW
-from jjq.errors import DataLoss, Hint, InvalidArgument, KeyMoved
+from jjq.errors import Hint, InvalidArgument, KeyMoved
 from jjq.format.sealed import BATCH_BYTES, rebatch
-from jjq.format.statistics import Bounds
-from jjq.model import PartitionOffsets, Slice, TableSnapshot, TopicRow
-from jjq.start import At, Edge, parse_for
+from jjq.model import Slice
+from jjq.start import At, parse_for
 
 Read = Callable[[Sequence[Slice], pa.Schema, Sequence[str]], Iterator[pa.RecordBatch]]  # slices, columns, metadata
-Outline = list[tuple[int, int, list[Bounds | None]]]  # of each batch of a snapshot: first offset, rows, statistics
 Changes = tuple[pa.Array, ...]  # keys, offsets and, with `sequence_by`, that column
 
-EMPTIED = "emptied"  # an entry beside a topic's stored settings: the time and end offsets of its last `empty`
 _MIN_PENDING_BYTES = 32 << 20  # keys and offsets are collected up to this size before duplicates are removed
 _GROWTH = 4  # or up to this multiple of the distinct ones, which bounds the repeated work
 _TOGETHER_BYTES = 4 << 20  # the most that is fetched at once for several partitions
@@ -86,72 +82,6 @@ def warn_of_ordinary_marker(topic: TopicState) -> None:
             topic.name,
             DELETED,
         )
-
-
-def check_history(
-    topic: TopicState,
-    offsets: Iterable[PartitionOffsets],
-    start: Any,
-    end: Any,
-    resolve_start: Callable[[], Mapping[int, int]],
-) -> None:
-    """Raises DataLoss if a read would miss keys whose records have expired.
-
-    That is so if it starts at the earliest record, or at a time that `resolve_start` maps to that record's offset. After
-    `Topic.empty`, the table starts anew. `topic` must have been refreshed.
-    """
-    resolved = functools.cache(resolve_start)
-    now = topic._source.now_us()
-    starts, ends = parse_for(start, topic.partitions, "start", now), parse_for(end, topic.partitions, "end", now)
-    emptied = topic.row.config.get(EMPTIED) or {"at": 0, "offsets": []}
-    for each in offsets:
-        asked = starts.get(each.partition, Edge.EARLIEST)
-        if not each.start or not (
-            asked is Edge.EARLIEST or (isinstance(asked, At) and resolved()[each.partition] <= each.start)
-        ):
-            continue
-        first, last = dict(enumerate(emptied["offsets"])).get(each.partition, 0), ends.get(each.partition)
-        if (isinstance(last, At) and last.us < emptied["at"]) or (isinstance(last, int) and last < first):
-            first = 0
-        if first < each.start and last != 0:
-            raise missing_keys(topic, each.partition, first, each.start)
-
-
-def emptied_at(row: TopicRow, partition: int) -> int:
-    """The offset at which a partition's table started anew, or 0."""
-    offsets = (row.config.get(EMPTIED) or {}).get("offsets", ())
-    return int(offsets[partition]) if partition < len(offsets) else 0
-
-
-def missing_keys(topic: TopicState, partition: int, first: int, intact_from: int, *, exact: bool = True) -> DataLoss:
-    """The error for a table that lacks the records from `first` on or, unless `exact`, some of them."""
-    return DataLoss(
-        f"partition {partition} of topic {topic.name!r} has lost "
-        f"{counted(intact_from - first, 'record') if exact else 'records'} before offset {intact_from}, so keys may be missing",
-        hint=Hint(
-            "to read the remaining keys, pass on_data_loss='skip'",
-            cli="to read the remaining keys, add --on-data-loss skip",
-            http="to read the remaining keys, add on_data_loss=skip",
-            spark="to read the remaining keys, set failOnDataLoss to false",
-        ),
-        topic=topic.name,
-        partition=partition,
-        asked=first,
-        earliest=intact_from,
-        lost=intact_from - first,
-    )
-
-
-def before_base(topic: TopicState, base: TableSnapshot, asked: int) -> DataLoss:
-    return DataLoss(
-        f"the history of topic {topic.name!r} does not reach back that far: partition {base.partition} has no earlier "
-        f"state than that at offset {base.end}, after {iso(base.max_ts)}; use a later time or offset",
-        topic=topic.name,
-        partition=base.partition,
-        asked=asked,
-        earliest=base.end,
-        lost=max(0, base.end - asked),
-    )
 
 
 def check_placement(topic: TopicState, slices: Sequence[Slice], read: Read) -> None:

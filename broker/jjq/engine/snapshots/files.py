@@ -9,7 +9,7 @@ from collections.abc import Collection, Iterator, Sequence
 
 import pyarrow as pa
 
-from jjq.api.latest import numbers_of
+from jjq.api.tables.latest import numbers_of
 from jjq.errors import DamagedSegment
 from jjq.format.projection import columns_of, output_schema, project
 from jjq.format.sealed import SealedReader

@@ -11,7 +11,7 @@ from jjq.storage.contracts import Coverage, OffsetRange, StreamRange
 from jjq.storage.upkeep import Batches
 
 
-class Snapshot:
+class PinnedState:
     """Answers for the ranges that it was taken of. A lookup of anything else gives None. For one thread at a time."""
 
     def __init__(

@@ -15,14 +15,25 @@ from typing import Any, cast
 import pyarrow as pa
 
 from jjq import InvalidArgument, Slice, Topic, TopicDeleted, TopicReader
-from jjq.integration import Bounds, TablePart, TableSnapshot, has_bases, lookup_parts, record_keys, store_time_us
+from jjq.integration import (
+    Bounds,
+    Junction,
+    OneOf,
+    Predicate,
+    TablePart,
+    TableSnapshot,
+    has_bases,
+    lookup_parts,
+    paths,
+    record_keys,
+    store_time_us,
+)
 from pyspark_jjq.options.boundaries import EARLIEST, LATEST, Boundary, ByTopic, Instant, TimesByTopic
 from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.read import ranges
 from pyspark_jjq.read.offsets import Position, TopicPositions
 from pyspark_jjq.read.planning import FILE_OPEN_BYTES, TASK_BYTES_MIN, cut_rows, tasks
 from pyspark_jjq.read.rows import Rows
-from pyspark_jjq.read.where.predicates import Junction, OneOf, Predicate, paths
 from pyspark_jjq.read.where.pruning import prune
 from pyspark_jjq.stores import TopicView, open_store
 

@@ -3,32 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import Any
 
 import pyarrow as pa
 
-from jjq.api import latest
+from jjq.api.tables import history, latest
 from jjq.api.topic_state import TopicState, partition_of
-from jjq.model import NOW, PartitionOffsets, Slice, TablePart, TableRead, TableSnapshot
-from jjq.start import At, Edge, parse_for
+from jjq.model import NOW, Slice, TablePart, TableRead
 
 _KEY_BYTES = 64  # an estimate, for deciding how many partitions' keys to fetch together
-
-
-def table_starts(offsets: Iterable[PartitionOffsets], snapshots: Iterable[TableSnapshot]) -> dict[int, int]:
-    """The first offset of each partition's table, which is below that of its log if it has a base."""
-    bases = {each.partition: each.start for each in snapshots if each.is_base}
-    return {each.partition: bases.get(each.partition, each.start) for each in offsets}
-
-
-def check_bases(topic: TopicState, snapshots: Sequence[TableSnapshot], start: Any, end: Any) -> None:
-    """Raises DataLoss if a time lies within a base. Fetch the snapshots after resolving the times."""
-    if bases := [each for each in snapshots if each.is_base]:
-        now = topic._source.now_us()
-        for asked in (parse_for(start, topic.partitions, "start", now), parse_for(end, topic.partitions, "end", now)):
-            for base in bases:
-                if isinstance(time := asked.get(base.partition), At) and time.us <= base.max_ts:
-                    raise latest.before_base(topic, base, base.start)
 
 
 def table_part(
@@ -39,19 +21,13 @@ def table_part(
     return TablePart(partition, start, end, lineage, ((first, end),) if first < end else (), before)
 
 
-def is_earliest(topic: TopicState, start: Any) -> Callable[[int], bool]:
-    """Whether `start` asks for all of a partition."""
-    parsed = parse_for(start, topic.partitions)
-    return lambda partition: parsed.get(partition, Edge.EARLIEST) is Edge.EARLIEST
-
-
 def lookup_parts(topic: TopicState, keys: Iterable[bytes]) -> list[TablePart]:
     """The parts of a keyed topic's current table that have these record keys."""
     by_partition: dict[int, list[bytes]] = {}
     for key in keys:
         by_partition.setdefault(partition_of(key, topic.partitions), []).append(key)
     return [
-        TablePart(partition, latest.emptied_at(topic.row, partition), NOW, None, (), None, tuple(own))
+        TablePart(partition, history.emptied_at(topic.row, partition), NOW, None, (), None, tuple(own))
         for partition, own in sorted(by_partition.items())
     ]
 

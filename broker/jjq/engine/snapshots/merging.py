@@ -11,11 +11,11 @@ from collections.abc import Iterable, Iterator, Sequence
 
 import pyarrow as pa
 
-from jjq.api import latest
+from jjq.api.tables import latest
 from jjq.api.topic_state import TopicState
 from jjq.columns import compute as pc
 from jjq.columns.declared_key import DELETED
-from jjq.engine.tables.files import SnapshotFile
+from jjq.engine.snapshots.files import SnapshotFile
 from jjq.format.snapshots import erased
 from jjq.model import Slice
 

@@ -9,11 +9,11 @@ from typing import NamedTuple
 
 import pyarrow as pa
 
-from jjq.api import latest
 from jjq.api.data_loss import plan_or_raise, plan_skipping_loss, read_skipping_loss
+from jjq.api.tables import history
 from jjq.api.topic import Topic
 from jjq.config import GRACE_US
-from jjq.engine.tables.files import Unusable
+from jjq.engine.snapshots.files import Unusable
 from jjq.errors import DamagedSegment, DataLoss, JjqError
 from jjq.format.sealed import SEALED_BATCH_BYTES
 from jjq.model import NOW, Slice, TablePart, TableSnapshot
@@ -30,7 +30,7 @@ class Plan(NamedTuple):
     tail_start: int
 
 
-class Planner:
+class Locator:
     """Plans one read of a topic. With `skip`, it logs lost and damaged records instead of raising an error.
 
     `with_gaps` passes over only the ranges that a repair has given up, for a snapshot that records them.
@@ -55,11 +55,11 @@ class Planner:
         for each in snapshots if part.start < part.end else ():
             if each.end > part.end or (part.before is not None and each.max_ts >= part.before):
                 if each.is_base:
-                    raise latest.before_base(self.topic, each, part.end)
+                    raise history.before_base(self.topic, each, part.end)
             elif part.start < each.end and (self.skip or each.start <= part.start):
                 chosen = each
         if chosen is not None and chosen.intact_from > part.start and not self._with_gaps:
-            loss = latest.missing_keys(self.topic, part.partition, part.start, chosen.intact_from, exact=False)
+            loss = history.missing_keys(self.topic, part.partition, part.start, chosen.intact_from, exact=False)
             if not self.skip:
                 raise loss
             _log.warning("%s", loss.message)

@@ -14,8 +14,8 @@ from typing import Any
 
 import pyarrow as pa
 
-from jjq.integration import Bounds
-from jjq.integration import compute as pc
+from jjq.columns import compute as pc
+from jjq.format.statistics import Bounds
 
 _ORDERINGS: dict[str, Callable[[Any, Any], bool]] = {
     "less": operator.lt,

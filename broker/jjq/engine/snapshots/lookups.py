@@ -15,11 +15,11 @@ from typing import Any
 
 import pyarrow as pa
 
-from jjq.api import latest
+from jjq.api.tables import latest
 from jjq.base.background import overlapped
 from jjq.columns import compute as pc
-from jjq.engine.tables.files import SnapshotFile, Unusable
-from jjq.engine.tables.planning import Plan, Planner, with_ends
+from jjq.engine.snapshots.files import SnapshotFile, Unusable
+from jjq.engine.snapshots.locator import Locator, Plan, with_ends
 from jjq.errors import DataLoss
 from jjq.format.snapshots import erased
 from jjq.model import Slice, TablePart
@@ -84,39 +84,39 @@ def _comparable(sequence: pa.Array) -> list[Any]:
 
 
 def find(
-    planner: Planner, parts: Sequence[TablePart], user: pa.Schema, metadata: Sequence[str]
+    locator: Locator, parts: Sequence[TablePart], user: pa.Schema, metadata: Sequence[str]
 ) -> Iterator[tuple[int, pa.RecordBatch]]:
     """The winning records of each part's keys, including deletes, with their partitions."""
     while True:
         try:
-            plans = planner.choose(with_ends(planner.context, planner.topic, parts))
-            return iter(_find(planner, plans, user, metadata))
+            plans = locator.choose(with_ends(locator.context, locator.topic, parts))
+            return iter(_find(locator, plans, user, metadata))
         except (Unusable, DataLoss) as error:
-            planner.recover(error, parts)
+            locator.recover(error, parts)
 
 
 def _find(
-    planner: Planner, plans: Sequence[Plan], user: pa.Schema, metadata: Sequence[str]
+    locator: Locator, plans: Sequence[Plan], user: pa.Schema, metadata: Sequence[str]
 ) -> list[tuple[int, pa.RecordBatch]]:
     def in_snapshot(each: tuple[Plan, dict[bytes, Change]]) -> list[pa.RecordBatch]:
-        return list(_in_snapshot(planner, *each, user, metadata))
+        return list(_in_snapshot(locator, *each, user, metadata))
 
-    tails = list(zip(plans, _tail_changes(planner, plans), strict=True))
+    tails = list(zip(plans, _tail_changes(locator, plans), strict=True))
     remote = sum(bool(each.snapshot and each.snapshot.key) for each in plans) > 1
     found = dict(
         zip((each.part.partition for each in plans), (overlapped if remote else map)(in_snapshot, tails), strict=True)
     )
     if wanted := [(plan.part, sorted(at for _, at in changes.values())) for plan, changes in tails if changes]:
-        for partition, rows in _records_at(planner, wanted, user, metadata):
+        for partition, rows in _records_at(locator, wanted, user, metadata):
             found[partition].append(rows)
     return [(partition, rows) for partition, batches in found.items() for rows in batches]
 
 
-def _tail_changes(planner: Planner, plans: Sequence[Plan]) -> list[dict[bytes, Change]]:
+def _tail_changes(locator: Locator, plans: Sequence[Plan]) -> list[dict[bytes, Change]]:
     """The winning change of each wanted key in each plan's tail."""
-    topic = planner.topic
-    indexes = _tails.get(planner.context) or _tails.setdefault(planner.context, _TailIndexes())
-    bases = [(each.tail_start, each.part.lineage, topic.schema_version, planner.skip) for each in plans]
+    topic = locator.topic
+    indexes = _tails.get(locator.context) or _tails.setdefault(locator.context, _TailIndexes())
+    bases = [(each.tail_start, each.part.lineage, topic.schema_version, locator.skip) for each in plans]
     known = [indexes.known(topic.id, *each) for each in zip(plans, bases, strict=True)]
     new = {
         plan.part.partition: (plan, basis, *each)
@@ -124,9 +124,9 @@ def _tail_changes(planner: Planner, plans: Sequence[Plan]) -> list[dict[bytes, C
         if each[0] < plan.part.end
     }
     if new:
-        slices = planner.slices([(plan.part, start, plan.part.end) for plan, _, start, _ in new.values()])
+        slices = locator.slices([(plan.part, start, plan.part.end) for plan, _, start, _ in new.values()])
         columns = topic.select([topic.config.sequence_by] if topic.config.sequence_by else [])
-        for own, read in latest.by_partition(list(itertools.chain(*slices)), planner.read, columns, ("_key",)):
+        for own, read in latest.by_partition(list(itertools.chain(*slices)), locator.read, columns, ("_key",)):
             plan, basis, start, changes = new[own[0].partition]
             keys, offsets, *sequence = found = latest.winners(topic, own, read, [])
             if is_large := len(keys) > _MAX_KEYS:
@@ -141,17 +141,17 @@ def _tail_changes(planner: Planner, plans: Sequence[Plan]) -> list[dict[bytes, C
 
 
 def _in_snapshot(
-    planner: Planner, plan: Plan, changes: dict[bytes, Change], user: pa.Schema, metadata: Sequence[str]
+    locator: Locator, plan: Plan, changes: dict[bytes, Change], user: pa.Schema, metadata: Sequence[str]
 ) -> Iterator[pa.RecordBatch]:
     """The snapshot's rows that win. Removes the changes that lose to them."""
-    keys, sequence_by = plan.part.keys or (), planner.topic.config.sequence_by
+    keys, sequence_by = plan.part.keys or (), locator.topic.config.sequence_by
     if sequence_by is None:
         wanted = {key: key for key in keys if key not in changes}
     else:
         wanted = {stored: key for key in keys for stored in (key, erased(key))}
     if plan.snapshot is None or not wanted:
         return
-    for rows in SnapshotFile(planner.context, planner.topic.name, plan.snapshot).rows_with(wanted, user, metadata):
+    for rows in SnapshotFile(locator.context, locator.topic.name, plan.snapshot).rows_with(wanted, user, metadata):
         if sequence_by is None or not changes:
             yield rows
             continue
@@ -166,13 +166,13 @@ def _in_snapshot(
 
 
 def _records_at(
-    planner: Planner, wanted: Sequence[tuple[TablePart, list[int]]], user: pa.Schema, metadata: Sequence[str]
+    locator: Locator, wanted: Sequence[tuple[TablePart, list[int]]], user: pa.Schema, metadata: Sequence[str]
 ) -> Iterator[tuple[int, pa.RecordBatch]]:
     """Reads the sorted offsets of all partitions together."""
-    planned = planner.slices([(part, offsets[0], offsets[-1] + 1) for part, offsets in wanted])
+    planned = locator.slices([(part, offsets[0], offsets[-1] + 1) for part, offsets in wanted])
     slices = [each for (_, offsets), own in zip(wanted, planned, strict=True) for each in _around(offsets, own)]
     by_partition = {part.partition: pa.array(offsets, pa.int64()) for part, offsets in wanted}
-    for own, read in latest.by_partition(slices, planner.read, user, metadata):
+    for own, read in latest.by_partition(slices, locator.read, user, metadata):
         for rows in latest.records_at(by_partition[own[0].partition], own, read, user, metadata):
             yield own[0].partition, rows
 

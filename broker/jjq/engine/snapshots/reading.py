@@ -9,17 +9,18 @@ from typing import TypeVar
 
 import pyarrow as pa
 
-from jjq.api import latest
+from jjq.api.tables import latest
 from jjq.api.topic import Topic
 from jjq.base.background import overlapped
 from jjq.columns import compute as pc
-from jjq.engine.tables import lookups
-from jjq.engine.tables.files import SnapshotFile, Unusable
-from jjq.engine.tables.merging import merged, working_columns
-from jjq.engine.tables.planning import Plan, Planner, with_ends
+from jjq.engine.snapshots import lookups
+from jjq.engine.snapshots.files import SnapshotFile, Unusable
+from jjq.engine.snapshots.locator import Locator, Plan, with_ends
+from jjq.engine.snapshots.merging import merged, working_columns
 from jjq.errors import DataLoss, StoreError
 from jjq.format.projection import output_schema
 from jjq.format.sealed import rebatch
+from jjq.format.statistics import Outline
 from jjq.model import Slice, TablePart, TableRead, TableSnapshot
 from jjq.storage.context import Context
 
@@ -32,50 +33,50 @@ Planned = list[tuple[Plan, list[Slice]]]  # with the slices of each tail
 def read(context: Context, topic: Topic, request: TableRead) -> Iterator[pa.RecordBatch]:
     """See `TopicLog.read_table`."""
     topic = copy.copy(topic)  # another thread may refresh the caller's handle
-    planner = Planner(context, topic, request.skip)
+    locator = Locator(context, topic, request.skip)
     user, metadata = working_columns(topic, request.user, request.metadata)
     if all(each.keys is not None and not each.spans and each.before is None for each in request.parts):
-        return _visible(topic, request, lookups.find(planner, request.parts, user, metadata))
+        return _visible(topic, request, lookups.find(locator, request.parts, user, metadata))
     parts = with_ends(context, topic, request.parts)
-    rows = _resuming(planner, parts, plan(planner, parts), user, metadata)
+    rows = _resuming(locator, parts, plan(locator, parts), user, metadata)
     return rebatch(_visible(topic, request, rows), request.target_bytes)
 
 
-def plan(planner: Planner, parts: Sequence[TablePart]) -> Planned:
+def plan(locator: Locator, parts: Sequence[TablePart]) -> Planned:
     while True:
         try:
-            plans = planner.choose(parts)
+            plans = locator.choose(parts)
             return list(
-                zip(plans, planner.slices([(each.part, each.tail_start, each.part.end) for each in plans]), strict=True)
+                zip(plans, locator.slices([(each.part, each.tail_start, each.part.end) for each in plans]), strict=True)
             )
         except DataLoss as error:
-            planner.recover(error, parts)
+            locator.recover(error, parts)
 
 
 def _resuming(
-    planner: Planner, parts: Sequence[TablePart], planned: Planned, user: pa.Schema, metadata: Sequence[str]
+    locator: Locator, parts: Sequence[TablePart], planned: Planned, user: pa.Schema, metadata: Sequence[str]
 ) -> Iterator[tuple[int, pa.RecordBatch]]:
     while parts:
         try:
-            for part, batches in winning_records(planner, planned, user, metadata):
+            for part, batches in winning_records(locator, planned, user, metadata):
                 keys = None if part.keys is None else pa.array(part.keys, pa.binary())
                 for batch in filter(len, batches):
                     yield part.partition, batch if keys is None else batch.filter(pc.is_in(batch["_key"], keys))
                     parts = [part.after(batch["_offset"][-1].as_py()), *parts[1:]]
                 parts = parts[1:]
         except (Unusable, DataLoss) as error:
-            planner.recover(error, parts)
-            planned = plan(planner, parts)
+            locator.recover(error, parts)
+            planned = plan(locator, parts)
 
 
 def winning_records(
-    planner: Planner, planned: Planned, user: pa.Schema, metadata: Sequence[str], *, for_snapshot: bool = False
+    locator: Locator, planned: Planned, user: pa.Schema, metadata: Sequence[str], *, for_snapshot: bool = False
 ) -> Iterator[tuple[TablePart, Iterator[pa.RecordBatch]]]:
     """Yields each part with its `merged` records. The requests of several partitions overlap."""
-    context, topic = planner.context, planner.topic
+    context, topic = locator.context, locator.topic
     times = {each.part.partition: each.part.before for each, _ in planned if each.part.before is not None}
     slices = [each for _, tail in planned for each in tail]
-    tails = latest.by_partition(slices, latest.read_before(times, planner.read), user, metadata)
+    tails = latest.by_partition(slices, latest.read_before(times, locator.read), user, metadata)
 
     by_partition = {each.part.partition: each.part for each, _ in planned}
 
@@ -87,7 +88,7 @@ def winning_records(
     files = for_each(context, opened, [each.snapshot for each, _ in planned if each.snapshot])
     for (part, snapshot, _), tail in planned:
         file = None if snapshot is None else next(files)
-        read_tail = next(tails)[1] if tail else planner.read
+        read_tail = next(tails)[1] if tail else locator.read
         yield part, merged(topic, file, tail, read_tail, part.spans, user, metadata, for_snapshot=for_snapshot)
 
 
@@ -120,14 +121,14 @@ def base_rows(
             if len(live := latest.without_deletes(topic, rows) if topic.key else rows):
                 yield live
     except Unusable as error:
-        Planner(context, topic, skip=False).recover(error, [TablePart(base.partition, base.start, base.end, None, ())])
+        Locator(context, topic, skip=False).recover(error, [TablePart(base.partition, base.start, base.end, None, ())])
         raise StoreError(f"the base of topic {topic.name!r} was replaced during the read; try again") from error
 
 
-def outlines(context: Context, topic: Topic, uuids: Sequence[str], columns: Sequence[str]) -> dict[str, latest.Outline]:
+def outlines(context: Context, topic: Topic, uuids: Sequence[str], columns: Sequence[str]) -> dict[str, Outline]:
     """See `TopicLog.outlines`."""
 
-    def outline(snapshot: TableSnapshot) -> tuple[str, latest.Outline]:
+    def outline(snapshot: TableSnapshot) -> tuple[str, Outline]:
         with contextlib.suppress(Unusable):
             return snapshot.uuid, SnapshotFile(context, topic.name, snapshot).outline(columns)
         return snapshot.uuid, []

@@ -1,0 +1,104 @@
+"""Where the history of a table begins, and the errors for a read that reaches further back."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any
+
+from jjq.api.topic_state import TopicState
+from jjq.base.checks import counted
+from jjq.base.clock import iso
+from jjq.errors import DataLoss, Hint
+from jjq.model import PartitionOffsets, TableSnapshot, TopicRow
+from jjq.start import At, Edge, parse_for
+
+EMPTIED = "emptied"  # an entry beside a topic's stored settings: the time and end offsets of its last `empty`
+
+
+def emptied_at(row: TopicRow, partition: int) -> int:
+    """The offset at which a partition's table started anew, or 0."""
+    offsets = (row.config.get(EMPTIED) or {}).get("offsets", ())
+    return int(offsets[partition]) if partition < len(offsets) else 0
+
+
+def table_starts(offsets: Iterable[PartitionOffsets], snapshots: Iterable[TableSnapshot]) -> dict[int, int]:
+    """The first offset of each partition's table, which is below that of its log if it has a base."""
+    bases = {each.partition: each.start for each in snapshots if each.is_base}
+    return {each.partition: bases.get(each.partition, each.start) for each in offsets}
+
+
+def is_earliest(topic: TopicState, start: Any) -> Callable[[int], bool]:
+    """Whether `start` asks for all of a partition."""
+    parsed = parse_for(start, topic.partitions)
+    return lambda partition: parsed.get(partition, Edge.EARLIEST) is Edge.EARLIEST
+
+
+def check_bases(topic: TopicState, snapshots: Sequence[TableSnapshot], start: Any, end: Any) -> None:
+    """Raises DataLoss if a time lies within a base. Fetch the snapshots after resolving the times."""
+    if bases := [each for each in snapshots if each.is_base]:
+        now = topic._source.now_us()
+        for asked in (parse_for(start, topic.partitions, "start", now), parse_for(end, topic.partitions, "end", now)):
+            for base in bases:
+                if isinstance(time := asked.get(base.partition), At) and time.us <= base.max_ts:
+                    raise before_base(topic, base, base.start)
+
+
+def check_history(
+    topic: TopicState,
+    offsets: Iterable[PartitionOffsets],
+    start: Any,
+    end: Any,
+    resolve_start: Callable[[], Mapping[int, int]],
+) -> None:
+    """Raises DataLoss if a read would miss keys whose records have expired.
+
+    That is so if it starts at the earliest record, or at a time that `resolve_start` maps to that record's offset. After
+    `Topic.empty`, the table starts anew. `topic` must have been refreshed.
+    """
+    resolved = functools.cache(resolve_start)
+    now = topic._source.now_us()
+    starts, ends = parse_for(start, topic.partitions, "start", now), parse_for(end, topic.partitions, "end", now)
+    emptied = topic.row.config.get(EMPTIED) or {"at": 0, "offsets": []}
+    for each in offsets:
+        asked = starts.get(each.partition, Edge.EARLIEST)
+        if not each.start or not (
+            asked is Edge.EARLIEST or (isinstance(asked, At) and resolved()[each.partition] <= each.start)
+        ):
+            continue
+        first, last = dict(enumerate(emptied["offsets"])).get(each.partition, 0), ends.get(each.partition)
+        if (isinstance(last, At) and last.us < emptied["at"]) or (isinstance(last, int) and last < first):
+            first = 0
+        if first < each.start and last != 0:
+            raise missing_keys(topic, each.partition, first, each.start)
+
+
+def missing_keys(topic: TopicState, partition: int, first: int, intact_from: int, *, exact: bool = True) -> DataLoss:
+    """The error for a table that lacks the records from `first` on or, unless `exact`, some of them."""
+    return DataLoss(
+        f"partition {partition} of topic {topic.name!r} has lost "
+        f"{counted(intact_from - first, 'record') if exact else 'records'} before offset {intact_from}, so keys may be missing",
+        hint=Hint(
+            "to read the remaining keys, pass on_data_loss='skip'",
+            cli="to read the remaining keys, add --on-data-loss skip",
+            http="to read the remaining keys, add on_data_loss=skip",
+            spark="to read the remaining keys, set failOnDataLoss to false",
+        ),
+        topic=topic.name,
+        partition=partition,
+        asked=first,
+        earliest=intact_from,
+        lost=intact_from - first,
+    )
+
+
+def before_base(topic: TopicState, base: TableSnapshot, asked: int) -> DataLoss:
+    return DataLoss(
+        f"the history of topic {topic.name!r} does not reach back that far: partition {base.partition} has no earlier "
+        f"state than that at offset {base.end}, after {iso(base.max_ts)}; use a later time or offset",
+        topic=topic.name,
+        partition=base.partition,
+        asked=asked,
+        earliest=base.end,
+        lost=max(0, base.end - asked),
+    )

@@ -1,1 +1,0 @@
-"""Tables: snapshots combined with the records after them."""

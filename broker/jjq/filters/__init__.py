@@ -1,0 +1,1 @@
+"""Row filters: predicates in Spark's SQL, which skip files and select rows."""

@@ -1,0 +1,184 @@
+"""A topic together with a model of its contents, and the states that the topic can be in.
+
+To add a state, write a method that changes both the topic and the model, and list its steps in `STATES`.
+"""
+
+import json
+import random
+import time
+from datetime import UTC, datetime
+from typing import NamedTuple
+
+import pyarrow as pa
+
+from tests.support.cold import evict_everything, maintain
+from tests.support.stores import roll
+from tests.support.tables import pass_history
+
+KEYS = 30
+PARTITIONS = 2
+SCHEMA = {"id": int, "n": pa.int32()}
+KINDS = {
+    "keyed": {"schema": SCHEMA, "key": "id"},
+    "sequenced": {"schema": SCHEMA, "key": "id", "sequence_by": "n"},
+    "compacted": {"cleanup_policy": "compact"},  # JSON values, with the ID as the record key
+    "plain": {"schema": SCHEMA},
+}
+KEYED = ("keyed", "sequenced")
+TABLES = (*KEYED, "compacted")
+DATA_LOSS = "data_loss"
+
+
+class State(NamedTuple):
+    """Steps are the names of `Model`'s methods. Those in `during` run after a reader has started."""
+
+    kinds: tuple[str, ...]
+    steps: str
+    during: str = ""
+
+
+STATES = {
+    "log": State(tuple(KINDS), "write note_time write"),
+    "staged": State(("keyed", "plain"), "write commit_after_noting_time write"),
+    "snapshot": State(TABLES, "write note_time write snapshot write"),
+    "new_snapshot": State(("keyed",), "write snapshot write note_time write", during="snapshot"),
+    "base": State(TABLES, "write move_base write note_time write"),
+    "only_base": State(TABLES, "write note_time write move_base"),
+    "base_and_snapshot": State(TABLES, "write move_base write snapshot note_time write"),
+    "moving_base": State(("keyed", "compacted"), "write move_base write note_time", during="move_base"),
+    "retention": State(("keyed", "plain"), "write note_time expire write"),
+    "emptied": State(tuple(KINDS), "write note_time empty write"),
+    "emptied_base": State(("keyed", "compacted"), "write move_base write empty write note_time write"),
+    "widened": State(("plain",), "write note_time widen write"),
+    "widened_base": State(KEYED, "write move_base write snapshot note_time widen write"),
+    "evicted": State(("plain",), "write note_time write evict write"),
+    "evicted_base": State(("keyed", "compacted"), "write move_base write note_time write evict"),
+}
+
+
+class Change(NamedTuple):
+    id: int
+    n: int  # different in each change of a topic
+    deleted: bool
+
+    @property
+    def pair(self):
+        """The form in which readers report a row. A delete has no value."""
+        return self.id, None if self.deleted else self.n
+
+
+class Model:
+    """The topic `t`. `log` has its remaining changes, and `in_base` those that a base has replaced."""
+
+    def __init__(self, store, kind, seed):
+        self.store, self.kind, self._random = store, kind, random.Random(seed)
+        self.topic = store.create_topic("t", partitions=PARTITIONS, sync="none", **KINDS[kind])
+        self.log, self.in_base, self.has_expired = [], [], False
+        self._numbers = iter(self._random.sample(range(1000), 1000))
+        self.created = moment()
+        self.noted_time = self.noted_table = None
+
+    def run(self, steps):
+        for step in steps.split():
+            getattr(self, step)()
+
+    def winners(self, changes):
+        """The change that decides each key's row."""
+        ordered = sorted(changes, key=lambda each: each.n) if self.kind == "sequenced" else changes
+        return list({each.id: each for each in ordered}.values())
+
+    def rows_after(self, changes):
+        return [each.pair for each in self.winners(changes) if not each.deleted]
+
+    def remaining_table(self):
+        return self.records() if self.kind == "plain" else self.rows_after(self.in_base + self.log)
+
+    def table(self):
+        return DATA_LOSS if self.has_expired and self.kind != "plain" else self.remaining_table()
+
+    def past_table(self):
+        return self.noted_table
+
+    def records(self):
+        return [each.pair for each in self.log]
+
+    def base_and_records(self):
+        return self.rows_after(self.in_base) + self.records()
+
+    def _new_changes(self):
+        delete_share = 0 if self.kind == "plain" else 0.2
+        return [
+            Change(self._random.randrange(KEYS), next(self._numbers), self._random.random() < delete_share)
+            for _ in range(KEYS)
+        ]
+
+    def _as_table(self, changes):
+        table = pa.table(list(map(list, zip(*changes, strict=True))), ["id", "n", "_deleted"])
+        return table if self.kind in KEYED else table.drop_columns("_deleted")
+
+    def write(self):
+        changes = self._new_changes()
+        keys = None if self.kind in KEYED else [str(each.id) for each in changes]
+        if self.kind == "compacted":
+            values = [None if each.deleted else json.dumps({"id": each.id, "n": each.n}).encode() for each in changes]
+        else:
+            values = self._as_table(changes).to_pylist()
+        self.topic.push_many(values, keys=keys)
+        self.log += changes
+
+    def note_time(self):
+        """Chooses the time for the readers of a past table."""
+        self.noted_time, self.noted_table = moment(), self.table()
+
+    def commit_after_noting_time(self):
+        changes = self._new_changes()
+        with self.store.stage() as stage:
+            stage.write(self.topic, self._as_table(changes))
+            files = stage.finish()
+            self.note_time()
+            self.store.commit(files)
+        self.log += changes
+
+    def snapshot(self):
+        if self.kind == "compacted":
+            self.store.alter_topic("t", history="1 day")
+        assert maintain(self.store).snapshots
+
+    def move_base(self):
+        self.store.alter_topic("t", history="1 day")
+        pass_history(self.store)
+        if self.noted_table != self.table():
+            self.noted_table = DATA_LOSS
+        self.in_base, self.log = self.in_base + self.log, []
+
+    def expire(self):
+        self.store.alter_topic("t", retention="1 ms")
+        moment()
+        assert maintain(self.store).expired_records == len(self.log)
+        self.store.alter_topic("t", retention=None)
+        self.log, self.has_expired, self.noted_table = [], True, DATA_LOSS
+
+    def empty(self):
+        self.topic.empty()
+        self.log, self.in_base, self.has_expired, self.noted_table = [], [], False, DATA_LOSS
+
+    def widen(self):
+        self.log.append(change := Change(KEYS, 1 << 40, False))
+        self.topic.push_table(self._as_table([change]), merge_schema=True)
+
+    def evict(self):
+        if "://" in self.store.location:
+            for partition in range(PARTITIONS):
+                roll(self.store, "t", partition)
+            maintain(self.store)
+        else:
+            evict_everything(self.store)
+        assert all(each.cold_path for each in self.topic.segments() if each.rows)
+
+
+def moment():
+    """A time after everything that has happened, and before everything that follows, also in milliseconds."""
+    time.sleep(0.002)
+    now = datetime.now(UTC)
+    time.sleep(0.002)
+    return now

@@ -1,0 +1,287 @@
+"""Every way to read a topic, each with the part of the model that it must return.
+
+A reader returns pairs of `id` and `n`, with None as the value of a delete, or raises an error that has a code. If it
+works in several steps, it calls `read.meanwhile()` after the first.
+"""
+
+import contextlib
+import io
+import json
+import pickle
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import NamedTuple
+
+import httpx
+import pyarrow as pa
+import pyarrow.parquet as pq
+from kafka.record.memory_records import MemoryRecords
+from pyspark.sql.types import StructType
+
+import jjq
+from jjq.cli import main
+from jjq.integration import to_us
+from jjq.server.kafka.codes import Code
+from pyspark_jjq import DefaultSource
+from pyspark_jjq.catalog import REQUEST_OPTION
+from tests.readers.model import KEYED, KEYS, KINDS, PARTITIONS, TABLES, Model
+from tests.support import readers as spark
+from tests.support.kafka import Wire
+from tests.support.writers import micro_batch, sink
+
+
+@dataclass
+class Read:
+    """The interfaces of one store, and the topic to read through them."""
+
+    store: jjq.Store
+    flight: jjq.Store
+    http: httpx.Client
+    kafka: Wire
+    directory: Path
+    model: Model = None
+    meanwhile: Callable[[], None] = None
+
+
+class Reader(NamedTuple):
+    call: Callable[[Read], object]
+    expected: Callable[[Model], object]
+    kinds: tuple[str, ...]
+    changes_store: bool
+
+
+class Refused(Exception):
+    """An error that arrived as a code, through HTTP, Kafka or the command line."""
+
+    def __init__(self, code):
+        self.code = code
+
+
+READERS = {}
+
+
+def reader(name, expected, kinds=tuple(KINDS), *, changes_store=False, **arguments):
+    def register(function):
+        READERS[name] = Reader(lambda read: function(read, **arguments), expected, kinds, changes_store)
+        return function
+
+    return register
+
+
+def pair(row):
+    if "value" in row:
+        return int(row.get("_key") or row["key"]), row["value"] and json.loads(row["value"])["n"]
+    return row["id"], None if row.get("_deleted") else row["n"]
+
+
+def pairs(rows):
+    return [pair(row) for row in (rows.to_pylist() if isinstance(rows, pa.Table) else rows)]
+
+
+def live(found):
+    return [each for each in found if each[1] is not None]
+
+
+@reader("python_log", Model.records)
+@reader("python_table", Model.table, TABLES, latest_by_key=True)
+@reader("python_past", Model.past_table, TABLES, latest_by_key=True, past=True)
+@reader("python_skip", Model.remaining_table, TABLES, latest_by_key=True, on_data_loss="skip")
+@reader("flight_log", Model.records, remote=True)
+@reader("flight_table", Model.table, TABLES, remote=True, latest_by_key=True)
+@reader("flight_past", Model.past_table, TABLES, remote=True, latest_by_key=True, past=True)
+@reader("flight_skip", Model.remaining_table, TABLES, remote=True, latest_by_key=True, on_data_loss="skip")
+def library(read, remote=False, past=False, **options):
+    topic = (read.flight if remote else read.store).topic("t")
+    with topic.read(end=read.model.noted_time if past else "latest", **options) as batches:
+        read.meanwhile()
+        return pairs(batches.read_all())
+
+
+@reader("python_get", Model.table, TABLES)
+@reader("flight_get", Model.table, TABLES, remote=True)
+def lookups(read, remote=False):
+    topic = (read.flight if remote else read.store).topic("t")
+    keys = [each if topic.key else str(each) for each in range(KEYS + 2)]
+    first = pairs(topic.get_many(keys[::2]))
+    read.meanwhile()
+    return first + pairs(topic.get_many(keys[1::2]))
+
+
+def http_get(read, route, query, **options):
+    reply = read.http.get(f"/api/topics/t/{route}", params=query, **options)
+    if reply.is_error:
+        raise Refused(reply.json()["code"])
+    return reply
+
+
+@reader("http_log", Model.records, route="records")
+@reader("http_table", Model.table, TABLES, route="table")
+@reader("http_past", Model.past_table, TABLES, route="table", past=True)
+def http_pages(read, route, past=False):
+    found, query = [], {"start": "earliest"} | ({"end": read.model.noted_time.isoformat()} if past else {})
+    while True:
+        page = http_get(read, route, query | {"max": 9}).json()
+        found += pairs(each if read.model.kind == "compacted" else each["value"] for each in page["records"])
+        if page["next"] is None or not page["records"]:
+            return found
+        query = {"start": page["next"]}
+        read.meanwhile()
+
+
+@reader("http_arrow", Model.table, TABLES, latest_by_key="true")
+def http_arrow(read, **query):
+    reply = http_get(read, "records", query, headers={"accept": "application/vnd.apache.arrow.stream"})
+    return pairs(pa.ipc.open_stream(reply.content).read_all())
+
+
+def run_export(read, *flags):
+    """Returns the rows, and what the command wrote to stderr."""
+    file, errors = read.directory / "export.parquet", io.StringIO()
+    with contextlib.redirect_stderr(errors):
+        failed = main(["export", "t", str(file), "--overwrite", "--json", "--store", read.store.location, *flags])
+    if failed:
+        raise Refused(json.loads(errors.getvalue())["error"]["code"])
+    return pairs(pq.read_table(file)), errors.getvalue()
+
+
+@reader("export_log", Model.records)
+def export_log(read):
+    found, warning = run_export(read)
+    assert bool(warning) == bool(read.model.in_base), "an export warns if it leaves out a base"
+    return found
+
+
+@reader("export_table", Model.table, TABLES, flags=["--latest-by-key"])
+def export(read, flags):
+    return run_export(read, *flags)[0]
+
+
+def accepted(reply):
+    if reply.error_code:
+        raise Refused(Code(reply.error_code).name)
+    return reply
+
+
+def kafka_offset(read, partition, timestamp):
+    asked = {"partition_index": partition, "timestamp": timestamp, "current_leader_epoch": -1}
+    reply = read.kafka.call("ListOffsets", topics=[{"name": "t", "partitions": [asked]}])
+    return accepted(reply.topics[0].partitions[0]).offset
+
+
+@reader("kafka_earliest", Model.base_and_records)
+@reader("kafka_by_time", Model.base_and_records, by_time=True)
+def kafka_consumer(read, by_time=False):
+    found = []
+    for partition in range(PARTITIONS):
+        offset = kafka_offset(read, partition, to_us(read.model.created) // 1000 if by_time else -2)
+        end = kafka_offset(read, partition, -1)
+        read.meanwhile()
+        while 0 <= offset < end:
+            batches = MemoryRecords(bytes(accepted(read.kafka.fetch("t", offset, partition, max_bytes=400)).records))
+            assert batches.has_next(), f"the consumer stays at {offset}, below the high watermark {end}"
+            while batch := batches.next_batch():
+                records = (each for each in batch if each.offset >= offset)
+                found += [pair(json.loads(each.value)) if each.value else (int(each.key), None) for each in records]
+                offset = batch.base_offset + batch.last_offset_delta + 1
+    return found
+
+
+@reader("kafka_lag", lambda model: (True, 0), TABLES)
+def kafka_lag(read):
+    """A group at the beginning has lost nothing. As in Kafka, its lag may count offsets that have no record left."""
+    read.store.reset_group("g", "earliest", topic="t", create=True)
+    read.meanwhile()
+    partitions = read.store.group("g").partitions
+    read.store.delete_group("g")
+    lag, offsets = sum(each.records for each in partitions), len(read.model.in_base + read.model.log)
+    return len(read.model.base_and_records()) <= lag <= offsets, sum(each.lost for each in partitions)
+
+
+@reader("pipe", Model.table, ("compacted",), changes_store=True)
+def pipe(read):
+    read.store.create_pipe("t", "target", key="id", schema={"id": int, "n": int})
+    try:
+        read.meanwhile()
+        [status] = read.store.run_pipes()
+        assert (status.state, status.lag, status.dead) == ("running", 0, 0)
+        return pairs(read.store.topic("target").table())
+    finally:
+        read.store.delete_pipe("target")
+
+
+def run_tasks(read, source, tasks):
+    source, tasks = pickle.loads(pickle.dumps((source, tasks)))
+    read.meanwhile()
+    return pairs(spark.rows(source, tasks))
+
+
+@reader("spark_log", Model.records)
+@reader("spark_table", Model.table, TABLES, latestByKey=True)
+@reader("spark_split", Model.table, TABLES, latestByKey=True, minPartitions=5)
+@reader("spark_live", Model.table, TABLES, latestByKey=True, liveRead=True)
+@reader("spark_past", Model.past_table, TABLES, latestByKey=True, past=True)
+@reader("spark_skip", Model.remaining_table, TABLES, latestByKey=True, failOnDataLoss=False)
+@reader("spark_flight", Model.table, TABLES, latestByKey=True, remote=True)
+def spark_batch(read, remote=False, past=False, **options):
+    ending = {"endingTimestamp": read.model.noted_time.isoformat()} if past else {}
+    location = {"broker": read.flight.location} if remote else spark.location_option(read.store)
+    source = DefaultSource(location | {"topic": "t"} | ending | {name: str(each) for name, each in options.items()})
+    batch = source.reader(source.schema())
+    return run_tasks(read, batch, batch.partitions())
+
+
+@reader("spark_deletes", Model.table, TABLES)
+def spark_deletes(read):
+    found, model = spark_batch(read, latestByKey=True, includeDeletes=True), read.model
+    deletes = [each for each in model.winners(model.in_base + model.log) if each.deleted]
+    required = {each.pair for each in deletes if each in model.log}
+    assert required <= set(found) - set(live(found)) <= {each.pair for each in deletes}
+    return live(found)
+
+
+@reader("stream", Model.base_and_records)
+def spark_stream(read, **options):
+    source = spark.stream(read.store, startingOffsets="earliest", **options)
+    start = source.initialOffset()
+    end = spark.json_round_trip(source.latestOffset(start, source.getDefaultReadLimit()))
+    tasks = pickle.loads(pickle.dumps(source.partitions(start, end)))
+    read.meanwhile()
+    return pairs(spark.rows(source, tasks)) + pairs(row for each in spark.drain(source, end)[1] for row in each)
+
+
+@reader("stream_latest", Model.remaining_table, TABLES)
+def spark_stream_of_latest_changes(read):
+    return live(spark_stream(read, latestByKey=True, includeDeletes=True))
+
+
+def catalog_request(read, operation, **arguments):
+    """Sends a request as the catalog's Java adapter does. Returns the answer and the data source."""
+    request = {"operation": operation, "catalog": "jjq", "store": spark.location_option(read.store), "options": {}}
+    source = DefaultSource({REQUEST_OPTION: json.dumps(request | arguments)})
+    return json.loads(source.schema()[0].metadata["answer"]), source
+
+
+@reader("catalog_table", Model.table, (*KEYED, "plain"))
+@reader("catalog_past", Model.past_table, (*KEYED, "plain"), past=True)
+@reader("catalog_changes", Model.records, KEYED, namespace=["changes"])
+@reader("catalog_compacted", Model.base_and_records, ("compacted",))
+def catalog(read, namespace=(), past=False):
+    time = {"timestamp": to_us(read.model.noted_time)} if past else {}
+    loaded, _ = catalog_request(read, "load", namespace=namespace, name="t", **time)
+    counted = loaded["counted"] and catalog_request(read, "count", table=loaded["table"], moment={})[0]
+    answer, source = catalog_request(read, "scan", table=loaded["table"], moment={})
+    scan = source.reader(StructType.fromJson(answer["schema"]))
+    found = run_tasks(read, scan, scan.partitions())
+    assert not counted or counted["count"] == len(found)
+    return found
+
+
+@reader("complete_mode", lambda model: [(0, 7), (1, 7)], ("keyed",), changes_store=True)
+def complete_mode(read):
+    """The sink reads the table to delete the keys that a result does not have."""
+    for batch_id, ids in enumerate([[1, 2], [0, 1]]):
+        result = pa.record_batch({"id": ids, "n": pa.array([7, 7], pa.int32())})
+        micro_batch(sink(read.store), [result], batch_id, complete=True, query=read.model.topic.id)
+        read.meanwhile()
+    return pairs(read.store.topic("t").table(on_data_loss="skip"))

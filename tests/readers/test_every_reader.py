@@ -1,0 +1,135 @@
+"""Every reader returns the model's rows, or a named error, in every state of a topic and on both backends.
+
+The ID of a case is STATE-KIND-READER. `--sample-seed` also chooses the records.
+"""
+
+import contextlib
+import functools
+import re
+
+import httpx
+import pytest
+
+import jjq
+from jjq.engine.maintenance import scheduler
+from jjq.server.run import Broker
+from jjq.server.settings import ServerSettings
+from tests.readers.model import DATA_LOSS, STATES, Model
+from tests.readers.readers import READERS, Read, Refused
+from tests.support.http import SSL_CONTEXT, WAIT_TIMEOUT_S
+from tests.support.kafka import Wire
+from tests.support.readers import close_stores
+from tests.support.shared import local_shared
+from tests.support.stores import assert_intact
+from tests.support.tables import small_snapshots
+
+KNOWN_FAULTS = re.compile(
+    r"(?!emptied).*base.*-(export_log|kafka_by_time|kafka_lag|spark_deletes|complete_mode|catalog_compacted)"
+    r"|moving_base-.*-(stream|python_skip|flight_skip)|(staged|retention|emptied)-plain-catalog_past"
+)
+CASES = [
+    pytest.param(
+        state,
+        kind,
+        name,
+        marks=pytest.mark.xfail(
+            bool(KNOWN_FAULTS.fullmatch(f"{state}-{kind}-{name}")), reason="known fault", strict=False
+        ),
+    )
+    for state in STATES
+    for kind in STATES[state].kinds
+    for name, reader in sorted(READERS.items(), key=lambda each: each[1].changes_store)
+    if kind in reader.kinds
+]
+
+
+class Checker:
+    """Runs cases on one store. Consecutive cases share a topic for as long as its state is the same."""
+
+    def __init__(self, read, seed):
+        self._read, self._seed, self._built = read, seed, None
+
+    def _build(self, state, kind):
+        self._built, store = None, self._read.store
+        assert_intact(store)
+        for topic in store.topics():
+            store.delete_topic(topic.name)
+        self._read.model = model = Model(store, kind, f"{self._seed} {state} {kind}")
+        model.run(STATES[state].steps)
+        assert sum(each.end - each.start for each in store.topic("t").offsets()) == len(model.log)
+
+    def check(self, state, kind, name):
+        read, reader, during = self._read, READERS[name], STATES[state].during
+        if self._built != (state, kind):
+            self._build(state, kind)
+        self._built = None if during or reader.changes_store else (state, kind)
+        model = read.model
+        read.meanwhile = functools.cache(lambda: model.run(during))
+        before = reader.expected(model)
+        try:
+            found = reader.call(read)
+        except (jjq.JjqError, Refused) as error:
+            print(repr(error))
+            found = error.code
+        # A read may show the topic before or after a concurrent change, but it must report records that it lost.
+        after = reader.expected(model)
+        if reader.expected is Model.records and after != before:
+            after = DATA_LOSS
+        if comparable(found, kind) != comparable(after, kind):
+            assert comparable(found, kind) == comparable(before, kind)
+
+
+def comparable(result, kind):
+    """Only the changes of one key have a defined order."""
+    if not isinstance(result, list):
+        return result
+    return sorted(result) if kind == "plain" else sorted(result, key=lambda each: each[0])
+
+
+@contextlib.contextmanager
+def checking(location, directory, config):
+    with contextlib.ExitStack() as stack:
+        enter = stack.enter_context
+        enter(pytest.MonkeyPatch.context()).setattr(scheduler, "INTERVAL_S", 3600.0)
+        enter(small_snapshots())
+        store = enter(jjq.open(location, maintenance=False))
+        broker = Broker(ServerSettings(store=location, flight_port=0, http_port=0, kafka_port=0))
+        urls = broker.start()
+        stack.callback(broker.stop)
+        stack.callback(close_stores)
+        http = enter(httpx.Client(base_url=urls.http, timeout=WAIT_TIMEOUT_S, verify=SSL_CONTEXT))
+        kafka = enter(contextlib.closing(Wire(int(urls.kafka.rpartition(":")[2]))))
+        yield Checker(Read(store, enter(jjq.connect(urls.flight)), http, kafka, directory), config.option.sample_seed)
+        assert_intact(store)
+
+
+@pytest.fixture(scope="module")
+def in_directory(tmp_path_factory, pytestconfig):
+    directory = tmp_path_factory.mktemp("readers")
+    with jjq.open(directory / "store", maintenance=False) as store:
+        store.set_cold_store((directory / "cold").as_uri())
+    with checking(directory / "store", directory, pytestconfig) as checker:
+        yield checker
+
+
+@pytest.fixture(scope="module")
+def in_shared_store(tmp_path_factory, pytestconfig, shared_database):
+    directory = tmp_path_factory.mktemp("readers")
+    with (
+        local_shared(shared_database, directory / "data") as shared,
+        checking(shared.url, directory, pytestconfig) as checker,
+    ):
+        yield checker
+
+
+@pytest.mark.sampled(200, fast=30)
+@pytest.mark.parametrize(("state", "kind", "reader"), CASES)
+def test_directory(in_directory, state, kind, reader):
+    in_directory.check(state, kind, reader)
+
+
+@pytest.mark.slow
+@pytest.mark.sampled(30)
+@pytest.mark.parametrize(("state", "kind", "reader"), CASES)
+def test_shared_store(in_shared_store, state, kind, reader):
+    in_shared_store.check(state, kind, reader)

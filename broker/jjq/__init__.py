@@ -16,6 +16,7 @@ from jjq.api.channel import Channel, Delivery
 from jjq.api.groups import GroupInfo, GroupMember, GroupPartition
 from jjq.api.producer import Producer
 from jjq.api.pubsub import PubSub
+from jjq.api.read_point import ReadPoint
 from jjq.api.stage import Stage
 from jjq.api.subscriber import Subscriber
 from jjq.api.topic import Topic
@@ -24,6 +25,7 @@ from jjq.config import TopicConfig
 from jjq.errors import (
     BrokerUnavailable,
     ChannelNotFound,
+    CommitConflict,
     DamagedSegment,
     DataLoss,
     DeliveryExpired,
@@ -42,6 +44,7 @@ from jjq.errors import (
     RegistryUnavailable,
     SchemaMismatch,
     StagedFileMissing,
+    StaleChange,
     StoreClosed,
     StoreError,
     StoreFormat,
@@ -89,6 +92,7 @@ __all__ = [
     "ChannelCounts",
     "ChannelNotFound",
     "Commit",
+    "CommitConflict",
     "ConsumerInfo",
     "DamagedSegment",
     "DataLoss",
@@ -121,6 +125,7 @@ __all__ = [
     "Producer",
     "PubSub",
     "PushFuture",
+    "ReadPoint",
     "Record",
     "RecordTooLarge",
     "RegistryUnavailable",
@@ -131,6 +136,7 @@ __all__ = [
     "Stage",
     "StagedFile",
     "StagedFileMissing",
+    "StaleChange",
     "Store",
     "StoreClosed",
     "StoreError",

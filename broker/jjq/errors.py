@@ -253,6 +253,12 @@ class KeyMoved(InvalidArgument):
     code = "key_moved"
 
 
+class StaleChange(InvalidArgument):
+    """A change in a conditional commit has a lower `sequence_by` than its key, so it would have no effect."""
+
+    code = "stale_change"
+
+
 class DamagedSegment(JjqError):
     """A file is corrupt. Details: `path`, `position` (bytes) and `lost` (offsets `[start, end)`, or None)."""
 
@@ -309,6 +315,12 @@ class WriterConflict(JjqError):
     """A batch conflicts with the writer's last commit; see `jjq writer reset`."""
 
     code = "writer_conflict"
+
+
+class CommitConflict(JjqError):
+    """The topic changed after the writer read it. Nothing was written; read it again and repeat the change."""
+
+    code = "commit_conflict"
 
 
 class StagedFileMissing(JjqError):

@@ -19,6 +19,7 @@ from jjq.api.objects import digest_of
 from jjq.api.pipes import PipeMethods, Pipes
 from jjq.api.producer import Producer, close_all
 from jjq.api.pubsub import PubSub
+from jjq.api.read_point import ReadPoint
 from jjq.api.redis_compat import Name, SubscriberCounts, as_payload, as_text, text_list
 from jjq.api.stage import Stage, check_commit, check_staged
 from jjq.api.subscriber import Subscriber
@@ -451,6 +452,7 @@ class Store(HidesInternals, GroupMethods, PipeMethods):
         *,
         run_id: str | None = None,
         rows_may_differ: bool = False,
+        read_at: Sequence[ReadPoint] = (),
     ) -> Commit:
         """Makes staged files visible in the given order, in one transaction across all topics and partitions.
 
@@ -458,10 +460,13 @@ class Store(HidesInternals, GroupMethods, PipeMethods):
         `duplicate` set. A repeat with different topics or row counts is rejected unless `rows_may_differ`. With
         `run_id`, only a later run may repeat a batch with different files.
 
+        `read_at` has a point for each keyed topic that the rows were computed from. The files are discarded with
+        CommitConflict if one of their keys has changed since, or with StaleChange if one would lose by `sequence_by`.
+
         Raises WriterConflict or StagedFileMissing without changing anything.
         """
         return self._open(write=True).commit(
-            check_commit(staged, writer_id, batch_id, query_id, run_id, rows_may_differ)
+            check_commit(staged, writer_id, batch_id, query_id, run_id, rows_may_differ, read_at)
         )
 
     def discard(self, staged: Sequence[StagedFile]) -> None:

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 import pyarrow as pa
 
 from jjq.api.handle import StoreState
+from jjq.api.read_point import ReadPoint
 from jjq.api.topic_state import TopicState
 from jjq.base.checks import check_int, flag, list_of, short_repr
 from jjq.columns.frames import is_pandas, to_table
@@ -139,6 +140,7 @@ class CommitRequest(NamedTuple):
     writer: tuple[str, int, str | None] | None = None  # writer ID, batch ID, query ID
     run_id: str | None = None
     rows_may_differ: bool = False
+    read_at: Sequence[ReadPoint] = ()
 
 
 def check_commit(
@@ -148,6 +150,7 @@ def check_commit(
     query_id: str | None = None,
     run_id: str | None = None,
     rows_may_differ: bool = False,
+    read_at: object = (),
 ) -> CommitRequest:
     if (writer_id is None) != (batch_id is None):
         raise InvalidArgument("writer_id and batch_id must be given together")
@@ -158,7 +161,10 @@ def check_commit(
         if value is not None and not (isinstance(value, str) and value.isprintable()):
             raise InvalidArgument(f"{name} must be a printable str, not {short_repr(value)}")
     writer = None if writer_id is None else (*_check_owner((writer_id, batch_id)), query_id)
-    return CommitRequest(check_staged(staged), writer, run_id, flag(rows_may_differ, "rows_may_differ"))
+    points = list_of(read_at, ReadPoint, "read_at must be a list of points from ReadPoint.of")
+    if len({each.topic_id for each in points}) < len(points):
+        raise InvalidArgument("read_at has two points of one topic; pass only the earlier one")
+    return CommitRequest(check_staged(staged), writer, run_id, flag(rows_may_differ, "rows_may_differ"), points)
 
 
 def check_staged(staged: object) -> list[StagedFile]:

@@ -128,6 +128,8 @@ class DirectorySink:
             locked = self._lock(locks, by_partition, changes)
             for file in batch.staged:  # maintenance may have removed one in the meantime
                 self._check(file, checksum=False)
+            if batch.check is not None:
+                batch.check()
             now = now_us()
             for key in locked:
                 rows[key], closed = locks.close_active(*key, "linked")

@@ -22,7 +22,7 @@ from jjq.api.topic_log import TopicReader
 from jjq.api.topic_state import Timestamp
 from jjq.base.patterns import glob
 from jjq.catalog.groups import GroupCatalog
-from jjq.engine import topics
+from jjq.engine import conditions, topics
 from jjq.engine.consume import channel_admin, feed, groups, subscriber_admin, warming
 from jjq.engine.consume.channel import EngineChannel, all_channels
 from jjq.engine.consume.pubsub import EnginePubSub
@@ -143,7 +143,7 @@ class Engine(Backend):
         return staging.EngineStage(self.context, default_partition, owner, inline_bytes=inline_bytes)
 
     def commit(self, request: CommitRequest) -> Commit:
-        return staging.commit(self.context, request)
+        return conditions.commit(self.context, request)
 
     def discard(self, staged: list[StagedFile]) -> None:
         self.context.sink.discard(staged)

@@ -1,4 +1,4 @@
-"""Commits staged files and rows to a shared store, in one statement unless the commit also changes something else."""
+"""Commits staged files and rows to a shared store, in one statement unless the commit checks or changes something else."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ class Commits:
         inline_topics = {file.topic_id for file in batch.staged if isinstance(file, StagedRows)}
         if not all(self._definitions.of(topic_id).is_ephemeral for topic_id in inline_topics):
             self._backlog.make_room()
-        if batch.also is None and not SchemaChanges(self._catalog, batch.staged).topic_ids:
+        if batch.also is None and batch.check is None and not SchemaChanges(self._catalog, batch.staged).topic_ids:
             done = self._send(batch, batch.staged)
         else:
             done = self._driver.retry(lambda: self._commit_with_changes(batch))
@@ -61,8 +61,15 @@ class Commits:
 
     def _commit_with_changes(self, batch: CommitBatch) -> Committed:
         changes = SchemaChanges(self._catalog, batch.staged)
-        scope = None if changes.topic_ids else batch.scope  # like any change to a topic, a new schema is unscoped
+        scope = batch.scope if batch.also is not None else batch.staged[0].uuid
+        if changes.topic_ids:  # like any change to a topic, a new schema is unscoped
+            scope = None
         with (self._driver if scope is None else self._driver.scoped(scope)).enclose() as tx:
+            if batch.check is not None:
+                written = sorted({(file.topic_id, file.partition) for file in batch.staged})
+                files = json.dumps([{"topic_id": topic_id, "partition": each} for topic_id, each in written])
+                self._driver.call("lock_for_commit", writer=batch.writer and batch.writer[0], files=files)
+                batch.check()
             for topic_id in changes.topic_ids:
                 changes.plan(self._metadata.of(topic_id).row())
             done = self._send(batch, [changes.versioned(file) for file in batch.staged])

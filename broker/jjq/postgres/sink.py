@@ -12,14 +12,14 @@ from pathlib import Path
 
 import pyarrow as pa
 
-from jjq.errors import JjqError, StagedFileMissing
+from jjq.errors import JjqError, ObjectStoreUnavailable, StagedFileMissing
 from jjq.format.sealed import SealedWriter, sealed_path
 from jjq.model import Segment, StagedFile, StagedRows, TableSnapshot
 from jjq.postgres.commits import Commits
 from jjq.postgres.driver import PostgresDriver
 from jjq.storage.bucket import packs
 from jjq.storage.bucket.cold import ColdStore, segment_key, staged_key
-from jjq.storage.bucket.object_store import OWNER
+from jjq.storage.bucket.object_store import OWNER, ObjectStore
 from jjq.storage.contracts import CommitBatch, Committed
 from jjq.storage.upkeep import Rewrite
 from jjq.system import files
@@ -29,7 +29,7 @@ class Bucket:
     """Moves sealed files between temporary directories and object storage."""
 
     def __init__(self, driver: PostgresDriver, cold: ColdStore) -> None:
-        self._driver, self.objects = driver, cold.objects
+        self._driver, self.objects, self._recent_objects = driver, cold.objects, cold.recent_objects
         self._temporary = Path(tempfile.gettempdir())
 
     def scratch(self, name: str) -> Path:
@@ -96,11 +96,20 @@ class Bucket:
     @contextlib.contextmanager
     def downloaded(self, key: str, name: str) -> Iterator[Path]:
         """Yields a temporary copy of an object. Raises FileNotFoundError or StoreError."""
-        source = self.objects().open(key)
         with tempfile.TemporaryDirectory(prefix="jjq-") as directory:
-            path = Path(directory, name)
-            with files.reading(path), path.open("wb") as file:
-                file.writelines(source.chunks())
+            path, recent = Path(directory, name), self._recent_objects()
+
+            def download(objects: ObjectStore) -> None:
+                source = objects.open(key)
+                with files.reading(path), path.open("wb") as file:
+                    file.writelines(source.chunks())
+
+            try:
+                download(recent)
+            except (FileNotFoundError, ObjectStoreUnavailable):
+                if (current := self.objects()).url == recent.url:
+                    raise
+                download(current)  # another process has moved the data
             yield path
 
 

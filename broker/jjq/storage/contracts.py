@@ -259,6 +259,7 @@ class CommitBatch(NamedTuple):
     """The arguments of one commit. `also` runs in its transaction, and rolls it back by raising.
 
     It receives the offsets of the committed records. `scope` names what `also` changes, as in `Driver.scoped`.
+    `check` runs before any change, while the written partitions are locked. It may read them, and refuses by raising.
     """
 
     staged: Sequence[StagedFile]
@@ -266,6 +267,7 @@ class CommitBatch(NamedTuple):
     run_id: str | None
     also: Callable[[Statements, Positions], None] | None
     scope: str | None
+    check: Callable[[], None] | None = None
 
 
 class Committed(NamedTuple):

@@ -14,7 +14,7 @@ from jjq.config import TopicConfig
 from jjq.errors import DamagedSegment, StagedFileMissing
 from jjq.format import flatbuffers
 from jjq.format.codec import NO_TS, crc32c
-from jjq.format.sealed import COMPRESSED_ROWS, SEALED_BATCH_BYTES, SealedWriter, rebatch
+from jjq.format.sealed import COMPRESSED_ROWS, SEALED_BATCH_BYTES, SealedWriter, file_crc, rebatch
 from jjq.model import StagedFile, StagedRows, TopicRow
 from jjq.storage.contracts import SegmentSink
 from jjq.storage.topic_cache import TopicMetadata
@@ -111,6 +111,21 @@ def decode_rows(rows: StagedRows, metadata: TopicMetadata) -> pa.RecordBatch:
     except (pa.ArrowException, flatbuffers.NotAMessage, OSError, EOFError) as error:
         raise _mismatch(rows) from error
     raise _mismatch(rows)
+
+
+def read_staged(sink: SegmentSink, metadata: TopicMetadata, names: list[str], file: StagedFile) -> pa.Table:
+    """Some columns of a staged file. Raises StagedFileMissing."""
+    if isinstance(file, StagedRows):
+        return pa.Table.from_batches([decode_rows(file, metadata).select(names)])
+    options = pa.ipc.IpcReadOptions(included_fields=list(map(metadata.staged_schema(file).get_field_index, names)))
+    try:
+        with sink.local_copy(file) as path, files.reading(path):
+            if file_crc(path) != (file.length, file.crc):
+                raise _mismatch(file)
+            with pa.memory_map(str(path)) as source:
+                return pa.ipc.open_file(source, options=options).read_all()
+    except FileNotFoundError as error:
+        raise StagedFileMissing(f"the staged file {file.uuid} is gone; write the batch again") from error
 
 
 def check_description(sink: SegmentSink, file: StagedFile, metadata: TopicMetadata) -> None:

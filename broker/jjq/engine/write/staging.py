@@ -135,19 +135,24 @@ def commit(
     request: CommitRequest,
     also: Callable[[Statements, Positions], None] | None = None,
     scope: str | None = None,
+    check: Callable[[], None] | None = None,
 ) -> Commit:
-    """See `Store.commit`, and `CommitBatch` for `also` and `scope`."""
-    staged, writer, run_id, _ = request
-    known = None if writer is None else context.catalog.find_batch(*writer)
-    if known is not None:
-        return _duplicate(context, request, known)
+    """See `Store.commit`, and `CommitBatch` for the other arguments. `engine.conditions` applies `read_at`."""
+    staged, writer, run_id = request.staged, request.writer, request.run_id
+    if (repeated := find_repeat(context, request)) is not None:
+        return repeated
     if not staged and writer is None:
         return Commit()
     context.check_open(write=True)
-    positions, transaction = context.sink.commit(CommitBatch(staged, writer, run_id, also, scope))
+    positions, transaction = context.sink.commit(CommitBatch(staged, writer, run_id, also, scope, check))
     return (
         _duplicate(context, request, positions) if transaction is None else Commit(positions, transaction=transaction)
     )
+
+
+def find_repeat(context: Context, request: CommitRequest) -> Commit | None:
+    known = None if request.writer is None else context.catalog.find_batch(*request.writer)
+    return None if known is None else _duplicate(context, request, known)
 
 
 def _duplicate(context: Context, request: CommitRequest, known: Positions) -> Commit:
@@ -155,7 +160,7 @@ def _duplicate(context: Context, request: CommitRequest, known: Positions) -> Co
 
     A run may repeat its own batch only with the same files, as it does after a lost reply.
     """
-    staged, writer, run_id, rows_may_differ = request
+    staged, writer, run_id, rows_may_differ, _ = request
     assert writer is not None
     same = context.sink.are_committed(staged)
     context.sink.discard(staged)

@@ -6,6 +6,7 @@ import threading
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from jjq.api.read_point import ReadPoint
 from jjq.api.stage import Stage
 from jjq.errors import JjqError, StoreError
 from jjq.model import StagedFile
@@ -87,11 +88,16 @@ def commit(
     query_id: Any = None,
     run_id: Any = None,
     rows_may_differ: bool = False,
+    read_at: Sequence[str] | None = None,
 ) -> dict[str, Any]:
     """Make staged files visible atomically, once per writer and batch ID."""
     files = _staged(call, staged)
     if (result := _earlier_commit(call, files)) is None:
         options = {"batch_id": batch_id, "query_id": query_id, "run_id": run_id, "rows_may_differ": rows_may_differ}
+        if read_at is not None:
+            options["read_at"] = [ReadPoint.from_json(each) for each in listed(read_at, "read_at")]
+            for point in options["read_at"]:  # a refusal reveals keys and sequence values
+                call.topic("read", point.topic_id)
         try:
             result = staging.commit(call.store, call.caller, files, call.state.staged, writer_id=writer_id, **options)
         except JjqError:

@@ -38,6 +38,7 @@ STATUS = {
     "group_busy": HTTPStatus.CONFLICT,
     "delivery_expired": HTTPStatus.CONFLICT,
     "writer_conflict": HTTPStatus.CONFLICT,
+    "commit_conflict": HTTPStatus.CONFLICT,
     "staged_file_missing": HTTPStatus.CONFLICT,
     "store_read_only": HTTPStatus.CONFLICT,
     "topic_deleted": HTTPStatus.GONE,

@@ -1,0 +1,65 @@
+"""The state of a topic that a conditional commit depends on."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import astuple, dataclass
+from typing import Protocol
+
+from jjq.api.tables.history import EMPTIED
+from jjq.base.checks import check_int, short_repr
+from jjq.errors import InvalidArgument
+from jjq.model import PartitionOffsets, Place, TopicRow, is_id
+
+
+class _Topic(Protocol):
+    @property
+    def row(self) -> TopicRow: ...
+    def refresh(self) -> object: ...
+    def offsets(self) -> list[PartitionOffsets]: ...
+
+
+@dataclass(frozen=True, slots=True)
+class ReadPoint:
+    """Where a topic ended when a writer read it, for the `read_at` of `Store.commit`.
+
+    `places` has the end offset and lineage of each partition. `emptied_at` is the time of the last `Topic.empty`, or 0.
+    """
+
+    topic_id: str
+    topic: str
+    places: tuple[Place, ...]
+    emptied_at: int
+
+    @classmethod
+    def of(cls, topic: _Topic) -> ReadPoint:
+        """The topic's current ends. Call it before reading the rows that the commit depends on."""
+        if not hasattr(topic, "row"):
+            raise InvalidArgument(f"ReadPoint.of takes a topic from store.topic, not {short_repr(topic)}")
+        topic.refresh()
+        row = topic.row
+        return cls(row.id, row.name, tuple((each.end, each.lineage) for each in topic.offsets()), last_emptied(row))
+
+    @property
+    def ends(self) -> dict[int, int]:
+        """The end offsets by partition, as the `end` of a read takes them."""
+        return {partition: end for partition, (end, _) in enumerate(self.places)}
+
+    def to_json(self) -> str:
+        return json.dumps(astuple(self))
+
+    @classmethod
+    def from_json(cls, text: str) -> ReadPoint:
+        """The inverse of `to_json`. Raises InvalidArgument."""
+        try:
+            topic_id, name, places, emptied_at = json.loads(text)
+            if not (is_id(topic_id) and isinstance(name, str) and name.isprintable()):
+                raise ValueError("malformed topic ID or name")
+            checked = tuple((check_int(end, "offset"), check_int(lineage, "lineage")) for end, lineage in places)
+            return cls(topic_id, name, checked, check_int(emptied_at, "emptied_at"))
+        except (TypeError, ValueError, RecursionError) as error:
+            raise InvalidArgument(f"invalid read point: {error}; pass the text from to_json unchanged") from error
+
+
+def last_emptied(row: TopicRow) -> int:
+    return int((row.config.get(EMPTIED) or {}).get("at", 0))

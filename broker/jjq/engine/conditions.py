@@ -1,0 +1,201 @@
+"""Conditional commits, which fail if one of their keys has changed since their writer read the topic.
+
+The records since the read point are compared with the staged keys before any lock is taken. Under the partition locks,
+only the records that arrived during that comparison remain. The staged keys are not read unless they are needed.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import itertools
+from collections.abc import Iterable, Iterator, Sequence
+
+import pyarrow as pa
+
+from jjq.api.tables.history import emptied_at
+from jjq.api.read_point import ReadPoint, last_emptied
+from jjq.api.stage import CommitRequest
+from jjq.base.background import overlapped
+from jjq.base.checks import short_repr
+from jjq.catalog.rows import MAX_OFFSET, committed_before
+from jjq.columns import compute as pc
+from jjq.columns.declared_key import DELETED
+from jjq.engine.topic_log import log_reader, open_topic
+from jjq.engine.write import staging
+from jjq.errors import CommitConflict, DataLoss, Hint, InvalidArgument, StagedFileMissing, StaleChange, TopicDeleted
+from jjq.format.sealed import SEALED_BATCH_BYTES
+from jjq.format.snapshots import erased
+from jjq.model import NOW, Commit, Slice, StagedFile, TablePart, TableRead
+from jjq.storage.context import Context
+from jjq.storage.contracts import OffsetRange
+from jjq.storage.stage_writer import read_staged
+
+_LOCKED_BYTES = 4 << 20  # the most that is compared under the locks, except in the last attempt
+_ATTEMPTS = 5  # the last one compares whatever remains, so that busy writers cannot starve a commit
+_CHUNK_BYTES = 64 << 20
+_LOOKUP_KEYS = 10_000  # the sequence values of more keys are found by a scan
+
+
+class _TooMuchToCompare(Exception):
+    """The locks should be released while the new records are compared."""
+
+
+def commit(context: Context, request: CommitRequest) -> Commit:
+    """See `Store.commit`."""
+    if not request.read_at:
+        return staging.commit(context, request)
+    if (repeated := staging.find_repeat(context, request)) is not None:
+        return repeated
+    try:
+        return _commit_if_unchanged(context, request)
+    except (CommitConflict, StaleChange, StagedFileMissing):
+        # The changes may be those of another attempt at this commit.
+        if (repeated := staging.find_repeat(context, request)) is not None:
+            return repeated
+        if context.sink.are_committed(request.staged):
+            raise committed_before(request.staged[0].uuid, request.staged[0].uuid) from None
+        context.sink.discard(request.staged)
+        raise
+
+
+def _commit_if_unchanged(context: Context, request: CommitRequest) -> Commit:
+    given = [_Condition(context, point, request.staged) for point in request.read_at]
+    conditions = [each for each in given if each.files]
+
+    def attempt(*, is_last: bool) -> Commit:
+        def check_locked() -> None:
+            for each in conditions:
+                each.check_unchanged(only_if_quick=not is_last)
+
+        for each in conditions:
+            each.check_unchanged()
+        return staging.commit(context, request, check=check_locked if conditions else None)
+
+    for each in conditions:
+        each.check_sequence()
+    for _ in range(_ATTEMPTS - 1):
+        with contextlib.suppress(_TooMuchToCompare):
+            return attempt(is_last=False)
+    return attempt(is_last=True)
+
+
+class _Condition:
+    """One topic's read point and staged files."""
+
+    def __init__(self, context: Context, point: ReadPoint, staged: Sequence[StagedFile]) -> None:
+        self._context, self._point = context, point
+        self._topic = topic = open_topic(context, context.topic_row(point.topic_id))
+        if not topic.key:
+            raise InvalidArgument(f"read_at compares keys, but topic {topic.name!r} has no declared key")
+        if len(point.places) != topic.partitions:
+            raise InvalidArgument(f"the read point does not fit topic {topic.name!r}; create it with ReadPoint.of")
+        self.files = [file for file in staged if file.topic_id == topic.id]
+        if any(file.topic == point.topic and file.topic_id != topic.id for file in staged):
+            raise TopicDeleted(f"topic {point.topic!r} was replaced after it was read; read it again")
+        self._compared_to = {file.partition: point.places[file.partition][0] for file in self.files}
+        self._staged: dict[int, pa.Table] = {}
+
+    def _changes(self, partition: int) -> pa.Table:
+        """The staged keys and sequence values of a partition. The first call reads those of all partitions."""
+        if not self._staged:
+            names = list(filter(None, ("_key", self._topic.config.sequence_by)))
+            metadata = self._context.metadata(self._topic.id)
+            metadata.note(self._topic.row)  # or each thread would query the schema
+            read = functools.partial(read_staged, self._context.sink, metadata, names)
+            parts: dict[int, list[pa.Table]] = {}
+            for file, rows in zip(self.files, overlapped(read, self.files, 32), strict=True):
+                parts.setdefault(file.partition, []).append(rows)
+            self._staged = {p: pa.concat_tables(own, promote_options="permissive") for p, own in parts.items()}
+        return self._staged[partition]
+
+    def check_unchanged(self, *, only_if_quick: bool = False) -> None:
+        """Compares the records since the last call with the staged keys. Raises CommitConflict."""
+        try:
+            if not (slices := self._new_records()):
+                return
+            if only_if_quick and not (self._staged and _are_quick_to_read(slices)):
+                raise _TooMuchToCompare
+            found = self._topic.reader.read(slices, pa.schema([]), ("_partition", "_key"), SEALED_BATCH_BYTES)
+            for partition, rows in _by_partition(found):
+                fewer, more = sorted((rows["_key"], self._changes(partition)["_key"]), key=len)
+                if (i := pc.index(pc.is_in(more, fewer), True).as_py()) >= 0:
+                    raise self._conflict(f"had its key {_shown(more[i])} changed by another writer")
+        except DataLoss as error:
+            raise self._conflict("no longer has the history of the changes made") from error
+        self._compared_to.update({each.partition: each.end for each in slices})
+
+    def _new_records(self) -> list[Slice]:
+        if last_emptied(self._context.topic_row(self._topic.id)) != self._point.emptied_at:
+            raise self._conflict("was emptied")
+        reader, ranges = log_reader(self._topic), []
+        for now in reader.source.offsets(sorted(self._compared_to)):
+            start = self._compared_to[now.partition]
+            if now.lineage != self._point.places[now.partition][1] or now.end < start:
+                raise self._conflict("may have lost records in a failover, restore or power cut")
+            if start < now.end:
+                ranges.append(OffsetRange(now.partition, start, now.end))
+        intact = reader.plan_intact(ranges)
+        return [piece for each in ranges for piece in intact.get(each.partition) or reader.plan(*each)]
+
+    def _conflict(self, event: str) -> CommitConflict:
+        return CommitConflict(
+            f"topic {self._topic.name!r} {event} after it was read, so nothing was written",
+            hint=Hint("take a new read point, and read and stage the rows again", spark="run the statement again"),
+            topic=self._topic.name,
+        )
+
+    def check_sequence(self) -> None:
+        """Raises StaleChange if a staged change would lose to its key's current row or delete."""
+        if (column := self._topic.config.sequence_by) is None:
+            return
+        request = TableRead(
+            self._table_parts(), self._topic.select([column, DELETED]), ("_partition", "_key"), unfiltered=True
+        )
+        for partition, current in _by_partition(self._topic.read_table(request)):
+            staged = self._changes(partition)
+            rivals = pc.index_in(staged["_key"], current["_key"])
+            if rivals.null_count and pc.any(current[DELETED]).as_py():  # a snapshot keeps only a hash of a deleted key
+                hashes = [pa.array(map(erased, each.to_pylist()), pa.binary()) for each in staged["_key"].chunks]
+                rivals = rivals.fill_null(pc.index_in(pa.chunked_array(hashes), current["_key"]))
+            values = current[column].take(rivals)
+            if (i := pc.index(pc.less(staged[column], values), True).as_py()) >= 0:
+                self.check_unchanged()  # a conflict is the better explanation
+                raise StaleChange(
+                    f"the change of key {_shown(staged['_key'][i])} in topic {self._topic.name!r} would have no effect, "
+                    f"because its {column} is {_shown(staged[column][i])} and the key's last row or delete has "
+                    f"{_shown(values[i])}; nothing was written. Set {column} to at least that value",
+                    topic=self._topic.name,
+                )
+
+    def _table_parts(self) -> list[TablePart]:
+        """The parts of the current table that have the staged keys."""
+        parts = [TablePart(p, emptied_at(self._topic.row, p), NOW, None, ()) for p in sorted(self._compared_to)]
+        if sum(file.rows for file in self.files) > _LOOKUP_KEYS:
+            return [each._replace(spans=((each.start, MAX_OFFSET),)) for each in parts]
+        return [each._replace(keys=tuple(self._changes(each.partition)["_key"].unique().to_pylist())) for each in parts]
+
+
+def _are_quick_to_read(slices: Sequence[Slice]) -> bool:
+    in_bucket = any(each.segment is not None and each.segment.key for each in slices)
+    return not in_bucket and sum(each.bytes for each in slices) <= _LOCKED_BYTES
+
+
+def _by_partition(batches: Iterable[pa.RecordBatch]) -> Iterator[tuple[int, pa.Table]]:
+    """Regroups rows that come in partition order into large tables, because each comparison visits all staged keys."""
+
+    def runs() -> Iterator[tuple[tuple[int, int], pa.RecordBatch]]:
+        size = 0
+        for batch in batches:
+            at, size = 0, size + batch.nbytes
+            for run in batch["_partition"].value_counts().to_pylist():  # in order of first appearance
+                yield (run["values"], size // _CHUNK_BYTES), batch.slice(at, run["counts"])
+                at += run["counts"]
+
+    for (partition, _), group in itertools.groupby(runs(), lambda each: each[0]):
+        yield partition, pa.Table.from_batches([rows for _, rows in group])
+
+
+def _shown(value: pa.Scalar) -> str:
+    plain = (value if value.type == pa.binary() else value.cast(pa.string())).as_py()
+    return short_repr(plain.decode(errors="backslashreplace") if isinstance(plain, bytes) else plain)

@@ -1,0 +1,2 @@
+-- name: lock_for_commit
+lock_for_commit(:writer, :files::json)

@@ -109,3 +109,34 @@ def test_unused_groups_expire_unless_they_have_members_or_retention_waits_for_th
     assert first.store.context.catalog.groups.expire(3_600_000_000) == []
     serve(location, group_retention="1 ms")
     until(lambda: [each.name for each in first.store.groups()] == ["awaited", "g"])
+
+
+def audit_lines(caplog):
+    found = [each for each in caplog.records if each.name == "jjq.audit"]
+    return [(each.message, {k: v for k, v in each.fields.items() if k != "caller"}) for each in found]
+
+
+def test_resets_and_deletions_are_audited(broker, caplog):
+    caplog.set_level("INFO", "jjq.audit")
+    for name in "tu":
+        broker.store.create_topic(name).push(b"a")
+    wire = broker.wire()
+    assert [wire.commit("g", "t", 1), wire.commit("g", "u", 0)] == [0, 0]
+    wire.call("OffsetDelete", group_id="g", topics=[{"name": "u", "partitions": [{"partition_index": 0}]}])
+    wire.call("DeleteGroups", groups_names=["g", "unknown"])
+    assert audit_lines(caplog) == [
+        ("group.reset", {"topic": "t", "group": "g", "offsets": {"0": 1}}),
+        ("group.reset", {"topic": "u", "group": "g", "offsets": {"0": 0}}),
+        ("group.delete", {"topic": "u", "group": "g", "partitions": [0]}),
+        ("group.delete", {"topic": "t", "group": "g"}),
+    ]
+
+
+def test_a_consumer_without_membership_does_not_flood_the_audit_log(broker, caplog):
+    caplog.set_level("INFO", "jjq.audit")
+    broker.store.create_topic("t")
+    consumer = broker.wire()
+    for offset in range(15):
+        consumer.commit("g", "t", offset)
+    broker.wire().commit("g", "t", 0)
+    assert [fields["offsets"]["0"] for _, fields in audit_lines(caplog)] == [*range(10), 0]

@@ -64,6 +64,21 @@ def test_retention_applies_only_with_the_delete_policy(broker):
         assert state() == expected
 
 
+@pytest.mark.parametrize("policy", ["compact,delete", "delete"])
+def test_history_returns_with_the_compact_policy(broker, caplog, policy):
+    broker.store.create_topic("t", cleanup_policy="compact", history="3 days")
+    admin = Admin(broker.wire())
+
+    def history_with(policy):
+        assert admin.replace("t", {"cleanup.policy": policy}) == Code.NONE
+        return broker.store.topic("t").config.history_us
+
+    assert [history_with(each) for each in (policy, "delete,compact", "compact")] == [None, None, 3 * DAY_US]
+    assert [each.args for each in caplog.records if each.name == "jjq.server.kafka"] == [("t",)]
+    broker.store.alter_topic("t", history=None)
+    assert [history_with(each) for each in (policy, "compact")] == [None, None]
+
+
 def test_change_through_jjq_replaces_the_reported_value(broker):
     admin = Admin(broker.wire())
     admin.create("t", {"retention.ms": "1000", "compression.type": "gzip", "preallocate": "true"})

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+import contextlib
+import time
+from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 
+from jjq.errors import JjqError
 from jjq.model import GroupOffset
 from jjq.server.auth.guard import NEEDS
 from jjq.server.kafka.codes import Code, KafkaError
@@ -18,6 +21,8 @@ USE = NEEDS["subscriber.use"]
 Codes = dict[tuple[str, int], Code]  # errors by topic and partition
 
 _MAX_METADATA = 4096  # per committed offset, as in Kafka
+_AUDITED_PER_HOUR = 10
+_MAX_AUDITED_GROUPS = 1000  # that one connection remembers
 
 
 def check_topics(client: Client, group: str, topics: Collection[str]) -> None:
@@ -68,7 +73,40 @@ def commit(client: Client, body: Any, generation: int | None) -> Codes | None:
         offset, lineage = (0, current.lineage) if lineage is None else (each.committed_offset, lineage)
         offsets.append(GroupOffset(topic.id, name, current.partition, offset, lineage, metadata))
     catalog = internals(client.state.store).groups
-    return codes if not offsets or catalog.commit(body.group_id, generation, offsets, has_epochs(body)) else None
+    resets: dict[str | None, dict[str, Any]] = {}
+    for each in offsets if offsets and generation is None and _is_audited(client, body.group_id) else ():
+        resets.setdefault(each.topic, {"offsets": {}})["offsets"][str(each.partition)] = each.offset
+    with _audited(client, "group.reset", body.group_id, resets):
+        return codes if not offsets or catalog.commit(body.group_id, generation, offsets, has_epochs(body)) else None
+
+
+def _is_audited(client: Client, group: str) -> bool:
+    """Count a commit without membership, and return whether to log it.
+
+    Tools reset a group with such a commit. Consumers that assign their own partitions send the same request every few
+    seconds, and would flood the log.
+    """
+    known, now = client.audited_commits, time.monotonic()
+    since, count = known.pop(group, (now, 0))
+    if len(known) >= _MAX_AUDITED_GROUPS:
+        del known[next(iter(known))]
+    known[group] = (since, count + 1) if now - since < 3600 else (now, 1)
+    return known[group][1] <= _AUDITED_PER_HOUR
+
+
+@contextlib.contextmanager
+def _audited(client: Client, action: str, group: str, topics: Mapping[str | None, dict[str, Any]]) -> Iterator[None]:
+    """Write an audit line with the details for each topic, and another if the block fails."""
+    caller = client.caller
+    for topic, details in topics.items():
+        client.state.guard.audit(caller, action, topic, group=group, **details)
+    try:
+        yield
+    except JjqError as error:
+        caller.failed(error)
+        raise
+    finally:
+        caller.begun.clear()
 
 
 def committed(client: Client, body: Any, with_epochs: bool) -> list[Reply]:
@@ -122,8 +160,22 @@ def delete(client: Client, body: Any, subscribed: Collection[str]) -> Codes:
             codes[key] = Code.GROUP_SUBSCRIBED_TO_TOPIC
         else:
             allowed.append(key)
-    catalog.drop_offsets(body.group_id, allowed)
+    deleted: dict[str | None, dict[str, Any]] = {}
+    for name, partition in allowed:
+        deleted.setdefault(name, {"partitions": []})["partitions"].append(partition)
+    with _audited(client, "group.delete", body.group_id, deleted):
+        catalog.drop_offsets(body.group_id, allowed)
     return codes
+
+
+def delete_group(client: Client, group: str) -> None:
+    catalog = internals(client.state.store).groups
+    topics = sorted({each.topic for each in catalog.offsets(group)})
+    check_topics(client, group, topics)
+    if catalog.protocol_type(group) is None:
+        raise KafkaError(Code.GROUP_ID_NOT_FOUND)
+    with _audited(client, "group.delete", group, {each: {} for each in topics or (None,)}):
+        catalog.drop(group)
 
 
 def reply_with(topics: list[Any], codes: Codes, default: Code = Code.NONE) -> Reply:

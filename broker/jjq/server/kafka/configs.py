@@ -24,6 +24,7 @@ SET, DELETE, APPEND, SUBTRACT = range(4)
 _FOREVER_MS = 100 * 365 * 86_400_000  # programs write Long.MAX_VALUE for no limit
 _INT_MAX, _LONG_MAX = (1 << 31) - 1, (1 << 63) - 1
 _POLICY, _RETENTION, _FLUSH = "cleanup.policy", ("retention.ms", "retention.bytes"), ("flush.messages", "flush.ms")
+_SUSPENDED = "suspended.history.us"  # in a topic's `kafka_settings`, while its policy does not allow its history
 
 Parser = Callable[[str], Any]  # raises ValueError with what it expects
 
@@ -270,9 +271,17 @@ class Configs:
         settings = {
             _APPLIED[name].setting: self._setting(name, self._values.get(name)) for name in changed & {*_APPLIED}
         }
-        if self._config.history_us and not self._config.key and settings.get("cleanup_policy") == "delete":
-            settings["history"] = None
+        stored = {name: self._values.get(name) for name in changed}
+        if not self._config.key and settings.get("cleanup_policy") not in (None, self._config.cleanup_policy):
+            settings["history"], stored[_SUSPENDED] = self._history_after_policy_change()
         flushes = any(int(self._values.get(name, _LONG_MAX)) < _LONG_MAX for name in changed.intersection(_FLUSH))
         if flushes and not self._config.ephemeral:
             settings["sync"] = "always"
-        return settings | {"kafka_settings": {name: self._values.get(name) for name in changed}} if changed else {}
+        return settings | {"kafka_settings": stored} if changed else {}
+
+    def _history_after_policy_change(self) -> tuple[timedelta | None, str | None]:
+        """The history to apply and the one to remember. It is suspended while the policy is not `compact` alone."""
+        if self._config.cleanup_policy == "compact":
+            return None, str(self._config.history_us) if self._config.history_us else None
+        text = dict(self._config.kafka_settings).get(_SUSPENDED, "")
+        return timedelta(microseconds=int(text)) if re.fullmatch("[0-9]{1,19}", text) else None, None

@@ -200,18 +200,13 @@ class Coordinator:
             return {"error_code": error.code}
 
     async def delete(self, client: Client, request: Request) -> Reply:
-        def drop(name: str) -> None:
-            commits.check_topics(client, name, commits.committed_topics(client, name))
-            if not self._catalog.drop(name):
-                raise KafkaError(Code.GROUP_ID_NOT_FOUND)
-
         replies = []
         for name in request.body.groups_names:
             replies.append({"group_id": name})
             try:
                 if (await self._admit(client, name)).members:
                     raise KafkaError(Code.NON_EMPTY_GROUP)
-                await self._call(drop, name)
+                await self._call(commits.delete_group, client, name)
             except KafkaError as error:
                 replies[-1]["error_code"] = error.code
         return {"results": replies}

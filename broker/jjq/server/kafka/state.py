@@ -139,6 +139,8 @@ class Client:
     # The first failed batch that has not been stored since, by topic, partition and producer.
     failed_batches: dict[tuple[str, int, int], Sequenced] = field(default_factory=dict)
     fetches: int = 0
+    # The start of the current hour of each group's audited commits, and their number.
+    audited_commits: dict[str, tuple[float, int]] = field(default_factory=dict)
 
     @property
     def caller(self) -> Caller:

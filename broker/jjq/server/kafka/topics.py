@@ -14,7 +14,7 @@ from jjq.server.kafka import configs, replicas
 from jjq.server.kafka.codes import Code, KafkaError, ProtocolError
 from jjq.server.kafka.epochs import epoch_of
 from jjq.server.kafka.messages import Reply, Request
-from jjq.server.kafka.state import Client, Nodes
+from jjq.server.kafka.state import Client, Nodes, log
 from jjq.server.operations.internals import internals
 
 _TOPIC, _BROKER = 2, 4  # resource types
@@ -228,4 +228,10 @@ def alter_configs(client: Client, request: Request) -> Reply:
             config.changed(settings := wanted.changes())
             if settings and not request.body.validate_only:
                 store.alter_topic(each.resource_name, **settings)
+                if config.history_us and settings.get("history", True) is None:
+                    log.warning(
+                        "the history of topic %r is suspended until its cleanup.policy is 'compact' again; only "
+                        "retention now removes its replaced and deleted values",
+                        each.resource_name,
+                    )
     return {"responses": replies}

@@ -40,7 +40,7 @@ def records_in(data):
     batches, found = MemoryRecords(bytes(data)), []
     while each := batches.next_batch():
         assert each.validate_crc()
-        found += each
+        found += () if each.is_control_batch else each
     return found
 
 

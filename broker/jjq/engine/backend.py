@@ -289,9 +289,6 @@ class Engine(Backend):
     def waiting_read(self, seconds: float) -> WaitingRead:
         return WaitingRead(self.context, seconds)
 
-    def first_records(self, topic: Topic, partitions: Sequence[int], ts_us: int) -> dict[int, tuple[int, int]]:
-        return log_reader(topic).first_records(partitions, ts_us)
-
     def column_bounds(
         self, topic: Topic, slices: Sequence[Slice], names: Sequence[str], *, batches: bool
     ) -> Iterable[tuple[int, int, int, tuple[Bounds | None, ...]]]:

@@ -2,6 +2,7 @@
 
 `read` takes positions in any topics and partitions, and returns a `Part` for each. A part has its partition's offsets,
 and gives a batch, nothing at the end of the log, or a `Loss`. `WaitingRead` repeats a read until something arrives.
+A caller that accepts gaps in the offsets can have a partition's base too, as the beginning of its log.
 
 A shared store answers for all positions in two statements. A directory does nothing until a part is used.
 """
@@ -20,10 +21,11 @@ from jjq.api.topic import Topic
 from jjq.base.background import overlapped
 from jjq.base.checks import MAX_INT
 from jjq.columns.records import METADATA
+from jjq.engine.bases import BaseReplaced, bases_of, rows_of
 from jjq.engine.topic_log import log_reader
 from jjq.errors import DamagedSegment, DataLoss, JjqError, TopicDeleted
-from jjq.format.sealed import BATCH_BYTES
-from jjq.model import PartitionOffsets, Slice
+from jjq.format.sealed import BATCH_BYTES, rebatch
+from jjq.model import PartitionOffsets, Slice, TableSnapshot
 from jjq.storage.cache import SegmentPins
 from jjq.storage.context import Context
 from jjq.storage.contracts import OffsetRange
@@ -39,7 +41,10 @@ Result = TypeVar("Result")
 
 
 class Wanted(NamedTuple):
-    """A position to read from, and the limits of its batch. Without a lineage, reused offsets go unnoticed."""
+    """A position to read from, and the limits of its batch. Without a lineage, reused offsets go unnoticed.
+
+    `with_base` makes `Part.batches` give the rows of the partition's base, where the position would have expired.
+    """
 
     topic: Topic
     partition: int
@@ -47,6 +52,7 @@ class Wanted(NamedTuple):
     lineage: int | None = None
     rows: int = MAX_ROWS
     max_bytes: int = BATCH_BYTES
+    with_base: bool = False
 
 
 class Loss(NamedTuple):
@@ -63,19 +69,34 @@ class Loss(NamedTuple):
 class Part:
     """The result for one position. Its members raise TopicDeleted, DamagedSegment or StoreError for it alone."""
 
-    __slots__ = ("_offsets", "_slices", "max_bytes", "reader", "wanted")
+    __slots__ = ("_bases", "_offsets", "_slices", "max_bytes", "position", "reader", "wanted")
 
     def __init__(self, wanted: Wanted, pinned: LogReader | None = None) -> None:
         self.wanted, self.max_bytes = wanted, wanted.max_bytes
         self.reader = pinned or log_reader(wanted.topic)
         self._offsets = None if pinned is None else pinned.offsets(wanted.partition)
         self._slices: list[Slice] | None = None
+        self._bases: dict[str, dict[int, TableSnapshot]] = {}  # by topic ID; the parts of a read share it
+        self.position = wanted.offset  # after the batches that have been taken
 
     @property
     def offsets(self) -> PartitionOffsets:
         if self._offsets is None:
             self._offsets = self.reader.offsets(self.wanted.partition)
         return self._offsets
+
+    @property
+    def base(self) -> TableSnapshot | None:
+        """The partition's base, if that is wanted and the position is in it."""
+        topic, partition, offset, *_ = self.wanted
+        if not self.wanted.with_base or offset >= self.offsets.start:
+            return None
+        base = self._bases.get(topic.id, {}).get(partition)
+        # A directory's offsets may have been read after another part looked up the bases.
+        if topic.id not in self._bases or not (self.reader.is_remote or (base and offset < base.end)):
+            self._bases[topic.id] = bases_of(topic)
+            base = self._bases[topic.id].get(partition)
+        return base if base is not None and base.start <= offset < base.end else None
 
     @property
     def known_rows(self) -> int:
@@ -100,18 +121,18 @@ class Part:
                 return self.check() if self.offsets.lineage > lineage else rewound(topic, partition, offset, resume)
         if resume is not None or offset > bounds.end:
             return rewound(topic, partition, offset, bounds.end if resume is None else resume)
-        if offset < bounds.start:
+        if offset < bounds.start and self.base is None:
             return Loss("expired", self.reader.lost(partition, offset, bounds.start, bounds.end))
         return None
 
     def _renew(self) -> None:
-        self.reader, self._offsets, self._slices = self.reader.origin, None, None
+        self.reader, self._offsets, self._slices, self._bases = self.reader.origin, None, None, {}
 
     @property
     def slices(self) -> list[Slice]:
         """The plan of the batch, which ends before any missing records. Raises DataLoss if it starts with them."""
         if self._slices is None:
-            _, partition, offset, _, rows, _ = self.wanted
+            _, partition, offset, _, rows, *_ = self.wanted
             end, lineage = min(self.offsets.end, offset + rows), self.offsets.lineage
             try:
                 planned = self.reader.plan(partition, offset, end, lineage=lineage)
@@ -141,16 +162,36 @@ class Part:
 
         The first is read now. An error after it ends the batches, and is left to the next read. The topic's handle is
         refreshed if the records have a newer schema. `max_objects` limits the segments, if any of them is archived.
+
+        The rows of a `base` always have `_offset`. Once they are exhausted, `position` is the base's end.
         """
 
         def start(slices: list[Slice]) -> Iterator[pa.RecordBatch]:
-            if any(each.cold_url for each in slices):
-                slices = self._slices = slices[:max_objects]
-            rest = self.reader.read(slices, self.schema(slices, columns), metadata, self.max_bytes, cache=pins)
-            first = next(rest, None)
-            return iter(()) if first is None else _until_error(first, rest)
+            if (base := self.base) is not None:
+                rest = self._base_rows(base, self.schema((), columns), metadata)
+            elif not slices:
+                return iter(())
+            else:
+                if any(each.cold_url for each in slices):
+                    slices = self._slices = slices[:max_objects]
+                rest = self.reader.read(slices, self.schema(slices, columns), metadata, self.max_bytes, cache=pins)
+            return self._taken(next(rest, None), rest, base)
 
-        return self.or_loss(lambda slices: start(slices) if slices else iter(()))
+        return self.or_loss(start)
+
+    def _base_rows(self, base: TableSnapshot, user: pa.Schema, metadata: Sequence[str]) -> Iterator[pa.RecordBatch]:
+        rows = rows_of(self.wanted.topic, base, self.wanted.offset, user, metadata)
+        return rebatch(rows, self.max_bytes, self.wanted.rows)
+
+    def _taken(
+        self, first: pa.RecordBatch | None, rest: Iterator[pa.RecordBatch], base: TableSnapshot | None
+    ) -> Iterator[pa.RecordBatch]:
+        with contextlib.suppress(JjqError, BaseReplaced):
+            for batch in itertools.chain(() if first is None else (first,), rest):
+                self.position = self.position + len(batch) if base is None else batch["_offset"][-1].as_py() + 1
+                yield batch
+            if base is not None:
+                self.position = base.end
 
     def schema(self, slices: Sequence[Slice], columns: Sequence[str] | None = None) -> pa.Schema:
         """The columns to read from these slices."""
@@ -159,29 +200,25 @@ class Part:
         return topic.select(topic._with_deleted(columns))
 
     def or_loss(self, read: Callable[[list[Slice]], Result]) -> Result | Loss:
-        """Calls `read` with the plan, unless the position is lost."""
+        """Calls `read` with the plan, unless the position is lost. In a base, the plan is empty."""
         while (loss := self.check()) is None:
             lineage = self.offsets.lineage
             try:
-                return read(self.slices)
+                return read([] if self.base else self.slices)
+            except BaseReplaced:
+                self._renew()
             except DataLoss as error:  # a gap, unless the log has changed since the check
                 self._renew()
-                if self.offsets.lineage == lineage and self.check() is None:
+                if self.offsets.lineage == lineage and self.check() is None and self.base is None:
                     gap = self.reader.lost(error.partition, error.asked, error.earliest, error.earliest)
                     return Loss("missing", gap)
         return loss
 
     def read_surviving(self) -> Iterator[pa.RecordBatch]:
         """All the wanted records that still exist, with METADATA."""
-        _, partition, offset, _, rows, max_bytes = self.wanted
+        _, partition, offset, _, rows, max_bytes, _ = self.wanted
         slices = self.reader.plan(partition, offset, min(self.offsets.end, offset + rows), skip_lost=True)
         return self.reader.read(slices, self.schema(slices), METADATA, max_bytes)
-
-
-def _until_error(first: pa.RecordBatch, rest: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-    yield first
-    with contextlib.suppress(JjqError):
-        yield from rest
 
 
 def rewound(topic: Topic, partition: int, offset: int, resume: int) -> Loss:
@@ -205,6 +242,7 @@ def read(
     parts = list(map(Part, wanted, pin_readers([(log_reader(each.topic), _range(each)) for each in wanted], since)))
     due = []
     for part in parts:
+        part._bases = parts[0]._bases
         if part.known_rows and max_rows > 0:
             due.append(part)
             max_rows -= part.known_rows
@@ -234,7 +272,7 @@ def batches_of(parts: Sequence[Part], metadata: Sequence[str]) -> Iterator[Itera
     archived = 0
     for part in parts:
         with contextlib.suppress(JjqError):
-            archived += any(each.cold_url for each in part.slices)
+            archived += bool(base.key) if (base := part.base) else any(each.cold_url for each in part.slices)
     return overlapped(start, parts) if archived > 1 else map(start, parts)
 
 

@@ -51,6 +51,12 @@ def log_reader(topic: Topic) -> LogReader:
     return topic.reader  # type: ignore[return-value]
 
 
+def context_of(topic: Topic) -> Context:
+    """The store of one of the engine's topics."""
+    assert isinstance(topic._log, EngineTopicLog)
+    return topic._log._context
+
+
 class EngineTopicLog(TopicLog):
     def __init__(self, context: Context, row: TopicRow) -> None:
         self._context, self._id, self._name = context, row.id, row.name

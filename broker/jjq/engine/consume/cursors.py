@@ -3,26 +3,42 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import Any, NamedTuple
 
 import pyarrow as pa
 
 from jjq.api.topic import Topic
 from jjq.catalog.rows import MAX_OFFSET
+from jjq.engine.bases import bases_of, seek_in_bases
 from jjq.engine.topic_log import log_reader
 from jjq.errors import DamagedSegment, DataLoss
 from jjq.model import PartitionLag, PartitionOffsets, Place, Slice
+from jjq.start import At, Edge, offset_of, parse_for
 from jjq.storage.bucket.reader import estimate_timestamp
 from jjq.storage.contracts import OffsetRange
 from jjq.storage.many_topics import fetch_streams
 from jjq.storage.reader import LogReader
 
 
-def resolve_positions(topic: Topic, start: Any, on_data_loss: str) -> dict[int, Place]:
-    """The offset and lineage of a start in each partition. Raises OffsetOutOfRange, or DataLoss if it has expired."""
+def resolve_positions(topic: Topic, start: Any, on_data_loss: str, *, with_base: bool = False) -> dict[int, Place]:
+    """The offset and lineage of a start in each partition. Raises OffsetOutOfRange, or DataLoss if it has expired.
+
+    `with_base` is for a consumer that reads with `Wanted.with_base`.
+    """
     bounds = {each.partition: each for each in topic.offsets()}
+    offsets = topic.resolve(start, partitions=list(bounds))
+    bases = bases_of(topic) if with_base else {}  # last, so that they have any records that the log has just dropped
+    if bases:
+        bounds |= {p: replace(bounds[p], start=base.start) for p, base in bases.items()}
+        asked = parse_for(start, topic.partitions, now=topic._log.now_us())
+        found = seek_in_bases(topic, {p: each.us for p, each in asked.items() if isinstance(each, At)})
+        offsets |= {p: offset for p, (offset, _) in found.items()}
+        for p in bases:
+            if not isinstance(one := asked.get(p, Edge.EARLIEST), (At, int)):
+                offsets[p] = offset_of(one, bounds[p], topic.name, lambda _: None, False)
     places: dict[int, Place] = {}
-    for partition, offset in topic.resolve(start, partitions=list(bounds)).items():
+    for partition, offset in offsets.items():
         earliest = bounds[partition].start
         if offset < earliest and on_data_loss != "skip":
             loss = log_reader(topic).lost(partition, offset, earliest, bounds[partition].end)

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
+from dataclasses import replace
 from typing import Any
 
 from jjq.api.groups import GroupInfo, GroupMember, GroupPartition
-from jjq.api.tables.history import is_earliest
 from jjq.catalog.groups import GroupState, check_unused, not_found
+from jjq.engine.bases import unread_rows
 from jjq.engine.consume.cursors import resolve_positions
 from jjq.engine.topic_log import find_topic
 from jjq.errors import DamagedSegment, InvalidArgument
@@ -25,6 +26,7 @@ def find_all(context: Context, topics: Collection[str] | None) -> list[GroupInfo
     used = {topic for each in groups.values() for topic in _topics(*each)}
     current = _offsets(context, used if topics is None else used.intersection(topics))
     found = [_describe(context, name, *each, current) for name, each in groups.items()]
+    _add_bases(context, found, current)
     return found if topics is None else [part for each in found if (part := each.limited_to(topics)).topics]
 
 
@@ -33,7 +35,10 @@ def find(context: Context, name: str) -> GroupInfo:
     if catalog.protocol_type(name) is None:
         raise not_found(name)
     state, offsets = catalog.state(name), catalog.offsets(name)
-    return _describe(context, name, state, offsets, _offsets(context, _topics(state, offsets)))
+    current = _offsets(context, _topics(state, offsets))
+    found = _describe(context, name, state, offsets, current)
+    _add_bases(context, [found], current)
+    return found
 
 
 def reset(context: Context, name: str, start: Any, topic: str | None, create: bool) -> GroupInfo:
@@ -44,10 +49,7 @@ def reset(context: Context, name: str, start: Any, topic: str | None, create: bo
         raise InvalidArgument(f"group {name!r} has {len(names)} topics; name the one to reset")
     offsets = []
     for each in (find_topic(context, each) for each in names):
-        places = resolve_positions(each, start, "error")
-        for base in each.table_snapshots():  # as for a consumer, the beginning is before the rows of a base
-            if base.is_base and is_earliest(each, start)(base.partition):
-                places[base.partition] = base.start, places[base.partition][1]
+        places = resolve_positions(each, start, "error", with_base=True)
         chosen = start if isinstance(start, Mapping) else places
         offsets += [GroupOffset(each.id, each.name, partition, *places[partition], b"") for partition in chosen]
     context.catalog.groups.reset(name, offsets, create=create)
@@ -74,6 +76,26 @@ def _offsets(context: Context, topics: set[str]) -> dict[str, TopicOffsets | Non
         if len(topics) == 1:
             return dict.fromkeys(topics)
         return {name: found for each in topics for name, found in _offsets(context, {each}).items()}
+
+
+def _add_bases(context: Context, groups: list[GroupInfo], current: dict[str, TopicOffsets | None]) -> None:
+    """A group that is behind the start of a log still gets the rows of its base, so those are lag and not loss."""
+    behind = [
+        (group.partitions, index, topic)
+        for group in groups
+        for index, each in enumerate(group.partitions)
+        if (topic := current[each.topic]) and (each.position or 0) < topic.partitions[each.partition].start
+    ]
+    if not (ids := {topic.id for _, _, topic in behind}):
+        return
+    listed = context.catalog.snapshots.bases(ids.pop() if len(ids) == 1 else None)
+    bases = {(each.topic_id, each.partition): each for each in listed}
+    found = [(own, at, base) for own, at, topic in behind if (base := bases.get((topic.id, own[at].partition)))]
+    counts = unread_rows(context, [(own[at].topic, base, own[at].position or 0) for own, at, base in found])
+    for (own, at, base), rows in zip(found, counts, strict=True):
+        each = own[at]
+        lost = 0 if each.position is None else max(base.start - each.position, 0)
+        own[at] = replace(each, records=rows + max(each.end - base.end, 0), lost=lost)
 
 
 def _describe(

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import functools
 import itertools
 import logging
 import threading
@@ -19,10 +18,8 @@ from jjq.decoding.avro_format import MissingExtra
 from jjq.decoding.registry import SchemaPending
 from jjq.decoding.values import reason_of
 from jjq.engine.pipes.order import Batch, counts, merged
-from jjq.engine.pipes.source import bases_of
 from jjq.engine.pipes.worker import METADATA, Worker
 from jjq.engine.read import Loss, Part, WaitingRead, Wanted, batches_of, read
-from jjq.engine.snapshots.reading import base_rows
 from jjq.engine.topic_log import open_topic
 from jjq.errors import InvalidArgument, JjqError, TopicDeleted
 from jjq.model import Place
@@ -51,7 +48,9 @@ class _Active:
         shares = self.shares or Counter(self.partitions)
         unit = _PIPE_BYTES / shares.total()
         sizes = {p: max(int(unit * shares[p]), _MIN_PARTITION_BYTES) for p in self.partitions}
-        return [Wanted(self.source, p, *self.worker.at(p)[:2], max_bytes=size) for p, size in sizes.items()]
+        return [
+            Wanted(self.source, p, *self.worker.at(p)[:2], max_bytes=size, with_base=True) for p, size in sizes.items()
+        ]
 
 
 class Runner:
@@ -214,7 +213,7 @@ def _decode(context: Context, active: _Active, parts: list[Part]) -> bool:
         source = context.catalog.topic_by_id(worker.pipe.source_id)
         if source is None or source.partitions != len(active.partitions):
             raise Overtaken  # a new partition may have earlier records
-    batches, ends, losses = _read_records(context, parts)
+    batches, ends, losses = _read_records(parts)
     if losses:
         _handle_losses(worker, losses)
         return False
@@ -230,33 +229,23 @@ def _decode(context: Context, active: _Active, parts: list[Part]) -> bool:
     return not unfinished
 
 
-def _read_records(
-    context: Context, parts: list[Part]
-) -> tuple[list[pa.RecordBatch], dict[int, Place], dict[Part, Loss]]:
+def _read_records(parts: list[Part]) -> tuple[list[pa.RecordBatch], dict[int, Place], dict[Part, Loss]]:
     """The parts' records, the positions after them, and the losses of the others."""
     batches: list[pa.RecordBatch] = []
     ends: dict[int, Place] = {}
     losses: dict[Part, Loss] = {}
-    bases = functools.cache(lambda: bases_of(parts[0].wanted.topic))
     for part, found in zip(parts, batches_of(parts, METADATA), strict=True):
-        topic, partition, end, *_ = part.wanted
-        size, base = 0, None
         if isinstance(found, JjqError):
             raise found
         if isinstance(found, Loss):
-            base = bases().get(partition) if found.kind == "expired" else None
-            if base is None or not base.start <= end < base.end:
-                losses[part] = found
-                continue
-            found = base_rows(context, topic, base, end, METADATA)  # what remains of a compacted topic's older records
+            losses[part] = found
+            continue
+        size = 0
         for batch in found:
             batches.append(batch)
-            size, end = size + batch.nbytes, batch["_offset"][-1].as_py() + 1
-            if size >= part.max_bytes:
+            if (size := size + batch.nbytes) >= part.max_bytes:
                 break
-        else:
-            end = end if base is None else base.end
-        ends[partition] = end, part.offsets.lineage
+        ends[part.wanted.partition] = part.position, part.offsets.lineage
     return batches, ends, losses
 
 

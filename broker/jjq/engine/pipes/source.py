@@ -8,23 +8,12 @@ from typing import Any
 from jjq.api.topic import Topic
 from jjq.engine.consume.cursors import resolve_positions
 from jjq.errors import DamagedSegment
-from jjq.model import Place, TableSnapshot, TopicOffsets
-from jjq.start import Edge, parse_for
+from jjq.model import Place, TopicOffsets
 from jjq.storage.context import Context
 
 
-def bases_of(source: Topic) -> dict[int, TableSnapshot]:
-    """By partition. A compacted topic with a `history` keeps its older records only there."""
-    return {each.partition: each for each in source.table_snapshots() if each.is_base}
-
-
 def start_positions(source: Topic, start: Any) -> dict[int, Place]:
-    """The earliest position is that of the base, if there is one."""
-    places, named = resolve_positions(source, start, "error"), parse_for(start, source.partitions)
-    for partition, base in bases_of(source).items():
-        if named.get(partition, Edge.EARLIEST) is Edge.EARLIEST:
-            places[partition] = min(base.start, places[partition][0]), places[partition][1]
-    return places
+    return resolve_positions(source, start, "error", with_base=True)
 
 
 def source_offsets(context: Context, names: set[str]) -> dict[str, TopicOffsets]:

@@ -89,6 +89,12 @@ class SnapshotFile:
         with self._translated():
             return self._index.outline(self._file, names)
 
+    def batch_times(self) -> list[tuple[int, int, int]]:
+        """The range of offsets and the highest timestamp of each batch."""
+        bounds = [*self._index.offsets, self.snapshot.end]
+        with self._translated():
+            return [(bounds[n], bounds[n + 1], self._file.field(n).max_ts) for n in range(len(bounds) - 1)]
+
     def check(self) -> None:
         with self._translated():
             self._index.check(self._file)

@@ -17,7 +17,7 @@ from jjq.engine.snapshots import lookups
 from jjq.engine.snapshots.files import SnapshotFile, Unusable
 from jjq.engine.snapshots.locator import Locator, Plan, with_ends
 from jjq.engine.snapshots.merging import merged, working_columns
-from jjq.errors import DataLoss, StoreError
+from jjq.errors import DataLoss
 from jjq.format.projection import output_schema
 from jjq.format.sealed import rebatch
 from jjq.format.statistics import Outline
@@ -110,19 +110,6 @@ def _visible(topic: Topic, request: TableRead, found: Iterator[tuple[int, pa.Rec
             latest.report_keyless(topic, partition, rows["_offset"].filter(rows["_key"].is_null()), skip=request.skip)
             rows = rows.filter(rows["_key"].is_valid())
         yield (rows if request.unfiltered else latest.without_deletes(topic, rows)).select(names)
-
-
-def base_rows(
-    context: Context, topic: Topic, base: TableSnapshot, offset: int, metadata: Sequence[str]
-) -> Iterator[pa.RecordBatch]:
-    """The live rows of a base from an offset on, for a consumer. Raises StoreError if the base has just been replaced."""
-    try:
-        for rows in SnapshotFile(context, topic.name, base).rows([(offset, base.end)], topic.select(None), metadata):
-            if len(live := latest.without_deletes(topic, rows) if topic.key else rows):
-                yield live
-    except Unusable as error:
-        Locator(context, topic, skip=False).recover(error, [TablePart(base.partition, base.start, base.end, None, ())])
-        raise StoreError(f"the base of topic {topic.name!r} was replaced during the read; try again") from error
 
 
 def outlines(context: Context, topic: Topic, uuids: Sequence[str], columns: Sequence[str]) -> dict[str, Outline]:

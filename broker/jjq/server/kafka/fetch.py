@@ -6,18 +6,15 @@ import asyncio
 import contextlib
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
-from typing import Any
 
 import pyarrow as pa
 
 from jjq.api.tables.history import emptied_at
 from jjq.api.topic import Topic
 from jjq.errors import JjqError, TooManyRequests, TopicDeleted
-from jjq.model import TableSnapshot
 from jjq.server.kafka.codes import Code, KafkaError
 from jjq.server.kafka.epochs import check_epoch, epoch_of, hold_s
 from jjq.server.kafka.messages import Reply, Request
-from jjq.server.kafka.offsets import bases_of
 from jjq.server.kafka.record_arrays import Columns, milliseconds
 from jjq.server.kafka.records import Buffer, encode_columns, encode_gap, encode_sparse
 from jjq.server.kafka.rows import to_values
@@ -27,7 +24,6 @@ from jjq.server.operations.internals import (
     Part,
     WaitingRead,
     Wanted,
-    base_rows,
     batches_of,
     internals,
     store_time_us,
@@ -38,6 +34,7 @@ _METADATA = ("_timestamp", "_key", "_headers")
 _MIN_RECORD_BYTES = 8
 _MAX_ROWS = 1 << 16  # from one partition in one read
 _MAX_WAIT_S = 60.0
+_MARKERS_FROM = 5  # a version of Fetch; kafka-python 2.0 uses 4, and takes a commit marker for a record
 
 
 @dataclass(slots=True)
@@ -57,13 +54,13 @@ class _Cursor:
 class _Fetch:
     """Collects records over several polls, until there are enough."""
 
-    def __init__(self, client: Client, body: Any, reading: WaitingRead) -> None:
+    def __init__(self, client: Client, request: Request, reading: WaitingRead) -> None:
+        body, self._version = request.body, request.version
         self._client, self._reading, self._min_bytes = client, reading, max(body.min_bytes, 1)
         self._room, self._size = min(body.max_bytes, RESPONSE_BYTES), 0
         self._has_more = False  # a partition has records that did not fit
         self._cursors: list[_Cursor] = []
         self._replies: list[Reply] = []
-        self._bases: dict[str, dict[int, TableSnapshot]] = {}  # by topic ID and partition, during one poll
         self.hold_s = 0.0  # until the last poll's withheld records may be read
         for topic in body.topics:
             replies = [{"partition_index": each.partition, "high_watermark": -1} for each in topic.partitions]
@@ -80,14 +77,12 @@ class _Fetch:
     def poll(self) -> bool:
         """Read what has arrived, and return whether the response is due."""
         now, due = store_time_us(self._client.state.store), []  # before the offsets are read
-        self.hold_s, self._bases = 0.0, {}
+        self.hold_s = 0.0
         for cursor, part in self._parts():
             with self._reporting(cursor):
-                base = self._check(cursor, part)
+                self._check(cursor, part)
                 if part.offsets.end and (held_s := hold_s(part.wanted.topic.created_at, now)):
                     self.hold_s = held_s
-                elif base is not None:
-                    self._advance_in_base(cursor, part, base)
                 elif cursor.offset < part.offsets.end:
                     due.append((cursor, part))
         found = batches_of([part for _, part in due], _METADATA)
@@ -131,7 +126,7 @@ class _Fetch:
         lineage = None if served is None or served.topic_id != topic.id else served.lineage
         # Records that turn out not to fit have been read and encoded for nothing, so expect the size of the last ones.
         rows = min(room // max(_MIN_RECORD_BYTES, served.record_bytes if served else 0) + 1, _MAX_ROWS)
-        return Wanted(topic, cursor.partition, cursor.offset, lineage, rows, room)
+        return Wanted(topic, cursor.partition, cursor.offset, lineage, rows, room, with_base=True)
 
     def _served(self, cursor: _Cursor) -> Served | None:
         """Where the records came from that the client continues after. Old clients send no leader epoch."""
@@ -149,8 +144,7 @@ class _Fetch:
                     cursor.reply["error_code"] = error.code
                 cursor.failed = True
 
-    def _check(self, cursor: _Cursor, part: Part) -> TableSnapshot | None:
-        """Returns the partition's base if the cursor is in it."""
+    def _check(self, cursor: _Cursor, part: Part) -> None:
         topic, offsets, served = part.wanted.topic, part.offsets, self._served(cursor)
         check_epoch(cursor.epoch, epoch_of(topic.created_at, offsets.lineage))
         cursor.reply |= {
@@ -159,72 +153,42 @@ class _Fetch:
             "log_start_offset": offsets.start,
         }
         loss = part.check()
-        base = self._base(topic, cursor) if loss is not None and loss.kind == "expired" else None
-        if base is not None or topic.config.history_us:
+        if part.base is not None or topic.config.history_us:
             cursor.reply["log_start_offset"] = emptied_at(topic.row, cursor.partition)
-        if (loss is not None and base is None) or (served is not None and served.topic_id != topic.id):
+        if loss is not None or (served is not None and served.topic_id != topic.id):
             if not cursor.chunks:
                 self._client.served.pop((cursor.name, cursor.partition), None)
             raise KafkaError(Code.OFFSET_OUT_OF_RANGE)
         self._client.served[cursor.name, cursor.partition] = Served(
             topic.id, offsets.lineage, cursor.offset, served.record_bytes if served else 0
         )
-        return base
-
-    def _base(self, topic: Topic, cursor: _Cursor) -> TableSnapshot | None:
-        if topic.id not in self._bases:
-            self._bases[topic.id] = bases_of(topic)
-        base = self._bases[topic.id].get(cursor.partition)
-        return base if base is not None and base.start <= cursor.offset < base.end else None
-
-    def _advance_in_base(self, cursor: _Cursor, part: Part, base: TableSnapshot) -> None:
-        """The base's rows are served at their offsets, like the records of a compacted topic in Kafka."""
-        topic, lineage, self._has_more = part.wanted.topic, part.offsets.lineage, True
-        epoch, append_time = epoch_of(topic.created_at, lineage), topic.config.timestamps == "broker"
-        if self._room <= 0 and self._size:
-            return
-        for batch in base_rows(self._client.state.store, topic, base, cursor.offset, (*_METADATA, "_offset")):
-            offsets, room = batch["_offset"].to_pylist(), min(cursor.room, self._room)
-            data, count = encode_sparse(
-                offsets, epoch, _columns(topic, batch.drop_columns("_offset")), append_time, room
-            )
-            if len(data) > room and self._size:
-                break
-            self._add(cursor, data, offsets[count - 1] + 1, part)
-            if count < len(offsets) or len(data) >= room:
-                break
-        else:
-            if cursor.offset < base.end:
-                self._add(cursor, encode_gap(base.end, epoch), base.end, part)
-
-    def _add(self, cursor: _Cursor, data: Buffer, offset: int, part: Part) -> None:
-        cursor.chunks.append(data)
-        cursor.offset, cursor.room = offset, cursor.room - len(data)
-        self._size, self._room = self._size + len(data), self._room - len(data)
-        self._client.served[cursor.name, cursor.partition] = Served(
-            part.wanted.topic.id, part.offsets.lineage, offset, 0
-        )
 
     def _advance(self, cursor: _Cursor, part: Part, found: Iterator[pa.RecordBatch] | Loss | JjqError) -> None:
         if isinstance(found, Loss):
-            if found.kind == "expired":  # since `_check`; the next fetch finds out whether a base has the records
-                return
             raise found.error if found.kind == "missing" else KafkaError(Code.OFFSET_OUT_OF_RANGE)
         if isinstance(found, JjqError):
             raise found
-        topic, lineage = part.wanted.topic, part.offsets.lineage
-        epoch, append_time = epoch_of(topic.created_at, lineage), topic.config.timestamps == "broker"
+        topic = part.wanted.topic
+        epoch = epoch_of(topic.created_at, part.offsets.lineage)
         for batch in found:
             room = min(cursor.room, self._room)
-            chunks, count = encode_columns(cursor.offset, epoch, _columns(topic, batch), append_time, room)
+            chunks, count, end = _encode(topic, batch, cursor.offset, epoch, room)
             if (size := sum(map(len, chunks))) > room and self._size:  # only a response's first record may exceed it
-                break
-            cursor.chunks += chunks
-            cursor.offset, cursor.room = cursor.offset + count, cursor.room - size
-            self._size, self._room = self._size + size, self._room - size
-            self._client.served[cursor.name, cursor.partition] = Served(topic.id, lineage, cursor.offset, size // count)
+                return
+            self._add(cursor, part, chunks, count, end)
             if count < batch.num_rows or size >= room:
-                break
+                return
+        if cursor.offset < part.position:  # the last records before the log were not kept in the base
+            marked = part.position >= part.offsets.end and self._version >= _MARKERS_FROM
+            self._add(cursor, part, [encode_gap(part.position, epoch, marked=marked)], 1, part.position)
+
+    def _add(self, cursor: _Cursor, part: Part, chunks: list[Buffer], records: int, end: int) -> None:
+        size = sum(map(len, chunks))
+        cursor.chunks += chunks
+        cursor.offset, cursor.room = end, cursor.room - size
+        self._size, self._room = self._size + size, self._room - size
+        served = Served(part.wanted.topic.id, part.offsets.lineage, end, size // records)
+        self._client.served[cursor.name, cursor.partition] = served
 
     def reply(self) -> Reply:
         for cursor in self._cursors:
@@ -246,7 +210,7 @@ async def fetch(client: Client, request: Request) -> Reply:
         return {"error_code": Code.FETCH_SESSION_ID_NOT_FOUND}
     wait_s = min(request.body.max_wait_ms / 1000, _MAX_WAIT_S)
     with internals(client.state.store).waiting_read(wait_s) as reading, contextlib.ExitStack() as waiting:
-        fetching = _Fetch(client, request.body, reading)
+        fetching = _Fetch(client, request, reading)
         if await asyncio.to_thread(fetching.poll):
             return fetching.reply()
         try:
@@ -257,6 +221,17 @@ async def fetch(client: Client, request: Request) -> Reply:
             if await asyncio.to_thread(fetching.poll):
                 break
         return fetching.reply()
+
+
+def _encode(topic: Topic, batch: pa.RecordBatch, offset: int, epoch: int, room: int) -> tuple[list[Buffer], int, int]:
+    """Encode the records that fit, but at least one. Returns the data, their number and the offset after them."""
+    append_time = topic.config.timestamps == "broker"
+    if batch.schema.names[-1] != "_offset":
+        chunks, count = encode_columns(offset, epoch, _columns(topic, batch), append_time, room)
+        return chunks, count, offset + count
+    offsets = batch["_offset"].to_pylist()  # the rows of a base
+    data, count = encode_sparse(offsets, epoch, _columns(topic, batch.drop_columns("_offset")), append_time, room)
+    return [data], count, offsets[count - 1] + 1
 
 
 def _columns(topic: Topic, batch: pa.RecordBatch) -> Columns:

@@ -9,15 +9,14 @@ from typing import Any
 
 from jjq.api.topic import Topic
 from jjq.base.checks import MAX_INT
-from jjq.config import has_bases
 from jjq.errors import DamagedSegment, DataLoss
-from jjq.model import PartitionOffsets, TableSnapshot, TopicOffsets
+from jjq.model import PartitionOffsets, TopicOffsets
 from jjq.server.kafka.codes import Code, KafkaError
 from jjq.server.kafka.epochs import check_epoch, end_of_epoch, epoch_of, hold_s
 from jjq.server.kafka.messages import Reply, Request
 from jjq.server.kafka.records import NO_TIMESTAMP
 from jjq.server.kafka.state import Client, check_partition
-from jjq.server.operations.internals import internals, store_time_us
+from jjq.server.operations.internals import bases_of, first_records, highest_times, may_have_bases, store_time_us
 
 _LATEST, _EARLIEST, _HIGHEST_TIMESTAMP = -1, -2, -3
 
@@ -66,14 +65,6 @@ class Partitions:
         return hold_s(topic.created_at, self._now) if offsets.end else 0.0
 
 
-def bases_of(topic: Topic) -> dict[int, TableSnapshot]:
-    """By partition. A consumer that starts at the beginning gets their rows first."""
-    if not (topic.key or topic.config.cleanup_policy == "compact" or has_bases(topic.row.config)):
-        return {}
-    topic.refresh()  # it may just have been given a history, or wider columns
-    return {each.partition: each for each in topic.table_snapshots() if each.is_base}
-
-
 async def list_offsets(client: Client, request: Request) -> Reply:
     reply, held_s = await asyncio.to_thread(_list_offsets, client, request)
     if held_s:
@@ -95,16 +86,12 @@ def _list_offsets(client: Client, request: Request) -> tuple[Reply, float]:
     def seek_together(topic: Topic, milliseconds: int) -> dict[int, tuple[int, int]]:
         numbers = sorted(each for each in by_time[topic.name, milliseconds] if 0 <= each < topic.partitions)
         try:
-            return _seek(client, topic, numbers, milliseconds)
+            return _seek(topic, numbers, milliseconds)
         except (DamagedSegment, DataLoss):  # each partition then reports its own error
             return {}
 
-    @functools.cache
-    def highest_times(topic: Topic) -> dict[int, int]:
-        times = [(each.partition, each.max_timestamp) for each in topic.segments() if each.max_timestamp is not None]
-        return {partition: us // 1000 for partition, us in sorted(times)}
-
-    bases = functools.cache(bases_of)
+    highest_of = functools.cache(highest_times)
+    bases = functools.cache(lambda topic: bases_of(topic) if may_have_bases(topic) else {})
 
     def offset_at(topic: Topic, offsets: PartitionOffsets, milliseconds: int) -> tuple[int, int]:
         if milliseconds == _EARLIEST and offsets.start and (base := bases(topic).get(offsets.partition)):
@@ -112,13 +99,13 @@ def _list_offsets(client: Client, request: Request) -> tuple[Reply, float]:
         if milliseconds in (_LATEST, _EARLIEST):
             return offsets.end if milliseconds == _LATEST else offsets.start, NO_TIMESTAMP
         if milliseconds == _HIGHEST_TIMESTAMP:
-            if (highest := highest_times(topic).get(offsets.partition)) is None:
+            if (highest := highest_of(topic).get(offsets.partition)) is None:
                 return -1, NO_TIMESTAMP
-            return _seek(client, topic, [offsets.partition], highest)[offsets.partition]
+            return _seek(topic, [offsets.partition], highest // 1000)[offsets.partition]
         if milliseconds < 0:
             raise KafkaError(Code.UNSUPPORTED_VERSION)
         found = seek_together(topic, milliseconds).get(offsets.partition)
-        return found or _seek(client, topic, [offsets.partition], milliseconds)[offsets.partition]
+        return found or _seek(topic, [offsets.partition], milliseconds)[offsets.partition]
 
     def answer(name: str, asked: Any) -> Reply:
         reply: Reply = {"partition_index": asked.partition_index}
@@ -141,9 +128,9 @@ def _list_offsets(client: Client, request: Request) -> tuple[Reply, float]:
     return {"topics": topics}, max(holds)
 
 
-def _seek(client: Client, topic: Topic, partitions: list[int], milliseconds: int) -> dict[int, tuple[int, int]]:
+def _seek(topic: Topic, partitions: list[int], milliseconds: int) -> dict[int, tuple[int, int]]:
     """Each partition's first offset at or after a time, and its timestamp."""
-    found = internals(client.state.store).first_records(topic, partitions, min(milliseconds * 1000, MAX_INT))
+    found = first_records(topic, partitions, min(milliseconds * 1000, MAX_INT))
     return dict.fromkeys(partitions, (-1, NO_TIMESTAMP)) | {p: (at, us // 1000) for p, (at, us) in found.items()}
 
 

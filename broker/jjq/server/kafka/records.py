@@ -35,6 +35,8 @@ _HEADER = struct.Struct(">hiqqqhii")
 _LENGTH_END, _FORMAT_AT = 12, 16
 _BATCH_OVERHEAD = _PREFIX.size + _HEADER.size
 _CODEC, _APPEND_TIME, _TRANSACTIONAL, _CONTROL = 0x07, 0x08, 0x10, 0x20
+# A record of 16 bytes. Its key has the version 0 and the type 1, and its value the version and coordinator epoch 0.
+_COMMIT_MARKER = bytes.fromhex("20 000000 08 0000 0001 0c 0000 00000000 00")
 
 
 @dataclass(slots=True)
@@ -295,7 +297,9 @@ def encode_batches(
             if timestamp > max_ts:
                 max_ts = timestamp
         if index:
-            batches += _framed(first, epoch, append_time, (index, first_ts, max_ts, b"".join(parts)), last)
+            batches += _framed(
+                first, epoch, _APPEND_TIME * append_time, (index, first_ts, max_ts, b"".join(parts)), last
+            )
             count += index
         if room < 0:
             break
@@ -313,7 +317,7 @@ def encode_columns(
         return [data], count
     pieces, count = list[Buffer](), 0
     for run in record_arrays.encode(columns, append_time, max_bytes, _BATCH_OVERHEAD):
-        pieces += _framed(offset + count, epoch, append_time, run)
+        pieces += _framed(offset + count, epoch, _APPEND_TIME * append_time, run)
         count += run.records
     return pieces, count
 
@@ -326,17 +330,22 @@ def encode_sparse(offsets: Sequence[int], epoch: int, columns: Columns, append_t
     return encode_batches(offsets[0], epoch, near, append_time, max_bytes, offsets)
 
 
-def encode_gap(end: int, epoch: int) -> bytes:
-    """A batch without records, which moves a consumer to `end`."""
-    return b"".join(_framed(end - 1, epoch, False, (0, NO_TIMESTAMP, NO_TIMESTAMP, b""), 0))
+def encode_gap(end: int, epoch: int, *, marked: bool) -> bytes:
+    """A batch without records for the application, which moves a consumer to `end`.
+
+    librdkafka fetches past an empty batch, but its reported position stays behind. A `marked` gap holds a commit marker,
+    which clients hide and count.
+    """
+    run = (1, NO_TIMESTAMP, NO_TIMESTAMP, _COMMIT_MARKER) if marked else (0, NO_TIMESTAMP, NO_TIMESTAMP, b"")
+    return b"".join(_framed(end - 1, epoch, (_TRANSACTIONAL | _CONTROL) * marked, run, 0))
 
 
 def _framed(
-    offset: int, epoch: int, append_time: bool, run: tuple[int, int, int, Buffer], last_delta: int | None = None
+    offset: int, epoch: int, attributes: int, run: tuple[int, int, int, Buffer], last_delta: int | None = None
 ) -> tuple[bytes, Buffer]:
     count, first_ts, max_ts, data = run
     last_delta = count - 1 if last_delta is None else last_delta
-    header = _HEADER.pack(_APPEND_TIME * append_time, last_delta, first_ts, max_ts, -1, -1, -1, count)
+    header = _HEADER.pack(attributes, last_delta, first_ts, max_ts, -1, -1, -1, count)
     size = _BATCH_OVERHEAD - _LENGTH_END + len(data)
     return _PREFIX.pack(offset, size, epoch, 2, crc32c(data, crc32c(header))) + header, data
 

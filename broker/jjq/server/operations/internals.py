@@ -10,12 +10,11 @@ import contextlib
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from typing import IO, Any, NamedTuple, Protocol
 
-import pyarrow as pa
-
 from jjq.api.objects import Pairs
 from jjq.api.topic import Topic
 from jjq.api.topic_state import Timestamp
 from jjq.catalog.groups import GroupCatalog, GroupState, Membership, SavedMember
+from jjq.engine.bases import bases_of, first_records, highest_times, may_have_bases
 from jjq.engine.consume import dead_letter_topics
 from jjq.engine.consume.channel_admin import ACK_TIMEOUT_US
 from jjq.engine.consume.dead_letter_topics import AppendOnly
@@ -25,13 +24,12 @@ from jjq.engine.consume.subscriber import EngineSubscriber
 from jjq.engine.event_search import read_matching
 from jjq.engine.pipes.admin import EnginePipes
 from jjq.engine.read import Loss, Part, WaitingRead, Wanted, batches_of, read, rewound
-from jjq.engine.snapshots import reading
 from jjq.engine.stats import Damaged, describe_existing
 from jjq.engine.topic_log import log_reader
 from jjq.engine.write.ephemeral import Holder
 from jjq.format.requests import Append
 from jjq.format.statistics import Bounds
-from jjq.model import Position, Slice, StagedFile, TableSnapshot, TopicLineages
+from jjq.model import Position, Slice, StagedFile, TopicLineages
 from jjq.storage.bucket.range_cache import CACHE
 from jjq.storage.cluster import Cluster, owner_of
 from jjq.storage.contracts import InconclusiveSearch
@@ -60,14 +58,17 @@ __all__ = [
     "StoredText",
     "WaitingRead",
     "Wanted",
-    "base_rows",
+    "bases_of",
     "batches_of",
     "cluster_of",
     "dead_letter_use",
     "describe_existing",
     "find_resent",
+    "first_records",
+    "highest_times",
     "internals",
     "lock_address",
+    "may_have_bases",
     "new_shared_reads",
     "owner_of",
     "read",
@@ -95,9 +96,6 @@ class Internals(Protocol):
 
     def waiting_read(self, seconds: float) -> WaitingRead:
         """A `read` that can wait this long for records."""
-
-    def first_records(self, topic: Topic, partitions: Sequence[int], ts_us: int) -> dict[int, tuple[int, int]]:
-        """The offset and timestamp of the first record at or after a time, in each partition that has one."""
 
     def column_bounds(
         self, topic: Topic, slices: Sequence[Slice], names: Sequence[str], *, batches: bool
@@ -241,10 +239,3 @@ class StoredText:
         with self._context.catalog.driver.write(durable=True) as tx:
             text = next((each for (each,) in tx.rows("meta", key=self._key)), None)
             yield text, lambda value: tx.run("set_meta", key=self._key, value=value)
-
-
-def base_rows(
-    store: Store, topic: Topic, base: TableSnapshot, offset: int, metadata: Sequence[str]
-) -> Iterator[pa.RecordBatch]:
-    """The rows of a base from an offset on, with all columns and then `metadata`, which must have `_offset`."""
-    return reading.base_rows(store.context, topic, base, offset, metadata)

@@ -1,0 +1,129 @@
+"""A partition's base as the beginning of its log, for Kafka's consumers and for pipes.
+
+They get its rows at their offsets, with gaps, as from a compacted topic in Kafka. `engine/read.py` reads them. This
+module also finds positions and counts lag in such a log.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import TypeVar
+
+import pyarrow as pa
+
+from jjq.api.tables import latest
+from jjq.api.topic import Topic
+from jjq.base.background import overlapped
+from jjq.columns import compute as pc
+from jjq.config import has_snapshots
+from jjq.engine.snapshots.files import SnapshotFile, Unusable
+from jjq.engine.snapshots.locator import Locator
+from jjq.engine.topic_log import context_of, log_reader
+from jjq.model import TablePart, TableSnapshot
+from jjq.storage.context import Context
+
+Result = TypeVar("Result")
+
+_NO_COLUMNS = pa.schema([])
+
+
+class BaseReplaced(Exception):
+    """The base's file was removed before or during a read. Look for the base again."""
+
+
+def bases_of(topic: Topic) -> dict[int, TableSnapshot]:
+    """By partition. The topic's handle is refreshed if one has a newer schema."""
+    found = context_of(topic).catalog.snapshots.bases(topic.id)
+    if any(each.schema_version > topic.schema_version for each in found):
+        topic.refresh()
+    return {each.partition: each for each in found}
+
+
+def may_have_bases(topic: Topic) -> bool:
+    """Saves a query for a recent handle. It is also true for a topic that could just have been given a history."""
+    return has_snapshots(topic.row.config) or topic.config.cleanup_policy == "compact"
+
+
+@contextlib.contextmanager
+def _opened(topic: Topic, base: TableSnapshot) -> Iterator[SnapshotFile]:
+    """Raises BaseReplaced or DamagedSegment if the file cannot be read."""
+    context = context_of(topic)
+    try:
+        yield SnapshotFile(context, topic.name, base)
+    except Unusable as error:
+        Locator(context, topic, skip=False).recover(error, [TablePart(base.partition, base.start, base.end, None, ())])
+        raise BaseReplaced from error
+
+
+def rows_of(
+    topic: Topic, base: TableSnapshot, offset: int, user: pa.Schema, metadata: Sequence[str]
+) -> Iterator[pa.RecordBatch]:
+    """The rows from an offset on. `_offset` is added to `metadata`. Raises BaseReplaced or DamagedSegment."""
+    with _opened(topic, base) as file:
+        yield from _served(topic, file.rows([(offset, base.end)], user, tuple(dict.fromkeys((*metadata, "_offset")))))
+
+
+def _served(topic: Topic, batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+    """With `sequence_by`, a base's deletes have only a hash of their key, which is of no use to a consumer."""
+    return (latest.without_deletes(topic, each) for each in batches) if topic.config.sequence_by else batches
+
+
+def _ask(topic: Topic, partitions: Sequence[int], question: Callable[[SnapshotFile], Result]) -> dict[int, Result]:
+    """Calls `question` with the base of each of the partitions that has one. Requests to object storage overlap."""
+
+    def ask(base: TableSnapshot) -> tuple[int, Result]:
+        with _opened(topic, base) as file:
+            return base.partition, question(file)
+
+    while partitions and may_have_bases(topic):
+        bases = list(filter(None, map(bases_of(topic).get, partitions)))
+        with contextlib.suppress(BaseReplaced):
+            return dict(overlapped(ask, bases) if any(each.key for each in bases) else map(ask, bases))
+    return {}
+
+
+def seek_in_bases(topic: Topic, times: Mapping[int, int]) -> dict[int, tuple[int, int]]:
+    """The offset and timestamp of the first row at or after its partition's time, in each base that has one."""
+    user = topic.select(topic._with_deleted([]))
+
+    def seek(file: SnapshotFile) -> tuple[int, int] | None:
+        ts_us = times[file.snapshot.partition]
+        spans = [(start, end) for start, end, highest in file.batch_times() if highest >= ts_us]
+        for rows in _served(topic, file.rows(spans, user, ("_timestamp", "_offset"))):
+            stamps = rows["_timestamp"].view(pa.int64())
+            if (at := pc.index(pc.greater_equal(stamps, ts_us), True).as_py()) >= 0:
+                return rows["_offset"][at].as_py(), stamps[at].as_py()
+        return None
+
+    return {partition: found for partition, found in _ask(topic, list(times), seek).items() if found}
+
+
+def first_records(topic: Topic, partitions: Sequence[int], ts_us: int) -> dict[int, tuple[int, int]]:
+    """The offset and timestamp of the first record at or after a time, in each partition that has one."""
+    # The log is searched first, so that records which move to the base meanwhile are found there.
+    return log_reader(topic).first_records(partitions, ts_us) | seek_in_bases(topic, dict.fromkeys(partitions, ts_us))
+
+
+def highest_times(topic: Topic) -> dict[int, int]:
+    """The highest timestamp of each partition that has records."""
+    times = [(each.partition, each.max_timestamp) for each in topic.segments() if each.max_timestamp is not None]
+    in_bases = _ask(topic, range(topic.partitions), SnapshotFile.batch_times)
+    return dict(sorted(times + [(partition, each[2]) for partition, own in in_bases.items() for each in own]))
+
+
+def unread_rows(context: Context, positions: Sequence[tuple[str, TableSnapshot, int]]) -> list[int]:
+    """For each topic name, base and offset, the number of rows from that offset on. It reads at most one batch of each."""
+
+    def count(position: tuple[str, TableSnapshot, int]) -> int:
+        name, base, offset = position
+        if base.start < offset < base.end:
+            with contextlib.suppress(Unusable):  # the consumer's read reports any damage
+                file = SnapshotFile(context, name, base)
+                later = {start: rows for start, rows, _ in file.outline(()) if start >= offset}
+                begun = file.rows([(offset, min(later, default=base.end))], _NO_COLUMNS, ("_offset",))
+                return sum(map(len, begun)) + sum(later.values())
+        return max(0, min(base.rows, base.end - offset))
+
+    is_remote = any(base.key and base.start < offset for _, base, offset in positions)
+    return list(overlapped(count, positions) if is_remote else map(count, positions))

@@ -1,0 +1,97 @@
+"""To a Kafka consumer, a topic's base is the compacted beginning of its log."""
+
+from datetime import UTC, datetime
+
+import pytest
+from confluent_kafka import OFFSET_BEGINNING, TopicPartition
+
+from jjq.engine.read import Wanted, read
+from jjq.server.kafka.codes import Code
+from tests.support.costs import counting
+from tests.support.kafka import batch, consume, records_in, until
+from tests.support.tables import pass_history, small_snapshots, snapshot_paths
+
+START_MS = 1_700_000_000_000
+
+
+def compacted(store, **settings):
+    return store.create_topic("t", cleanup_policy="compact", history="1 day", **settings)
+
+
+def seek(wire, timestamp):
+    asked = [{"name": "t", "partitions": [{"partition_index": 0, "timestamp": timestamp}]}]
+    found = wire.call("ListOffsets", topics=asked).topics[0].partitions[0]
+    assert found.error_code == Code.NONE
+    return found.offset, found.timestamp
+
+
+def test_seeks_and_lag_agree_with_the_records_that_a_consumer_gets(each_broker):
+    store, wire = each_broker.store, each_broker.wire()
+    compacted(store, timestamps="producer")
+    written = [(b"%d" % (n if n % 3 else 0), START_MS + 1000 * (n * 7 % 20)) for n in range(20)]
+    for offset, (key, timestamp) in enumerate(written):
+        wire.produce("t", batch([b"v"], keys=[key], timestamp=timestamp))
+        if offset == 17:
+            with small_snapshots():
+                pass_history(store)
+    kept = [(n, ts) for n, (_, ts) in enumerate(written) if n % 3 or n >= 15]
+    assert [(each.offset, each.timestamp) for at in (0, 18) for each in records_in(wire.fetch("t", at).records)] == kept
+    assert seek(wire, -3) == (17, START_MS + 19_000)
+    for timestamp in range(START_MS, START_MS + 21_000, 2000):
+        expected = next((each for each in kept if each[1] >= timestamp), (-1, -1))
+        assert seek(wire, timestamp) == expected
+        group = store.reset_group("g", datetime.fromtimestamp(timestamp / 1000, UTC), topic="t", create=True)
+        assert group.partitions[0].position == (20 if expected[0] < 0 else expected[0])
+    for offset in range(21):
+        group = store.reset_group("g", offset)
+        assert (group.records, group.lost) == (sum(at >= offset for at, _ in kept), 0)
+    assert [store.reset_group("g", each).partitions[0].position for each in (-5, "earliest")] == [15, 0]
+    assert [(each.records, each.lost) for each in store.groups()] == [(len(kept), 0)]
+
+
+@pytest.mark.parametrize("settings", [{}, {"sequence_by": "n"}])
+def test_position_reaches_the_high_watermark_after_an_erased_delete(broker, settings):
+    topic = broker.store.create_topic("t", schema={"id": int, "n": int}, key="id", history="1 day", **settings)
+    topic.push_many([{"id": 1, "n": 1}, {"id": 2, "n": 1}, {"id": 2, "n": 2, "_deleted": True}])
+    pass_history(broker.store)
+    consumer, partition = broker.consumer("g"), TopicPartition("t", 0, OFFSET_BEGINNING)
+    consumer.assign([partition])
+    found = consume(consumer, 1)
+    until(lambda: found.extend(consumer.consume(1, 0.05)) or consumer.position([partition])[0].offset == 3)
+    assert [each.key() for each in found] == [b"1"]
+    assert seek(broker.wire(), 0)[0] == 0
+
+
+def test_a_read_continues_in_the_base_that_replaces_its_own(broker):
+    topic = compacted(broker.store)
+    topic.push_many([b"1", b"2"], keys=["a", "b"])
+    pass_history(broker.store)
+    (part,) = read([Wanted(topic, 0, 0, with_base=True)])
+    assert part.base.end == 2
+    topic.push_many([b"3", None], keys=["c", "a"])
+    pass_history(broker.store)
+    broker.store.context.hot.release_files(part.base.uuid)  # an open file outlives its removal
+    assert ([each["_offset"].to_pylist() for each in part.batches()], part.position) == ([[1, 2]], 4)
+
+
+def test_a_missing_base_is_an_error_for_a_fetch_but_not_for_lag(broker, tmp_path):
+    compacted(broker.store).push_many([b"1", b"2"], keys=["a", "b"])
+    pass_history(broker.store)
+    (path,) = snapshot_paths(broker.store)
+    moved = path.rename(tmp_path / "base")
+    assert broker.wire().fetch("t", 0).error_code == Code.CORRUPT_MESSAGE
+    assert broker.store.reset_group("g", 1, topic="t", create=True).records == 1
+    moved.rename(path)
+
+
+@pytest.mark.slow
+def test_the_parts_of_a_read_share_one_query_for_their_bases(shared):
+    store = shared.open()
+    topic = compacted(store, partitions=8)
+    topic.push_many([b"v"] * 80, keys=[str(each) for each in range(80)])
+    pass_history(store)
+    for _ in range(2):  # the first opens the files
+        with counting() as costs:
+            parts = read([Wanted(topic, each, 0, with_base=True) for each in range(8)])
+            assert sum(len(rows) for each in parts for rows in each.batches()) == 80
+    assert costs.round_trips == 2

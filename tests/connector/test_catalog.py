@@ -325,3 +325,14 @@ def test_the_first_table_creates_the_store(adapter, tmp_path):
         adapter.ask("tables")
     adapter.create("t", ID)
     assert adapter.ask("tables") == ["t"]
+
+
+def test_a_char_key_must_be_padded(adapter, store):
+    adapter.create("t", t.StructField("code", t.CharType(3)), ID, properties={"key": "code"})
+    topic = store.topic("t")
+    for push in (topic.push, lambda row: topic.push_table(pa.Table.from_pylist([row]))):
+        with pytest.raises(jjq.SchemaMismatch):
+            push({"code": "é1", "id": 1})
+        push({"code": "é1".ljust(3), "id": 2})
+    topic.delete({"code": "é1"})
+    assert (topic.get("é1"), adapter.scan(adapter.table("t"))) == (None, [("é1 ", 2)])

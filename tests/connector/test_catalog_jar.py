@@ -58,3 +58,12 @@ def test_a_jar_is_reused_only_if_it_is_intact_private_and_for_this_spark(tmp_pat
     assert jar.cached_jar("4.3.0") != first
     first.parent.chmod(0o777)
     assert jar.cached_jar("4.2.0").parent != first.parent
+
+
+@pytest.mark.exhaustive
+def test_a_class_path_may_be_longer_than_a_command_line(tmp_path):
+    folder = tmp_path / ('a "b" \\ #' + "c" * 200)
+    folder.mkdir()
+    jars = [*Path(pyspark.__file__).with_name("jars").glob("*.jar"), *[folder] * 600]
+    jar.write_jar(folder / "a.jar", class_path=os.pathsep.join(map(str, jars)))
+    assert zipfile.is_zipfile(folder / "a.jar")

@@ -7,9 +7,11 @@ from pathlib import Path
 
 import pyarrow as pa
 import pytest
+from pyspark import TaskContext
 from pyspark.errors import AnalysisException, PySparkException
 from pyspark.ml.functions import array_to_vector
 from pyspark.sql import SparkSession
+from pyspark.sql.functions import udf
 from pyspark.sql.streaming import DataStreamWriter
 
 import jjq
@@ -98,6 +100,13 @@ def test_counts_time_travel_and_topics_without_a_schema(spark: SparkSession, sto
         (0, "web", "up", "h"),
         (1, None, "!", None),
     ]
+
+
+@pytest.mark.parametrize("size", [5, *(pytest.param(n, marks=pytest.mark.exhaustive) for n in (0, 1, 2))])
+def test_a_constant_has_one_distinct_value(spark: SparkSession, store: jjq.Store, size: int) -> None:
+    store.create_topic("t", schema=USERS).push_many([{"id": 1}] * size)
+    counts = [rows(spark, f"SELECT count({each}) FROM jjq.t") for each in ("DISTINCT 'web'", "*")]
+    assert counts == [[(min(size, 1),)], [(size,)]]
 
 
 @pytest.mark.exhaustive
@@ -293,6 +302,11 @@ def test_tokens_apply_and_stay_out_of_plans(spark: SparkSession, store: jjq.Stor
         spark.sql("INSERT INTO served.flights VALUES ('DL', 1, 9)")
         assert rows(spark, "SELECT carrier FROM served.flights WHERE month = 9") == [("DL",)]
         assert [row.tableName for row in spark.sql("SHOW TABLES IN served").collect()] == ["flights"]
+        # The event log has the properties of each job. A cloned session loads the catalog from the settings.
+        properties = udf(lambda: repr(TaskContext.get()._localProperties), useArrow=False)
+        [(logged,)] = spark.range(1).select(properties()).collect()
+        assert (broker.flight in logged, secret in logged) == (True, False)
+        assert spark._jsparkSession.cloneSession().table("served.flights").count() == 4
         for statement in ("SELECT * FROM served.users", "DROP TABLE served.flights", "CREATE TABLE served.t (a INT)"):
             with pytest.raises(AnalysisException, match="Forbidden") as caught:
                 spark.sql(statement)

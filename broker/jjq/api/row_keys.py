@@ -93,7 +93,7 @@ def record_keys(topic: TopicState, keys: Iterable[Any]) -> list[bytes]:
 
     def encode() -> list[bytes]:
         assert topic.schema is not None
-        key_format = _key_format(tuple(map(topic.schema.field, (*names, DELETED))), names)
+        key_format = _key_format(tuple(topic.schema.field(n).remove_metadata() for n in (*names, DELETED)), names)
         assert key_format.key is not None
         return list(dict.fromkeys(key_format.key.of_row(key_format.check(row)[0]) for row in rows))
 

@@ -21,6 +21,7 @@ from jjq.errors import InvalidArgument, SchemaMismatch
 DELETED = "_deleted"
 _SEPARATOR, _ESCAPE = b",", b"\\"
 _PART, _ESCAPED = re.compile(rb"((?:[^\\,]|\\.)*+),?", re.DOTALL), re.compile(rb"\\(.)", re.DOTALL)
+_CHAR = re.compile(rb'"__CHAR_VARCHAR_TYPE_STRING": "char\((\d+)\)')  # in the metadata that Spark gives a column
 
 
 def declare(schema: pa.Schema | None, key: Sequence[str]) -> tuple[pa.Schema, tuple[str, ...]]:
@@ -99,6 +100,12 @@ class KeyFormat:
         self._sequence = None if sequence_by is None else (sequence_by, schema.get_field_index(sequence_by))
         self._key, self._parts = tuple(key), _parts(schema, key)
         self.deleted = schema.get_field_index(DELETED)
+        # Spark pads CHAR values, so a shorter key would be a second row for the same value. Deletes may remove one.
+        self._char_lengths = [
+            (name, schema.get_field_index(name), int(found[1]))
+            for name in key
+            if (found := _CHAR.search((schema.field(name).metadata or {}).get(b"jjq.spark", b"")))
+        ]
 
     def of_row(self, row: Any, given: bytes | None = None) -> bytes:
         """The key of a row from `RowFormat.check`. Raises SchemaMismatch if it is null or differs from `given`."""
@@ -114,6 +121,9 @@ class KeyFormat:
             raise self._other_key(given, key, 0, 1)
         if self._sequence is not None and ((value := row[self._sequence[1]]) is None or value != value):
             raise _no_sequence(self._sequence[0], 0, 1)
+        for name, column, length in self._char_lengths:
+            if len(_text(row[column]).decode()) != length and not row[self.deleted]:
+                raise _unpadded(name, length, 0, 1)
         return key
 
     def apply(self, columns: Sequence[Any], given: Any = None) -> tuple[Any, list[Any]]:
@@ -140,6 +150,10 @@ class KeyFormat:
         columns = list(columns)
         if columns[self.deleted].null_count:
             columns[self.deleted] = columns[self.deleted].fill_null(False)
+        for name, column, length in self._char_lengths:
+            fits = pc.or_(pc.equal(pc.utf8_length(columns[column]), length), columns[self.deleted])
+            if (i := pc.index(fits, False).as_py()) >= 0:
+                raise _unpadded(name, length, i, len(keys))
         return keys, columns
 
     def columns_of(self, key: bytes, schema: pa.Schema) -> dict[str, Any]:
@@ -172,6 +186,14 @@ def _prefix(record: int, rows: int) -> str:
 def _null_key(name: str, record: int, rows: int) -> InvalidArgument:
     return SchemaMismatch(
         f"{_prefix(record, rows)}key column {name!r} is null or missing; every record of a keyed topic needs its key",
+        record=record,
+    )
+
+
+def _unpadded(name: str, length: int, record: int, rows: int) -> InvalidArgument:
+    return SchemaMismatch(
+        f"{_prefix(record, rows)}key column {name!r} is CHAR({length}), so it needs exactly {length} characters; pad "
+        "shorter values with spaces, using rpad in Spark or str.ljust in Python",
         record=record,
     )
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import atexit
 import hashlib
+import json
 import os
 import shutil
 import subprocess
@@ -40,8 +41,11 @@ def write_jar(target: Path, java_home: str | None = None, class_path: str | None
         files, classes, jar = sources(), Path(scratch, "classes"), Path(scratch, "new.jar")
         for name, text in files.items():
             Path(scratch, name).write_bytes(text)
-        command = [java, "-cp", class_path, *_JANINO, "-classpath", class_path, "-d", str(classes)]
-        command += [str(Path(scratch, name)) for name in files]
+        arguments = ["-cp", class_path, *_JANINO, "-classpath", class_path, "-d", str(classes)]
+        arguments += [str(Path(scratch, name)) for name in files]
+        listed = Path(scratch, "arguments")  # a class path can be too long for a command line
+        listed.write_bytes(os.fsencode("\n".join(json.dumps(each, ensure_ascii=False) for each in arguments)))
+        command = [java, f"@{listed}"]
         try:
             done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
         except OSError as error:

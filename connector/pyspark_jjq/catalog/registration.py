@@ -10,6 +10,9 @@ if TYPE_CHECKING:
     from pyspark.sql import SparkSession
 
 CATALOG_CLASS = "jjq.spark.Catalog"
+# Spark copies the settings that begin with "spark" into each job, and so into its event log. Options that can hold
+# credentials have another prefix, whose word "secret" makes Spark redact them everywhere else.
+_SECRET_PREFIX, _SECRET_OPTIONS = "jjq.secret", ("token", "url", "data")
 _MUTABLE_LOADER = "org.apache.spark.util.MutableURLClassLoader"
 
 
@@ -35,9 +38,10 @@ def register_catalog(spark: SparkSession, name: str = "jjq", **options: Any) -> 
     remote = type(spark).__module__.startswith("pyspark.sql.connect.")
     if given.get("path") and not remote:
         given["path"] = os.path.abspath(local(given["path"]))
-    settings = {f"{setting}.{key}": value for key, value in given.items()}
-    earlier = {key: spark.conf.get(key) for key in spark.conf.getAll if key.startswith(f"{setting}.")}
-    if remote and known and earlier != settings:
+    public, secret = f"{setting}.", f"{_SECRET_PREFIX}.{name}."
+    settings = {(secret if key in _SECRET_OPTIONS else public) + key: value for key, value in given.items()}
+    earlier = {key: spark.conf.get(key) for key in spark.conf.getAll if key.startswith((public, secret))}
+    if remote and known and {key.removeprefix(public).removeprefix(secret): earlier[key] for key in earlier} != given:
         raise InvalidArgument(
             f"on Spark Connect, catalog {name!r} keeps the options that it has; choose another name, or start a new session"
         )
@@ -59,12 +63,12 @@ def _initialize(spark: SparkSession, name: str, options: dict[str, str]) -> None
     sessions.setActiveSession(spark._jsparkSession)  # Spark looks for catalogs in the thread's active session
     try:
         catalog = spark._jsparkSession.sessionState().catalogManager().catalog(name)
+        catalog.initialize(name, jvm.org.apache.spark.sql.util.CaseInsensitiveStringMap(options))
     finally:
         if active.isDefined():
             sessions.setActiveSession(active.get())
         else:
             sessions.clearActiveSession()
-    catalog.initialize(name, jvm.org.apache.spark.sql.util.CaseInsensitiveStringMap(options))
 
 
 def _add_jar(spark: SparkSession) -> None:

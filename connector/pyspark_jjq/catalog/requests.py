@@ -24,7 +24,7 @@ Request = Mapping[str, Any]
 _REFUSALS = {
     "version": "topics have no versions; use TIMESTAMP AS OF, or filter by _offset",
     "replace": "a table cannot be replaced or overwritten, because subscribers could lose unread records; append to it, "
-    "or run DROP TABLE first",
+    "or write to a new table",
     "alter": "ALTER TABLE is not supported; use `jjq topic alter` or Store.alter_topic, and the table follows",
     "rename": "a topic cannot be renamed; copy it with CREATE TABLE … AS SELECT",
     "namespace": f"the catalog's only namespaces are {DEFAULT} and {CHANGES}; put a table's name in backticks if it has dots",

@@ -18,6 +18,7 @@ import org.apache.spark.sql.connector.catalog.Table;
 import org.apache.spark.sql.connector.catalog.TableChange;
 import org.apache.spark.sql.connector.catalog.TableWritePrivilege;
 import org.apache.spark.sql.connector.expressions.Transform;
+import org.apache.spark.sql.internal.SQLConf;
 import org.apache.spark.sql.types.StructType;
 import org.apache.spark.sql.util.CaseInsensitiveStringMap;
 import scala.util.Failure;
@@ -35,8 +36,15 @@ public final class Catalog implements StagingTableCatalog, SupportsNamespaces {
   /** register_catalog calls this again to change the store. Tables that are already loaded keep theirs. */
   @Override
   public void initialize(String name, CaseInsensitiveStringMap options) {
+    Map<String, String> all = new HashMap<String, String>(options);
+    for (String option : new String[] {"token", "url", "data"}) { // see registration.py
+      String setting = "jjq.secret." + name + "." + option;
+      if (SQLConf.get().contains(setting)) {
+        all.put(option, SQLConf.get().getConfString(setting));
+      }
+    }
     this.name = name;
-    this.store = options;
+    this.store = new CaseInsensitiveStringMap(all);
   }
 
   @Override

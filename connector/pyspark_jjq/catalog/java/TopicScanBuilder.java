@@ -90,16 +90,11 @@ final class TopicScanBuilder
   }
 
   @Override
-  public boolean supportCompletePushDown(Aggregation aggregation) {
-    return counted
+  public boolean pushAggregation(Aggregation aggregation) {
+    counts = counted
         && aggregation.groupByExpressions().length == 0
         && aggregation.aggregateExpressions().length == 1
         && aggregation.aggregateExpressions()[0] instanceof CountStar;
-  }
-
-  @Override
-  public boolean pushAggregation(Aggregation aggregation) {
-    counts = supportCompletePushDown(aggregation);
     return counts;
   }
 
@@ -109,7 +104,10 @@ final class TopicScanBuilder
     return counts ? (Scan) new Count(built) : new TopicScan(table.name(), built, schema);
   }
 
-  /** A result that needs no task. */
+  /**
+   * A row count that reads no data. Spark also presents count(DISTINCT constant) as count(*), and then sums the distinct
+   * partial counts. So n rows are reported as n - 1, n - 1 and 2 - n, whose sum is n, and whose distinct sum is 1.
+   */
   private static final class Count implements LocalScan {
     private final Moment moment = Moment.ofQuery();
     private final ObjectNode arguments;
@@ -127,8 +125,15 @@ final class TopicScanBuilder
     public InternalRow[] rows() {
       synchronized (moment) {
         long count = moment.keep(new Call("count", moment.addTo(arguments)).answer()).get("count").asLong();
-        return new InternalRow[] {new GenericInternalRow(new Object[] {Long.valueOf(count)})};
+        if (count == 0) {
+          return new InternalRow[] {row(0)};
+        }
+        return new InternalRow[] {row(count - 1), row(count - 1), row(2 - count)};
       }
+    }
+
+    private static InternalRow row(long count) {
+      return new GenericInternalRow(new Object[] {Long.valueOf(count)});
     }
   }
 }

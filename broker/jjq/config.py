@@ -154,6 +154,15 @@ class TopicConfig:
         """The precision with which maintenance applies the history."""
         return DAY_US if self.history_us is None else max(1, min(DAY_US, self.history_us // 7))
 
+    @property
+    def delete_retention_us(self) -> int:
+        """How long a base keeps deletes: Kafka's `delete.retention.ms`, if a Kafka client has set it or compaction."""
+        stored = {} if self.sequence_by else dict(self.kafka_settings)
+        try:
+            return max(0, int(stored["delete.retention.ms"]) * 1000)
+        except (KeyError, ValueError):
+            return DAY_US if "compact" in stored.get("cleanup.policy", "") else 0
+
     def to_dict(self) -> dict[str, Any]:
         return asdict(self) | {"kafka_settings": [list(each) for each in self.kafka_settings]}  # as JSON returns it
 

@@ -181,7 +181,7 @@ def kafka_consumer(read, by_time=False):
             batches = MemoryRecords(bytes(accepted(read.kafka.fetch("t", offset, partition, max_bytes=400)).records))
             assert batches.has_next(), f"the consumer stays at {offset}, below the high watermark {end}"
             while batch := batches.next_batch():
-                records = (each for each in batch if each.offset >= offset)
+                records = (each for each in batch if each.offset >= offset and not batch.is_control_batch)
                 found += [pair(json.loads(each.value)) if each.value else (int(each.key), None) for each in records]
                 offset = batch.base_offset + batch.last_offset_delta + 1
     return found

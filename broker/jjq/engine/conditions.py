@@ -13,9 +13,9 @@ from collections.abc import Iterable, Iterator, Sequence
 
 import pyarrow as pa
 
-from jjq.api.tables.history import emptied_at
 from jjq.api.read_point import ReadPoint, last_emptied
 from jjq.api.stage import CommitRequest
+from jjq.api.tables.history import emptied_at
 from jjq.base.background import overlapped
 from jjq.base.checks import short_repr
 from jjq.catalog.rows import MAX_OFFSET, committed_before

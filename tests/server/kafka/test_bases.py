@@ -1,17 +1,26 @@
 """To a Kafka consumer, a topic's base is the compacted beginning of its log."""
 
+import threading
 from datetime import UTC, datetime
 
 import pytest
 from confluent_kafka import OFFSET_BEGINNING, TopicPartition
 
+from jjq.engine.maintenance.run import Maintenance
 from jjq.engine.read import Wanted, read
 from jjq.server.kafka.codes import Code
+from jjq.server.kafka.configs import SET
 from tests.support.costs import counting
 from tests.support.kafka import batch, consume, records_in, until
-from tests.support.tables import pass_history, small_snapshots, snapshot_paths
+from tests.support.kafka_admin import Admin
+from tests.support.tables import files_with, pass_history, small_snapshots, snapshot_paths
 
 START_MS = 1_700_000_000_000
+
+
+@pytest.fixture(autouse=True)
+def no_background_maintenance(monkeypatch):
+    monkeypatch.setattr("jjq.engine.maintenance.scheduler.INTERVAL_S", 3600)
 
 
 def compacted(store, **settings):
@@ -95,3 +104,60 @@ def test_the_parts_of_a_read_share_one_query_for_their_bases(shared):
             parts = read([Wanted(topic, each, 0, with_base=True) for each in range(8)])
             assert sum(len(rows) for each in parts for rows in each.batches()) == 80
     assert costs.round_trips == 2
+
+
+def maintain_after(store, hours, **options):
+    with Maintenance(store.context, grace_us=0, now=store.context.now_us() + hours * 3_600_000_000, **options) as work:
+        work.run()
+    assert (work.report.busy, work.report.errors) == (False, [])
+    return work.report
+
+
+def tombstones(wire):
+    return [each.key for each in records_in(wire.fetch("t", 0).records) if each.value is None]
+
+
+@pytest.mark.parametrize("settings", [{}, {"partitions": 2}, {"schema": {"id": str, "v": str}, "key": "id"}])
+def test_a_tombstone_outlives_its_value_by_the_delete_retention(location, serve, settings):
+    broker = serve(location)
+    store, wire, admin = broker.store, broker.wire(), Admin(broker.wire())
+    topic = compacted(store, **settings)
+    assert admin.described("t")["delete.retention.ms"] == "0"
+    assert admin.alter("t", ("delete.retention.ms", SET, str(10 * 3_600_000))) == Code.NONE
+
+    def write(key, value):
+        record = value and b'{"id":"%b","v":"%b"}' % (key, value)
+        assert wire.produce("t", batch([record], keys=[key])).error_code == Code.NONE
+
+    def is_stored(text):
+        return not isinstance(location, str) and bool(files_with(location, text))
+
+    for key, value in [(b"first-key", b"secret"), (b"second-key", b"2"), (b"kept", b"3"), (b"first-key", None)]:
+        write(key, value)
+    with small_snapshots():
+        store.maintain()  # builds a cache, which may lack the delete
+    pass_history(store)
+    assert (tombstones(wire), len(topic.table()), is_stored(b"secret")) == ([b"first-key"], 2, False)
+    assert not topic.key or topic.get("first-key") is None
+    write(b"second-key", None)
+    pass_history(store)
+    maintain_after(store, 9)
+    assert tombstones(wire) == [b"first-key", b"second-key"]
+    maintain_after(store, 11)
+    assert (tombstones(wire), is_stored(b"first-key")) == ([b"second-key"], False)
+    maintain_after(store, 22, stop=threading.Event())  # as in the background
+    assert (tombstones(wire), len(topic.table()), is_stored(b"second-key")) == ([], 1, False)
+    assert maintain_after(store, 44).snapshots == 0
+
+
+def test_tombstones_go_when_their_retention_is_removed(serve):
+    broker = serve(compact_history="1 hour")
+    wire, admin = broker.wire(), Admin(broker.wire())
+    admin.create("t", {"cleanup.policy": "compact"})
+    wire.produce("t", batch([b"1", None], keys=[b"a", b"a"]))
+    pass_history(broker.store)
+    maintain_after(broker.store, 23)
+    assert tombstones(wire) == [b"a"]
+    admin.alter("t", ("delete.retention.ms", SET, "0"))
+    broker.store.maintain()
+    assert tombstones(wire) == []

@@ -70,7 +70,10 @@ def test_record_in_the_wrong_partition_is_refused(broker):
 
 def test_a_consumer_gets_the_base_at_its_offsets(serve, tmp_path):
     broker = serve(tmp_path / "store", compact_history="1 hour")
-    admin, config = broker.admin(), {"cleanup.policy": "compact", "delete.retention.ms": "7200000"}
+    admin, config = (
+        broker.admin(),
+        {"cleanup.policy": "compact", "delete.retention.ms": "0", "min.compaction.lag.ms": "7200000"},
+    )
     admin.create_topics([NewTopic("t", 1, 1, config=config)])["t"].result(30)
     topic = broker.store.topic("t")
     assert topic.config.history_us == 7_200_000_000

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 
 import pyarrow as pa
@@ -11,8 +11,10 @@ import pyarrow as pa
 from jjq.catalog.retention import Floor
 from jjq.columns import compute as pc
 from jjq.config import TopicConfig
+from jjq.engine.bases import BaseReplaced
 from jjq.engine.maintenance import moved_keys
 from jjq.engine.maintenance.snapshots import TAIL_SHARE, Snapshots
+from jjq.engine.maintenance.tombstones import Tombstones
 from jjq.engine.snapshots.files import SnapshotFile
 from jjq.engine.topic_log import open_topic
 from jjq.errors import DataLoss
@@ -29,6 +31,7 @@ class History:
     def __init__(self, context: Context, housekeeping: Housekeeping, run: MaintenanceRun, snapshots: Snapshots) -> None:
         self._context, self._catalog, self._housekeeping = context, context.catalog, housekeeping
         self._run, self._report, self._snapshots = run, run.report, snapshots
+        self._tombstones = Tombstones(context)
 
     def due(
         self, topics: Sequence[TopicRow]
@@ -65,23 +68,55 @@ class History:
                 start, starts[wanted.partition] = offsets.start if base is None else base.start, offsets.start
                 parts.append(TablePart(wanted.partition, start, end, offsets.lineage, ((start, end),)))
         if parts:
-            self._drop_caches_with_deletes(topic, parts)
-            with contextlib.suppress(DataLoss):  # the topic has just been emptied
-                self._snapshots.build(topic, parts, partial(self._commit, topic, starts), is_base=True)
-            self._housekeeping.save_topic(topic)
+            self._build(topic, parts, partial(self._commit, topic, starts))
 
-    def _drop_caches_with_deletes(self, topic: TopicRow, parts: Sequence[TablePart]) -> None:
-        """A cache that reaches beyond the new base would keep the deleted keys that the base erases."""
-        if moved_keys.can_hide(open_topic(self._context, topic)):
-            ends = {each.partition: each.end for each in parts}
+    def expired_deletes(self, topics: Sequence[TopicRow]) -> list[tuple[TopicRow, list[TableSnapshot]]]:
+        """The bases to pass to `drop_deletes`. A recent one is left out, because its next move drops them too."""
+        found: dict[str, list[TableSnapshot]] = {}
+        by_id = {topic.id: topic for topic in topics}
+        for base in self._tombstones.update(topics, self._run.now):
+            if not self._is_recent(base, TopicConfig.from_dict(by_id[base.topic_id].config)):
+                found.setdefault(base.topic_id, []).append(base)
+        return [(by_id[topic_id], bases) for topic_id, bases in found.items()]
+
+    def drop_deletes(self, topic: TopicRow, bases: Sequence[TableSnapshot]) -> None:
+        """Rewrites those of the bases that have expired deletes, without moving them."""
+
+        def commit(written: list[TableSnapshot]) -> None:
+            self._commit(topic, {each.partition: each.end for each in written}, written)
+            self._tombstones.note_removal(written)
+
+        with contextlib.suppress(BaseReplaced):  # the topic has just been emptied
+            due = list(filter(partial(self._tombstones.has_expired, open_topic(self._context, topic)), bases))
+            self._tombstones.note_removal([each for each in bases if each not in due])
+            if parts := [TablePart(b.partition, b.start, b.end, b.lineage, ((b.start, b.end),)) for b in due]:
+                self._build(topic, parts, commit, has_deletes=True)
+
+    def _build(
+        self,
+        topic: TopicRow,
+        parts: Sequence[TablePart],
+        commit: Callable[[list[TableSnapshot]], None],
+        *,
+        has_deletes: bool = False,
+    ) -> None:
+        kept_from = self._tombstones.kept_from(topic)
+        if has_deletes or kept_from or moved_keys.can_hide(open_topic(self._context, topic)):
+            # A cache beyond the new base would keep the keys that the base erases. An earlier one may lack its deletes.
+            ends = {each.partition: 0 if kept_from else each.end for each in parts}
             found = self._catalog.snapshots.current(topic.id, list(ends))
             if caches := [each for each in found if not each.is_base and each.end > ends.get(each.partition, each.end)]:
                 self._catalog.snapshots.drop(caches, self._snapshots.due_at())
+        with contextlib.suppress(DataLoss):  # the topic has just been emptied
+            self._snapshots.build(topic, parts, commit, is_base=True, deletes_from=kept_from)
+        self._housekeeping.save_topic(topic)
 
     def _is_worth_it(self, base: TableSnapshot, end: int, config: TopicConfig) -> bool:
-        """In the background, a few old records wait until the base is as old as a segment gets."""
-        is_recent = 0 <= self._run.now() - base.created_at < config.history_step_us
-        return self._run.stop is None or not is_recent or end - base.end >= base.rows * TAIL_SHARE
+        return not self._is_recent(base, config) or end - base.end >= base.rows * TAIL_SHARE
+
+    def _is_recent(self, base: TableSnapshot, config: TopicConfig) -> bool:
+        """In the background, a small change waits until the base is as old as a segment gets."""
+        return self._run.stop is not None and 0 <= self._run.now() - base.created_at < config.history_step_us
 
     def _commit(self, topic: TopicRow, starts: dict[int, int], bases: list[TableSnapshot]) -> None:
         waits, references = TopicConfig.from_dict(topic.config).retention_waits, dict(self._references(topic, bases))

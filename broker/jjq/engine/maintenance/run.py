@@ -196,6 +196,8 @@ class Maintenance:
     def _drop_history(self, topics: list[TopicRow]) -> None:
         for topic, expired, floors in self._history.due(topics):
             self._try(topic.name, self._history.drop, topic, expired, floors)
+        for topic, bases in self._history.expired_deletes(topics):
+            self._try(topic.name, self._history.drop_deletes, topic, bases)
 
     def _build_snapshots(self, topics: list[TopicRow], thorough: bool) -> None:
         self._snapshots.drop_unusable(topics, thorough=thorough)

@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import contextlib
 import itertools
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
 
 import pyarrow as pa
 
-from jjq.api.tables import history
+from jjq.api.tables import history, latest
 from jjq.columns import compute as pc
 from jjq.columns.schema import RAW
 from jjq.config import has_snapshots
-from jjq.engine.maintenance import moved_keys
+from jjq.engine.maintenance import moved_keys, tombstones
 from jjq.engine.snapshots import reading
 from jjq.engine.snapshots.files import SnapshotFile, Unusable
 from jjq.engine.snapshots.locator import Locator, Plan
@@ -108,31 +109,40 @@ class Snapshots:
         commit: Callable[[list[TableSnapshot]], object],
         *,
         is_base: bool = False,
+        deletes_from: Mapping[int, int] | None = None,
     ) -> None:
-        """Writes a snapshot of each part, and passes them to `commit`, some at a time. Raises DataLoss."""
+        """Writes a snapshot of each part, and passes them to `commit`, some at a time. Raises DataLoss.
+
+        A base keeps the deletes from its partition's offset in `deletes_from` on.
+        """
         topic = open_topic(self._context, row)
         locator = Locator(self._context, topic, skip=False, with_gaps=True)
         while parts and not self._is_stopped():
             planned = reading.plan(locator, parts)
             topic.refresh()  # after planning, so that its columns hold every planned record
             try:
-                for written in self._written(locator, planned, is_base):
+                for written in self._written(locator, planned, is_base, deletes_from):
                     with self._discarding(written):
                         commit(self._context.sink.persist_snapshots(written))
                     parts = parts[len(written) :]
             except Unusable as error:
                 locator.recover(error, parts)
 
-    def _written(self, locator: Locator, planned: reading.Planned, is_base: bool) -> Iterator[list[TableSnapshot]]:
+    def _written(
+        self, locator: Locator, planned: reading.Planned, is_base: bool, deletes_from: Mapping[int, int] | None
+    ) -> Iterator[list[TableSnapshot]]:
         """Yields groups of finished files. In a bucket, each group is uploaded together."""
         topic, group = locator.topic, list[TableSnapshot]()
         keeps_deletes = moved_keys.can_hide(topic)
         found = reading.winning_records(
-            locator, planned, topic.schema or RAW, STORED_METADATA, for_snapshot=not keeps_deletes
+            locator, planned, topic.schema or RAW, STORED_METADATA, for_snapshot=not (keeps_deletes or deletes_from)
         )
-        if keeps_deletes and is_base:
-            needed = moved_keys.base_filter(locator, planned)
-            found = ((part, map(needed, batches)) for part, batches in found)
+        if is_base and not topic.config.sequence_by:
+            needed = (
+                moved_keys.base_filter(locator, planned) if keeps_deletes else partial(latest.without_deletes, topic)
+            )
+            kept = deletes_from or {plan.part.partition: plan.part.end for plan, _ in planned}
+            found = ((part, tombstones.drop_before(kept.get(part.partition, 0), rows, needed)) for part, rows in found)
         try:
             for (plan, tail), (_, batches) in zip(planned, found, strict=True):
                 group.append(

@@ -232,6 +232,8 @@ class Configs:
         defaults = {name: each.show(self._fresh()) for name, each in _APPLIED.items()}
         defaults |= {name: value for name, (_, value) in _STORED.items() if value is not None}
         defaults["compression.type"] = "producer"
+        if self._config.history_us:
+            defaults["delete.retention.ms"] = self._config.delete_retention_us // 1000
         return [
             (name, str(value), name not in self._values) for name, value in sorted((defaults | self._values).items())
         ]

@@ -9,16 +9,16 @@ import os
 from typing import TYPE_CHECKING
 
 from jjq.api.row_keys import record_keys
-from jjq.api.tables.history import check_history
+from jjq.api.tables.history import check_history, emptied_at
 from jjq.api.tables.latest import check_placement, read_before, read_latest, warn_of_ordinary_marker
 from jjq.api.tables.planning import check_placement as check_parts
 from jjq.api.tables.planning import lookup_parts
 from jjq.base.backoff import Backoff
 from jjq.base.checks import counted, reject_tilde, short_repr, unique
 from jjq.base.clock import format_duration, host, parse_instant, to_us
+from jjq.base.run_ids import RunId
 from jjq.base.suggestions import did_you_mean
 from jjq.base.urls import is_connection_string, is_database_url, without_password
-from jjq.catalog.writers import run_with_call
 from jjq.client.detached import DetachedTopic
 from jjq.columns import compute
 from jjq.columns.casting import cast, conform, convertible
@@ -67,6 +67,7 @@ __all__ = [
     "Matches",
     "OneOf",
     "Predicate",
+    "RunId",
     "TablePart",
     "TableRead",
     "TableSnapshot",
@@ -88,6 +89,7 @@ __all__ = [
     "decoder",
     "describe_unknown_columns",
     "did_you_mean",
+    "emptied_at",
     "file_identity",
     "format_duration",
     "has_bases",
@@ -105,7 +107,6 @@ __all__ = [
     "read_latest",
     "record_keys",
     "reject_tilde",
-    "run_with_call",
     "short_repr",
     "store_identity",
     "store_time_us",

@@ -30,7 +30,7 @@ def write_batches(**options: Any) -> BatchFunction:
     from jjq import InvalidArgument
 
     given = {name.lower(): value for name, value in options.items() if value is not None}
-    for name in ("writerId", "batchId"):
+    for name in ("writerId", "batchId", "txnAppId", "txnVersion"):
         if name.lower() in given:
             raise InvalidArgument(f"write_batches chooses {name} itself; remove the option")
     if "checkpointlocation" in given:
@@ -51,8 +51,9 @@ class BatchFunction:
     def __call__(self, frame: DataFrame, batch_id: int, *, number: int | None = None) -> None:
         """Write a frame. `number` is the write's place among those to its topic, from 1. The default is the next one."""
         from jjq import InvalidArgument
-        from jjq.integration import run_with_call
+        from jjq.integration import RunId
         from pyspark_jjq.write.call_site import name_of_call
+        from pyspark_jjq.write.checkpoints import checkpoint_of, source_digest
         from pyspark_jjq.write.identity import RUN_OPTION
 
         if number is not None and (type(number) is not int or number < 1):
@@ -62,10 +63,12 @@ class BatchFunction:
         if run.query_id not in _written or _written[run.query_id][0] != batch:
             _written[run.query_id] = batch, Counter()
         counts = _written[run.query_id][1]
+        checkpoint = None if _is_connect(frame) else checkpoint_of(frame.sparkSession, run.query_id)
+        run_id = RunId(run.run_id, is_micro_batch=True, source=source_digest(checkpoint, run.query_id, batch_id))
         if number is None:
-            number, run = counts[topic] + 1, run._replace(run_id=run_with_call(run.run_id, name_of_call(frame)))
+            number, run_id = counts[topic] + 1, run_id._replace(call=name_of_call(frame) or "")
         writer = _writer_id(run.query_id, topic, number)
-        options = self._options | {"writerId": writer, "batchId": batch_id, RUN_OPTION: " ".join(run)}
+        options = self._options | {"writerId": writer, "batchId": batch_id, RUN_OPTION: f"{run.query_id} {run_id}"}
         frame.write.format("jjq").mode("append").options(**options).save()
         counts[topic] = max(counts[topic], number)  # only now, so that a retry of a failed write has the same IDs
 

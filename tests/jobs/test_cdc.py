@@ -318,6 +318,9 @@ def test_repeated_batch_writes_nothing(store):
     table.truncate()
     query.run()
     query.apply(query.batches[1], 1)
+    for other, number in ((1, 0), (0, 1)):  # as from a restored checkpoint
+        with pytest.raises(jjq.WriterConflict):
+            query.apply(query.batches[other], number)
     assert written(store) == 2
 
 

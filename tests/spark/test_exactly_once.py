@@ -1,6 +1,7 @@
 """Every row is written once despite crashes and retries. Without any one mechanism, rows are duplicated or lost."""
 
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -115,6 +116,32 @@ def test_a_micro_batch_without_rows_counts_too(spark: SparkSession, store: jjq.S
     forget_commit(checkpoint, BATCHES - 1)
     run(nothing_in_the_middle, store, checkpoint)
     assert written(store) == value(10) + value(ROWS)[20:]
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize(("behind", "in_function"), [(1, False), (2, False), (1, True)])
+def test_a_restored_checkpoint_stops_and_loses_no_row_after_a_reset(
+    spark: SparkSession, store: jjq.Store, checkpoint: Path, behind: int, in_function: bool
+) -> None:
+    def process(*values: bytes) -> None:
+        store.topic("in").push_many(values)
+        frame = spark.readStream.format("jjq").options(topic="in", startingOffsets="earliest").load(str(store.path))
+        if not in_function:
+            return run(frame.select("value"), store, checkpoint)
+        writing = frame.select("value").writeStream.foreachBatch(write_batches(path=str(store.path), topic="out"))
+        return writing.trigger(availableNow=True).start(checkpointLocation=str(checkpoint)).awaitTermination()
+
+    process()
+    saved = shutil.copytree(checkpoint, checkpoint.with_name("saved"))
+    for _ in range(behind):
+        process(b"again")
+    shutil.rmtree(checkpoint)
+    saved.rename(checkpoint)
+    with pytest.raises(StreamingQueryException, match="WriterConflict"):
+        process(b"new")
+    store.reset_writer(store.writers()[0].id)
+    process()
+    assert written(store) == [*value(ROWS), *[b"again"] * 2 * behind, b"new"]
 
 
 # --- tasks

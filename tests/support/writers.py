@@ -6,6 +6,7 @@ from unittest import mock
 from pyspark.sql.pandas.types import from_arrow_schema
 
 from pyspark_jjq import DefaultSource
+from pyspark_jjq.write.writer import BatchWriter
 from tests.support.readers import location_option
 
 LATE_TASK = 1 << 20  # a task with this number stages files, however few its rows are
@@ -32,6 +33,25 @@ def run_tasks(source, tasks, batch_id=0, *, complete=False, query="query"):
     writer = source.streamWriter(schema, complete)
     messages = [run_task(writer, [rows], task, properties) for task, rows in tasks.items()]
     return lambda: source.streamWriter(schema, complete).commit(messages, batch_id)  # Spark plans it again
+
+
+def start_save(source, rows, *, overwrite=False, task=0, properties=None, **hooks):
+    """Runs the only task of a batch write. Returns its commit, which aborts the write if it fails."""
+    writer = pickle.loads(pickle.dumps(BatchWriter(source.options, from_arrow_schema(rows.schema), overwrite, **hooks)))
+    messages = [run_task(writer, [rows], task, properties)]
+
+    def commit():
+        try:
+            writer.commit(messages)
+        except Exception:
+            writer.abort(messages)
+            raise
+
+    return commit
+
+
+def save(source, rows, **options):
+    start_save(source, rows, **options)()
 
 
 def micro_batch(source, tasks, batch_id=0, **options):

@@ -154,9 +154,6 @@ WHERE w.id = :writer_id AND w.last_batch >= :batch_id
 -- name: add_writer_batch
 INSERT INTO writer_batches (writer_id, batch_id, positions, run) VALUES (:writer_id, :batch_id, :positions, :run)
 
--- name: writer_batch_run
-SELECT run FROM writer_batches WHERE writer_id = :writer_id AND batch_id = :batch_id
-
 -- name: claim_writer_batch
 UPDATE writer_batches SET run = :run WHERE writer_id = :writer_id AND batch_id = :batch_id AND run IS NOT :run
 

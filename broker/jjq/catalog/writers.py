@@ -2,11 +2,27 @@
 
 from __future__ import annotations
 
-from jjq.catalog.rows import Driver, Positions, Statements, pack_positions, unpack_positions
+import json
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from jjq.base.run_ids import RunId
+from jjq.catalog.rows import Driver, Positions, Statements, unpack_positions
 from jjq.errors import Hint, WriterConflict
 
 KEPT_BATCHES = 100  # batches remembered per writer
-_CALL = " jjq.call="  # separates a run ID from the name of a call
+
+
+class BatchRecord(NamedTuple):
+    """A committed batch, with the current state of its writer."""
+
+    writer: str
+    batch: int
+    query_id: str | None
+    last_batch: int
+    updated_at: int
+    run: RunId
+    topic_ids: dict[str, str]  # by name; older versions did not record them
 
 
 def known_batch(reads: Statements | Driver, writer_id: str, batch_id: int, query_id: str | None) -> Positions | None:
@@ -23,41 +39,45 @@ def known_batch(reads: Statements | Driver, writer_id: str, batch_id: int, query
         problem = f"and has no record of batch {batch_id}"
     raise WriterConflict(
         f"writer {writer_id!r} has committed up to batch {last_batch} {problem}",
-        hint=Hint(
-            f"to clear its commit history, run `jjq writer reset {writer_id}`",
-            http=f"to clear its commit history, send DELETE /api/writers/{writer_id}",
-        ),
+        hint=reset_advice(writer_id, "to write the batch anyway,"),
         writer=writer_id,
         batch=batch_id,
         last=last_batch,
     )
 
 
-def run_with_call(run_id: str, call: str | None) -> str:
-    """A run ID that also names the call of `write_batches` that commits. Older brokers treat it as any other."""
-    return run_id if call is None else f"{run_id}{_CALL}{call}"
+def reset_advice(writer_id: str, lead: str, **leads: str) -> Hint:
+    """Advice that starts with `lead`, or an interface's own lead, and ends with the reset of a writer."""
+
+    def worded(interface: str) -> str:
+        how = f"send DELETE /api/writers/{writer_id}" if interface == "http" else f"run `jjq writer reset {writer_id}`"
+        return f"{leads.get(interface, lead)} {how}, after which rows that it sends again are written again"
+
+    return Hint(*map(worded, Hint._fields))
 
 
-def check_same_call(reads: Statements | Driver, writer_id: str, batch_id: int, run_id: str) -> None:
-    """Raises WriterConflict if a committed batch and its repetition name different calls."""
-    if not (now := run_id.partition(_CALL)[2]):
-        return
-    (stored,) = reads.row("writer_batch_run", writer_id=writer_id, batch_id=batch_id) or (None,)
-    if (before := (stored or "").partition(_CALL)[2]) not in ("", now):
-        raise WriterConflict(
-            f"before the restart, batch {batch_id} of writer {writer_id!r} was committed by the call `{before}`, and "
-            f"now the call `{now}` takes its place; nothing was written. Number the writes to this topic, as in "
-            "write(frame, batch_id, number=2), and give the committed one the number in the writer's name",
-            writer=writer_id,
-            batch=batch_id,
-        )
+def batch_record(reads: Statements | Driver, writer_id: str, batch_id: int) -> BatchRecord:
+    """The details of a batch that `known_batch` has found. Raises WriterConflict if it has just been forgotten."""
+    if (row := reads.row("writer_batch_record", writer_id=writer_id, batch_id=batch_id)) is None:
+        message = f"writer {writer_id!r} was reset during the commit of batch {batch_id}; nothing was written"
+        raise WriterConflict(message, writer=writer_id, batch=batch_id)
+    query_id, last_batch, updated_at, run_id, positions = row
+    ids = {name: each for name, spans in json.loads(positions).items() for span in spans.values() for each in span[2:]}
+    return BatchRecord(writer_id, batch_id, query_id, last_batch, updated_at, RunId.parse(run_id), ids)
 
 
 def add_batch(
-    tx: Statements, writer: tuple[str, int, str | None], positions: Positions, run_id: str | None, now: int
+    tx: Statements,
+    writer: tuple[str, int, str | None],
+    positions: Positions,
+    run_id: str | None,
+    now: int,
+    topic_ids: Mapping[str, str],
 ) -> None:
     """Records a writer's latest batch and forgets those beyond KEPT_BATCHES."""
     writer_id, batch_id, query_id = writer
     tx.run("set_writer", id=writer_id, query_id=query_id, last_batch=batch_id, updated_at=now)
-    tx.run("add_writer_batch", writer_id=writer_id, batch_id=batch_id, positions=pack_positions(positions), run=run_id)
+    # Older versions read only the first two elements of a range.
+    spans = {name: {p: (*span, topic_ids[name]) for p, span in each.items()} for name, each in positions.items()}
+    tx.run("add_writer_batch", writer_id=writer_id, batch_id=batch_id, positions=json.dumps(spans), run=run_id)
     tx.run("trim_writer_batches", writer_id=writer_id, up_to=batch_id - KEPT_BATCHES)

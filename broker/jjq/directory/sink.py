@@ -150,6 +150,7 @@ class DirectorySink:
                 segments,
                 writer=batch.writer,
                 positions=positions,
+                topic_ids={file.topic: file.topic_id for file in batch.staged},
                 now=now,
                 run_id=batch.run_id,
                 also=batch.also,

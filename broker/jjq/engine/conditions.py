@@ -22,7 +22,7 @@ from jjq.catalog.rows import MAX_OFFSET, committed_before
 from jjq.columns import compute as pc
 from jjq.columns.declared_key import DELETED
 from jjq.engine.topic_log import log_reader, open_topic
-from jjq.engine.write import staging
+from jjq.engine.write import repeats, staging
 from jjq.errors import CommitConflict, DataLoss, Hint, InvalidArgument, StagedFileMissing, StaleChange, TopicDeleted
 from jjq.format.sealed import SEALED_BATCH_BYTES
 from jjq.format.snapshots import erased
@@ -45,13 +45,13 @@ def commit(context: Context, request: CommitRequest) -> Commit:
     """See `Store.commit`."""
     if not request.read_at:
         return staging.commit(context, request)
-    if (repeated := staging.find_repeat(context, request)) is not None:
+    if (repeated := repeats.find_repeat(context, request)) is not None:
         return repeated
     try:
         return _commit_if_unchanged(context, request)
     except (CommitConflict, StaleChange, StagedFileMissing):
         # The changes may be those of another attempt at this commit.
-        if (repeated := staging.find_repeat(context, request)) is not None:
+        if (repeated := repeats.find_repeat(context, request)) is not None:
             return repeated
         if context.sink.are_committed(request.staged):
             raise committed_before(request.staged[0].uuid, request.staged[0].uuid) from None

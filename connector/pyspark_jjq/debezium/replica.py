@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import contextlib
+import hashlib
 import itertools
+import uuid
 from collections import deque
 from collections.abc import Sequence
 from dataclasses import replace
@@ -11,7 +13,7 @@ from dataclasses import replace
 import pyarrow as pa
 
 import jjq
-from jjq.integration import DELETED
+from jjq.integration import DELETED, RunId
 from pyspark_jjq.debezium.alterations import Alterations, Columns
 from pyspark_jjq.debezium.columns import parse_columns
 from pyspark_jjq.debezium.events import DELETE, TOMBSTONE, TRUNCATE, UNREADABLE, Decoder, Event, Key, Layout, layout_of
@@ -66,7 +68,9 @@ class Replica:
         Batches are numbered from 0 without gaps. Raises JjqError, and writes nothing, if an event cannot be applied.
         """
         topic = self._find_output()
-        if self._is_committed(topic, query_id, batch_id):
+        source = "" if self._skip_lost else _digest(records)  # a repeat may lack records that have expired since
+        run_id = str(RunId(uuid.uuid4().hex, is_micro_batch=True, source=source))
+        if self._is_committed(topic, query_id, batch_id, run_id):
             return
         notes = Notes(self._store, self._output)
         queues = self._decode(records, batch_id, notes)
@@ -92,7 +96,7 @@ class Replica:
                         "type, take a new snapshot into a new topic"
                     ) from None
             notes.stage(stage, topic)
-            self._store.commit(stage.finish(), _writer(topic, query_id), batch_id)
+            self._store.commit(stage.finish(), _writer(topic, query_id), batch_id, run_id=run_id)
         self._tables = None if topic is None else alterations.tables
         notes.warn()
 
@@ -103,16 +107,26 @@ class Replica:
             return topic
         return None
 
-    def _is_committed(self, topic: jjq.Topic | None, query_id: str, batch_id: int) -> bool:
+    def _is_committed(self, topic: jjq.Topic | None, query_id: str, batch_id: int, run_id: str) -> bool:
         """A repeated batch is not decoded again, because its rows depend on what the topic held before it."""
         batches = {writer.id: writer.last_batch for writer in self._store.writers()}
-        last = batches.get(_writer(topic, query_id), batches.get(_writer(None, query_id), -1))
+        writer = _writer(topic if _writer(topic, query_id) in batches else None, query_id)
+        last = batches.get(writer, -1)
         if last < batch_id - 1:
             raise jjq.DataLoss(
                 f"topic {self._output!r} lacks the earlier changes of this checkpoint, possibly because it was "
                 "deleted; use a new --checkpoint"
             )
-        return last >= batch_id
+        try:
+            return (
+                last >= batch_id
+                and self._store.commit([], writer, batch_id, run_id=run_id, rows_may_differ=True).duplicate
+            )
+        except jjq.WriterConflict:
+            raise jjq.WriterConflict(
+                f"topic {self._output!r} has changes that this checkpoint does not know, so it was restored or copied; "
+                "use the latest checkpoint, or a new --checkpoint with a new --output"
+            ) from None
 
     def _decode(self, records: pa.Table, batch_id: int, notes: Notes) -> list[deque[Event]]:
         """Return the events of each partition, in order."""
@@ -194,6 +208,13 @@ class Replica:
                 if not (queue and history.is_ready(queue[0])):
                     break
         return changes
+
+
+def _digest(records: pa.Table) -> str:
+    """Identifies a micro-batch by the last offset of each partition."""
+    ends = records.group_by("partition", use_threads=False).aggregate([("offset", "max")])
+    pairs = sorted(zip(ends["partition"].to_pylist(), ends["offset_max"].to_pylist(), strict=True))
+    return hashlib.sha256(repr(pairs).encode()).hexdigest()[:16]
 
 
 def _writer(topic: jjq.Topic | None, query_id: str) -> str:

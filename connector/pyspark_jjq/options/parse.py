@@ -129,6 +129,8 @@ SINK_OPTIONS = (
     Option("compression", "none", "the compression of a new topic: none, lz4 or zstd (the default in a shared store)"),
     Option("writerId", "-", "the name under which batches are deduplicated, across checkpoints"),
     Option("batchId", "-", "batch writes: the number of this batch of writerId"),
+    Option("txnAppId", "-", "Delta Lake's name for writerId"),
+    Option("txnVersion", "-", "Delta Lake's name for batchId"),
 )
 
 COLUMN_OPTIONS = ("columns", "metadata", "includeHeaders")  # the options that choose a read's columns
@@ -228,6 +230,7 @@ class SinkOptions:
     settings: Mapping[str, Any] = field(default_factory=dict)  # of a new topic
     writer_id: str | None = None
     batch_id: int | None = None
+    checkpoint: str = field(default="", compare=False)
     ignored: tuple[str, ...] = ()
 
 
@@ -272,6 +275,9 @@ def parse_source(options: Mapping[str, str]) -> SourceOptions:
 def parse_sink(options: Mapping[str, str]) -> SinkOptions:
     """Parse write options. Raises InvalidArgument."""
     given, ignored = _known(options, SINK_OPTIONS, SOURCE_OPTIONS, "write")
+    for alias, name in (("txnAppId", "writerId"), ("txnVersion", "batchId")):
+        if (value := given.get(alias.lower())) is not None and given.setdefault(name.lower(), value) != value:
+            raise InvalidArgument(f"{alias} is another name for {name}, but their values differ; remove one of them")
     batch_text = given.get("batchid")
     batch_id = None if batch_text is None else number(batch_text)
     if batch_text is not None and batch_id is None:
@@ -279,7 +285,8 @@ def parse_sink(options: Mapping[str, str]) -> SinkOptions:
             f"batchId must be a whole number from 0 to {LONG_MAX}, such as the ID that foreachBatch passes, not {short_repr(batch_text)}"
         )
     path = _path(given, options, reads=False)
-    _check_checkpoint(options, path)
+    checkpoint = next((value for name, value in options.items() if name.lower() == "checkpointlocation"), "")
+    _check_checkpoint(checkpoint, path)
     return SinkOptions(
         path=path,
         topic=given.get("topic"),
@@ -294,6 +301,7 @@ def parse_sink(options: Mapping[str, str]) -> SinkOptions:
         settings=_topic_settings(given),
         writer_id=given.get("writerid"),
         batch_id=batch_id,
+        checkpoint=checkpoint,
         ignored=ignored,
     )
 
@@ -381,16 +389,15 @@ def _path(given: Mapping[str, str], options: Mapping[str, str], *, reads: bool) 
     )
 
 
-def _check_checkpoint(options: Mapping[str, str], store: str) -> None:
+def _check_checkpoint(checkpoint: str, store: str) -> None:
     """Reject a checkpoint inside the store (a Delta habit): it would add unknown files and block store creation."""
-    checkpoint = next((value for name, value in options.items() if name.lower() == "checkpointlocation"), "")
     directory = checkpoint.removeprefix("file://").removeprefix("file:")
     if not directory or "://" in directory or isinstance(store, BrokerUrl | SharedUrl):
         return
     if Path(os.path.realpath(directory)).is_relative_to(os.path.realpath(store)):
         raise InvalidArgument(
-            f"checkpointLocation {short_repr(checkpoint)} is inside the store {short_repr(store)}; choose a directory "
-            "outside it, and delete this one if Spark has already created it"
+            f"checkpointLocation {short_repr(checkpoint)} is inside the store {short_repr(store)}; move it to a "
+            "directory outside the store, and set the option to that"
         )
 
 

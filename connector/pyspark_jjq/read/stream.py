@@ -17,6 +17,7 @@ from pyspark_jjq.errors import message_first
 from pyspark_jjq.options.boundaries import EARLIEST, LATEST, Boundary
 from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.read import limits, ranges, table_tasks
+from pyspark_jjq.read.emptied import warn_if_emptied
 from pyspark_jjq.read.idle_wait import IdleWait
 from pyspark_jjq.read.new_columns import NewColumns
 from pyspark_jjq.read.offsets import INITIAL, Offsets, Position, TopicPositions
@@ -382,6 +383,8 @@ class BaseStreamReader(DataSourceStreamReader):
                 continue
             first = start.topics.get(name)
             begin = first.partitions if first is not None and first.id == last.id else {}
+            if name not in end.since:
+                warn_if_emptied(self.options.path, view, begin)
             begin = {**begin, **(end.since[name].partitions if name in end.since else {})}
             earliest = ranges.positions(view, end=False).partitions
             # Checkpoints from earlier versions have no `since` entry for new partitions.

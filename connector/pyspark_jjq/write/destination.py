@@ -7,7 +7,7 @@ import logging
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import KW_ONLY, dataclass, field, replace
 from datetime import UTC, datetime
-from functools import cache, cached_property
+from functools import cache, cached_property, reduce
 from typing import Any
 
 import pyarrow as pa
@@ -45,8 +45,8 @@ from pyspark_jjq.write.columns import (
 log = logging.getLogger("jjq.spark")
 
 
-def destination(options: SinkOptions, schema: StructType, *, streaming: bool, complete: bool = False) -> Destination:
-    """Validate a write before any task runs. A batch write also creates a missing topic.
+def destination(options: SinkOptions, schema: StructType, *, streaming: bool, overwrite: bool = False) -> Destination:
+    """Validate a write before any task runs. A batch append also creates a missing topic.
 
     A stream calls this for every micro-batch, so the topic may have gained partitions. Its tasks or its commit create
     the topic, because only they know whether the micro-batch is the first.
@@ -66,14 +66,14 @@ def destination(options: SinkOptions, schema: StructType, *, streaming: bool, co
     if options.delete_column is not None:
         options = replace(options, delete_column=delete_column(options.delete_column, schema))
     target = _destination(options, schema, streaming)
-    if complete and target.options.sequence_by is not None:
+    if streaming and overwrite and target.options.sequence_by is not None:
         raise InvalidArgument(
             f"complete mode cannot replace the table of topic {options.topic!r}, because rows with a higher "
             f"{target.options.sequence_by} would stay; write to a topic without sequenceBy, or use update mode"
         )
-    if target.new and not streaming:
+    if target.new and not (streaming or overwrite):
         target.create()
-    return replace(target, driver_path=DriverPath.of(options.path), replaces_table=complete and bool(target.key))
+    return replace(target, driver_path=DriverPath.of(options.path), replaces_table=overwrite and bool(target.key))
 
 
 def _without(schema: StructType, *names: str | None) -> StructType:
@@ -114,7 +114,7 @@ def _destination(options: SinkOptions, schema: StructType, streaming: bool) -> D
         for option, name in TOPIC_SETTINGS.items()
         if name in options.settings and topic.config.changed({name: options.settings[name]}) != topic.config
     ]
-    return replace(target, ignored_settings=", ".join(differing))
+    return replace(target, topic_id=topic.id, ignored_settings=", ".join(differing))
 
 
 def _check_holds_deletes(options: SinkOptions, is_keyed: bool) -> None:
@@ -215,7 +215,8 @@ def _schema_after_write(topic: Topic, schema: StructType, options: SinkOptions) 
     if DELETED in missing and not options.merge_schema:
         raise SchemaMismatch(
             f"topic {topic.name!r} has no declared key, so it cannot hold the deletes in column {DELETED}; write to a "
-            f'new topic with .option("key", "id"), or keep only the rows with NOT {DELETED} and drop the column'
+            f'new topic with .option("key", "id"), or keep only the rows with NOT {DELETED} and drop the column, '
+            "which keeps the earlier rows of deleted keys"
         )
     if missing and not options.merge_schema:
         lacks = describe_unknown_columns(missing, list(fields))
@@ -257,7 +258,8 @@ class Destination(abc.ABC):
     _: KW_ONLY
     new: bool = False  # the topic (or the store, if rows name their topics) does not exist yet
     key: tuple[str, ...] = ()  # the topic's declared key
-    replaces_table: bool = False  # complete mode on a keyed topic
+    replaces_table: bool = False  # complete mode or an overwrite, on a keyed topic
+    topic_id: str = ""  # if the topic existed
     driver_path: DriverPath | None = None
     ignores_timestamps: bool = False  # the frame has record times, but the topic assigns its own
     ignored_settings: str = ""  # the options for a new topic that differ from the existing one
@@ -273,6 +275,17 @@ class Destination(abc.ABC):
             for name in match_names(self._key_columns(), schema.names):
                 if name in schema.names and (kind := inexact_type(schema.field(name))):
                     _warn_key_is_bytes(self.options.path, self.options.topic, name, kind)
+
+    def has_null_rows(self, batch: pa.RecordBatch) -> bool:
+        """Return whether a row looks like a delete whose `_deleted` was not selected: it has only a key."""
+        if not self.key or self.replaces_table or DELETED in match_names(self.schema.names, [DELETED]):
+            return False
+        in_deletes = list(filter(None, (*self.key, self.options.sequence_by, self.options.timestamp_column)))
+        ignored = match_names(in_deletes, self.schema.names)
+        values = [batch.column(each.name) for each in self.schema if each.nullable and each.name not in ignored]
+        if not values or not all(each.null_count for each in values):
+            return False
+        return bool(reduce(pc.and_, (each.is_null() for each in values)).true_count)
 
     def _key_columns(self) -> Sequence[str]:
         """The columns that give each record its key."""
@@ -299,19 +312,16 @@ class Destination(abc.ABC):
         return store
 
     def _create_topic(self, store: Store, name: str) -> Topic:
+        return store.create_topic(name, exist_ok=True, **self.definition())
+
+    def definition(self) -> dict[str, Any]:
+        """The arguments that create a missing topic."""
         settings: dict[str, Any] = {"timestamps": "producer"} if self._time_column else {}
         if self.key:
             settings["key"] = self.key
         if self.options.sequence_by is not None:
             settings["sequence_by"] = self.options.sequence_by
-        return store.create_topic(
-            name,
-            partitions=self.options.partitions,
-            schema=self.wanted,
-            exist_ok=True,
-            **self.options.settings,
-            **settings,
-        )
+        return {"partitions": self.options.partitions, "schema": self.wanted, **self.options.settings, **settings}
 
     def add_columns(self, store: Store) -> None:
         """Apply mergeSchema's new columns for a write without rows, which has no staged file to carry them."""

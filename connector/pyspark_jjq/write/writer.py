@@ -7,7 +7,9 @@ also records (writer, batch). Task retries, driver crashes and replayed micro-ba
 from __future__ import annotations
 
 import contextlib
+import functools
 import logging
+import uuid
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 
@@ -16,16 +18,17 @@ from pyspark import TaskContext
 from pyspark.sql.datasource import DataSourceArrowWriter, WriterCommitMessage
 from pyspark.sql.types import StructType
 
-from jjq import Commit, Forbidden, InvalidArgument, JjqError, StagedFile, Store, StoreNotFound, TopicNotFound
-from jjq.integration import check_name, counted
+from jjq import Commit, Forbidden, InvalidArgument, JjqError, ReadPoint, StagedFile, Store, StoreNotFound, TopicNotFound
+from jjq.integration import RunId, check_name, counted
 from pyspark_jjq.errors import message_first
 from pyspark_jjq.options.parse import SinkOptions, parse_sink
 from pyspark_jjq.session_tables import to_write
 from pyspark_jjq.stores import open_store, with_retries
 from pyspark_jjq.versions import DataSourceStreamArrowWriter
-from pyspark_jjq.write.complete import Replacement
+from pyspark_jjq.write.checkpoints import source_digest
 from pyspark_jjq.write.destination import Destination, destination
 from pyspark_jjq.write.identity import BATCH_ID, QUERY_ID, RUN_ID, RUN_OPTION, Run, run_id_of
+from pyspark_jjq.write.replacement import Replacement, RowFilter
 from pyspark_jjq.write.task_output import Owner, Staged, files_of, stage_messages, write_task
 
 log = logging.getLogger("jjq.spark")
@@ -42,19 +45,28 @@ def run_task(target: Destination, batches: Iterator[pa.RecordBatch], streaming: 
     # but with a writerId it is attributed to the query.
     named = target.options.writer_id is not None
     query_id = context.getLocalProperty(QUERY_ID) if streaming or named else None
-    batch = context.getLocalProperty(BATCH_ID) if streaming else target.options.batch_id
+    number = context.getLocalProperty(BATCH_ID)
+    micro_batch = None if number is None else int(number)
+    batch = micro_batch if streaming else target.options.batch_id
     writer = writer_of(target.options, query_id)
-    owner = (writer, int(batch)) if writer is not None and batch is not None else None
+    owner = (writer, batch) if writer is not None and batch is not None else None
 
     def store() -> Store:
         if streaming:
-            return store_for_stream(target, int(batch or 0), writer, query_id)
+            return store_for_stream(target, batch or 0, writer, query_id)
         return open_store(target.options.path)
 
+    has_null_rows = False
+
+    def inspected(rows: pa.RecordBatch) -> pa.RecordBatch:
+        nonlocal has_null_rows
+        has_null_rows = has_null_rows or target.has_null_rows(rows)
+        return rows
+
     target.check_visible()  # even without files, or a misconfigured query would run until its first large batch
-    output = write_task(target, batches, context.partitionId(), owner, store)
+    output = write_task(target, map(inspected, batches), context.partitionId(), owner, store)
     run_id = None if query_id is None else run_id_of(context.getLocalProperty(RUN_ID))
-    return replace(output, query_id=query_id, run_id=run_id)
+    return replace(output, query_id=query_id, run_id=run_id, micro_batch=micro_batch, has_null_rows=has_null_rows)
 
 
 def store_for_stream(target: Destination, batch: int, writer: str | None = None, query_id: str | None = None) -> Store:
@@ -71,7 +83,8 @@ def store_for_stream(target: Destination, batch: int, writer: str | None = None,
         which = f"this is micro-batch {batch}" if batch else "that is already committed"
         raise type(error)(
             f"{error.message}. A stream creates it only in its first micro-batch, and {which}, so the earlier "
-            "output is lost. To continue, create the topic with its columns and partitions (`jjq topic create`) and restart the query; to write all rows again, use a new checkpoint"
+            "output is lost. To continue without it, create the topic with its columns and partitions (`jjq topic "
+            "create`) and restart the query; to write all rows that the source still has, use a new checkpoint"
         ) from None
 
 
@@ -108,6 +121,8 @@ def all_files(
     keys: list[pa.Array] = []
     try:
         staged = [each for each in messages if isinstance(each, Staged)]
+        if any(each.has_null_rows for each in staged):
+            _warn_of_null_rows(target.options.path, target.options.topic)
         files.extend(stage_messages(target, store, staged, owner, keys))
         if replacement is not None:
             files.extend(replacement.stage_deletes(keys, owner))
@@ -140,22 +155,34 @@ class BatchWriter(DataSourceArrowWriter):
 
     Deduplication requires writerId and batchId. Spark's own IDs are the same for two writes in one foreachBatch, so
     using them would drop the second write.
+
+    The commit is conditional on `read_at`. An overwrite replaces all rows, or those that match `where`.
     """
 
-    def __init__(self, given: Mapping[str, str], schema: StructType, overwrite: bool) -> None:
-        if overwrite:  # checked first, since no option can fix it
-            raise InvalidArgument(
-                'overwriting is not supported, because subscribers could lose unread records; use mode("append") or INSERT INTO, after `jjq topic empty` if you want to remove the old records'
-            )
+    def __init__(
+        self,
+        given: Mapping[str, str],
+        schema: StructType,
+        overwrite: bool,
+        *,
+        read_at: ReadPoint | None = None,
+        where: RowFilter | None = None,
+    ) -> None:
         # `write_batches` names the run, which the tasks of Spark Connect do not know.
         self.run = Run(*given[RUN_OPTION].split(maxsplit=1)) if RUN_OPTION in given else None
         self.options = options = _options({k: v for k, v in given.items() if k != RUN_OPTION}, schema)
         if (options.writer_id is None) != (options.batch_id is None):
             raise InvalidArgument(
-                "writerId and batchId must be set together in a batch write; set both (foreachBatch supplies a batch ID) or neither"
+                "writerId and batchId must be set together in a batch write, as must txnAppId and txnVersion; set both (foreachBatch supplies a batch ID) or neither"
             )
-        self.target = destination(options, schema, streaming=False)
+        self.target = destination(options, schema, streaming=False, overwrite=overwrite)
         self.target.warn()
+        self.read_at, self.where = read_at, where
+        if overwrite and not self.target.key:
+            raise InvalidArgument('overwriting needs a topic with a declared key; use mode("append") or INSERT INTO')
+        if overwrite and read_at is None:
+            store = self.target.create() if self.target.new else open_store(options.path)
+            self.read_at = ReadPoint.of(store.topic(str(options.topic)))
 
     @message_first()
     def write(self, iterator: Iterator[pa.RecordBatch]) -> Staged:
@@ -165,30 +192,60 @@ class BatchWriter(DataSourceArrowWriter):
     def commit(self, messages: list[WriterCommitMessage | None]) -> None:
         store, writer, batch = open_store(self.options.path), self.options.writer_id, self.options.batch_id
         owner = None if writer is None or batch is None else (writer, batch)
-        with all_files(self.target, store, messages, owner) as files:
-            if not files:
+        points, replacement = [] if self.read_at is None else [self.read_at], None
+        if self.read_at is not None and self.target.replaces_table:
+            replacement = Replacement(store, store.topic_by_id(self.read_at.topic_id), self.read_at, self.where)
+        with all_files(self.target, store, messages, owner, replacement) as files:
+            if not any(isinstance(each, Staged) and (each.rows or each.files) for each in messages):
                 self.target.add_columns(store)
             if writer is None:
-                store.commit(files)
+                store.commit(files, read_at=points)
                 return
-            query, run = self.run or query_of(messages)
+            query, run = self._query_and_run(messages)
+            may_differ = self.run is not None or bool(points)  # the first commit changed the table that a repeat reads
             done = with_retries(
-                lambda: store.commit(files, writer, batch, query, run_id=run, rows_may_differ=self.run is not None)
+                lambda: store.commit(
+                    files, writer, batch, query, run_id=run, rows_may_differ=may_differ, read_at=points
+                )
             )
-        _log_duplicate(done, writer, batch)
+        _log_duplicate(done, writer, batch, None if points else files)
+
+    def _query_and_run(self, messages: Sequence[WriterCommitMessage | None]) -> tuple[str | None, str | None]:
+        query, run = self.run or query_of(messages)
+        if query and any(isinstance(each, Staged) and each.micro_batch == self.options.batch_id for each in messages):
+            run = str(RunId.parse(run or uuid.uuid4().hex)._replace(is_micro_batch=True))
+        return query, run
 
     def abort(self, messages: list[WriterCommitMessage | None]) -> None:
         discard(self.options, files_of(messages))
 
 
+def truncate(given: Mapping[str, str]) -> None:
+    """Remove all rows of the topic that these sink options name, without a Spark job."""
+    options = parse_sink(given)
+    store = open_store(options.path)
+    topic = store.topic(str(options.topic))
+    if not topic.key:
+        raise InvalidArgument("truncating needs a topic with a declared key")
+    replacement = Replacement(store, topic)
+    store.commit(replacement.stage_deletes([], None), read_at=[replacement.point])
+
+
 class StreamWriter(DataSourceStreamArrowWriter):
     """`df.writeStream`. Commits every micro-batch, even an empty one, once per (query or writerId, batch ID)."""
 
-    def __init__(self, given: Mapping[str, str], schema: StructType, overwrite: bool) -> None:
+    def __init__(
+        self, given: Mapping[str, str], schema: StructType, overwrite: bool, *, is_table: bool = False
+    ) -> None:
         self.options = options = _options(given, schema)
         if options.batch_id is not None:
             raise InvalidArgument("batchId is for batch writes: in a stream Spark numbers the batches; remove it")
-        self.target = destination(options, schema, streaming=True, complete=overwrite)
+        self.target = destination(options, schema, streaming=True, overwrite=overwrite)
+        if overwrite and is_table and not self.target.key:
+            raise InvalidArgument(
+                f"complete mode needs a key to replace the earlier results, but table {options.topic!r} has none; "
+                "write to a new table that is created with the grouping columns as its key"
+            )
 
     @message_first()
     def write(self, iterator: Iterator[pa.RecordBatch]) -> Staged:
@@ -206,18 +263,52 @@ class StreamWriter(DataSourceStreamArrowWriter):
         writer = writer_of(self.options, query_id)
         assert writer is not None
         store = store_for_stream(self.target, batchId, writer, query_id)
-        replacement = Replacement(store, str(self.options.topic)) if self.target.replaces_table else None
+        replacement = Replacement(store, store.topic(str(self.options.topic))) if self.target.replaces_table else None
         with all_files(self.target, store, messages, (writer, batchId), replacement) as files:
-            # A non-deterministic query may replay different rows. The first commit wins.
-            done = with_retries(lambda: store.commit(files, writer, batchId, query_id, rows_may_differ=True))
+            done = with_retries(
+                # A non-deterministic query may replay different rows. The first commit wins.
+                lambda: store.commit(
+                    files,
+                    writer,
+                    batchId,
+                    query_id,
+                    run_id=self._run_id(store, query_id, batchId),
+                    rows_may_differ=True,
+                )
+            )
         if replacement is not None and not done.duplicate:
             replacement.committed()
-        _log_duplicate(done, writer, batchId)
+        _log_duplicate(done, writer, batchId, None if replacement else files)
+
+    def _run_id(self, store: Store, query_id: str, batch: int) -> str:
+        """Each attempt counts as a run of its own, because a stream writes only once in a micro-batch."""
+        name = self.options.topic
+        topic_id = self.target.topic_id or ("" if name is None else store.topic(name).id)
+        source = source_digest(self.options.checkpoint, query_id, batch)
+        return str(RunId(uuid.uuid4().hex, is_micro_batch=True, topic_id=topic_id, source=source))
 
     def abort(self, messages: list[WriterCommitMessage | None], batchId: int) -> None:
         discard(self.options, files_of(messages))
 
 
-def _log_duplicate(done: Commit, writer: str | None, batch: int | None) -> None:
-    if done.duplicate:
-        log.warning("batch %s of writer %s was committed before; skipping the duplicate", batch, writer)
+def _log_duplicate(done: Commit, writer: str | None, batch: int | None, files: Sequence[StagedFile] | None) -> None:
+    """`files` is None if a repeat is expected to have other rows."""
+    if not done.duplicate:
+        return
+    log.warning("batch %s of writer %s was committed before; skipping the duplicate", batch, writer)
+    if files is not None and (rows := sum(each.rows for each in files)) != done.rows:
+        log.warning(
+            "the skipped batch has %s instead of %d, so the query is not deterministic or has changed; if its "
+            "checkpoint was restored or copied instead, rows may be missing",
+            counted(rows, "row"),
+            done.rows,
+        )
+
+
+@functools.cache
+def _warn_of_null_rows(path: str, topic: str | None) -> None:
+    log.warning(
+        "topic %r gets rows that have only a key and nulls. If they are the deletes of a keyed source, also select the "
+        "column _deleted, or their keys stay in the table",
+        topic,
+    )

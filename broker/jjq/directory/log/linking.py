@@ -69,6 +69,7 @@ def link(
     writer: tuple[str, int, str | None] | None,
     positions: Positions,
     now: int,
+    topic_ids: Mapping[str, str] | None = None,
     run_id: str | None = None,
     also: Callable[[Statements, Positions], None] | None = None,
     alter: Callable[[Statements], None] | None = None,
@@ -84,7 +85,7 @@ def link(
             known = known_batch(tx, *writer)
             if known is not None:
                 return known
-            add_batch(tx, writer, positions, run_id, now)
+            add_batch(tx, writer, positions, run_id, now, topic_ids or {})
         if alter is not None:
             alter(tx)
         for key, before in rows.items():

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import asdict, replace
 from typing import Any
@@ -13,13 +12,12 @@ import pyarrow as pa
 from jjq.api.partitioning import prepare, split
 from jjq.api.stage import CommitRequest, Stage
 from jjq.api.topic_state import TopicState
-from jjq.base.checks import counted
 from jjq.catalog.rows import Positions, Statements
-from jjq.catalog.writers import check_same_call
 from jjq.columns.evolution import merge_schemas, schema_to_text
 from jjq.columns.frames import check_arrays
 from jjq.engine import topics
-from jjq.errors import Hint, JjqError, WriterConflict
+from jjq.engine.write.repeats import find_repeat, skip_repeat
+from jjq.errors import JjqError
 from jjq.model import Commit, MergingFile, StagedFile, TopicRow
 from jjq.storage.context import Context
 from jjq.storage.contracts import CommitBatch
@@ -146,54 +144,5 @@ def commit(
     context.check_open(write=True)
     positions, transaction = context.sink.commit(CommitBatch(staged, writer, run_id, also, scope, check))
     return (
-        _duplicate(context, request, positions) if transaction is None else Commit(positions, transaction=transaction)
+        skip_repeat(context, request, positions) if transaction is None else Commit(positions, transaction=transaction)
     )
-
-
-def find_repeat(context: Context, request: CommitRequest) -> Commit | None:
-    known = None if request.writer is None else context.catalog.find_batch(*request.writer)
-    return None if known is None else _duplicate(context, request, known)
-
-
-def _duplicate(context: Context, request: CommitRequest, known: Positions) -> Commit:
-    """Discards a repeated batch. Raises WriterConflict if it is really a different one.
-
-    A run may repeat its own batch only with the same files, as it does after a lost reply.
-    """
-    staged, writer, run_id, rows_may_differ, _ = request
-    assert writer is not None
-    same = context.sink.are_committed(staged)
-    context.sink.discard(staged)
-    before = Counter({topic: sum(end - first for first, end in each.values()) for topic, each in known.items()})
-    now: Counter[str] = Counter()
-    for file in staged:
-        now[file.topic] += file.rows
-    if not rows_may_differ and now != before:
-        raise WriterConflict(
-            f"batch {writer[1]} of writer {writer[0]!r} was committed before with {_rows(before)}, "
-            f"and this one has {_rows(now)}; nothing was written",
-            hint=Hint(
-                "give each write its own writer_id, commit related writes together with store.stage, "
-                f"or start over with `jjq writer reset {writer[0]}`",
-                cli=f"give each write its own --writer, or start over with `jjq writer reset {writer[0]}`",
-                http="give each write its own writer, commit related writes together with POST /api/commit, "
-                f"or start over with DELETE /api/writers/{writer[0]}",
-            ),
-            writer=writer[0],
-            batch=writer[1],
-        )
-    if run_id is not None:
-        check_same_call(context.catalog.driver, writer[0], writer[1], run_id)
-    if run_id is not None and not context.catalog.claim_batch(writer[0], writer[1], run_id) and not same:
-        raise WriterConflict(
-            f"batch {writer[1]} of writer {writer[0]!r} was committed before by the same run, with "
-            f"{_rows(before)}; nothing was written. Give each write its own writer_id. If this is a retry after an"
-            " error, the rows are already stored: skip it, or begin a new run",
-            writer=writer[0],
-            batch=writer[1],
-        )
-    return Commit(known, duplicate=True)
-
-
-def _rows(counts: Counter[str]) -> str:
-    return ", ".join(f"{counted(count, 'row')} into {topic!r}" for topic, count in sorted(counts.items())) or "no rows"

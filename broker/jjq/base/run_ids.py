@@ -1,0 +1,31 @@
+"""What a Spark writer adds to a commit's run ID, so that a repeat can be told from other rows with the same number.
+
+It is text within the ID because older versions store that and treat it as any other.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+_MICRO_BATCH, _CALL = " jjq.batch=", " jjq.call="
+
+
+class RunId(NamedTuple):
+    """An empty string means unknown."""
+
+    run: str
+    call: str = ""  # the call of `write_batches` that commits
+    is_micro_batch: bool = False  # Spark numbers the batches
+    topic_id: str = ""  # the target of a micro-batch, even if it has no rows
+    source: str = ""  # a digest of a micro-batch's source offsets
+
+    @classmethod
+    def parse(cls, text: str | None) -> RunId:
+        rest, _, call = (text or "").partition(_CALL)
+        run, found, batch = rest.partition(_MICRO_BATCH)
+        topic_id, _, source = batch.partition("/")
+        return cls(run, call, bool(found), topic_id, source)
+
+    def __str__(self) -> str:
+        batch = f"{_MICRO_BATCH}{self.topic_id}/{self.source}" if self.is_micro_batch else ""
+        return f"{self.run}{batch}{self.call and _CALL}{self.call}"

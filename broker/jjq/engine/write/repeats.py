@@ -1,0 +1,137 @@
+"""Decides whether a batch with a number that its writer has used can be a repeat. Any other is refused, never skipped."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from jjq.api.stage import CommitRequest
+from jjq.base.checks import counted
+from jjq.base.run_ids import RunId
+from jjq.catalog.rows import Positions
+from jjq.catalog.writers import BatchRecord, batch_record, reset_advice
+from jjq.errors import Hint, WriterConflict
+from jjq.model import Commit
+from jjq.storage.context import Context
+
+
+def find_repeat(context: Context, request: CommitRequest) -> Commit | None:
+    """Like `skip_repeat`, but returns None if the batch is new."""
+    known = None if request.writer is None else context.catalog.find_batch(*request.writer)
+    return None if known is None else skip_repeat(context, request, known)
+
+
+def skip_repeat(context: Context, request: CommitRequest, known: Positions) -> Commit:
+    """Discards the files of a batch that was committed at `known`. Raises WriterConflict unless it can be a repeat."""
+    assert request.writer is not None
+    same_files = context.sink.are_committed(request.staged)
+    context.sink.discard(request.staged)
+    record = batch_record(context.catalog.driver, *request.writer[:2])
+    if not (same_files and request.staged):
+        _check_micro_batch(request, record)
+    known = _under_current_names(context, request, record, known)
+    _check_rows(request, known)
+    _check_run(context, request, record, same_files)
+    return Commit(known, duplicate=True)
+
+
+def _check_micro_batch(request: CommitRequest, record: BatchRecord) -> None:
+    """After a restart, Spark repeats only the last micro-batch in its offset log, and with the same offsets."""
+    before, now = record.run, RunId.parse(request.run_id)
+    from_older_connector = record.query_id is not None and request.rows_may_differ
+    if (now.is_micro_batch or from_older_connector) and record.batch < record.last_batch:
+        reason = f"and so was batch {record.last_batch}, but Spark repeats only the last one"
+    elif _differ(before.source, now.source):
+        reason = "with other source offsets"
+    elif _differ(before.topic_id, now.topic_id):
+        reason = "to another topic, or to one that has been deleted or replaced"
+    else:
+        return
+    raise _conflict(
+        request,
+        reason,
+        reset_advice(
+            record.writer,
+            "the checkpoint may have been restored or copied. If another query runs from a copy, give that query its "
+            "own writerId or a new checkpoint. To continue from this checkpoint,",
+        ),
+    )
+
+
+def _under_current_names(context: Context, request: CommitRequest, record: BatchRecord, known: Positions) -> Positions:
+    """The positions by the names that the topics have now. Raises WriterConflict if a name has a different topic."""
+    names = {file.topic_id: file.topic for file in request.staged}
+    for topic_id, name in names.items():
+        if name not in known or topic_id in record.topic_ids.values():
+            continue
+        # Older versions and a rebuilt catalog have no IDs.
+        if name in record.topic_ids or context.topic_row(topic_id).created_at > record.updated_at:
+            raise _conflict(
+                request,
+                f"to an earlier topic {name!r}, which has been deleted, renamed or replaced",
+                reset_advice(record.writer, "to write it to the current topic, use another writer name or"),
+            )
+    return {names.get(record.topic_ids.get(name, ""), name): spans for name, spans in known.items()}
+
+
+def _check_rows(request: CommitRequest, known: Positions) -> None:
+    assert request.writer is not None
+    writer, _, query_id = request.writer
+    before = Counter({topic: sum(end - first for first, end in each.values()) for topic, each in known.items()})
+    now: Counter[str] = Counter()
+    for file in request.staged:
+        now[file.topic] += file.rows
+    keeps_its_topics = query_id is not None or bool(request.read_at)
+    has_moved = keeps_its_topics and before and now and before.keys().isdisjoint(now)
+    if has_moved or (now != before and not request.rows_may_differ):
+        raise _conflict(
+            request,
+            f"with {_rows(before)}, and this one has {_rows(now)}",
+            reset_advice(
+                writer,
+                "give each write its own writer_id, commit related writes together with store.stage, or",
+                cli="give each write its own --writer, or",
+                http="give each write its own writer, commit related writes together with POST /api/commit, or",
+                spark="give each write its own writerId or txnAppId, or",
+            ),
+        )
+
+
+def _check_run(context: Context, request: CommitRequest, record: BatchRecord, same_files: bool) -> None:
+    """A run may repeat its own batch only with the same files, as it does after a lost reply."""
+    if request.run_id is None:
+        return
+    before, now = record.run, RunId.parse(request.run_id)
+    if _differ(before.call, now.call):
+        raise _conflict(
+            request,
+            f"by the call `{before.call}`, and now the call `{now.call}` takes its place",
+            Hint(
+                "number the writes to this topic, as in write(frame, batch_id, number=2), and give the committed one "
+                "the number in the writer's name"
+            ),
+        )
+    is_new_run = before.run != now.run and context.catalog.claim_batch(record.writer, record.batch, request.run_id)
+    if not (is_new_run or same_files):
+        raise _conflict(
+            request,
+            "by the same run",
+            Hint(
+                "give each write its own writer_id. If this is a retry after an error, the rows are already stored: "
+                "skip it, or begin a new run"
+            ),
+        )
+
+
+def _differ(before: str, now: str) -> bool:
+    return bool(before and now) and before != now
+
+
+def _conflict(request: CommitRequest, reason: str, hint: Hint) -> WriterConflict:
+    assert request.writer is not None
+    writer, batch, _ = request.writer
+    message = f"batch {batch} of writer {writer!r} was committed before {reason}; nothing was written"
+    return WriterConflict(message, hint=hint, writer=writer, batch=batch)
+
+
+def _rows(counts: Counter[str]) -> str:
+    return ", ".join(f"{counted(count, 'row')} into {topic!r}" for topic, count in sorted(counts.items())) or "no rows"

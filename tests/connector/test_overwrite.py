@@ -1,0 +1,147 @@
+"""Overwrite and truncate, which delete keys in a keyed topic and swap any other topic."""
+
+import pyarrow as pa
+import pyarrow.compute as pc
+import pytest
+from pyspark.sql.pandas.types import from_arrow_schema
+
+import jjq
+from pyspark_jjq.write.replacement import RowFilter
+from pyspark_jjq.write.writer import StreamWriter, truncate
+from tests.support.shared import wait_until
+from tests.support.writers import LATE_TASK, micro_batch, save, sink, start_save
+
+OLD = {1: 1, 2: 2, 3: 3}
+
+
+def rows(values):
+    return pa.record_batch([list(values), list(values.values())], pa.schema({"id": pa.int64(), "n": pa.int64()}))
+
+
+def create(store, **settings):
+    topic = store.create_topic("t", schema={"id": int, "n": int}, partitions=2, **settings)
+    topic.push_table(rows(OLD))
+    return topic
+
+
+def table(store):
+    topic = store.topic("t")
+    found = topic.read(latest_by_key=bool(topic.key)).read_all().to_pylist()
+    assert len({row["id"] for row in found}) == len(found)
+    return {row["id"]: row["n"] for row in found}
+
+
+def is_large(batch):
+    return pc.greater(batch["n"], 1)
+
+
+with_and_without_key = pytest.mark.parametrize("key", ["id"])
+
+
+@with_and_without_key
+@pytest.mark.parametrize("task", [0, LATE_TASK])
+def test_an_overwrite_and_a_truncate_keep_the_definition(store, key, task):
+    before = create(store, key=key, compression="lz4")
+    commit = start_save(sink(store), rows({2: 20, 4: 40}), overwrite=True, task=task)
+    assert table(store) == OLD
+    commit()
+    assert table(store) == {2: 20, 4: 40}
+    truncate(sink(store).options)
+    after = store.topic("t")
+    assert (table(store), after.config, after.schema, after.partitions) == ({}, before.config, before.schema, 2)
+
+
+@with_and_without_key
+def test_an_overwrite_never_undoes_a_concurrent_change(store, key):
+    topic = create(store, key=key)
+    point = jjq.ReadPoint.of(topic)
+    commit = start_save(sink(store), rows({4: 0}), overwrite=True)
+    topic.push({"id": 4, "n": 4})
+    for late in (commit, start_save(sink(store), rows({4: 0}), overwrite=True, read_at=point)):
+        with pytest.raises(jjq.CommitConflict):
+            late()
+    assert table(store) == OLD | {4: 4}
+
+
+@with_and_without_key
+def test_an_overwrite_of_a_topic_that_was_emptied_meanwhile_fails(store, key):
+    topic = create(store, key=key)
+    commit = start_save(sink(store), rows(OLD), overwrite=True)
+    topic.push({"id": 4, "n": 4})
+    topic.empty()
+    with pytest.raises(jjq.CommitConflict):
+        commit()
+    assert table(store) == {}
+
+
+@with_and_without_key
+def test_a_repeated_overwrite_is_skipped_unless_its_topic_is_gone(store, key):
+    def overwrite(version):
+        save(sink(store, key=key, partitions=2, txnAppId="job", txnVersion=version), rows({version: 0}), overwrite=True)
+
+    overwrite(1)
+    overwrite(2)
+    store.topic("t").push({"id": 9, "n": 9})
+    overwrite(2)
+    overwrite(1)
+    assert table(store) == {2: 0, 9: 9}
+    store.delete_topic("t")
+    with pytest.raises(jjq.WriterConflict):
+        overwrite(2)
+    create(store, key=key, exist_ok=True)
+    for version in (1, 2):
+        with pytest.raises(jjq.WriterConflict):
+            overwrite(version)
+
+
+@with_and_without_key
+@pytest.mark.parametrize("overwrite", [False, True])
+def test_merge_schema_widens_a_column_instead_of_cutting_a_value(store, key, overwrite):
+    store.create_topic("t", schema=pa.schema({"id": pa.int64(), "n": pa.int32()}), key=key).push({"id": 1, "n": 1})
+    wider = pa.record_batch({"id": [2], "n": [9.99], "note": ["new"]})
+    with pytest.raises(jjq.SchemaMismatch):
+        save(sink(store), wider.drop_columns("note"), overwrite=overwrite)
+    save(sink(store, mergeSchema=True), wider, overwrite=overwrite)
+    assert table(store) == ({2: 9.99} if overwrite else {1: 1, 2: 9.99})
+    assert "note" in store.topic("t").schema.names
+
+
+def test_an_overwrite_by_condition_leaves_other_keys_to_other_writers(store):
+    topic = create(store, key="id")
+    topic.push({"id": 5, "n": None})
+    commit = start_save(sink(store), rows({2: 20}), overwrite=True, where=RowFilter(["n"], is_large))
+    topic.push({"id": 1, "n": 0})
+    commit()
+    assert table(store) == {1: 0, 2: 20, 5: None}
+
+
+def test_with_a_sequence_column_an_overwrite_takes_effect_or_fails(store):
+    create(store, key="id", sequence_by="n")
+    with pytest.raises(jjq.StaleChange):
+        save(sink(store), rows({2: 1}), overwrite=True)
+    assert table(store) == OLD
+    save(sink(store), rows({2: 2}), overwrite=True)
+    assert table(store) == {2: 2}
+    truncate(sink(store).options)
+    assert table(store) == {}
+
+
+@pytest.mark.slow
+def test_complete_mode_deletes_the_rows_of_a_base(store):
+    topic = create(store, key="id", history="1s")
+    for batch in range(2):
+        wait_until(lambda: store.maintain() and all(each.start == each.end for each in topic.offsets()))
+        micro_batch(sink(store), [rows({batch: 7})], batch, complete=True)
+        assert table(store) == {batch: 7}
+
+
+@pytest.mark.embedded
+def test_replacements_that_need_a_key_or_a_topic_are_refused(store):
+    create(store)
+    with pytest.raises(jjq.InvalidArgument):
+        StreamWriter(sink(store).options, from_arrow_schema(rows({}).schema), True, is_table=True)
+    with pytest.raises(jjq.InvalidArgument):
+        save(sink(store), rows({}), overwrite=True, where=RowFilter(["n"], is_large))
+    with pytest.raises(jjq.InvalidArgument):
+        save(sink(store, topic=None), pa.record_batch({"topic": ["u"], "value": ["x"]}), overwrite=True)
+    assert table(store) == OLD

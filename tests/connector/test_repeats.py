@@ -1,0 +1,144 @@
+"""The sink skips a batch only if it can be a repeat. Otherwise it stops, and its advice loses no row."""
+
+import json
+import re
+import uuid
+
+import pyarrow as pa
+import pytest
+
+import jjq
+from pyspark_jjq.write import identity
+from tests.support.writers import LATE_TASK, micro_batch, save, sink
+
+
+def rows(*ids, **columns):
+    return pa.record_batch({"id": pa.array(ids, pa.int64())} | columns)
+
+
+def ids(store, topic="t"):
+    return store.topic(topic).read().read_all()["id"].to_pylist()
+
+
+def refused_until_reset(store, write):
+    """Resets the writer that the error names, as it advises."""
+    with pytest.raises(jjq.WriterConflict) as raised:
+        write()
+    assert store.reset_writer(re.search("`jjq writer reset (.+?)`", str(raised.value))[1])
+    write()
+
+
+def test_a_checkpoint_that_is_two_batches_behind_stops(store):
+    for batch in (0, 1, 2, 2):
+        micro_batch(sink(store), [rows(batch)], batch)
+    refused_until_reset(store, lambda: micro_batch(sink(store), [rows(3)], 1))
+    assert ids(store) == [0, 1, 2, 3]
+
+
+def test_the_last_batch_is_a_repeat_only_with_the_same_source_offsets(store, tmp_path_factory):
+    checkpoint = tmp_path_factory.mktemp("checkpoint")
+    (checkpoint / "offsets").mkdir()
+    (checkpoint / "metadata").write_text(json.dumps({"id": "query"}))
+
+    def run(end, value):
+        (checkpoint / "offsets/0").write_text(f'v1\n{{"batchTimestampMs":{value}}}\n{{"end":{end}}}')
+        micro_batch(sink(store, checkpointLocation=checkpoint.as_uri()), [rows(value)])
+
+    run(10, 1)
+    run(10, 2)
+    refused_until_reset(store, lambda: run(11, 3))
+    assert ids(store) == [1, 3]
+
+
+@pytest.mark.parametrize("copied", [[], [1]])
+def test_a_copied_checkpoint_takes_no_rows_from_the_original(store, copied):
+    store.create_topic("second", schema={"id": int})
+    micro_batch(sink(store), [rows(0)], 0)
+    micro_batch(sink(store, topic="second"), [rows(*copied)], 1)
+    refused_until_reset(store, lambda: micro_batch(sink(store), [rows(1)], 1))
+    for source in (sink(store, topic="second", writerId="copy"), sink(store)):
+        micro_batch(source, [rows(2)], 2)
+    assert (ids(store), ids(store, "second")) == ([0, 1, 2], [*copied, 2])
+
+
+def test_a_repeat_whose_rows_name_only_other_topics_stops(store):
+    def write(name):
+        micro_batch(sink(store, topic=None), [pa.record_batch({"topic": [name], "value": ["x"]})])
+
+    write("a")
+    refused_until_reset(store, lambda: write("b"))
+    assert store.topic("b").read().read_all()["value"].to_pylist() == [b"x"]
+
+
+@pytest.mark.parametrize("task", [0, LATE_TASK])
+def test_a_batch_job_is_skipped_only_in_the_topic_that_has_its_rows(store, task):
+    def load(day, value):
+        save(sink(store, txnAppId="daily", txnVersion=day), rows(value), task=task)
+
+    for day in (1, 2, 1, 2):
+        load(day, day)
+    assert (ids(store), [(each.id, each.last_batch) for each in store.writers()]) == ([1, 2], [("daily", 2)])
+    store.delete_topic("t")
+    load(3, 30)
+    refused_until_reset(store, lambda: load(2, 20))
+    assert ids(store) == [30, 20]
+
+
+def test_a_batch_recorded_without_topic_ids_is_compared_by_time(store):
+    def load():
+        save(sink(store, writerId="w", batchId=1), rows(1))
+
+    load()
+    with store.backend.context.catalog.driver.write(durable=True) as tx:
+        tx.run("drop_writer_batches", writer_id="w")
+        tx.run("add_writer_batch", writer_id="w", batch_id=1, positions='{"t": {"0": [0, 1]}}', run=None)
+    load()
+    assert ids(store) == [1]
+    store.delete_topic("t")
+    refused_until_reset(store, load)
+    assert ids(store) == [1]
+
+
+def test_in_foreach_batch_only_sparks_own_numbers_must_be_the_last(store):
+    def write(writer, number, batch, run=None):
+        known = {identity.QUERY_ID: "q", identity.BATCH_ID: str(batch), identity.RUN_ID: str(run or uuid.uuid4())}
+        save(sink(store, topic=writer, writerId=writer, batchId=number), rows(number), properties=known)
+
+    for number in (10, 11, 10, 11):
+        write("own", number, 5)
+    assert ids(store, "own") == [10, 11]
+    for number in (4, 5, 5):
+        write("sparks", number, number)
+    refused_until_reset(store, lambda: write("sparks", 4, 4))
+    assert ids(store, "sparks") == [4, 5, 4]
+    write("constant", 0, 0, run := uuid.uuid4())
+    with pytest.raises(jjq.WriterConflict):
+        write("constant", 0, 1, run)
+
+
+def test_a_new_query_under_an_old_writer_id_writes_again_after_a_reset(store):
+    micro_batch(sink(store, writerId="w"), [rows(1)])
+    refused_until_reset(store, lambda: micro_batch(sink(store, writerId="w"), [rows(1, 2)], query="new"))
+    assert ids(store) == [1, 1, 2]
+
+
+def test_a_stream_whose_topic_was_deleted_continues_once_it_is_created(store):
+    micro_batch(sink(store), [rows(0)])
+    store.delete_topic("t")
+    with pytest.raises(jjq.TopicNotFound):
+        micro_batch(sink(store), [rows(1)], 1)
+    store.create_topic("t", schema={"id": int})
+    micro_batch(sink(store), [rows(1)], 1)
+    assert ids(store) == [1]
+
+
+@pytest.mark.embedded
+@pytest.mark.parametrize(
+    ("columns", "warnings", "live"),
+    [({}, 1, [1, 2]), ({"age": [3, None]}, 0, [1, 2]), ({"_deleted": [True, False]}, 0, [2])],
+)
+def test_a_delete_without_its_marker_gets_one_warning(store, caplog, columns, warnings, live):
+    for batch in range(2):
+        micro_batch(sink(store, key="id"), {LATE_TASK: rows(1, 2, name=[None, "b"], **columns)}, batch)
+    assert sum("_deleted" in each for each in caplog.messages) == warnings
+    assert store.topic("t").table()["id"].to_pylist() == live

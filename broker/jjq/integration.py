@@ -9,10 +9,21 @@ import os
 from typing import TYPE_CHECKING
 
 from jjq.api.row_keys import record_keys
+from jjq.api.tables.dividing import Divided, divide, plan_pieces
 from jjq.api.tables.history import check_history, emptied_at
-from jjq.api.tables.latest import check_placement, read_before, read_latest, warn_of_ordinary_marker
-from jjq.api.tables.planning import check_placement as check_parts
-from jjq.api.tables.planning import lookup_parts
+from jjq.api.tables.latest import check_placement, read_before, warn_of_ordinary_marker
+from jjq.api.tables.planning import (
+    check_keys_stay,
+    check_parts,
+    following_bases,
+    lookup_parts,
+    plan_first_batch,
+    stream_starts,
+    warn_of_omitted_base,
+)
+from jjq.api.tables.reading import read_latest, read_parts, read_scan
+from jjq.api.tables.scan import Part, Scan
+from jjq.api.tables.source import LogAccess
 from jjq.base.backoff import Backoff
 from jjq.base.checks import counted, reject_tilde, short_repr, unique
 from jjq.base.clock import format_duration, host, parse_instant, to_us
@@ -39,6 +50,7 @@ from jjq.filters.predicates import (
     Predicate,
     paths,
 )
+from jjq.filters.pruning import Filter
 from jjq.format.sealed import SEALED_BATCH_BYTES
 from jjq.format.statistics import Bounds
 from jjq.model import TablePart, TableRead, TableSnapshot, behind, check_name
@@ -61,13 +73,18 @@ __all__ = [
     "CompareColumns",
     "Decoding",
     "DetachedTopic",
+    "Divided",
+    "Filter",
     "IsNull",
     "Junction",
     "KeyFormat",
+    "LogAccess",
     "Matches",
     "OneOf",
+    "Part",
     "Predicate",
     "RunId",
+    "Scan",
     "TablePart",
     "TableRead",
     "TableSnapshot",
@@ -75,6 +92,7 @@ __all__ = [
     "behind",
     "cast",
     "check_history",
+    "check_keys_stay",
     "check_name",
     "check_parts",
     "check_placement",
@@ -89,8 +107,10 @@ __all__ = [
     "decoder",
     "describe_unknown_columns",
     "did_you_mean",
+    "divide",
     "emptied_at",
     "file_identity",
+    "following_bases",
     "format_duration",
     "has_bases",
     "holds",
@@ -103,15 +123,21 @@ __all__ = [
     "merge_schemas",
     "parse_instant",
     "paths",
+    "plan_first_batch",
+    "plan_pieces",
     "read_before",
     "read_latest",
+    "read_parts",
+    "read_scan",
     "record_keys",
     "reject_tilde",
     "short_repr",
     "store_identity",
     "store_time_us",
+    "stream_starts",
     "to_us",
     "unique",
+    "warn_of_omitted_base",
     "warn_of_ordinary_marker",
     "without_password",
 ]

@@ -323,7 +323,10 @@ NOW = -1  # as the end of a `TablePart`
 
 
 class TableRead(NamedTuple):
-    """A read of distinct partitions. `skip` is the policy for data loss. `unfiltered` keeps deletes and keyless records."""
+    """A read of distinct partitions. `skip` is the policy for data loss. `unfiltered` keeps deletes and keyless records.
+
+    `deletes` keeps every delete that the log still has.
+    """
 
     parts: Sequence[TablePart]
     user: pa.Schema
@@ -331,6 +334,7 @@ class TableRead(NamedTuple):
     skip: bool = False
     unfiltered: bool = False
     target_bytes: int = 1 << 20
+    deletes: bool = False
 
 
 class Ranged(Protocol):

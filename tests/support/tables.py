@@ -8,8 +8,8 @@ from unittest import mock
 import pyarrow as pa
 import pytest
 
+from jjq.api.tables import merging
 from jjq.engine.maintenance import snapshots
-from jjq.engine.snapshots import merging
 from jjq.storage import snapshot_writer
 
 

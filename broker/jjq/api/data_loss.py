@@ -33,6 +33,10 @@ def check_on_data_loss(value: object) -> str:
     return str(value)
 
 
+def skips_loss(value: object) -> bool:
+    return check_on_data_loss(value) == "skip"
+
+
 def resolve_skipping_loss(
     topic: Plannable, position: Any, *, end: bool = False, partitions: Sequence[int]
 ) -> dict[int, int]:
@@ -94,9 +98,15 @@ def plan_skipping_loss(topic: Plannable, partition: int, start: int, end: int) -
 
 
 def read_skipping_loss(
-    topic: Plannable, slices: Sequence[Slice], read: Callable[[Sequence[Slice]], Iterator[pa.RecordBatch]]
+    topic: Plannable,
+    slices: Sequence[Slice],
+    read: Callable[[Sequence[Slice]], Iterator[pa.RecordBatch]],
+    can_recover: Callable[[], bool] = lambda: False,
 ) -> Iterator[pa.RecordBatch]:
-    """Reads slices, skipping and logging unreadable ranges. A damaged index skips the rest of its segment."""
+    """Reads slices, skipping and logging unreadable ranges. A damaged index skips the rest of its segment.
+
+    DataLoss is raised after all if the caller `can_recover` the records from elsewhere.
+    """
     left = list(slices)
     while left:
         try:
@@ -107,6 +117,8 @@ def read_skipping_loss(
         except (DamagedSegment, DataLoss) as error:
             here = left[0]
             if isinstance(error, DataLoss):
+                if can_recover():
+                    raise
                 stop = error.earliest
             else:
                 lost = error.details.get("lost")

@@ -16,10 +16,14 @@ from jjq.api.data_loss import (
     plan_skipping_loss,
     read_skipping_loss,
     resolve_skipping_loss,
+    skips_loss,
 )
 from jjq.api.handle import HidesInternals
 from jjq.api.objects import ObjectRecord, Source, record_of
-from jjq.api.table_reads import TableReads
+from jjq.api.tables.planning import warn_of_omitted_base
+from jjq.api.tables.reading import lookup, read_scan
+from jjq.api.tables.scan import Scan
+from jjq.api.tables.source import TableSource
 from jjq.api.topic_log import TopicLog, TopicReader
 from jjq.api.topic_state import Headers, Timestamp
 from jjq.base.checks import check_int, flag, list_of
@@ -51,14 +55,14 @@ from jjq.start import check_order
 
 
 @suggest_keywords("get", "get_many", "push_file", "push_many", "push_table", "read")
-class Topic(HidesInternals, TableReads):
+class Topic(HidesInternals, TableSource):
     """A thread-safe handle for one topic. It is bound to the topic's `id`, not to a name that may be reused."""
 
     _internal = frozenset({
         "catch_up", "catch_up_with", "check_metadata", "check_partition", "check_partitions",
         "check_producer_timestamps", "check_records", "check_size", "choose", "deletion", "directory", "most_at_once",
-        "plain", "plan_read", "push_chosen", "read_latest", "read_table", "reader", "refresh_before_rounding",
-        "retry_schema", "row", "select", "snapshot_outlines", "stamps", "table_parts", "table_snapshots",
+        "plain", "plan_read", "push_chosen", "read_table", "reader", "refresh_before_rounding",
+        "retry_schema", "row", "select", "snapshot_outlines", "stamps", "table_snapshots",
         "uses_snapshots",
     })  # fmt: skip
 
@@ -329,7 +333,10 @@ class Topic(HidesInternals, TableReads):
         metadata = None if metadata is None else list_of(metadata, str, "metadata must be a list of names")
         partitions = None if partitions is None else list_of(partitions, int, "partitions must be a list of numbers")
         if flag(latest_by_key, "latest_by_key"):
-            return self.read_latest(start, end, columns, metadata, partitions, on_data_loss)
+            return read_scan(
+                Scan(self, start, end, columns, metadata, partitions, current=True, skip=skips_loss(on_data_loss))
+            )
+        warn_of_omitted_base(self, start, partitions)
         if on_data_loss == "error":  # skipping is always done here, so that the caller's process logs it
             found = self._log.read_range(start, end, columns=columns, metadata=metadata, partitions=partitions)
             if found is not None:
@@ -352,7 +359,7 @@ class Topic(HidesInternals, TableReads):
         `key` is as in `delete`. Without a declared key, it is a record key and the whole table is read; without a
         schema, the result is the value. Raises SchemaMismatch if a key column cannot hold the given value.
         """
-        _, _, batches = self._lookup([key], columns, (), on_data_loss)
+        _, _, batches = lookup(self, [key], columns, (), skips_loss(on_data_loss))
         return next((value for batch in batches for value in to_values(batch, self.schema is None)), None)
 
     def get_many(
@@ -370,7 +377,9 @@ class Topic(HidesInternals, TableReads):
         """
         added = self._metadata_of(metadata)
         with_key = tuple(dict.fromkeys((*added, "_key")))
-        wanted, user, batches = self._lookup(row_keys.listed(self, keys, "get"), columns, with_key, on_data_loss)
+        wanted, user, batches = lookup(
+            self, row_keys.listed(self, keys, "get"), columns, with_key, skips_loss(on_data_loss)
+        )
         rows = pa.Table.from_batches(batches, output_schema(user, with_key))
         rows = rows.take(pc.index_in(pa.array(wanted, pa.binary()), rows["_key"]).drop_null())
         return rows.select([*user.names, *added])

@@ -120,7 +120,11 @@ class TopicLog(TopicSource, Protocol):
         return {}
 
     def reads_tables(self, *, skip: bool) -> bool:
-        """Whether to use the next three methods rather than scan the log, given the policy for data loss."""
+        """Whether to use the next methods rather than scan the log, given the policy for data loss."""
+        return True
+
+    def extends_tables(self) -> bool:
+        """Whether `read_table` knows the fields of a request from `deletes` on. Older brokers would ignore them."""
         return True
 
     def snapshots(self) -> list[TableSnapshot]:

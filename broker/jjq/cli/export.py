@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 import os
 import sys
 import tempfile
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import IO, Any
 
@@ -90,7 +91,7 @@ def export(
     if file is not None and file.is_file() and not overwrite:
         raise UsageError(f"{file} already exists; add --overwrite to replace it")
     encoder = _CsvEncoder("\t" if suffix == ".tsv" else ",", raw=raw)
-    with interrupt_on_sigterm(), cli.open() as store:
+    with interrupt_on_sigterm(), _warnings_to(notifier(as_json=cli.json)), cli.open() as store:
         reader = store.topic(topic).read(partitions=None if partition is None else [partition], **selection)
         with reader, _destination(file) as stream:
             if file_format == "parquet":
@@ -111,6 +112,22 @@ def export(
     if file is not None:
         result = {"topic": topic, "file": str(file), "format": file_format, "records": records}
         cli.show(result, f"{output.count(records, 'record')} exported to {file}")
+
+
+@contextlib.contextmanager
+def _warnings_to(notify: Callable[[str], None]) -> Iterator[None]:
+    """Report what a read leaves out like the command's other notes."""
+
+    class Handler(logging.Handler):
+        def emit(self, record: logging.LogRecord) -> None:
+            notify(record.getMessage())
+
+    logger, handler = logging.getLogger("jjq.topic"), Handler(logging.WARNING)
+    logger.addHandler(handler)
+    try:
+        yield
+    finally:
+        logger.removeHandler(handler)
 
 
 @contextlib.contextmanager

@@ -34,6 +34,7 @@ class Session:
         self.append_bytes: int = min(TopicLog.append_bytes, hello["max_request_bytes"])
         self.takes_parts = bool(hello.get("parts"))  # whether one append can go to several partitions
         self.reads_tables = bool(hello.get("tables"))
+        self.extends_tables = bool(hello.get("table_filters"))
         self.direct = DirectReader()
         self.cold_fields = {"cold": True} if hello.get("cold") else {}  # an argument that older brokers reject
         self.handle_numbers = itertools.count(1)

@@ -157,6 +157,9 @@ class RemoteTopicLog(TopicLog):
     def reads_tables(self, *, skip: bool) -> bool:
         return self._session.reads_tables and not skip  # a scan logs what it skips in the caller's process
 
+    def extends_tables(self) -> bool:
+        return self._session.extends_tables
+
     def snapshots(self) -> list[TableSnapshot]:
         known = [each.name for each in fields(TableSnapshot)]
         return [TableSnapshot(*map(each.get, known)) for each in self._ask("table_snapshots")]

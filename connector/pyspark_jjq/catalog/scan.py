@@ -8,15 +8,16 @@ from datetime import UTC, datetime, timedelta
 
 import pyarrow as pa
 
-from jjq import InvalidArgument, Slice, Topic
-from jjq.integration import Compare
+from jjq import InvalidArgument, Topic
+from jjq.integration import Compare, has_bases
 from pyspark_jjq.catalog.filters import ALWAYS, Node, all_of, translate
 from pyspark_jjq.catalog.table import Table
+from pyspark_jjq.errors import message_first
 from pyspark_jjq.options.boundaries import Instant
 from pyspark_jjq.options.parse import SourceOptions
-from pyspark_jjq.read.latest import await_ending
 from pyspark_jjq.read.reader import BatchReader
 from pyspark_jjq.read.rows import Rows
+from pyspark_jjq.read.scans import await_ending
 from pyspark_jjq.read.where.columns import comparable
 from pyspark_jjq.stores import TopicView, open_store, snapshot, with_retries
 
@@ -28,16 +29,22 @@ _VALUE_BYTES = 8  # what Spark's rows take for each value, beside the contents o
 
 
 def current_ends(table: Table, options: SourceOptions) -> Ends:
-    if table.as_of_us is not None:
+    if table.as_of_us is not None and table.latest:
         ending = Instant(_end_time(table.as_of_us).isoformat())
-        with_retries(lambda: await_ending(replace(options, latest_by_key=table.latest, ending=ending)))
+        with_retries(lambda: await_ending(replace(options, ending=ending)))
     view = with_retries(lambda: snapshot(options.path, options.selection, must_exist=True))[table.topic]
     return [(each.end, each.lineage) for each in view.offsets.values()]
 
 
 def is_counted(table: Table, topic: Topic) -> bool:
     """Return whether a table has one row for each offset in its range."""
-    return not table.latest and (table.as_of_us is None or topic.config.timestamps == "broker")
+    return not (table.latest or _is_compacted(topic)) and (
+        table.as_of_us is None or topic.config.timestamps == "broker"
+    )
+
+
+def _is_compacted(topic: Topic) -> bool:
+    return not topic.key and has_bases(topic.row.config)
 
 
 class TableReader(BatchReader):
@@ -62,7 +69,8 @@ class TableReader(BatchReader):
         schema = table.select(columns or [table.metadata_name("_partition")])  # a batch needs a column to have rows
         rows = Rows.of([topic], schema, options, pruned=True)
         where = all_of([rows.where or ALWAYS, timely, translate(filters, {each.name: each for each in schema})])
-        super().__init__(options, replace(rows, where=None if where == ALWAYS else where))
+        rows, with_base = replace(rows, where=None if where == ALWAYS else where), _is_compacted(topic)
+        super().__init__(options, rows, with_base=with_base, as_of=with_base and table.as_of_us is not None)
 
     def _views(self) -> dict[str, TopicView]:
         view = super()._views()[self._table.topic]
@@ -75,28 +83,25 @@ class TableReader(BatchReader):
             view = replace(view, offsets=offsets)
         return {view.name: view}
 
-    def _planned(self) -> list[Slice]:
-        return [each for task in self.partitions() for each in task.value]
+    @message_first()
+    def _measure(self) -> tuple[int, int]:
+        """The rows and their stored bytes. With a base or a key, they are upper bounds."""
+        planned, divided = with_retries(self._plan)
+        sizes = [(each.end - each.start, each.bytes) for own in planned for each in own]
+        sizes += [(own.rows_in(each), each.bytes) for own in divided for each in own.pieces]
+        return sum(rows for rows, _ in sizes), sum(size for _, size in sizes)
 
     def count(self) -> int:
         """The number of records in the range. Planning reports lost records, as it does for a read."""
-        return sum(each.end - each.start for each in self._planned())
+        return self._measure()[0]
 
     def size(self) -> int:
         """Estimate the bytes of the rows in Spark, erring on the high side."""
-        slices, topic = self._planned(), open_store(self.options.path).topic(self._table.topic)
-        count = sum(each.end - each.start for each in slices)
-        if self._table.latest:  # a slice that stands for a snapshot has its bytes, but the offsets of its whole history
-            ends = {each.partition: each.end for each in sorted(slices, key=lambda each: each.end)}
-            used = {each.partition: each for each in topic.table_snapshots() if each.end <= ends.get(each.partition, 0)}
-            count = sum(each.rows for each in used.values()) + sum(
-                max(0, each.end - max(each.start, used[each.partition].end if each.partition in used else 0))
-                for each in slices
-            )
+        (count, stored), topic = self._measure(), open_store(self.options.path).topic_by_id(self._table.id)
         size = count * _VALUE_BYTES * (1 + len(self.rows.schema))
         if all(_width(each.type) for each in self.rows.arrow_schema):
             return size
-        stored = sum(each.bytes for each in slices) * (_COMPRESSION_RATIO if topic.config.compression else 1)
+        stored *= _COMPRESSION_RATIO if topic.config.compression else 1
         return size + max(0, stored - int(count * sum(_width(each.type) for each in topic.schema or ())))
 
 

@@ -6,17 +6,16 @@ import logging
 from collections.abc import Iterable
 from dataclasses import replace
 
-from pyspark.sql.datasource import Filter
+from pyspark.sql import datasource
 
 from jjq import Slice
-from jjq.integration import Junction
+from jjq.integration import Filter, Junction
 from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.read import ranges
 from pyspark_jjq.read.offsets import Position, TopicPositions
 from pyspark_jjq.read.reader import BatchReader
 from pyspark_jjq.read.rows import Rows
 from pyspark_jjq.read.where.filters import translate
-from pyspark_jjq.read.where.pruning import prune
 from pyspark_jjq.stores import TopicView
 
 log = logging.getLogger("jjq.spark")
@@ -40,7 +39,7 @@ class FilteringReader(BatchReader):
             'scan; use .option("where", "delay > 15") instead'
         )
 
-    def pushFilters(self, filters: list[Filter]) -> Iterable[Filter]:
+    def pushFilters(self, filters: list[datasource.Filter]) -> Iterable[datasource.Filter]:
         """Add the filters to the option `where`. Spark applies all of them again, including the untranslated ones."""
         fields = {field.name: field for field in self.rows.schema}
         self._pushed = Junction(True, tuple(filter(None, (translate(each, fields) for each in filters))))
@@ -52,14 +51,12 @@ class FilteringReader(BatchReader):
         self, topic: TopicView, start: TopicPositions, end: TopicPositions, policy: ranges.LossPolicy
     ) -> dict[int, list[Slice]]:
         """Plan each partition. Ranges that filters exclude are not checked for data loss."""
-        if self.options.latest_by_key:  # an excluded record still replaces earlier ones
-            return super()._slices(topic, start, end, policy)
         names = {name.removeprefix("_") if self.rows.kafka else name: name for name in _POSITION_COLUMNS}
         wanted: dict[int, tuple[Position, Position]] = {}
         for p, first in start.partitions.items():
             last = end.partitions[p]
             if first.offset < last.offset:
                 requested = Slice(topic.id, topic.name, p, first.offset, last.offset, last.lineage, 0)
-                if kept := prune(self._pushed, [requested], topic.reader, names):
+                if kept := Filter(self._pushed, names).prune([requested], topic.reader):
                     wanted[p] = replace(first, offset=kept[0].start), replace(last, offset=kept[-1].end)
         return ranges.plan_all(topic, wanted, policy)

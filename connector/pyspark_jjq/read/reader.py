@@ -7,7 +7,6 @@ store itself.
 from __future__ import annotations
 
 import contextlib
-import functools
 import itertools
 import os
 import zlib
@@ -18,51 +17,39 @@ from typing import Any, cast
 import pyarrow as pa
 from pyspark.sql.datasource import DataSourceReader, InputPartition
 
-from jjq import DataLoss, InvalidArgument, Slice, Store, StoreNotFound, Topic, TopicDeleted
+from jjq import InvalidArgument, Slice, Store, StoreNotFound, Topic, TopicDeleted
 from jjq.integration import (
     SEALED_BATCH_BYTES,
     DetachedTopic,
-    TableRead,
-    behind,
-    check_placement,
-    has_bases,
-    read_before,
-    read_latest,
-    warn_of_ordinary_marker,
+    Divided,
+    Filter,
+    Part,
+    Scan,
+    plan_pieces,
+    read_parts,
+    warn_of_omitted_base,
 )
 from pyspark_jjq.errors import message_first
+from pyspark_jjq.options.boundaries import EARLIEST, LATEST
 from pyspark_jjq.options.parse import SharedUrl, SourceOptions
-from pyspark_jjq.read import latest, ranges
+from pyspark_jjq.read import ranges, scans, table_tasks
 from pyspark_jjq.read.conversion import Converter
 from pyspark_jjq.read.offsets import TopicPositions
-from pyspark_jjq.read.planning import FILE_OPEN_BYTES, OBJECT_OPEN_BYTES, PACKED_BYTES, tasks
+from pyspark_jjq.read.planning import PACKED_BYTES, tasks
 from pyspark_jjq.read.rows import Rows
-from pyspark_jjq.read.table_tasks import Parts, TablePlan
-from pyspark_jjq.read.where.pruning import prune
 from pyspark_jjq.stores import TopicView, not_visible_error, open_store, release_readers, snapshot, with_retries
 
 
 class SlicePartition(InputPartition):
     """The input of one task: consecutive slices of one partition, or of several small ones.
 
-    With latestByKey, the task returns the records among `candidates` that no later record of the slices replaces. It
-    ignores the records from `times` on, which are by topic ID and partition. With `parts`, the store works out the
-    rows, and the slices only stand for them.
+    A task with `parts` reads those, and its slices only stand for their rows.
     """
 
-    def __init__(
-        self,
-        slices: Sequence[Slice],
-        topics: Mapping[str, Any],
-        candidates: Sequence[Slice] = (),
-        times: Mapping[str, Mapping[int, int]] | None = None,
-        parts: Parts | None = None,
-    ) -> None:
+    def __init__(self, slices: Sequence[Slice], topics: Mapping[str, Any], parts: Sequence[Part] = ()) -> None:
         super().__init__(tuple(slices))
         self.parts = parts
         self.topics = {each.topic_id: topics.get(each.topic_id) for each in slices}
-        self.candidates = tuple(candidates)
-        self.times = {topic_id: (times or {}).get(topic_id, {}) for topic_id in self.topics}
 
 
 class LivePartition(InputPartition):
@@ -79,35 +66,19 @@ class LivePartition(InputPartition):
         return bool((zlib.crc32(topic.encode()) + partition) % count == index)
 
 
-def _open_bytes(piece: Slice) -> int:
-    return OBJECT_OPEN_BYTES if piece.cold_url else FILE_OPEN_BYTES
-
-
 def input_partitions(options: SourceOptions, slices: Sequence[Sequence[Slice]]) -> list[InputPartition]:
     """Pack slices into tasks."""
     cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
-    created = tasks(slices, _open_bytes, options.min_partitions or 1, options.max_records_per_partition, cores)
+    created = tasks(
+        slices, table_tasks.open_bytes, options.min_partitions or 1, options.max_records_per_partition, cores
+    )
     topics = _definitions(options, slices)
     return [SlicePartition(each, topics) for each in created]
 
 
-def last_change_partitions(
-    options: SourceOptions, history: Sequence[Sequence[Slice]], matching: Sequence[Sequence[Slice]]
-) -> list[InputPartition]:
-    """Pack a micro-batch into tasks that return each key's last change, if that is in the `matching` slices."""
-    topics, created = _definitions(options, matching), latest.table_tasks(options, history, matching, _open_bytes)
-    return [SlicePartition(slices, topics, candidates) for slices, candidates in created]
-
-
-def table_partitions(plan: TablePlan) -> list[InputPartition]:
-    return [SlicePartition(slices, {}, parts=parts) for slices, parts in plan.tasks()]
-
-
-def check_keys_stay(options: SourceOptions, policy: ranges.LossPolicy, view: TopicView, slices: list[Slice]) -> None:
-    """Raise KeyMoved if an undeclared key has changes in two partitions, so that neither is the last."""
-    store = open_store(options.path)
-    with contextlib.suppress(TopicDeleted):  # the tasks report it
-        check_placement(store.topic_by_id(view.id), slices, functools.partial(_read_surviving, store, policy))
+def table_partitions(options: SourceOptions, divided: Sequence[Divided]) -> list[InputPartition]:
+    topics = _definitions(options, [each.pieces for each in divided if each.part.log is not None])
+    return [SlicePartition(slices, topics, parts) for slices, parts in table_tasks.group(options, divided)]
 
 
 def _definitions(options: SourceOptions, slices: Sequence[Sequence[Slice]]) -> dict[str, Any]:
@@ -128,7 +99,7 @@ def prune_slices(
     if rows.where is not None:
         with contextlib.suppress(TopicDeleted):  # the tasks report it
             stored = rows.prunable_names(open_store(options.path).topic_by_id(topic.id))
-            return [prune(rows.where, slices, topic.reader, stored) for slices in planned]
+            return [Filter(rows.where, stored).prune(slices, topic.reader) for slices in planned]
     return list(planned)
 
 
@@ -150,34 +121,19 @@ def _read_topic(
     options: SourceOptions, rows: Rows, policy: ranges.LossPolicy, slices: list[Slice], task: SlicePartition
 ) -> Iterator[pa.RecordBatch]:
     store: Store | DetachedTopic
-    if (definition := task.topics.get(slices[0].topic_id)) is not None:
+    parts = [each for each in task.parts if each.topic_id == slices[0].topic_id]
+    if (definition := task.topics.get(slices[0].topic_id)) is not None and not any(each.needs_store for each in parts):
         store = DetachedTopic(definition, lambda *a, **k: open_store(options.path).read_slices(*a, **k))
         topic = cast(Topic, store)  # only the definition is needed
     else:
         store = _open_in_task(options)
         topic = store.topic_by_id(slices[0].topic_id)  # looked up here, because it may be newer than the query
     converter = Converter(rows, topic)
-    read = functools.partial(_read_surviving, store, policy)
-    columns = topic.select(converter.columns)
-    if task.parts is not None:
-        parts = [each for (topic_id, _), each in task.parts.items() if topic_id == topic.id]
-        is_base = not options.latest_by_key and not topic.key  # a stream of changes keeps records without a key
-        metadata = tuple(converter.metadata)
-        found = topic.read_table(TableRead(parts, columns, metadata, not policy.fail, is_base, SEALED_BATCH_BYTES))
-    elif options.latest_by_key:
-        found = read_latest(
-            topic,
-            slices,
-            read_before(task.times[topic.id], read),
-            columns,
-            converter.metadata,
-            candidates=[each for each in task.candidates if each.topic_id == topic.id],
-            skip_keyless=not policy.fail,
-            keep_deletes=options.include_deletes,
-            target_bytes=SEALED_BATCH_BYTES,
-        )
+    log, columns = scans.SparkLog(store, topic, policy), topic.select(converter.columns)
+    if parts:
+        found = read_parts(log, parts, columns, converter.metadata, SEALED_BATCH_BYTES)
     else:
-        found = read(slices, columns, converter.metadata)
+        found = log.read(slices, columns, converter.metadata)
     for batch in found:
         if (converted := converter.convert(batch)).num_rows:
             yield converted
@@ -190,50 +146,18 @@ def _open_in_task(options: SourceOptions) -> Store:
         raise not_visible_error(options.path) from None
 
 
-def _read_surviving(
-    store: Store | DetachedTopic,
-    policy: ranges.LossPolicy,
-    slices: Sequence[Slice],
-    columns: pa.Schema,
-    metadata: Sequence[str],
-) -> Iterator[pa.RecordBatch]:
-    """Read slices of one topic, skipping lost records if the policy allows it."""
-    remaining = list(slices)
-    while remaining:
-        rows_read = 0
-        try:
-            for batch in store.read_slices(
-                remaining, columns=columns.names, metadata=metadata, target_bytes=SEALED_BATCH_BYTES
-            ):
-                rows_read += batch.num_rows
-                yield batch
-            return
-        except DataLoss as loss:
-            topic = slices[0].topic
-            policy.lost(str(loss), topic=topic, partition=loss.partition, asked=loss.asked, earliest=loss.earliest)
-            rest = behind(remaining, rows_read)
-            remaining = [kept for piece in rest for kept in _after(piece, loss)]
-            if remaining == rest:
-                raise  # nothing was skipped, so retrying would loop forever
-
-
-def _after(piece: Slice, loss: DataLoss) -> list[Slice]:
-    """Return the part of a slice that survives a loss."""
-    if piece.partition != loss.partition or piece.start >= loss.earliest:
-        return [piece]
-    return [piece.split(loss.earliest)[1]] if piece.end > loss.earliest else []
-
-
 class BatchReader(DataSourceReader):
     """One read of a range that is fixed when the query is planned, or with liveRead when each task starts."""
 
-    def __init__(self, options: SourceOptions, rows: Rows) -> None:
+    def __init__(self, options: SourceOptions, rows: Rows, *, with_base: bool = False, as_of: bool = False) -> None:
+        """`with_base` and `as_of` are those of `Scan`."""
         if options.subscriber is not None:
             raise InvalidArgument(
                 "subscriber is for streams, because a batch read commits no offsets; remove the option or use readStream"
             )
         self.options = options
         self.rows = rows
+        self._with_base, self._as_of = with_base, as_of
 
     @message_first()
     def partitions(self) -> Sequence[InputPartition]:
@@ -249,105 +173,67 @@ class BatchReader(DataSourceReader):
 
     def _views(self) -> dict[str, TopicView]:
         """Return the state of the topics that the read covers. It must ignore records beyond these ends."""
-        latest.await_ending(self.options)
+        if self.options.latest_by_key or self._as_of:
+            scans.await_ending(self.options)
         return snapshot(self.options.path, self.options.selection, must_exist=True)
 
     def _partitions(self, share: LivePartition | None = None) -> list[InputPartition]:
-        options, policy = self.options, ranges.LossPolicy(self.options.fail_on_data_loss)
-        views = self._views()
-        history: list[list[Slice]] = []
-        matching: list[list[Slice]] = []
-        times: dict[str, dict[int, int]] = {}
-        if (
-            share is not None and options.latest_by_key
-        ):  # this task reads all the parts, so splitting would only repeat work
+        options = self.options
+        if share is not None:  # this task reads all the parts, so splitting would only repeat work
             options = replace(options, min_partitions=None, max_records_per_partition=None)
-        tables = TablePlan(options, self.rows)
+        slices, divided = self._plan(share)
+        names = list(dict.fromkeys(each.part.topic_id for each in divided))
+        tables = sorted(table_partitions(options, divided), key=lambda task: names.index(task.value[0].topic_id))
+        return tables + input_partitions(options, slices)
+
+    def _plan(self, share: LivePartition | None = None) -> tuple[list[list[Slice]], list[Divided]]:
+        """Return each partition's records if they are read as they are, and otherwise its part of a scan."""
+        options, policy, views = self.options, ranges.LossPolicy(self.options.fail_on_data_loss), self._views()
+        slices: list[list[Slice]] = []
+        divided: list[Divided] = []
         try:
             for view, start, end in ranges.batch_ranges(options, views):
-                times[view.id] = latest.end_times(options, view)
-                if self._add_table(tables, view, start, end, times[view.id], share):
-                    continue
-                planned = self._slices(view, start, ranges.positions(view, True) if times[view.id] else end, policy)
-                if share is not None or options.latest_by_key:
-                    self._check_topic(view, start, end, times[view.id], planned, policy)
-                own = [each for p, each in planned.items() if share is None or share.owns(view.name, p)]
-                history += own
-                matching += prune_slices(options, self.rows, view, own)
+                own = [p for p in view.offsets if share is None or share.owns(view.name, p)]
+                try:
+                    if options.live_read:
+                        self.rows.check(open_store(options.path).topic_by_id(view.id))
+                    if options.latest_by_key or self._with_base or self._as_of:
+                        divided += self._scan(view, own, policy)
+                    else:
+                        self._warn_of_base(view, own)
+                        planned = self._slices(view, start, end, policy)
+                        slices += prune_slices(options, self.rows, view, (planned[p] for p in own if p in planned))
+                except TopicDeleted:
+                    policy.lost(f"topic {view.name!r} was deleted", topic=view.name)
         finally:
             release_readers(views.values())
-        if not options.latest_by_key:
-            return input_partitions(options, matching)
-        topics = _definitions(options, matching)
-        created = latest.table_tasks(options, history, matching, _open_bytes)
-        scans = [SlicePartition(slices, topics, candidates, times) for slices, candidates in created]
-        names = list(views)
-        return sorted([*scans, *table_partitions(tables)], key=lambda task: names.index(task.value[0].topic))
+        return slices, divided
 
-    def _add_table(
-        self,
-        tables: TablePlan,
-        view: TopicView,
-        start: TopicPositions,
-        end: TopicPositions,
-        times: Mapping[int, int],
-        share: LivePartition | None,
-    ) -> bool:
-        """Return False if the topic is to be scanned. Snapshots have no deletes, and a scan needs no connection."""
-        if not self.options.latest_by_key or self.options.include_deletes:
-            return False
-        with contextlib.suppress(TopicDeleted):  # the scan reports it
-            if not (topic := open_store(self.options.path).topic_by_id(view.id)).uses_snapshots():
-                return False
-            snapshots, keys = topic.table_snapshots(), tables.wanted_keys(topic)
-            if not (snapshots or keys is not None or topic.config.sequence_by or has_bases(topic.row.config)):
-                return False
-            if self.options.live_read:
-                self.rows.check(topic)
-            parts = latest.table_parts(self.options, topic, view, start, end, times)
-            parts = {p: each for p, each in parts.items() if share is None or share.owns(view.name, p)}
-            if keys is None:
-                tables.add(view, topic, list(parts.values()), snapshots)
-            else:
-                tables.add_lookups(topic, parts, keys)
-            return True
-        return False
+    def _warn_of_base(self, view: TopicView, partitions: Sequence[int]) -> None:
+        if any(each.start for each in view.offsets.values()):
+            start = scans.position(self.options, self.options.starting or EARLIEST, view)
+            warn_of_omitted_base(open_store(self.options.path).topic_by_id(view.id), start, partitions)
+
+    def _scan(self, view: TopicView, partitions: Sequence[int], policy: ranges.LossPolicy) -> list[Divided]:
+        options, log = self.options, scans.SparkLog.of(self.options, view, policy)
+        scan = Scan(
+            log.topic,
+            scans.position(options, options.starting or EARLIEST, view),
+            scans.position(options, options.ending or LATEST, view),
+            partitions=partitions,
+            current=options.latest_by_key,
+            deletes=options.include_deletes,
+            with_base=self._with_base,
+            as_of=self._as_of,
+            skip=log.skip,
+            ends={p: (each.end, each.lineage) for p, each in view.offsets.items()},
+        )
+        return plan_pieces(scan, log, self.rows.filter(log.topic), table_tasks.split_bytes(options))
 
     def _slices(
         self, topic: TopicView, start: TopicPositions, end: TopicPositions, policy: ranges.LossPolicy
     ) -> dict[int, list[Slice]]:
         return ranges.plan_all(topic, ranges.between(start, end), policy)
-
-    def _check_topic(
-        self,
-        view: TopicView,
-        start: TopicPositions,
-        end: TopicPositions,
-        times: Mapping[int, int],
-        planned: Mapping[int, list[Slice]],
-        policy: ranges.LossPolicy,
-    ) -> None:
-        """Raise an error if the topic no longer fits the read, or if its latest records are uncertain.
-
-        Moved keys are searched for here rather than by the tasks, because a query with a limit runs only some tasks.
-        """
-        store = open_store(self.options.path)
-        try:
-            topic = store.topic_by_id(view.id)
-            if self.options.live_read:
-                self.rows.check(topic)
-            if self.options.latest_by_key:
-                latest.check_expiry(self.options, topic, view, start, end)
-                if not topic.key:
-                    warn_of_ordinary_marker(topic)
-                    options = replace(self.options, ending=None) if times else self.options
-                    every = {**planned, **latest.unassigned_slices(options, view, policy)}
-                    slices = [each for own in every.values() for each in own]
-                    check_placement(
-                        topic, slices, read_before(times, functools.partial(_read_surviving, store, policy))
-                    )
-        except TopicDeleted:
-            policy.lost(f"topic {view.name!r} was deleted", topic=view.name)
 
     def read(self, partition: InputPartition) -> Iterator[pa.RecordBatch]:
         planned = [partition]

@@ -27,7 +27,7 @@ from pyspark.sql.types import (
 )
 
 from jjq import InvalidArgument, Topic
-from jjq.integration import DELETED, Predicate, holds, merge_schemas, paths
+from jjq.integration import DELETED, Filter, Predicate, holds, merge_schemas, paths
 from pyspark_jjq import versions
 from pyspark_jjq.options.parse import COLUMN_OPTIONS, SourceOptions
 from pyspark_jjq.options.values import suggest_name
@@ -263,6 +263,9 @@ class Rows:
         else:
             known = {name.lower(): name for name in (*topic.schema.names, *METADATA_TYPES)}
         return {name: known[name.lower()] for name in self.arrow_schema.names if name.lower() in known}
+
+    def filter(self, topic: Topic) -> Filter | None:
+        return None if self.where is None else Filter(self.where, self.prunable_names(topic))
 
     def prunable_names(self, topic: Topic) -> dict[str, str]:
         """`stored_names` without the columns whose statistics cannot rule out a match.

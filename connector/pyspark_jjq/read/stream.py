@@ -13,19 +13,18 @@ import pyarrow as pa
 from pyspark.sql.datasource import DataSourceStreamReader, InputPartition
 
 from jjq import InvalidArgument, JjqError, PartitionOffsets, Slice, Topic, TopicDeleted
+from jjq.integration import Divided, Part, TablePart, check_keys_stay, divide, following_bases, plan_first_batch
 from pyspark_jjq.errors import message_first
 from pyspark_jjq.options.boundaries import EARLIEST, LATEST, Boundary
 from pyspark_jjq.options.parse import SourceOptions
-from pyspark_jjq.read import limits, ranges, table_tasks
+from pyspark_jjq.read import limits, ranges, scans, table_tasks
 from pyspark_jjq.read.emptied import warn_if_emptied
 from pyspark_jjq.read.idle_wait import IdleWait
 from pyspark_jjq.read.new_columns import NewColumns
 from pyspark_jjq.read.offsets import INITIAL, Offsets, Position, TopicPositions
 from pyspark_jjq.read.progress import CheckpointTracker, Follower
 from pyspark_jjq.read.reader import (
-    check_keys_stay,
     input_partitions,
-    last_change_partitions,
     prune_slices,
     read_slices,
     table_partitions,
@@ -95,7 +94,7 @@ class BaseStreamReader(DataSourceStreamReader):
         found = {name: ranges.resolve(view, boundary, self.options, end=end) for name, view in views.items()}
         if not end:
             found = {
-                name: table_tasks.before_bases(self.options, views[name], at, boundary, self.policy)
+                name: scans.before_bases(self.options, views[name], at, boundary, self.policy)
                 for name, at in found.items()
             }
         return Offsets(found)
@@ -214,7 +213,7 @@ class BaseStreamReader(DataSourceStreamReader):
         """
         first, known = ranges.positions(view, end=False), start.topics.get(view.name)
         if known is None or known.id != view.id or first.partitions.keys() - known.partitions.keys():
-            first = table_tasks.before_bases(self.options, view, first, EARLIEST, self.policy)
+            first = scans.before_bases(self.options, view, first, EARLIEST, self.policy)
         earliest = first.partitions
         if known is None:
             return dict(earliest)
@@ -370,9 +369,8 @@ class BaseStreamReader(DataSourceStreamReader):
             if (name in end.since or start.topics.get(name) != last) and not last.gone
         }
         views = snapshot_named(self.options.path, list(changed))
-        history: list[list[Slice]] = []
         slices: list[list[Slice]] = []
-        bases = table_tasks.TablePlan(self.options, self.rows)
+        divided: list[Divided] = []
         for name, last in changed.items():
             view = views.get(name)
             if view is None:
@@ -396,17 +394,37 @@ class BaseStreamReader(DataSourceStreamReader):
                 if p not in fewer
             }
             wanted = {p: (since, at) for p, (since, at) in between.items() if since != at}
-            wanted = bases.add_bases(view, wanted)
-            planned = list(ranges.plan_all(view, wanted, self.policy).values())
-            if self.options.latest_by_key:
-                check_keys_stay(self.options, self.policy, view, [piece for each in planned for piece in each])
-            history += planned
-            slices += prune_slices(self.options, self.rows, view, planned)
+            try:
+                records, parts = self._plan_topic(view, wanted)
+            except TopicDeleted:
+                self.policy.lost(f"topic {name!r} was deleted", topic=name)
+                continue
+            slices += prune_slices(self.options, self.rows, view, records)
+            divided += parts
         release_readers(views.values())
-        self._new_columns.check(piece for each in slices for piece in each)
-        if self.options.latest_by_key:
-            return table_partitions(bases) + last_change_partitions(self.options, history, slices)
-        return table_partitions(bases) + input_partitions(self.options, slices)
+        self._new_columns.check(piece for own in (*slices, *(each.pieces for each in divided)) for piece in own)
+        return table_partitions(self.options, divided) + input_partitions(self.options, slices)
+
+    def _plan_topic(
+        self, view: TopicView, wanted: Mapping[int, tuple[Position, Position]]
+    ) -> tuple[list[list[Slice]], list[Divided]]:
+        """Return the records that are read as they are, and the parts for latestByKey and for bases."""
+        current = self.options.latest_by_key
+        early = [
+            TablePart(p, start.offset, end.offset, end.lineage, ((start.offset, end.offset),))
+            for p, (start, end) in wanted.items()
+            if start.offset < min(end.offset, view.offsets[p].start or 1)
+        ]
+        if not (early or current):
+            return list(ranges.plan_all(view, wanted, self.policy).values()), []
+        log = scans.SparkLog.of(self.options, view, self.policy)
+        parts = following_bases(log.topic, lambda: plan_first_batch(log, early, current=current)) if early else []
+        rest = {p: wanted[p] for p in sorted(wanted.keys() - {each.rows.partition for each in parts})}
+        records = list(ranges.plan_all(view, rest, self.policy).values())
+        if current:
+            records, parts = [], parts + [Part.last_changes(each) for each in records if each]
+            check_keys_stay(log, parts)
+        return records, divide(log.topic, parts, self.rows.filter(log.topic), table_tasks.split_bytes(self.options))
 
     def read(self, partition: InputPartition) -> Iterator[pa.RecordBatch]:
         return read_slices(self.options, self.rows, self.policy, partition)

@@ -1,4 +1,4 @@
-"""Latest-by-key reads, which return the last record of each key unless it is a delete.
+"""Finds the last record of each key in a range of the log. These are the steps of the merge that need no snapshot.
 
 With `sequence_by`, the last record is the one with the highest value in that column.
 
@@ -25,7 +25,6 @@ from jjq.columns import compute as pc
 from jjq.columns.declared_key import DELETED, without_deleted
 from jjq.columns.schema import RAW
 from jjq.errors import Hint, InvalidArgument, KeyMoved
-from jjq.format.sealed import BATCH_BYTES, rebatch
 from jjq.model import Slice
 from jjq.start import At, parse_for
 
@@ -119,40 +118,6 @@ def check_placement(topic: TopicState, slices: Sequence[Slice], read: Read) -> N
             )
 
 
-def read_latest(
-    topic: TopicState,
-    slices: Sequence[Slice],
-    read: Read,
-    user: pa.Schema,
-    metadata: Sequence[str] = (),
-    *,
-    candidates: Sequence[Slice] | None = None,
-    skip_keyless: bool = False,
-    keep_deletes: bool = False,
-    target_bytes: int = BATCH_BYTES,
-) -> Iterator[pa.RecordBatch]:
-    """The surviving rows of each partition's slices in offset order, with the `user` columns followed by `metadata`.
-
-    `slices` must not be pruned by a filter, or older rows would take the place of the pruned ones. `candidates` may
-    be: only the survivors in those slices are read. A record without a key raises InvalidArgument, or is left out with
-    a warning if `skip_keyless` is set. With `keep_deletes`, the result is each key's last change.
-    """
-    column, columns = integer_key(topic), with_marker(topic, user)
-    for field in filter(None, (column, sequence_field(topic))):
-        columns = columns if field.name in columns.names else columns.append(field)
-    wanted = {p: list(own) for p, own in itertools.groupby(slices if candidates is None else candidates, _partition)}
-    for own, read_own in by_partition(slices, read, columns, (*metadata, "_key")):
-        partition, keyless = own[0].partition, list[pa.Array]()
-        offsets = winners(topic, own, read_own, keyless, column)[1]
-        if keyless:
-            report_keyless(topic, partition, pa.concat_arrays(keyless), skip=skip_keyless)
-        if len(offsets):
-            stored = with_marker(topic, user), tuple(dict.fromkeys((*metadata, "_offset")))
-            rows = records_at(offsets.sort(), wanted.get(partition, ()), read_own, *stored)
-            kept = (each if keep_deletes else without_deletes(topic, each) for each in rows)
-            yield from rebatch((each.select([*user.names, *metadata]) for each in kept), target_bytes)
-
-
 def report_keyless(topic: TopicState, partition: int, offsets: pa.Array, *, skip: bool) -> None:
     """Raises InvalidArgument for records without a key or, with `skip`, logs them."""
     if not skip:
@@ -160,10 +125,10 @@ def report_keyless(topic: TopicState, partition: int, offsets: pa.Array, *, skip
             f"the record at offset {offsets[0]} of partition {partition} of topic {topic.name!r} has no key, so the "
             "topic cannot be read by key",
             hint=Hint(
-                "to leave such records out, pass on_data_loss='skip'",
-                cli="to leave such records out, add --on-data-loss skip",
-                http="to leave such records out, add on_data_loss=skip",
-                spark="to leave such records out, set failOnDataLoss to false",
+                "to get all records, use read().read_all() or to_pandas(); to leave such records out, pass on_data_loss='skip'",
+                cli="to get all records, omit --latest-by-key; to leave such records out, add --on-data-loss skip",
+                http="to get all records, use the route /records; to leave such records out, add on_data_loss=skip",
+                spark="to get all records, remove latestByKey; to leave such records out, set failOnDataLoss to false",
             ),
         )
     count = counted(len(offsets), "record")
@@ -256,12 +221,12 @@ def winners(
             held.append((keys.cast(pa.large_binary() if column is None else pa.int64()), offsets, *sequence))
             room -= sum(each.nbytes for each in held[-1])
         if room <= 0:
-            held = [_deduplicated(held)]
+            held = [deduplicated(held)]
             room = max(_MIN_PENDING_BYTES, _GROWTH * sum(each.nbytes for each in held[0]))
-    return _deduplicated(held) if held else (pa.nulls(0, pa.large_binary()), pa.nulls(0, pa.int64()))
+    return deduplicated(held) if held else (pa.nulls(0, pa.large_binary()), pa.nulls(0, pa.int64()))
 
 
-def _deduplicated(held: Sequence[Changes]) -> Changes:
+def deduplicated(held: Sequence[Changes]) -> Changes:
     columns = [pa.concat_arrays(each) for each in zip(*held, strict=True)]
     keys, _, *sequence = columns
     slots = None

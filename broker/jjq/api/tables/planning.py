@@ -1,24 +1,176 @@
-"""Turns the positions of a latest-by-key read into the parts that `TopicLog.read_table` takes."""
+"""The planner, which turns a scan into one part for each partition.
+
+It decides where a table begins and ends, whether its history reaches that far, and whether the store merges it.
+"""
 
 from __future__ import annotations
 
+import functools
+import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
+from typing import Any, TypeVar
 
 import pyarrow as pa
 
+from jjq.api.data_loss import resolve_skipping_loss
 from jjq.api.tables import history, latest
+from jjq.api.tables.scan import Part, Scan
+from jjq.api.tables.source import LogAccess, TableSource
 from jjq.api.topic_state import TopicState, partition_of
-from jjq.model import NOW, Slice, TablePart, TableRead
+from jjq.base.checks import counted
+from jjq.config import has_bases
+from jjq.errors import DamagedSegment, DataLoss
+from jjq.model import NOW, PartitionOffsets, Slice, TablePart, TableRead, TableSnapshot
+from jjq.start import Edge, check_order, parse_for
 
 _KEY_BYTES = 64  # an estimate, for deciding how many partitions' keys to fetch together
+_log = logging.getLogger("jjq.topic")
+
+Result = TypeVar("Result")
 
 
-def table_part(
-    topic: TopicState, partition: int, table_start: int, first: int, end: int, lineage: int | None, before: int | None
-) -> TablePart:
-    """The rows of the table at `end` that were set from `first` on. With `sequence_by`, earlier records count too."""
-    start = min(first, table_start) if topic.config.sequence_by else first
-    return TablePart(partition, start, end, lineage, ((first, end),) if first < end else (), before)
+def plan(scan: Scan, log: LogAccess, *, use_caches: bool = True) -> list[Part]:
+    """The parts of the chosen partitions, in their order. The topic must have been refreshed. Raises DataLoss and KeyMoved.
+
+    Without `use_caches`, the store merges only a table that may have a base.
+    """
+    topic = scan.topic
+    chosen = range(topic.partitions) if scan.partitions is None else topic.check_partitions(scan.partitions)
+    check_order(scan.start, scan.end, topic.partitions, chosen)
+    ranges, bases = _ranges(scan, log, chosen)
+    if not scan.current:
+        return _of_records(log, list(ranges.values()), bases if scan.with_base else None)
+    latest.warn_of_ordinary_marker(topic)
+    is_useful = has_bases(topic.row.config) or (use_caches and not scan.deletes)
+    in_store = is_useful and topic.uses_snapshots(skip=scan.skip) and (not scan.deletes or topic._log.extends_tables())
+    logs = [None] * len(ranges) if in_store else log.slices([(each, each.start, each.end) for each in ranges.values()])
+    parts = {p: Part(topic.id, ranges[p], True, scan.deletes, own) for p, own in zip(ranges, logs, strict=True)}
+    check_keys_stay(log, list(parts.values()))
+    return [parts[each] for each in chosen]
+
+
+def _ranges(scan: Scan, log: LogAccess, chosen: Sequence[int]) -> tuple[dict[int, TablePart], dict[int, TableSnapshot]]:
+    """Resolves the positions, and checks that the history reaches them. Also returns the bases that the scan includes."""
+    topic, own = scan.topic, set(chosen)
+    # An undeclared key may also be in a partition that was not chosen.
+    needed = range(topic.partitions) if scan.current and not topic.key else chosen
+    resolve = functools.partial(resolve_skipping_loss, topic) if scan.skip else topic.resolve
+    times = latest.end_times(topic, scan.end) if scan.current else {}
+    is_earliest, asked = history.is_earliest(topic, scan.start), parse_for(scan.end, topic.partitions, "end")
+    late = [p for p in needed if not is_earliest(p)]
+    bounded = [p for p in needed if p not in times and asked.get(p, Edge.LATEST) is not Edge.LATEST]
+    firsts = resolve(scan.start, partitions=late) if late else {}
+    lasts = resolve(scan.end, end=True, partitions=bounded) if bounded else {}
+    try:  # after resolving, so that expiry in between is noticed
+        offsets = topic.offsets()
+        lineages = {each.partition: each.lineage for each in offsets}
+    except DamagedSegment:  # without `skip`, resolving raises this again if the partition is needed
+        lows, highs = resolve("earliest", partitions=needed), resolve("latest", end=True, partitions=needed)
+        offsets, lineages = [PartitionOffsets(p, lows[p], highs[p], 0) for p in needed], {}
+    topic.refresh()  # its columns now hold every record before the ends
+    bases = topic._bases() if (scan.current or scan.with_base) and any(each.start for each in offsets) else {}
+    starts, ends = history.table_starts(offsets, bases.values()), {each.partition: each.end for each in offsets}
+    if scan.current or scan.as_of:
+        history.check_bases(topic, [each for p, each in bases.items() if p in own], scan.start, scan.end)
+        try:
+            tables = (replace(each, start=starts[each.partition]) for each in offsets if each.partition in own)
+            history.check_history(topic, tables, scan.start, scan.end, lambda: firsts)
+        except DataLoss as error:
+            log.lost(error)
+    ranges = {}
+    for p in needed:
+        end, lineage = scan.ends.get(p) or (lasts.get(p, ends[p]), lineages.get(p))
+        first, end = firsts.get(p, starts[p]), min(end, lasts.get(p, end))
+        # With `sequence_by`, a record before the start can still beat a later one.
+        start = min(first, starts[p]) if scan.current and topic.config.sequence_by else first
+        ranges[p] = TablePart(p, start, end, lineage, ((first, end),) if first < end else (), times.get(p))
+    return ranges, bases
+
+
+def _of_records(log: LogAccess, ranges: Sequence[TablePart], bases: Mapping[int, TableSnapshot] | None) -> list[Part]:
+    ends = [None if bases is None else _base_end(log.topic, each, bases) for each in ranges]
+    logs = log.slices([(each, at or each.start, each.end) for each, at in zip(ranges, ends, strict=True)])
+    return [
+        Part(log.topic.id, each, False, log=own, base_end=at) for each, own, at in zip(ranges, logs, ends, strict=True)
+    ]
+
+
+def _base_end(topic: TableSource, rows: TablePart, bases: Mapping[int, TableSnapshot]) -> int | None:
+    """Where the log takes over in a range from the beginning of a table that may have a base. None for other ranges."""
+    if (base := bases.get(rows.partition)) is None:
+        return 0 if rows.start == 0 and has_bases(topic.row.config) else None
+    return base.end if rows.start == base.start and base.end <= rows.end else None
+
+
+def warn_of_omitted_base(topic: TableSource, start: Any, partitions: Iterable[int] | None) -> None:
+    """Warns if a read of the records asks for a time that only a base covers, or for the beginning."""
+    bases = {each.partition: each for each in topic.table_snapshots() if each.is_base}
+    if not bases:
+        return
+    is_earliest, rows = history.is_earliest(topic, start), 0
+    for p in bases.keys() if partitions is None else bases.keys() & set(partitions):
+        try:
+            history.check_bases(topic, [bases[p]], start, "latest")
+            rows += bases[p].rows if is_earliest(p) else 0
+        except DataLoss:
+            rows += bases[p].rows
+    if rows:
+        _log.warning(
+            "this read of topic %r leaves out its base, %s from before its history; to get all current rows, read by "
+            "key (latest_by_key=True, --latest-by-key, or latestByKey in Spark)",
+            topic.name,
+            counted(rows, "row"),
+        )
+
+
+def stream_starts(log: LogAccess, start: Any, partitions: Iterable[int]) -> dict[int, int]:
+    """The first offset of the table, in the partitions where a stream begins with the rows of a base."""
+    found, is_earliest = log.topic._bases(), history.is_earliest(log.topic, start)
+    bases = [found[p] for p in partitions if p in found]
+    try:
+        history.check_bases(log.topic, bases, start, "latest")
+    except DataLoss as error:
+        log.lost(error)
+    return {each.partition: each.start for each in bases if is_earliest(each.partition)}
+
+
+def plan_first_batch(log: LogAccess, ranges: Sequence[TablePart], *, current: bool) -> list[Part]:
+    """The parts for those ranges of a stream's micro-batch that include a base, or may by the time they are read.
+
+    A stream that is further on would miss the deletes in a base, so planning its log reports the loss.
+    """
+    topic, bases = log.topic, log.topic._bases()
+    ranges = [each for each in ranges if _base_end(topic, each, bases) is not None]
+    if not current:
+        return _of_records(log, ranges, bases)
+    parts = [Part(topic.id, each, True, deletes=each.partition not in bases) for each in ranges]
+    return [each for each in parts if not each.deletes or topic._log.extends_tables()]
+
+
+def following_bases(topic: TableSource, call: Callable[[], Result]) -> Result:
+    """Repeats a call that lost records to a base that was added meanwhile."""
+    seen: dict[int, TableSnapshot] = {}
+    while True:
+        try:
+            return call()
+        except DataLoss:
+            if (bases := topic._bases()) == seen:
+                raise
+            seen = bases
+
+
+def check_keys_stay(log: LogAccess, parts: Sequence[Part]) -> None:
+    """Raises KeyMoved if an undeclared key has records in two of the parts."""
+    if any(each.log is None for each in parts):
+        check_parts(log.topic, [each.rows for each in parts], log.topic.read_table, log.skip)
+    else:
+        read = latest.read_before(times_of(parts), log.read)
+        latest.check_placement(log.topic, [piece for each in parts for piece in each.log or ()], read)
+
+
+def times_of(parts: Iterable[Part]) -> dict[int, int]:
+    return {each.rows.partition: each.rows.before for each in parts if each.rows.before is not None}
 
 
 def lookup_parts(topic: TopicState, keys: Iterable[bytes]) -> list[TablePart]:
@@ -32,7 +184,7 @@ def lookup_parts(topic: TopicState, keys: Iterable[bytes]) -> list[TablePart]:
     ]
 
 
-def check_placement(
+def check_parts(
     topic: TopicState, parts: Sequence[TablePart], read: Callable[[TableRead], Iterator[pa.RecordBatch]], skip: bool
 ) -> None:
     """`latest.check_placement` for the parts of all partitions."""

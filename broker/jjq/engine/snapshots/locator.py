@@ -4,18 +4,15 @@ from __future__ import annotations
 
 import contextlib
 import logging
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
-import pyarrow as pa
-
-from jjq.api.data_loss import plan_or_raise, plan_skipping_loss, read_skipping_loss
 from jjq.api.tables import history
+from jjq.api.tables.source import LogAccess
 from jjq.api.topic import Topic
 from jjq.config import GRACE_US
 from jjq.engine.snapshots.files import Unusable
 from jjq.errors import DamagedSegment, DataLoss, JjqError
-from jjq.format.sealed import SEALED_BATCH_BYTES
 from jjq.model import NOW, Slice, TablePart, TableSnapshot
 from jjq.storage.context import Context
 
@@ -30,23 +27,32 @@ class Plan(NamedTuple):
     tail_start: int
 
 
-class Locator:
-    """Plans one read of a topic. With `skip`, it logs lost and damaged records instead of raising an error.
+class Locator(LogAccess):
+    """Finds the files for one read of a topic, which may differ from those that existed when it was planned.
 
     `with_gaps` passes over only the ranges that a repair has given up, for a snapshot that records them.
+    `with_deletes` avoids the caches, which lack the deletes.
     """
 
-    def __init__(self, context: Context, topic: Topic, skip: bool, *, with_gaps: bool = False) -> None:
-        self.context, self.topic, self.skip, self._with_gaps = context, topic, skip, with_gaps
+    topic: Topic
+
+    def __init__(
+        self, context: Context, topic: Topic, skip: bool, *, with_gaps: bool = False, with_deletes: bool = False
+    ) -> None:
+        super().__init__(topic, skip)
+        self.context, self._with_gaps, self._with_deletes = context, with_gaps, with_deletes
         self._seen: list[TableSnapshot] = []
+        self._partitions: list[int] = []
         self._avoided: set[str] = set()
 
     def choose(self, parts: Sequence[TablePart]) -> list[Plan]:
         """Raises DataLoss if a part needs records that only its base had."""
-        self._seen = self.context.catalog.snapshots.current(self.topic.id, [each.partition for each in parts])
+        self._partitions = [each.partition for each in parts]
+        self._seen = self.context.catalog.snapshots.current(self.topic.id, self._partitions)
         by_partition: dict[int, list[TableSnapshot]] = {}
         for each in self._seen:
-            if each.uuid not in self._avoided and (each.is_base or each.schema_version <= self.topic.schema_version):
+            is_useful = not self._with_deletes and each.schema_version <= self.topic.schema_version
+            if each.uuid not in self._avoided and (each.is_base or is_useful):
                 by_partition.setdefault(each.partition, []).append(each)
         return [self._choose(part, by_partition.get(part.partition, ())) for part in parts]
 
@@ -60,47 +66,34 @@ class Locator:
                 chosen = each
         if chosen is not None and chosen.intact_from > part.start and not self._with_gaps:
             loss = history.missing_keys(self.topic, part.partition, part.start, chosen.intact_from, exact=False)
-            if not self.skip:
-                raise loss
-            _log.warning("%s", loss.message)
+            self.lost(loss)
         is_later = chosen is not None and part.lineage is not None and part.lineage < chosen.lineage
         if is_later and self.topic.reader.check_lineage(part.partition, part.end, part.lineage or 0) is not None:
             chosen = None  # planning the log reports that the offsets were reused
         return Plan(part, chosen, part.start if chosen is None else chosen.end)
 
-    def slices(self, ranges: Sequence[tuple[TablePart, int, int]]) -> list[list[Slice]]:
-        """Plans the offsets `[start, end)` of each part's partition, together."""
-        intact = self.topic._log.plan_intact({p.partition: (start, end) for p, start, end in ranges if start < end})
-        found = []
-        for part, start, end in ranges:
-            own = intact.get(part.partition) or []
-            if start < end and not own and self._with_gaps:
-                own = self.topic.plan(part.partition, start, end, skip_lost=True)
-                if start < self.topic.reader.offsets(part.partition).start:
-                    own = plan_or_raise(self.topic, part.partition, start, end)
-            elif start < end and not own:
-                own = (plan_skipping_loss if self.skip else plan_or_raise)(self.topic, part.partition, start, end)
-            if own and part.lineage is not None and own[0].lineage > part.lineage:
-                self.topic.plan(part.partition, own[0].start, end, part.lineage, skip_lost=True)  # checks the lineage
-            found.append(own)
-        return found
+    def _plan_with_loss(self, partition: int, start: int, end: int) -> list[Slice]:
+        if self._with_gaps:
+            slices = self.topic.plan(partition, start, end, skip_lost=True)
+            if start >= self.topic.reader.offsets(partition).start:
+                return slices
+        return super()._plan_with_loss(partition, start, end)
 
-    def read(self, slices: Sequence[Slice], user: pa.Schema, metadata: Sequence[str]) -> Iterator[pa.RecordBatch]:
-        def plain(slices: Sequence[Slice]) -> Iterator[pa.RecordBatch]:
-            return self.topic.reader.read(slices, user, metadata, SEALED_BATCH_BYTES)
-
-        return read_skipping_loss(self.topic, slices, plain) if self.skip else plain(slices)
+    def _can_recover(self) -> bool:
+        """Whether a base has been added since `choose`."""
+        current = self.context.catalog.snapshots.current(self.topic.id, self._partitions)
+        return any(each not in self._seen for each in current if each.is_base)
 
     def recover(self, error: Unusable | DataLoss, parts: Sequence[TablePart]) -> None:
         """Returns if planning again may avoid an error, and raises one otherwise."""
         catalog = self.context.catalog
-        current = catalog.snapshots.current(self.topic.id, [each.partition for each in parts])
         if isinstance(error, DataLoss):
-            if all(each in self._seen for each in current if each.is_base):  # or a new base has those records
+            if not self._can_recover():
                 raise error
             return
         snapshot = error.snapshot
         self.context.hot.release_files(snapshot.uuid)
+        current = catalog.snapshots.current(self.topic.id, [each.partition for each in parts])
         if snapshot not in current:  # it was replaced or archived
             return
         if snapshot.is_base and not self.skip:

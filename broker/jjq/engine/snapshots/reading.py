@@ -10,13 +10,13 @@ from typing import TypeVar
 import pyarrow as pa
 
 from jjq.api.tables import latest
+from jjq.api.tables.merging import merged, working_columns
 from jjq.api.topic import Topic
 from jjq.base.background import overlapped
 from jjq.columns import compute as pc
 from jjq.engine.snapshots import lookups
 from jjq.engine.snapshots.files import SnapshotFile, Unusable
 from jjq.engine.snapshots.locator import Locator, Plan, with_ends
-from jjq.engine.snapshots.merging import merged, working_columns
 from jjq.errors import DataLoss
 from jjq.format.projection import output_schema
 from jjq.format.sealed import rebatch
@@ -33,8 +33,10 @@ Planned = list[tuple[Plan, list[Slice]]]  # with the slices of each tail
 def read(context: Context, topic: Topic, request: TableRead) -> Iterator[pa.RecordBatch]:
     """See `TopicLog.read_table`."""
     topic = copy.copy(topic)  # another thread may refresh the caller's handle
-    locator = Locator(context, topic, request.skip)
+    locator = Locator(context, topic, request.skip, with_deletes=request.deletes)
     user, metadata = working_columns(topic, request.user, request.metadata)
+    if request.deletes and topic.key and topic.key[0] not in user.names:
+        user = user.append(topic.select(topic.key).field(0))
     if all(each.keys is not None and not each.spans and each.before is None for each in request.parts):
         return _visible(topic, request, lookups.find(locator, request.parts, user, metadata))
     parts = with_ends(context, topic, request.parts)
@@ -109,7 +111,9 @@ def _visible(topic: Topic, request: TableRead, found: Iterator[tuple[int, pa.Rec
         if not topic.key and not request.unfiltered and rows["_key"].null_count:
             latest.report_keyless(topic, partition, rows["_offset"].filter(rows["_key"].is_null()), skip=request.skip)
             rows = rows.filter(rows["_key"].is_valid())
-        yield (rows if request.unfiltered else latest.without_deletes(topic, rows)).select(names)
+        if request.deletes and topic.key:  # a base keeps some deletes for their sequence, with the key erased
+            rows = rows.filter(rows[topic.key[0]].is_valid())
+        yield (rows if request.unfiltered or request.deletes else latest.without_deletes(topic, rows)).select(names)
 
 
 def outlines(context: Context, topic: Topic, uuids: Sequence[str], columns: Sequence[str]) -> dict[str, Outline]:

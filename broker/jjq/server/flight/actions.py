@@ -203,6 +203,7 @@ def hello(call: Call) -> dict[str, Any]:
         "default_partitions": call.state.settings.default_partitions,
         "cold": True,
         "tables": True,
+        "table_filters": True,
         "parts": call.state.cluster is not None,
         "now_us": store_time_us(call.store),
         "silence_s": SILENCE_S,

@@ -45,9 +45,9 @@ def read(call: Call, ticket: Mapping[str, Any]) -> tuple[pa.Schema, Iterator[pa.
     parts = [_part(topic, each) for each in listed(ticket.get("parts"), "parts")]
     topic.check_partitions([each.partition for each in parts])
     metadata = topic.check_metadata(texts(ticket.get("metadata"), "metadata"))
-    options = (flag(ticket.get(name, False), name) for name in ("skip", "unfiltered"))
+    skip, unfiltered, deletes = (flag(ticket.get(name, False), name) for name in ("skip", "unfiltered", "deletes"))
     target = min(check_int(ticket.get("target_bytes", MAX_TARGET), "target_bytes", 1), MAX_TARGET)
-    rows = topic.read_table(TableRead(parts, user, metadata, next(options), next(options), target))
+    rows = topic.read_table(TableRead(parts, user, metadata, skip, unfiltered, target, deletes))
     schema = output_schema(user, metadata)
     return schema, itertools.chain([pa.RecordBatch.from_pylist([], schema)], streamed(call, topic, rows))
 

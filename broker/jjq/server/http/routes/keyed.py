@@ -9,15 +9,15 @@ from msgspec import Meta
 
 from jjq.api.data_loss import ON_DATA_LOSS
 from jjq.api.row_keys import from_text
-from jjq.api.tables.history import check_bases, check_history, is_earliest
-from jjq.api.tables.latest import end_times
+from jjq.api.tables.reading import open_scan
+from jjq.api.tables.scan import Part, Scan
 from jjq.api.topic import Topic
 from jjq.base.checks import size_of
 from jjq.base.clock import iso
 from jjq.columns.records import METADATA, to_records
 from jjq.model import Positions, Record
 from jjq.server.http.bodies import Body, check, parse_json
-from jjq.server.http.cursors import checked_start, format_cursor, moved, offsets_of, places_of, resolve
+from jjq.server.http.cursors import checked_start, format_cursor, moved, places_of
 from jjq.server.http.errors import RequestError
 from jjq.server.http.parameters import PARTITION_FILTER, TOPIC, max_records
 from jjq.server.http.records import plain_bytes, record_json
@@ -90,34 +90,37 @@ def _page(topic: Topic, given: dict[str, Any]) -> dict[str, Any]:
     """A later page is a read from a later start: the records that survive there are those of the whole range."""
     start, _, until = (given["start"] or "earliest").partition(_UNTIL)
     until, _, moment = until.partition(_UNTIL)
-    end, policy = checked_start(until or given["end"] or "latest", lambda: topic), given["on_data_loss"] or "error"
-    first, last = places_of(topic, start), resolve(topic, "latest")
-    times = end_times(topic, moment or end)
-    if moment or not times:
-        last = moved(last, topic.resolve(end, end=True, partitions=list(last)))
-    chosen = list(first) if given["partition"] is None else [topic.check_partition(given["partition"])]
-    asked, snapshots = checked_start(start, lambda: topic), topic.table_snapshots()
-    check_bases(topic, [each for each in snapshots if each.partition in chosen], asked, moment or end)
-    bases = {each.partition: each.start for each in snapshots if each.is_base and each.partition in first}
-    first |= moved(first, {p: at for p, at in bases.items() if is_earliest(topic, asked)(p)})
-    if policy == "error":
-        offsets = (each for each in topic.offsets() if each.partition in chosen and each.partition not in bases)
-        check_history(topic, offsets, asked, end, lambda: offsets_of(first))
-    columns = _columns(given)
+    scan = Scan(
+        topic,
+        checked_start(start, lambda: topic),
+        moment or checked_start(until or given["end"] or "latest", lambda: topic),
+        _columns(given),
+        METADATA,
+        None if given["partition"] is None else [given["partition"]],
+        current=True,
+        skip=given["on_data_loss"] == "skip",
+        ends=places_of(topic, until) if moment else {},
+    )
     records: list[Record] = []
-    size, raw = 0, topic.schema is None and columns != []
-    with topic.read_latest(offsets_of(first), offsets_of(last), columns, METADATA, chosen, policy, times) as rows:
-        parts = (batch.slice(at, _DECODED_ROWS) for batch in rows for at in range(0, len(batch), _DECODED_ROWS))
-        for record in (each for part in parts for each in to_records(topic.name, part, raw)):
+    size, raw = 0, topic.schema is None and scan.columns != []
+    parts, rows = open_scan(scan)
+    with rows:
+        chunks = (batch.slice(at, _DECODED_ROWS) for batch in rows for at in range(0, len(batch), _DECODED_ROWS))
+        for record in (each for chunk in chunks for each in to_records(topic.name, chunk, raw)):
             if len(records) == given["max"] or size >= RESPONSE_BYTES:
-                done = {each: place for each, place in last.items() if each < record.partition}
-                following = first | done | moved(first, {record.partition: record.offset})
-                cursors = [format_cursor({topic.id: each}) for each in (following, last)]
-                cursors += map(iso, set(times.values()))  # all partitions have the same time
-                return {"records": list(map(record_json, records)), "next": _UNTIL.join(cursors)}
+                return {"records": list(map(record_json, records)), "next": _next_page(parts, record)}
             records.append(record)
             size += bytes_of(record)
     return {"records": list(map(record_json, records)), "next": None}
+
+
+def _next_page(parts: list[Part], record: Record) -> str:
+    last = {each.rows.partition: (each.rows.end, each.rows.lineage or 0) for each in parts}
+    unread = {each.rows.partition: each.first for each in parts if each.rows.partition > record.partition}
+    following = last | moved(last, unread | {record.partition: record.offset})
+    cursors = [format_cursor({parts[0].topic_id: each}) for each in (following, last)]
+    time = parts[0].rows.before  # the same in all partitions
+    return _UNTIL.join(cursors if time is None else [*cursors, iso(time)])
 
 
 @table.operation(

@@ -1,13 +1,14 @@
 """Combines a partition's snapshot with its tail, the records after it, for reads and for the next snapshot.
 
 The winning change of each key in the tail is held in memory. The snapshot streams past those, and then the tail's
-winners follow, so rows come in offset order.
+winners follow, so rows come in offset order. Without a snapshot, the tail is the whole log.
 """
 
 from __future__ import annotations
 
 import functools
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Protocol
 
 import pyarrow as pa
 
@@ -15,12 +16,20 @@ from jjq.api.tables import latest
 from jjq.api.topic_state import TopicState
 from jjq.columns import compute as pc
 from jjq.columns.declared_key import DELETED
-from jjq.engine.snapshots.files import SnapshotFile
+from jjq.filters.pruning import intersect
 from jjq.format.snapshots import erased
-from jjq.model import Slice
+from jjq.model import Slice, TableSnapshot
 
 _CHUNK_BYTES = 8 << 20
 _CHUNK_TAILS = 8  # Arrow hashes the tail's keys again for each chunk, so chunks are this many times larger
+
+
+class SnapshotRows(Protocol):
+    snapshot: TableSnapshot
+
+    def rows(
+        self, spans: Sequence[tuple[int, int]], user: pa.Schema, metadata: Sequence[str]
+    ) -> Iterator[pa.RecordBatch]: ...
 
 
 class _Tail:
@@ -82,7 +91,7 @@ def _chunks(batches: Iterable[pa.RecordBatch], most_bytes: int) -> Iterator[pa.T
 
 def merged(
     topic: TopicState,
-    file: SnapshotFile | None,
+    file: SnapshotRows | None,
     tail: Sequence[Slice],
     read: latest.Read,
     spans: Sequence[tuple[int, int]],
@@ -90,19 +99,21 @@ def merged(
     metadata: Sequence[str],
     *,
     for_snapshot: bool = False,
+    on_keyless: Callable[[pa.Array], None] | None = None,
 ) -> Iterator[pa.RecordBatch]:
     """The winning records with an offset in `spans`, including deletes and records without a key.
 
-    `user` and `metadata` must be those of `working_columns`.
+    `user` and `metadata` must be those of `working_columns`; without a file, `_offset` is enough. `on_keyless` gets the
+    offsets of the records without a key, which are then left out.
     """
+    if not spans:
+        return
     keyless: list[pa.Array] = []
     changes = _Tail(topic, latest.winners(topic, tail, read, keyless, _integer_key(topic)))
-    wanted = [
-        each.part(max(start, each.start), min(end, each.end))
-        for start, end in spans
-        for each in tail
-        if start < each.end and each.start < end
-    ]
+    if keyless and on_keyless is not None:
+        on_keyless(pa.concat_arrays(keyless))
+        keyless = []
+    wanted = intersect(tail, spans)
     if file is not None:
         yield from changes.unreplaced(file.rows(spans, user, metadata))
         whole = [(file.snapshot.start, file.snapshot.end)]

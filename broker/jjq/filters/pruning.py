@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import bisect
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple, Protocol
 
 import pyarrow as pa
 
-from jjq import Slice, TopicReader
-from jjq.integration import Bounds, Compare, Junction, OneOf, Predicate, paths, to_us
+from jjq.base.clock import to_us
+from jjq.filters.predicates import Compare, Junction, OneOf, Predicate, paths
+from jjq.format.statistics import Bounds, Test
+from jjq.model import Slice
 
 _LOWEST, _HIGHEST = -(2**63), 2**63
 
@@ -21,8 +23,25 @@ class _Test:
     may_hold: Callable[[Bounds], bool]
 
 
-def prune(predicate: Predicate, slices: list[Slice], reader: TopicReader, stored: Mapping[str, str]) -> list[Slice]:
-    """Return the parts of one partition's slices that may have a match. `stored` maps column names to the topic's."""
+class Statistics(Protocol):
+    """The part of `TopicReader` that pruning uses."""
+
+    def within(self, slices: Sequence[Slice], since: int, until: int) -> list[Slice]: ...
+    def where(self, slices: Sequence[Slice], tests: Sequence[Test]) -> list[Slice]: ...
+
+
+class Filter(NamedTuple):
+    """A predicate on one topic. `stored` has the topic's name for each column whose statistics can rule out a match."""
+
+    predicate: Predicate
+    stored: Mapping[str, str]
+
+    def prune(self, slices: Sequence[Slice], reader: Statistics) -> list[Slice]:
+        """Return the parts of one partition's slices that may have a match."""
+        return _prune(self.predicate, list(slices), reader, self.stored)
+
+
+def _prune(predicate: Predicate, slices: list[Slice], reader: Statistics, stored: Mapping[str, str]) -> list[Slice]:
     if not slices:
         return slices
     used = list(paths(predicate))
@@ -34,13 +53,13 @@ def prune(predicate: Predicate, slices: list[Slice], reader: TopicReader, stored
         return reader.where(slices, [_Test(column, predicate.may_hold)])
     if isinstance(predicate, Junction):
         if not predicate.every:
-            kept = [each for part in predicate.parts for each in prune(part, slices, reader, stored)]
-            return _intersect(slices, [(each.start, each.end) for each in kept])
+            kept = [each for part in predicate.parts for each in _prune(part, slices, reader, stored)]
+            return intersect(slices, [(each.start, each.end) for each in kept])
         for part in predicate.parts:
-            slices = prune(part, slices, reader, stored)
+            slices = _prune(part, slices, reader, stored)
     elif isinstance(predicate, Compare | OneOf) and predicate.column.type != pa.float64():
         if column == "_offset":
-            return _intersect(slices, _spans(predicate, int))
+            return intersect(slices, _spans(predicate, int))
         if column == "_timestamp":
             spans = _spans(predicate, to_us)
             return reader.within(slices, min(spans)[0], max(spans)[1]) if spans else []
@@ -55,7 +74,7 @@ def _spans(predicate: Compare | OneOf, number: Callable[[Any], int]) -> list[tup
     return [(_LOWEST, edge) if predicate.function.startswith("less") else (edge, _HIGHEST)]
 
 
-def _intersect(slices: Sequence[Slice], spans: Sequence[tuple[int, int]]) -> list[Slice]:
+def intersect(slices: Sequence[Slice], spans: Sequence[tuple[int, int]]) -> list[Slice]:
     """Return the parts of ordered slices that lie in any of the offset ranges, which may overlap."""
     kept: list[Slice] = []
     for start, end in sorted(spans):
@@ -65,3 +84,11 @@ def _intersect(slices: Sequence[Slice], spans: Sequence[tuple[int, int]]) -> lis
             kept.append(each.part(max(at, each.start), min(end, each.end)))
             index += 1
     return kept
+
+
+def spans_of(slices: Iterable[Slice]) -> tuple[tuple[int, int], ...]:
+    """Return the offset ranges of ordered slices, with adjacent ones joined."""
+    spans: list[tuple[int, int]] = []
+    for each in slices:
+        spans.append((spans.pop()[0] if spans and spans[-1][1] == each.start else each.start, each.end))
+    return tuple(spans)

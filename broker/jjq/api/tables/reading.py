@@ -1,0 +1,153 @@
+"""Reads scans and their parts."""
+
+from __future__ import annotations
+
+import functools
+import itertools
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any
+
+import pyarrow as pa
+
+from jjq.api import row_keys
+from jjq.api.tables import latest, planning
+from jjq.api.tables.merging import merged
+from jjq.api.tables.scan import Part, Scan
+from jjq.api.tables.source import LogAccess, TableSource
+from jjq.api.topic_state import TopicState
+from jjq.columns import compute as pc
+from jjq.errors import DataLoss, SchemaMismatch
+from jjq.filters.pruning import intersect, spans_of
+from jjq.format.projection import output_schema
+from jjq.format.sealed import BATCH_BYTES, rebatch
+from jjq.model import Slice, TableRead
+
+
+def read_scan(scan: Scan) -> pa.RecordBatchReader:
+    return open_scan(scan)[1]
+
+
+def open_scan(scan: Scan) -> tuple[list[Part], pa.RecordBatchReader]:
+    """Plans a scan, and returns its parts and their rows."""
+    scan.topic.refresh()
+    scan.selection()  # reports unknown columns before any planning error
+    log = LogAccess(scan.topic, scan.skip)
+
+    def attempt() -> tuple[list[Part], pa.RecordBatchReader]:
+        parts = planning.plan(scan, log)
+        user, metadata = scan.selection()
+        rows = read_parts(log, parts, user, metadata, BATCH_BYTES)
+        return parts, pa.RecordBatchReader.from_batches(output_schema(user, metadata), rows)
+
+    return planning.following_bases(scan.topic, attempt)
+
+
+def read_parts(
+    log: LogAccess, parts: Sequence[Part], user: pa.Schema, metadata: Sequence[str], target_bytes: int
+) -> Iterator[pa.RecordBatch]:
+    """The rows of parts of distinct partitions. Unless one `needs_store`, only the topic's definition is used."""
+    kinds: dict[tuple[bool, bool, bool], list[Part]] = {}
+    for each in parts:
+        kinds.setdefault((each.current, each.log is None, each.deletes), []).append(each)
+    found = []
+    for (current, in_store, deletes), own in kinds.items():
+        request = TableRead([each.rows for each in own], user, tuple(metadata), log.skip, False, target_bytes, deletes)
+        if in_store:
+            found.append(log.topic.read_table(request))
+        elif current:
+            found.append(_from_log(log, own, request))
+        else:
+            found.append(_records(log, own, request))
+    return itertools.chain(*found)
+
+
+def _from_log(log: LogAccess, parts: Sequence[Part], request: TableRead) -> Iterator[pa.RecordBatch]:
+    return read_latest(
+        log.topic,
+        [piece for each in parts for piece in each.log or ()],
+        latest.read_before(planning.times_of(parts), log.read),
+        request.user,
+        request.metadata,
+        candidates=[piece for each in parts for piece in intersect(each.log or (), each.rows.spans)],
+        skip_keyless=request.skip,
+        keep_deletes=request.deletes,
+        target_bytes=request.target_bytes,
+    )
+
+
+def _records(log: LogAccess, parts: Sequence[Part], request: TableRead) -> Iterator[pa.RecordBatch]:
+    """The rows of the bases, and then the records after them.
+
+    If a base has moved within a part's range, the first part of the partition takes the new base in place of its records.
+    A later part cannot: the base lacks the deletes of rows that an earlier part may have returned.
+    """
+    topic, edges = log.topic, dict[int, int]()
+
+    def read_bases() -> Iterator[pa.RecordBatch]:
+        bases, wanted = topic._bases(), []
+        for each in parts:
+            if each.base_end is not None:
+                base = bases.get(each.rows.partition)
+                end = base.end if base is not None and base.end <= each.rows.end else each.base_end
+                edge = edges[each.rows.partition] = end if each.is_first else each.base_end
+                if spans := tuple((first, min(last, edge)) for first, last in each.rows.spans if first < edge):
+                    wanted.append(each.rows._replace(end=end, spans=spans))
+        # Without a declared key, the records that have no key are rows too.
+        return topic.read_table(request._replace(parts=wanted, unfiltered=not topic.key)) if wanted else iter(())
+
+    if any(each.needs_store for each in parts):
+        yield from planning.following_bases(topic, read_bases)
+    rest = (intersect(each.log or (), [(edges.get(each.rows.partition, 0), each.rows.end)]) for each in parts)
+    if slices := list(itertools.chain(*rest)):
+        yield from log.read(slices, request.user, request.metadata)
+
+
+def read_latest(
+    topic: TopicState,
+    slices: Sequence[Slice],
+    read: latest.Read,
+    user: pa.Schema,
+    metadata: Sequence[str] = (),
+    *,
+    candidates: Sequence[Slice] | None = None,
+    skip_keyless: bool = False,
+    keep_deletes: bool = False,
+    target_bytes: int = BATCH_BYTES,
+) -> Iterator[pa.RecordBatch]:
+    """The surviving rows of each partition's slices in offset order, with the `user` columns followed by `metadata`.
+
+    `slices` must not be pruned by a filter, or older rows would take the place of the pruned ones. `candidates` may
+    be: only the survivors in those slices are read. A record without a key raises InvalidArgument, or is left out with
+    a warning if `skip_keyless` is set. With `keep_deletes`, the result is each key's last change.
+    """
+    marked = columns = latest.with_marker(topic, user)
+    for field in filter(None, (latest.integer_key(topic), latest.sequence_field(topic))):
+        columns = columns if field.name in columns.names else columns.append(field)
+    chosen = itertools.groupby(slices if candidates is None else candidates, lambda each: each.partition)
+    spans, stored = {p: spans_of(own) for p, own in chosen}, tuple(dict.fromkeys((*metadata, "_offset")))
+    for own, read_own in latest.by_partition(slices, read, columns, (*metadata, "_key")):
+        report = functools.partial(latest.report_keyless, topic, own[0].partition, skip=skip_keyless)
+        rows = merged(topic, None, own, read_own, spans.get(own[0].partition, ()), marked, stored, on_keyless=report)
+        kept = (each if keep_deletes else latest.without_deletes(topic, each) for each in rows)
+        yield from rebatch((each.select([*user.names, *metadata]) for each in kept), target_bytes)
+
+
+def lookup(
+    topic: TableSource, keys: Iterable[Any], columns: Sequence[str] | None, metadata: tuple[str, ...], skip: bool
+) -> tuple[list[bytes], pa.Schema, list[pa.RecordBatch]]:
+    """The distinct record keys, the chosen columns and the current rows."""
+    topic.refresh()
+    wanted, user = row_keys.record_keys(topic, keys), latest.table_columns(topic, columns)
+    while topic.key and topic._log.reads_tables(skip=False):
+        row, request = topic.row, TableRead(planning.lookup_parts(topic, wanted), user, metadata, skip)
+        try:
+            return wanted, user, list(topic.read_table(request))
+        except (DataLoss, SchemaMismatch):
+            topic.refresh()
+            if topic.row == row:  # otherwise the topic has just been emptied or widened
+                raise
+            user = latest.table_columns(topic, columns)
+    stored, values = list(dict.fromkeys((*metadata, "_key"))), pa.array(wanted, pa.binary())
+    with read_scan(Scan(topic, columns=user.names, metadata=stored, current=True, skip=skip)) as rows:
+        found = [each.filter(pc.is_in(each["_key"], values)).select([*user.names, *metadata]) for each in rows]
+    return wanted, latest.table_columns(topic, user.names), found

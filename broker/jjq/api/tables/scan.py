@@ -1,0 +1,67 @@
+"""A read of a topic as a value, and the parts into which the planner turns it."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+import pyarrow as pa
+
+from jjq.api.tables import latest
+from jjq.api.tables.source import TableSource
+from jjq.filters.pruning import spans_of
+from jjq.model import Place, Slice, TablePart
+
+
+@dataclass(frozen=True)
+class Scan:
+    """What to read. The fields from `start` to `partitions` are as in `Topic.read`."""
+
+    topic: TableSource
+    start: Any = "earliest"
+    end: Any = "latest"
+    columns: Sequence[str] | None = None
+    metadata: Sequence[str] | None = None
+    partitions: Sequence[int] | None = None
+    current: bool = False  # the last record of each key, instead of all records
+    deletes: bool = False  # with `current`, also those that are deletes
+    with_base: bool = False  # without `current`, the records follow the rows of the base
+    as_of: bool = False  # without `current`, the records are the table at the time `end`, so none may have expired
+    skip: bool = False  # the policy for data loss
+    ends: Mapping[int, Place] = field(default_factory=dict)  # from an earlier moment; later records are ignored
+
+    def selection(self) -> tuple[pa.Schema, tuple[str, ...]]:
+        """The columns and metadata of the result."""
+        topic, metadata = self.topic, self.topic._metadata_of(self.metadata)
+        if self.current and not self.deletes:
+            return latest.table_columns(topic, self.columns), metadata
+        return topic.select(topic._with_deleted(self.columns)), metadata
+
+
+@dataclass(frozen=True)
+class Part:
+    """Rows of one partition. A part can be pickled, and names no snapshot, so it outlives the files that it was planned on."""
+
+    topic_id: str
+    rows: TablePart
+    current: bool
+    deletes: bool = False
+    log: Sequence[Slice] | None = None  # the records, if the reader fetches them; otherwise the store finds the rows
+    base_end: int | None = None  # without `current`, the rows below this offset come from the base
+    is_first: bool = True  # no other part has earlier rows of the partition
+
+    @classmethod
+    def last_changes(cls, log: Sequence[Slice]) -> Part:
+        """The last change of each key among some records."""
+        rows = TablePart(log[0].partition, log[0].start, log[-1].end, log[0].lineage, spans_of(log))
+        return cls(log[0].topic_id, rows, current=True, deletes=True, log=log)
+
+    @property
+    def needs_store(self) -> bool:
+        return self.log is None or self.base_end is not None
+
+    @property
+    def first(self) -> int:
+        """The lowest offset that a row can have."""
+        return self.rows.spans[0][0] if self.rows.spans else self.rows.end

@@ -1,0 +1,108 @@
+"""What a scan needs of a topic, and its access to the log under a policy for data loss."""
+
+from __future__ import annotations
+
+import logging
+from abc import abstractmethod
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+import pyarrow as pa
+
+from jjq.api.data_loss import plan_or_raise, plan_skipping_loss, read_skipping_loss
+from jjq.api.topic_log import TopicLog, TopicReader
+from jjq.api.topic_state import TopicState
+from jjq.config import has_bases, has_snapshots
+from jjq.errors import DamagedSegment, DataLoss
+from jjq.format.sealed import SEALED_BATCH_BYTES
+from jjq.format.statistics import Outline
+from jjq.model import PartitionOffsets, Slice, TablePart, TableRead, TableSnapshot
+
+_logger = logging.getLogger("jjq.topic")
+_RAW_METADATA = ("_partition", "_offset", "_timestamp", "_key")
+
+
+class TableSource(TopicState):
+    """`Topic` implements the abstract members."""
+
+    _log: TopicLog
+
+    @property
+    @abstractmethod
+    def reader(self) -> TopicReader: ...
+
+    @abstractmethod
+    def offsets(self) -> list[PartitionOffsets]: ...
+
+    @abstractmethod
+    def resolve(
+        self, position: Any, *, end: bool = False, partitions: Sequence[int] | None = None, closed: bool = False
+    ) -> dict[int, int]: ...
+
+    @abstractmethod
+    def plan(
+        self, partition: int, start: int, end: int, lineage: int | None = None, *, skip_lost: bool = False
+    ) -> list[Slice]: ...
+
+    def _metadata_of(self, metadata: Sequence[str] | None) -> tuple[str, ...]:
+        return self.check_metadata(_RAW_METADATA if metadata is None and self.schema is None else metadata or ())
+
+    def uses_snapshots(self, *, skip: bool = False) -> bool:
+        """Whether the store merges the table, in `read_table`. Only the store can read a base."""
+        return has_snapshots(self.row.config) and self._log.reads_tables(skip=skip and not has_bases(self.row.config))
+
+    def table_snapshots(self) -> list[TableSnapshot]:
+        return self._log.snapshots() if self.uses_snapshots() else []
+
+    def read_table(self, request: TableRead) -> Iterator[pa.RecordBatch]:
+        return self._log.read_table(self, request)
+
+    def snapshot_outlines(self, snapshots: Sequence[str], columns: Sequence[str]) -> dict[str, Outline]:
+        return self._log.outlines(self, snapshots, columns)
+
+    def _bases(self) -> dict[int, TableSnapshot]:
+        found = self.table_snapshots() if has_bases(self.row.config) else []
+        return {each.partition: each for each in found if each.is_base}
+
+
+class LogAccess:
+    """Plans and reads a topic's records. With `skip`, it logs lost and damaged ones instead of raising an error."""
+
+    def __init__(self, topic: TableSource, skip: bool) -> None:
+        self.topic, self.skip = topic, skip
+
+    def lost(self, error: DataLoss) -> None:
+        if not self.skip:
+            raise error
+        _logger.warning("%s", error.message)
+
+    def slices(self, ranges: Sequence[tuple[TablePart, int, int]], /) -> list[list[Slice]]:
+        """Plans the offsets `[start, end)` of each part's partition, together."""
+        intact = self.topic._log.plan_intact({p.partition: (start, end) for p, start, end in ranges if start < end})
+        found = []
+        for part, start, end in ranges:
+            own = (
+                (intact.get(part.partition) or self._plan_with_loss(part.partition, start, end)) if start < end else []
+            )
+            if own and part.lineage is not None and own[0].lineage > part.lineage:
+                self.topic.plan(part.partition, own[0].start, end, part.lineage, skip_lost=True)  # checks the lineage
+            found.append(own)
+        return found
+
+    def _plan_with_loss(self, partition: int, start: int, end: int) -> list[Slice]:
+        try:
+            return plan_or_raise(self.topic, partition, start, end)
+        except (DataLoss, DamagedSegment) as error:
+            if not self.skip or (isinstance(error, DataLoss) and self._can_recover()):
+                raise
+        return plan_skipping_loss(self.topic, partition, start, end)
+
+    def _can_recover(self) -> bool:
+        """Whether planning again may find the rows of missing records, which must then not be skipped."""
+        return False
+
+    def read(self, slices: Sequence[Slice], user: pa.Schema, metadata: Sequence[str]) -> Iterator[pa.RecordBatch]:
+        def plain(slices: Sequence[Slice]) -> Iterator[pa.RecordBatch]:
+            return self.topic.reader.read(slices, user, metadata, SEALED_BATCH_BYTES)
+
+        return read_skipping_loss(self.topic, slices, plain, self._can_recover) if self.skip else plain(slices)

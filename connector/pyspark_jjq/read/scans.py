@@ -1,0 +1,128 @@
+"""Expresses the options of a read in the terms of the library's scans."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
+
+import pyarrow as pa
+
+from jjq import DataLoss, Slice, Store, Topic, TopicDeleted
+from jjq.integration import (
+    SEALED_BATCH_BYTES,
+    DetachedTopic,
+    LogAccess,
+    TablePart,
+    behind,
+    store_time_us,
+    stream_starts,
+)
+from pyspark_jjq.options.boundaries import EARLIEST, LATEST, Boundary, ByTopic, Edge, Instant, TimesByTopic
+from pyspark_jjq.options.parse import SourceOptions
+from pyspark_jjq.read import ranges
+from pyspark_jjq.read.offsets import Position, TopicPositions
+from pyspark_jjq.stores import TopicView, open_store, open_topics
+
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+_FIRST_US, _LAST_US = -62_135_596_800_000_000, 253_402_300_799_999_999  # of a datetime
+
+
+def await_ending(options: SourceOptions) -> None:
+    """Wait for the writes that belong to the table at the ending time. Call this before reading the partitions' ends."""
+    if not isinstance(ending := options.ending, Instant | TimesByTopic):
+        return
+    for topic in open_topics(options.path, options.selection):
+        if isinstance(ending, Instant):
+            us = ending.at_us(store_time_us(open_store(options.path)))
+        else:
+            us = max(ending.topics.get(topic.name, {}).values(), default=0)
+        if 0 < us < _LAST_US:
+            topic.resolve(_time(us), end=True)
+
+
+def position(options: SourceOptions, boundary: Boundary, view: TopicView) -> object:
+    """Express a boundary that `ranges.resolve` has accepted as a `start` or `end` of `Topic.read`."""
+    if isinstance(boundary, Instant):
+        return _time(boundary.at_us(store_time_us(open_store(options.path))))
+    if isinstance(boundary, TimesByTopic):
+        return {p: _time(us) for p, us in boundary.topics[view.name].items()}
+    inside = boundary.topics[view.name] if isinstance(boundary, ByTopic) else boundary
+    if isinstance(inside, Edge):
+        return inside.word
+    return {p: {-2: EARLIEST.word, -1: LATEST.word}.get(at, at) for p, at in inside.items()}
+
+
+def _time(us: int) -> datetime:
+    return _EPOCH + timedelta(microseconds=max(_FIRST_US, min(us, _LAST_US)))
+
+
+def before_bases(
+    options: SourceOptions, view: TopicView, start: TopicPositions, boundary: Boundary, policy: ranges.LossPolicy
+) -> TopicPositions:
+    """Move a stream's start to the beginning of the table, in the partitions where it asks for the earliest record."""
+    moved: dict[int, int] = {}
+    if boundary != LATEST and any(each.start for each in view.offsets.values()):
+        with contextlib.suppress(TopicDeleted):  # reported when its records are planned
+            moved = stream_starts(SparkLog.of(options, view, policy), position(options, boundary, view), view.offsets)
+    partitions = {p: replace(at, offset=moved.get(p, at.offset)) for p, at in start.partitions.items()}
+    return replace(start, partitions=partitions)
+
+
+class SparkLog(LogAccess):
+    """Applies failOnDataLoss, and reads files or objects directly where it can."""
+
+    topic: Topic
+
+    def __init__(self, store: Store | DetachedTopic, topic: Topic, policy: ranges.LossPolicy) -> None:
+        super().__init__(topic, not policy.fail)
+        self._store, self._policy = store, policy
+
+    @classmethod
+    def of(cls, options: SourceOptions, view: TopicView, policy: ranges.LossPolicy) -> SparkLog:
+        store = open_store(options.path)
+        return cls(store, store.topic_by_id(view.id), policy)
+
+    def lost(self, error: DataLoss) -> None:
+        if not self.skip:
+            raise error
+        self._policy.lost(error.message_for("spark"), topic=self.topic.name, partition=error.partition)
+
+    def slices(self, wanted: Sequence[tuple[TablePart, int, int]], /) -> list[list[Slice]]:
+        between = {
+            each.partition: (Position(start, each.lineage or 0), Position(end, each.lineage or 0))
+            for each, start, end in wanted
+            if start < end
+        }
+        view = TopicView(self.topic.id, self.topic.name, {}, self.topic.reader)
+        found = ranges.plan_all(view, between, self._policy) if between else {}
+        return [found.get(each.partition, []) for each, _, _ in wanted]
+
+    def read(self, slices: Sequence[Slice], user: pa.Schema, metadata: Sequence[str]) -> Iterator[pa.RecordBatch]:
+        remaining = list(slices)
+        while remaining:
+            rows_read = 0
+            try:
+                for batch in self._store.read_slices(
+                    remaining, columns=user.names, metadata=metadata, target_bytes=SEALED_BATCH_BYTES
+                ):
+                    rows_read += batch.num_rows
+                    yield batch
+                return
+            except DataLoss as loss:
+                topic = slices[0].topic
+                self._policy.lost(
+                    str(loss), topic=topic, partition=loss.partition, asked=loss.asked, earliest=loss.earliest
+                )
+                rest = behind(remaining, rows_read)
+                remaining = [kept for piece in rest for kept in _after(piece, loss)]
+                if remaining == rest:
+                    raise  # nothing was skipped, so retrying would loop forever
+
+
+def _after(piece: Slice, loss: DataLoss) -> list[Slice]:
+    """Return the part of a slice that survives a loss."""
+    if piece.partition != loss.partition or piece.start >= loss.earliest:
+        return [piece]
+    return [piece.split(loss.earliest)[1]] if piece.end > loss.earliest else []

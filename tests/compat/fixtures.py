@@ -15,6 +15,7 @@ from pathlib import Path
 import pyarrow as pa
 
 import jjq
+from tests.compat import table_fixture
 from tests.compat.harness import ROOT, Release, run_cli, run_python
 from tests.support import services
 
@@ -89,6 +90,11 @@ def write_checkpoint(directory: Path, release: Release) -> None:
     pack(release, "checkpoint", directory)
 
 
+def write_catalog_checkpoint(directory: Path, release: Release) -> None:
+    copy_numbers(directory, "catalog")
+    pack(release, "catalog_checkpoint", directory)
+
+
 def write_batches_checkpoints(directory: Path, release: Release) -> None:
     """Two queries that use `write_batches`. One has stopped, and one failed before the last write of micro-batch 1."""
     copy_numbers(directory / "stopped", "write_batches")
@@ -140,6 +146,17 @@ def write_keyed_shared_store(directory: Path, release: Release) -> None:
     with backed_up(directory) as url:
         fill(url)
     pack(release, "keyed_shared_store", directory)
+
+
+def write_table_store(directory: Path, release: Release) -> None:
+    table_fixture.fill(str(directory / "store"), directory)
+    pack(release, "table_store", directory)
+
+
+def write_table_shared_store(directory: Path, release: Release) -> None:
+    with backed_up(directory) as url:
+        table_fixture.fill(url, directory)
+    pack(release, "table_shared_store", directory)
 
 
 def write_shared_store(directory: Path, release: Release) -> None:

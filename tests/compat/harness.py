@@ -82,7 +82,8 @@ class Release(NamedTuple):
 V0_1 = Release((0, 1, 0), "f147a30")
 V0_2 = Release((0, 2, 0), "9e9f564")
 V0_3 = Release((0, 3, 0), "cd54a40e")
-RELEASES = (V0_1, V0_2, V0_3)
+V0_4 = Release((0, 4, 0), "3ef4e58f")
+RELEASES = (V0_1, V0_2, V0_3, V0_4)
 LATEST = RELEASES[-1]
 
 

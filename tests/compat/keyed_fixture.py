@@ -55,11 +55,15 @@ def fill(location: str) -> None:
         topics = [{"name": "log", "partitions": [partition | {"committed_leader_epoch": wire.epoch("log")}]}]
         protocols = [{"name": "range", "metadata": b"\0\0\0\0\0\1\0\3log\xff\xff\xff\xff"}]
         timeouts = {"session_timeout_ms": 60_000, "rebalance_timeout_ms": 60_000}
-        joined = wire.call("JoinGroup", group_id="joined", protocol_type="consumer", protocols=protocols, **timeouts)
+        request = {"group_id": "joined", "protocol_type": "consumer", "protocols": protocols, **timeouts}
+        joined = wire.call("JoinGroup", **request)
+        if joined.error_code:  # Newer versions of the request first assign a member ID.
+            joined = wire.call("JoinGroup", **request, member_id=joined.member_id)
         member = {"group_id": "joined", "member_id": joined.member_id}
         assert wire.call("SyncGroup", **member, generation_id=joined.generation_id).error_code == 0
         reply = wire.call("OffsetCommit", **member, generation_id_or_member_epoch=joined.generation_id, topics=topics)
         assert reply.topics[0].partitions[0].error_code == 0
+        assert wire.call("LeaveGroup", **member, members=[{"member_id": joined.member_id}]).error_code == 0
 
 
 def fill_keyed_topics(store: jjq.Store) -> None:

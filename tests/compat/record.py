@@ -19,6 +19,7 @@ FIXTURES = {
     for name in (
         *("store", "checkpoint", "cold_store", "widened_topic", "shared_store"),
         *("batches_checkpoints", "keyed_store", "keyed_shared_store", "packed_store"),
+        *("table_store", "table_shared_store", "catalog_checkpoint"),
     )
 }
 # Saved exactly as observed.

@@ -7,12 +7,11 @@ import pytest
 
 import jjq
 from jjq import migration
-from tests.compat.harness import V0_2, V0_3, Release, broker, run_cli, run_python, since
+from tests.compat.harness import V0_2, V0_3, V0_4, broker, run_cli, run_python, since
 
 pytestmark = pytest.mark.slow
 
-FIRST_WITH_PACKS = Release((0, 4, 0), "")
-BEFORE_PACKS = [each for each in since(V0_2) if each < FIRST_WITH_PACKS]
+BEFORE_PACKS = [each for each in since(V0_2) if each < V0_4]
 IDS = pa.table({"id": range(100)})
 OPEN = "import jjq, sys\ntry: jjq.open(sys.argv[1])\nexcept jjq.StoreFormat as error: print(error)"
 CLIENT = """
@@ -91,7 +90,7 @@ def test_released_clients_use_packs_through_a_broker(database, bucket):
 
 
 def test_a_recorded_store_can_be_read_and_continued(tmp_path, database, bucket):
-    with jjq.open(FIRST_WITH_PACKS.restore("packed_store", tmp_path, database, bucket), maintenance=False) as store:
+    with jjq.open(V0_4.restore("packed_store", tmp_path, database, bucket), maintenance=False) as store:
         topic = store.topic("t")
         assert len(packs_in(bucket)) == 2
         before = ids(topic)

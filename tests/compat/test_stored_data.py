@@ -7,7 +7,7 @@ import pyarrow as pa
 import pytest
 
 import jjq
-from tests.compat.harness import RELEASES, V0_3, Release, broker, run_cli, run_python, since
+from tests.compat.harness import RELEASES, V0_3, V0_4, Release, broker, run_cli, run_python, since
 from tests.compat.probes import http
 from tests.compat.probes.store import observe
 from tests.compat.recordings import assert_compatible
@@ -94,6 +94,8 @@ def test_query_resumes_from_released_checkpoint_exactly_once(tmp_path: Path) -> 
     jobs = {}  # One Spark session serves all releases.
     for state in by_tier(default=["crashed"], full=["crashed", "stopped"]):
         found = {each.unpack("checkpoint", tmp_path / f"{state}-{each}"): "sink" for each in RELEASES}
+        for release in since(V0_4):
+            found[release.unpack("catalog_checkpoint", tmp_path / f"{state}-catalog-{release}")] = "catalog"
         for release in by_tier(default=[], full=since(V0_3)):
             found[release.unpack("batches_checkpoints", tmp_path / f"{state}-batches-{release}") / "stopped"] = (
                 "write_batches"
@@ -109,5 +111,5 @@ def test_query_resumes_from_released_checkpoint_exactly_once(tmp_path: Path) -> 
         jobs[interrupted] = "write_batches"
     run_python("-m", "tests.compat.probes.query", *(f"{job}={directory}" for directory, job in jobs.items()))
     for directory, job in jobs.items():
-        for topic in ("sink",) if job == "sink" else ("sink", "copy"):
+        for topic in ("sink", "copy") if job == "write_batches" else ("sink",):
             assert numbers(directory, topic) == list(range(10)), (directory, topic)

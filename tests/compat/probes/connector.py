@@ -16,7 +16,7 @@ from pyspark.sql.pandas.types import from_arrow_schema
 
 import jjq
 from pyspark_jjq import DefaultSource
-from tests.compat.harness import V0_2, V0_3, Release, broker, release_named, run_cli
+from tests.compat.harness import V0_2, V0_3, V0_4, Release, broker, release_named, run_cli
 from tests.compat.probes.library import TABLE, plain
 
 BATCH_READS = [
@@ -108,6 +108,15 @@ def since_0_3(path: Path) -> dict[str, Any]:
     return found | {"failOnNewColumns": micro_batch(reader, reader.initialOffset())}
 
 
+def since_0_4(path: Path) -> dict[str, Any]:
+    write(source("topic=sequenced key=city sequenceBy=number", path=path))
+    reads = ("topic=sequenced latestByKey=true", "topic=keyed latestByKey=true includeDeletes=true")
+    found = {f"read {options}": read(source(options, path=path)) for options in reads}
+    data = source("topic=keyed startingOffsets=earliest latestByKey=true includeDeletes=true", path=path)
+    reader = data.streamReader(data.schema())
+    return found | {"stream with latestByKey": micro_batch(reader, reader.initialOffset())}
+
+
 def through_broker(directory: Path, release: Release) -> dict[str, Any]:
     store = directory / "store"
     token = json.loads(run_cli(["token", "create", "job", "--admin", "*", "--store", str(store), "--json"]).stdout)
@@ -141,6 +150,8 @@ def observe(directory: Path, release: Release) -> dict[str, Any]:
         found |= since_0_2(path)
     if release >= V0_3:
         found |= since_0_3(path)
+    if release >= V0_4:
+        found |= since_0_4(path)
     found["broker options"] = through_broker(directory, release)
     return found
 

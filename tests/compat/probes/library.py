@@ -12,7 +12,7 @@ from typing import Any
 import pyarrow as pa
 
 import jjq
-from tests.compat.harness import LATEST, V0_2, V0_3, Release, broker, release_named
+from tests.compat.harness import LATEST, V0_2, V0_3, V0_4, Release, broker, release_named
 from tests.compat.recordings import shape
 
 Steps = Iterator[tuple[str, Any]]
@@ -181,10 +181,31 @@ def since_0_3(store: jjq.Store) -> Steps:
     yield "null key", failure(keyed.push, {"number": 1})
 
 
+def since_0_4(store: jjq.Store) -> Steps:
+    stock = store.create_topic("stock", schema=TABLE.schema, key="city", sequence_by="number", history="30d")
+    stock.push_table(TABLE)
+    stock.push({"city": "Lima", "number": 0})
+    yield "get", [stock.get("Lima"), stock.get("Rome"), stock.get_many(["Bern", "Oslo"]).to_pylist()]
+    yield "table", [stock.table().to_pylist(), stock.table(end=2, columns=["number"]).to_pylist()]
+    raw = store.create_topic("raw")
+    yield "create_pipe", shape(plain(store.create_pipe("raw", "piped", key="id")))
+    store.pause_pipe("piped")
+    yield "pipes", [(each.name, each.state, each.dead) for each in store.pipes()]
+    store.delete_pipe("piped")
+    yield "missing pipe", failure(store.pipe, "piped")
+    raw.push_many([b"a", b"b", b"c"])
+    yield "reset_group", store.reset_group("readers", 1, topic="raw", create=True)
+    store.delete_group("readers")
+    yield "groups", store.groups()
+    yield "trim", [raw.trim(2), raw.read(columns=["value"])]
+
+
 def observe(store: jjq.Store, release: Release) -> dict[str, Any]:
     with store:
         groups = [topics, transactions, consumers, administration]
-        groups += [group for first, group in ((V0_2, since_0_2), (V0_3, since_0_3)) if release >= first]
+        groups += [
+            group for first, group in ((V0_2, since_0_2), (V0_3, since_0_3), (V0_4, since_0_4)) if release >= first
+        ]
         return {name: plain(value) for group in groups for name, value in group(store)}
 
 

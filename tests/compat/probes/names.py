@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 import jjq
-from tests.compat.harness import LATEST, V0_1, V0_3, Release, broker
+from tests.compat.harness import LATEST, V0_1, V0_3, V0_4, Release, broker
 from tests.compat.probes.library import TABLE, plain
 
 MODULE_NAMES = {
@@ -39,6 +39,7 @@ MODULE_NAMES = {
     "pyspark_jjq.testing": "topics Topics",
 }
 DOCUMENTED_SINCE_0_2 = ("jjq.migration:migrate", "jjq.recovery:repair", "jjq.recovery:restore", "jjq.recovery:verify")
+DOCUMENTED_SINCE_0_4 = ("jjq.migration:upgrade", "pyspark_jjq:decode", "pyspark_jjq:register_catalog")
 # Programs do not call these constructors. Spark defines the data source's.
 NOT_CONSTRUCTED = ("pyspark_jjq:DefaultSource", "jjq:Delivery", "jjq:TopicReader")
 # Members whose signatures use these types are not pinned.
@@ -96,6 +97,7 @@ def names(_: Path, release: Release) -> dict[str, Any]:
     paths += [f"jjq.model:{name}" for name in jjq.__all__ if getattr(jjq, name).__module__ == "jjq.model"]
     paths += DOCUMENTED_SINCE_0_2 if release > V0_1 else ()
     paths += ["pyspark_jjq:write_batches"] if release >= V0_3 else ()
+    paths += DOCUMENTED_SINCE_0_4 if release >= V0_4 else ()
     found, first_paths = {}, {}
     for path in paths:
         subject = pkgutil.resolve_name(path)

@@ -33,7 +33,16 @@ def with_write_batches(rows: DataFrame, store: str, checkpoint: str, fail_in_bat
         writer.start(checkpointLocation=checkpoint).awaitTermination()
 
 
+def with_catalog(rows: DataFrame, store: str, checkpoint: str) -> None:
+    """Reads and writes tables. Each store needs a new session, because Spark keeps a catalog once it is loaded."""
+    spark = rows.sparkSession.newSession()
+    pyspark_jjq.register_catalog(spark, "jjq", path=store)
+    writer = spark.readStream.options(maxOffsetsPerTrigger=4).table("jjq.source").writeStream
+    writer.trigger(availableNow=True).toTable("jjq.sink", checkpointLocation=checkpoint).awaitTermination()
+
+
 JOBS = {
+    "catalog": with_catalog,
     "sink": with_sink,
     "write_batches": with_write_batches,
     "interrupted": functools.partial(with_write_batches, fail_in_batch=1),

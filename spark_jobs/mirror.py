@@ -102,7 +102,7 @@ def require_kafka(spark: SparkSession) -> None:
                 "Spark was started without its Kafka connector; add\n"
                 f"    --packages org.apache.spark:spark-sql-kafka-0-10_2.13:{spark.version}\n"
                 "to spark-submit, before the job's name. If that version has no connector yet, run this job with an\n"
-                "earlier Spark: pip install 'pyspark[sql]==4.2.*' in a separate environment that also has jjq"
+                "earlier Spark: pip install 'pyspark==4.2.*' in a separate environment that also has jjq"
             ) from None
     except (PySparkException, OSError):
         pass  # the connector is installed, and rejects the missing options

@@ -110,6 +110,27 @@ def test_long_western_text_is_accepted_and_czech_is_not_misread(path):
         )
 
 
+@pytest.mark.parametrize(
+    ("encoding", "words"),
+    [
+        ("cp1252", "België Italië Servië Tunesië Syrië Libië Albanië Georgië Armenië Brazilië Australië Indonesië"),
+        ("cp1252", "José Müller François Søren Muñoz João Björk Hélène Åsa Niccolò Zoë Ramón Jürgen"),
+        ("cp1250", "Győr Pécs Gödöllő Kőszeg Veszprém Kecskemét Nyíregyháza Szőlős Fűzfő"),
+        ("cp1250", "Kočevje Črnomelj Radeče Zreče Luče Rače Čatež Solčava Pišece Semič Vače Peč Moravče"),
+        ("cp1254", "İzmir Muğla Eskişehir Diyarbakır Balıkesir Uşak Aydın Niğde Kırşehir Çorum Muş"),
+        ("cp1257", "Klaipėda Šiauliai Marijampolė Kėdainiai Telšiai Tauragė Ukmergė Plungė Šilutė Biržai Varėna"),
+        ("cp1251", "Заказы из Казани и Новосибирска отправлены вчера вечером покупателям"),
+    ],
+)
+def test_legacy_text_loads_as_it_is_or_with_the_advised_encoding(path, encoding, words):
+    content, options = f"a\n{words}\n".encode(encoding), {}
+    if encoding != "cp1252":
+        with pytest.raises(InputError) as caught:
+            load(path, content)
+        options = {"encoding": str(caught.value).split("--encoding ")[1]}
+    assert load(path, content, **options)["a"].to_pylist() == [words]
+
+
 def test_encoding_is_decided_by_the_first_non_ascii_text(path):
     filler = (b"x" * 1000 + b"\n") * 100
     assert load(path, b"a\n" + filler + b"caf\xe9", batch_bytes=50_000)["a"][-1].as_py() == "café"

@@ -8,6 +8,7 @@ import re
 from collections.abc import Callable, Iterator
 
 from jjq.errors import RecordTooLarge
+from jjq.loading.encodings import other_than_western
 from jjq.loading.sources import Source
 
 _SIGNATURES = (
@@ -17,13 +18,6 @@ _SIGNATURES = (
     (rb"[^\0]\0[^\0]\0", "utf-16-le"),
     (rb"\0[^\0]\0[^\0]", "utf-16-be"),
 )
-# Rare in Windows-1252: unassigned bytes, long runs of accented letters, symbols inside words and UTF-8 sequences.
-_NOT_WESTERN = re.compile(
-    rb"[\x81\x8d\x8f\x90\x9d]|[\x83\x86-\x8c\x98\x9a-\x9f\xa2-\xaa\xb1-\xba\xc0-\xff]{4}|[\xc2\xc3][\x80-\xbf]"
-    rb"|[A-Za-z][\x82-\x84\x86-\x89\x9f\xa1-\xa8\xb1\xb3\xb6\xb9\xbe\xbf][a-z]"
-)
-_MIN_EVIDENCE = 12  # chardet needs about this many accented letters to tell Latin encodings apart
-_MIN_RELATIVE_CONFIDENCE = 0.6
 
 
 def read_ahead(chunks: Iterator[bytes], enough: Callable[[bytes], object]) -> tuple[bytes, Iterator[bytes]]:
@@ -79,23 +73,9 @@ def utf8_chunks(source: Source, *, binary: bool = False) -> Iterator[bytes]:
 
 def _require_western(source: Source, line: int, data: bytes) -> None:
     """Accept Windows-1252. Other legacy encodings are too similar to each other to choose without confirmation."""
-    import chardet
-
     words = re.findall(rb"[A-Za-z\x80-\xff]+", data)
     sample = b" ".join(word for word in dict.fromkeys(words) if not word.isascii())
-    guesses = [
-        (each["encoding"], each["confidence"])
-        for each in chardet.detect_all(sample[: 1 << 16], ignore_threshold=True)
-        if each["encoding"]
-    ]
-    best, confidence = guesses[0] if guesses else ("cp1252", 0.0)
-    accents = bytes(byte for byte in sample[: 1 << 16] if byte >= 0xC0)
-    plausible = len(accents) < _MIN_EVIDENCE or any(
-        accents.decode(name, "replace") == accents.decode("cp1252", "replace")
-        for name, score in guesses
-        if score >= _MIN_RELATIVE_CONFIDENCE * confidence
-    )
-    if not plausible or _NOT_WESTERN.search(sample):
+    if best := other_than_western(sample):
         raise source.error(line, f"the text is not UTF-8; name its encoding, which may be --encoding {best}")
     example = sample[:30].decode("cp1252")
     source.note(

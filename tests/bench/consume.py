@@ -77,40 +77,6 @@ def poll(run: Run) -> list[Row]:
     ]
 
 
-def pop(run: Run) -> list[Row]:
-    try:
-        import diskcache
-    except ImportError:
-        return [
-            Row(
-                "pop of 100 B, cursor survives SIGKILL",
-                "diskcache.Deque.popleft",
-                "/s",
-                skipped="diskcache is not installed",
-            )
-        ]
-    count = run.amount(3000, 20)
-    with run.place() as place, jjq.open(place / "store") as store:
-        topic = store.create_topic("measured", sync="none")
-        subscriber = store.create_subscriber("measured")
-        deque = diskcache.Deque(directory=str(place / "deque"))
-        value = os.urandom(VALUE_BYTES)
-
-        def ours() -> float:
-            topic.push_many([value] * count)
-            return rate(count, lambda: [subscriber.pop() for _ in range(count)])
-
-        def theirs() -> float:
-            deque.extend([value] * count)
-            return rate(count, lambda: [deque.popleft() for _ in range(count)])
-
-        figures = run.interleave({"jjq": ours, "deque": theirs}, rounds=11)
-        deque.cache.close()
-    return [
-        Row("pop of 100 B, cursor survives SIGKILL", "diskcache.Deque.popleft", "/s", figures["jjq"], figures["deque"]),
-    ]
-
-
 # --- waiting -----------------------------------------------------------------------------------------------------------
 
 _WAITER = """
@@ -459,7 +425,6 @@ def produce_processes(run: Run) -> list[Row]:
 
 BENCHMARKS = {
     "poll": poll,
-    "pop": pop,
     "wake": wake,
     "waiting": waiting,
     "crossing": crossing,

@@ -15,7 +15,6 @@ from pyarrow import flight
 import jjq
 from tests.bench.channels import redis_server
 from tests.bench.consume import xadd_all
-from tests.bench.nats import nats_publish
 from tests.bench.run import Run, rate
 from tests.bench.table import Row
 from tests.support.brokers import serving
@@ -161,7 +160,7 @@ def flight_put(run: Run) -> list[Row]:
 
 def flight_push(run: Run) -> list[Row]:
     count = run.amount(2000, 5)
-    with run.place() as place, bare() as peer, served(place) as store, nats_publish(place) as (publish, why):
+    with run.place() as place, bare() as peer, served(place) as store:
         topic = store.create_topic("measured", sync="none")
         data = batch(1)
         dropped = peer.do_put(flight.FlightDescriptor.for_path("x"), SCHEMA)
@@ -181,21 +180,11 @@ def flight_push(run: Run) -> list[Row]:
             "bare": lambda: rate(count, lambda: put(*dropped)),
             "pushes": lambda: rate(count, lambda: put(*pushed)),
         }
-        if publish is not None:
-            sides["nats"] = lambda: rate(count, lambda: publish(VALUE, count))
         figures = run.interleave(sides)
         for writer, _ in (dropped, pushed):
             writer.close()
     what, ours = "broker, acknowledged push of 100 B, sync=none", figures["jjq"]
     return [
-        Row(
-            what,
-            "NATS JetStream, via nats-py",
-            "/s",
-            ours if publish is not None else (),
-            figures.get("nats", ()),
-            skipped=why,
-        ),
         Row(what, "bare Flight server that only acknowledges", "/s", ours, figures["bare"]),
         Row(what, "bare Flight server that pushes to an embedded store", "/s", ours, figures["pushes"]),
     ]

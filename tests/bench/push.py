@@ -293,38 +293,9 @@ def push_many(run: Run) -> list[Row]:
             "bare": lambda: rate(rows, lambda: bare.append(batches)),
             "arrow": lambda: rate(rows, message),
         }
-        leveldb, why = None, ""
-        try:
-            import plyvel  # has wheels for some Pythons only
-
-            leveldb = plyvel.DB(str(place / "leveldb"), create_if_missing=True)
-            stack.callback(leveldb.close)
-        except ImportError:
-            why = "plyvel is not installed; it has wheels for Python below 3.13 on Linux x86-64"
-        next_key = 0
-
-        def put() -> None:
-            nonlocal next_key
-            assert leveldb is not None
-            for _ in range(batches):
-                with leveldb.write_batch(sync=True) as batch:
-                    for key, value in enumerate(values, next_key):
-                        batch.put(key.to_bytes(8, "big"), value)
-                next_key += MANY
-
-        if leveldb is not None:
-            sides["leveldb"] = lambda: rate(rows, put)
         figures = run.interleave(sides, rounds=31)
     what = "push_many of 1,000 x 100 B, sync=always"
     return [
-        Row(
-            what,
-            "LevelDB, one write batch, sync",
-            "/s",
-            figures["jjq"] if leveldb else (),
-            figures.get("leveldb", ()),
-            skipped=why,
-        ),
         Row(what, "SQLite, one transaction, WAL, FULL", "/s", figures["jjq"], figures["sqlite"]),
         Row(what, "write + fdatasync of the same bytes", "/s", figures["jjq"], figures["bare"]),
         Row(

@@ -125,4 +125,4 @@ def machine(directory: Path) -> dict[str, str]:
         "system": f"{platform.system()} {platform.release().split('-')[0]}, {file_system(directory) or 'unknown file system'}",
         "python": platform.python_version(),
     }
-    return facts | {name: found for name in ("pyarrow", "pyspark", "plyvel") if (found := package(name))}
+    return facts | {name: found for name in ("pyarrow", "pyspark") if (found := package(name))}

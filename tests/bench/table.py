@@ -84,7 +84,8 @@ class Row:
             excess(v, self.unit) if self.target is not None and self.target.of == "excess" else f"{v:.2f}"
             for v in (statistics.median(values), values[0], values[-1])
         ]
-        spread = f" ({shown[1]} to {shown[2]})" if len(values) > 1 else ""
+        separator = "–" if shown[1][0].isdigit() else " to "
+        spread = f" ({shown[1]}{separator}{shown[2]})" if len(values) > 1 else ""
         ok = {True: "yes", False: "NO", None: ""}[self.ok]
         ours, peers = statistics.median(self.ours), statistics.median(self.peers)
         return (

@@ -7,11 +7,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.bench import MODULES, Benchmark, kafka
+from tests.bench import HEADLINE, MODULES, Benchmark, kafka
+from tests.bench import __main__ as command
 from tests.bench.__main__ import main
 from tests.bench.kafka import MEASURED, environment
 from tests.bench.kafka.artifacts import Artifacts, Missing, jars
 from tests.bench.kafka.broker import free_ports
+from tests.bench.results import PAGE, TABLE, Results
 from tests.bench.run import Run
 from tests.bench.table import Row, at_least, at_most_more, plain
 
@@ -41,6 +43,36 @@ def test_the_command_prints_a_row_and_writes_every_figure(tmp_path: Path, capsys
     assert len(row["ours"]) == len(row["peers"]) == 1
 
 
+def test_an_interrupted_run_keeps_its_results_and_resumes(tmp_path, monkeypatch):
+    ran, errors = [], {"b": ValueError(), "c": KeyboardInterrupt()}
+
+    def benchmark(name):
+        ran.append(name)
+        if name in errors:
+            raise errors.pop(name)
+        return [Row(name, "peer", "/s", [len(ran)], [2])]
+
+    monkeypatch.setattr(command, "benchmarks", lambda: {each: lambda _, name=each: benchmark(name) for each in "abc"})
+    monkeypatch.setattr(command, "MEMORY_DISKS", ())
+    monkeypatch.setattr(command, "measured_commit", lambda: "first")
+    path = tmp_path / "results.json"
+    arguments = ["--all", "--resume", "--dir", str(tmp_path), "--results", str(path)]
+    with pytest.raises(KeyboardInterrupt):
+        main(arguments)
+    assert (main(arguments), "".join(ran)) == (0, "abcbc")
+    monkeypatch.setattr(command, "measured_commit", lambda: "second")
+    assert (main([*arguments, "--quick"]), "".join(ran)) == (0, "abcbcabc")
+    saved = [(each["commit"], each["rows"][0][4]) for each in Results(path).entries.values()]
+    assert saved == [("first", "0.50"), ("first", "2.00"), ("first", "2.50")]
+
+
+def test_the_published_tables_match_the_saved_results():
+    page, results = PAGE.read_text(encoding="utf-8"), Results()
+    assert results.render(page) == page, "run: python -m tests.bench.results"
+    published = {name for _, names in TABLE.findall(page) for name in names.split()}
+    assert set(HEADLINE) <= published <= command.benchmarks().keys()
+
+
 def test_an_unknown_name_is_refused_with_the_known_ones(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit):
         main(["pusch"])
@@ -50,7 +82,7 @@ def test_an_unknown_name_is_refused_with_the_known_ones(capsys: pytest.CaptureFi
 def test_a_row_is_judged_by_the_median_of_the_rounds_ratios() -> None:
     row = Row("a", "b", "/s", ours=[10, 10, 90], peers=[10, 20, 10], target=at_least(1))
     assert row.ok
-    assert "1.00 (0.50 to 9.00)" in plain([row])
+    assert "1.00 (0.50–9.00)" in plain([row])
     memory = Row("a", "b", "B", ours=[300e6], peers=[250e6], target=at_most_more(40e6))
     assert memory.ok is False
     assert "+50 MB" in plain([memory])

@@ -1,11 +1,12 @@
 """Runs one tier of the tests for `./run test`: `python -m tests [--fast | --all] [--[no-]coverage] [PYTEST ARGUMENTS]`.
 
-Two pytest processes run in parallel, because one uses little more than one core. `sharing.py` divides the tests between
-them, and each has its own Spark, temporary directories and report. The first process's output is shown live and the
-second's after both exit; the last line gives the totals. A process that times out is aborted with a stack dump and
-counts as a failure. With `--all` or `--coverage`, a coverage report precedes the totals.
+Several pytest processes run in parallel, because one uses little more than one core. `sharing.py` divides the tests
+between them, and each has its own Spark, temporary directories and report. The first process's output is shown live and
+the others' at the end; the last line gives the totals. A process that times out is aborted with a stack dump and counts
+as a failure. With `--all` or `--coverage`, a coverage report precedes the totals.
 """
 
+import argparse
 import contextlib
 import os
 import shutil
@@ -20,12 +21,15 @@ from pathlib import Path
 from typing import NoReturn
 from xml.etree import ElementTree as ET
 
+from tests.support.tiers import commit_seed
+
 ROOT = Path(__file__).resolve().parents[1]
 COVERAGE = ROOT / "build" / "coverage"
 LONGEST_S = 3600.0
 LONGEST_ALL_S = 8 * 3600.0  # --all includes the soak tests
 LAST_S = 180.0  # time allowed to exit after writing the report, which follows the last test
 END_S = 20.0  # time allowed for final output after a signal
+PROCESS_BYTES = 4 << 30  # with its Spark, servers and stores
 LOOK_S = 1.0
 OUTCOMES = ("failed", "passed", "skipped")
 COUNTED = ("tests", "failures", "errors", "skipped")  # attributes of a report
@@ -52,7 +56,7 @@ class Run:
             with contextlib.suppress(subprocess.TimeoutExpired):
                 self._process.wait(LOOK_S)
         if self._process.poll() is None:
-            print(f"the {self.name} pytest run timed out; aborting it", file=sys.stderr, flush=True)
+            print(f"pytest process {self.name} timed out; aborting it", file=sys.stderr, flush=True)
             self.end(signal.SIGABRT)  # faulthandler prints every thread's stack
 
     def end(self, how: signal.Signals) -> None:
@@ -102,8 +106,21 @@ def report_coverage(measured: Path, output: Path) -> None:
         subprocess.run([sys.executable, *coverage_arguments(command, output), *options], cwd=ROOT, check=False)
 
 
-def run(*arguments: str, longest_s: float = LONGEST_S, last_s: float = LAST_S, coverage: Path | None = None) -> bool:
-    """Run pytest in two processes with these arguments, print the totals, and return whether no test failed.
+def process_count() -> int:
+    """One process for each core, as far as the memory allows, and at least two."""
+    cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+    memory = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
+    return max(2, min(cores, memory // PROCESS_BYTES))
+
+
+def run(
+    *arguments: str,
+    processes: int = 2,
+    longest_s: float = LONGEST_S,
+    last_s: float = LAST_S,
+    coverage: Path | None = None,
+) -> bool:
+    """Run pytest in several processes with these arguments, print the totals, and return whether no test failed.
 
     `coverage` is the directory for a coverage report.
     """
@@ -115,10 +132,9 @@ def run(*arguments: str, longest_s: float = LONGEST_S, last_s: float = LAST_S, c
         share.mkdir()
         shared = ["-p", "tests.support.sharing", f"--share={share}", *arguments]
         try:
-            runs.append(Run("first", shared, Path(name), live=True, measured=coverage is not None))
-            runs.append(
-                Run("second", [*shared, "--from-the-end"], Path(name), live=False, measured=coverage is not None)
-            )
+            for number in range(processes):
+                own = [*shared, "--from-the-end"] if number % 2 else shared
+                runs.append(Run(str(number + 1), own, Path(name), live=number == 0, measured=coverage is not None))
             for each in runs:
                 each.wait(deadline, last_s)
         finally:
@@ -142,10 +158,16 @@ def _terminated(*_: object) -> NoReturn:
 
 if __name__ == "__main__":
     signal.signal(signal.SIGTERM, _terminated)
-    given = [each for each in sys.argv[1:] if each not in ("--coverage", "--no-coverage")]
-    measure = ("--all" in given or "--coverage" in sys.argv) and "--no-coverage" not in sys.argv
+    parser = argparse.ArgumentParser(allow_abbrev=False)
+    parser.add_argument("--coverage", action=argparse.BooleanOptionalAction, default="--all" in sys.argv)
+    parser.add_argument("--processes", type=int, choices=range(1, 257), metavar="N", default=process_count())
+    parser.add_argument("--sample-seed", type=int, default=commit_seed(ROOT))  # the same for all processes
+    options, given = parser.parse_known_args()
+    given = ["--durations=15", f"--sample-seed={options.sample_seed}", *given]
+    print(f"Running with --sample-seed={options.sample_seed} --processes={options.processes}", flush=True)
     try:
         longest = LONGEST_ALL_S if "--all" in given else LONGEST_S
-        sys.exit(not run("--durations=15", *given, longest_s=longest, coverage=COVERAGE if measure else None))
+        coverage = COVERAGE if options.coverage else None
+        sys.exit(not run(*given, processes=options.processes, longest_s=longest, coverage=coverage))
     except KeyboardInterrupt:
         sys.exit(128 + signal.SIGINT)

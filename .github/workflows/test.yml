@@ -34,7 +34,7 @@ jobs:
         with:
           fetch-depth: 0 # tests/compat takes the releases from git
           persist-credentials: false
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v3
         with:
           init-shell: none
       - name: Default tier
@@ -50,7 +50,7 @@ jobs:
         env:
           HYPOTHESIS_PROFILE: dev # the ci profile ignores the seed
         run: ./run test --all "--sample-seed=$GITHUB_RUN_ID" "--hypothesis-seed=$GITHUB_RUN_ID"
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         if: env.NIGHTLY == 'true' && !cancelled()
         with:
           name: coverage
@@ -67,7 +67,7 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: "3.13"
-      - uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v3
         with:
           init-shell: none
       - name: Fast tier

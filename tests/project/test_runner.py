@@ -86,7 +86,7 @@ def made():
 def test_one(made, i): (made / f"{number} {{i}} {{os.getpid()}}").touch(exist_ok=False)
 """
         (tmp_path / f"test_{number}.py").write_text(text)
-    assert run(str(tmp_path))
+    assert run(str(tmp_path), processes=3)
     assert re.fullmatch("=== 100 passed in .*s ===", capfd.readouterr().out.splitlines()[-1])
     ran = [path.name.split() for path in seen.iterdir()]
     assert sorted((int(number), int(i)) for number, i, _ in ran) == [(n, i) for n in range(4) for i in range(25)]

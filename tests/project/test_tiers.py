@@ -7,6 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.tiers import commit_seed
+
 pytestmark = pytest.mark.slow
 
 SUITE = """
@@ -68,3 +70,20 @@ def test_samples_are_repeatable_and_cover_each_value_and_both_ends(tmp_path: Pat
     assert (selected["range"][0], selected["range"][-1]) == ("0", "99")
     assert collect(tmp_path) == selected
     assert collect(tmp_path, "--sample-seed=1") != selected
+
+
+def test_each_commit_has_its_own_sample(tmp_path: Path) -> None:
+    git = ["git", "-C", tmp_path, "-c", "user.name=test", "-c", "user.email=test@example.com"]
+    subprocess.run([*git, "init", "-q"], check=True)
+    samples = []
+    for message in ("first", "second"):
+        subprocess.run([*git, "commit", "-q", "--allow-empty", "--no-gpg-sign", "-m", message], check=True)
+        samples.append(collect(tmp_path))
+    assert samples[0] != samples[1] == collect(tmp_path, f"--sample-seed={commit_seed(tmp_path)}")
+
+
+def test_a_part_selects_only_its_files(tmp_path: Path) -> None:
+    (tmp_path / "tests/spark").mkdir(parents=True)
+    for name in ("demo", "catalog", "sink"):
+        (tmp_path / f"tests/spark/test_{name}.py").write_text(f"def test_{name}(): ...")
+    assert set(collect(tmp_path, "--all", "--part=jobs", "--part=spark")) == {"demo", "sink"}

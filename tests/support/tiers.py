@@ -7,15 +7,18 @@
 | `exhaustive`, `soak` |          |         | runs       |
 | `sampled(n, fast=m)` | m cases  | n cases | every case |
 
-Samples depend only on `--sample-seed`, so a run is repeatable. A test selected by its node ID runs in any tier, as do
+Samples depend only on `--sample-seed`, which comes from the commit by default. `--part` selects one of `PARTS`.
+A test selected by its node ID runs in any tier, as do
 tests selected with `-m exhaustive` or `-m soak`. `--long-soak` gives the soak tests more seeds and rounds, and takes
 hours.
 """
 
 import random
 import re
+import subprocess
 from collections import defaultdict
 from collections.abc import Iterable
+from pathlib import Path
 from typing import Any, TypeVar
 
 import pytest
@@ -28,6 +31,17 @@ EXCLUDED_MARKERS = {
     "all": set(),
 }
 SHARED_SAMPLE = 0.2
+# A test belongs to the first part that has a prefix of its path below `tests/`.
+PARTS = {
+    "jobs": ("jobs/", *(f"spark/test_{name}" for name in ("jobs", "ingest", "cdc", "demo", "notebooks", "docs"))),
+    "deployment": ("deployment/", "cluster/", *(f"spark/test_{name}" for name in ("hosts", "cluster", "deploy"))),
+    "catalog": ("spark/test_catalog",),
+    "spark": ("spark/", "connector/"),
+    "compat": ("compat/",),
+    "broker": ("server/", "client/", "pipes/"),
+    "durability": ("crash/", "property/", "log/"),
+    "library": ("",),
+}
 
 _tier = "default"
 _seed = 0
@@ -66,12 +80,26 @@ def shared_store_case(metafunc: pytest.Metafunc) -> Any:
     )
 
 
+def commit_seed(directory: Path) -> int:
+    """A seed that changes with each commit, so that every case runs sooner or later. It is 0 outside a checkout."""
+    command = ["git", "-c", "safe.directory=*", "rev-parse", "HEAD"]
+    try:
+        return int(subprocess.run(command, cwd=directory, check=True, capture_output=True).stdout[:7], 16)
+    except (OSError, subprocess.CalledProcessError):
+        return 0
+
+
+def part_of(node_id: str) -> str:
+    return next(name for name, prefixes in PARTS.items() if node_id.removeprefix("tests/").startswith(prefixes))
+
+
 def pytest_addoption(parser: pytest.Parser) -> None:
     group = parser.getgroup("test tiers")
     group.addoption("--fast", action="store_true", help="run only the quick tests, which need no Java")
     group.addoption("--all", action="store_true", help="run every test and every case of each sweep")
     group.addoption("--long-soak", action="store_true", help="run the selected soak tests for hours")
-    group.addoption("--sample-seed", type=int, default=0, help="seed for the samples of the sweeps (default: 0)")
+    group.addoption("--sample-seed", type=int, help="seed for the samples of the sweeps (default: from the commit)")
+    group.addoption("--part", action="append", choices=PARTS, help="run only this part of the tier; can be repeated")
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -80,7 +108,7 @@ def pytest_configure(config: pytest.Config) -> None:
     if config.option.fast and config.option.all:
         raise pytest.UsageError("--fast and --all cannot be combined")
     _tier = "fast" if config.option.fast else "all" if config.option.all else "default"
-    _seed = config.option.sample_seed
+    _seed = commit_seed(config.rootpath) if config.option.sample_seed is None else config.option.sample_seed
     _long_soak = config.option.long_soak
 
 
@@ -100,7 +128,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         if item.path in named_files:
             continue
         markers = {marker.name for marker in item.iter_markers()}
-        if markers & excluded:
+        if markers & excluded or part_of(item.nodeid) not in (config.option.part or PARTS):
             dropped.add(item)
         elif "sampled" in markers and not markers & requested and hasattr(item, "callspec"):
             sweeps[item.nodeid.partition("[")[0]].append(item)

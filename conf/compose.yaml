@@ -49,22 +49,31 @@ services:
     restart: unless-stopped
 
   s3:
-    image: quay.io/minio/minio:RELEASE.2025-01-20T14-49-07Z
-    command: [server, /data, --address, "0.0.0.0:9000"]
+    image: docker.io/chrislusf/seaweedfs:4.18
+    # Only the S3 port checks credentials, so the other ports stay inside the container.
+    command:
+      - server
+      - -dir=/data
+      - -ip=127.0.0.1
+      - -master.telemetry=false
+      - -master.volumePreallocate=false
+      - -master.volumeSizeLimitMB=256
+      - -volume.max=0
+      - -s3
+      - -s3.ip.bind=0.0.0.0
+      - -s3.port=9000
+      - -s3.port.iceberg=0
     environment:
-      MINIO_ROOT_USER: *bucket-user
-      MINIO_ROOT_PASSWORD: *bucket-password
-      MINIO_BROWSER: "off"
-      MINIO_UPDATE: "off"
-      MINIO_CALLHOME_ENABLE: "off"
+      AWS_ACCESS_KEY_ID: *bucket-user
+      AWS_SECRET_ACCESS_KEY: *bucket-password
     volumes:
-      - s3:/data
+      - seaweedfs:/data
     healthcheck:
-      test: [CMD, curl, --fail, --silent, "http://127.0.0.1:9000/minio/health/cluster"]
+      test: [CMD, wget, -q, -O, /dev/null, "http://127.0.0.1:9000/healthz"]
       interval: 5s
       start_period: 60s
     restart: unless-stopped
 
 volumes:
   postgres:
-  s3:
+  seaweedfs:

@@ -128,11 +128,16 @@ class PostgresContainer(Container):
 
 
 class S3Container(Container):
-    program = "minio"
+    program, stop_signal = "weed", signal.SIGTERM
+
+    def prepare(self):
+        (self.directory / "data").mkdir()
+        ports = [f"{part}.port{kind}" for part in ("master", "volume", "filer") for kind in ("", ".grpc")]
+        self.inner_ports = [f"-{name}={services.free_port()}" for name in (*ports, "s3.port.grpc")]
 
     def arguments(self):
         (volume,) = self.service["volumes"]
-        return ["data" if each == volume["target"] else each for each in self.service["command"]]
+        return [each.replace(volume["target"], "data") for each in self.service["command"]] + self.inner_ports
 
 
 class BrokerContainer(Container):
@@ -152,13 +157,15 @@ def test_the_compose_services_store_and_decode_kafka_records(compose, monkeypatc
     )
     # Only the addresses change: every host becomes loopback, and every port a free one.
     text = re.sub(r"\b(postgres(?=:5432)|s3(?=:9000)|0\.0\.0\.0)", services.HOST, json.dumps(compose))
-    local = json.loads(re.sub(rf'(?<=[:"])({"|".join(ports)})\b', lambda found: ports[found[1]], text))
+    local = json.loads(re.sub(rf'(?<=[:"=])({"|".join(ports)})\b', lambda found: ports[found[1]], text))
     with contextlib.ExitStack() as running:
         postgres = required(PostgresContainer, local["postgres"])
         postgres.port = int(ports["5432"])
         running.enter_context(postgres)
         s3 = running.enter_context(required(S3Container, local["s3"]))
         broker = running.enter_context(BrokerContainer(local["broker"]))
+        anonymous = s3.run("curl", "--silent", f"http://{services.HOST}:{ports['9000']}/jjq")
+        assert "<Code>AccessDenied</Code>" in anonymous.stdout
         values = [json.dumps({"id": i, "text": "x" * 400_000}).encode() for i in range(2)]  # too large for the database
         with contextlib.ExitStack() as opened:
             producer = Clients(f"{services.HOST}:{ports['9092']}", opened).producer()
@@ -167,7 +174,7 @@ def test_the_compose_services_store_and_decode_kafka_records(compose, monkeypatc
             ] * 2
         for each in (broker, postgres, s3):
             each.stop()
-        assert list(s3.directory.glob("data/jjq/data/*/*"))
+        assert sum(each.stat().st_size for each in s3.directory.glob("data/jjq_*.dat")) > 1000
         for each in (s3, postgres, broker):
             each.start()
         consumer = Clients(f"{services.HOST}:{ports['9092']}", running).consumer("billing")

@@ -50,6 +50,7 @@ def _from_debian(package: str, prefix: Path) -> None:
 # program: installer, package, directory within the prefix, command for a manual install
 _SOURCES: dict[str, tuple[Callable[[str, Path], None], str, str, str]] = {
     "minio": (_from_conda, "minio-server", "bin", "micromamba install -c conda-forge minio-server"),
+    "weed": (_from_conda, "seaweedfs", "bin", "micromamba install -c conda-forge seaweedfs"),
     "postgres": (_from_conda, "postgresql", "bin", "micromamba install -c conda-forge postgresql"),
     "pgbouncer": (_from_debian, "pgbouncer", "usr/sbin", "apt-get install pgbouncer"),
     "redis-server": (_from_conda, "redis-server", "bin", "micromamba install -c conda-forge redis-server"),

@@ -34,3 +34,31 @@ def test_actions_are_logged_by_name(tmp_path: Path, caplog: pytest.LogCaptureFix
         broker.stop()
     logged = [record.message for record in caplog.records if record.name == "jjq.audit"]
     assert logged == [f"{kind}.{verb}" for kind, verb in actions]
+
+
+@pytest.mark.parametrize("protocol", ["flight", "http"])
+def test_group_changes_are_logged_with_the_group(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, protocol: str
+) -> None:
+    broker = Broker(ServerSettings(store=tmp_path / "store", flight_port=0, http_port=0))
+    addresses = broker.start()
+    try:
+        with jjq.connect(addresses.flight) as store, httpx.Client(base_url=addresses.http, timeout=60) as client:
+            store.create_topic("t")
+            store.reset_group("g", "earliest", topic="t", create=True)
+            caplog.clear()
+            with caplog.at_level("INFO", "jjq.audit"):
+                if protocol == "flight":
+                    store.reset_group("g", "latest", topic="t")
+                    store.delete_group("g")
+                else:
+                    client.post("/api/groups/g/reset", json={"start": "latest", "topic": "t"}).raise_for_status()
+                    client.delete("/api/groups/g").raise_for_status()
+    finally:
+        broker.stop()
+    logged = [
+        (each.message, each.fields["group"], each.fields["topic"])
+        for each in caplog.records
+        if each.name == "jjq.audit"
+    ]
+    assert logged == [("group.reset", "g", "t"), ("group.delete", "g", None)]

@@ -101,7 +101,11 @@ class Caller:
         name = topic if isinstance(topic, str) else None
         self.may(NEEDS[operation], name, named=named)
         if NEEDS[operation] == "admin":
-            self._known().audit(self, operation, name)
+            self.audit(operation, name)
+
+    def audit(self, operation: str, topic: str | None, **details: Any) -> None:
+        """Record in the audit log that an authorized operation begins."""
+        self._known().audit(self, operation, topic, **details)
 
     def can(self, action: str, topic: str | None) -> bool:
         """Whether the caller has a permission on a topic (None: every topic).

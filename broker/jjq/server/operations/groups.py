@@ -25,12 +25,14 @@ def described(store: Store, caller: Caller, name: str) -> GroupInfo:
 
 def reset(store: Store, caller: Caller, name: str, start: Any, topic: str | None, create: bool) -> GroupInfo:
     _authorize_change(store, caller, "group.reset", name, topic)
+    caller.audit("group.reset", topic, group=name)
     group = store.reset_group(name, start, topic=topic, create=create)
     return _visible(caller, group) or group.limited_to(())
 
 
 def delete(store: Store, caller: Caller, name: str, topic: str | None) -> None:
     _authorize_change(store, caller, "group.delete", name, topic)
+    caller.audit("group.delete", topic, group=name)
     store.delete_group(name, topic=topic)
 
 

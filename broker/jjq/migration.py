@@ -11,7 +11,6 @@ import hashlib
 import json
 import os
 import sqlite3
-import tempfile
 import uuid
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -33,6 +32,7 @@ from jjq.storage.bucket.object_url import check_url
 from jjq.storage.cache import HotStore
 from jjq.storage.context import Context
 from jjq.system import files
+from jjq.system.scratch import Scratch
 
 if TYPE_CHECKING:
     from jjq.postgres.importing import Import
@@ -190,7 +190,7 @@ def _local_copy(file: _File, cold: ObjectStore | None, key: str | None) -> Itera
     if cold is None or key is None:
         yield file.path
         return
-    with tempfile.NamedTemporaryFile(prefix="jjq-") as copy:
+    with Scratch() as directory, (directory / file.subject).open("xb") as copy:
         with contextlib.suppress(FileNotFoundError):  # the empty copy fails verification
             copy.writelines(cold.open(key).chunks())
         copy.flush()

@@ -24,7 +24,7 @@ from jjq.base.patterns import glob
 from jjq.errors import TopicDeleted
 from jjq.storage.coordinator import Subscription, TopicPartition
 from jjq.system import files
-from jjq.system.liveness import LivenessLock
+from jjq.system.liveness import LivenessLock, is_locked
 from jjq.system.notification import Listener
 from jjq.system.posix import register_at_fork
 
@@ -52,17 +52,6 @@ class FileLock:
 
 _locks: weakref.WeakSet[FileLock] = weakref.WeakSet()
 register_at_fork(after_in_child=lambda: [lock.close() for lock in list(_locks)])  # type: ignore[func-returns-value]
-
-
-def is_locked(path: Path) -> bool:
-    try:
-        fd = files.open_ro(path)
-    except FileNotFoundError:
-        return False
-    try:
-        return not files.lock(fd, shared=True, wait=False)
-    finally:
-        files.close(fd)
 
 
 def _remove(*paths: Path) -> None:

@@ -18,6 +18,7 @@ from jjq.postgres.unpacking import Unpacker
 from jjq.reports import VerifyReport
 from jjq.storage.bucket.cold import GRACE_US, ColdStore
 from jjq.storage.upkeep import FAN_IN, STAGED_US, Compactable, Expired, MaintenanceRun
+from jjq.system import scratch
 
 RECEIPT_US = 3_600_000_000  # how long a resent append is recognised
 _COLLECT_ROUNDS = 20  # per run, so that collection cannot hold up compaction for long
@@ -92,6 +93,11 @@ class PostgresHousekeeping:
         yield "health", self._save_warning
         yield "packs", functools.partial(self._unpacker.unpack, topics)
         yield "object storage", self._collect
+        if thorough:
+            yield "temporary files", self._remove_scratch
+
+    def _remove_scratch(self) -> None:
+        self._report.leftovers += scratch.remove_abandoned()
 
     def _expire_rows(self) -> None:
         ages = {

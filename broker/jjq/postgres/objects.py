@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import io
-import tempfile
 import uuid
 from collections.abc import Iterator
 from pathlib import Path
@@ -17,6 +16,7 @@ from jjq.postgres.driver import PostgresDriver
 from jjq.postgres.sink import Bucket
 from jjq.storage.bucket.cold import object_key
 from jjq.storage.objects import Upload, open_verified
+from jjq.system.scratch import Scratch
 
 
 class PostgresObjects:
@@ -35,7 +35,7 @@ class PostgresObjects:
 
     @contextlib.contextmanager
     def upload(self) -> Iterator[Upload]:
-        with tempfile.NamedTemporaryFile(prefix="jjq-") as file:
+        with Scratch() as directory, (directory / "object").open("x+b") as file:
             yield Upload(Path(file.name), file.fileno(), self._keep)
 
     def open(self, digest: str) -> IO[bytes]:

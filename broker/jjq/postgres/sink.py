@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import contextlib
-import shutil
+import functools
 import tempfile
-import uuid
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -22,7 +21,9 @@ from jjq.storage.bucket.cold import ColdStore, segment_key, staged_key
 from jjq.storage.bucket.object_store import OWNER, ObjectStore
 from jjq.storage.contracts import CommitBatch, Committed
 from jjq.storage.upkeep import Rewrite
-from jjq.system import files
+from jjq.system import files, scratch
+
+_clean_up_once = functools.cache(scratch.remove_abandoned)  # maintenance may always run on another machine
 
 
 class Bucket:
@@ -31,20 +32,23 @@ class Bucket:
     def __init__(self, driver: PostgresDriver, cold: ColdStore) -> None:
         self._driver, self.objects, self._recent_objects = driver, cold.objects, cold.recent_objects
         self._temporary = Path(tempfile.gettempdir())
+        self._directories: dict[str, scratch.Scratch] = {}
+        _clean_up_once()
 
     def scratch(self, name: str) -> Path:
         """Where a file is kept until it is uploaded."""
-        return sealed_path(self._temporary / f"jjq-{name}", name)
+        return sealed_path(scratch.path_of(name), name)
 
     def writer(self, schema: pa.Schema, compression: str | None) -> SealedWriter:
-        name = uuid.uuid4().hex
-        self.scratch(name).parent.mkdir(mode=0o700)
-        writer = SealedWriter(self.scratch(name).parent, name, schema, compression)
+        directory = scratch.Scratch()
+        self._directories[directory.name] = directory
+        writer = SealedWriter(directory.path, directory.name, schema, compression)
         writer.durable = False
         return writer
 
     def remove_scratch(self, name: str) -> None:
-        shutil.rmtree(self.scratch(name).parent, ignore_errors=True)
+        if directory := self._directories.pop(name, None):
+            directory.remove()
 
     def upload(self, keys: dict[str, str]) -> None:
         """Uploads finished files, given as keys by segment ID. They stay pending until a transaction adds them."""
@@ -96,7 +100,7 @@ class Bucket:
     @contextlib.contextmanager
     def downloaded(self, key: str, name: str) -> Iterator[Path]:
         """Yields a temporary copy of an object. Raises FileNotFoundError or StoreError."""
-        with tempfile.TemporaryDirectory(prefix="jjq-") as directory:
+        with scratch.Scratch() as directory:
             path, recent = Path(directory, name), self._recent_objects()
 
             def download(objects: ObjectStore) -> None:

@@ -82,3 +82,14 @@ class LivenessLock:
     def __del__(self) -> None:
         with contextlib.suppress(AttributeError, OSError):
             self.close(remove=False)
+
+
+def is_locked(path: Path) -> bool:
+    try:
+        fd = files.open_ro(path)
+    except FileNotFoundError:
+        return False
+    try:
+        return not files.lock(fd, shared=True, wait=False)
+    finally:
+        files.close(fd)

@@ -1,0 +1,64 @@
+"""Temporary directories for records. Other processes remove them if their owner is killed, so that erasure is complete."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import tempfile
+import time
+import uuid
+from pathlib import Path
+
+from jjq.system.liveness import LivenessLock, is_locked
+
+_LOCK = "lock"
+_MAX_AGE_S = 7 * 86_400  # for directories without a lock, which older versions create
+
+
+def path_of(name: str) -> Path:
+    return Path(tempfile.gettempdir(), f"jjq-{name}")
+
+
+class Scratch:
+    """A private directory that is locked until it is removed or its process exits. Raises OSError."""
+
+    def __init__(self) -> None:
+        self.name = uuid.uuid4().hex
+        self.path = path_of(self.name)
+        self.path.mkdir(mode=0o700)
+        self._lock = LivenessLock(self.path.parent, self.path / _LOCK)
+
+    def remove(self) -> None:
+        _remove(self.path)
+        self._lock.close(remove=False)
+
+    def __enter__(self) -> Path:
+        return self.path
+
+    def __exit__(self, *_: object) -> None:
+        self.remove()
+
+
+def remove_abandoned() -> int:
+    """Removes this user's directories whose processes have exited. Returns their number."""
+    removed = 0
+    for path in Path(tempfile.gettempdir()).glob("jjq-" + "[0-9a-f]" * 32):
+        with contextlib.suppress(OSError):
+            status = path.lstat()
+            if status.st_uid != os.geteuid() or path.is_symlink():
+                continue
+            names = {each.name for each in path.iterdir()}
+            was_locked = names > {_LOCK}  # the owner takes the lock before it adds other files
+            is_old = names <= {_LOCK, f"{path.name[4:]}.arrow"} and time.time() - status.st_mtime > _MAX_AGE_S
+            if (was_locked or is_old) and not is_locked(path / _LOCK):
+                _remove(path)
+                removed += 1
+    return removed
+
+
+def _remove(path: Path) -> None:
+    """The lock goes last, so that an interrupted removal is resumed."""
+    with contextlib.suppress(OSError):
+        for each in sorted(path.iterdir(), key=lambda each: each.name == _LOCK):
+            each.unlink(missing_ok=True)
+        path.rmdir()

@@ -1,20 +1,45 @@
-"""Verifies, repairs or restores a store by its path, even if the store is too damaged to open."""
+"""Backs up, verifies, repairs or restores a store by its path, even if the store is too damaged to open."""
 
 from __future__ import annotations
 
 import os
+from functools import partial
 
 from jjq.base.checks import flag
 from jjq.base.urls import is_database_url, without_password
+from jjq.directory.backup.run import back_up
 from jjq.directory.repair.directory import DirectoryRepair
+from jjq.directory.repair.objects import restore_objects
 from jjq.directory.repair.repair import Repair
 from jjq.directory.repair.restore import restore as restore_directory
 from jjq.directory.root import directory_of
 from jjq.directory.storage import DirectoryStorage
-from jjq.errors import StoreFormat
-from jjq.reports import RUN_REPAIR, Problem, Progress, RepairReport, RestoreReport, VerifyReport
+from jjq.engine.write.objects import find_references
+from jjq.errors import InvalidArgument, StoreFormat
+from jjq.reports import RUN_REPAIR, BackupReport, Problem, Progress, RepairReport, RestoreReport, VerifyReport
+from jjq.storage.cache import HotStore
+from jjq.storage.context import Context
 from jjq.store import Store
 from jjq.system import files
+
+
+def backup(
+    store: Store | str | os.PathLike[str], directory: str | os.PathLike[str], progress: Progress | None = None
+) -> BackupReport:
+    """Copies a directory store, which may be in use, to `directory`, or updates the backup that is there.
+
+    The copy is a store with everything that was acknowledged before the call. A failure leaves the previous backup
+    usable. Raises InvalidArgument (the directory has other contents), DamagedSegment, StoreFormat or StoreError.
+    """
+    path = store.location if isinstance(store, Store) else store
+    if is_database_url(path):
+        raise InvalidArgument("a shared store is backed up with its database and bucket; see docs/guides/backup.md")
+    for each in (path, directory):
+        if "://" in str(each):
+            raise InvalidArgument(f"a backup copies one local directory to another, not {without_password(str(each))}")
+    root, target = directory_of(path), directory_of(directory)
+    with files.translated("back up to", target):
+        return back_up(root, target, progress)
 
 
 def verify(
@@ -53,6 +78,8 @@ def repair(path: str | os.PathLike[str], progress: Progress | None = None) -> Re
         DirectoryStorage(storage.root, create=False, lock_fd=storage.prepare()) as store,
     ):
         Repair(store, storage, progress).run()
+        with Context(store, HotStore()) as context:
+            restore_objects(store, storage, partial(find_references, context))
     return storage.report
 
 

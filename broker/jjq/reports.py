@@ -246,6 +246,32 @@ class RestoreReport:
         return "\n".join(lines)
 
 
+@dataclass(slots=True)
+class BackupReport:
+    """The result of a backup. `bytes` is the size of all its data files, and `copied` counts those that this run wrote.
+
+    `removed` counts obsolete files of the previous backup, and `evicted` the files that are only in the cold store.
+    """
+
+    path: str
+    topics: int = 0
+    bytes: int = 0
+    copied: int = 0
+    copied_bytes: int = 0
+    removed: int = 0
+    evicted: int = 0
+
+    def to_dict(self) -> dict[str, Any]:
+        return asdict(self)
+
+    def __str__(self) -> str:
+        cold = f"\nnote: {counted(self.evicted, 'file is', 'files are')} only in the cold store, which the backup needs"
+        return (
+            f"{self.path}: backed up {counted(self.topics, 'topic')}, {sized(self.bytes)}; "
+            f"copied {counted(self.copied, 'file')} ({sized(self.copied_bytes)}){cold if self.evicted else ''}"
+        )
+
+
 _URL_FIELDS = ("flight", "http", "nsq")
 
 

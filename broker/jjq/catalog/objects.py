@@ -56,6 +56,23 @@ class ObjectCatalog:
         """Returns (hash, bytes, creation time, reference count) for every object."""
         return self._driver.rows("objects")
 
+    def has(self, digest: str) -> bool:
+        return bool(self._driver.rows("object", hash=digest))
+
+    def placeholders(self) -> list[str]:
+        """The references that stand for those which a rebuilt catalog may lack."""
+        return [reference for (reference,) in self._driver.rows("placeholder_references")]
+
+    @transaction
+    def restore(self, sizes: Mapping[str, int], records: Sequence[Mapping[str, Any]], now: int) -> None:
+        """Adds objects, and replaces the placeholders with references to `records`, which also have `topic_id`."""
+        with self._write() as tx:
+            tx.run_many("add_object", [{"hash": key, "bytes": size, "created_at": now} for key, size in sizes.items()])
+            tx.run_many(
+                "add_found_reference", [{"id": uuid.uuid4().hex, "created_at": now, **each} for each in records]
+            )
+            tx.run_many("drop_object_reference", [{"id": each} for (each,) in tx.rows("placeholder_references")])
+
     def topic_ids(self, digest: str) -> list[str]:
         return [topic_id for (topic_id,) in self._driver.rows("topics_of_object", hash=digest)]
 

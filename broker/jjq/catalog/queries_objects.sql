@@ -59,6 +59,9 @@ AND p.end_offset = p.start_offset)
 -- name: orphaned_references
 SELECT id, hash, topic_id FROM object_references WHERE record_offset = -2 AND partition = -1 AND created_at < :before
 
+-- name: placeholder_references
+SELECT id FROM object_references WHERE partition = -2
+
 -- name: postpone_orphaned_reference
 UPDATE object_references SET created_at = :now WHERE id = :id
 

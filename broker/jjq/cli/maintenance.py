@@ -1,4 +1,4 @@
-"""`jjq verify`, `jjq repair` and `jjq maintain`."""
+"""`jjq backup`, `jjq verify`, `jjq repair` and `jjq maintain`."""
 
 from __future__ import annotations
 
@@ -10,6 +10,21 @@ from jjq.cli.invocation import Invocation
 from jjq.cli.output import count
 from jjq.cli.parsing import Command, option
 from jjq.cli.progress import progress_bar
+
+
+@click.command(cls=Command, local_only=True, examples=["jjq backup /mnt/backup/jjq --store /srv/jjq"])
+@click.argument("directory")
+def backup(cli: Invocation, directory: str) -> None:
+    """Copy a directory store while it is in use.
+
+    DIRECTORY must be new, empty or an earlier backup of this store, which is updated to match the store: records that
+    were deleted since then leave the backup too. An interrupted run leaves the earlier backup usable.
+    """
+    from jjq import recovery
+
+    with progress_bar("backup", quiet=cli.json) as progress:
+        report = recovery.backup(cli.store_path(), directory, progress)
+    cli.show(report.to_dict(), "\n".join(map(output.plain, str(report).splitlines())))
 
 
 @click.command(cls=Command, examples=["jjq verify", "jjq verify --sample 10% --json"])

@@ -20,6 +20,7 @@ from jjq.directory import layout, sidecars, topic_file
 from jjq.directory.archive.archiver import Archiver
 from jjq.directory.inventory import in_use, knows_topic
 from jjq.directory.log.check import has_no_records
+from jjq.directory.outdated import is_newer
 from jjq.directory.partitions import Logs
 from jjq.errors import StoreError, TopicDeleted
 from jjq.model import EPHEMERAL, ChannelRow, TopicRow, is_id
@@ -192,6 +193,10 @@ class DirectoryHousekeeping:
         elif self._is_garbage(path) or self._catalog.snapshots.has(path.stem):
             return
         elif sidecars.is_rewrite(note):
+            if is_newer(self._root, self._catalog, path) or self._lacks_files(topic, partition, path.parent):
+                raise StoreError(
+                    f"{path} was kept, because the catalog may be outdated; run `jjq verify`", path=str(path)
+                )
             self._remove(path.with_suffix(layout.SEALED), path)
             self._report.leftovers += 1
         elif sidecars.is_torn_note(path, note) and self._is_old(path):
@@ -202,6 +207,13 @@ class DirectoryHousekeeping:
                 if self._catalog.segment(path.stem) is None:
                     self._remove(path.with_suffix(layout.SEALED), path)
                     self._report.staged_reaped += 1
+
+    def _lacks_files(self, topic: TopicRow, partition: int, directory: Path) -> bool:
+        """If so, a rewrite that the catalog does not list may be the only copy of their records."""
+        row, segments = self._catalog.segments(topic.id, partition)
+        names = [layout.data_name(each) for each in segments if each.length and each.key is None]
+        names += [row.active + layout.STREAM] if row.active else []
+        return not all((directory / name).exists() for name in names)
 
     def _is_abandoned(self, path: Path, note: dict[str, Any], last_batches: dict[str, int]) -> bool:
         """Whether a staged file has expired, or its writer has already committed that batch."""

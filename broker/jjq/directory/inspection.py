@@ -5,10 +5,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
+from jjq.base.checks import counted
 from jjq.catalog.base import Catalog
 from jjq.catalog.rows import PartitionRow
 from jjq.directory import layout, topic_file
-from jjq.directory.inventory import in_use, uncatalogued_topics, unknown_files
+from jjq.directory.inventory import in_use, unknown_files
+from jjq.directory.objects import ObjectFiles
+from jjq.directory.outdated import newer_files
 from jjq.errors import StoreError
 from jjq.model import TopicRow
 from jjq.reports import RESTORE_OR_REPAIR, RUN_REPAIR, Problem, VerifyReport
@@ -56,9 +59,10 @@ class DirectoryInspection:
                 self._add(Problem("missing", message, RESTORE_OR_REPAIR, topic.name, row.partition, str(directory)))
 
     def check_inventory(self) -> None:
-        for directory, name in uncatalogued_topics(self._root, self._catalog):
-            message = f"the catalog lacks topic {name!r}, which has records in {directory}"
-            self._add(Problem("catalog", message, RUN_REPAIR, name, path=str(directory)))
+        self._report.problems += newer_files(self._root, self._catalog)
+        if unlisted := ObjectFiles(self._root).unlisted(self._catalog):
+            message = f"the catalog lacks {counted(len(unlisted), 'large object')}, such as {unlisted[0]}"
+            self._add(Problem("catalog", message, RUN_REPAIR, path=str(unlisted[0])))
         for key in self._catalog.garbage():
             if in_use(self._catalog, key):
                 self._add(Problem("row", f"{key} is in use but marked for removal", RUN_REPAIR, path=key))

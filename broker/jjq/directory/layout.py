@@ -34,6 +34,7 @@ PARTITION_FILES = ("lock", "waiting")
 CATALOG = "catalog.db"
 CATALOG_FILES = (CATALOG, f"{CATALOG}-wal", f"{CATALOG}-shm")
 BACKUP = "catalog.backup.db"
+BACKUP_MARKER, BACKUP_PART = "backup.json", "backup.part"  # in a directory that `jjq backup` writes
 REBUILT = "catalog.rebuilt.db"
 STORE_LOCK, CATALOG_LOCK = "store.lock", "catalog.lock"
 MAINTENANCE_LOCK, OBJECTS_LOCK = "maintenance.lock", "objects.lock"
@@ -54,6 +55,7 @@ _DIRECTORY = (
     rf"{_one_of(*DIRECTORIES)}|{_TOPIC}(/\d+|/{HOLDERS})?|subscribers|pubsub|channels(/\d+)?|{OBJECTS}(/[0-9a-f]{{2}})?"
 )
 _OBJECT = rf"{OBJECTS}/([0-9a-f]{{2}})/\1[0-9a-f]{{62}}({_one_of(NOTE)}{_NEW}?)?|{OBJECTS}/{_ID}{_NEW}"
+OBJECT_PATH = re.compile(rf"{OBJECTS}/([0-9a-f]{{2}})/\1[0-9a-f]{{62}}")
 TOPIC_PATH = re.compile(_TOPIC)
 SEGMENT_PATH = re.compile(rf"{_TOPIC}/(?P<partition>\d+)/{_SEGMENT}")
 TOPIC_METADATA_PATH = re.compile(rf"{_TOPIC}/({_one_of(TOPIC_FILE)}|\d+/{_one_of(*PARTITION_FILES)}){_NEW}?")
@@ -75,7 +77,8 @@ def is_presence(key: str) -> bool:
 
 def is_store_file(key: str) -> bool:
     """Whether a file belongs to the store by its name alone, whatever the catalog contains."""
-    pattern = f"{_OBJECT}|({_one_of(*_ROOT_FILES, REBUILT)}(-[^/]*)?|{MANIFESTS}/{_ID}{_one_of(NOTE)}?){_NEW}?"
+    names = _one_of(*_ROOT_FILES, REBUILT, BACKUP_MARKER, BACKUP_PART)
+    pattern = f"{_OBJECT}|({names}(-[^/]*)?|{MANIFESTS}/{_ID}{_one_of(NOTE)}?){_NEW}?"
     return re.fullmatch(pattern, key) is not None or is_presence(key) or is_subscriber_lock(key)
 
 

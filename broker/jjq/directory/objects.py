@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import IO, Any
 
+from jjq.catalog.base import Catalog
 from jjq.directory import layout
 from jjq.errors import JjqError
 from jjq.storage.objects import Upload, open_verified
@@ -31,6 +32,12 @@ class ObjectFiles:
 
     def sidecars(self) -> list[dict[str, Any]]:
         return [body for path in self._directory.glob(f"*/*{layout.NOTE}") if (body := layout.read_json(path))]
+
+    def unlisted(self, catalog: Catalog) -> list[Path]:
+        """The objects that the catalog lacks. It is then outdated, because a row is added first and removed last."""
+        keys = filter(layout.OBJECT_PATH.fullmatch, layout.walk(self._directory, f"{layout.OBJECTS}/"))
+        paths = (self._directory.parent / key for key in keys)
+        return [path for path in paths if not catalog.objects.has(path.name) and path.is_file()]
 
     @contextlib.contextmanager
     def upload(self) -> Iterator[Upload]:
@@ -67,6 +74,8 @@ class ObjectFiles:
         with files.translated("remove", self.location(digest)):
             files.unlink(self.location(digest))
             files.unlink(self.sidecar(digest))
+            with contextlib.suppress(FileNotFoundError):  # after power loss, the file must not outlive its row
+                files.sync_dir(self.location(digest).parent)
 
     def has_unfinished(self) -> bool:
         return any(self._directory.glob("*.new"))

@@ -9,14 +9,11 @@ import pyarrow as pa
 
 from jjq.catalog.base import Catalog
 from jjq.catalog.consistency import partition_problems
-from jjq.catalog.rows import PartitionRow
 from jjq.catalog.statements import migrations
-from jjq.directory import layout, topic_file
-from jjq.directory.inventory import is_live, uncatalogued_topics
-from jjq.directory.log.salvage import read_index
+from jjq.directory import layout
+from jjq.directory.outdated import newer_files
 from jjq.directory.sqlite import SqliteDriver
 from jjq.errors import StoreError, StoreFormat, TopicDeleted
-from jjq.format.codec import BATCH
 from jjq.storage.reader import LOST
 
 _UNREADABLE = (ValueError, KeyError, TypeError, pa.ArrowException)
@@ -59,8 +56,6 @@ def _contradiction(root: Path, catalog: Catalog) -> str | None:
     """Describes the first conflict within the catalog or with the files. Missing files suggest an outdated copy."""
     for topic_id in catalog.ids_without_topic():
         return f"it has rows for the unknown topic {topic_id}"
-    for directory, name in uncatalogued_topics(root, catalog):
-        return f"it lacks topic {name!r}, which has records in {directory}"
     for topic in catalog.topics():
         schemas = catalog.schemas(topic.id)
         try:
@@ -69,9 +64,6 @@ def _contradiction(root: Path, catalog: Catalog) -> str | None:
             rows = []
         if [row.partition for row in rows] != list(range(topic.partitions)):
             return f"it lacks partitions of topic {topic.name!r}"
-        written = topic_file.read(root, topic.id)  # written after the catalog, so never ahead of it
-        if written is not None and written.row.partitions > topic.partitions:
-            return f"it has only {topic.partitions} of the {written.row.partitions} partitions of topic {topic.name!r}"
         for row in rows:
             _, segments = catalog.segments(topic.id, row.partition)
             for _, message, _, _ in partition_problems(catalog, row, segments):
@@ -83,26 +75,9 @@ def _contradiction(root: Path, catalog: Catalog) -> str | None:
             for name in named:
                 if not (directory / name).exists():
                     return f"{directory / name} is missing"
-            if (path := _uncatalogued_stream(root, catalog, row)) is not None:
-                return f"it lacks {path}, which has records beyond the end of the partition"
             if any(each.schema_version not in schemas for each in segments):
                 return f"it lacks a schema of topic {topic.name!r}"
-    return None
-
-
-def _uncatalogued_stream(root: Path, catalog: Catalog, row: PartitionRow) -> Path | None:
-    """Finds an unlisted stream file with records beyond the partition's end.
-
-    Records are appended only to files in the catalog, so such a file proves that the catalog is outdated.
-    """
-    for path in layout.segment_files(root / layout.partition_key(row.topic_id, row.partition)):
-        relative = str(path.relative_to(root))
-        if path.suffix != layout.STREAM or is_live(catalog, row.topic_id, row.partition, path.stem):
-            continue
-        bases = [entry.base for entry in read_index(path.with_suffix(layout.INDEX)).entries if entry.kind == BATCH]
-        if bases and min(bases) >= row.end_offset and not catalog.is_garbage(relative):
-            return path
-    return None
+    return next((each.message for each in newer_files(root, catalog)), None)
 
 
 def open_backup(root: Path) -> Catalog | None:

@@ -120,6 +120,15 @@ def _resolve_orphans(context: Context, now: int) -> None:
             references.resolve_orphans(topic_id, list(orphans), found, now)
 
 
+def find_references(context: Context, digests: set[str]) -> list[dict[str, Any]]:
+    """Searches all topics for the records that refer to these objects."""
+    return [
+        {"topic_id": topic.id, **record}
+        for topic in context.catalog.topics()
+        for record in _find_records(context, topic.id, digests)
+    ]
+
+
 def _find_records(context: Context, topic_id: str, digests: set[str]) -> Iterator[dict[str, Any]]:
     """Hash, partition and offset of each record of a topic that refers to one of these objects. Reads only headers."""
     topic = context.topic_row(topic_id)

@@ -1,0 +1,1 @@
+"""Online, incremental backups of a store directory."""

@@ -1,0 +1,192 @@
+"""Captures one moment of a running store: a copy of its catalog, and the list of files that belong to that copy."""
+
+from __future__ import annotations
+
+import contextlib
+import sqlite3
+import uuid
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+from typing import NamedTuple
+
+from jjq.catalog.base import Catalog
+from jjq.catalog.rows import PartitionRow, start_lineage, update_partition
+from jjq.catalog.snapshot_rows import drop_some
+from jjq.directory import layout, sidecars
+from jjq.directory.log.recovery import lacks_entries
+from jjq.directory.objects import ObjectFiles
+from jjq.directory.outdated import last_entry, recovered_entries
+from jjq.directory.repair.catalog_rows import replace_segment
+from jjq.directory.repair.rebuild import LINEAGE_STEP
+from jjq.directory.sqlite import SqliteDriver
+from jjq.errors import DamagedSegment, StoreError
+from jjq.format.codec import CLOSE, ENTRY_SIZE, Entry, pack_entry
+from jjq.model import Segment
+from jjq.system import files
+
+
+class DataFile(NamedTuple):
+    """The first `length` bytes of `source`, which never change. `checksum` is a CRC or SHA-256, or None for an index."""
+
+    source: Path | bytes
+    length: int
+    checksum: int | str | None
+    label: str
+
+
+@contextlib.contextmanager
+def locked(path: Path) -> Iterator[None]:
+    """Holds one of a store's locks. This needs no write permission."""
+    with contextlib.ExitStack() as stack:
+        with contextlib.suppress(FileNotFoundError):  # no process has ever taken it
+            fd = files.open_lock(path, read_only=True)
+            stack.callback(files.close, fd)
+            stack.callback(files.set_lock, fd, files.FREE)  # a forked child may share the descriptor
+            files.lock(fd)
+        yield
+
+
+def capture(root: Path, copy: Path) -> dict[str, int]:
+    """Copies the catalog, and returns the size that each active index had at the same moment, by segment ID.
+
+    Transactions wait while the sizes are read. No cursor is therefore beyond the captured records, and no record is
+    newer than a missing commit or large object.
+    """
+    with contextlib.ExitStack() as stack:
+        driver = SqliteDriver(root / layout.CATALOG, root / layout.CATALOG_LOCK, read_only=True)
+        stack.callback(driver.close)
+        with locked(root / layout.CATALOG_LOCK):
+            tx = stack.enter_context(driver.snapshot())
+            rows = [PartitionRow(*each[1:]) for each in tx.rows("partitions_by_topic")]
+            sizes = {row.active: _size(root / _key(row, row.active, layout.INDEX)) for row in rows if row.active}
+        try:
+            tx.connection.backup(stack.enter_context(contextlib.closing(sqlite3.connect(copy))))
+        except sqlite3.OperationalError as error:
+            raise StoreError(f"cannot copy the catalog to {copy.parent}: {error}", path=str(copy)) from error
+    return sizes
+
+
+def _size(path: Path) -> int:
+    try:
+        return path.stat().st_size // ENTRY_SIZE * ENTRY_SIZE
+    except FileNotFoundError:  # reported when the index is read
+        return 0
+
+
+def _key(row: PartitionRow, name: str, suffix: str) -> str:
+    return f"{layout.partition_key(row.topic_id, row.partition)}/{name}{suffix}"
+
+
+class Contents:
+    """The files of a backup, by key. Adapts the captured `catalog` to them.
+
+    No data file of the `previous` backup may change, so a stream file that has grown gets a new ID. Raises
+    FileNotFoundError if maintenance has removed a file since the capture.
+    """
+
+    def __init__(
+        self, root: Path, catalog: Catalog, index_sizes: dict[str, int], target: Path, previous: Catalog | None
+    ) -> None:
+        self._root, self._catalog, self._target, self._previous = root, catalog, target, previous
+        earlier = previous.partitions_by_topic() if previous else []
+        self._earlier = {(row.topic_id, row.partition): row.active for _, row in earlier}
+        self.data: dict[str, DataFile] = {}
+        self.metadata: dict[str, bytes] = {}  # only repair reads these
+        self.ends: dict[str, int] = {}  # by partition key
+        self.evicted = 0
+        bases = self._drop_caches()
+        rows = catalog.partitions_by_topic()
+        for name, row in rows:
+            key = row.topic_id, row.partition
+            for segment in [*bases.get(key, ()), *catalog.segments(*key)[1]]:
+                self._add_segment(name, row, segment)
+        self._start_lineages([self._add_active(name, row, index_sizes) for name, row in rows])
+        self._add_objects()
+        for path, manifest in sidecars.manifests(root):
+            if any(each.segment.kind == "arrow" and catalog.segment(each.segment.uuid) for each in manifest.segments):
+                self._add_metadata(path)
+
+    def _drop_caches(self) -> dict[tuple[str, int], list[Segment]]:
+        """Maintenance rebuilds the other snapshots, so only the bases are kept. Returns their files."""
+        bases = set(self._catalog.snapshots.bases())
+        if caches := [each for each, _ in self._catalog.snapshots.all() if each not in bases]:
+            with self._catalog.driver.write(durable=False) as tx:
+                drop_some(tx, caches, None, self._catalog.driver.now_us())
+        return {(each.topic_id, each.partition): [each.file] for each in bases}
+
+    def _add_metadata(self, path: Path) -> None:
+        with contextlib.suppress(FileNotFoundError):
+            self.metadata[str(path.relative_to(self._root))] = files.read(path)
+
+    def _add_unless_evicted(self, path: Path, length: int, checksum: int | str, label: str) -> None:
+        self._add_metadata(path.with_suffix(layout.NOTE))
+        if path.exists() or not self._catalog.uploads.live(path.stem):
+            self.data[str(path.relative_to(self._root))] = DataFile(path, length, checksum, label)
+        else:
+            self.evicted += 1
+
+    def _add_segment(self, label: str, row: PartitionRow, segment: Segment) -> None:
+        path = self._root / _key(row, segment.uuid, f".{segment.kind}")
+        if segment.kind == "arrow":
+            self._add_unless_evicted(path, segment.length, segment.crc, label)
+        elif segment.kind == "arrows":
+            name, index = segment.uuid, path.with_suffix(layout.INDEX)
+            known = self._previous.segment(name) if self._previous else None
+            # A store that was restored from this backup has appended to the backup's active file.
+            if name == self._earlier.get((row.topic_id, row.partition)) or (known and known[2] != segment):
+                name = uuid.uuid4().hex
+                replace_segment(self._catalog, row.topic_id, row.partition, segment, [replace(segment, uuid=name)])
+            self.data[_key(row, name, layout.STREAM)] = DataFile(path, segment.length, segment.crc, label)
+            self.data[_key(row, name, layout.INDEX)] = DataFile(index, _size(index), None, label)
+            if last_entry(index).end != segment.end:
+                raise damaged_source(index)
+
+    def _add_active(self, label: str, row: PartitionRow, index_sizes: dict[str, int]) -> tuple[PartitionRow, int]:
+        """Returns the partition's row in the backup, and its end offset."""
+        if row.active is None:
+            return row, row.end_offset
+        path = self._root / _key(row, row.active, layout.INDEX)
+        if entries := recovered_entries(self._root, self._catalog, row):
+            index = DataFile(b"".join(map(pack_entry, entries)), len(entries) * ENTRY_SIZE, None, label)
+            last = entries[-1]
+        else:
+            index = DataFile(path, index_sizes[row.active], None, label)
+            last = last_entry(path, index.length)
+            has_more = last.kind != CLOSE and lacks_entries(path.with_suffix(layout.STREAM), last.end_position)
+            if has_more and _size(path) == index.length:  # otherwise they were appended after the capture
+                raise damaged_source(path)
+        name = self._unchanged_copy(row, last) or uuid.uuid4().hex
+        stream = DataFile(path.with_suffix(layout.STREAM), last.end_position, last.file_crc, label)
+        self.data |= {_key(row, name, layout.STREAM): stream, _key(row, name, layout.INDEX): index}
+        return replace(row, active=name), last.end
+
+    def _unchanged_copy(self, row: PartitionRow, last: Entry) -> str | None:
+        name = self._earlier.get((row.topic_id, row.partition))
+        with contextlib.suppress(FileNotFoundError, DamagedSegment):
+            if name is not None and last_entry(self._target / _key(row, name, layout.INDEX)) == last:
+                return name
+        return None
+
+    def _start_lineages(self, ends: list[tuple[PartitionRow, int]]) -> None:
+        """A restored store reuses the later offsets. The new lineages tell that to checkpoints which are further ahead."""
+        with self._catalog.driver.write(durable=False) as tx:
+            for row, end in ends:
+                update_partition(tx, start_lineage(tx, replace(row, lineage=row.lineage + LINEAGE_STEP), end))
+                self.ends[layout.partition_key(row.topic_id, row.partition)] = end
+
+    def _add_objects(self) -> None:
+        objects, stored = self._catalog.objects, ObjectFiles(self._root)
+        for digest, size, *_ in objects.all():
+            path = stored.location(digest)
+            if objects.count_begun(digest) or (objects.topic_ids(digest) and path.exists()):
+                self._add_unless_evicted(path, size, digest, "large objects")
+
+
+def damaged_source(path: object) -> DamagedSegment:
+    return DamagedSegment(
+        f"{path} is missing or damaged, so the previous backup, if any, was kept; follow the advice of `jjq verify`",
+        path=str(path),
+        position=0,
+        lost=None,
+    )

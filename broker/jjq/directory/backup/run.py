@@ -1,0 +1,61 @@
+"""One backup: capture the store, copy the files that the target lacks, and commit."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable
+from pathlib import Path
+
+from jjq.directory import layout
+from jjq.directory.backup.contents import Contents, capture, damaged_source, locked
+from jjq.directory.backup.target import NEXT_CATALOG, Target, mark_unused
+from jjq.directory.outdated import newer_files
+from jjq.directory.storage import DirectoryStorage
+from jjq.errors import StoreFormat
+from jjq.reports import BackupReport, Progress, ProgressMeter
+
+_Copied = tuple[Contents, list[str]]  # and the keys of the obsolete files
+
+
+def back_up(root: Path, path: Path, progress: Progress | None) -> BackupReport:
+    target, report = Target(path, root), BackupReport(str(path))
+    with DirectoryStorage(root, create=False, read_only=True) as source, target.claimed(source.id):
+        for problem in [*source.catalog.problems(), *(each.message for each in newer_files(root, source.catalog))]:
+            raise StoreFormat(f"{root} was not backed up: {problem}; run `jjq repair`", path=str(root / layout.CATALOG))
+        contents, obsolete = _with_retries(root, lambda: _copy(root, target, report, progress))
+        target.commit()
+        target.finish(contents, obsolete)
+    report.removed = len(obsolete)
+    return report
+
+
+def _with_retries(root: Path, copy: Callable[[], _Copied]) -> _Copied:
+    """If maintenance removes a file before it is copied, captures the store again with maintenance paused."""
+    with contextlib.suppress(FileNotFoundError):
+        return copy()
+    with locked(root / layout.MAINTENANCE_LOCK):
+        with contextlib.suppress(FileNotFoundError):  # deleting a topic can remove files too
+            return copy()
+        try:
+            return copy()
+        except FileNotFoundError as error:
+            raise damaged_source(error.filename) from error
+
+
+def _copy(root: Path, target: Target, report: BackupReport, progress: Progress | None) -> _Copied:
+    target.remove_temporary_files()
+    index_sizes = capture(root, target.path / NEXT_CATALOG)
+    with target.previous() as previous, target.catalog(NEXT_CATALOG) as catalog:
+        contents, topics = Contents(root, catalog, index_sizes, target.path, previous), catalog.topics()
+        missing = {key: file.length for key, file in contents.data.items() if not target.has(key, file)}
+        if previous is not None:
+            mark_unused(previous, missing, [each.id for each in topics])
+        meter = ProgressMeter(progress, total=report.copied_bytes + sum(missing.values()), done=report.copied_bytes)
+        for key, length in missing.items():
+            meter.label = contents.data[key].label
+            target.copy(key, contents.data[key], meter.advance)
+            report.copied += 1
+            report.copied_bytes += length
+        report.topics, report.evicted = len(topics), contents.evicted
+        report.bytes = sum(each.length for each in contents.data.values())
+        return contents, target.prepare(contents, catalog, previous)

@@ -1,0 +1,117 @@
+"""Finds committed files that are newer than the catalog, as in a careless copy of a running store.
+
+Each file is examined before the catalog is asked about it, so concurrent writers cause no false alarm.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+from jjq.catalog.base import Catalog
+from jjq.catalog.rows import PartitionRow
+from jjq.config import MAX_PARTITIONS
+from jjq.directory import layout, sidecars, topic_file
+from jjq.directory.inventory import in_use, uncatalogued_topics
+from jjq.directory.log.recovery import survey
+from jjq.directory.log.salvage import read_index
+from jjq.errors import DamagedSegment, TopicDeleted
+from jjq.format.codec import BATCH, ENTRY_SIZE, Entry, valid_prefix
+from jjq.format.stream import damaged
+from jjq.model import TopicRow
+from jjq.reports import RUN_REPAIR, Problem
+from jjq.storage.topic_cache import TopicMetadata
+from jjq.system import files, platform
+
+
+def newer_files(root: Path, catalog: Catalog) -> Iterator[Problem]:
+    """Yields a problem for each topic or partition that has records which the catalog lacks."""
+
+    @functools.cache
+    def committed_ends() -> dict[str, int]:
+        manifests = sorted((each for _, each in sidecars.manifests(root)), key=lambda each: each.at)
+        return {each.segment.uuid: each.segment.end for manifest in manifests for each in manifest.segments}
+
+    for directory, name in uncatalogued_topics(root, catalog):
+        message = f"the catalog lacks topic {name!r}, which has records in {directory}"
+        yield Problem("catalog", message, RUN_REPAIR, name, path=str(directory))
+    for topic in catalog.topics():
+        with contextlib.suppress(TopicDeleted):
+            yield from _of_topic(root, catalog, topic, committed_ends)
+
+
+def _of_topic(root: Path, catalog: Catalog, topic: TopicRow, ends: Callable[[], dict[str, int]]) -> Iterator[Problem]:
+    written = topic_file.read(root, topic.id)  # written after the catalog, so never ahead of it
+    counts = [0 if written is None else written.row.partitions]
+    for directory in layout.partition_directories(root / layout.topic_key(topic.id)):
+        keys = (str(each.relative_to(root)) for each in layout.segment_files(directory))
+        if topic.partitions <= int(directory.name) < MAX_PARTITIONS and not all(map(catalog.is_garbage, keys)):
+            counts.append(int(directory.name) + 1)
+    if max(counts) > (count := catalog.partition_count(topic.id)):
+        message = f"the catalog has only {count} of the {max(counts)} partitions of topic {topic.name!r}"
+        yield Problem("catalog", message, RUN_REPAIR, topic.name, path=str(topic_file.path_of(root, topic.id)))
+    for partition in range(topic.partitions):
+        row, segments = catalog.segments(topic.id, partition)
+        listed = {row.active, *(each.uuid for each in segments)}
+        for path in layout.segment_files(root / layout.partition_key(topic.id, partition)):
+            if path.stem not in listed and is_newer(root, catalog, path, ends):
+                message = f"the catalog is outdated: it lacks {path}, which has later records of topic {topic.name!r}"
+                advice = f"{RUN_REPAIR} before writing to the store, or new records will take their offsets"
+                yield Problem("catalog", message, advice, topic.name, partition, str(path))
+                break
+
+
+def is_newer(root: Path, catalog: Catalog, path: Path, ends: Callable[[], dict[str, int]] = dict) -> bool:
+    """Whether a file has committed records beyond the end of its partition. `ends` has the manifests' end offsets."""
+    key, end, replaces = str(path.relative_to(root)), 0, None
+    if catalog.is_garbage(key):
+        return False
+    if path.suffix == layout.STREAM:
+        index = read_index(path.with_suffix(layout.INDEX))
+        end = index.end if any(entry.kind == BATCH for entry in index.entries) else 0
+    elif path.suffix == layout.SEALED and not path.with_suffix(layout.NOTE).exists():  # a commit removes the note
+        end = ends().get(path.stem, 0)
+    elif path.suffix == layout.NOTE:
+        note = layout.read_json(path)
+        if sidecar := sidecars.read_sidecar(note):
+            end, replaces = sidecar.segment.end, sidecar.replaces
+        elif base := sidecars.read_base(note):
+            end = base.end
+    row = catalog.partition(path.parent.parent.name, int(path.parent.name))
+    # An interrupted repair or recovery leaves a copy of the active file.
+    if end <= row.end_offset or replaces == [row.active] or end <= end_of(root, catalog, row):
+        return False
+    return not in_use(catalog, key) and not catalog.is_garbage(key) and path.exists()
+
+
+def end_of(root: Path, catalog: Catalog, row: PartitionRow, *, recover: bool = True) -> int:
+    """A partition's end offset, without a damaged active file. `recover` includes records that a reboot left unindexed."""
+    with contextlib.suppress(DamagedSegment, OSError):
+        if row.active is not None:
+            index = root / layout.partition_key(row.topic_id, row.partition) / f"{row.active}{layout.INDEX}"
+            return ((recover and recovered_entries(root, catalog, row)) or [last_entry(index)])[-1].end
+    return row.end_offset
+
+
+def recovered_entries(root: Path, catalog: Catalog, row: PartitionRow) -> list[Entry]:
+    """The index that recovery will give an active file after a reboot, or [] if its own is right."""
+    if row.boot_id == platform.boot_id():
+        return []
+    directory = root / layout.partition_key(row.topic_id, row.partition)
+    schema = TopicMetadata(catalog, row.topic_id).physical(row.active_schema)
+    found = survey(directory, row, schema, bytes.fromhex(row.topic_id), row.partition)
+    return [] if found.clean else [found.entries[0]._replace(max_ts=row.prefix_max_ts), *found.entries[1:]]
+
+
+def last_entry(index: Path, size: int | None = None) -> Entry:
+    """The last entry within `size` bytes of an index. Raises DamagedSegment or OSError."""
+    fd = files.open_ro(index)
+    try:
+        position = max(0, (files.size(fd) if size is None else size) // ENTRY_SIZE - 1) * ENTRY_SIZE
+        for entry in valid_prefix(files.pread(fd, ENTRY_SIZE, position)):
+            return entry
+    finally:
+        files.close(fd)
+    raise damaged(index, position, (0, 0), "the last entry of the index is invalid")

@@ -1,0 +1,288 @@
+"""A backup is one moment of the store, whatever happens to either of them meanwhile."""
+
+import contextlib
+import itertools
+import sqlite3
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import pyarrow as pa
+import pytest
+
+import jjq
+from jjq.recovery import backup, repair
+from tests.crash.losing import lose_catalog
+from tests.support import cold
+from tests.support.crashes import copy_store, dies
+from tests.support.disk_faults import LEFT, Counting, Filling
+from tests.support.shared import wait_until
+from tests.support.stores import assert_intact, flip, paths, roll, tables
+from tests.support.tiers import sample
+
+
+@pytest.fixture
+def path(place):
+    return place / "store"
+
+
+@pytest.fixture
+def copy(place):
+    return place / "copy"
+
+
+@pytest.fixture
+def store(path):
+    with jjq.open(path, maintenance=False) as opened:
+        opened.create_topic("t", schema={"n": int})
+        opened.create_topic("gone").push_file(b"object of a deleted topic")
+        add(opened, 0)
+        opened.create_subscriber("t", "s").pop()
+        yield opened
+
+
+def add(store, batch):
+    """Add a rolled, a committed and an active segment, and a large object."""
+    topic = store.topic("t")
+    topic.push({"n": batch})
+    topic.push_table(pa.table({"n": [batch] * 3}), writer_id="w", batch_id=batch)
+    topic.push_file(b"object %d" % batch, {"n": batch})
+
+
+def change_everything(store):
+    add(store, 1)
+    store.delete_topic("gone")
+    store.alter_topic("t", partitions=2, add_columns={"m": str}).push({"n": 7, "m": "x"}, partition=1)
+    store.create_topic("new").push(b"new")
+    store.subscriber("s").pop()
+    cold.maintain(store)
+    add(store, 2)
+
+
+def state(path):
+    """The records, large objects, cursors and writers of an intact store."""
+    with jjq.open(path, read_only=True) as store:
+        assert assert_intact(store).unknown == []
+        records, objects = tables(store), []
+        for headers in filter(None, records["t"]["_headers"].to_pylist()):
+            with store.open_object(headers[0]["value"].decode()) as stream:
+                objects.append(stream.read())
+        return records, objects, store.subscriber("s").positions(), store.writers()
+
+
+def contents(path):
+    return {each: each.read_bytes() for each in path.rglob("*") if each.is_file()}
+
+
+def test_backup_copies_only_what_changed(store, path, copy):
+    calls = []
+    first = backup(store, copy, lambda *call: calls.append(call[:2]))
+    assert calls[-1] == (first.bytes, first.copied_bytes)
+    assert state(copy) == state(path)
+    assert backup(store, copy).copied == 0
+    store.topic("t").push({"n": 5})
+    report = backup(store, copy)
+    assert (report.copied, report.removed) == (2, 2)  # the active file and its index
+    assert state(copy) == state(path)
+
+
+def test_deleted_data_leaves_the_backup_and_unknown_files_stay(store, path, copy):
+    backup(store, copy)
+    change_everything(store)
+    (copy / "notes.txt").write_text("mine")
+    backup(store, copy)
+    (copy / "notes.txt").unlink()
+    assert state(copy) == state(path)
+    assert not any(b"deleted topic" in each for each in contents(copy).values())
+    assert len(list((copy / "topics").iterdir())) == 2
+
+
+def test_catalog_of_a_backup_can_be_rebuilt(store, path, copy):
+    backup(store, copy)
+    change_everything(store)
+    backup(store, copy)
+    lose_catalog(copy)
+    assert repair(copy).lost == []
+    assert state(copy) == state(path)
+
+
+@pytest.mark.parametrize("earlier", ["none", "backup", "restored"])
+def test_killed_backup_leaves_the_previous_or_the_new_one(store, path, copy, place, earlier):
+    copy.mkdir()
+    before = state(path)
+    if earlier != "none":
+        backup(store, copy)
+    if earlier == "restored":
+        path = copy_store(copy, place / "restored")
+        with jjq.open(path, maintenance=False) as restored:
+            add(restored, 1)
+    else:
+        change_everything(store)
+    after = state(path)
+    with Counting(LEFT) as counting:
+        backup(path, copy_store(copy, place / "counted"))
+    for number in sample(range(1, len(counting.seen) + 1), 8):
+        target = copy_store(copy, place / f"killed-{number}")
+        dies(lambda target=target: backup(path, target), number, 0.5)
+        if earlier != "none" or (target / "jjq.json").exists():
+            assert state(target) in (before, after), number
+            assert repair(copy_store(target, place / f"repaired-{number}")).rebuilt is None
+        backup(path, target)
+        assert state(target) == after, number
+
+
+def test_full_disk_keeps_the_previous_backup(store, path, copy):
+    backup(store, copy)
+    before = state(path)
+    store.topic("t").push_file(bytes(1 << 20), {"n": 1})
+    with Filling(500_000), pytest.raises(jjq.StoreError):
+        backup(store, copy)
+    assert state(copy) == before
+
+
+@pytest.mark.parametrize("maintain", [False, True])
+def test_changes_during_a_backup_are_included_together_or_not_at_all(store, path, copy, maintain):
+    before, calls = state(path), itertools.count()
+
+    def interfere(*_):
+        if next(calls) == 0:
+            change_everything(store) if maintain else add(store, 1)
+
+    backup(store, copy, interfere)
+    assert state(copy) == (state(path) if maintain else before)
+
+
+def test_backups_beside_writers_and_maintenance_have_whole_commits(store, path, copy):
+    stop, acknowledged = threading.Event(), [0]
+    for name in "abc":
+        store.create_topic(name, schema={"n": int}, partitions=2, segment_rows=5)
+
+    def write():
+        while not stop.wait(0.01):
+            with store.stage() as stage:
+                for name in "ab":
+                    stage.write(name, pa.table({"n": acknowledged}))
+                store.commit(stage.finish())
+            store.topic("c").push_file(b"%d" % acknowledged[0], {"n": acknowledged[0]})
+            acknowledged[0] += 1
+
+    def maintain():
+        while not stop.wait(0.05):
+            assert store.maintain(grace_us=0).errors == []
+
+    with ThreadPoolExecutor() as pool:
+        workers = [pool.submit(write), pool.submit(maintain)]
+        try:
+            while (least := acknowledged[0]) < 40 and not any(each.done() for each in workers):
+                backup(path, copy)
+                records = state(copy)[0]
+                a, b, c = (sorted(records[name]["n"].to_pylist()) for name in "abc")
+                assert a == b == list(range(len(a)))
+                assert c in (a, a[:-1])
+                assert len(c) >= least
+        finally:
+            stop.set()
+    for each in workers:
+        each.result()
+
+
+@pytest.mark.parametrize("pattern", ["topics/*/*/*.arrow", "topics/*/*/*.arrows", "topics/*/*/*.index", "objects/*/*"])
+@pytest.mark.parametrize("missing", [False, True])
+def test_damage_in_the_store_keeps_the_previous_backup(store, path, copy, pattern, missing):
+    backup(store, copy)
+    before, old = state(path), set(path.glob(pattern))
+    add(store, 1)
+    (new,) = set(path.glob(pattern)) - old
+    new.unlink() if missing else flip(new, 5)
+    with pytest.raises(jjq.DamagedSegment) as raised:
+        backup(store, copy)
+    assert raised.value.path == str(new)
+    assert state(copy) == before
+
+
+def test_truncated_active_index_is_not_taken_for_the_end(store, path, copy):
+    topic = store.create_topic("cut")
+    for value in (b"a", b"b", b"c"):
+        topic.push(value)
+    (index,) = (path / "topics" / topic.id).glob("0/*.index")
+    index.write_bytes(index.read_bytes()[:80])
+    with pytest.raises(jjq.DamagedSegment):
+        backup(store, copy)
+
+
+def test_files_deleted_from_a_backup_are_copied_again(store, path, copy):
+    backup(store, copy)
+    for each in paths(copy, "*.arrow*"):
+        each.unlink()
+    backup(store, copy)
+    assert state(copy) == state(path)
+
+
+def test_records_that_a_power_cut_left_unindexed_are_copied(path, copy):
+    with jjq.open(path, maintenance=False) as store:
+        for value in (b"a", b"b", b"c"):
+            store.create_topic("t", exist_ok=True).push(value)
+    (index,) = paths(path, "*.index")
+    index.write_bytes(index.read_bytes()[:160])
+    with contextlib.closing(sqlite3.connect(path / "catalog.db")) as catalog, catalog:
+        catalog.execute("UPDATE partitions SET boot_id = 'an earlier boot'")
+    assert [backup(path, copy).copied for _ in range(2)] == [2, 0]
+    with jjq.open(copy, maintenance=False) as restored:
+        restored.topic("t").push(b"d")
+        assert cold.values(restored.topic("t")) == [b"a", b"b", b"c", b"d"]
+        assert_intact(restored)
+
+
+def test_directories_with_other_data_are_refused(store, path, copy, place):
+    backup(store, copy)
+    store.close()
+    jjq.open(place / "other", maintenance=False).close()
+    for source, target in [(copy, path), (copy, copy), (path, path / "inner"), (path, place), (place / "other", copy)]:
+        with pytest.raises(jjq.InvalidArgument):
+            backup(source, target)
+    assert state(copy) == state(path)
+
+
+def test_backup_may_be_read_and_maintained_but_its_own_records_are_never_overwritten(store, path, copy):
+    backup(store, copy)
+    with jjq.open(copy, maintenance=False) as opened:
+        roll(opened, "t")
+        cold.maintain(opened)
+        with pytest.raises(jjq.StoreError):
+            backup(store, copy)
+    backup(store, copy)
+    assert state(copy) == state(path)
+    with jjq.open(copy, maintenance=False) as opened:
+        opened.topic("t").push({"n": 99})
+    with pytest.raises(jjq.InvalidArgument):
+        backup(store, copy)
+    assert state(copy)[0]["t"]["n"][-1].as_py() == 99
+
+
+def test_restored_store_keeps_bases_consumers_writers_and_tokens(store, path, copy, place):
+    users = store.create_topic("users", schema={"id": int}, key="id", history="1s")
+    users.push_many([{"id": each} for each in range(3)])
+    users.delete(1)
+    roll(store, "users")
+    wait_until(lambda: cold.maintain(store) and users.offsets()[0].start)
+    (path / "tokens.json").touch(0o600)
+    with store.channel("t", "c", create=True) as channel:
+        channel.receive(2)[0].ack()
+        backup(store, copy)
+    backup(copy, place / "restored")
+    assert (place / "restored/tokens.json").stat().st_mode & 0o777 == 0o600
+    with jjq.open(place / "restored", maintenance=False) as restored:
+        assert sorted(restored.topic("users").table()["id"].to_pylist()) == [0, 2]
+        assert restored.subscriber("s").pop().offset == 1
+        assert sorted(each.record.offset for each in restored.channel("t", "c").receive(9)) == [1, 2, 3, 4]
+        assert restored.topic("t").push_table(pa.table({"n": [0] * 3}), writer_id="w", batch_id=0).duplicate
+        cold.maintain(restored)
+        assert_intact(restored)
+
+
+def test_evicted_segments_are_read_from_the_cold_store(store, path, copy, place):
+    cold.history(store, "old")
+    backup(store, copy)
+    store.set_cold_store(place / "bucket")
+    cold.maintain(store)
+    assert backup(store, copy).evicted == sum(not each.local for each in store.topic("old").segments()) > 0
+    assert state(copy) == state(path)

@@ -27,6 +27,8 @@ HAD_HISTORY = "had_history"  # an entry beside a topic's stored settings
 _TYPES_CHANGED = "upgrade jjq (column types changed): "  # refused by 0.1.0
 _KEYED = "upgrade jjq (keyed topic): "  # refused by 0.1.0 and 0.2.0
 _TABLE = "upgrade jjq (sequence_by or history): "  # refused by 0.1.0 to 0.3.0
+_MAPPINGS = ("kafka_settings", "properties")
+_MAX_NOTE_BYTES = 64 << 10  # every refresh of a topic reads them
 
 Duration = timedelta | str | int | float | None
 
@@ -59,6 +61,8 @@ class TopicConfig:
         full: `drop_oldest`, `drop_newest` or `refuse`. Dropped records are counted.
     kafka_settings: the names and values that Kafka's clients gave, kept to be reported back to them. A change takes a
         mapping, in which None removes a name. It applies nothing.
+    comment, properties: a description, and names with text values of your own. A change of `properties` takes a
+        mapping, in which None removes a name.
     boot_id: the boot that an ephemeral topic belongs to, set by the store.
     """
 
@@ -86,6 +90,8 @@ class TopicConfig:
     sequence_by: str | None = None
     kafka_settings: tuple[tuple[str, str], ...] = ()
     history_us: int | None = None
+    comment: str | None = None
+    properties: tuple[tuple[str, str], ...] = ()
 
     def __post_init__(self) -> None:
         if self.key is not None:
@@ -96,7 +102,9 @@ class TopicConfig:
                 if self.key
                 else "sequence_by orders the changes of a key, so the topic needs a key too"
             )
-        object.__setattr__(self, "kafka_settings", _text_pairs("kafka_settings", self.kafka_settings))
+        for name in _MAPPINGS:
+            object.__setattr__(self, name, _text_pairs(name, getattr(self, name)))
+        _check_notes(self.comment, self.properties)
         _one_of("sync", self.sync, SYNC_MODES)
         _one_of("timestamps", self.timestamps, TIMESTAMPS)
         _one_of("compression", self.compression, COMPRESSIONS)
@@ -164,7 +172,7 @@ class TopicConfig:
             return DAY_US if "compact" in stored.get("cleanup.policy", "") else 0
 
     def to_dict(self) -> dict[str, Any]:
-        return asdict(self) | {"kafka_settings": [list(each) for each in self.kafka_settings]}  # as JSON returns it
+        return asdict(self) | {name: list(map(list, getattr(self, name))) for name in _MAPPINGS}  # as JSON returns it
 
     @classmethod
     def from_dict(cls, values: Mapping[str, Any]) -> TopicConfig:
@@ -178,8 +186,9 @@ class TopicConfig:
         `beside` lists the caller's other argument names, as further suggestions for an unknown setting.
         """
         values = normalise(settings, beside)
-        if isinstance(given := values.get("kafka_settings"), Mapping):  # so that concurrent changes keep each other's
-            values["kafka_settings"] = dict(self.kafka_settings) | dict(given)
+        for name in _MAPPINGS:
+            if isinstance(given := values.get(name), Mapping):  # merged, so that concurrent changes are all kept
+                values[name] = dict(getattr(self, name)) | dict(given)
         return replace(self, **values)
 
 
@@ -273,6 +282,17 @@ def _text_pairs(name: str, value: Any) -> tuple[tuple[str, str], ...]:
         if all(isinstance(each, str) for pair in pairs for each in pair):
             return tuple(sorted(pairs))
     raise InvalidArgument(f"{name} must map names to text, not {short_repr(value)}")
+
+
+def _check_notes(comment: object, properties: Sequence[tuple[str, str]]) -> None:
+    if not isinstance(comment, str | None):
+        raise InvalidArgument(f"comment must be text, not {short_repr(comment)}")
+    try:
+        length = len("".join([comment or "", *map("".join, properties)]).encode())
+    except UnicodeEncodeError as error:
+        raise InvalidArgument(f"the comment and properties must be valid Unicode: {error.reason}") from None
+    if length > _MAX_NOTE_BYTES:
+        raise InvalidArgument(f"the comment and properties have {length:,} bytes; the limit is {_MAX_NOTE_BYTES:,}")
 
 
 def _names(name: str, value: object) -> tuple[str, ...]:

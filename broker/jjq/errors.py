@@ -126,9 +126,15 @@ class TopicExists(JjqError):
 
 
 class TopicDeleted(JjqError):
-    """This handle's topic was deleted. A new topic with the same name may exist."""
+    """This handle's topic was deleted, replaced or renamed. A new topic with the same name may exist."""
 
     code = "topic_deleted"
+
+
+class TopicInUse(JjqError):
+    """A topic cannot be replaced or renamed, because it has subscribers, channels, groups or pipes."""
+
+    code = "topic_in_use"
 
 
 class TopicFull(JjqError):

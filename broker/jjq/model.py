@@ -14,34 +14,22 @@ import pyarrow as pa
 
 from jjq._ranges import PositionRange as PositionRange
 from jjq.base.checks import unique
+from jjq.base.names import DRAFT as DRAFT
+from jjq.base.names import check_name as check_name
+from jjq.base.names import check_named as check_named
+from jjq.base.names import check_topic as check_topic
+from jjq.base.names import is_hidden as is_hidden
+from jjq.base.names import is_replaced as is_replaced
+from jjq.base.names import replaced_name as replaced_name
+from jjq.base.names import visible_name as visible_name
 from jjq.base.pickling import loads_older_pickles
-from jjq.base.urls import hide_passwords
-from jjq.errors import InvalidArgument, InvalidName
+from jjq.errors import InvalidArgument
 
 EPHEMERAL = "#ephemeral"
+SWAP = "swap"  # an entry beside the stored settings of a topic that is hidden or has changed its name
 Place = tuple[int, int]  # next offset, lineage
 TAKE_BYTES = 64 << 20  # default limit of one poll or receive; equals the default record size limit
-_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:-]{0,248}", re.ASCII)
-_TOPIC_NAME = re.compile(r"(?!:|\.\.?\Z)[A-Za-z0-9._:-]+(#ephemeral)?")  # URLs cannot address `.` and `..`
 _ID = re.compile(r"[0-9a-f]{32}")
-
-
-def check_name(name: object, what: str) -> str:
-    """Returns a valid name for a topic, subscriber, channel or writer, or raises InvalidName.
-
-    A name has 1 to 249 characters from `A-Z a-z 0-9 . _ : -` and starts with a letter or digit. As in NSQ, the name of
-    a topic or channel may also start with `.`, `_` or `-`, and may end in `#ephemeral`.
-    """
-    if not isinstance(name, str):
-        raise InvalidName(f"a {what} name must be a str, not {type(name).__name__}")
-    pattern = _TOPIC_NAME if what in ("topic", "channel") else _NAME
-    if len(name) > 249 or not pattern.fullmatch(name):
-        name = hide_passwords(name)
-        shown = name if len(name) <= 60 else name[:57] + "..."
-        raise InvalidName(
-            f"invalid {what} name {shown!r}: use 1 to 249 of A-Z a-z 0-9 . _ : - and begin with a letter or digit"
-        )
-    return name
 
 
 class Position(NamedTuple):
@@ -493,6 +481,11 @@ class TopicRow:
     schema_version: int
     created_at: int
     schema: pa.Schema | None
+
+    @property
+    def named_at(self) -> int:
+        """When the topic got its current name."""
+        return int(self.config.get(SWAP, {}).get("at", self.created_at))
 
 
 @dataclass(frozen=True, slots=True)

@@ -25,6 +25,7 @@ from jjq.api.stage import Stage, check_commit, check_staged
 from jjq.api.subscriber import Subscriber
 from jjq.api.topic import Topic
 from jjq.api.topic_log import TopicReader
+from jjq.api.topic_methods import TopicMethods
 from jjq.base.checks import check_int, flag, list_of
 from jjq.base.clock import now_us
 from jjq.base.patterns import check_pattern
@@ -38,7 +39,18 @@ from jjq.directory.storage import DirectoryStorage
 from jjq.engine.backend import Engine
 from jjq.errors import InvalidArgument
 from jjq.format.sealed import BATCH_BYTES
-from jjq.model import Commit, ObjectInfo, Place, Record, Slice, StagedFile, TopicOffsets, WriterInfo, check_name
+from jjq.model import (
+    Commit,
+    ObjectInfo,
+    Place,
+    Record,
+    Slice,
+    StagedFile,
+    TopicOffsets,
+    WriterInfo,
+    check_name,
+    check_topic,
+)
 from jjq.reports import BrokerInfo, MaintenanceReport, Progress, VerifyReport
 from jjq.storage.cache import DEFAULT_BYTES, HotStore
 from jjq.storage.context import Context
@@ -119,7 +131,7 @@ def connect(
 
 
 @suggest_keywords("create_subscriber", "channel", "stage", "commit", "verify")
-class Store(HidesInternals, GroupMethods, PipeMethods):
+class Store(HidesInternals, GroupMethods, TopicMethods, PipeMethods):
     """An open store. Close it, or use a `with` block.
 
     It is thread-safe. An embedded store also works in forked children; a remote one does not. `location` is its
@@ -232,7 +244,7 @@ class Store(HidesInternals, GroupMethods, PipeMethods):
 
     def topic(self, name: str) -> Topic:
         """The topic with this name. Raises TopicNotFound, which suggests a similar name."""
-        return self._open().topic(check_name(name, "topic"))
+        return self._open().topic(check_topic(name))
 
     def topic_by_id(self, topic_id: str) -> Topic:
         """A new handle for the topic with this ID. Raises TopicDeleted."""
@@ -243,7 +255,7 @@ class Store(HidesInternals, GroupMethods, PipeMethods):
 
         Before that, `use` is tried on a stand-in that stores nothing, so an invalid first use creates no topic.
         """
-        return self._open().topic_on_first_use(check_name(name, "topic"), use, **settings)
+        return self._open().topic_on_first_use(check_topic(name), use, **settings)
 
     def topics(self) -> list[Topic]:
         """All topics, sorted by name."""
@@ -258,28 +270,6 @@ class Store(HidesInternals, GroupMethods, PipeMethods):
         would look like a deletion.
         """
         return self._open().offsets(_optional(list_of, names, str, "names must be a list of topic names"), matching)
-
-    def alter_topic(
-        self, name: str, *, partitions: int | None = None, add_columns: Any = None, **settings: Any
-    ) -> Topic:
-        """Changes settings, appends nullable columns or adds partitions. Running processes need no restart.
-
-        `partitions` is the new total. Keys are then hashed over all partitions, so a key may move to another one.
-        Consumers read new partitions from offset 0.
-
-        Raises SchemaMismatch for other schema changes, and InvalidArgument for fewer partitions. The key and the
-        partitions of a keyed topic cannot change.
-        """
-        return self._open(write=True).alter_topic(
-            check_name(name, "topic"),
-            _optional(check_partitions, partitions),
-            _optional(to_schema, add_columns, "add_columns"),
-            settings,
-        )
-
-    def delete_topic(self, name: str) -> None:
-        """Deletes a topic with its records, subscribers and channels. Calls that use it raise TopicDeleted."""
-        self._open(write=True).delete_topic(check_name(name, "topic"))
 
     def pause_topic(self, topic: Topic | str, paused: bool) -> None:
         """Pauses or resumes the channels of a topic, given as a handle or a name; see `Topic.pause`."""

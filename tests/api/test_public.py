@@ -12,7 +12,7 @@ NAMES = [
     "RegistryUnavailable", "RepairReport", "SchemaMismatch", "SegmentInfo", "Slice", "Stage", "StagedFile", "StagedFileMissing", "Store",
     "StoreClosed", "StoreError", "StoreFormat", "StoreNotFound", "StoreReadOnly", "Subscriber", "SubscriberBusy",
     "SubscriberExists", "SubscriberNotFound", "TooManyRequests", "Topic", "TopicConfig", "TopicDeleted", "TopicExists",
-    "TopicFull", "TopicNotFound", "TopicOffsets", "TopicReader", "Unauthorized", "VerifyReport", "WriterConflict",
+    "TopicFull", "TopicInUse", "TopicNotFound", "TopicOffsets", "TopicReader", "Unauthorized", "VerifyReport", "WriterConflict",
     "WriterInfo", "connect", "open",
 ]  # fmt: skip
 

@@ -103,6 +103,14 @@ BY_FLIGHT: dict[str, tuple[str, str, ByFlight]] = {
     "topic.create": ("admin", "topic", lambda r, t: r.create_topic(f"{t}-new", partitions=2)),
     "topic.alter": ("admin", "topic", lambda r, t: r.alter_topic(t, retention_bytes=1 << 30)),
     "topic.delete": ("admin", "topic", lambda r, t: r.delete_topic(t)),
+    "topic.create, draft": ("admin", "topic", lambda r, t: r.draft_topic(f"{t}-new")),
+    "topic.replace": ("admin", "topic", lambda r, t: _on_missing(r.swap_topic, f"#new:{'0' * 32}:{t}")),
+    "topic.revert": ("admin", "topic", lambda r, t: _on_missing(r.revert_topic, t)),
+    "topic.erase": ("admin", "topic", lambda r, t: r.erase_replaced(t)),
+    "topic.rename": ("admin", "topic", lambda r, t: _on_missing(r.rename_topic, f"{t}-old", f"{t}-new")),
+    "topic.rename, out": ("admin", "store", lambda r, t: _on_missing(r.rename_topic, f"{t}-old", "outside")),
+    "topic.rename, in": ("admin", "store", lambda r, t: _on_missing(r.rename_topic, "outside", f"{t}-new")),
+    "namespace.alter": ("admin", "topic", lambda r, t: r.create_namespace(t)),
     "topic.empty": ("admin", "topic", lambda r, t: r.topic(t).empty()),
     "topic.trim": ("admin", "topic", lambda r, t: r.topic(t).trim("latest")),
     "topic.pause": ("admin", "topic", lambda r, t: r.topic(t).pause()),
@@ -162,6 +170,12 @@ BY_LIST: dict[str, tuple[str, Callable[[Any], set[str]]]] = {
     "pipe.list": ("read", lambda r: {each.source for each in r.pipes()}),
     "channel.list": ("read", lambda r: {each.topic.name for each in r.channels()}),
 }
+
+
+def _on_missing(call: Callable[..., Any], *names: str) -> None:
+    """Only a permitted caller learns that the topic does not exist."""
+    with pytest.raises(jjq.TopicNotFound):
+        call(*names)
 
 
 def _one_slice(remote: Any, topic: str) -> list[jjq.Slice]:

@@ -20,7 +20,18 @@ from jjq.api.subscriber import Subscriber
 from jjq.api.topic import Topic
 from jjq.api.topic_log import TopicReader
 from jjq.errors import JjqError, TopicExists, TopicNotFound
-from jjq.model import EPHEMERAL, Commit, ObjectInfo, Place, Record, Slice, StagedFile, TopicOffsets, WriterInfo
+from jjq.model import (
+    EPHEMERAL,
+    Commit,
+    ObjectInfo,
+    Place,
+    Record,
+    Slice,
+    StagedFile,
+    TopicOffsets,
+    WriterInfo,
+    is_hidden,
+)
 from jjq.reports import BrokerInfo, MaintenanceReport, Progress, VerifyReport
 
 
@@ -42,9 +53,23 @@ class Backend(Protocol):
     def topics(self) -> list[Topic]: ...
     def offsets(self, names: list[str] | None, matching: Callable[[str], bool] | None) -> dict[str, TopicOffsets]: ...
     def alter_topic(
-        self, name: str, partitions: int | None, added: pa.Schema | None, settings: dict[str, Any]
+        self,
+        name: str,
+        partitions: int | None,
+        added: pa.Schema | None,
+        settings: dict[str, Any],
+        changed: pa.Schema | None,
     ) -> Topic: ...
     def delete_topic(self, name: str) -> None: ...
+    def draft_topic(
+        self, name: str, mode: str, partitions: int | None, schema: pa.Schema | None, settings: dict[str, Any]
+    ) -> Topic: ...
+    def swap_topic(self, name: str, expected: TopicOffsets | None, batch: CommitRequest) -> Topic: ...
+    def revert_topic(self, name: str, force: bool) -> Topic: ...
+    def erase_replaced(self, name: str) -> bool: ...
+    def rename_topic(self, name: str, new_name: str) -> Topic: ...
+    def namespaces(self) -> list[str]: ...
+    def set_namespace(self, name: str, declared: bool) -> bool: ...
     def reader(self, topic_id: str, name: str) -> TopicReader: ...
     def read_slices(
         self, slices: list[Slice], schema: pa.Schema, metadata: Sequence[str], target_bytes: int
@@ -101,7 +126,7 @@ class Backend(Protocol):
         try:
             return self.topic(name)
         except TopicNotFound:
-            if not self.create_topics or self.state.read_only:
+            if not self.create_topics or self.state.read_only or is_hidden(name):
                 raise
         partitions = 1 if settings.get("ephemeral") or name.endswith(EPHEMERAL) else self.default_partitions
         try:

@@ -35,7 +35,7 @@ from jjq.columns.headers import check_headers, headers_size
 from jjq.columns.row_format import RowFormat
 from jjq.errors import BrokerUnavailable, InvalidArgument, JjqError, StoreClosed, TopicDeleted
 from jjq.format.requests import MorePartitions
-from jjq.model import check_name
+from jjq.model import check_topic
 from jjq.system.posix import register_at_fork
 
 log = logging.getLogger("jjq.producer")
@@ -223,7 +223,7 @@ class Producer:
         return bool(self._flushing or self._full or self._closed or self._pending > self._window)
 
     def _first_use(self, topic: str, value: Any, **options: Any) -> Topic:
-        known = self._topics.get(check_name(topic, "topic"))
+        known = self._topics.get(check_topic(topic))
         return known or self._store.topic_on_first_use(topic, lambda dry_run: dry_run.push(value, **options))
 
     def _add_locked(

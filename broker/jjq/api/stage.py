@@ -18,7 +18,7 @@ from jjq.api.topic_state import TopicState
 from jjq.base.checks import check_int, flag, list_of, short_repr
 from jjq.columns.frames import is_pandas, to_table
 from jjq.errors import InvalidArgument
-from jjq.model import StagedFile, check_name
+from jjq.model import StagedFile, check_name, check_topic
 
 
 class _BackendDispatch(ABCMeta):
@@ -86,7 +86,7 @@ class Stage(metaclass=_BackendDispatch):
                 topic.refresh_before_rounding()
             topic_id, schema = topic.id, topic.schema
         else:
-            topic_id, schema = self._find_topic(check_name(topic, "topic"))
+            topic_id, schema = self._find_topic(check_topic(topic))
         default = self._default if default_partition is None else check_int(default_partition, "default_partition")
         merge = flag(merge_schema, "merge_schema")
         self._write(topic_id, to_table(data, schema), partition, default, key, extra, merge)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from datetime import datetime
 from typing import Any, Protocol
 
@@ -19,7 +20,7 @@ from jjq.columns.schema import METADATA_TYPES, RAW, describe_unknown_columns
 from jjq.config import TopicConfig
 from jjq.errors import Hint, InvalidArgument, RecordTooLarge, SchemaMismatch
 from jjq.format.codec import crc32c
-from jjq.model import Slice, TopicRow
+from jjq.model import Slice, TopicRow, check_named
 
 Headers = Mapping[str, bytes | str | None] | Sequence[tuple[str, bytes | str | None]] | None
 Timestamp = datetime | int | None
@@ -66,7 +67,10 @@ class TopicState:
 
     def refresh(self) -> None:
         """Reloads the settings and schema. Raises TopicDeleted."""
-        self._set_row(self._source.row())
+        row = self._source.row()
+        if row.name != self.name:
+            check_named(row.id, row.name, self.name)
+        self._set_row(row)
 
     def catch_up(self) -> None:
         """Refreshes the handle if partitions were added. Raises TopicDeleted."""
@@ -86,7 +90,7 @@ class TopicState:
         if any(each.segment is not None and each.segment.schema_version > self.schema_version for each in slices):
             row, known = self._source.row(), list(self.schema or ())
             if new_columns or list(row.schema or ())[: len(known)] != known:
-                self._set_row(row)
+                self._set_row(replace(row, name=self.name))  # a planned read finishes after a swap
 
     @property
     def row(self) -> TopicRow:

@@ -39,7 +39,17 @@ from jjq.catalog.snapshots import SnapshotCatalog
 from jjq.catalog.uploads import UploadCatalog
 from jjq.catalog.writers import known_batch
 from jjq.errors import SubscriberBusy, TopicDeleted
-from jjq.model import ChannelRow, Segment, SubscriberRow, TopicLineages, TopicRow, WriterInfo
+from jjq.model import (
+    ChannelRow,
+    Segment,
+    SubscriberRow,
+    TopicLineages,
+    TopicRow,
+    WriterInfo,
+    check_named,
+    is_hidden,
+    visible_name,
+)
 
 _MAX_NAMES = 10_000
 
@@ -90,7 +100,7 @@ class Catalog:
         return None if row is None else self._seen(topic_row(row))
 
     def topics(self, names: Container[str] | None = None) -> list[TopicRow]:
-        """All topics, or the named ones that exist."""
+        """All topics, including hidden ones, or the named ones that exist."""
         return [self._seen(topic_row(row)) for row in self.driver.rows("topics") if names is None or row[1] in names]
 
     def _seen(self, row: TopicRow) -> TopicRow:
@@ -104,7 +114,7 @@ class Catalog:
         self._names[topic_id] = name
 
     def name_of(self, topic_id: str) -> str | None:
-        """A topic's name, which never changes, if this process has seen it."""
+        """A topic's name when this process last saw it, if it has."""
         return self._names.get(topic_id)
 
     def deleted(self, topic_id: str) -> TopicDeleted:
@@ -118,6 +128,29 @@ class Catalog:
             raise self.deleted(topic_id)
         return int(row[0])
 
+    def check_current(self, topic_id: str, name: str | None = None) -> int:
+        """Like `partition_count`, but also raises TopicDeleted if the topic was replaced or no longer has this name."""
+        return self._check_current(self.driver, topic_id, name)
+
+    def _check_current(self, reads: Statements | Driver, topic_id: str, name: str | None) -> int:
+        row = reads.row("partition_count", topic_id=topic_id)
+        if row is None:
+            raise deleted(topic_id, name or self.name_of(topic_id))
+        check_named(topic_id, row[1], name)
+        return int(row[0])
+
+    def replaced_topics(self, name: str) -> list[TopicRow]:
+        """The replaced topics that had this name."""
+        ids = [topic_id for topic_id, hidden in self.driver.rows("replaced_topics") if visible_name(hidden) == name]
+        return [row for row in map(self.topic_by_id, ids) if row is not None and is_hidden(row.name)]
+
+    def namespaces(self) -> list[str]:
+        return [name for (name,) in self.driver.rows("namespaces")]
+
+    def set_namespace(self, name: str, declared: bool) -> bool:
+        """Returns whether anything changed."""
+        return self.driver.run("add_namespace" if declared else "drop_namespace", durable=True, name=name) > 0
+
     def topic_lineages(self, names: Sequence[str] | None) -> dict[str, TopicLineages]:
         """The named topics that exist, or all topics, by name. One query."""
         one = names is not None and len(names) == 1
@@ -129,12 +162,12 @@ class Catalog:
         wanted = None if names is None else set(names)
         found: dict[str, TopicLineages] = {}
         for name, topic_id, created_at, lineage in rows:
-            if wanted is None or name in wanted:
+            if (wanted is None or name in wanted) and not is_hidden(name):
                 found.setdefault(name, TopicLineages(topic_id, created_at, [])).lineages.append(lineage)
         return found
 
     def topic_ids(self) -> dict[str, str]:
-        """Returns the names of all topics by ID."""
+        """Returns the names of the visible topics by ID."""
         return dict(self.driver.rows("topic_ids"))
 
     def topic_names(self) -> list[str]:
@@ -236,7 +269,11 @@ class Catalog:
 
     def stored_bytes(self) -> int:
         """Returns the total size of the closed segments of all topics."""
-        return sum(counts[1] for topic_id in self.topic_ids() for counts in self.segment_counts(topic_id).values())
+        return sum(
+            counts[1]
+            for topic_id, *_ in self.driver.rows("topics")
+            for counts in self.segment_counts(topic_id).values()
+        )
 
     def pushed_bytes(self, topic_id: str) -> int:
         """Returns the size of all segments ever added to a topic, including removed ones."""
@@ -361,8 +398,7 @@ class Catalog:
         with self.driver.write(durable=True) as tx:
             if tx.row("subscriber", name=row.name):
                 return False
-            if not tx.row("topic_by_id", id=row.topic_id):
-                raise self.deleted(row.topic_id)
+            self._check_current(tx, row.topic_id, None)
             tx.run("add_subscriber", **dataclasses.asdict(row))
             tx.run_many("set_cursor", _cursor_values(row.id, cursors))
             tx.run("fill_cursors", topic_id=row.topic_id)
@@ -439,8 +475,7 @@ class Catalog:
     def add_channel(self, row: ChannelRow, positions: Mapping[int, Place], append_only: bool = False) -> int | None:
         """Returns the new ID, or None if the name is taken. Partitions missing from `positions` start at offset 0."""
         with self.driver.write(durable=True) as tx:
-            if not tx.row("topic_by_id", id=row.topic_id):
-                raise deleted(row.topic_id, row.topic)
+            self._check_current(tx, row.topic_id, row.topic)
             if not tx.run("add_channel", **dataclasses.asdict(row) | {"ordered": int(row.ordered)}):
                 return None
             number = inserted_id(tx)

@@ -17,7 +17,8 @@ SELECT name, protocol_type FROM consumer_groups ORDER BY name
 DELETE FROM consumer_groups WHERE name = :name
 
 -- name: set_group_offset
-INSERT INTO group_offsets SELECT :name, id, :partition, :offset, :lineage, :metadata FROM topics WHERE id = :topic_id
+INSERT INTO group_offsets SELECT :name, id, :partition, :offset, :lineage, :metadata FROM topics
+WHERE id = :topic_id AND name NOT LIKE '#%'
 ON CONFLICT (group_name, topic_id, partition) DO UPDATE
 SET next_offset = excluded.next_offset, lineage = excluded.lineage, metadata = excluded.metadata
 

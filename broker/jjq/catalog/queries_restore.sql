@@ -1,5 +1,5 @@
 -- name: drop_lost_channels
-DELETE FROM channels WHERE topic_id NOT IN (SELECT id FROM topics)
+DELETE FROM channels WHERE topic_id NOT IN (SELECT id FROM topics WHERE name NOT LIKE '#%')
 
 -- name: drop_lost_channel_partitions
 DELETE FROM channel_partitions WHERE channel_id NOT IN (SELECT id FROM channels)

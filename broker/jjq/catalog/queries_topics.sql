@@ -2,7 +2,7 @@
 SELECT name, config FROM topics WHERE config LIKE '%"ephemeral": true%' ORDER BY name
 
 -- name: partition_count
-SELECT partitions FROM topics WHERE id = :topic_id
+SELECT partitions, name FROM topics WHERE id = :topic_id
 
 -- name: fill_cursors
 INSERT INTO cursors (subscriber_id, partition, next_offset, lineage)

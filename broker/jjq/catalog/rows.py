@@ -15,7 +15,7 @@ import pyarrow as pa
 
 from jjq.config import MAX_PARTITIONS, loaded_settings, stored_settings
 from jjq.errors import Hint, InvalidArgument, StagedFileMissing, StoreFormat, TopicDeleted
-from jjq.model import Segment, StagedFile, TopicRow
+from jjq.model import Segment, StagedFile, TopicRow, visible_name
 
 MAX_OFFSET = 1 << 62  # beyond the end of any partition
 
@@ -200,6 +200,7 @@ def segment_values(segment: Segment) -> dict[str, Any]:
 def deleted(topic_id: str, name: str | None) -> TopicDeleted:
     if name is None:
         return TopicDeleted(f"a topic (id {topic_id}) was deleted", topic_id=topic_id)
+    name = visible_name(name)
     hint = Hint(f"if it was recreated, get it again with store.topic({name!r})", cli="", http="", spark="")
     return TopicDeleted(f"topic {name!r} was deleted", hint=hint, topic_id=topic_id, topic=name)
 

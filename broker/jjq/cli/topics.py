@@ -189,6 +189,9 @@ def describe(cli: Invocation, topic: str) -> None:
         "records": output.number(info["records"]),
         "size": output.size(info["bytes"]),
         **({"snapshots": output.size(info["snapshot_bytes"])} if info.get("snapshot_bytes") else {}),
+        **({"replaced topic": _replaced(info["replaced"])} if "replaced" in info else {}),
+        **({"comment": config["comment"]} if config.get("comment") else {}),
+        **{f"property {name}": value for name, value in config.get("properties", ())},
         "sync": config["sync"] + (f" {config['sync_interval_ms']} ms" if config["sync"] == "interval" else ""),
         "timestamps": config["timestamps"],
         "retention": _retention(config),
@@ -301,6 +304,39 @@ def delete(cli: Invocation, topic: str, yes: bool) -> None:
     cli.show({"topic": handle.name, "records": records, **consumers}, f"topic {handle.name} deleted, with {contents}")
 
 
+@group.command(examples=["jjq topic rename greetings hellos"])
+@_name
+@click.argument("new_name")
+def rename(cli: Invocation, topic: str, new_name: str) -> None:
+    """Rename a topic that has no subscribers, channels, groups or pipes."""
+    with cli.open() as store:
+        _summarize(cli, store.rename_topic(topic, new_name), f"renamed from {topic}")
+
+
+@group.command(examples=["jjq topic revert totals"])
+@_name
+@click.option("--force", is_flag=True, help="Revert even if the topic has gained records since it was swapped in.")
+def revert(cli: Invocation, topic: str, force: bool) -> None:
+    """Swap a topic with the one that it replaced.
+
+    An overwritten or replaced topic is kept for a day. Reverting again undoes this.
+    """
+    with cli.open() as store:
+        _summarize(cli, store.revert_topic(topic, force=force), "reverted")
+
+
+@group.command("erase-replaced", examples=["jjq topic erase-replaced flights --yes"])
+@_name
+@arguments.yes_option
+def erase_replaced(cli: Invocation, topic: str, yes: bool) -> None:
+    """Delete the topic that this one replaced, without waiting a day."""
+    with cli.open() as store:
+        confirm(yes, f"This deletes the earlier topic {output.plain(topic)}, so that it cannot be reverted to.")
+        erased = store.erase_replaced(topic)
+    text = f"the earlier topic {topic} was erased" if erased else f"no earlier topic {topic} is kept"
+    cli.show({"topic": topic, "erased": erased}, text)
+
+
 @group.command(examples=["jjq topic pause orders"])
 @_name
 def pause(cli: Invocation, topic: str) -> None:
@@ -322,7 +358,14 @@ def unpause(cli: Invocation, topic: str) -> None:
 
 
 def _document(topic: jjq.Topic) -> dict[str, Any]:
-    return output.with_instants(topic.describe(), "created_at")
+    info = output.with_instants(topic.describe(), "created_at")
+    if "replaced" in info:
+        info["replaced"] = output.with_instants(info["replaced"], "at", "kept_until")
+    return info
+
+
+def _replaced(kept: dict[str, Any]) -> str:
+    return f"{output.count(kept['records'], 'record')}, {output.size(kept['bytes'])}, kept until {kept['kept_until']}"
 
 
 def _consumers(store: jjq.Store, topic: str) -> dict[str, Any]:

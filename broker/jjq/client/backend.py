@@ -91,16 +91,60 @@ class Client(Backend):
         }
 
     def alter_topic(
-        self, name: str, partitions: int | None, added: pa.Schema | None, settings: dict[str, Any]
+        self,
+        name: str,
+        partitions: int | None,
+        added: pa.Schema | None,
+        settings: dict[str, Any],
+        changed: pa.Schema | None,
     ) -> Topic:
+        more: dict[str, Any] = {} if changed is None else {"change_columns": wire.pack_schema(changed)}
         return self._topic(
             self.connection.act(
-                "alter_topic", name=name, partitions=partitions, add_columns=wire.pack_schema(added), settings=settings
+                "alter_topic",
+                name=name,
+                partitions=partitions,
+                add_columns=wire.pack_schema(added),
+                settings=settings,
+                **more,
             )
         )
 
     def delete_topic(self, name: str) -> None:
         self.connection.act("delete_topic", once=True, name=name)
+
+    def draft_topic(
+        self, name: str, mode: str, partitions: int | None, schema: pa.Schema | None, settings: dict[str, Any]
+    ) -> Topic:
+        given = {"partitions": partitions, "schema": wire.pack_schema(schema), "settings": settings}
+        return self._topic(self._name_action("draft_topic", name=name, mode=mode, **given))
+
+    def swap_topic(self, name: str, expected: TopicOffsets | None, batch: CommitRequest) -> Topic:
+        given: dict[str, Any] = dict(zip(("writer_id", "batch_id", "query_id"), batch.writer or (), strict=False))
+        if expected is not None:
+            offsets = [[each.partition, each.start, each.end, each.lineage] for each in expected.partitions]
+            given |= {"expected_id": expected.id, "expected": offsets}
+        return self._topic(self._name_action("swap_topic", name=name, run_id=batch.run_id, **given))
+
+    def revert_topic(self, name: str, force: bool) -> Topic:
+        return self._topic(self._name_action("revert_topic", name=name, force=force))
+
+    def erase_replaced(self, name: str) -> bool:
+        return bool(self._name_action("erase_replaced", name=name))
+
+    def rename_topic(self, name: str, new_name: str) -> Topic:
+        return self._topic(self._name_action("rename_topic", name=name, new_name=new_name))
+
+    def namespaces(self) -> list[str]:
+        return list(self.connection.ask("namespaces")) if self._session.swaps else []
+
+    def set_namespace(self, name: str, declared: bool) -> bool:
+        return bool(self._name_action("set_namespace", name=name, declared=declared))
+
+    def _name_action(self, action: str, **args: Any) -> Any:
+        if not self._session.swaps:
+            raise InvalidArgument("this broker is too old to replace or rename topics or keep namespaces; upgrade it")
+        return self.connection.act(action, once=True, **args)
 
     def reader(self, topic_id: str, name: str) -> TopicReader:
         return RemoteReader(self._session, topic_id, name)

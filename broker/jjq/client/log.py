@@ -24,7 +24,7 @@ from jjq.format.requests import Append, MorePartitions, as_batch, byte_strings
 _IDLE_S = 1.0
 _NO_HEADERS = null_headers(1)
 
-Key = tuple[str, int]  # topic ID, schema version
+Key = tuple[str, int, str | None]  # topic ID, schema version, and the topic's name if the broker checks it
 
 
 class _Stream:
@@ -86,7 +86,9 @@ class Streams:
         about["since"] = self._end(key[0], partition)
         return self._check_reply(key[0], partition, self._exchange(key, batch, about))
 
-    def append_parts(self, topic_id: str, requests: Sequence[tuple[int, Append]], partition_count: int) -> None:
+    def append_parts(
+        self, topic_id: str, name: str | None, requests: Sequence[tuple[int, Append]], partition_count: int
+    ) -> None:
         """Sends requests of one schema version, for different partitions, as one batch."""
         first = requests[0][1]
         about: dict[str, Any] = {"parts": [[number, each.rows] for number, each in requests], "among": partition_count}
@@ -96,7 +98,7 @@ class Streams:
         batch = pa.concat_batches(
             [each.cast(batches[0].schema) if each.schema != batches[0].schema else each for each in batches]
         )
-        reply = self._exchange((topic_id, first.version), batch, about)
+        reply = self._exchange((topic_id, first.version, name), batch, about)
         if "error" in reply:
             raise MorePartitions
         for (_, request), (offset, timestamp) in zip(requests, reply["parts"], strict=True):
@@ -138,6 +140,7 @@ class Streams:
         stream = self._take(client, key)
         if stream is None:
             command = {"append": key[0], "session": client.session, "producer": self._producer}
+            command |= {} if key[2] is None else {"name": key[2]}
             stream = _Stream(client, key, schema, self._connection.options(), wire.encode(command))
         reply = stream.send(batch, about)
         self._give(stream)
@@ -196,19 +199,21 @@ class Streams:
 class RemoteLog:
     """The remote `Appender` of one partition."""
 
-    def __init__(self, streams: Streams, topic_id: str, partition: int) -> None:
-        self._streams, self._topic_id, self._partition = streams, topic_id, partition
+    def __init__(self, streams: Streams, topic_id: str, name: str | None, partition: int) -> None:
+        self._streams, self._topic_id, self._name, self._partition = streams, topic_id, name, partition
 
     def append(self, request: Append) -> None:
         about: dict[str, Any] = {"partition": self._partition, "among": request.partition_count}
         if request.stamps is not None:
             about["stamps"] = list(request.stamps)
-        reply = self._streams.append((self._topic_id, request.version), tight(as_batch(request)), about)
+        reply = self._streams.append((self._topic_id, request.version, self._name), tight(as_batch(request)), about)
         request.offset = reply["start"]
         request.timestamp = reply["timestamp"] if request.stamps is None else request.stamps[0]
 
     def append_value(
         self, version: int, value: bytes, partition_count: int, key: bytes | None, _: object = None
     ) -> tuple[int, int]:
-        reply = self._streams.append_value((self._topic_id, version), value, key, self._partition, partition_count)
+        reply = self._streams.append_value(
+            (self._topic_id, version, self._name), value, key, self._partition, partition_count
+        )
         return reply["start"], reply["timestamp"]

@@ -33,6 +33,7 @@ class Session:
         self.default_partitions = int(hello.get("default_partitions", 1))
         self.append_bytes: int = min(TopicLog.append_bytes, hello["max_request_bytes"])
         self.takes_parts = bool(hello.get("parts"))  # whether one append can go to several partitions
+        self.swaps = bool(hello.get("swaps"))
         self.reads_tables = bool(hello.get("tables"))
         self.extends_tables = bool(hello.get("table_filters"))
         self.direct = DirectReader()

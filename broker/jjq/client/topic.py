@@ -39,6 +39,7 @@ from jjq.model import (
     TableSnapshot,
     TopicRow,
     segment_from_json,
+    visible_name,
 )
 from jjq.wire import Ticket
 
@@ -71,6 +72,7 @@ def _messages(requests: Sequence[tuple[int, Append]], max_bytes: int) -> Iterato
 class RemoteTopicLog(TopicLog):
     def __init__(self, session: Session, row: TopicRow) -> None:
         self._session, self._id, self._name = session, row.id, row.name
+        self._checked_name = row.name if session.swaps else None
         self.append_bytes = session.append_bytes
 
     def _ask(self, name: str, **args: Any) -> Any:
@@ -90,7 +92,7 @@ class RemoteTopicLog(TopicLog):
         return RemoteReader(self._session, self._id, self._name)
 
     def appender(self, partition: int) -> RemoteLog:
-        return RemoteLog(self._session.streams, self._id, partition)
+        return RemoteLog(self._session.streams, self._id, self._checked_name, partition)
 
     def append(self, partition: int, request: Append) -> None:
         self._undo_rounding([request])
@@ -104,7 +106,7 @@ class RemoteTopicLog(TopicLog):
         for group in _messages(requests, self.append_bytes // 2):  # encoding adds to the estimated sizes
             try:
                 if len(group) > 1:
-                    self._session.streams.append_parts(self._id, group, partition_count)
+                    self._session.streams.append_parts(self._id, self._checked_name, group, partition_count)
                 else:
                     super().append_all(group, partition_count)
             except JjqError as error:
@@ -130,7 +132,7 @@ class RemoteTopicLog(TopicLog):
 
     def push_file(self, source: Source, record: ObjectRecord, push: Callable[..., Position]) -> Position:
         self._session.check_open(write=True)
-        about = {"topic_id": self._id, **record._asdict(), "value": wire.outgoing(record.value)}
+        about = {"topic_id": self._id, "name": self._name, **record._asdict(), "value": wire.outgoing(record.value)}
         return objects.push(self._session, source, about)
 
     def offsets(self, topic: TopicState) -> list[PartitionOffsets]:
@@ -189,6 +191,7 @@ class RemoteTopicLog(TopicLog):
         self._session.connection.act("pause_topic", topic_id=self._id, paused=paused)
 
     def empty(self, topic: TopicState) -> None:
+        topic.refresh()  # the broker would also empty a topic that has been renamed
         self._session.connection.act("empty_topic", topic_id=self._id)
 
     def trim(self, topic: TopicState, offsets: Mapping[int, int]) -> dict[int, int]:
@@ -200,7 +203,7 @@ class RemoteReader:
     """Implements `TopicReader`."""
 
     def __init__(self, session: Session, topic_id: str, name: str) -> None:
-        self._connection, self._topic_id, self._name = session.connection, topic_id, name
+        self._connection, self._topic_id, self._name = session.connection, topic_id, visible_name(name)
         self._files = session.direct.files is not None  # direct reads need segment details in the plan
 
     def plan(

@@ -9,7 +9,7 @@ from collections.abc import Iterable
 import pyarrow as pa
 
 from jjq.columns.casting import convert
-from jjq.columns.keys import keep_key_form
+from jjq.columns.keys import KEY_FORM, keep_key_form
 from jjq.columns.schema import (
     MAX_DIGITS,
     check_limits,
@@ -36,6 +36,28 @@ def add_columns(old: pa.Schema | None, added: pa.Schema) -> pa.Schema:
                 "can only add columns. To widen a type, write data with merge_schema"
             )
     return merge_schemas(old, added)
+
+
+def change_columns(old: pa.Schema | None, changed: pa.Schema) -> pa.Schema:
+    """The schema with wider types and new metadata for existing columns. Raises SchemaMismatch for other changes."""
+    fields = {field.name: field for field in old or ()}
+    for name, field in zip(match_names(changed.names, list(fields)), changed, strict=True):
+        if (known := fields.get(name)) is None:
+            raise SchemaMismatch(f"the topic has no column {name!r} to change; add it instead")
+        wanted = plain_type(field.type, name)
+        merged = keep_key_form(known, _merge_field(known, field))
+        if not (holds(wanted, merged.type) and holds(merged.type, wanted)):
+            raise SchemaMismatch(
+                f"column {name!r} is {known.type} and cannot become {field.type}; a type can only be widened. For other "
+                "changes, replace the topic with a converted copy"
+            )
+        if field.metadata is not None and _is_opaque(field) == _is_opaque(known):
+            form = {key: value for key, value in (merged.metadata or {}).items() if key == KEY_FORM}
+            merged = merged.with_metadata(
+                {key: value for key, value in field.metadata.items() if key != KEY_FORM} | form
+            )
+        fields[name] = merged
+    return check_schema(pa.schema(fields.values()))
 
 
 def merge_schemas(old: pa.Schema | None, given: pa.Schema) -> pa.Schema:

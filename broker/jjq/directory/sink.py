@@ -179,6 +179,8 @@ class DirectorySink:
                 for other in range(1, topic.partitions):
                     locks.acquire(topic_id, other)
                     locked.append((topic_id, other))
+        for topic_id in dict(locked):  # before the manifest is written, from which repair could restore the commit
+            self._catalog.check_current(topic_id)
         return locked
 
     def _save_topics(self, topics: Iterable[TopicRow]) -> None:

@@ -23,7 +23,7 @@ from typing import Any, Self, TypeVar
 from jjq.base.checks import live_members
 from jjq.base.clock import now_us
 from jjq.catalog.statements import QUERIES, additions, migrations
-from jjq.errors import StoreClosed, StoreError, StoreFormat, StoreReadOnly
+from jjq.errors import StoreClosed, StoreError, StoreFormat, StoreReadOnly, TopicDeleted
 from jjq.system import files
 from jjq.system.posix import register_at_fork
 
@@ -52,12 +52,20 @@ def check_sqlite_version() -> None:
 
 
 _ADDITIONS = re.sub(r"--[^\n]*", "", "\n".join(additions().values()))
+# Refuses writes to a replaced topic, also those of older versions, which report any such error as damage. A swap closes
+# the active files, so every later write has to start a file or move a partition's end.
+_REPLACED = "the topic was replaced, so nothing was written; open it again by its name"
+_TRIGGER = f"""
+CREATE TRIGGER IF NOT EXISTS replaced_topics_are_closed BEFORE UPDATE ON partitions
+WHEN OLD.active IS NULL AND (NEW.active IS NOT NULL OR NEW.end_offset > OLD.end_offset)
+AND (SELECT name FROM topics WHERE id = NEW.topic_id) LIKE '#replaced%'
+BEGIN SELECT RAISE(ABORT, '{_REPLACED}. No repair is needed'); END"""  # noqa: S608 - a constant
 
 
 def _missing_additions(connection: sqlite3.Connection) -> list[str]:
     """The statements that create the added tables and indexes which this catalog lacks."""
     present = {name for (name,) in connection.execute("SELECT name FROM sqlite_master").fetchall()}
-    named = ((re.search(r"IF NOT EXISTS (\w+)", each), each) for each in _ADDITIONS.split(";"))
+    named = ((re.search(r"IF NOT EXISTS (\w+)", each), each) for each in [*_ADDITIONS.split(";"), _TRIGGER])
     return [statement for name, statement in named if name and name[1] not in present]
 
 
@@ -247,6 +255,7 @@ class SqliteDriver:
                     _run_script(connection, sql)
                     connection.execute(f"PRAGMA user_version = {number}")
             _run_script(connection, _ADDITIONS)
+            connection.execute(_TRIGGER)
 
     def _check_version(self, connection: sqlite3.Connection) -> int:
         """Returns the catalog version, or raises StoreFormat if it is too new."""
@@ -417,6 +426,8 @@ class SqliteDriver:
                 why = f"database or disk is full{files.FULL}"
             raise StoreError(f"the catalog {self.path} cannot be used: {why}", path=str(self.path)) from error
         except sqlite3.DatabaseError as error:
+            if _REPLACED in str(error):
+                raise TopicDeleted(_REPLACED) from None
             raise StoreFormat(
                 f"the catalog {self.path} is damaged ({error}); `jjq repair` rebuilds it from the segment files",
                 path=str(self.path),

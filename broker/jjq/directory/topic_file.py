@@ -13,7 +13,9 @@ from jjq.catalog.base import Catalog
 from jjq.config import MAX_PARTITIONS, loaded_settings, stored_settings
 from jjq.directory import layout
 from jjq.errors import TopicDeleted
-from jjq.model import TopicRow, check_name
+from jjq.model import TopicRow, check_name, visible_name
+
+MOVING = "moving"  # an entry beside the settings of a hidden topic, while a transaction may be making it visible
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,7 +87,7 @@ def read(store: Path, topic_id: str) -> TopicFile | None:
     try:
         if body is None or body["id"] != topic_id:
             return None
-        check_name(body["name"], "topic")
+        check_name(visible_name(body["name"]), "topic")
         if not 1 <= body["partitions"] <= MAX_PARTITIONS:
             return None
         schemas = {int(version): _schema(text) for version, text in body["schemas"].items()}

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import itertools
-from collections.abc import Callable, Iterator, Sequence
+import logging
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import replace
 from pathlib import Path
 
 from jjq.base.clock import now_us
@@ -13,13 +15,14 @@ from jjq.directory import layout, topic_file
 from jjq.directory.log import linking
 from jjq.directory.partitions import LockedPartitions, Logs
 from jjq.directory.source import DirectorySource
-from jjq.errors import DamagedSegment, TopicDeleted
+from jjq.errors import DamagedSegment, JjqError, TopicDeleted
 from jjq.format.codec import NO_TS
 from jjq.format.stream import stream_paths
-from jjq.model import TopicOffsets, TopicRow
+from jjq.model import TopicOffsets, TopicRow, is_hidden
 from jjq.storage.topic_cache import TopicCache
 from jjq.system import files
 
+_log = logging.getLogger("jjq.topic")
 _NAMES_ONE_BY_ONE = 8  # for more names, one query for all topics is faster
 
 
@@ -72,6 +75,11 @@ class DirectoryTopics:
                 locks.acquire(topic_id, partition)
             yield _TopicLock(self._root, self._catalog, self._boot_id, row, locks)
 
+    @contextlib.contextmanager
+    def lock_all(self, topic_ids: Iterable[str]) -> Iterator[dict[str, _TopicLock]]:
+        with contextlib.ExitStack() as stack:
+            yield {topic_id: stack.enter_context(self.lock(topic_id)) for topic_id in sorted(topic_ids)}
+
     def offsets(self, names: Sequence[str] | None, matching: Callable[[str], bool] | None) -> dict[str, TopicOffsets]:
         wanted = None if names is None else frozenset(names)
         if names is not None and len(names) <= _NAMES_ONE_BY_ONE:
@@ -120,6 +128,22 @@ class _TopicLock:
         self._row = row
         topic_file.write(self._root, self._catalog, row)
         self._locks.changed()
+
+    @contextlib.contextmanager
+    def renaming(self) -> Iterator[None]:
+        """A hidden topic may be visible after a crash, so its file first tells repair not to let it expire."""
+        row = self._row
+        try:
+            if is_hidden(row.name):
+                topic_file.write(self._root, self._catalog, replace(row, config=row.config | {topic_file.MOVING: True}))
+            self._locks.check()
+            yield
+        finally:
+            self._locks.changed()
+            try:
+                topic_file.write(self._root, self._catalog, self._catalog.topic_by_id(row.id) or row)
+            except (JjqError, OSError) as error:  # the transaction has decided, and maintenance tries again
+                _log.warning("could not update the metadata file of topic %r: %s", row.name, error)
 
     def drop(self, due_at: int) -> None:
         topic_id, damaged = self._row.id, {}

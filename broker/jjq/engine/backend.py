@@ -22,7 +22,7 @@ from jjq.api.topic_log import TopicReader
 from jjq.api.topic_state import Timestamp
 from jjq.base.patterns import glob
 from jjq.catalog.groups import GroupCatalog
-from jjq.engine import conditions, topics
+from jjq.engine import conditions, swap, topics
 from jjq.engine.consume import channel_admin, feed, groups, subscriber_admin, warming
 from jjq.engine.consume.channel import EngineChannel, all_channels
 from jjq.engine.consume.pubsub import EnginePubSub
@@ -45,6 +45,9 @@ from jjq.model import (
     TopicLineages,
     TopicOffsets,
     WriterInfo,
+    check_named,
+    is_hidden,
+    is_replaced,
 )
 from jjq.reports import BrokerInfo, MaintenanceReport, Progress, VerifyReport
 from jjq.storage.context import Context
@@ -89,13 +92,21 @@ class Engine(Backend):
         return list(all_topics(self.context).values())
 
     def offsets(self, names: list[str] | None, matching: Callable[[str], bool] | None) -> dict[str, TopicOffsets]:
-        return self.context.storage.topics.offsets(names, matching)
+        omits = is_hidden if names is None else is_replaced
+        return self.context.storage.topics.offsets(
+            names, lambda name: not omits(name) and (matching is None or matching(name))
+        )
 
     def alter_topic(
-        self, name: str, partitions: int | None, added: pa.Schema | None, settings: dict[str, Any]
+        self,
+        name: str,
+        partitions: int | None,
+        added: pa.Schema | None,
+        settings: dict[str, Any],
+        changed: pa.Schema | None,
     ) -> Topic:
         topic = self.topic(name)
-        topics.alter(self.context, topic, partitions, added, settings)
+        topics.alter(self.context, topic, partitions, added, settings, changed)
         if "retention_waits" in settings:
             from jjq.engine.maintenance.retention import warn_unknown_waits
 
@@ -104,6 +115,32 @@ class Engine(Backend):
 
     def delete_topic(self, name: str) -> None:
         topics.delete(self.context, topics.find(self.context, name))
+        topics.erase_replaced(self.context, name)
+
+    def draft_topic(
+        self, name: str, mode: str, partitions: int | None, schema: pa.Schema | None, settings: dict[str, Any]
+    ) -> Topic:
+        return open_topic(self.context, swap.draft(self.context, name, mode, partitions, schema, settings))
+
+    def swap_topic(self, name: str, expected: TopicOffsets | None, batch: CommitRequest) -> Topic:
+        return open_topic(self.context, swap.swap_once(self.context, name, expected, batch))
+
+    def revert_topic(self, name: str, force: bool) -> Topic:
+        return open_topic(self.context, swap.revert(self.context, name, force))
+
+    def erase_replaced(self, name: str) -> bool:
+        if not (erased := topics.erase_replaced(self.context, name)):
+            topics.find(self.context, name)  # reports a mistyped name
+        return erased
+
+    def rename_topic(self, name: str, new_name: str) -> Topic:
+        return open_topic(self.context, swap.rename(self.context, name, new_name))
+
+    def namespaces(self) -> list[str]:
+        return self.context.catalog.namespaces()
+
+    def set_namespace(self, name: str, declared: bool) -> bool:
+        return self.context.catalog.set_namespace(name, declared)
 
     def reader(self, topic_id: str, name: str) -> TopicReader:
         return self.context.reader(topic_id, name)
@@ -132,7 +169,12 @@ class Engine(Backend):
         with contextlib.closing(
             context.listen_to(lambda: [(topic, names[topic], p) for topic, p, _ in ends])
         ) as listener:
-            return await_change(changed, seconds, listener)
+            if await_change(changed, seconds, listener):
+                return True
+        for topic_id, name in context.catalog.driver.rows("replaced_topics"):  # their ends never move
+            if topic_id in ids:
+                check_named(topic_id, name)
+        return False
 
     def follow(
         self, topic: Topic, places: Mapping[int, Place], columns: Sequence[str] | None, new_partitions: bool
@@ -281,7 +323,7 @@ class Engine(Backend):
     def topics_named(self, names: Collection[str]) -> list[Topic]:
         """Those of the topics that exist, in one query."""
         self.context.check_open()
-        rows = self.context.catalog.topics(names)
+        rows = [row for row in self.context.catalog.topics(names) if not is_hidden(row.name)]
         for row in rows:
             self.context.metadata(row.id).note(row)
         return [open_topic(self.context, row) for row in rows]

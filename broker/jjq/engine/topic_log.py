@@ -16,13 +16,23 @@ from jjq.api.topic_log import TopicLog
 from jjq.api.topic_state import TopicState
 from jjq.catalog.commit_times import has_commit_times
 from jjq.config import has_snapshots
-from jjq.engine import topics
+from jjq.engine import swap, topics
 from jjq.engine.snapshots import reading
 from jjq.engine.write import ephemeral, objects, staging, trimming
 from jjq.errors import JjqError
 from jjq.format.requests import Append
 from jjq.format.statistics import Outline
-from jjq.model import Commit, PartitionOffsets, Position, SegmentInfo, Slice, TableRead, TableSnapshot, TopicRow
+from jjq.model import (
+    Commit,
+    PartitionOffsets,
+    Position,
+    SegmentInfo,
+    Slice,
+    TableRead,
+    TableSnapshot,
+    TopicRow,
+    is_hidden,
+)
 from jjq.start import At, Edge, offset_of, parse_for
 from jjq.storage.context import Context
 from jjq.storage.contracts import OffsetRange, PartitionAppender
@@ -40,10 +50,10 @@ def find_topic(context: Context, name: str) -> Topic:
 
 
 def all_topics(context: Context, name: str | None = None) -> dict[str, Topic]:
-    """All topics, or only the named one, by ID and in name order."""
+    """The visible topics, or only the named one, by ID and in name order."""
     context.check_open()
     rows = context.catalog.topics() if name is None else [topics.find(context, name)]
-    return {row.id: open_topic(context, row) for row in rows}
+    return {row.id: open_topic(context, row) for row in rows if not is_hidden(row.name)}
 
 
 def log_reader(topic: Topic) -> LogReader:
@@ -74,7 +84,15 @@ class EngineTopicLog(TopicLog):
         return self._context.reader(self._id, self._name)
 
     def appender(self, partition: int) -> PartitionAppender:
+        if self._metadata.written_as != self._name:
+            self._write_as_own_name()
         return self._context.logs[self._id, partition]
+
+    def _write_as_own_name(self) -> None:
+        """Raises TopicDeleted if this handle's name is out of date. See `TopicMetadata.check_writable`."""
+        if self._metadata.written_as is not None:
+            self._context.catalog.check_current(self._id, self._name)
+        self._metadata.written_as = self._name
 
     def append(self, partition: int, request: Append) -> None:
         if self._bound is None:
@@ -87,6 +105,8 @@ class EngineTopicLog(TopicLog):
                 _log.warning("could not trim topic %r to max_records: %s", self._name, error)
 
     def append_all(self, requests: Sequence[tuple[int, Append]], partition_count: int) -> None:
+        if self._metadata.written_as != self._name:
+            self._write_as_own_name()
         if self._bound is None:
             self._context.storage.appender.append(self._id, requests, partition_count)
         else:
@@ -186,6 +206,7 @@ class EngineTopicLog(TopicLog):
             "partitions": partitions,
             "records": sum(each["records"] for each in partitions),
             "bytes": sum(each["bytes"] for each in partitions),
+            **swap.describe_replaced(self._context, topic.name),
             **(
                 {"snapshot_bytes": sum(each.length for each in self.snapshots())}
                 if has_snapshots(topic.row.config)

@@ -17,7 +17,7 @@ from jjq.base.checks import counted
 from jjq.base.suggestions import which
 from jjq.catalog.garbage import segment_keys
 from jjq.columns.declared_key import declare, declare_sequence, without_deleted
-from jjq.columns.evolution import add_columns
+from jjq.columns.evolution import add_columns, change_columns
 from jjq.config import GRACE_US, TopicConfig, normalise, written
 from jjq.errors import (
     Hint,
@@ -28,7 +28,7 @@ from jjq.errors import (
     TopicExists,
     TopicNotFound,
 )
-from jjq.model import EPHEMERAL, TopicRow
+from jjq.model import EPHEMERAL, TopicRow, check_named, is_hidden, visible_name
 from jjq.storage.context import Context
 from jjq.storage.contracts import OffsetRange, TopicLock
 
@@ -39,6 +39,8 @@ _SEGMENTS = 10  # a bounded topic drops entire segments, so it stays within a te
 def find(context: Context, name: str) -> TopicRow:
     context.check_open()
     row = context.catalog.topic(name)
+    if row is None and is_hidden(name):
+        raise TopicNotFound(f"this draft of topic {visible_name(name)!r} was swapped in, was discarded or has expired")
     if row is None:
         hint = which(name, context.catalog.topic_names())
         raise TopicNotFound(f"there is no topic {name!r} in {context.location}{hint and f'; {hint}'}")
@@ -65,11 +67,14 @@ def create(
     schema: pa.Schema | None,
     exist_ok: bool,
     settings: Mapping[str, Any],
+    *,
+    defaults: TopicConfig | None = None,
+    stored: Mapping[str, Any] | None = None,
 ) -> TopicRow:
-    """See `Store.create_topic`."""
+    """See `Store.create_topic`. `stored` has further entries to keep beside the settings."""
     if name.endswith(EPHEMERAL):
         settings = {"ephemeral": True, **settings}
-    defaults = TopicConfig(compression=context.storage.default_compression)
+    defaults = defaults or TopicConfig(compression=context.storage.default_compression)
     config = _ephemeral_defaults(defaults.changed(settings, ("partitions", "schema", "exist_ok")), context.boot_id)
     given = schema
     if config.key and (schema is not None or not (exist_ok and context.catalog.topic(name))):
@@ -78,7 +83,8 @@ def create(
         config = replace(config, key=key, sequence_by=sequence)
     known = context.catalog.topic(name)
     while known is None:
-        row = TopicRow(uuid.uuid4().hex, name, partitions or 1, config.to_dict(), 1, context.now_us(), schema)
+        entries = {**config.to_dict(), **(stored or {})}
+        row = TopicRow(uuid.uuid4().hex, name, partitions or 1, entries, 1, context.now_us(), schema)
         if context.storage.topics.create(row):
             context.coordinator.notify_topic_list()
             return row
@@ -128,16 +134,24 @@ def _columns(schema: pa.Schema) -> str:
 
 
 def alter(
-    context: Context, topic: TopicState, partitions: int | None, added: pa.Schema | None, settings: Mapping[str, Any]
+    context: Context,
+    topic: TopicState,
+    partitions: int | None,
+    added: pa.Schema | None,
+    settings: Mapping[str, Any],
+    changed: pa.Schema | None = None,
 ) -> None:
     """See `Store.alter_topic`."""
 
     def change(lock: TopicLock) -> None:
-        config = topic.config.changed(settings, ("partitions", "add_columns"))
+        config = topic.config.changed(settings, ("partitions", "add_columns", "change_columns"))
         schema, version = topic.schema, topic.schema_version
         if added is not None:
-            schema = add_columns(topic.schema, added)
-            version += schema != topic.schema
+            schema = add_columns(schema, added)
+        if changed is not None:
+            schema = change_columns(schema, changed)
+        if schema is not None:
+            version += not schema.equals(topic.schema, check_metadata=changed is not None)
         count = partitions or topic.partitions
         if count < topic.partitions:
             raise InvalidArgument(
@@ -184,6 +198,15 @@ def delete(context: Context, row: TopicRow) -> None:
         context.coordinator.forget_channel(channel)
 
 
+def erase_replaced(context: Context, name: str) -> bool:
+    """See `Store.erase_replaced`."""
+    rows = context.catalog.replaced_topics(name)
+    for row in rows:
+        with contextlib.suppress(TopicDeleted):
+            delete(context, row)
+    return bool(rows)
+
+
 def empty(context: Context, topic: TopicState) -> None:
     """See `Topic.empty`."""
 
@@ -209,6 +232,8 @@ def _change(
     def attempt() -> None:
         with context.storage.topics.lock(topic.id, deleting=deleting) as lock:
             topic.refresh()
+            if not deleting:
+                check_named(topic.id, topic.name)
             change(lock)
 
     context.check_open(write=True)

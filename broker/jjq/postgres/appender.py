@@ -22,7 +22,7 @@ from jjq.errors import JjqError
 from jjq.format.codec import NO_PRODUCER, Encoded, crc32c
 from jjq.format.requests import Append, MorePartitions, Request, batch_for, encode_all, one_request
 from jjq.format.sequences import OutOfSequence, StaleEpoch, UnknownProducer
-from jjq.model import StagedFile, TopicRow
+from jjq.model import StagedFile, TopicRow, is_replaced
 from jjq.postgres.definitions import Backlog, Definition, Definitions
 from jjq.postgres.driver import PostgresDriver
 from jjq.postgres.tails import Tails
@@ -146,7 +146,7 @@ class PostgresAppender:
         may_roll = False
         try:
             while pending := [each for each in pushes if each.offset < 0 and each.error is None]:
-                definition = self._definitions.of(topic_id)
+                definition = self._writable(topic_id)
                 if not (may_roll or definition.is_ephemeral):
                     self._backlog.make_room()
                 routed = [each for each in pending if self._is_routed(each, definition.row)]
@@ -159,6 +159,15 @@ class PostgresAppender:
                 raise
             for each in pushes:  # this thread's own push was written by an earlier statement
                 each.error = each.error or error
+
+    def _writable(self, topic_id: str) -> Definition:
+        """Raises TopicDeleted if the topic was replaced or renamed."""
+        definition, metadata = self._definitions.of(topic_id), self._metadata.of(topic_id)
+        if definition.row.name != metadata.written_as or is_replaced(definition.row.name):
+            self._definitions.forget(topic_id)  # the cached name may be the outdated one
+            definition = self._definitions.of(topic_id)
+            metadata.check_writable(definition.row)
+        return definition
 
     def _is_routed(self, push: _Push, topic: TopicRow) -> bool:
         """Returns False, after setting its error, if partitions were added before any of the push was written."""
@@ -213,6 +222,7 @@ class PostgresAppender:
     def _append_objects(self, topic_id: str, requests: list[tuple[int, Append]], partition_count: int) -> None:
         requests = sorted(requests, key=lambda each: each[0])
         topic, staged = self._metadata.of(topic_id).row(), list[StagedFile]()
+        self._metadata.of(topic_id).check_writable(topic)
         ends = self._tails.ends(topic_id, [partition for partition, _ in requests])
         described, counts, writer = [], list[int](), None
         try:

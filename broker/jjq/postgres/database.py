@@ -21,7 +21,7 @@ from psycopg_pool import ConnectionPool, PoolClosed, PoolTimeout
 
 from jjq.base.backoff import Backoff
 from jjq.base.clock import now_us
-from jjq.errors import InvalidArgument, JjqError, StoreClosed, StoreError, StoreFormat, StoreReadOnly
+from jjq.errors import InvalidArgument, JjqError, StoreClosed, StoreError, StoreFormat, StoreReadOnly, TopicDeleted
 from jjq.postgres.connection import Connection, NoReply, Unconfirmed
 from jjq.postgres.url import DatabaseUrl
 
@@ -216,6 +216,8 @@ class Database:
         message = f"cannot use the store at {location}: {reason}"
         if unknown:
             return StoreError(f"{message}; check whether the write took effect before repeating it", outcome="unknown")
+        if state == "22JQ1":  # from the trigger on replaced topics
+            return TopicDeleted(reason)
         if state == NEW_FORMAT:
             return StoreFormat(message)
         if isinstance(error, psycopg.DataError):

@@ -3,7 +3,7 @@
 -- name: set_group_offset_together
 INSERT INTO group_offsets SELECT o.* FROM unnest(
     :name::text[], :topic_id::text[], :partition::bigint[], :offset::bigint[], :lineage::bigint[], :metadata::bytea[]
-) AS o (name, topic_id, number, next_offset, lineage, metadata) JOIN topics t ON t.id = o.topic_id
+) AS o (name, topic_id, number, next_offset, lineage, metadata) JOIN topics t ON t.id = o.topic_id AND t.name NOT LIKE '#%'
 ON CONFLICT (group_name, topic_id, partition) DO UPDATE
 SET next_offset = excluded.next_offset, lineage = excluded.lineage, metadata = excluded.metadata
 

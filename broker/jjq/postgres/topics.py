@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import itertools
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from jjq.catalog.base import Catalog
 from jjq.format.codec import NO_TS
@@ -26,10 +26,17 @@ class PostgresTopics:
 
     @contextlib.contextmanager
     def lock(self, topic_id: str, *, deleting: bool = False) -> Iterator[_TopicLock]:
+        with self.lock_all([topic_id]) as locks:
+            yield locks[topic_id]
+
+    @contextlib.contextmanager
+    def lock_all(self, topic_ids: Iterable[str]) -> Iterator[dict[str, _TopicLock]]:
         """The block is one transaction with the exclusive writer lock, so no segment can start until it ends."""
+        locks = {topic_id: _TopicLock(self._driver, self._catalog, topic_id) for topic_id in topic_ids}
         with self._driver.enclose():
-            yield _TopicLock(self._driver, self._catalog, topic_id)
-        self._notify(topic_id)
+            yield locks
+        for topic_id in locks:
+            self._notify(topic_id)
 
     def offsets(self, names: Sequence[str] | None, matching: Callable[[str], bool] | None) -> dict[str, TopicOffsets]:
         rows = self._driver.rows("topic_ends", names=None if names is None else list(names))
@@ -56,6 +63,9 @@ class _TopicLock:
 
     def save(self, row: TopicRow) -> None:
         self._catalog.alter_topic(row, BOOT_ID, NO_TS)
+
+    def renaming(self) -> contextlib.AbstractContextManager[None]:
+        return contextlib.nullcontext()
 
     def drop(self, due_at: int) -> None:
         self.close_active("deleted")

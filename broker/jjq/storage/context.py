@@ -10,7 +10,7 @@ from typing import Protocol, Self
 
 from jjq.base.checks import live_members
 from jjq.errors import TopicDeleted
-from jjq.model import TopicRow
+from jjq.model import TopicRow, visible_name
 from jjq.storage.cache import HotStore
 from jjq.storage.contracts import Storage, WatchedTopic
 from jjq.storage.coordinator import TopicPartition
@@ -43,7 +43,7 @@ class Context:
         self.handles: weakref.WeakSet[Handle] = weakref.WeakSet()
         self.scheduler: Worker | None = None
         self._mutex = threading.RLock()
-        self._readers: dict[str, LogReader] = {}
+        self._readers: dict[tuple[str, str], LogReader] = {}  # by topic ID and name
         self._listeners: weakref.WeakSet[Listener] = weakref.WeakSet()
         _contexts.add(self)
 
@@ -102,11 +102,11 @@ class Context:
 
     def reader(self, topic_id: str, name: str) -> LogReader:
         self.check_open()
-        reader = self._readers.get(topic_id)
+        reader = self._readers.get((topic_id, name))
         if reader is None:
             with self._mutex:
-                new = LogReader(self.storage, topic_id, name, self.hot.plain)
-                reader = self._readers.setdefault(topic_id, new)
+                new = LogReader(self.storage, topic_id, visible_name(name), self.hot.plain)
+                reader = self._readers.setdefault((topic_id, name), new)
         return reader
 
     def listen(

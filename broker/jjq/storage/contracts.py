@@ -76,6 +76,9 @@ class TopicLock(Protocol):
     def save(self, row: TopicRow) -> None:
         """Stores a new definition after `close_active`, also in any copy that is kept outside the catalog."""
 
+    def renaming(self) -> AbstractContextManager[None]:
+        """Surrounds a transaction that may rename the topic, and updates any copy that is kept outside the catalog."""
+
     def drop(self, due_at: int) -> None:
         """Deletes the topic, even if it is damaged. Its files stay until `due_at`."""
 
@@ -88,6 +91,9 @@ class Topics(Protocol):
 
     def lock(self, topic_id: str, *, deleting: bool = False) -> AbstractContextManager[TopicLock]:
         """Waits for running writes, and wakes the topic's readers afterwards. Run the block under `Catalog.retry`."""
+
+    def lock_all(self, topic_ids: Iterable[str]) -> AbstractContextManager[Mapping[str, TopicLock]]:
+        """`lock` for several topics, by ID."""
 
     def offsets(self, names: Sequence[str] | None, matching: Callable[[str], bool] | None) -> dict[str, TopicOffsets]:
         """See `Store.offsets`."""

@@ -12,7 +12,7 @@ from jjq.format import snapshots
 from jjq.format.contracts import LogSettings
 from jjq.format.row_template import SingleRowTemplate, row_template
 from jjq.format.template import RowsTemplate
-from jjq.model import MergingFile, StagedFile, TopicRow
+from jjq.model import MergingFile, StagedFile, TopicRow, check_named
 
 
 class TopicMetadata:
@@ -20,6 +20,7 @@ class TopicMetadata:
 
     def __init__(self, catalog: Catalog, topic_id: str) -> None:
         self._catalog, self._topic_id = catalog, topic_id
+        self.written_as: str | None = None  # the name under which this process appends
         self._physical: dict[int, pa.Schema] = {}
         self._templates: dict[int, RowsTemplate | None] = {}
         self._row_templates: dict[int, SingleRowTemplate | None] = {}
@@ -43,10 +44,19 @@ class TopicMetadata:
         return self._catalog.driver.now_us()
 
     def is_stale(self, row: TopicRow) -> bool:
-        return self._catalog.partition_count(self._topic_id) != row.partitions
+        return self._catalog.check_current(self._topic_id, row.name) != row.partitions
 
-    def settings(self) -> LogSettings:
-        row = self.row()
+    def check_writable(self, row: TopicRow) -> TopicRow:
+        """Raises TopicDeleted if a definition that an append has just read shows a replacement or a new name.
+
+        After a rename, only this append fails. Later ones compare their handle's name with `written_as` first.
+        """
+        known, self.written_as = self.written_as or row.name, row.name
+        check_named(row.id, row.name, known)
+        return row
+
+    def settings(self, *, appending: bool = False) -> LogSettings:
+        row = self.check_writable(self.row()) if appending else self.row()
         config = TopicConfig.from_dict(row.config)
         return LogSettings(
             row.schema_version,

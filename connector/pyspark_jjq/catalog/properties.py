@@ -14,7 +14,7 @@ INHERITED = ("key", "partitions", "sequence_by")  # what a copy of a keyed topic
 INHERITED_KEY = "jjq.table"  # the metadata of the column `_deleted` that carries them
 
 # An ephemeral topic would not outlive the statement, and kafka_settings apply nothing.
-_LEFT_OUT = ("ephemeral", "max_records", "when_full", "boot_id", "kafka_settings")
+_LEFT_OUT = ("ephemeral", "max_records", "when_full", "boot_id", "kafka_settings", "comment", "properties")
 # The annotation of each setting. Durations are stored in microseconds, but given as text with a unit.
 _TYPES = {"partitions": "int"} | {
     each.name.removesuffix("_us"): "str | None" if each.name.endswith("_us") else str(each.type)

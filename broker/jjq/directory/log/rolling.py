@@ -270,7 +270,7 @@ class Partition:
     def _load_locked(self, now: int) -> ActiveFile:
         self._check_lock_named()
         row = self._row()
-        settings = self._metadata.settings()
+        settings = self._metadata.settings(appending=True)
         if row.boot_id != self._boot_id:
             row = self.recover_locked(row, settings)
         if row.active is None:

@@ -42,10 +42,11 @@ from jjq.directory.repair.catalog_rows import (
     restore_writer,
     writer_batches,
 )
+from jjq.directory.repair.names import assign_names
 from jjq.errors import SchemaMismatch
 from jjq.format.codec import NO_TS, stream_head
 from jjq.format.sealed import file_crc
-from jjq.model import Segment, TableSnapshot, TopicRow, WriterInfo
+from jjq.model import Segment, TableSnapshot, TopicRow, WriterInfo, is_hidden
 from jjq.reports import LostRange, RepairReport
 from jjq.storage.reader import LOST
 from jjq.system import files
@@ -91,34 +92,20 @@ class Rebuild:
     # Topics
 
     def _find_topics(self) -> None:
-        by_name: dict[str, RecoveredTopic] = {}
         for directory in layout.topic_directories(self._root):
             found = topic_file.read(self._root, directory.name)
             if found is not None and found.deleted:
                 self._garbage.append(layout.topic_key(directory.name))
             elif topic := self._recover_topic(directory, found):
-                self._assign_name(topic, by_name)
+                self._topics[topic.row.id] = topic
         for catalog in self._trusted:
             for row in catalog.topics():
                 directory = self._root / layout.topic_key(row.id)
-                known = {each.row.id for each in by_name.values()}
-                if row.id not in known and not directory.is_dir() and (topic := self._recover_topic(directory, None)):
+                is_missing = row.id not in self._topics and not directory.is_dir()
+                if is_missing and (topic := self._recover_topic(directory, None)):
                     self._report.notes.append(f"the directory of topic {row.name!r} was missing: {directory}")
-                    self._assign_name(topic, by_name)
-        self._topics = {each.row.id: each for each in by_name.values()}
-
-    def _assign_name(self, topic: RecoveredTopic, by_name: dict[str, RecoveredTopic]) -> None:
-        other = by_name.get(topic.row.name)
-        if other is not None:
-            # A process died while creating or deleting one of them. The one with records, or else the older, wins.
-            loser = min(topic, other, key=lambda each: (self._has_records(each), -each.row.created_at))
-            self._report.notes.append(
-                f"topic {topic.row.name!r} exists twice; {loser.row.id} is now recovered-{loser.row.id[:8]}"
-            )
-            loser.row = replace(loser.row, name=f"recovered-{loser.row.id[:8]}")
-            by_name[loser.row.name] = loser
-            topic = other if loser is topic else topic
-        by_name[topic.row.name] = topic
+                    self._topics[topic.row.id] = topic
+        self._report.notes += assign_names(self._topics.values(), self._has_records)
 
     def _has_records(self, topic: RecoveredTopic) -> bool:
         return any(layout.data_files(self._root / layout.topic_key(topic.row.id)))
@@ -138,7 +125,7 @@ class Rebuild:
                 topic = RecoveredTopic(row, catalog.schemas(row.id))
                 for each in catalog.partitions(row.id):
                     topic.spans[each.partition] = (each.start_offset, each.end_offset)
-            elif row.schema_version > topic.row.schema_version:
+            elif (row.schema_version, row.named_at) > (topic.row.schema_version, topic.row.named_at):
                 topic.row = row
             topic.schemas = catalog.schemas(row.id) | topic.schemas
             for partition in range(row.partitions):
@@ -450,10 +437,12 @@ class Rebuild:
         """Copies consumer state, which exists only in the catalog and its backup."""
         for older in self._older[:1]:
             for row in older.subscribers():
-                if row.topic_id in self._topics:
+                if row.topic_id in self._topics and not is_hidden(self._topics[row.topic_id].row.name):
                     catalog.add_subscriber(row, older.cursors(row.id))
             for name, offsets in older.groups.all_offsets().items():
                 catalog.groups.commit(name, None, offsets)
+            for name in older.namespaces():
+                catalog.set_namespace(name, True)
             carry_over(older, catalog)
 
 

@@ -108,14 +108,11 @@ class Feed:
         return f"<Feed of {self._topic.name!r} at {self.places()}>"
 
     def _grow(self) -> bool:
-        """Adds the topic's new partitions. Returns whether there were any."""
-        if not self._new_partitions:
-            self._reader.may_have_grown = False
-            return False
+        """Adds the topic's new partitions. Returns whether there were any. It also detects a replaced topic."""
         self._topic.catch_up()  # before clearing the flag, so that a failure is retried
         self._reader.may_have_grown = False
         known = len(self._windows)
-        if self._topic.partitions != known:
+        if self._new_partitions and self._topic.partitions != known:
             starts = dict.fromkeys(range(self._topic.partitions), (0, 0))
             for partition, place in (starts if self._new_positions is None else self._new_positions()).items():
                 if partition not in self._windows:

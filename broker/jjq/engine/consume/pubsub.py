@@ -42,7 +42,7 @@ class EnginePubSub(PubSub):
         self._readings: dict[str, _Reading] = {}  # by topic ID
         self._registration = context.coordinator.registration()
         self._first = 0  # the index of the topic to try first; rotates for fairness
-        self._catalog_seen: tuple[str, ...] = ()
+        self._catalog_seen: tuple[tuple[str, str], ...] = ()
         self._inherited = False  # forked from a parent process and not yet used in this one
         self._renew_locks()
         _subscriptions.add(self)
@@ -92,7 +92,7 @@ class EnginePubSub(PubSub):
     def _follow_topics(self, joining: bool = False) -> None:
         """Updates the feeds. New topics are read from their start, or from their end if the interest is new."""
         topics = all_topics(self._context)
-        known = set(self._catalog_seen)
+        known = dict(self._catalog_seen)
         for topic_id in [topic_id for topic_id in self._readings if topic_id not in topics]:
             self._leave(topic_id)
         for topic_id, topic in topics.items():
@@ -111,7 +111,7 @@ class EnginePubSub(PubSub):
                     self._readings[topic_id] = reading = _Reading(topic, Feed(topic, places), holder)
             if reading is not None:
                 reading.named, reading.patterns = named, patterns
-        self._catalog_seen = tuple(topics)
+        self._catalog_seen = tuple((each.id, each.name) for each in topics.values())
 
     def _leave(self, topic_id: str) -> None:
         reading = self._readings.pop(topic_id)
@@ -133,7 +133,7 @@ class EnginePubSub(PubSub):
             return None
         if self._take():
             return self._waiting[-1]
-        if tuple(self._context.catalog.topic_ids()) != self._catalog_seen:
+        if tuple(self._context.catalog.topic_ids().items()) != self._catalog_seen:
             self._follow_topics()
             if self._take():
                 return self._waiting[-1]

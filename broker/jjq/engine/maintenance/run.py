@@ -13,6 +13,7 @@ from collections.abc import Callable
 from jjq.base.checks import check_int
 from jjq.catalog.rows import PartitionRow
 from jjq.config import GRACE_US, TopicConfig
+from jjq.engine import swap
 from jjq.engine.consume import ephemeral_channels
 from jjq.engine.maintenance import retention
 from jjq.engine.maintenance.compactor import STEP_ERRORS, Compactor
@@ -20,7 +21,7 @@ from jjq.engine.maintenance.history import History
 from jjq.engine.maintenance.snapshots import Snapshots
 from jjq.engine.write import ephemeral, objects
 from jjq.errors import JjqError, StoreClosed, StoreError, TopicDeleted
-from jjq.model import TopicRow
+from jjq.model import TopicRow, is_hidden
 from jjq.reports import MaintenanceReport, Progress
 from jjq.storage.context import Context
 from jjq.storage.upkeep import Expired, MaintenanceRun
@@ -102,6 +103,8 @@ class Maintenance:
         self._try("snapshots", self._build_snapshots, valid, thorough)
         for topic in topics:
             self._try(topic.name, self._housekeeping.save_topic, topic)
+            if is_hidden(topic.name):
+                self._try(topic.name, swap.reap, self._context, topic, self._now())
         self._try("ephemeral topics", self._reap_ephemeral)
         self._try("objects", self._sweep_objects)
         self._try("garbage", self._collect_garbage)

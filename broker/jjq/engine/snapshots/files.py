@@ -35,7 +35,9 @@ class SnapshotFile:
 
     def __init__(self, context: Context, topic: str, snapshot: TableSnapshot) -> None:
         self.snapshot, self._reader = snapshot, context.reader(snapshot.topic_id, topic)
-        self._slice = Slice(snapshot.topic_id, topic, snapshot.partition, snapshot.start, snapshot.end, 0, 0)
+        self._slice = Slice(
+            snapshot.topic_id, self._reader.topic, snapshot.partition, snapshot.start, snapshot.end, 0, 0
+        )
         source, file = self._reader.source, snapshot.file
         with self._translated():
             self._file = context.hot.plain.file(

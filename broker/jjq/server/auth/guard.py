@@ -23,6 +23,7 @@ from jjq.errors import (
     TopicNotFound,
     Unauthorized,
 )
+from jjq.model import visible_name
 from jjq.server.auth.tokens import ACTIONS, Token, TokenFile, hashed
 from jjq.server.counters import Slots
 from jjq.server.memory import RequestMemory
@@ -43,6 +44,11 @@ NEEDS = {
     "topic.create": "admin",
     "topic.alter": "admin",
     "topic.delete": "admin",
+    "topic.replace": "admin",
+    "topic.revert": "admin",
+    "topic.erase": "admin",
+    "topic.rename": "admin",
+    "namespace.alter": "admin",
     "topic.empty": "admin",
     "topic.trim": "admin",
     "topic.pause": "admin",
@@ -188,11 +194,11 @@ def patterns_of(token: Token, action: str) -> tuple[str, ...]:
 
 
 def allows(token: Token, action: str, topic: str | None) -> bool:
-    """Whether a token's patterns allow an action."""
+    """Whether a token's patterns allow an action. A hidden topic has the permissions of its visible name."""
     patterns = patterns_of(token, action)
     if topic is None:
         return EVERY_TOPIC in patterns
-    return any(_matcher(pattern).match(topic) for pattern in patterns)
+    return any(_matcher(pattern).match(visible_name(topic)) for pattern in patterns)
 
 
 @functools.lru_cache(maxsize=4096)

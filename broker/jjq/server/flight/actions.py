@@ -16,8 +16,8 @@ from jjq import wire
 from jjq.api.topic import Topic
 from jjq.base.checks import check_int, flag, short_repr
 from jjq.config import stored_settings
-from jjq.errors import DamagedSegment, InvalidArgument, JjqError, StoreError, StoreFormat, TopicNotFound
-from jjq.model import StagedFile, TopicRow
+from jjq.errors import DamagedSegment, InvalidArgument, JjqError, StoreError, StoreFormat, TopicDeleted, TopicNotFound
+from jjq.model import StagedFile, TopicRow, check_named
 from jjq.server.auth.guard import NEEDS, Caller, Guard
 from jjq.server.counters import Requests, Slots
 from jjq.server.flight.sessions import SILENCE_S, Session, Sessions, trim
@@ -66,12 +66,12 @@ class FlightState:
         """Return a context to hold during an upload, which occupies a thread even when idle."""
         return self._uploads
 
-    def topic_by_id(self, topic_id: object) -> Topic:
-        """Return a cached handle, or raise TopicDeleted."""
+    def topic_by_id(self, topic_id: object, name: object = None) -> Topic:
+        """Return a cached handle, or raise TopicDeleted. It is opened again if it lacks the expected `name`."""
         if not isinstance(topic_id, str):
             raise InvalidArgument(f"topic_id must be a string, not {short_repr(topic_id)}")
         found, opened_at = self._topics.get(topic_id, (None, 0.0))
-        if found is None or time.monotonic() - opened_at > _FRESH_S:
+        if found is None or time.monotonic() - opened_at > _FRESH_S or name not in (None, found.name):
             if len(self._topics) >= _TOPICS:
                 self._topics.clear()
             found = self.store.topic_by_id(topic_id)
@@ -83,6 +83,11 @@ class FlightState:
         with self._mutex:
             self.staged |= {each.uuid: each for each in files}
             trim(self.staged, _STAGED)
+
+    def note_name(self, topic_id: str, name: str) -> None:
+        """Drop a cached handle that has another name, before a client starts to use the topic by its ID."""
+        if (cached := self._topics.get(topic_id)) is not None and cached[0].name != name:
+            self.forget(topic_id)
 
     def forget(self, topic_id: str) -> None:
         """Drop the cached handle of an altered or deleted topic."""
@@ -111,15 +116,27 @@ class Call:
         self.caller.authorize(operation, found.name, named=False)
         return found
 
-    def pushed_to(self, topic_id: object, records: int, bytes_: int) -> Topic:
-        """Authorize and charge one push. Permissions and limits can change during a stream."""
-        found = self._by_id(topic_id)
-        self.caller.may_push(found.name, records, bytes_, named=False)
+    def refreshed(self, operation: str, topic_id: object) -> Topic:
+        """Like `topic`, with the current definition and name."""
+        found = self.topic(operation, topic_id)
+        try:
+            found.refresh()
+        except TopicDeleted:
+            self.state.forget(found.id)
+            return self.topic(operation, topic_id)
         return found
 
-    def _by_id(self, topic_id: object) -> Topic:
+    def pushed_to(self, topic_id: object, records: int, bytes_: int, name: object = None) -> Topic:
+        """Authorize and charge one push. Permissions and limits can change during a stream."""
+        found = self._by_id(topic_id, name)
+        self.caller.may_push(found.name, records, bytes_, named=False)
+        if name is not None:
+            check_named(found.id, found.name, str(name))
+        return found
+
+    def _by_id(self, topic_id: object, name: object = None) -> Topic:
         try:
-            return self.state.topic_by_id(topic_id)
+            return self.state.topic_by_id(topic_id, name)
         except JjqError as error:
             raise self.caller.redact(error) from None
 
@@ -204,6 +221,7 @@ def hello(call: Call) -> dict[str, Any]:
         "cold": True,
         "tables": True,
         "table_filters": True,
+        "swaps": True,
         "parts": call.state.cluster is not None,
         "now_us": store_time_us(call.store),
         "silence_s": SILENCE_S,
@@ -231,20 +249,24 @@ def close_session(call: Call) -> None:
 
 @action
 def topic(call: Call, name: Any) -> dict[str, Any]:
-    return pack_topic(call.named("topic.describe", name).row)
+    found = call.named("topic.describe", name)
+    call.state.note_name(found.id, name)
+    return pack_topic(found.row)
 
 
 @action
 def topic_by_id(call: Call, topic_id: Any) -> dict[str, Any]:
-    found = call.topic("topic.describe", topic_id)
-    found.refresh()
+    found = call.refreshed("topic.describe", topic_id)
     # Clients up to 0.3.0 ask for this before they work out a table, in which they would ignore `sequence_by`.
     return pack_topic(found.row) | ({"config": stored_settings(found.row.config)} if found.config.sequence_by else {})
 
 
 @action
 def topics(call: Call) -> list[dict[str, Any]]:
-    return [pack_topic(each.row) for each in call.store.topics() if call.can("topic.list", each.name)]
+    found = call.store.topics()
+    for each in found:
+        call.state.note_name(each.id, each.name)
+    return [pack_topic(each.row) for each in found if call.can("topic.list", each.name)]
 
 
 @action
@@ -274,10 +296,15 @@ def alter_topic(
     partitions: Any = None,
     add_columns: bytes | None = None,
     settings: Mapping[str, Any] | None = None,
+    change_columns: bytes | None = None,
 ) -> dict[str, Any]:
     call.named("topic.alter", name)
     altered = call.store.alter_topic(
-        name, partitions=partitions, add_columns=wire.unpack_schema(add_columns), **named_values(settings, "settings")
+        name,
+        partitions=partitions,
+        add_columns=wire.unpack_schema(add_columns),
+        change_columns=wire.unpack_schema(change_columns),
+        **named_values(settings, "settings"),
     )
     call.state.forget(altered.id)
     return pack_topic(altered.row)
@@ -329,6 +356,8 @@ def all_offsets(call: Call, names: Sequence[str] | None = None) -> list[Any]:
     if names is not None:
         texts(names, "names")
     found = call.store.offsets(names, matching=lambda name: call.can("topic.list", name))
+    for name, each in found.items():
+        call.state.note_name(each.id, name)
     return [
         [each.id, name, [[p.partition, p.start, p.end, p.lineage] for p in each.partitions]]
         for name, each in found.items()

@@ -52,7 +52,7 @@ def push(call: Call, about: Mapping[str, Any], messages: Iterator[pa.Buffer]) ->
                 incoming.add(message.slice(1).to_pybytes())
         else:
             raise flight.FlightUnavailableError("the upload ended without a final message giving sha256 and bytes")
-        call.pushed_to(topic.id, 1, 0)
+        topic = call.pushed_to(topic.id, 1, 0, about.get("name"))
 
         def act() -> list[Any]:
             return list(

@@ -22,7 +22,7 @@ from jjq.errors import InvalidArgument, JjqError, SchemaMismatch
 from jjq.format.projection import output_schema
 from jjq.format.requests import MorePartitions
 from jjq.format.sealed import BATCH_BYTES
-from jjq.model import PositionRange, Slice
+from jjq.model import PositionRange, Slice, visible_name
 from jjq.server.flight import objects
 from jjq.server.flight.actions import MAX_RANGES, Call, listed, report, texts
 from jjq.server.flight.sessions import refuse_unknown
@@ -76,7 +76,8 @@ def read(call: Call, ticket: Ticket) -> tuple[pa.Schema, Iterator[pa.RecordBatch
         raise InvalidArgument(f"a ticket is limited to {MAX_RANGES:,} ranges")
     metadata = topic.check_metadata(ticket.metadata)
     topic.retry_schema(lambda: check_columns(topic, ticket.schema))
-    slices = [Slice(topic.id, topic.name, r.partition, r.start, r.end, r.lineage, 0) for r in ticket.ranges]
+    name = visible_name(topic.name)
+    slices = [Slice(topic.id, name, r.partition, r.start, r.end, r.lineage, 0) for r in ticket.ranges]
     target = min(max(ticket.target_bytes, 1), MAX_TARGET)
     found = call.store.read_slices(slices, metadata=metadata, schema=ticket.schema, target_bytes=target)
     return output_schema(ticket.schema, metadata), streamed(call, topic, found)
@@ -146,7 +147,7 @@ def put(call: Call, descriptor: flight.FlightDescriptor, upload: Upload) -> None
         return
     command = wire.decode(descriptor.command or b"")
     given = command if isinstance(command, Mapping) else {}
-    if "append" in given and given.keys() <= {"append", "session", "producer"}:
+    if "append" in given and given.keys() <= {"append", "session", "producer", "name"}:
         call.topic("push", given["append"])
         _AppendStream(call, given).take(upload)
     elif given.keys() == {"stage"} and isinstance(given["stage"], Mapping):
@@ -181,6 +182,7 @@ class _AppendStream:
     def __init__(self, call: Call, command: Mapping[str, Any]) -> None:
         """Clients that retry send `session` and `producer` for deduplication."""
         self._call, self._topic_id = call, command["append"]
+        self._name = command.get("name")  # by which the client knows the topic
         self._session = command.get("session")
         self._producer = command.get("producer")
         if self._session is not None and not isinstance(self._session, str):
@@ -228,7 +230,7 @@ class _AppendStream:
         limit = call.state.settings.max_record_bytes
 
         def act() -> tuple[int, int]:
-            topic = call.pushed_to(self._topic_id, 1, len(value) + len(key or b""))
+            topic = call.pushed_to(self._topic_id, 1, len(value) + len(key or b""), self._name)
             return append_value(topic, partition, partition_count, value, key, limit, push_id)
 
         with call.state.sessions.get(self._session, call.caller.name) as session:
@@ -242,7 +244,7 @@ class _AppendStream:
             check_int(about.get("partition", 0 if parts else None), "partition"),
             check_int(about.get("among", 0), "among"),
         )
-        topic = call.state.topic_by_id(self._topic_id)
+        topic = call.state.topic_by_id(self._topic_id, self._name)
         limit = call.state.settings.max_record_bytes
         stamps = _stamps(about.get("stamps"), batch.num_rows)
         number = None if about.get("id") is None else check_int(about["id"], "id")
@@ -250,7 +252,7 @@ class _AppendStream:
 
         def act() -> Sequence[Any]:
             # Checked here so that the retry of a completed append is never refused.
-            call.pushed_to(self._topic_id, batch.num_rows, buffer_bytes(batch))
+            call.pushed_to(self._topic_id, batch.num_rows, buffer_bytes(batch), self._name)
             check_rows(topic, batch)
             if parts:
                 return append_parts(topic, parts, partition_count, batch, stamps, limit, push_id)

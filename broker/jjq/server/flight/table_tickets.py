@@ -15,7 +15,7 @@ from jjq.base.checks import MAX_INT, check_int, flag, short_repr
 from jjq.columns.schema import MAX_COLUMNS
 from jjq.errors import InvalidArgument
 from jjq.format.projection import output_schema
-from jjq.model import NOW, TablePart, TableRead
+from jjq.model import NOW, TablePart, TableRead, check_named
 from jjq.server.flight.actions import MAX_RANGES, Call, action, listed, texts
 from jjq.server.flight.streams import MAX_TARGET, check_columns, streamed
 
@@ -37,13 +37,14 @@ def snapshot_outlines(call: Call, topic_id: Any, snapshots: Any, columns: Any) -
 
 def read(call: Call, ticket: Mapping[str, Any]) -> tuple[pa.Schema, Iterator[pa.RecordBatch]]:
     """Stream the rows of a `table` ticket, after an empty batch that confirms the plan."""
-    topic = call.topic("read", ticket["table"])
+    topic = call.refreshed("read", ticket["table"])  # rows are compared in the newest types
     if (user := wire.unpack_schema(ticket.get("user"))) is None:
         raise InvalidArgument("a table ticket needs the columns as `user`")
-    topic.refresh()  # rows are compared in the newest types
     check_columns(topic, user)
     parts = [_part(topic, each) for each in listed(ticket.get("parts"), "parts")]
     topic.check_partitions([each.partition for each in parts])
+    if any(each.end == NOW for each in parts):  # only a planned read may finish on a replaced topic
+        check_named(topic.id, topic.name)
     metadata = topic.check_metadata(texts(ticket.get("metadata"), "metadata"))
     skip, unfiltered, deletes = (flag(ticket.get(name, False), name) for name in ("skip", "unfiltered", "deletes"))
     target = min(check_int(ticket.get("target_bytes", MAX_TARGET), "target_bytes", 1), MAX_TARGET)

@@ -32,6 +32,7 @@ STATUS = {
     "method_not_allowed": HTTPStatus.METHOD_NOT_ALLOWED,
     "request_timeout": HTTPStatus.REQUEST_TIMEOUT,
     "topic_exists": HTTPStatus.CONFLICT,
+    "topic_in_use": HTTPStatus.CONFLICT,
     "pipe_exists": HTTPStatus.CONFLICT,
     "subscriber_exists": HTTPStatus.CONFLICT,
     "subscriber_busy": HTTPStatus.CONFLICT,

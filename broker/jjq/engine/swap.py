@@ -1,0 +1,338 @@
+"""Gives a topic's name to another topic in one transaction: replacing, reverting and renaming.
+
+A *draft* is a hidden topic that is being filled. A *replaced* topic is hidden too, and the catalog refuses writes to it.
+Both keep their state beside their stored settings.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import logging
+import uuid
+import zlib
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from dataclasses import replace
+from typing import Any
+
+import pyarrow as pa
+
+from jjq.api.stage import CommitRequest
+from jjq.catalog.pipes import PipeCatalog, PipeRow
+from jjq.catalog.rows import Driver, PartitionRow, Statements, topic_row, update_topic
+from jjq.catalog.writers import add_batch, known_batch
+from jjq.columns.declared_key import without_deleted
+from jjq.config import DAY_US, TopicConfig
+from jjq.engine import topics
+from jjq.engine.write.repeats import find_repeat
+from jjq.errors import (
+    CommitConflict,
+    Hint,
+    InvalidArgument,
+    JjqError,
+    TopicDeleted,
+    TopicExists,
+    TopicInUse,
+    TopicNotFound,
+)
+from jjq.model import (
+    DRAFT,
+    EPHEMERAL,
+    SWAP,
+    TopicOffsets,
+    TopicRow,
+    is_hidden,
+    is_replaced,
+    replaced_name,
+    visible_name,
+)
+from jjq.storage.context import Context
+from jjq.storage.upkeep import STAGED_US
+
+KEPT_US = DAY_US  # how long a replaced topic is kept
+_log = logging.getLogger("jjq.topic")
+
+Plan = Callable[[Statements, Mapping[str, TopicRow]], Mapping[str, str]]
+
+
+def draft(
+    context: Context,
+    name: str,
+    mode: str,
+    partitions: int | None,
+    schema: pa.Schema | None,
+    settings: Mapping[str, Any],
+    *,
+    pipes: Collection[str] = (),
+) -> TopicRow:
+    """See `Store.draft_topic`. The `pipes`, given by ID, may use the topic, and keep the draft from expiring."""
+    old, defaults, state = context.catalog.topic(name), None, None
+    _check_lasting(name, settings, *([old.config] if old else []))
+    if old is not None:
+        if mode == "create":
+            raise _exists(name)
+        check_unused(context, name, pipes=pipes)
+        offsets = context.reader(old.id, name).source.offsets(range(old.partitions))
+        state = [_definition(old), _ends(old.id, ((each.end, each.lineage) for each in offsets))]
+        if mode == "overwrite":
+            defaults, partitions = TopicConfig.from_dict(old.config), partitions or old.partitions
+            if schema is None and old.schema is not None:
+                schema = without_deleted(old.schema) if defaults.key else old.schema
+    stored = {SWAP: {"mode": mode, "replaces": state, "pipes": list(pipes)}}
+    hidden = f"{DRAFT}{uuid.uuid4().hex}:{name}"
+    return topics.create(context, hidden, partitions, schema, False, settings, defaults=defaults, stored=stored)
+
+
+def swap(
+    context: Context,
+    drafts: Sequence[TopicRow],
+    *,
+    pipes: Collection[str] = (),
+    check_unchanged: bool = True,
+    expected: TopicOffsets | None = None,
+    also: Callable[[Statements], None] | None = None,
+) -> None:
+    """Gives the drafts their names in one transaction. `also` runs at its start, and rolls it back by raising."""
+
+    def plan(tx: Statements, found: Mapping[str, TopicRow]) -> dict[str, str]:
+        if also is not None:
+            also(tx)
+        moves: dict[str, str] = {}
+        for each in drafts:
+            name = visible_name(each.name)
+            if each.name not in found:
+                raise context.catalog.deleted(each.id)
+            if check_unchanged:
+                _check_unchanged(tx, each, found.get(name), expected)
+            moves |= {each.name: name, name: replaced_name(name)}
+        return moves
+
+    names = [visible_name(each.name) for each in drafts]
+    _move(context, [*(each.name for each in drafts), *names, *map(replaced_name, names)], plan, pipes)
+
+
+def _check_unchanged(tx: Statements, new: TopicRow, old: TopicRow | None, expected: TopicOffsets | None) -> None:
+    name, state = visible_name(new.name), new.config[SWAP]
+    if old is not None and state["mode"] == "create":
+        raise _exists(name)
+    ends = old and _ends(old.id, ((each.end_offset, each.lineage) for each in _partitions(tx, old)))
+    seen = ends if expected is None else _ends(expected.id, ((each.end, each.lineage) for each in expected.partitions))
+    if state["replaces"] != (old and [_definition(old), ends]) or seen != ends:
+        raise CommitConflict(
+            f"topic {name!r} gained records or was changed while its replacement was being written, so it was not "
+            "replaced; stop its writers and write the replacement again",
+            topic=name,
+        )
+
+
+def _definition(row: TopicRow) -> int:
+    return zlib.crc32(json.dumps([row.partitions, row.schema_version, row.config], sort_keys=True).encode())
+
+
+def _ends(topic_id: str, places: Iterable[tuple[int, int]]) -> list[object]:
+    """Changes with every write. Sums are enough, because an end moves back only when its lineage grows."""
+    return [topic_id, *map(sum, zip(*places, strict=True))]
+
+
+def _partitions(tx: Statements, row: TopicRow) -> list[PartitionRow]:
+    return [PartitionRow(*each) for each in tx.rows("partitions", topic_id=row.id)]
+
+
+def _written(tx: Statements, row: TopicRow) -> int:
+    return sum(each.end_offset for each in _partitions(tx, row))
+
+
+class _Repeated(Exception):
+    """Rolls back a swap whose writer has committed that batch before."""
+
+
+def swap_once(context: Context, name: str, expected: TopicOffsets | None, batch: CommitRequest) -> TopicRow:
+    """See `Store.swap_topic`."""
+    new, writer = topics.find(context, name), batch.writer
+
+    def record(tx: Statements) -> None:
+        if writer is not None:
+            if known_batch(tx, *writer) is not None:
+                raise _Repeated
+            spans = {each.partition: (0, each.end_offset) for each in _partitions(tx, new) if each.end_offset}
+            add_batch(
+                tx, writer, {visible_name(name): spans}, batch.run_id, context.now_us(), {visible_name(name): new.id}
+            )
+
+    try:
+        swap(context, [new], expected=expected, also=record)
+    except _Repeated:
+        if find_repeat(context, batch) is None:  # the writer has just been reset
+            return swap_once(context, name, expected, batch)
+        topics.delete(context, new)
+        return topics.find(context, visible_name(name))
+    return context.topic_row(new.id)
+
+
+def revert(context: Context, name: str, force: bool) -> TopicRow:
+    """See `Store.revert_topic`."""
+    kept = replaced_name(name)
+
+    def plan(tx: Statements, found: Mapping[str, TopicRow]) -> dict[str, str]:
+        if kept not in found:
+            raise TopicNotFound(f"there is no earlier topic {name!r} to revert to; a replaced topic is kept for a day")
+        current = found.get(name)
+        if current and not force and _written(tx, current) > current.config.get(SWAP, {}).get("written", 0):
+            raise CommitConflict(
+                f"topic {name!r} has gained records since it was swapped in, and the earlier topic lacks them",
+                hint=Hint("pass force=True to revert anyway", cli="add --force to revert anyway"),
+                topic=name,
+            )
+        return {kept: name, name: kept}
+
+    return _move(context, [name, kept], plan)[name]
+
+
+def rename(context: Context, name: str, new_name: str) -> TopicRow:
+    """See `Store.rename_topic`."""
+    row = topics.find(context, name)
+    _check_lasting(name, row.config)
+    _check_lasting(new_name)
+    moves = {name: new_name, replaced_name(name): replaced_name(new_name)}
+
+    def plan(_: Statements, found: Mapping[str, TopicRow]) -> dict[str, str]:
+        if name not in found:
+            raise context.catalog.deleted(row.id)
+        if new_name in found:
+            raise _exists(new_name)
+        return moves
+
+    return _move(context, [*moves, *moves.values()], plan)[new_name]
+
+
+class _Stale(Exception):
+    """A name changed hands before its topic was locked."""
+
+
+def _move(context: Context, names: Sequence[str], plan: Plan, pipes: Collection[str] = ()) -> dict[str, TopicRow]:
+    """Locks the named topics, and gives them the new names that `plan` returns. Returns them by those names.
+
+    A replaced topic that is in the way is deleted.
+    """
+    catalog = context.catalog
+
+    def attempt() -> list[TopicRow]:
+        ids = {name: row.id for name in names if (row := catalog.topic(name))}
+        with contextlib.ExitStack() as stack:
+            try:
+                locks = stack.enter_context(context.storage.topics.lock_all(ids.values()))
+            except TopicDeleted:
+                raise _Stale from None
+            for lock in locks.values():
+                lock.close_active("altered")
+                stack.enter_context(lock.renaming())
+            with catalog.driver.write(durable=True) as tx:
+                rows = tx.row_each("topic_by_name", [{"name": name} for name in names])
+                found = {row[1]: topic_row(row) for row in rows if row}
+                if {name: row.id for name, row in found.items()} != ids:
+                    raise _Stale
+                moves = {old: new for old, new in plan(tx, found).items() if old in found}
+                for name in moves:
+                    _check_unused(tx, found[name], pipes)
+                moves |= {name: _spare_name(found[name]) for name in found.keys() & moves.values() - moves.keys()}
+                return _rename(tx, [(found[old], new) for old, new in moves.items()], context.now_us())
+
+    context.check_open(write=True)
+    moved = None
+    while moved is None:
+        with contextlib.suppress(_Stale):
+            moved = catalog.retry(attempt)
+    context.coordinator.notify_topic_list()
+    for row in moved:
+        try:
+            if row.name == _spare_name(row):
+                topics.delete(context, row)
+        except JjqError as error:  # the swap has succeeded
+            _log.warning("maintenance will delete an earlier topic %r: %s", visible_name(row.name), error)
+    return {row.name: row for row in moved}
+
+
+def _spare_name(row: TopicRow) -> str:
+    return replaced_name(visible_name(row.name), row.id)
+
+
+def _rename(tx: Statements, moves: Sequence[tuple[TopicRow, str]], now: int) -> list[TopicRow]:
+    now = max(now, *(row.named_at + 1 for row, _ in moves))  # repair relies on the order, even if the clock steps back
+    renamed, names = [], {row.id: name for row, name in moves}
+    for row, name in moves:
+        state = row.config.get(SWAP, {})
+        if row.name.startswith(DRAFT):
+            state = {"history_from": now} if state["replaces"] else {}
+        state = state | {"at": now, "names": names}
+        if is_hidden(row.name) != is_hidden(name):
+            state |= {"swapped_at": now, "written": _written(tx, row)}
+        created_at = row.created_at if is_hidden(name) else now  # Kafka's clients detect a new topic by this
+        renamed.append(replace(row, name=name, config=row.config | {SWAP: state}, created_at=created_at))
+    values = [{"id": row.id, "name": row.name, "created_at": row.created_at} for row in renamed]
+    # Names must be unique after every statement.
+    tx.run_many("rename_topic", [*(each | {"name": f"#{each['id']}"} for each in values), *values])
+    for row in renamed:
+        update_topic(tx, row)
+    return renamed
+
+
+def check_unused(context: Context, name: str, *, pipes: Collection[str] = ()) -> None:
+    """Raises TopicInUse if the topic has subscribers, channels, groups, or pipes other than those with these IDs."""
+    if (row := context.catalog.topic(name)) is not None:
+        _check_unused(context.catalog.driver, row, pipes)
+
+
+def _check_unused(reads: Statements | Driver, row: TopicRow, pipes: Collection[str]) -> None:
+    if is_hidden(row.name):
+        return
+    users = [f"{kind} {name!r}" for kind, name in reads.rows("topic_users", topic_id=row.id, name=row.name)]
+    for pipe in (PipeRow(*each) for each in reads.rows("pipes")):
+        settings = pipe.settings
+        if pipe.id not in pipes and row.name in (settings.source, settings.target, settings.dead_letter):
+            users.append(f"pipe {pipe.name!r}")
+    if users:
+        raise TopicInUse(
+            f"topic {row.name!r} cannot be replaced or renamed while it is used by {', '.join(users)}; delete "
+            f"{'them' if users[1:] else 'that'} first, or write to a topic with another name",
+            topic=row.name,
+            users=users,
+        )
+
+
+def _check_lasting(name: str, *settings: Mapping[str, Any]) -> None:
+    if name.endswith(EPHEMERAL) or any(each.get("ephemeral") for each in settings):
+        raise InvalidArgument(f"topic {name!r} is ephemeral, so it cannot take part in a replacement or be renamed")
+
+
+def _exists(name: str) -> TopicExists:
+    return TopicExists(f"topic {name!r} already exists")
+
+
+def describe_replaced(context: Context, name: str) -> dict[str, Any]:
+    """The entry `replaced` of `Topic.describe`, or nothing."""
+    with contextlib.suppress(TopicDeleted):
+        if (row := context.catalog.topic(replaced_name(name))) is not None:
+            counts = context.catalog.segment_counts(row.id).values()
+            offsets = sum(each.end_offset - each.start_offset for each in context.catalog.partitions(row.id))
+            sizes = {"records": offsets - sum(each[3] for each in counts), "bytes": sum(each[1] for each in counts)}
+            at = _replaced_at(row)
+            return {"replaced": {"id": row.id, "at": at, "kept_until": at + KEPT_US, **sizes}}
+    return {}
+
+
+def _replaced_at(row: TopicRow) -> int:
+    return int(row.config[SWAP].get("swapped_at", row.named_at))
+
+
+def reap(context: Context, row: TopicRow, now: int) -> None:
+    """Deletes a hidden topic if it was replaced, or abandoned as a draft, long enough ago."""
+    if is_replaced(row.name):
+        is_due = row.name == _spare_name(row) or now - _replaced_at(row) >= KEPT_US
+    else:
+        is_due = (
+            now - row.created_at > STAGED_US
+            and now - context.storage.topics.modified_us(row.id) > STAGED_US
+            and not any(each.id in row.config[SWAP]["pipes"] for each in PipeCatalog(context.catalog.driver).all())
+        )
+    if is_due:
+        topics.delete(context, row)

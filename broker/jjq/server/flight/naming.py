@@ -1,0 +1,84 @@
+"""Flight actions that replace and rename topics, and declare namespaces."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from jjq import wire
+from jjq.api.topic import Topic
+from jjq.base.checks import check_int, flag
+from jjq.errors import InvalidArgument
+from jjq.model import PartitionOffsets, TopicOffsets, check_name
+from jjq.server.flight.actions import Call, action, listed, named_values, pack_topic
+from jjq.server.operations.rights import check_may_write_as
+
+
+def _renamed(call: Call, topic: Topic) -> dict[str, Any]:
+    call.state.forget(topic.id)
+    return pack_topic(topic.row)
+
+
+@action
+def draft_topic(
+    call: Call, name: Any, mode: Any, partitions: Any = None, schema: bytes | None = None, settings: Any = None
+) -> dict[str, Any]:
+    """Create a hidden topic for `swap_topic`."""
+    call.caller.authorize("topic.create", name)
+    given = named_values(settings, "settings")
+    draft = call.store.draft_topic(name, mode=mode, partitions=partitions, schema=wire.unpack_schema(schema), **given)
+    return pack_topic(draft.row)
+
+
+@action
+def swap_topic(
+    call: Call,
+    name: Any,
+    expected_id: Any = None,
+    expected: Any = None,
+    writer_id: Any = None,
+    batch_id: Any = None,
+    query_id: Any = None,
+    run_id: Any = None,
+) -> dict[str, Any]:
+    """Give a draft its name. `expected` has the old topic's `partition, start, end, lineage`."""
+    call.caller.authorize("topic.replace", name)
+    check_may_write_as(call.store, call.caller, writer_id)
+    seen = None
+    if expected is not None:
+        rows = [[check_int(n, "an offset") for n in listed(each, "offsets")] for each in listed(expected, "expected")]
+        if any(len(each) != 4 for each in rows):
+            raise InvalidArgument("expected must be a list of partition, start, end, lineage")
+        seen = TopicOffsets(expected_id, name, tuple(PartitionOffsets(*each) for each in rows))
+    batch = {"writer_id": writer_id, "batch_id": batch_id, "query_id": query_id, "run_id": run_id}
+    return _renamed(call, call.store.swap_topic(name, expected=seen, **batch))
+
+
+@action
+def revert_topic(call: Call, name: Any, force: Any = False) -> dict[str, Any]:
+    call.caller.authorize("topic.revert", name)
+    return _renamed(call, call.store.revert_topic(name, force=force))
+
+
+@action
+def erase_replaced(call: Call, name: Any) -> bool:
+    call.caller.authorize("topic.erase", name)
+    return call.store.erase_replaced(name)
+
+
+@action
+def rename_topic(call: Call, name: Any, new_name: Any) -> dict[str, Any]:
+    call.caller.authorize("topic.rename", name)
+    call.caller.authorize("topic.create", new_name)
+    return _renamed(call, call.store.rename_topic(name, new_name))
+
+
+@action
+def namespaces(call: Call) -> list[str]:
+    return [name for name in call.store.namespaces() if call.can("topic.list", f"{name}.*")]
+
+
+@action
+def set_namespace(call: Call, name: Any, declared: Any) -> bool:
+    """Declare a namespace, or undo that."""
+    call.caller.authorize("namespace.alter", f"{check_name(name, 'topic')}.*")
+    return call.store.create_namespace(name) if flag(declared, "declared") else call.store.delete_namespace(name)

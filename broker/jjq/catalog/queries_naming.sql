@@ -11,6 +11,9 @@ UNION SELECT 'group', group_name FROM group_offsets WHERE topic_id = :topic_id O
 -- name: replaced_topics
 SELECT id, name FROM topics WHERE name > '#replaced' AND name < '#replaced;'
 
+-- name: objects_of_topic
+SELECT DISTINCT hash FROM object_references WHERE topic_id = :topic_id
+
 -- name: namespaces
 SELECT value FROM meta WHERE key LIKE 'namespace %' ORDER BY value
 

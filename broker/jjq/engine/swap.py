@@ -24,6 +24,7 @@ from jjq.catalog.writers import add_batch, known_batch
 from jjq.columns.declared_key import without_deleted
 from jjq.config import DAY_US, TopicConfig
 from jjq.engine import topics
+from jjq.engine.write import objects
 from jjq.engine.write.repeats import find_repeat
 from jjq.errors import (
     CommitConflict,
@@ -108,6 +109,9 @@ def swap(
         return moves
 
     names = [visible_name(each.name) for each in drafts]
+    for each, name in zip(drafts, names, strict=True):
+        if (old := context.catalog.topic(name)) is not None:
+            objects.share(context, old.id, each.id)
     _move(context, [*(each.name for each in drafts), *names, *map(replaced_name, names)], plan, pipes)
 
 

@@ -114,4 +114,4 @@ class Import:
     def publish(self) -> int:
         """Lets others open the store. Returns its number of topics."""
         self._catalog.set_meta(IMPORTING, "")
-        return len(self._catalog.topics())
+        return len(self._catalog.topic_names())

@@ -92,8 +92,8 @@ class EnginePubSub(PubSub):
     def _follow_topics(self, joining: bool = False) -> None:
         """Updates the feeds. New topics are read from their start, or from their end if the interest is new."""
         topics = all_topics(self._context)
-        known = dict(self._catalog_seen)
-        for topic_id in [topic_id for topic_id in self._readings if topic_id not in topics]:
+        known, names = dict(self._catalog_seen), {each.id: each.name for each in topics.values()}
+        for topic_id in [topic_id for topic_id, each in self._readings.items() if names.get(topic_id) != each.topic.name]:
             self._leave(topic_id)
         for topic_id, topic in topics.items():
             named = topic.name in self._names
@@ -104,14 +104,14 @@ class EnginePubSub(PubSub):
                     self._leave(topic_id)
                 continue
             if reading is None:
-                fresh = not joining and topic_id not in known
+                fresh = not joining and known.get(topic_id) != topic.name
                 with contextlib.suppress(TopicDeleted):
                     holder = ephemeral.Holder(self._context, topic) if topic.config.ephemeral else None
                     places = {o.partition: (o.start if fresh else o.end, o.lineage) for o in topic.offsets()}
                     self._readings[topic_id] = reading = _Reading(topic, Feed(topic, places), holder)
             if reading is not None:
                 reading.named, reading.patterns = named, patterns
-        self._catalog_seen = tuple((each.id, each.name) for each in topics.values())
+        self._catalog_seen = tuple(names.items())
 
     def _leave(self, topic_id: str) -> None:
         reading = self._readings.pop(topic_id)

@@ -129,6 +129,13 @@ def find_references(context: Context, digests: set[str]) -> list[dict[str, Any]]
     ]
 
 
+def share(context: Context, source_id: str, target_id: str) -> None:
+    """Adds references for the records that were copied to another topic, so that their objects outlive the source."""
+    if digests := {digest for (digest,) in context.catalog.driver.rows("objects_of_topic", topic_id=source_id)}:
+        found = list(_find_records(context, target_id, digests))
+        context.catalog.objects.resolve_orphans(target_id, [], found, context.now_us())
+
+
 def _find_records(context: Context, topic_id: str, digests: set[str]) -> Iterator[dict[str, Any]]:
     """Hash, partition and offset of each record of a topic that refers to one of these objects. Reads only headers."""
     topic = context.topic_row(topic_id)

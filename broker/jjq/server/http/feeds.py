@@ -359,9 +359,10 @@ class TopicWatcher:
                 await until_found(self._poll, listener)
                 before, now = self._names, self._seen
                 self._names = now
-                created = {name for topic_id, name in now.items() if topic_id not in before}
+                created = {name for topic_id, name in now.items() if before.get(topic_id) != name}
+                gone = {topic_id for topic_id, _ in before.items() - now.items()}
                 for each in list(self._observers):
-                    each.topics_changed(created, before.keys() - now.keys())
+                    each.topics_changed(created, gone)
                 await asyncio.sleep(min(_LONGEST_PAUSE_S, _PAUSE_PER_OBSERVER_S * len(self._observers)))
         except Exception as error:  # noqa: BLE001 - reported to every client
             self._task = None
@@ -385,18 +386,18 @@ class Hub:
 
     def __init__(self, store: Store) -> None:
         self._store = store
-        self._feeds: dict[tuple[str, str], TopicFeed] = {}
+        self._feeds: dict[tuple[str, ...], TopicFeed] = {}
         self.streams: set[OpenStream] = set()
         self.watcher = TopicWatcher(store)
 
     def feed(self, topic: Topic, encoding: Encoding) -> TopicFeed:
-        key = topic.id, encoding.name
+        key = topic.id, topic.name, encoding.name
         known = self._feeds.get(key)
         if known is None or known.ended:
             known = self._feeds[key] = TopicFeed(self._store, topic, encoding, functools.partial(self._forget, key))
         return known
 
-    def _forget(self, key: tuple[str, str]) -> None:
+    def _forget(self, key: tuple[str, ...]) -> None:
         known = self._feeds.get(key)
         if known is not None and known.ended:
             del self._feeds[key]

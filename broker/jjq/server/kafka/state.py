@@ -110,6 +110,11 @@ class State:
         """Recent handles for those of the topics that exist."""
         return self._topics.get_all(names, internals(self.store).topics_named)
 
+    def note_topic(self, name: str, topic_id: str) -> None:
+        """Drop the handle of an earlier topic with this name, which can still be read if it was replaced."""
+        if (topic := self._topics.get(name)) is not None and topic.id != topic_id:
+            self._topics.forget(name)
+
     def topic(self, name: str, topic_id: str | None = None) -> Topic:
         """A recent handle for a topic, or for the one with this ID."""
         topic = self._topics.get(name)

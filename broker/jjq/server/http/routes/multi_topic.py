@@ -212,7 +212,7 @@ class _MultiTopicSource:
 
     async def _refresh_topics(self, stream: Stream) -> None:
         held = await self._request.run(self._selection.held, self._request)
-        gone = [topic_id for topic_id in self._members if topic_id not in held]
+        gone = [key for key, each in self._members.items() if key not in held or held[key].name != each.topic.name]
         await self._request.run(_release, list(map(self._forget, gone)))
         for topic_id, each in held.items():
             if topic_id not in self._members:

@@ -1,0 +1,90 @@
+"""Releases that know no swaps cannot write to a replaced topic, and keep working beside it."""
+
+import contextlib
+import json
+import subprocess
+import sys
+
+import pytest
+
+import jjq
+from tests.compat.harness import RELEASES, V0_1, V0_4, broker
+from tests.support.cold import values
+from tests.support.stores import assert_intact
+
+pytestmark = pytest.mark.slow
+PROGRAM = """import json, sys
+import jjq, pyarrow as pa
+
+store = jjq.connect(sys.argv[1]) if sys.argv[1].startswith("jjq:") else jjq.open(sys.argv[1], maintenance=False)
+topic, rows = store.create_topic("t", sync="none"), pa.table({"value": [b"late"]})
+topic.push(b"old")
+with store.stage() as stage:
+    stage.write("t", rows)
+    staged = stage.finish()
+print(flush=True)
+input()
+calls = {
+    "push": lambda: topic.push(b"late"),
+    "many": lambda: topic.push_many([b"late", b"later"]),
+    "large": lambda: topic.push(bytes(300_000)),
+    "once": lambda: topic.push_table(rows, writer_id="w", batch_id=0),
+    "commit": lambda: store.commit(staged),
+}
+accepted = []
+for name, call in calls.items():
+    try:
+        call()
+        accepted.append(name)
+    except jjq.JjqError as error:
+        assert not error.retryable, error
+store.alter_topic("t", retention="9 days").push(b"by name")
+assert "t" in [each.name for each in store.topics()]
+print(json.dumps([accepted, store.maintain(grace_us=0).errors, list(map(str, store.verify().problems))]))
+store.close()
+"""
+CASES = [
+    (release, kind)
+    for release in RELEASES
+    for kind in ("directory", "shared", "broker")
+    if release <= V0_4 and (release, kind) != (V0_1, "shared")
+]
+
+
+@pytest.mark.sampled(2)
+@pytest.mark.parametrize(("release", "kind"), CASES, ids=str)
+def test_a_running_release_cannot_write_to_a_replaced_topic(tmp_path, request, release, kind):
+    location = url = tmp_path / "store"
+    with contextlib.ExitStack() as stack:
+        if kind == "shared":
+            location = url = request.getfixturevalue("database").url
+            release.python("-c", f"import jjq; jjq.open({url!r}, data={tmp_path.as_uri()!r}).close()")
+        elif kind == "broker":
+            url = stack.enter_context(broker(location))["flight"]
+        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+        old = stack.enter_context(
+            subprocess.Popen([sys.executable, "-c", PROGRAM, url], env=release.environment(), **pipes)
+        )
+        assert old.stdout.readline()
+        store = stack.enter_context(jjq.open(location, maintenance=False))
+        store.swap_topic(store.draft_topic("t", comment="c", properties={"a": "b"}))
+        assert json.loads(old.communicate(b"\n")[0]) == [[], [], []]
+        new = store.topic("t")
+        assert (values(new), new.config.comment, new.config.properties) == ([b"by name"], "c", (("a", "b"),))
+        assert values(store.revert_topic("t", force=True)) == [b"old"]
+        assert_intact(store)
+
+
+@pytest.mark.exhaustive
+def test_an_older_broker_refuses_the_new_calls(tmp_path):
+    with broker(tmp_path, release=V0_4) as served, jjq.connect(served["flight"]) as store:
+        topic = store.create_topic("t", schema={"n": "int32"})
+        for call in (
+            lambda: store.draft_topic("t"),
+            lambda: store.rename_topic("t", "u"),
+            lambda: store.alter_topic("t", comment="c"),
+            lambda: store.alter_topic("t", change_columns={"n": int}),
+        ):
+            with pytest.raises(jjq.InvalidArgument):
+                call()
+        assert (topic.push({"n": 1}).offset, store.namespaces()) == (0, [])

@@ -1,0 +1,203 @@
+"""Drafts and replaced topics in maintenance, cold stores, migrations and the broker's protocols."""
+
+import json
+
+import pytest
+
+import jjq
+from jjq import migration, recovery
+from jjq.config import DAY_US
+from jjq.engine import swap
+from jjq.engine.maintenance.run import Maintenance
+from jjq.server.auth.tokens import TokenFile
+from jjq.server.settings import tokens_in
+from tests.compat.harness import run_cli
+from tests.support.brokers import serving
+from tests.support.cold import evict_everything, maintain, values
+from tests.support.http import http_serving
+from tests.support.kafka import batch, kafka_serving, until
+from tests.support.shared import local_shared
+from tests.support.stores import assert_intact
+
+
+@pytest.fixture(params=["directory", pytest.param("shared", marks=pytest.mark.slow)])
+def store(request, tmp_path):
+    if request.param == "directory":
+        with jjq.open(tmp_path / "store", maintenance=False) as opened:
+            yield opened
+    else:
+        with local_shared(request.getfixturevalue("database"), tmp_path / "data") as shared:
+            yield shared.open()
+
+
+def replace(store, value):
+    draft = store.draft_topic("t")
+    draft.push(value)
+    return store.swap_topic(draft)
+
+
+def ids_after(store, days):
+    with Maintenance(store.context, now=store.backend.now_us() + int(days * DAY_US), grace_us=0) as work:
+        work.run()
+    assert work.report.errors == []
+    return {row.id for row in store.context.catalog.topics()}
+
+
+def test_maintenance_removes_replaced_topics_and_abandoned_drafts(store):
+    old, new, draft = replace(store, b"old"), replace(store, b"new"), store.draft_topic("t")
+    draft.push_file(b"object")
+    assert ids_after(store, 0.9) == {old.id, new.id, draft.id}
+    assert ids_after(store, 1.1) == {new.id, draft.id}
+    assert ids_after(store, 7.1) == {new.id}
+    assert store.list_objects() == []
+    assert_intact(store)
+
+
+def test_several_topics_are_swapped_together_or_not_at_all(store):
+    old = replace(store, b"old")
+    drafts = [store.draft_topic(name).row for name in ("t", "u")]
+    with pytest.raises(ZeroDivisionError):
+        swap.swap(store.context, drafts, also=lambda _: 1 / 0)
+    old.push(b"more")
+    assert [each.id for each in store.topics()] == [old.id]
+    swap.swap(store.context, drafts, check_unchanged=False)
+    assert [each.id for each in store.topics()] == [each.id for each in drafts]
+
+
+def test_a_copied_record_keeps_its_large_object(store):
+    old = store.create_topic("t")
+    old.push_file(b"kept")
+    old.push_file(b"dropped")
+    draft, rows = store.draft_topic("t"), old.read(0, 1, metadata=["_headers"]).read_all()
+    with store.stage() as stage:
+        stage.write(draft, rows.select(["value"]), headers=rows["_headers"])
+        store.commit(stage.finish())
+    new = store.swap_topic(draft)
+    maintain(store)
+    assert len(store.list_objects()) == 2
+    store.erase_replaced("t")
+    ids_after(store, 2)
+    with store.open_object(next(new.records(new.plan(0, 0, 1)))) as file:
+        assert file.read() == b"kept"
+    assert len(store.list_objects()) == 1
+
+
+def test_a_pattern_subscription_sees_only_visible_names(store):
+    store.create_topic("t")
+    with store.pubsub(ignore_subscribe_messages=True) as subscription:
+        subscription.psubscribe("*")
+        draft = store.draft_topic("t")
+        draft.push(b"new")
+        assert [subscription.get_message(timeout=0) for _ in range(2)] == [None, None]
+        store.swap_topic(draft)
+        assert subscription.get_message(timeout=30)["data"] == b"new"
+        store.rename_topic("t", "u").push(b"renamed")
+        messages = iter(lambda: subscription.get_message(timeout=5), None)
+        assert next(each["channel"] for each in messages if each["data"] == b"renamed") == b"u"
+
+
+def test_a_restore_from_the_cold_store_keeps_both_topics(tmp_path):
+    with jjq.open(tmp_path / "store", maintenance=False) as store:
+        store.set_cold_store((tmp_path / "cold").as_uri())
+        for value in (b"first", b"second", b"third"):
+            replace(store, value)
+            evict_everything(store)
+        store.rename_topic("t", "u")
+        maintain(store)
+    recovery.restore((tmp_path / "cold").as_uri(), tmp_path / "restored")
+    with jjq.open(tmp_path / "restored", maintenance=False) as store:
+        assert {each.name: values(each) for each in store.topics()} == {"u": [b"third"]}
+        assert values(store.revert_topic("u")) == [b"second"]
+
+
+@pytest.mark.slow
+def test_a_migration_keeps_the_replaced_topic(tmp_path, database):
+    with jjq.open(tmp_path / "store", maintenance=False) as store:
+        replace(store, b"old")
+        replace(store, b"new")
+        store.create_namespace("sales")
+    assert migration.migrate(tmp_path / "store", database.url, data=(tmp_path / "data").as_uri()).topics == 1
+    with jjq.open(database.url, maintenance=False) as store:
+        assert (values(store.topic("t")), store.namespaces()) == ([b"new"], ["sales"])
+        assert values(store.revert_topic("t")) == [b"old"]
+        assert_intact(store)
+
+
+@pytest.mark.slow
+def test_hidden_topics_have_the_permissions_of_their_name(tmp_path):
+    jjq.open(tmp_path).close()
+    tokens = TokenFile(tokens_in(tmp_path))
+    own, other = tokens.create("own", admin=("t",))[0], tokens.create("other", admin=("*:t", "*new*"))[0]
+    with (
+        serving(tmp_path) as broker,
+        jjq.connect(broker.flight, token=own) as store,
+        jjq.connect(broker.flight, token=other) as stranger,
+    ):
+        slices = replace(store, b"old").plan(0, 0, 1)
+        replace(store, b"new")
+        assert next(store.read_slices(slices))["value"].to_pylist() == [b"old"]
+        with pytest.raises(jjq.Forbidden):
+            next(stranger.read_slices(slices))
+        with pytest.raises(jjq.Forbidden):
+            stranger.topic(store.draft_topic("t").name)
+
+
+@pytest.mark.slow
+def test_http_clients_follow_the_name(tmp_path):
+    with http_serving(tmp_path) as server, jjq.open(tmp_path, maintenance=False) as store:
+
+        def push(name, value):
+            server.client.post(f"/api/topics/{name}/records", content=value).raise_for_status()
+
+        with server.stream("/api/subscribe", params={"topics": "*"}) as events:
+
+            def expect(topic, value):
+                records = (json.loads(each.data) for each in iter(events.next, None))
+                assert any((each.get("topic"), each.get("value")) == (topic, value) for each in records)
+
+            push("t", "old")
+            expect("t", "old")
+            replace(store, b"new")
+            push("t", "pushed")
+            expect("t", "pushed")
+            store.rename_topic("t", "u")
+            push("u", "renamed")
+            expect("u", "renamed")
+            push("t", "again")
+            expect("t", "again")
+        assert [values(each) for each in store.topics()] == [[b"again"], [b"new", b"pushed", b"renamed"]]
+
+
+@pytest.mark.exhaustive
+def test_kafka_clients_see_a_new_topic_after_a_swap_or_revert(tmp_path):
+    with kafka_serving(tmp_path) as broker:
+        store, wire, epochs = broker.store, broker.wire(), []
+        for change, value in (
+            (lambda: replace(store, b"FIRST"), b"FIRST"),
+            (lambda: replace(store, b"SECOND"), b"SECOND"),
+            (lambda: store.revert_topic("t"), b"FIRST"),
+        ):
+            change()
+            epochs.append(wire.epoch("t"))
+            until(lambda: wire.fetch("t", 0).records)
+            assert value in bytes(wire.fetch("t", 0).records)
+        assert epochs == sorted(set(epochs))
+        assert [each.name for each in wire.call("Metadata", topics=None).topics] == ["t"]
+        replace(store, b"THIRD")
+        until(lambda: not wire.produce("t", batch([b"produced"])).error_code)
+        assert broker.values("t") == [b"THIRD", b"produced"]
+
+
+def test_commands_revert_rename_and_erase(tmp_path):
+    def run(*arguments):
+        return run_cli(["topic", *arguments, "--store", str(tmp_path)])
+
+    with jjq.open(tmp_path, maintenance=False) as store:
+        replace(store, b"old")
+        replace(store, b"new").push(b"more")
+        assert "kept until" in run("describe", "t").stdout
+        assert "--force" in run("revert", "t").stderr
+        assert [run("revert", "t", "--force").code, run("rename", "t", "u").code] == [0, 0]
+        assert values(store.topic("u")) == [b"old"]
+        assert run("erase-replaced", "u", "--yes").code == 0
+        assert "replaced" not in store.topic("u").describe()

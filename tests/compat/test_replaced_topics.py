@@ -8,7 +8,7 @@ import sys
 import pytest
 
 import jjq
-from tests.compat.harness import RELEASES, V0_1, V0_4, broker
+from tests.compat.harness import RELEASES, V0_1, V0_3, V0_4, broker
 from tests.support.cold import values
 from tests.support.stores import assert_intact
 
@@ -40,7 +40,7 @@ for name, call in calls.items():
         assert not error.retryable, error
 store.alter_topic("t", retention="9 days").push(b"by name")
 assert "t" in [each.name for each in store.topics()]
-print(json.dumps([accepted, store.maintain(grace_us=0).errors, list(map(str, store.verify().problems))]))
+print(json.dumps([accepted, store.maintain(grace_us=0).errors, [str(each).split(':')[0] for each in store.verify().problems]]))
 store.close()
 """
 CASES = [
@@ -68,9 +68,12 @@ def test_a_running_release_cannot_write_to_a_replaced_topic(tmp_path, request, r
         assert old.stdout.readline()
         store = stack.enter_context(jjq.open(location, maintenance=False))
         store.swap_topic(store.draft_topic("t", comment="c", properties={"a": "b"}))
-        assert json.loads(old.communicate(b"\n")[0]) == [[], [], []]
+        alarms = ["topic_file"] if kind == "directory" else []  # a hidden topic's name is invalid to a release
+        assert json.loads(old.communicate(b"\n")[0]) == [[], [], alarms]
         new = store.topic("t")
-        assert (values(new), new.config.comment, new.config.properties) == ([b"by name"], "c", (("a", "b"),))
+        assert values(new) == [b"by name"]
+        if release >= V0_3 or kind == "broker":  # earlier ones drop unknown settings when they alter a topic
+            assert (new.config.comment, new.config.properties) == ("c", (("a", "b"),))
         assert values(store.revert_topic("t", force=True)) == [b"old"]
         assert_intact(store)
 
@@ -88,3 +91,14 @@ def test_an_older_broker_refuses_the_new_calls(tmp_path):
             with pytest.raises(jjq.InvalidArgument):
                 call()
         assert (topic.push({"n": 1}).offset, store.namespaces()) == (0, [])
+
+
+@pytest.mark.exhaustive
+def test_a_repair_by_a_release_keeps_both_topics(tmp_path):
+    with jjq.open(tmp_path, maintenance=False) as store:
+        store.create_topic("t").push(b"old")
+        store.swap_topic(store.draft_topic("t")).push(b"new")
+    V0_4.python("-c", "import sys; from jjq import recovery; recovery.repair(sys.argv[1])", tmp_path)
+    with jjq.open(tmp_path, maintenance=False) as store:
+        assert values(store.topic("t")) == [b"new"]
+        assert values(store.revert_topic("t", force=True)) == [b"old"]

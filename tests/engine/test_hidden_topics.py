@@ -149,7 +149,7 @@ def test_http_clients_follow_the_name(tmp_path):
         def push(name, value):
             server.client.post(f"/api/topics/{name}/records", content=value).raise_for_status()
 
-        with server.stream("/api/subscribe", params={"topics": "*"}) as events:
+        with server.stream("/api/stream", params={"topics": "*"}) as events:
 
             def expect(topic, value):
                 records = (json.loads(each.data) for each in iter(events.next, None))

@@ -7,6 +7,7 @@ import sqlite3
 import uuid
 
 from jjq.catalog.base import Catalog
+from jjq.catalog.statements import QUERIES
 from jjq.errors import InvalidArgument
 from jjq.postgres import sql
 from jjq.postgres.database import Database
@@ -92,6 +93,8 @@ class Import:
                 table = f'"{self._driver.schema}".{name}'
                 self._execute(tx, "SELECT setval(pg_get_serial_sequence(%s, 'id'), %s)", table, last)
             self._execute(tx, _ADJUSTMENTS)
+            for (namespace,) in source.execute(QUERIES["namespaces"]):
+                self._catalog.set_namespace(namespace, True)
             if tokens is not None:
                 self._catalog.set_meta("tokens", tokens)
             self._catalog.set_meta(_RECEIPT, receipt)

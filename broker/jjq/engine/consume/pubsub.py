@@ -93,7 +93,9 @@ class EnginePubSub(PubSub):
         """Updates the feeds. New topics are read from their start, or from their end if the interest is new."""
         topics = all_topics(self._context)
         known, names = dict(self._catalog_seen), {each.id: each.name for each in topics.values()}
-        for topic_id in [topic_id for topic_id, each in self._readings.items() if names.get(topic_id) != each.topic.name]:
+        for topic_id in [
+            topic_id for topic_id, each in self._readings.items() if names.get(topic_id) != each.topic.name
+        ]:
             self._leave(topic_id)
         for topic_id, topic in topics.items():
             named = topic.name in self._names

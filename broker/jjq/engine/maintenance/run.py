@@ -95,6 +95,10 @@ class Maintenance:
         partitions are not planned again.
         """
         topics = self._catalog.topics()
+        if hidden := [topic for topic in topics if is_hidden(topic.name)]:
+            for topic in hidden:
+                self._try(topic.name, swap.reap, self._context, topic, self._now())
+            topics = self._catalog.topics()
         valid = [topic for topic in topics if self._try(topic.name, TopicConfig.from_dict, topic.config)]
         self._try("rolling", self._roll, valid)
         self._try("retention", self.expire, *valid)
@@ -103,8 +107,6 @@ class Maintenance:
         self._try("snapshots", self._build_snapshots, valid, thorough)
         for topic in topics:
             self._try(topic.name, self._housekeeping.save_topic, topic)
-            if is_hidden(topic.name):
-                self._try(topic.name, swap.reap, self._context, topic, self._now())
         self._try("ephemeral topics", self._reap_ephemeral)
         self._try("objects", self._sweep_objects)
         self._try("garbage", self._collect_garbage)

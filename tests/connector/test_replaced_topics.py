@@ -1,0 +1,46 @@
+"""Spark's reads of a topic that is replaced or renamed while they run, without a JVM."""
+
+import pickle
+
+import pytest
+
+import jjq
+from tests.support.cold import maintain
+from tests.support.readers import advance, batch, rows, stream
+from tests.support.tables import eager_snapshots  # noqa: F401
+
+
+def replace(store):
+    draft = store.draft_topic("t", mode="overwrite")
+    draft.push_many([{"id": n} for n in range(100, 120)])
+    store.swap_topic(draft)
+
+
+@pytest.mark.usefixtures("eager_snapshots")
+@pytest.mark.parametrize("change", [replace, lambda store: store.rename_topic("t", "u")], ids=["replace", "rename"])
+def test_planned_tasks_finish_on_the_earlier_topic(store, change):
+    topic = store.create_topic("t", schema={"id": int}, key="id", partitions=2, sync="none")
+    topic.push_many([{"id": n} for n in range(8)])
+    maintain(store)
+    topic.delete(3)
+    readers = [batch(store, latestByKey=each, metadata="_topic") for each in (True, False)]
+    planned = [(reader, reader.partitions()) for reader in readers]
+    expected = [rows(*each) for each in planned]
+    assert list(map(len, expected)) == [7, 9]
+    assert expected[0][0]["_topic"] == "t"
+    change(store)
+    maintain(store)
+    found = [rows(*each) for each in pickle.loads(pickle.dumps(planned))]
+    assert [[row["id"] for row in each] for each in found] == [[row["id"] for row in each] for each in expected]
+    assert {row["_topic"] for each in found for row in each} <= {"t", "u"}
+
+
+def test_a_stream_fails_after_a_swap_and_continues_after_a_revert(store):
+    store.create_topic("t", schema={"id": int}).push({"id": 1})
+    reader = stream(store, startingOffsets="earliest")
+    position, _ = advance(reader, reader.initialOffset())
+    replace(store)
+    with pytest.raises(jjq.DataLoss):
+        advance(reader, position)
+    store.revert_topic("t").push({"id": 2})
+    assert [row["id"] for row in advance(stream(store), position)[1]] == [2]

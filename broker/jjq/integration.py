@@ -38,6 +38,8 @@ from jjq.columns.evolution import as_version, holds, merge_schemas
 from jjq.columns.schema import check_schema, describe_unknown_columns, is_reserved, match_names
 from jjq.config import MAX_PARTITIONS, has_bases
 from jjq.decoding.inference import common_schema
+from jjq.filters import columns as filter_columns
+from jjq.filters.language import parse_where
 from jjq.filters.predicates import (
     NEVER,
     Column,
@@ -110,6 +112,7 @@ __all__ = [
     "divide",
     "emptied_at",
     "file_identity",
+    "filter_columns",
     "following_bases",
     "format_duration",
     "has_bases",
@@ -122,6 +125,7 @@ __all__ = [
     "match_names",
     "merge_schemas",
     "parse_instant",
+    "parse_where",
     "paths",
     "plan_first_batch",
     "plan_pieces",

@@ -313,7 +313,8 @@ NOW = -1  # as the end of a `TablePart`
 class TableRead(NamedTuple):
     """A read of distinct partitions. `skip` is the policy for data loss. `unfiltered` keeps deletes and keyless records.
 
-    `deletes` keeps every delete that the log still has.
+    `deletes` keeps every delete that the log still has. `where` filters the rows. With it, `records` asks for all
+    records in the spans instead of the current ones.
     """
 
     parts: Sequence[TablePart]
@@ -323,6 +324,8 @@ class TableRead(NamedTuple):
     unfiltered: bool = False
     target_bytes: int = 1 << 20
     deletes: bool = False
+    where: str | None = None
+    records: bool = False
 
 
 class Ranged(Protocol):

@@ -25,6 +25,7 @@ MODULES = (
     "rows",
     "keyed",
     "tables",
+    "filters",
     "files",
     "decoding",
     "contention",

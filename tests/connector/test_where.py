@@ -24,6 +24,7 @@ def test_selects_the_same_rows_with_and_without_statistics(edges: jjq.Store, whe
     assert predicates.selected(edges, where) == expected
     mask = batch(edges, where=where).rows.where.mask(predicates.ROWS.to_batches()[0])
     assert predicates.ROWS["id"].filter(mask).to_pylist() == expected
+    assert edges.topic("t").read(columns=["id"], where=where).read_all()["id"].to_pylist() == expected
 
 
 @pytest.mark.parametrize(
@@ -58,6 +59,8 @@ def test_selects_the_same_rows_with_and_without_statistics(edges: jjq.Store, whe
 def test_invalid_and_unsupported_predicates_fail_at_load(edges: jjq.Store, where: str) -> None:
     with pytest.raises(jjq.InvalidArgument, match="where"):
         source(edges, where=where).schema()
+    with pytest.raises(jjq.InvalidArgument):
+        edges.topic("t").read(where=where)
 
 
 @pytest.mark.parametrize(
@@ -139,6 +142,8 @@ def test_a_range_that_cannot_hold_a_record_warns(
 def test_literals_that_spark_evaluates_differently_are_refused(edges: jjq.Store, where: str) -> None:
     with pytest.raises(jjq.InvalidArgument):
         source(edges, where=where).schema()
+    with pytest.raises(jjq.InvalidArgument):
+        edges.topic("t").read(where=where)
 
 
 @pytest.mark.parametrize("columns", ["id,n", "id"])

@@ -313,6 +313,7 @@ class Topic(HidesInternals, TableSource):
         on_data_loss: str = "error",
         *,
         latest_by_key: bool = False,
+        where: str | None = None,
     ) -> pa.RecordBatchReader:
         """Reads from `start` up to `end`, one partition after another. `latest` means the end at the time of the call.
 
@@ -327,16 +328,22 @@ class Topic(HidesInternals, TableSource):
         A keyed topic's rows always have the column `_deleted`. With `latest_by_key`, the result is instead the table as
         of `end`: the last record of each key, unless that is a delete. With producer timestamps, a time as `end` selects
         all records from before it, in whatever order they arrived. The read raises DataLoss if earlier records have
-        expired, and KeyMoved if an undeclared key is in several partitions.
+        expired, and KeyMoved if an undeclared key is in several partitions. Without `latest_by_key`, it logs a warning if
+        it leaves out rows that are older than the topic's `history`.
+
+        `where` is a SQL predicate on columns and metadata, such as `"country = 'NO' AND total > 100"`. Files and batches
+        that cannot match are not read. With `latest_by_key`, it selects among the current rows.
         """
         columns = None if columns is None else list_of(columns, str, "columns must be a list of names")
         metadata = None if metadata is None else list_of(metadata, str, "metadata must be a list of names")
         partitions = None if partitions is None else list_of(partitions, int, "partitions must be a list of numbers")
-        if flag(latest_by_key, "latest_by_key"):
-            return read_scan(
-                Scan(self, start, end, columns, metadata, partitions, current=True, skip=skips_loss(on_data_loss))
-            )
-        warn_of_omitted_base(self, start, partitions)
+        if where is not None and not isinstance(where, str):
+            raise InvalidArgument(f"where must be SQL text, such as 'total > 100', not {type(where).__name__}")
+        if not flag(latest_by_key, "latest_by_key"):
+            warn_of_omitted_base(self, start, partitions)
+        if latest_by_key or where is not None:
+            skip = skips_loss(on_data_loss)
+            return read_scan(Scan(self, start, end, columns, metadata, partitions, where, latest_by_key, skip=skip))
         if on_data_loss == "error":  # skipping is always done here, so that the caller's process logs it
             found = self._log.read_range(start, end, columns=columns, metadata=metadata, partitions=partitions)
             if found is not None:
@@ -419,7 +426,8 @@ class Topic(HidesInternals, TableSource):
     def scan_polars(self, start: Any = "earliest", end: Any = "latest", **options: Any) -> Any:
         """`read` as a Polars LazyFrame, which reads only the columns that a query uses and stops at its row limit.
 
-        Each `collect` reads the topic again. The frame keeps the columns that the topic has now.
+        Simple filters skip files, as `where` does. Each `collect` reads the topic again.
+        The frame keeps the columns that the topic has now.
         """
         self.refresh()
         return polars_scan.scan(self.name, self.read, {"start": start, "end": end, **options})

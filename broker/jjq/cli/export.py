@@ -46,6 +46,7 @@ def _metadata(text: str) -> list[str]:
     examples=[
         "jjq export flights flights.parquet",
         "jjq export flights recent.csv.gz --start '-1 hour' --columns carrier,delay",
+        "jjq export flights late.parquet --where 'delay > 15'",
         "jjq export flights --metadata offset,timestamp | jq .",
         "jjq export users users.csv --latest-by-key --end 2026-01-01T00:00:00Z",
     ],
@@ -62,6 +63,7 @@ def _metadata(text: str) -> list[str]:
     "[default: none, or partition, offset, timestamp and key for a topic without a schema]",
     _metadata,
 )
+@option("--where SQL", "Write only the rows that match this predicate.")
 @option("--latest-by-key", "Write the table as of --end: the latest record of each key, without deleted keys.")
 @arguments.partition_filter
 @option("--on-data-loss", "What to do at expired or damaged records.", tuple(ON_DATA_LOSS), default="error")

@@ -11,6 +11,7 @@ import pyarrow as pa
 
 from jjq.api.objects import ObjectRecord, Source, opened, read_source
 from jjq.api.stage import CommitRequest, Stage
+from jjq.api.tables.filtering import read_filtered
 from jjq.api.topic import Topic
 from jjq.api.topic_log import TopicLog
 from jjq.api.topic_state import TopicState
@@ -168,6 +169,8 @@ class EngineTopicLog(TopicLog):
         return self._context.catalog.snapshots.current(self._id)
 
     def read_table(self, topic: Topic, request: TableRead) -> Iterator[pa.RecordBatch]:
+        if request.where is not None:
+            return read_filtered(topic, request, request.where)
         return reading.read(self._context, topic, request)
 
     def outlines(self, topic: Topic, snapshots: Sequence[str], columns: Sequence[str]) -> dict[str, Outline]:

@@ -27,10 +27,11 @@ from pyspark.sql.types import (
 )
 
 from jjq import InvalidArgument, Topic
-from jjq.integration import DELETED, Filter, Predicate, holds, merge_schemas, paths
+from jjq.integration import DELETED, Filter, Predicate, holds, merge_schemas, parse_where, paths
 from pyspark_jjq import versions
 from pyspark_jjq.options.parse import COLUMN_OPTIONS, SourceOptions
 from pyspark_jjq.options.values import suggest_name
+from pyspark_jjq.read.where.columns import ArrowFields
 from pyspark_jjq.schemas import check_details, spark_field, topic_schema
 from pyspark_jjq.session_tables import is_table, widening_advice
 
@@ -146,11 +147,7 @@ def _merge(known: pa.Field, field: pa.Field, topic: str) -> pa.Field:
 def _where(options: SourceOptions, available: Mapping[str, StructField]) -> Predicate | None:
     if options.where is None:
         return None
-    try:
-        from pyspark_jjq.read.where.parser import parse_where
-    except ModuleNotFoundError as error:
-        raise InvalidArgument("the option where needs sqlglot on the driver; run pip install sqlglot") from error
-    return parse_where(options.where, available)
+    return parse_where(options.where, ArrowFields(available), limited=False, doubled_quotes=versions.SPARK >= (4, 1))
 
 
 def _name(topics: Sequence[Topic]) -> str:

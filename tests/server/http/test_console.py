@@ -556,6 +556,8 @@ def test_keyed_topic_is_created_read_as_a_table_and_changed(console: Console, st
     console.confirm(f'Delete key "{large}"', "Delete")
     console.expect_column("id", [str(n) for n in range(50)])
     assert users.read(start=-1).read_all().to_pylist() == [{"id": large, "2": None, "_deleted": True}]
+    console.type("where", "id BETWEEN 57 AND 58", "Enter")
+    console.expect_column("id", ["57", "58"])
     console.type("end", "2020-01-01", "Enter")
     console.see("#table-note", "0 keys as of")
     console.press("Schema")

@@ -20,7 +20,7 @@ from jjq.api.tables.source import LogAccess, TableSource
 from jjq.api.topic_state import TopicState, partition_of
 from jjq.base.checks import counted
 from jjq.config import has_bases
-from jjq.errors import DamagedSegment, DataLoss
+from jjq.errors import DamagedSegment, DataLoss, InvalidArgument
 from jjq.model import NOW, PartitionOffsets, Slice, TablePart, TableRead, TableSnapshot
 from jjq.start import Edge, check_order, parse_for
 
@@ -33,17 +33,24 @@ Result = TypeVar("Result")
 def plan(scan: Scan, log: LogAccess, *, use_caches: bool = True) -> list[Part]:
     """The parts of the chosen partitions, in their order. The topic must have been refreshed. Raises DataLoss and KeyMoved.
 
-    Without `use_caches`, the store merges only a table that may have a base.
+    Without `use_caches`, the store merges only a table that may have a base. It reads every part that has `where`.
     """
     topic = scan.topic
     chosen = range(topic.partitions) if scan.partitions is None else topic.check_partitions(scan.partitions)
+    if scan.where is not None and not topic._log.extends_tables():
+        raise InvalidArgument(
+            "this broker is too old for where; upgrade it, or read without where and filter the result"
+        )
     check_order(scan.start, scan.end, topic.partitions, chosen)
     ranges, bases = _ranges(scan, log, chosen)
+    if scan.where is not None and not scan.current:
+        return [Part(topic.id, each, False) for each in ranges.values()]
     if not scan.current:
         return _of_records(log, list(ranges.values()), bases if scan.with_base else None)
     latest.warn_of_ordinary_marker(topic)
     is_useful = has_bases(topic.row.config) or (use_caches and not scan.deletes)
     in_store = is_useful and topic.uses_snapshots(skip=scan.skip) and (not scan.deletes or topic._log.extends_tables())
+    in_store |= scan.where is not None
     logs = [None] * len(ranges) if in_store else log.slices([(each, each.start, each.end) for each in ranges.values()])
     parts = {p: Part(topic.id, ranges[p], True, scan.deletes, own) for p, own in zip(ranges, logs, strict=True)}
     check_keys_stay(log, list(parts.values()))

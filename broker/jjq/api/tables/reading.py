@@ -36,14 +36,19 @@ def open_scan(scan: Scan) -> tuple[list[Part], pa.RecordBatchReader]:
     def attempt() -> tuple[list[Part], pa.RecordBatchReader]:
         parts = planning.plan(scan, log)
         user, metadata = scan.selection()
-        rows = read_parts(log, parts, user, metadata, BATCH_BYTES)
+        rows = read_parts(log, parts, user, metadata, BATCH_BYTES, scan.where)
         return parts, pa.RecordBatchReader.from_batches(output_schema(user, metadata), rows)
 
     return planning.following_bases(scan.topic, attempt)
 
 
 def read_parts(
-    log: LogAccess, parts: Sequence[Part], user: pa.Schema, metadata: Sequence[str], target_bytes: int
+    log: LogAccess,
+    parts: Sequence[Part],
+    user: pa.Schema,
+    metadata: Sequence[str],
+    target_bytes: int,
+    where: str | None = None,
 ) -> Iterator[pa.RecordBatch]:
     """The rows of parts of distinct partitions. Unless one `needs_store`, only the topic's definition is used."""
     kinds: dict[tuple[bool, bool, bool], list[Part]] = {}
@@ -53,12 +58,12 @@ def read_parts(
     for (current, in_store, deletes), own in kinds.items():
         request = TableRead([each.rows for each in own], user, tuple(metadata), log.skip, False, target_bytes, deletes)
         if in_store:
-            found.append(log.topic.read_table(request))
+            found.append(log.topic.read_table(request._replace(where=where, records=not current)))
         elif current:
             found.append(_from_log(log, own, request))
         else:
             found.append(_records(log, own, request))
-    return itertools.chain(*found)
+    return filter(len, itertools.chain(*found))
 
 
 def _from_log(log: LogAccess, parts: Sequence[Part], request: TableRead) -> Iterator[pa.RecordBatch]:

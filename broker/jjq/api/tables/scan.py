@@ -16,7 +16,7 @@ from jjq.model import Place, Slice, TablePart
 
 @dataclass(frozen=True)
 class Scan:
-    """What to read. The fields from `start` to `partitions` are as in `Topic.read`."""
+    """What to read. The fields from `start` to `where` are as in `Topic.read`."""
 
     topic: TableSource
     start: Any = "earliest"
@@ -24,6 +24,7 @@ class Scan:
     columns: Sequence[str] | None = None
     metadata: Sequence[str] | None = None
     partitions: Sequence[int] | None = None
+    where: str | None = None
     current: bool = False  # the last record of each key, instead of all records
     deletes: bool = False  # with `current`, also those that are deletes
     with_base: bool = False  # without `current`, the records follow the rows of the base

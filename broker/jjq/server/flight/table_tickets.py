@@ -46,9 +46,15 @@ def read(call: Call, ticket: Mapping[str, Any]) -> tuple[pa.Schema, Iterator[pa.
     if any(each.end == NOW for each in parts):  # only a planned read may finish on a replaced topic
         check_named(topic.id, topic.name)
     metadata = topic.check_metadata(texts(ticket.get("metadata"), "metadata"))
-    skip, unfiltered, deletes = (flag(ticket.get(name, False), name) for name in ("skip", "unfiltered", "deletes"))
+    skip, unfiltered, deletes, records = (
+        flag(ticket.get(name, False), name) for name in ("skip", "unfiltered", "deletes", "records")
+    )
     target = min(check_int(ticket.get("target_bytes", MAX_TARGET), "target_bytes", 1), MAX_TARGET)
-    rows = topic.read_table(TableRead(parts, user, metadata, skip, unfiltered, target, deletes))
+    if (where := ticket.get("where")) is not None or records:
+        is_range = all(each.keys is None and [end for _, end in each.spans] in ([], [each.end]) for each in parts)
+        if not isinstance(where, str) or not is_range:
+            raise InvalidArgument("a filtered ticket needs `where` as text, and parts with one span up to their end")
+    rows = topic.read_table(TableRead(parts, user, metadata, skip, unfiltered, target, deletes, where, records))
     schema = output_schema(user, metadata)
     return schema, itertools.chain([pa.RecordBatch.from_pylist([], schema)], streamed(call, topic, rows))
 

@@ -1,1 +1,1 @@
-"""The `where` option: SQL predicates that skip files and filter rows before they reach the JVM."""
+"""Translation of Spark's columns and pushed-down filters for the library's predicates."""

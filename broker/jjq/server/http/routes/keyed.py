@@ -52,6 +52,7 @@ class DeletedKeys(Body):
         query("end", "The offsets or time at which to read the table; `latest` by default."),
         query("key", "Look up this key in the current table. A key of several columns is a JSON array or object."),
         query("columns", "Comma-separated column names."),
+        query("where", "A SQL predicate that the rows must match. Repeat it for every page."),
         max_records(100),
         PARTITION_FILTER,
         query("on_data_loss", "`skip` accepts expired, damaged and keyless records.", Literal[ON_DATA_LOSS]),
@@ -77,8 +78,9 @@ def _row(topic: Topic, given: dict[str, Any]) -> dict[str, Any]:
         given["start"] not in (None, "earliest")
         or given["end"] not in (None, "latest")
         or given["partition"] is not None
+        or given["where"] is not None
     ):
-        raise RequestError("key looks up the current row, so it cannot be combined with start, end or partition")
+        raise RequestError("key looks up the current row, so it cannot be combined with start, end, partition or where")
     topic.refresh()
     key, columns, policy = from_text(topic, given["key"]), _columns(given), given["on_data_loss"] or "error"
     rows = topic.get_many([key], columns=columns, metadata=METADATA, on_data_loss=policy)
@@ -97,6 +99,7 @@ def _page(topic: Topic, given: dict[str, Any]) -> dict[str, Any]:
         _columns(given),
         METADATA,
         None if given["partition"] is None else [given["partition"]],
+        given["where"],
         current=True,
         skip=given["on_data_loss"] == "skip",
         ends=places_of(topic, until) if moment else {},

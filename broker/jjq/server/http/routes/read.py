@@ -52,6 +52,7 @@ START = query("start", _STARTS, default="earliest")
         query("columns", "Arrow only: comma-separated column names."),
         query("on_data_loss", "Arrow only: `skip` logs and skips lost or damaged records.", Literal[ON_DATA_LOSS]),
         query("metadata", "Arrow only: any of _topic, _partition, _offset, _timestamp, _key and _headers."),
+        query("where", "Arrow only: a SQL predicate that the rows must match."),
         query("latest_by_key", "Arrow only: return the latest record of each key, without deleted keys.", bool),
     ],
     returns={JSON: PAGE, ARROW: BINARY},
@@ -61,7 +62,7 @@ async def read_records(request: Request) -> Any:
     topic = await request.run(request.topic)
     if request.accepts(ARROW):
         return await _read_arrow(request, topic)
-    only_arrow = [name for name in ("end", "columns", "metadata", "on_data_loss") if given[name] is not None]
+    only_arrow = [name for name in ("end", "columns", "metadata", "on_data_loss", "where") if given[name] is not None]
     if only_arrow:
         raise RequestError(f"{only_arrow[0]} applies only to Arrow streams; send Accept: {ARROW}")
     if given["latest_by_key"]:
@@ -176,6 +177,7 @@ async def _read_arrow(request: Request, topic: Topic) -> StreamingResponse:
         metadata=_listed(given["metadata"]),
         partitions=None if given["partition"] is None else [given["partition"]],
         on_data_loss=given["on_data_loss"] or "error",
+        where=given["where"],
         latest_by_key=bool(given["latest_by_key"]),
     )
     reader = await request.run(read)

@@ -13,6 +13,7 @@ const PAGE_ROWS = 50;
 
 export function latestTab(topic, session) {
   const end = input("end", { placeholder: "now, or -1 hour, 2026-01-31 12:00", size: 36 });
+  const where = input("where", { placeholder: topic.columns ? "country = 'NO' AND total > 100" : "_key >= 'a'", size: 36 });
   const skip = input("skip", { type: "checkbox" });
   const note = element("p", { id: "table-note", class: "hint", role: "status" });
   const more = button("Load more", () => loadPage(query), { hidden: true });
@@ -47,8 +48,10 @@ export function latestTab(topic, session) {
 
   // Opening a link must not add to the history, or the Back button could never leave it.
   function load(fromAddress = false) {
-    const current = query = { key: wanted.value, end: enteredPosition(end), on_data_loss: skip.checked ? "skip" : "", max: PAGE_ROWS };
-    if (!fromAddress) showInAddress(topic.name, "table", { key: current.key, end: current.end });
+    const current = query = {
+      key: wanted.value, where: where.value.trim(), end: enteredPosition(end), on_data_loss: skip.checked ? "skip" : "", max: PAGE_ROWS,
+    };
+    if (!fromAddress) showInAddress(topic.name, "table", { key: current.key, where: current.where, end: current.end });
     list.update(records = []);
     more.hidden = true;
     setText(note, "Loading…");
@@ -59,9 +62,10 @@ export function latestTab(topic, session) {
 
   end.value = currentRoute().parameters.get("end") ?? "";
   wanted.value = currentRoute().parameters.get("key") ?? "";
+  where.value = currentRoute().parameters.get("where") ?? "";
   skip.addEventListener("change", () => load());
   const controls = form({ class: "row" }, load,
-    field("Key", wanted), field("As of time (UTC)", end), submitButton("Show"),
+    field("Key", wanted), field("Filter (SQL)", where), field("As of time (UTC)", end), submitButton("Show"),
     element("label", { class: "check" }, skip, "Skip expired and keyless records"));
   const about = hint(`The latest record${sequence ? ` by ${sequence}` : ""} of each ${key ? `key (${key.join(", ")})` : "record key"}, without deleted keys.`);
   load(true);

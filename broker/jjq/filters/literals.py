@@ -15,8 +15,6 @@ import pyarrow as pa
 from sqlglot import exp
 from sqlglot.tokenizer_core import Token, TokenType
 
-from pyspark_jjq import versions
-
 _ESCAPE = re.compile(r"\\(u[0-9a-fA-F]{4}|U[0-9a-fA-F]{8}|[01][0-7]{2}|.)", re.DOTALL)
 _ESCAPED = {"0": "\0", "b": "\b", "n": "\n", "r": "\r", "t": "\t", "Z": "\x1a", "%": "\\%", "_": "\\_"}
 _TIME = r"([01]\d|2[0-3]):\d\d(:\d\d(\.\d{1,6})?)?"
@@ -42,7 +40,7 @@ _TYPED = {
 }
 
 
-def with_spark_literals(tokens: list[Token], sql: str) -> list[Token]:
+def with_spark_literals(tokens: list[Token], sql: str, doubled_quotes: bool) -> list[Token]:
     """Decode and join the tokens of literals by Spark's rules, which differ from the parser's."""
     result: list[Token] = []
     for token in tokens:
@@ -56,8 +54,7 @@ def with_spark_literals(tokens: list[Token], sql: str) -> list[Token]:
             token.text = text.encode("utf-16", "surrogatepass").decode("utf-16")  # joins escaped surrogate pairs
             if result and result[-1].token_type is TokenType.STRING:
                 quote = sql[token.start]
-                # Spark 4.0 reads 'it''s' as two adjacent strings.
-                doubled = sql[token.start - 1] == quote and versions.SPARK >= (4, 1)
+                doubled = sql[token.start - 1] == quote and doubled_quotes
                 result[-1].text += quote + token.text if doubled else token.text
                 continue
         result.append(token)
@@ -92,7 +89,7 @@ def literal(node: Any) -> Any:
                 raise ValueError(f"Spark reads {node.this.this!r} as null; write the seconds before the time zone")
             # CAST and TRY_CAST differ only for values that do not fit, which are refused.
             return _cast(node.this.this, kind)
-    raise ValueError(f"{node.sql('spark')} is not a column or a supported literal; use .where() for it")
+    raise ValueError(f"{node.sql('spark')} is not a column or a supported literal; filter the result instead")
 
 
 def _number(text: str) -> Decimal | float:
@@ -119,7 +116,7 @@ def _cast(text: str, kind: pa.DataType) -> Any:
     around = math.nextafter(value, -math.inf), value, math.nextafter(value, math.inf)
     below, rounded, above = pa.array(around, kind).to_pylist()
     if below != above and Decimal(text) != Decimal(value):
-        raise ValueError(f"cannot round {text} to a float as Spark does; write fewer digits, or use .where()")
+        raise ValueError(f"cannot round {text} to a float as Spark does; write fewer digits, or filter the result")
     return rounded
 
 
@@ -171,9 +168,9 @@ def _parse(text: str, kind: pa.DataType) -> Any:
         zone = (match["zone"] or "").replace("UTC", "Z")
         if kind.tz and not zone:
             raise ValueError(
-                f"{text!r} needs a time zone, as in '2024-05-01 10:00:00Z', because Spark does not tell a source the session's zone"
+                f"{text!r} needs a time zone, as in '2024-05-01 10:00:00Z', because a filter has no session time zone"
             )
         if zone and not kind.tz:
             raise ValueError(f"{text!r} has a time zone, but the column is timestamp_ntz; remove the zone")
         return dt.datetime.fromisoformat(f"{match['date']}T{match['time'] or '00:00'}{zone}")
-    raise ValueError(f"cannot read {text!r} as {kind}; write dates and times in ISO-8601, or use .where()")
+    raise ValueError(f"cannot read {text!r} as {kind}; write dates and times in ISO-8601, or filter the result")

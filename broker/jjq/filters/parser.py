@@ -1,4 +1,4 @@
-"""Translation of Spark SQL to predicates. Only the driver imports this module, and with it sqlglot."""
+"""Translation of Spark SQL to predicates. This module and sqlglot are imported on first use."""
 
 from __future__ import annotations
 
@@ -12,11 +12,12 @@ from typing import Any
 import pyarrow as pa
 from sqlglot import Dialect, exp
 from sqlglot.errors import ParseError, SqlglotError
+from sqlglot.tokenizer_core import Token, TokenType
 
-from jjq import InvalidArgument
-from jjq.integration import NEVER, Column, Compare, CompareColumns, IsNull, Junction, OneOf, Predicate, short_repr
-from pyspark_jjq.read.where.columns import Fields, comparable, resolve
-from pyspark_jjq.read.where.literals import (
+from jjq.base.checks import short_repr
+from jjq.errors import InvalidArgument
+from jjq.filters.columns import Fields, comparable, resolve
+from jjq.filters.literals import (
     MAX_DIGITS,
     convert,
     digits,
@@ -25,6 +26,7 @@ from pyspark_jjq.read.where.literals import (
     literal,
     with_spark_literals,
 )
+from jjq.filters.predicates import NEVER, Column, Compare, CompareColumns, IsNull, Junction, OneOf, Predicate
 
 # Each operator's Arrow function, and that of its negation.
 _FUNCTIONS = {
@@ -37,21 +39,50 @@ _FUNCTIONS = {
 }
 _MIRRORED = {"lt": "gt", "lte": "gte", "gt": "lt", "gte": "lte"}
 _LONG_DIGITS = 20  # of the decimal to which Spark converts a long
+MAX_CHARACTERS = 20_000
+MAX_DEPTH = 20
+_OPERATORS = {
+    "L_PAREN", "COMMA", "AND", "OR", "NOT", "IN", "BETWEEN", "FROM", "EQ", "NEQ", "NULLSAFE_EQ", "LT", "LTE", "GT", "GTE",
+    "DASH", "PLUS",
+}  # fmt: skip
+_UNSUPPORTED = {"L_BRACKET", "L_BRACE", "SELECT", "JOIN"}
+_SUPPORTED = "use comparisons, BETWEEN, IN, IS NULL, NOT, AND and OR, and filter the result for the rest"
 
 
-def parse_where(sql: str, fields: Fields) -> Predicate:
-    """Parse a predicate on these columns. Raises InvalidArgument."""
+def parse(sql: str, fields: Fields, limited: bool, doubled_quotes: bool) -> Predicate:
+    """See `parse_where`."""
     dialect = Dialect.get_or_raise("spark")
     try:
-        nodes = dialect.parser().parse_into(exp.Condition, with_spark_literals(dialect.tokenize(sql), sql), sql)
+        if limited and len(sql) > MAX_CHARACTERS:
+            raise ValueError(f"a filter is limited to {MAX_CHARACTERS:,} characters; split it into several reads")
+        tokens = with_spark_literals(dialect.tokenize(sql), sql, doubled_quotes)
+        if limited:
+            _check_nesting(tokens)
+        nodes = dialect.parser().parse_into(exp.Condition, tokens, sql)
         if len(nodes) != 1 or nodes[0] is None:
             raise ValueError("expected one predicate, such as delay > 15")
         return _predicate(nodes[0], False, fields)
     except ParseError as error:
         token = error.errors[0].get("highlight") if error.errors else sql
         raise InvalidArgument(f"where {short_repr(sql)}: syntax error near {short_repr(token)}") from None
-    except (SqlglotError, ValueError, ArithmeticError, RecursionError) as error:
+    except RecursionError:
+        raise InvalidArgument(f"where {short_repr(sql)}: it is nested too deeply; simplify it") from None
+    except (SqlglotError, ValueError, ArithmeticError) as error:
         raise InvalidArgument(f"where {short_repr(sql)}: {error}") from None
+
+
+def _check_nesting(tokens: Sequence[Token]) -> None:
+    """Limit the depth. Nested calls, arrays and joins are refused early, as sqlglot needs exponential time for them."""
+    calls: list[bool] = []  # for each open parenthesis, whether it follows a name
+    for before, token in zip([None, *tokens], tokens, strict=False):
+        if token.token_type is TokenType.L_PAREN:
+            calls.append(before is not None and before.token_type.name not in _OPERATORS)
+        elif token.token_type is TokenType.R_PAREN:
+            del calls[-1:]
+        if token.token_type.name in _UNSUPPORTED or sum(calls) > 1:
+            raise ValueError(f"functions, arrays and subqueries are not supported; {_SUPPORTED}")
+        if len(calls) > MAX_DEPTH:
+            raise ValueError(f"a filter is limited to {MAX_DEPTH} levels of parentheses; simplify it")
 
 
 def _predicate(node: Any, negated: bool, fields: Fields) -> Predicate:
@@ -74,9 +105,7 @@ def _predicate(node: Any, negated: bool, fields: Fields) -> Predicate:
         return _one_of(_comparable(node.this, fields), node.expressions, negated, listed=True)
     if isinstance(node, exp.Is | exp.NullSafeEQ | exp.NullSafeNEQ):
         return _null_safe(node.this, node.expression, negated ^ isinstance(node, exp.NullSafeNEQ), fields)
-    raise ValueError(
-        f"{node.sql('spark')} is not supported; use comparisons, BETWEEN, IN, IS NULL, NOT, AND and OR, and .where() for the rest"
-    )
+    raise ValueError(f"{node.sql('spark')} is not supported; {_SUPPORTED}")
 
 
 def _null_safe(left: Any, right: Any, negated: bool, fields: Fields) -> Predicate:
@@ -123,7 +152,7 @@ def _two_columns(left: Column, function: str, right: Column) -> Predicate:
     if is_number(left.type) and is_number(right.type) and pa.float64() in (left.type, right.type):
         left, right = replace(left, type=pa.float64()), replace(right, type=pa.float64())
     elif left.type != right.type and not (pa.types.is_integer(left.type) and pa.types.is_integer(right.type)):
-        raise ValueError(f"cannot compare a {left.type} column with a {right.type} column; use .where() for it")
+        raise ValueError(f"cannot compare a {left.type} column with a {right.type} column; filter the result instead")
     return CompareColumns(left, function, right)
 
 
@@ -148,7 +177,7 @@ def _coerce(column: Column, nodes: Sequence[Any], *, listed: bool) -> tuple[Colu
         elif all(in_range(each, pa.int64()) for each in values):
             _check_digits(exact, _LONG_DIGITS, 0)
         else:  # Spark replaces such a comparison with a constant, even for nulls
-            raise ValueError("cannot compare an integer column with a number beyond bigint; use .where() for it")
+            raise ValueError("cannot compare an integer column with a number beyond bigint; filter the result instead")
     return column, values
 
 
@@ -170,7 +199,7 @@ def _check_digits(literals: Sequence[tuple[int, Decimal]], whole: int, scale: in
     room = MAX_DIGITS - max([whole, *(each for each, _ in literals)])
     if scale > room or any((Fraction(value) * 10**room).denominator != 1 for _, value in literals):
         raise ValueError(
-            f"the comparison needs more than {MAX_DIGITS} digits, so Spark would round it; use .where() for it"
+            f"the comparison needs more than {MAX_DIGITS} digits, so Spark would round it; filter the result instead"
         )
 
 
@@ -194,6 +223,6 @@ def _comparable(node: Any, fields: Fields) -> Column:
 def _names(node: Any) -> list[str]:
     if not _is_column(node) or not all(isinstance(part, exp.Identifier) for part in node.unnest().parts):
         raise ValueError(
-            f"{node.sql('spark')} is not a column; quote names with backticks, and use .where() for expressions"
+            f"{node.sql('spark')} is not a column; quote names with backticks, and filter the result for expressions"
         )
     return [part.name for part in node.unnest().parts]

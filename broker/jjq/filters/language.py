@@ -1,0 +1,22 @@
+"""The entry to the parser, whose dependency is optional."""
+
+from __future__ import annotations
+
+from jjq.errors import InvalidArgument
+from jjq.filters.columns import Fields
+from jjq.filters.predicates import Predicate
+
+
+def parse_where(sql: str, fields: Fields, *, limited: bool = True, doubled_quotes: bool = True) -> Predicate:
+    """Parse a predicate on these columns. Raises InvalidArgument.
+
+    `limited` bounds its length and depth. Without `doubled_quotes`, 'it''s' is two adjacent strings, as in Spark 4.0.
+    """
+    try:
+        from jjq.filters.parser import parse
+    except ModuleNotFoundError as error:
+        raise InvalidArgument(
+            "where needs the `filters` extra in the process that opens the store, or on Spark's driver: in a jjq "
+            "checkout, run pip install '.[filters]'"
+        ) from error
+    return parse(sql, fields, limited, doubled_quotes)

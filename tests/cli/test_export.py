@@ -139,3 +139,9 @@ def test_export_that_cannot_be_recognised_or_restored_is_reported(cli: Cli) -> N
     assert "line 3" in cli.error("push", "copy", "all.csv")
     cli.run("export", "t", "first.csv", "--end", "1", said=True)
     assert "--raw" in cli.run("push", "copy", "first.csv", said=True).stderr
+
+
+def test_where_selects_rows(cli: Cli) -> None:
+    with cli.open() as store:
+        store.create_topic("t", schema={"n": int}).push_many([{"n": n} for n in range(4)])
+    assert cli.lines("export", "t", "--where", "n IN (1, 3)") == [{"n": 1}, {"n": 3}]

@@ -141,3 +141,27 @@ def test_a_stream_that_would_miss_a_delete_stops(store):
         advance(early, early.initialOffset())
     with pytest.raises(jjq.DataLoss):
         table(store, endingTimestamp="-1 hour")
+
+
+def test_a_first_micro_batch_survives_a_move_of_the_base_unless_an_option_splits_it(store, monkeypatch):
+    def planned(**options):
+        reader = stream(store, startingOffsets="earliest", **options)
+        start = reader.initialOffset()
+        return reader, reader.partitions(start, reader.latestOffset(start, reader.getDefaultReadLimit()))
+
+    topic = with_base(store)
+    topic.delete_many(topic.table()["id"][::2])
+    monkeypatch.setattr(planning, "TASK_BYTES_MAX", 100)
+    whole, split = planned(), planned(minPartitions=4)
+    assert len(split[1]) >= 4
+    assert rows(*whole) == rows(*split)
+    pass_history(store)
+    assert [row["id"] for row in rows(*whole)] == topic.table()["id"].to_pylist()
+    with pytest.raises(jjq.DataLoss):  # another task may have returned the deleted rows
+        rows(*split)
+    assert rows(*planned(minPartitions=4)) == rows(*whole)
+
+
+def test_include_deletes_keeps_a_late_change_hidden_by_a_record_before_the_start(store):
+    create(store, sequence_by="n").push_many([{"id": 1, "n": 5}, {"id": 1, "n": 3}, {"id": 2, "n": 1}])
+    assert [row["id"] for row in table(store, includeDeletes=True, startingOffsets='{"t": {"0": 1}}')] == [2]

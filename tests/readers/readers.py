@@ -9,7 +9,7 @@ import io
 import json
 import pickle
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import NamedTuple
 
@@ -96,6 +96,16 @@ def library(read, remote=False, past=False, **options):
     with topic.read(end=read.model.noted_time if past else "latest", **options) as batches:
         read.meanwhile()
         return pairs(batches.read_all())
+
+
+@reader("python_where_log", Model.records)
+@reader("python_where_past", Model.past_table, TABLES, latest_by_key=True, past=True)
+@reader("flight_where", Model.table, TABLES, remote=True, latest_by_key=True)
+def filtered(read, **options):
+    """Two filters of which each row passes exactly one."""
+    column, limit = ("_key", "'2'") if read.model.kind == "compacted" else ("n", 500) if options else ("id", 9)
+    first = library(replace(read, meanwhile=lambda: None), where=f"{column} < {limit}", **options)
+    return first + library(read, where=f"{column} >= {limit} OR {column} IS NULL", **options)
 
 
 @reader("python_get", Model.table, TABLES)

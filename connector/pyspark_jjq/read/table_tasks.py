@@ -27,12 +27,20 @@ def split_bytes(options: SourceOptions) -> int:
 def group(options: SourceOptions, divided: Sequence[Divided]) -> Iterator[tuple[Sequence[Slice], list[Part]]]:
     """Yield the pieces and parts of each task."""
     every = {_partition(each.pieces[0]): each for each in divided if each.pieces}
-    whole = {key: each for key, each in every.items() if each.part.current and each.part.log is not None}
+    whole = {key: each for key, each in every.items() if _stays_whole(options, each.part)}
     divisible = [each.pieces for key, each in every.items() if key not in whole]
     sized = tasks(divisible, lambda each: open_bytes(each) if each.segment else 0, options.min_partitions or 1)
     most = options.max_records_per_partition or math.inf
     for task in (*(each for large in sized for each in _limited(large, every, most)), *_by_partition(options, whole)):
         yield task, [every[key].only(list(own)) for key, own in itertools.groupby(task, _partition)]
+
+
+def _stays_whole(options: SourceOptions, part: Part) -> bool:
+    """Without a snapshot, each task would read all later keys. Only a task with a base's records survives its move."""
+    if part.current:
+        return part.log is not None
+    is_split = options.min_partitions or options.max_records_per_partition
+    return part.base_end is not None and bool(part.log) and not is_split
 
 
 def _limited(task: Sequence[Slice], divided: ByPartition, most: float) -> list[list[Slice]]:
@@ -51,10 +59,11 @@ def _limited(task: Sequence[Slice], divided: ByPartition, most: float) -> list[l
 
 
 def _by_partition(options: SourceOptions, divided: ByPartition) -> Iterator[Sequence[Slice]]:
-    """Without a snapshot, a task reads all later keys, so a partition is split only if an option asks for that."""
+    """Pack whole partitions, and split one only if an option asks for that."""
 
     def indivisible(each: Divided) -> Slice:
-        size = sum(piece.bytes + open_bytes(piece) for piece in each.only(each.pieces).log or ())
+        read = each.only(each.pieces).log if each.part.current else each.pieces
+        size = sum(piece.bytes + open_bytes(piece) for piece in read or ())
         return replace(each.pieces[0], start=0, end=1, bytes=size)
 
     packed = tasks([[indivisible(each)] for each in divided.values()], lambda _: 0)

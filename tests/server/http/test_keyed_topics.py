@@ -146,3 +146,17 @@ def test_look_up_a_key(front):
     front.json("POST", "/api/topics/t/deletes", json={"keys": [row]})
     assert rows(front, key='["2026-01-31", 7]') == []
     assert front.json("PATCH", "/api/topics/t", json={"history": None})["config"]["history_us"] is None
+
+
+def test_where_filters_pages_and_arrow_streams(front, users):
+    users.push_many([{"id": n, "name": "old"} for n in range(12)] + [{"id": 3, "name": "new"}])
+    for where in ("name = 'old' AND id < 9", "id IN (0, 1, 2, 4, 5, 6, 7, 8)"):
+        found, start = [], "earliest"
+        while start:
+            page = front.json("GET", "/api/topics/t/table", params={"where": where, "start": start, "max": 1})
+            found, start = found + [each["value"]["id"] for each in page["records"]], page["next"]
+        assert sorted(found) == [0, 1, 2, 4, 5, 6, 7, 8]
+    reply = front.client.get("/api/topics/t/records", params={"where": "id = 3"}, headers=ARROW)
+    assert pa.ipc.open_stream(reply.content).read_all()["name"].to_pylist() == ["old", "new"]
+    for query in ("table?where=id>", "table?where=id>1&key=1", "records?where=id>1"):
+        assert front.code("GET", f"/api/topics/t/{query}")[0] == 400

@@ -1,0 +1,35 @@
+"""Scans beside release 0.4.0."""
+
+import httpx
+import pytest
+
+import jjq
+from jjq import integration
+from tests.compat.harness import V0_4, broker
+from tests.support.tables import pass_history
+
+pytestmark = pytest.mark.slow
+
+
+def test_released_names_for_connectors_remain():
+    released = V0_4.python("-c", "from jjq import integration; print(*integration.__all__)").split()
+    assert "read_latest" in released
+    assert [name for name in released if not hasattr(integration, name)] == []
+
+
+def test_an_older_broker_refuses_filters_and_its_cursors_stay_valid(tmp_path):
+    with jjq.open(path := tmp_path / "store", maintenance=False) as store:
+        topic = store.create_topic("t", schema={"id": int}, key="id", history="1 day", partitions=3)
+        topic.push_many([{"id": n} for n in range(9)])
+        pass_history(store)
+        expected = topic.table().to_pylist()
+    with broker(path, release=V0_4) as old, broker(path) as new, jjq.connect(old["flight"]) as store:
+        assert store.topic("t").table().to_pylist() == expected
+        for read in (store.topic("t").read, store.topic("t").table):
+            with pytest.raises(jjq.InvalidArgument):
+                read(where="id = 1")
+        found, start = [], "earliest"
+        for each in (old, new, old):
+            page = httpx.get(f"{each['http']}/api/topics/t/table", params={"start": start, "max": 3}).json()
+            found, start = found + [record["value"] for record in page["records"]], page["next"]
+        assert (found, start) == (expected, None)

@@ -36,7 +36,9 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Subscriber {{ $labels.subscriber }} is over 15 minutes behind in {{ $labels.topic }}."
-          description: Check that its consumer runs and commits. Delete the subscriber if it is no longer used.
+          description: >-
+            Check that its consumer runs and commits. Deleting the subscriber loses its position, and lets retention
+            remove its unread records.
       - alert: JjqChannelLag
         expr: >-
           max by (job, topic, channel) (jjq_channel_depth unless jjq_channel_paused == 1)

@@ -12,7 +12,8 @@ from jjq.base.pickling import loads_older_pickles
 
 _REPAIR = "`jjq repair`"
 RUN_REPAIR = f"Run {_REPAIR}"
-RESTORE_OR_REPAIR = f"Restore it from a backup, or run {_REPAIR}"
+RESTORE_OR_REPAIR = f"Restore it from a backup, or run {_REPAIR}, which gives up records that no other file has"
+COPY_LOSES = "a copy loses offsets and large objects, and a table its history (docs/guides/operations.md, copy a topic)"
 Progress = Callable[[int, int, str], None]  # bytes done, total bytes, current topic or step
 
 
@@ -239,7 +240,7 @@ class RestoreReport:
         if self.needs_tokens:
             lines.append(
                 "A broker refuses every client until you run `jjq token create`. "
-                "To serve without tokens, delete tokens.json from the store."
+                "To give everyone full access instead, delete tokens.json from the store."
             )
         if not self.adopted:
             lines.append("If the original store is gone, run `jjq cold adopt` to resume archiving.")

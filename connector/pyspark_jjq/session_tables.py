@@ -96,7 +96,7 @@ def selects_columns(schema: StructType) -> bool:
 
 
 def widening_advice(column: str, kind: DataType) -> str:
-    return f"For a table, run ALTER TABLE … ALTER COLUMN `{column}` TYPE {kind.simpleString()}, or drop and recreate it"
+    return f"For a table, run ALTER TABLE … ALTER COLUMN `{column}` TYPE {kind.simpleString()}"
 
 
 def warn_about_read(options: Mapping[str, str], schema: StructType) -> None:

@@ -335,8 +335,11 @@ def test_lost_output_or_lost_events_are_reported(store):
     table.insert(id=2, n=1, note="a")
     with pytest.raises(jjq.DataLoss, match="--skip-lost"):
         Query(store).run()
-    Query(store, skip_lost=True).run()
+    (query := Query(store, skip_lost=True)).run()
     assert current(store) == [(2, 1, "a")]
+    table.insert(id=1, n=1, note="a")  # a new snapshot sends the row again
+    query.run()
+    assert current(store) == [(1, 1, "a"), (2, 1, "a")]
 
 
 def test_unsuitable_topics_are_rejected(store):

@@ -307,7 +307,7 @@ class SqliteDriver:
         elif (store / "jjq.json").exists():
             why = (
                 f"the catalog {self.path} was removed while it was open; "
-                "restore it or run `jjq repair`, then open the store again"
+                "close the store and run `jjq repair`, also after restoring a copy, which may lack the latest records"
             )
         else:
             why = f"{store} {files.GONE}"

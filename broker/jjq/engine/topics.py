@@ -29,6 +29,7 @@ from jjq.errors import (
     TopicNotFound,
 )
 from jjq.model import EPHEMERAL, TopicRow, check_named, is_hidden, visible_name
+from jjq.reports import COPY_LOSES
 from jjq.storage.context import Context
 from jjq.storage.contracts import OffsetRange, TopicLock
 
@@ -156,18 +157,17 @@ def alter(
         if count < topic.partitions:
             raise InvalidArgument(
                 f"topic {topic.name!r} has {counted(topic.partitions, 'partition')} and cannot have fewer ({count}) "
-                "without losing records; create another topic and copy the records to it"
+                f"without losing records; {_copy_advice(topic)}"
             )
         if config.key != topic.key or (topic.key and count != topic.partitions):
             what = "key" if config.key != topic.key else "partition count"
             raise InvalidArgument(
-                f"the {what} of topic {topic.name!r} cannot change, because keys would move; create another topic and "
-                "copy the records to it"
+                f"the {what} of topic {topic.name!r} cannot change, because keys would move; {_copy_advice(topic)}"
             )
         if config.sequence_by != topic.config.sequence_by:
             raise InvalidArgument(
-                f"sequence_by of topic {topic.name!r} cannot change, because other rows would become current; create "
-                "another topic and copy the records to it"
+                f"sequence_by of topic {topic.name!r} cannot change, because other rows would become current; "
+                f"{_copy_advice(topic)}"
             )
         lock.close_active("altered")
         stored = topic.row.config | config.to_dict()
@@ -238,3 +238,9 @@ def _change(
 
     context.check_open(write=True)
     context.catalog.retry(attempt)
+
+
+def _copy_advice(topic: TopicState) -> str:
+    """With a history, the remaining records lack the rows that have not changed recently."""
+    what = "current rows" if topic.key or topic.config.history_us else "records in time order"
+    return f"copy its {what} to a new topic, but {COPY_LOSES}"

@@ -131,7 +131,7 @@ def failover_warning(driver: PostgresDriver) -> str | None:
 class PostgresInspection:
     """Implements `Inspection`."""
 
-    catalog_advice = "Check the database, and restore it from a backup if it is damaged"  # repair cannot rebuild it
+    catalog_advice = "Check the database. Repair cannot rebuild it, and restoring a backup loses all later writes"
 
     def __init__(self, driver: PostgresDriver, report: VerifyReport) -> None:
         self._driver, self._report, self.catalog_location = driver, report, driver.database.url.location

@@ -134,8 +134,8 @@ class Replica:
         offsets, has_base = source.offsets(), source.config.history_us is not None  # a stream starts with the base
         if batch_id == 0 and not (self._skip_lost or has_base) and any(each.start for each in offsets):
             raise jjq.DataLoss(
-                f"the first records of topic {self._source!r} have been removed, so rows would be missing; take a new "
-                "snapshot, or pass --skip-lost"
+                f"the first records of topic {self._source!r} have been removed, so rows would be missing; pass "
+                "--skip-lost to continue without those rows, and take a new snapshot to bring them back"
             )
         ordered = records.select(["partition", "offset", "key", "value"]).sort_by(
             [("partition", "ascending"), ("offset", "ascending")]

@@ -108,7 +108,7 @@ def _exclusive_checkpoint(checkpoint: str, job: str, store_id: str) -> Iterator[
         if owner_store not in ("", store_id):
             raise Refused(
                 f"--checkpoint: {checkpoint} belongs to another store, possibly a deleted one, so data "
-                f"would be skipped; choose another checkpoint, or remove this one"
+                f"would be skipped; choose a new checkpoint, which writes everything again"
             )
         file.write_text(f"{job}\n{store_id}\n")
         yield

@@ -69,7 +69,7 @@ class NewColumns:
         if self._declared:
             advice = "extend the schema of the read and restart the query"
         elif is_table(self._rows.schema):
-            advice = "recreate the table or run ALTER TABLE … ADD COLUMNS, and restart the query"
+            advice = "run ALTER TABLE … ADD COLUMNS and restart the query"
         else:
             advice = "call load() again and restart the query from its checkpoint"
         if self._options.fail_on_new_columns:

@@ -64,7 +64,7 @@ class Offsets:
         if type(version) is int and version > VERSION:
             raise InvalidArgument(
                 f"the checkpoint's offsets have version {version}, and this jjq reads up to {VERSION}: "
-                "they were written by a newer version of jjq; upgrade jjq, or start with a new checkpoint"
+                "they were written by a newer version of jjq; upgrade jjq"
             )
         if type(version) is not int or version != VERSION:
             raise InvalidArgument(_invalid_offsets(value))

@@ -155,8 +155,8 @@ class Follower:
             return create(exist_ok=True)  # an existing subscriber keeps its settings
         except SubscriberExists as error:
             raise InvalidArgument(
-                f"subscriber {name!r} belongs to a topic other than {topic.name!r}; change the subscriber option, or "
-                "delete it with `jjq subscriber delete`"
+                f"subscriber {name!r} belongs to a topic other than {topic.name!r}; give the subscriber option "
+                "another name"
             ) from error
 
     def _warn_once(self, message: str, subject: str, *arguments: object) -> None:

@@ -26,6 +26,7 @@ from jjq.columns.declared_key import DELETED, without_deleted
 from jjq.columns.schema import RAW
 from jjq.errors import Hint, InvalidArgument, KeyMoved
 from jjq.model import Slice
+from jjq.reports import COPY_LOSES
 from jjq.start import At, parse_for
 
 Read = Callable[[Sequence[Slice], pa.Schema, Sequence[str]], Iterator[pa.RecordBatch]]  # slices, columns, metadata
@@ -77,9 +78,10 @@ def warn_of_ordinary_marker(topic: TopicState) -> None:
     if not topic.key and any(each.name == DELETED and each.type == pa.bool_() for each in topic.schema or ()):
         _log.warning(
             "topic %r has no declared key, so %s is an ordinary column and the result includes rows in which it is "
-            "true; filter them out, or copy the records to a topic that is created with a key",
+            "true; filter them out, or copy the records in time order to a topic with a declared key, but %s",
             topic.name,
             DELETED,
+            COPY_LOSES,
         )
 
 
@@ -112,7 +114,8 @@ def check_placement(topic: TopicState, slices: Sequence[Slice], read: Read) -> N
             raise KeyMoved(
                 f"topic {topic.name!r} has the key {short_repr(wanted[i].as_py())} in partitions {found[0]} and "
                 f"{found[1]}, so its latest record is uncertain. Partitions were added, or writers chose them; read a "
-                "range from before that, or copy the records in time order to a topic with a declared key",
+                "range from before that, or copy the records in time order to a topic with a declared key, "
+                f"but {COPY_LOSES}",
                 topic=topic.name,
                 partitions=found,
             )

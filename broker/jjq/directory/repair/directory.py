@@ -135,7 +135,7 @@ class DirectoryRepair:
         for topic in catalog.topics():
             self.report.notes += [
                 f"{each} was created at the oldest records, because retention waits for it; move it, or delete it "
-                "once the real consumers exist again"
+                "once the real consumers exist again, because retention then removes what it held"
                 for each in safeguards.recreate_awaited(catalog, topic, {})
             ]
 

@@ -33,7 +33,7 @@ def trim(context: Context, topic: TopicRow, offsets: Mapping[int, int]) -> dict[
         reason = "has a key" if config.key else "is or was compacted"
         raise InvalidArgument(
             f"topic {topic.name!r} {reason}, so trimming it would lose the keys that have not changed since; "
-            "delete single keys, give the topic a history, or empty it"
+            "delete single keys, give the topic a history, or empty it, which deletes every row"
         )
     rows = context.catalog.partitions(topic.id)
     if due := [row for row in rows if offsets.get(row.partition, 0) > row.start_offset]:

@@ -81,7 +81,7 @@ class HttpState:
         if topic.partitions != 1 or any(types.get(each.name) != each.type for each in EVENT_SCHEMA):
             raise InvalidArgument(
                 f"topic {topic.name!r} cannot hold events, which need one partition and the columns type (string) "
-                "and body (binary); change the setting `events_topic`, or delete the topic"
+                "and body (binary); name another topic in the setting `events_topic`"
             )
         return self.topics.add(topic)
 

@@ -286,3 +286,29 @@ def test_evicted_segments_are_read_from_the_cold_store(store, path, copy, place)
     cold.maintain(store)
     assert backup(store, copy).evicted == sum(not each.local for each in store.topic("old").segments()) > 0
     assert state(copy) == state(path)
+
+
+@pytest.mark.parametrize("rebuilt", [False, True])
+def test_backup_has_drafts_and_replaced_and_renamed_topics(store, copy, place, rebuilt):
+    store.create_topic("orders").push_file(b"replaced object", b"first")
+    (draft := store.draft_topic("orders")).push(b"second")
+    backup(store, copy)
+    store.swap_topic(draft)
+    store.rename_topic("gone", "renamed")
+    (unfinished := store.draft_topic("later")).push(b"draft")
+    backup(store, copy)
+    path = copy_store(copy, place / "restored")
+    if rebuilt:
+        lose_catalog(path)
+        repair(path)
+    with jjq.open(path, maintenance=False) as restored:
+        cold.maintain(restored)
+        assert tables(restored) == tables(store)
+        assert restored.list_objects() == store.list_objects()
+        assert cold.values(restored.revert_topic("orders")) == [b"first"]
+        assert cold.values(restored.swap_topic(unfinished.name)) == [b"draft"]
+        assert_intact(restored)
+    store.erase_replaced("orders")
+    cold.maintain(store)
+    backup(store, copy)
+    assert not any(b"replaced object" in each for each in contents(copy).values())

@@ -31,7 +31,15 @@ def add_partition(store):
     store.alter_topic("t", partitions=2).push({"n": 1}, partition=1)
 
 
-@pytest.mark.parametrize("later", [commit, append, compact, add_partition])
+def rename(store):
+    store.rename_topic("t", "renamed")
+
+
+def add_column(store):
+    store.alter_topic("t", add_columns={"m": int})
+
+
+@pytest.mark.parametrize("later", [commit, append, compact, add_partition, rename, add_column])
 def test_copy_with_a_stale_write_ahead_log_is_recovered(place, later):
     path, copy = place / "store", place / "copy"
     with jjq.open(path, maintenance=False) as store:

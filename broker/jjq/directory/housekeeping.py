@@ -20,7 +20,7 @@ from jjq.directory import layout, sidecars, topic_file
 from jjq.directory.archive.archiver import Archiver
 from jjq.directory.inventory import in_use, knows_topic
 from jjq.directory.log.check import has_no_records
-from jjq.directory.outdated import is_newer
+from jjq.directory.outdated import is_newer, newer_definition
 from jjq.directory.partitions import Logs
 from jjq.errors import StoreError, TopicDeleted
 from jjq.model import EPHEMERAL, ChannelRow, TopicRow, is_id
@@ -85,6 +85,8 @@ class DirectoryHousekeeping:
     def save_topic(self, topic: TopicRow) -> None:
         """Brings a topic file up to date with the catalog."""
         if topic_file.differs(self._root, self._catalog, topic):
+            if newer_definition(self._root, self._catalog, topic.id):
+                raise StoreError(f"the catalog is older than the files of topic {topic.name!r}; run `jjq repair`")
             # Changes to a topic hold all of its partition locks, so one lock excludes them.
             with self._logs[topic.id, 0].exclusive():
                 if row := self._catalog.topic_by_id(topic.id):

@@ -11,7 +11,7 @@ from jjq.catalog.rows import PartitionRow
 from jjq.directory import layout, topic_file
 from jjq.directory.inventory import in_use, unknown_files
 from jjq.directory.objects import ObjectFiles
-from jjq.directory.outdated import newer_files
+from jjq.directory.outdated import newer_definition, newer_files
 from jjq.errors import StoreError
 from jjq.model import TopicRow
 from jjq.reports import RESTORE_OR_REPAIR, RUN_REPAIR, Problem, VerifyReport
@@ -49,7 +49,9 @@ class DirectoryInspection:
         if topic_file.read(self._root, topic.id) is None:
             advice = "Run `jjq maintain` to rewrite it"
             self._add(Problem("topic_file", f"{path} is missing or cannot be read", advice, topic.name, path=path))
-        elif topic_file.differs(self._root, self._catalog, topic):
+        elif topic_file.differs(self._root, self._catalog, topic) and not newer_definition(
+            self._root, self._catalog, topic.id
+        ):
             self._report.notes.append(f"{path} is older than the catalog; `jjq maintain` brings it up to date")
         for row in rows:
             directory = self._root / layout.partition_key(topic.id, row.partition)

@@ -43,15 +43,18 @@ def newer_files(root: Path, catalog: Catalog) -> Iterator[Problem]:
 
 
 def _of_topic(root: Path, catalog: Catalog, topic: TopicRow, ends: Callable[[], dict[str, int]]) -> Iterator[Problem]:
-    written = topic_file.read(root, topic.id)  # written after the catalog, so never ahead of it
-    counts = [0 if written is None else written.row.partitions]
+    path, written = topic_file.path_of(root, topic.id), newer_definition(root, catalog, topic.id)
+    counts = [0 if written is None else written.partitions]
     for directory in layout.partition_directories(root / layout.topic_key(topic.id)):
         keys = (str(each.relative_to(root)) for each in layout.segment_files(directory))
         if topic.partitions <= int(directory.name) < MAX_PARTITIONS and not all(map(catalog.is_garbage, keys)):
             counts.append(int(directory.name) + 1)
     if max(counts) > (count := catalog.partition_count(topic.id)):
         message = f"the catalog has only {count} of the {max(counts)} partitions of topic {topic.name!r}"
-        yield Problem("catalog", message, RUN_REPAIR, topic.name, path=str(topic_file.path_of(root, topic.id)))
+        yield Problem("catalog", message, RUN_REPAIR, topic.name, path=str(path))
+    elif written is not None:
+        message = f"the catalog is outdated: {path} has a later name or schema of topic {topic.name!r}"
+        yield Problem("catalog", message, RUN_REPAIR, topic.name, path=str(path))
     for partition in range(topic.partitions):
         row, segments = catalog.segments(topic.id, partition)
         listed = {row.active, *(each.uuid for each in segments)}
@@ -61,6 +64,16 @@ def _of_topic(root: Path, catalog: Catalog, topic: TopicRow, ends: Callable[[], 
                 advice = f"{RUN_REPAIR} before writing to the store, or new records will take their offsets"
                 yield Problem("catalog", message, advice, topic.name, partition, str(path))
                 break
+
+
+def newer_definition(root: Path, catalog: Catalog, topic_id: str) -> TopicRow | None:
+    """The row in a topic's file if it is ahead of the catalog's, although the catalog is always changed first."""
+    written, known = topic_file.read(root, topic_id), catalog.topic_by_id(topic_id)
+    if written is None or known is None:
+        return None
+    row = written.row
+    has_grown = row.partitions > known.partitions or row.schema_version > known.schema_version
+    return row if has_grown or row.named_at > known.named_at else None
 
 
 def is_newer(root: Path, catalog: Catalog, path: Path, ends: Callable[[], dict[str, int]] = dict) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
+from typing import cast
 
 import pyarrow as pa
 from pyspark.sql.types import StringType, StructField, StructType
@@ -39,8 +40,12 @@ def _arrow_field(field: StructField) -> pa.Field:
     return pa.field(field.name, versions.arrow_type(kind), metadata=metadata)
 
 
-def resolve(names: Iterable[str], fields: Fields) -> tuple[Column, pa.Field]:
-    return filter_columns.resolve(names, ArrowFields(fields))
+def resolve(names: Iterable[str], fields: Fields) -> tuple[Column, StructField]:
+    column = filter_columns.resolve(names, ArrowFields(fields))[0]
+    field = fields[column.path[0]]
+    for name in column.path[1:]:
+        field = cast(StructType, field.dataType)[name]
+    return column, field
 
 
 def comparable(names: Iterable[str], fields: Fields) -> Column:

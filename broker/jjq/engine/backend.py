@@ -157,24 +157,25 @@ class Engine(Backend):
         context = self.context
         ids = {each[0] for each in ends}
         names = {each: context.catalog.name_of(each) or context.topic_row(each).name for each in ids}
-        known = {topic_id: {p: end for topic, p, end in ends if topic == topic_id} for topic_id in names}
 
         def changed() -> bool:
-            return any(
-                each.end != partitions[each.partition]
-                for topic, partitions in known.items()
-                for each in context.reader(topic, names[topic]).source.offsets(list(partitions))
-            )
+            """Asks by name, because a replaced topic still has ends, which never move."""
+            context.check_open()
+            found = {each.id: each for each in self.offsets(list(names.values()), None).values()}
+            for topic_id in ids - found.keys():
+                names[topic_id] = context.topic_row(topic_id).name  # it may only have been renamed
+                check_named(topic_id, names[topic_id])
+            if not ids <= found.keys():
+                return changed()
+            now = {(each.id, p.partition): p.end for each in found.values() for p in each.partitions}
+            if missing := [topic for topic, partition, _ in ends if (topic, partition) not in now]:
+                raise context.catalog.deleted(missing[0])
+            return any(now[topic, partition] != end for topic, partition, end in ends)
 
         with contextlib.closing(
             context.listen_to(lambda: [(topic, names[topic], p) for topic, p, _ in ends])
         ) as listener:
-            if await_change(changed, seconds, listener):
-                return True
-        for topic_id, name in context.catalog.driver.rows("replaced_topics"):  # their ends never move
-            if topic_id in ids:
-                check_named(topic_id, name)
-        return False
+            return await_change(changed, seconds, listener)
 
     def follow(
         self, topic: Topic, places: Mapping[int, Place], columns: Sequence[str] | None, new_partitions: bool

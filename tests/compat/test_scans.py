@@ -33,3 +33,13 @@ def test_an_older_broker_refuses_filters_and_its_cursors_stay_valid(tmp_path):
             page = httpx.get(f"{each['http']}/api/topics/t/table", params={"start": start, "max": 3}).json()
             found, start = found + [record["value"] for record in page["records"]], page["next"]
         assert (found, start) == (expected, None)
+
+
+def test_released_table_methods_take_offsets_and_producer_times(tmp_path):
+    with jjq.open(tmp_path / "store") as store:
+        topic = store.create_topic("t", schema={"id": int}, key="id", timestamps="producer")
+        time = 1_700_000_000_000_000
+        topic.push_many([{"id": n} for n in range(3)], timestamps=[time, time - 1, time - 1])
+        assert topic.read_latest(0, 2, None, None, None, "error", {0: time}).read_all().to_pylist() == [{"id": 1}]
+        parts = topic.table_parts("earliest", "latest", 2, range(1), False, {})
+        assert parts == {0: integration.TablePart(0, 0, 2, 0, ((0, 2),))}

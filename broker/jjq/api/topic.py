@@ -20,10 +20,10 @@ from jjq.api.data_loss import (
 )
 from jjq.api.handle import HidesInternals
 from jjq.api.objects import ObjectRecord, Source, record_of
+from jjq.api.tables.compatibility import ReleasedTableReads
 from jjq.api.tables.planning import warn_of_omitted_base
 from jjq.api.tables.reading import lookup, read_scan
 from jjq.api.tables.scan import Scan
-from jjq.api.tables.source import TableSource
 from jjq.api.topic_log import TopicLog, TopicReader
 from jjq.api.topic_state import Headers, Timestamp
 from jjq.base.checks import check_int, flag, list_of
@@ -55,7 +55,7 @@ from jjq.start import check_order
 
 
 @suggest_keywords("get", "get_many", "push_file", "push_many", "push_table", "read")
-class Topic(HidesInternals, TableSource):
+class Topic(HidesInternals, ReleasedTableReads):
     """A thread-safe handle for one topic. It is bound to the topic's `id`, not to a name that may be reused."""
 
     _internal = frozenset({
@@ -63,7 +63,7 @@ class Topic(HidesInternals, TableSource):
         "check_producer_timestamps", "check_records", "check_size", "choose", "deletion", "directory", "most_at_once",
         "plain", "plan_read", "push_chosen", "read_table", "reader", "refresh_before_rounding",
         "retry_schema", "row", "select", "snapshot_outlines", "stamps", "table_snapshots",
-        "uses_snapshots",
+        "uses_snapshots", "read_latest", "table_parts",
     })  # fmt: skip
 
     def __init__(self, log: TopicLog, row: TopicRow) -> None:

@@ -109,7 +109,11 @@ def encode(
     schema, batch = batch.schema, tight(batch)
     start = schema.serialize().size
     # Allocate up front, because a growing stream would copy a large batch several times.
-    room = pa.allocate_buffer(start + pa.ipc.get_record_batch_size(batch) + 4096 + 2 * len(placeholder))
+    size = pa.ipc.get_record_batch_size(batch)
+    if options is not _UNCOMPRESSED:
+        # Random data grows a little. Each buffer also gains up to 40 bytes, and a field has up to three buffers.
+        size += size // 128 + 5 * start
+    room = pa.allocate_buffer(start + size + 4096 + 2 * len(placeholder))
     sink = pa.FixedSizeBufferWriter(room)
     writer = pa.ipc.new_stream(sink, schema, options=options)
     writer.write_batch(batch, custom_metadata={FIELD_KEY: placeholder})

@@ -8,18 +8,10 @@ import pyarrow as pa
 
 from jjq.columns import compute as pc
 from jjq.columns.buffers import binaries
-from jjq.columns.coercion import first_out_of_range
+from jjq.columns.iso_times import cast_times
 
 ParseTimes = Callable[[pa.Array, pa.DataType], pa.Array]
 _EMPTY, _NEWLINE = binaries([b"", b"\n"])
-
-
-def cast_times(texts: pa.Array, kind: pa.DataType) -> pa.Array:
-    """Parse ISO dates or timestamps as Arrow does. Raises ValueError."""
-    times = texts.cast(kind)
-    if first_out_of_range(times) is not None:
-        raise ValueError("outside the years 1 to 9999")
-    return times
 
 
 def parse_objects(texts: pa.Array, schema: pa.Schema, times: ParseTimes = cast_times) -> list[pa.Array] | None:

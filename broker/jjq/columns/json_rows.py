@@ -18,7 +18,8 @@ import pyarrow as pa
 
 from jjq.base.checks import unique
 from jjq.columns.buffers import integers
-from jjq.columns.coercion import CONVERSION_ERRORS, first_out_of_range, to_array
+from jjq.columns.coercion import CONVERSION_ERRORS, to_array
+from jjq.columns.iso_times import cast_times
 from jjq.columns.json_values import fitted
 from jjq.columns.schema import match_names
 from jjq.errors import SchemaMismatch
@@ -124,10 +125,7 @@ def _column(values: list[Any], kind: pa.DataType) -> Any:
     if found <= {int, float} and is_.is_floating(kind):
         return to_array(values, kind)
     if found == {str} and (is_.is_timestamp(kind) or is_.is_date(kind)):
-        column = pa.array(values, pa.string()).cast(kind)
-        if first_out_of_range(column) is not None:
-            raise ValueError("outside the years 1 to 9999")
-        return column
+        return cast_times(pa.array(values, pa.string()), kind)
     if found == {dict} and is_.is_struct(kind):
         children = _fields([each or {} for each in values], kind)
         return pa.StructArray.from_arrays(children, fields=list(kind), mask=_nulls(values))

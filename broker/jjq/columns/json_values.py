@@ -13,6 +13,7 @@ from typing import Any
 import pyarrow as pa
 
 from jjq.columns.coercion import exact_decimal
+from jjq.columns.iso_times import cast_time
 from jjq.columns.schema import match_names
 
 _NUMBER = re.compile(r"[+-]?(\d+(\.\d*)?|\.\d+)([eE][+-]?\d{1,9})?", re.ASCII)
@@ -68,10 +69,7 @@ def fitted(value: Any, kind: pa.DataType) -> Any:
     if pa.types.is_date(kind) and not is_text:
         raise ValueError(f"{value} is not a date")
     if is_text and (pa.types.is_timestamp(kind) or pa.types.is_date(kind)):
-        try:
-            return pa.scalar(value).cast(kind).as_py()
-        except OverflowError as error:
-            raise ValueError(f"{value} is outside the years 1 to 9999") from error
+        return cast_time(value, kind)
     if pa.types.is_decimal(kind) and (is_text or is_number):
         if is_text and not _NUMBER.fullmatch(value):
             raise ValueError(f"{value!r} is not a decimal number")

@@ -15,11 +15,12 @@ import pyarrow as pa
 
 from jjq.base.checks import short_repr
 from jjq.columns import compute as pc
+from jjq.columns.iso_times import OFFSET_OR_RANGE
 from jjq.columns.schema import MAX_COLUMNS, MAX_DEPTH, TIMESTAMP
 from jjq.loading.numbers import NON_FINITE, PLAIN, SAFE_DIGITS, all_fit_double, any_match, contains, fits_double
 from jjq.loading.options import AmbiguousValue, InputError
 from jjq.loading.sources import Notify
-from jjq.loading.times import OFFSET_OR_RANGE, TimeRange
+from jjq.loading.times import TimeRange
 from jjq.loading.values import ColumnParser, may_have_ranges, needs_checking
 
 _SAMPLE_VALUES = 1000

@@ -8,6 +8,7 @@ import re
 from collections.abc import Sequence
 from typing import Protocol
 
+from jjq.columns.iso_times import may_be_range, parse_iso
 from jjq.loading.options import AmbiguousValue
 
 _MONTH_NAMES = "january february march april may june july august september october november december"
@@ -33,9 +34,6 @@ ORDER_PATTERNS = {
     "day": r"^(1[3-9]|2\d|3[01])[-/.](0?[1-9]|1[0-2])[-/.]\d{4}\b",
     "month": r"^(0?[1-9]|1[0-2])[-/.](1[3-9]|2\d|3[01])[-/.]\d{4}\b",
 }
-# Without seconds or a T, the end of 2024-03-04 09:00-10:00 is either a UTC offset or a second time.
-OFFSET_OR_RANGE = r"^[^T:]* (\d\d?):?(\d\d)?\s?-(\d\d):?(\d\d)?$"
-_OFFSET_OR_RANGE = re.compile(OFFSET_OR_RANGE)
 
 
 class TimeRange(AmbiguousValue):
@@ -61,19 +59,20 @@ def parse_time(text: str, formats: Sequence[str], column: DateOrder) -> dt.date:
     month = int(match["month"]) if match["month"].isdigit() else _MONTHS.get(match["month"].lower(), 0)
     if "separator" in match.re.groupindex and _order(match, formats, column) == "month":
         day, month = month, day
-    if match["zone"] and (ends := _OFFSET_OR_RANGE.match(text)):
-        start, end = (int(ends[hour]) * 60 + int(ends[hour + 1] or 0) for hour in (1, 3))
-        if end > min(start, 12 * 60):  # no zone is further west
-            raise TimeRange(
-                "could be a range of times; use a string column, or a --date-format with %z if it has a UTC offset"
-            )
+    if match["zone"] and may_be_range(text):
+        raise TimeRange(
+            "could be a range of times; use a string column, or a --date-format with %z if it has a UTC offset"
+        )
     if (match["fraction"] or "")[6:].strip("0"):
         raise ValueError("has nanoseconds, which a timestamp cannot hold; use a string column")
     try:
         date = dt.date(int(match["year"]), month, day)
-        return date if match["hour"] is None else dt.datetime.combine(date, _time_of_day(match))
+        value = date if match["hour"] is None else parse_iso(f"{date}T{_time_of_day(match)}")
     except ValueError as error:
         raise ValueError(f"is not a valid date or time ({error})") from None
+    if value is None:  # digits outside ASCII
+        raise ValueError("is not a valid time")
+    return value
 
 
 def _parse_declared(text: str, formats: Sequence[str], column: DateOrder) -> dt.date | None:
@@ -109,7 +108,8 @@ def _order(match: re.Match[str], formats: Sequence[str], column: DateOrder) -> s
     return order
 
 
-def _time_of_day(match: re.Match[str]) -> dt.time:
+def _time_of_day(match: re.Match[str]) -> str:
+    """In ISO form."""
     hour = int(match["hour"])
     if match["half"]:
         if hour > 12:
@@ -117,7 +117,7 @@ def _time_of_day(match: re.Match[str]) -> dt.time:
         hour = hour % 12 + (12 if match["half"].upper() == "PM" else 0)
     zone = match["zone"] or ""
     seconds = f"{match['second'] or '00'}.{match['fraction'] or '0'}"
-    return dt.time.fromisoformat(f"{hour:02}:{match['minute']}:{seconds}{'Z' if zone.isalpha() else zone}")
+    return f"{hour:02}:{match['minute']}:{seconds}{'Z' if zone.isalpha() else zone}"
 
 
 def to_date(value: dt.date) -> dt.date:

@@ -17,6 +17,7 @@ from pyarrow import csv
 from jjq.base.checks import short_repr, unique
 from jjq.columns import compute as pc
 from jjq.columns.coercion import first_out_of_range
+from jjq.columns.iso_times import OFFSET_OR_RANGE, has_ranges
 from jjq.columns.json_values import fitted
 from jjq.columns.rows import rows_to_table
 from jjq.columns.schema import TIMESTAMP, match_names
@@ -250,7 +251,9 @@ def _is_shortest_float(digits: str, kind: pa.DataType) -> bool:
 
 def may_have_ranges(texts: pa.Array) -> bool:
     """Return whether Arrow could mistake the end of a time range for a UTC offset."""
-    return contains(texts, b" ") and any_match(texts, times.OFFSET_OR_RANGE)
+    return (contains(texts, b" ") and any_match(texts, OFFSET_OR_RANGE)) or (
+        contains(texts, b"T") and has_ranges(texts)
+    )
 
 
 def has_more_values(text: bytes, limit: int) -> bool:

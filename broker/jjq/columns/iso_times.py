@@ -1,0 +1,83 @@
+"""ISO dates and times in text, for files, pipes and JSON rows: `parse_iso` reads one, and `cast_times` a column.
+
+Each caller has its own policy for other spellings, nanoseconds, missing zones and text that `may_be_range`.
+"""
+
+from __future__ import annotations
+
+import re
+from datetime import date, datetime
+
+import pyarrow as pa
+
+from jjq.columns import compute as pc
+from jjq.columns.coercion import first_out_of_range
+
+_ISO = re.compile(
+    r"""(?P<local>\d{4}-\d\d-\d\d(?:[T\ ]\d\d(?::\d\d(?::\d\d(?:[.,]\d+)?)?)?)?)
+    (?: \ ?(?P<offset>Z|[-+]\d\d(?::?\d\d(?::\d\d)?)?) (?:\[[\w/+:-]+\]|\ [A-Z]{2,5}|\ [-+]\d{2,4})?
+      | [\ \[](?P<name>UTC|GMT|[A-Z]\w+(?:/[\w+-]+)+)\]?
+    )?""",
+    re.ASCII | re.VERBOSE,
+)
+# Without seconds or a T, the end of 2024-03-04 09:00-10:00 is either a UTC offset or a second time.
+OFFSET_OR_RANGE = r"^[^T:]* (\d\d?):?(\d\d)?\s?-(\d\d):?(\d\d)?$"
+_OFFSET_OR_RANGE = re.compile(OFFSET_OR_RANGE)
+# No zone is west of UTC-12, so this is always a second time.
+_RANGE = re.compile(r"^[^T:]*[T ]\d\d?:?(\d\d)?\s?-(1[3-9]|2\d|12:?([1-5]|0[1-9]))")
+_IS_RANGE = "the value is a range of times, since no zone has that UTC offset; use a string column"
+
+
+def may_be_range(text: str) -> bool:
+    """Whether what looks like a UTC offset could be the end of a range of times, as in `09:00-10:00`."""
+    if ends := _OFFSET_OR_RANGE.match(text):
+        start, end = (int(ends[hour]) * 60 + int(ends[hour + 1] or 0) for hour in (1, 3))
+        if end > start:
+            return True
+    return _RANGE.match(text) is not None
+
+
+def has_ranges(texts: pa.Array) -> bool:
+    """Whether any text is certainly a range of times, as in `09:00-17:00`."""
+    after_minutes = pc.binary_slice(texts.cast(pa.binary()), 16, 17)
+    if pc.all(pc.starts_with(after_minutes, ":")).as_py():  # the common case, and much faster than the pattern
+        return False
+    return bool(pc.any(pc.match_substring_regex(texts, _RANGE.pattern)).as_py())
+
+
+def parse_iso(text: str) -> date | None:
+    """A date, or a datetime cut to microseconds. Returns None for other text. Raises ValueError for an invalid part."""
+    if (match := _ISO.fullmatch(text)) is None or _RANGE.match(text):
+        return None
+    if len(match["local"]) == 10:
+        return date.fromisoformat(text)
+    value = datetime.fromisoformat(match["local"] + (match["offset"] or ""))
+    if not match["name"]:
+        return value
+    import zoneinfo
+
+    try:
+        return value.replace(tzinfo=zoneinfo.ZoneInfo(match["name"]))
+    except (KeyError, OSError):
+        raise ValueError(f"unknown time zone {match['name']}") from None
+
+
+def cast_times(values: pa.Array, kind: pa.DataType) -> pa.Array:
+    """Casts to a date or timestamp type, accepting only the forms that Arrow does. Raises ValueError."""
+    times = values.cast(kind)
+    if first_out_of_range(times) is not None:
+        raise ValueError("the time is outside the years 1 to 9999")
+    if getattr(kind, "tz", None) and pa.types.is_string(values.type) and has_ranges(values):
+        raise ValueError(_IS_RANGE)
+    return times
+
+
+def cast_time(text: str, kind: pa.DataType) -> date:
+    """`cast_times` for one value."""
+    if _RANGE.match(text):
+        raise ValueError(_IS_RANGE)
+    try:
+        value: date = pa.scalar(text).cast(kind).as_py()
+    except OverflowError as error:
+        raise ValueError(f"{text} is outside the years 1 to 9999") from error
+    return value

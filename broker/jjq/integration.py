@@ -6,7 +6,7 @@ The Spark connector imports only `jjq` and this module. It ships with jjq, so th
 from __future__ import annotations
 
 import os
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from jjq.api.row_keys import record_keys
 from jjq.api.tables.dividing import Divided, divide, plan_pieces
@@ -37,7 +37,7 @@ from jjq.columns.declared_key import DELETED, KeyFormat, declare, declare_sequen
 from jjq.columns.evolution import as_version, holds, merge_schemas
 from jjq.columns.schema import check_schema, describe_unknown_columns, is_reserved, match_names
 from jjq.config import MAX_PARTITIONS, has_bases
-from jjq.decoding.inference import common_schema
+from jjq.decoding.names import RESCUED, Rules
 from jjq.filters import columns as filter_columns
 from jjq.filters.language import parse_where
 from jjq.filters.predicates import (
@@ -67,6 +67,7 @@ __all__ = [
     "DELETED",
     "MAX_PARTITIONS",
     "NEVER",
+    "RESCUED",
     "SEALED_BATCH_BYTES",
     "Backoff",
     "Bounds",
@@ -85,6 +86,7 @@ __all__ = [
     "OneOf",
     "Part",
     "Predicate",
+    "Rules",
     "RunId",
     "Scan",
     "TablePart",
@@ -99,7 +101,6 @@ __all__ = [
     "check_parts",
     "check_placement",
     "check_schema",
-    "common_schema",
     "compute",
     "conform",
     "convertible",
@@ -147,11 +148,11 @@ __all__ = [
 ]
 
 
-def decoder(settings: Decoding, *, ignore_new: bool = False) -> Decoder:
+def decoder(settings: Decoding, **options: Any) -> Decoder:
     """Create the decoder of pipes, which is imported on first use."""
     from jjq.decoding.decoder import Decoder
 
-    return Decoder(settings, ignore_new=ignore_new)
+    return Decoder(settings, **options)
 
 
 def file_identity(path: str) -> tuple[str, int, int] | None:

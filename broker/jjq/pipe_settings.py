@@ -13,7 +13,7 @@ from jjq.model import EPHEMERAL, check_name
 
 FORMATS = ("json", "avro")
 EPOCH_UNITS = ("s", "ms", "us", "ns")
-ON_ERROR = ("dead_letter", "stop")
+ON_ERROR = ("dead_letter", "stop", "rescue")
 REGISTRY_USER_INFO, REGISTRY_TOKEN = "JJQ_REGISTRY_USER_INFO", "JJQ_REGISTRY_TOKEN"
 
 
@@ -84,7 +84,19 @@ class PipeSettings(Decoding):
     @classmethod
     def from_dict(cls, stored: dict[str, Any]) -> PipeSettings:
         """Ignores the settings of later versions."""
+        stored = stored | {"on_error": "rescue"} if stored.get("rescue") else stored
         return cls(**{each.name: stored[each.name] for each in fields(cls) if each.name in stored})
+
+    def to_dict(self) -> dict[str, Any]:
+        """Version 0.4.0 runs no pipes at all if one has an unknown `on_error`, so `rescue` is a setting of its own."""
+        return asdict(self) | ({"on_error": None, "rescue": True} if self.on_error == "rescue" else {})
+
+    @property
+    def on_rejection(self) -> str:
+        """What a record that cannot become a row does."""
+        if self.on_error is None or self.on_error == "rescue":
+            return "stop" if self.key else "dead_letter"
+        return self.on_error
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,7 +105,9 @@ class PipeInfo:
 
     `state` is `running`, `paused`, `delayed` (it retries by itself) or `stopped` (until it is resumed), and `problem`
     says why. `lag` counts the source's records that it has yet to decode, and `positions` has its next offset by
-    partition. `rows` and `dead` count the rows and dead letters that it has written. `created_at` is in microseconds.
+    partition. `rows` and `dead` count the rows and dead letters that it has written, and `rescued` the rows with a value
+    in `_rescued`. `created_at` is when it was created or last rebuilt, in microseconds. `stopped_partition` has the record
+    that stopped it. During a rebuild, `rebuild` has the `state`, `problem`, `lag` and `rows` of that.
     """
 
     name: str
@@ -114,6 +128,9 @@ class PipeInfo:
     timezone: str | None
     max_columns: int
     created_at: int
+    rescued: int = 0
+    stopped_partition: int | None = None
+    rebuild: dict[str, Any] | None = None
 
     def to_dict(self) -> dict[str, Any]:
         """The fields in JSON's types."""
@@ -122,7 +139,7 @@ class PipeInfo:
     @classmethod
     def from_dict(cls, values: dict[str, Any]) -> PipeInfo:
         changed = {"positions": {int(p): at for p, at in values["positions"].items()}, "key": tuple(values["key"])}
-        return cls(**{each.name: values[each.name] for each in fields(cls)} | changed)
+        return cls(**{each.name: values[each.name] for each in fields(cls) if each.name in values} | changed)
 
 
 def _one_of(name: str, value: object, choices: tuple[str, ...]) -> None:

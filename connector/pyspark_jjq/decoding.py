@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import dataclasses
 import functools
+import uuid
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 
@@ -13,9 +15,32 @@ if TYPE_CHECKING:
     from pyspark.sql import DataFrame
     from pyspark.sql.types import StructType
 
-    from jjq.integration import Decoding
+    from jjq.integration import Decoding, Rules
 
 _KAFKA = ("key", "topic", "partition", "offset", "timestamp", "headers")
+_RETRY_S = 30.0  # for which a request to a busy or restarting registry is repeated
+
+
+@dataclasses.dataclass(frozen=True)
+class _Call:
+    """One call of `decode`. Its tasks in a Python worker share a decoder, and so the schemas that it has fetched."""
+
+    decoding: Decoding
+    on_error: str
+    has_schema: bool
+    subject: str | None
+    id: uuid.UUID = dataclasses.field(default_factory=uuid.uuid4)
+
+
+@functools.lru_cache(16)
+def _decoder(call: _Call, *, infers: bool) -> Any:
+    from jjq.integration import decoder
+
+    settings = call.decoding if infers else dataclasses.replace(call.decoding, max_columns=0)
+    rescue = call.on_error == "rescue"
+    return decoder(
+        settings, rescue=rescue, ignore_new=call.has_schema and not rescue, subject=call.subject, retry_s=_RETRY_S
+    )
 
 
 def decode(
@@ -34,96 +59,98 @@ def decode(
     With `schema`, other fields are ignored. With `subject`, the columns are those of all its versions in the registry.
     With neither, which a stream does not allow, a pass over the frame finds them. With `key`, a null value becomes a
     row with `_deleted` set. A record that does not fit fails the query, or with `on_error="keep"` becomes a row with
-    `_error` and `_value`. `settings` are `epoch_unit`, `timezone` and `max_columns`; see `Store.create_pipe`.
+    `_error` and `_value`. With `on_error="rescue"`, unknown fields and values that do not fit an inferred column go
+    to the column `_rescued`. `settings` are `epoch_unit`, `timezone` and `max_columns`; see `Store.create_pipe`.
     """
     import pyarrow as pa
     from pyspark.sql import functions, types
 
     from jjq import InvalidArgument, SchemaMismatch
-    from jjq.integration import Decoding, declare
+    from jjq.integration import RESCUED, Decoding, Rules, declare
     from pyspark_jjq.schemas import spark_field
 
     decoding = Decoding.of(settings | {"format": format, "registry": registry})
-    if on_error not in ("fail", "keep"):
-        raise InvalidArgument(f"on_error must be 'fail' or 'keep', not {on_error!r}")
+    if on_error not in ("fail", "keep", "rescue"):
+        raise InvalidArgument(f"on_error must be 'fail', 'keep' or 'rescue', not {on_error!r}")
     if "value" not in frame.columns or (key and not {"key", "_key"} & set(frame.columns)):
         raise SchemaMismatch(f"decode needs the columns value{' and key' * bool(key)}, not {', '.join(frame.columns)}")
     frame = frame.drop("timestampType").withColumnsRenamed({name: f"_{name}" for name in _KAFKA})
     binary = [name for name in ("value", "_key") if name in frame.columns]
     frame = frame.withColumns({name: functions.col(name).cast("binary") for name in binary})
-    columns, names = _columns(frame, decoding, schema, subject), tuple[str, ...]()
+    call, names = (
+        _Call(decoding, on_error, schema is not None, subject),
+        (key,) if isinstance(key, str) else tuple(key or ()),
+    )
+    columns = _columns(frame, call, schema, Rules(names))
     if key:
-        columns, names = declare(columns, [key] if isinstance(key, str) else key)
+        columns, names = declare(columns, names)
+    rules = Rules(names, declared=columns) if call.has_schema else Rules(names)
+    if on_error == "rescue":
+        columns = pa.schema([*(each for each in columns if each.name != RESCUED.name), RESCUED])
     kept = [each for each in frame.schema if each.name != "value" and not (key and each.name == "_key")]
     errors = pa.schema({"_error": pa.string(), "_value": pa.binary()} if on_error == "keep" else {})
     result = types.StructType([*map(spark_field, columns), *kept, *map(spark_field, errors)])
     if len({name.lower() for name in result.names}) < len(result):
         raise SchemaMismatch(f"a column of the frame has the name of a decoded one; the result would be {result.names}")
-    work = functools.partial(
-        _decode_batches, decoding, columns, names, schema is not None, [each.name for each in kept]
+    return frame.mapInArrow(
+        functools.partial(_decode_batches, call, columns, rules, [each.name for each in kept]), result
     )
-    return frame.mapInArrow(functools.partial(work, on_error == "keep"), result)
 
 
-def _columns(frame: DataFrame, decoding: Decoding, schema: StructType | str | None, subject: str | None) -> pa.Schema:
+def _columns(frame: DataFrame, call: _Call, schema: StructType | str | None, rules: Rules) -> pa.Schema:
     import pyarrow as pa
     from pyspark.sql import functions
 
     from jjq import InvalidArgument
-    from jjq.integration import check_schema, common_schema, decoder
+    from jjq.integration import check_schema
     from pyspark_jjq.schemas import topic_schema
 
+    decoding, subject, reader = call.decoding, call.subject, _decoder(call, infers=True)
     if subject is not None and (schema is not None or decoding.format != "avro"):
         raise InvalidArgument("subject names Avro schemas in the registry; use it with the format avro and no schema")
     if schema is not None:
         return check_schema(topic_schema(frame.sparkSession.createDataFrame([], schema).schema))
     if subject is not None:
-        found = decoder(decoding).subject_columns(subject)
+        found = reader.subject_columns(subject)
     elif frame.isStreaming:
         raise InvalidArgument("a stream's columns are fixed when it starts; pass schema, or for Avro a subject")
     elif decoding.format == "avro":
-        prefixes = frame.select(functions.substring("value", 1, 5)).where("value is not null").distinct().limit(10_000)
-        found = decoder(decoding).prefix_columns(sorted(bytes(row[0]) for row in prefixes.collect()))
+        topic = (functions.col("_topic") if "_topic" in frame.columns else functions.lit(None)).cast("string")
+        prefixes = frame.where("value is not null").select(functions.substring("value", 1, 5), topic).distinct()
+        rows = sorted(prefixes.limit(10_000).collect(), key=lambda row: (row[0], row[1] or ""))
+        found = reader.prefix_columns([bytes(row[0]) for row in rows], pa.array([row[1] for row in rows], pa.string()))
     else:
-        parts = frame.select("value").mapInArrow(functools.partial(_infer, decoding), "schema binary").collect()
-        found = common_schema([pa.ipc.read_schema(pa.py_buffer(bytes(row[0]))) for row in parts])
+        parts = frame.select("value").mapInArrow(functools.partial(_infer, call, rules), "schema binary").collect()
+        found = reader.common_columns([pa.ipc.read_schema(pa.py_buffer(bytes(row[0]))) for row in parts])
     if not len(found):
         raise InvalidArgument(f"the frame has no {decoding.format} values to infer columns from; pass schema")
     return found
 
 
-def _infer(decoding: Decoding, batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+def _infer(call: _Call, rules: Rules, batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
     import pyarrow as pa
 
-    from jjq.integration import decoder
-
-    reader, schema = decoder(decoding), pa.schema([])
+    reader, schema = _decoder(call, infers=True), pa.schema([])
     for batch in batches:
-        schema = reader.decode(batch["value"].cast(pa.binary()), schema).schema
+        schema = reader.infer(batch["value"].cast(pa.binary()), schema, rules)
     yield pa.record_batch({"schema": [schema.serialize().to_pybytes()]})
 
 
 def _decode_batches(
-    decoding: Decoding,
-    columns: pa.Schema,
-    key: tuple[str, ...],
-    ignore_new: bool,
-    kept: list[str],
-    keep_errors: bool,
-    batches: Iterator[pa.RecordBatch],
+    call: _Call, columns: pa.Schema, rules: Rules, kept: list[str], batches: Iterator[pa.RecordBatch]
 ) -> Iterator[pa.RecordBatch]:
-    import dataclasses
-
     import pyarrow as pa
 
     from jjq import SchemaMismatch
-    from jjq.integration import DELETED, compute, decoder
+    from jjq.integration import DELETED, compute
 
-    reader = decoder(dataclasses.replace(decoding, max_columns=0), ignore_new=ignore_new)
+    reader, key, keep_errors = _decoder(call, infers=False), rules.key, call.on_error == "keep"
     for batch in batches:
         with message_first():
-            values = batch["value"].cast(pa.binary())
-            found = reader.decode(values, columns, key, batch["_key"].cast(pa.binary()) if key else None)
+            values, keys = batch["value"].cast(pa.binary()), batch["_key"].cast(pa.binary()) if key else None
+            topics = batch["_topic"].cast(pa.string()) if "_topic" in kept else None
+            found = reader.decode(values, columns, rules, keys, topics=topics)
+            reader.end_batch()
             if found.rejected and not keep_errors:
                 index = min(found.rejected)
                 where = [

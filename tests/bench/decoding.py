@@ -41,8 +41,10 @@ def json_events(count: int, zone: str = "Z") -> list[bytes]:
     return [json.dumps(each).encode() for each in rows]
 
 
-def _compare(run: Run, values: list[bytes], settings: Decoding, peer: Callable[[], object]) -> list[list[float]]:
-    decoder, array = Decoder(settings), pa.array(values, pa.binary())
+def _compare(
+    run: Run, values: list[bytes], settings: Decoding, peer: Callable[[], object], rescue: bool = False
+) -> list[list[float]]:
+    decoder, array = Decoder(settings, rescue=rescue), pa.array(values, pa.binary())
     schema = decoder.decode(array[:100]).schema
 
     def ours() -> None:
@@ -69,14 +71,19 @@ def decode_json(run: Run) -> list[Row]:
     }
     options = arrow_json.ReadOptions(use_threads=False), arrow_json.ParseOptions(explicit_schema=pa.schema(types))
     for what, zone, target in (
-        ("ISO times", "Z", at_least(0.3)),
+        ("ISO times", "Z", at_least(0.6)),
+        ("ISO times, with rescue", "Z", at_least(0.6)),
         ("times with nine digits", "456789Z", at_least(0.3)),
         ("times with a zone name", "Z[UTC]", None),
     ):
         values = json_events(count, zone)
         lines = b"\n".join(values)
         found = _compare(
-            run, values, Decoding(), lambda data=lines: arrow_json.read_json(pa.BufferReader(data), *options)
+            run,
+            values,
+            Decoding(),
+            lambda data=lines: arrow_json.read_json(pa.BufferReader(data), *options),
+            "rescue" in what,
         )
         rows.append(Row(f"JSON to columns per CPU second, {what}", "pyarrow.json", "/s", *found, target))
     return rows

@@ -1,5 +1,7 @@
 """`jjq pipe ...`."""
 
+import shlex
+
 import pytest
 
 from tests.support.cli import Cli
@@ -14,7 +16,7 @@ def test_life_of_a_pipe(cli: Cli) -> None:
     assert cli.json("pipe", "create", "orders", "table", "--format", "json", *settings)["on_error"] == "stop"
     assert "--exist-ok" in cli.error("pipe", "create", "orders", "table")
     text = cli.text("pipe", "run", code=1)
-    assert text.splitlines()[1].split() == ["table", "orders", "table", "json", "stopped", "2", "1", "0"]
+    assert text.splitlines()[1].split() == ["table", "orders", "table", "json", "stopped", "2", "1", "0", "0"]
     assert "offset 1" in text
     assert "\x1b" not in text
     assert "offset 1" in cli.text("stats")
@@ -29,3 +31,21 @@ def test_life_of_a_pipe(cli: Cli) -> None:
     assert "secret" not in cli.error(
         "pipe", "create", "orders", "t", "--registry", "http://me:secret@127.0.0.1:1", code=2
     )
+
+
+def test_alter_and_rebuild(cli: Cli) -> None:
+    cli.run("topic", "create", "orders")
+    cli.run("push", "orders", "--format", "lines", stdin='{"at": 1000}\n{"at": 2000}\n{"at": "2026-01-01T00:00:00Z"}\n')
+    cli.run("pipe", "create", "orders", "table", "--on-error", "rescue", "--timezone", "Asia/Tokyo")
+    assert [(each["rows"], each["rescued"]) for each in cli.json("pipe", "run")] == [(3, 1)]
+    pipe = cli.json("pipe", "alter", "table", "--epoch-unit", "s", "--unset", "timezone")
+    assert (pipe["on_error"], pipe["epoch_unit"], pipe["timezone"]) == ("rescue", "s", None)
+    assert "jjq pipe rebuild table" in cli.error("pipe", "alter", "table", "--column", "at:timestamp", code=2)
+    pipe = cli.json("pipe", "rebuild", "table", "--column", "at:timestamp")
+    assert (pipe["rows"], pipe["rescued"], pipe["rebuild"]) == (3, 0, None)
+    cli.run("pipe", "rebuild", "table", "--no-wait")
+    assert cli.json("pipe", "rebuild", "table", "--cancel")["rebuild"] is None
+    cli.run("pipe", "delete", "table", "--yes")
+    advice = cli.error("pipe", "create", "orders", "table", "--start", "0=1", code=2)
+    cli.run("pipe", "create", "orders", "table", *shlex.split(advice[advice.index("--start") :]))
+    assert [(each["rows"], each["lag"]) for each in cli.json("pipe", "run")] == [(0, 0)]

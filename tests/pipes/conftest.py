@@ -43,3 +43,8 @@ def store(backend, location, monkeypatch):
 def registry():
     with serving() as running:
         yield running
+
+
+@pytest.fixture(autouse=True)
+def short_registry_lag(monkeypatch):
+    monkeypatch.setattr("jjq.decoding.registry._LAG_S", 0.05)

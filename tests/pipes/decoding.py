@@ -6,6 +6,7 @@ from typing import NamedTuple
 import pyarrow as pa
 
 from jjq.decoding.decoder import Decoder
+from jjq.decoding.names import Rules
 from jjq.pipe_settings import Decoding
 
 
@@ -19,10 +20,12 @@ def encoded(value):
     return value if value is None or isinstance(value, bytes) else json.dumps(value).encode()
 
 
-def decode(values, schema=(), key=(), keys=None, decoder=None, **settings):
+def decode(values, schema=(), key=(), keys=None, decoder=None, rescue=False, **settings):
     values = pa.array(map(encoded, values), pa.binary())
     keys = pa.array(keys or [None] * len(values), pa.binary())
-    found = (decoder or Decoder(Decoding(**settings))).decode(values, pa.schema(schema), key, keys)
+    found = (decoder or Decoder(Decoding(**settings), rescue=rescue)).decode(
+        values, pa.schema(schema), Rules(key), keys
+    )
     table = pa.Table.from_arrays(found.columns, schema=found.schema)
     table.validate(full=True)
     assert not set(found.indices.to_pylist()) & set(found.rejected)

@@ -182,3 +182,58 @@ def test_field_that_becomes_a_union_keeps_plain_values(registry):
     wider = ["null", "string", "long"]
     found = decode(registry, [*version(["null", "string"], "a"), *version(wider, "b"), *version(wider, 5)])
     assert found.rows == [{"x": each, "o": {"x": each}, "l": [each], "m": [("k", each)]} for each in "ab5"]
+
+
+def in_batches(registry, *batches, schema=(), **settings):
+    """The row of each value, when each is decoded against the columns that the earlier ones gave."""
+    decoder, schema, rows = Decoder(Decoding(format="avro", registry=registry.url, **settings)), pa.schema(schema), []
+    for values in batches:
+        schema, columns, _, rejected = decoder.decode(pa.array(values), schema)
+        assert rejected == {}
+        rows += pa.Table.from_arrays(columns, schema=schema).to_pylist()
+    return rows
+
+
+CARD, CASH, BANK = record("Card", amount="int"), record("Cash", amount="int"), record("Bank", iban="string")
+
+
+def payments(registry, branches, *values):
+    return serialized(registry.url, record("Order", pay=["null", *branches]), [{"pay": each} for each in values])
+
+
+def test_record_that_gains_branches_keeps_its_columns(registry):
+    old = payments(registry, [CARD], {"amount": 5})
+    new = payments(registry, [CASH, CARD], ("Card", {"amount": 7}), ("Cash", {"amount": 8}), None)
+    expected = [{"amount": 7, "Cash": None}, {"amount": None, "Cash": {"amount": 8}}, None]
+    assert [row["pay"] for row in in_batches(registry, old, new, new)] == [{"amount": 5}, *expected, *expected]
+    assert [row["pay"] for row in in_batches(registry, old + new)][1:] == expected
+    assert in_batches(registry, new, old)[-1] == {"pay": {"Cash": None, "Card": {"amount": 5}}}
+
+
+def test_column_without_a_record_name_goes_by_its_fields(registry):
+    values = payments(registry, [BANK, CARD], {"amount": 7})
+    rows = in_batches(registry, values, values, schema={"pay": pa.struct({"amount": pa.int32()})})
+    assert rows == [{"pay": {"amount": 7, "Bank": None}}] * 2
+
+
+def test_debezium_times_have_their_types_in_new_columns(registry):
+    def named(kind, name):
+        return ["null", {"type": kind, "connect.name": f"io.debezium.time.{name}"}]
+
+    kinds = {"day": named("int", "Date"), "ms": named("long", "Timestamp"), "zoned": named("string", "ZonedTimestamp")}
+    given = {"day": 19723, "ms": 1704067200123, "zoned": "2024-01-01T00:00:00.123Z"}
+    values = serialized(registry.url, record("Value", **kinds), [given])
+    assert in_batches(registry, values, values) == [{"day": date(2024, 1, 1), "ms": LOCAL, "zoned": MOMENT}] * 2
+    assert in_batches(registry, values, schema={"day": pa.int32(), "ms": pa.int64(), "zoned": pa.string()}) == [given]
+    keys = serialized(registry.url, record("Key", day=kinds["day"]), [given], field=MessageField.KEY)
+    for kind, day in ((pa.int32(), 19723), (pa.date32(), date(2024, 1, 1))):
+        assert decode(registry, [None], {"day": kind}, ["day"], keys).rows == [{"day": day, "_deleted": True}]
+
+
+def test_rescue(registry):
+    values = serialized(registry.url, record("R", e="string", E="long", n="long"), [{"e": "a", "E": 1, "n": 2}])
+    values += serialized(registry.url, record("R", n="string", more="int"), [{"n": "x", "more": 3}])
+    assert decode(registry, values, rescue=True, max_columns=2).rows == [
+        {"e": "a", "n": 2, "_rescued": '{"E":1}'},
+        {"e": None, "n": None, "_rescued": '{"n":"x","more":3}'},
+    ]

@@ -185,7 +185,7 @@ def test_new_names_cannot_flood_the_schema():
     found = decode([*({"id": n, f"user{n}": 1} for n in range(30)), {"id": 30}], max_columns=10)
     assert (len(found.types), [row["id"] for row in found.rows]) == (10, [*range(9), 30])
     assert decode([{"n": 1.5}, {"m": 1}, {"n": 1}], {"n": pa.int64()}, max_columns=0).rows == [{"n": 1}]
-    nested = decode([{"counts": {f"user{n}": n}} for n in range(100)])
+    nested = decode([{"counts": {f"user{n}": n}} for n in range(100)], max_columns=60)
     assert (nested.types, nested.rows[7]) == ({"counts": pa.map_(pa.string(), pa.int64())}, {"counts": [("user7", 7)]})
 
 

@@ -3,7 +3,6 @@
 import json
 import random
 import threading
-from decimal import Decimal
 
 import pyarrow as pa
 import pytest
@@ -76,7 +75,7 @@ def test_columns_are_added_and_widened_and_new_partitions_are_read(store):
     assert store.pipe("table").lag == 2
     assert progress(store) == ("running", 0, 3, 0)
     rows = store.topic("table").read(columns=["id", "total", "note"]).read_all().sort_by("id").to_pylist()
-    assert [tuple(each.values()) for each in rows] == [(1, 10, None), (2, Decimal("10.5"), "a"), (3, None, None)]
+    assert [tuple(each.values()) for each in rows] == [(1, 10, None), (2, 10.5, "a"), (3, None, None)]
 
 
 def test_dead_letters_and_their_retry(store, through_broker):

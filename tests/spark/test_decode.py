@@ -71,3 +71,24 @@ def test_avro_versions_in_a_batch_and_a_stream(spark, tmp_path):
         writer = pyspark_jjq.decode(stream, subject="orders-value", **options).writeStream.format("memory")
         writer.queryName("decoded").trigger(availableNow=True).start().awaitTermination()
         assert sorted(map(tuple, spark.table("decoded").select("id", "tags").collect())) == expected
+
+
+@pytest.mark.exhaustive
+def test_rescue_gives_the_same_rows_in_any_partitioning(spark):
+    values = ['{"l": [], "x": 0, "e": "a"}', '{"l": [9, 10], "x": 0.5, "E": 1}']
+    for count in (1, 2):
+        frame = spark.range(0, 2, 1, count).selectExpr("if(id = 0, '{}', '{}') AS value".format(*values))
+        rows = pyspark_jjq.decode(frame, on_error="rescue").collect()
+        assert list(map(tuple, rows)) == [([], 0.0, "a", None), ([9, 10], 0.5, None, '{"E":1}')]
+    rows = pyspark_jjq.decode(frame, schema="l array<int>, x double", on_error="rescue").collect()
+    assert [each["_rescued"] for each in rows] == ['{"e":"a"}', '{"E":1}']
+
+
+@pytest.mark.exhaustive
+def test_tasks_of_a_worker_share_schemas(spark):
+    with serving() as registry:
+        [value], before = serialized(registry.url, record("R", id="int"), [{"id": 1}]), len(registry.requests)
+        frame = spark.range(20, numPartitions=20).selectExpr(f"X'{value.hex()}' AS value", "'orders' AS topic")
+        assert len(pyspark_jjq.decode(frame, format="avro", registry=registry.url, schema="id int").collect()) == 20
+        assert set(registry.requests[before:]) == {"/schemas/ids/1?subject=orders-value"}
+        assert len(registry.requests) - before <= 10

@@ -12,7 +12,7 @@ from jjq.base.clock import format_duration, parse_duration
 from jjq.base.suggestions import which
 from jjq.columns.definitions import to_schema
 from jjq.columns.evolution import schema_to_text
-from jjq.errors import PipeNotFound
+from jjq.errors import InvalidArgument, PipeNotFound, StoreError
 from jjq.model import check_name
 from jjq.pipe_settings import PipeInfo, PipeSettings
 
@@ -23,6 +23,9 @@ class Pipes(Protocol):
     def create(self, settings: PipeSettings, name: str | None, start: Any, exist_ok: bool) -> PipeInfo: ...
     def all(self) -> list[PipeInfo]: ...
     def set_paused(self, name: str, paused: bool, skip: bool) -> None: ...
+    def alter(self, name: str, changes: dict[str, Any]) -> PipeInfo: ...
+    def rebuild(self, name: str, changes: dict[str, Any], accept_loss: bool) -> None: ...
+    def cancel_rebuild(self, name: str) -> None: ...
     def delete(self, name: str) -> None: ...
     def run(self, names: list[str] | None, follow: bool) -> None: ...
 
@@ -30,6 +33,15 @@ class Pipes(Protocol):
 def not_found(name: str, known: Sequence[str]) -> PipeNotFound:
     hint = which(name, known)
     return PipeNotFound(f"there is no pipe {name!r}{hint and f'; {hint}'}")
+
+
+def _as_text(settings: dict[str, Any]) -> dict[str, Any]:
+    """Gives `history` and `schema` the form in which they are sent and stored."""
+    if isinstance(history := settings.get("history"), timedelta):
+        settings["history"] = format_duration(parse_duration(history, "history") or 0)
+    if settings.get("schema") is not None:
+        settings["schema"] = schema_to_text(to_schema(settings["schema"]))
+    return settings
 
 
 class PipeMethods(ABC):
@@ -58,16 +70,16 @@ class PipeMethods(ABC):
 
         `epoch_unit` (`s`, `ms`, `us` or `ns`) lets timestamp columns take numbers, and `timezone` is that of times
         without a zone. With `on_error="dead_letter"`, a record that does not fit goes to the topic `dead_letter`
-        (`<name>.dead`). With `stop`, the default for a keyed target, it stops the pipe. `name` defaults to the target's.
+        (`<name>.dead`). With `stop`, the default for a keyed target, it stops the pipe. With `rescue`, a value that
+        does not fit an inferred column goes to the column `_rescued`, and its row is kept.
+
+        `name` defaults to the target's. After a deleted pipe between the same topics, `earliest` is where that ended.
 
         Raises PipeExists unless `exist_ok` is set and the settings match, and TopicNotFound or InvalidArgument.
         """
-        if isinstance(history := settings.get("history"), timedelta):
-            settings["history"] = format_duration(parse_duration(history, "history") or 0)
-        declared = None if schema is None else schema_to_text(to_schema(schema))
-        given = {"format": format, "key": key, "registry": registry, "schema": declared}
+        given = {"format": format, "key": key, "registry": registry, "schema": schema}
         topics = {"source": check_name(source, "topic"), "target": check_name(target, "topic")}
-        checked = PipeSettings.of(settings | given | topics)
+        checked = PipeSettings.of(_as_text(settings | given) | topics)
         name = None if name is None else check_name(name, "pipe")
         return self._pipes(write=True).create(checked, name, start, flag(exist_ok, "exist_ok"))
 
@@ -78,6 +90,42 @@ class PipeMethods(ABC):
     def pipe(self, name: str) -> PipeInfo:
         """A pipe's current progress. Raises PipeNotFound."""
         return self._named_pipes([check_name(name, "pipe")])[0]
+
+    def alter_pipe(self, name: str, **settings: Any) -> PipeInfo:
+        """Changes settings of `create_pipe` for the records that follow. The pipe keeps its position and state.
+
+        None restores a default, and `schema` declares further columns. Another key, sequence or column type for an
+        existing target raises InvalidArgument; use `rebuild_pipe` for those.
+        """
+        return self._pipes(write=True).alter(check_name(name, "pipe"), _as_text(settings))
+
+    def rebuild_pipe(self, name: str, *, accept_loss: bool = False, wait: bool = True, **settings: Any) -> PipeInfo:
+        """Decodes the whole source again with any new `settings`, and then replaces the target and the dead letters.
+
+        The pipe and its table carry on until then. Without `wait`, or if the call is interrupted, whoever runs the pipes
+        completes the rebuild. Unless `accept_loss` is set, it raises DataLoss if the source has lost records, and
+        InvalidArgument if others have written to the table. It raises TopicInUse if the table has consumers or other
+        pipes, InvalidArgument if a record stops the rebuild, and StoreError if that is delayed.
+        """
+        pipes, wait = self._pipes(write=True), flag(wait, "wait")
+        created = {each.name: each.created_at for each in pipes.all()}
+        pipes.rebuild(check_name(name, "pipe"), _as_text(settings), flag(accept_loss, "accept_loss"))
+        while (pipe := self.pipe(name)).rebuild and wait:
+            if pipe.rebuild["state"] == "stopped":
+                pipes.cancel_rebuild(name)
+                raise InvalidArgument(f"pipe {name!r} was not rebuilt, and keeps its table: {pipe.rebuild['problem']}")
+            if pipe.rebuild["state"] == "delayed":
+                raise StoreError(
+                    f"the rebuild of pipe {name!r} is delayed, and continues when pipes run: {pipe.rebuild['problem']}"
+                )
+            pipes.run([name], False)
+        if wait and pipe.created_at == created.get(name):
+            raise InvalidArgument(f"the rebuild of pipe {name!r} was cancelled")
+        return pipe
+
+    def cancel_rebuild(self, name: str) -> None:
+        """Discards a pipe's unfinished rebuild, if it has one."""
+        self._pipes(write=True).cancel_rebuild(check_name(name, "pipe"))
 
     def pause_pipe(self, name: str) -> None:
         """Pauses a pipe. It writes nothing after this returns, and keeps holding back its source's retention."""
@@ -91,7 +139,7 @@ class PipeMethods(ABC):
         self._pipes(write=True).set_paused(check_name(name, "pipe"), False, flag(skip, "skip"))
 
     def delete_pipe(self, name: str) -> None:
-        """Deletes a pipe, but none of its topics."""
+        """Deletes a pipe, but none of its topics. Retention may then remove the records that it has not read."""
         self._pipes(write=True).delete(check_name(name, "pipe"))
 
     def run_pipes(self, names: Sequence[str] | None = None, *, follow: bool = False) -> list[PipeInfo]:

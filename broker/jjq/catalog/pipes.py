@@ -4,13 +4,23 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from jjq.catalog.rows import Driver, Statements, transaction
 from jjq.pipe_settings import PipeSettings
 
 BLOCKED, MAY_SKIP = 1, 2
+REBUILD = "#rebuild:"  # precedes a pipe's name in that of the hidden pipe which rebuilds it
+_REBUILDING = "rebuilding"  # stored instead of `running` for those, so that version 0.4.0 does not run them
+
+
+class Rebuild(NamedTuple):
+    """The pipe that a hidden one rebuilds, and the draft of its dead letters."""
+
+    pipe_id: str
+    dead_id: str
+    accepts_loss: bool
 
 
 class PipeRow(NamedTuple):
@@ -34,6 +44,14 @@ class PipeRow(NamedTuple):
     @property
     def is_keyed(self) -> bool:
         return bool(json.loads(self.stored_settings)["key"])
+
+    @property
+    def rebuild(self) -> Rebuild | None:
+        return Rebuild(*json.loads(self.stored_settings)["rebuild"]) if self.name.startswith(REBUILD) else None
+
+    @property
+    def visible_name(self) -> str:
+        return self.name.removeprefix(REBUILD)
 
     @property
     def scope(self) -> str:
@@ -65,15 +83,19 @@ class Move:
     after: Mapping[int, Progress]
     problem: str | None = None
     target_id: str | None = None
+    rescued: int = 0
 
     def apply(self, tx: Statements) -> None:
         """Runs in a transaction of the pipe's scope. Raises Overtaken."""
         pipe = self.pipe
         current = _by_pipe(tx.rows("pipe_positions", id=pipe.id)).get(pipe.id, {})
         moved = any(current.get(each, Progress()) != self.before[each] for each in self.after)
-        if moved or tx.row("pipe_revision", id=pipe.id) != (pipe.revision,):
+        if moved:
             raise Overtaken
+        _check_revision(tx, pipe)
         _save(tx, pipe.id, self.after)
+        if self.rescued:
+            tx.run("add_pipe_rescues", id=pipe.id, rows=self.rescued)
         if self.target_id != pipe.target_id and self.target_id is not None:
             tx.run("set_pipe_target", id=pipe.id, target_id=self.target_id)
         if self.problem is not None:
@@ -87,8 +109,18 @@ class PipeCatalog:
         self._driver = driver
 
     def all(self) -> list[PipeRow]:
-        """Sorted by name."""
-        return [PipeRow(*row) for row in self._driver.rows("pipes")]
+        """Sorted by name, including the hidden pipes of rebuilds."""
+        pipes = (PipeRow(*row) for row in self._driver.rows("pipes"))
+        return [each._replace(state="running") if each.state == _REBUILDING else each for each in pipes]
+
+    def rescued(self) -> dict[str, int]:
+        """By pipe ID."""
+        return {row[0]: row[1] for row in self._driver.rows("pipe_rescues")}
+
+    def left_at(self, source_id: str, target_id: str) -> dict[int, Progress]:
+        """The positions of the last deleted pipe between two topics."""
+        route = f"{source_id} {target_id}"
+        return _by_pipe(self._driver.rows("pipe_positions", id=route)).get(route, {})
 
     def progress(self) -> dict[str, dict[int, Progress]]:
         """By pipe ID and partition."""
@@ -100,13 +132,19 @@ class PipeCatalog:
 
     @transaction
     def add(
-        self, row: dict[str, Any], settings: PipeSettings, starts: Mapping[int, Progress], earliest: Mapping[int, int]
+        self,
+        row: dict[str, Any],
+        settings: PipeSettings,
+        starts: Mapping[int, Progress],
+        earliest: Mapping[int, int],
+        rebuild: Rebuild | None = None,
     ) -> bool:
         """Returns False, without changes, if the name is taken. Raises Overtaken if `earliest` has changed."""
         with self._driver.write(durable=True) as tx:
             if _earliest(tx, row["source_id"]) != earliest:
                 raise Overtaken
-            if added := bool(tx.run("add_pipe", **row, settings=json.dumps(asdict(settings)))):
+            stored = json.dumps(settings.to_dict() | ({"rebuild": rebuild} if rebuild else {}))
+            if added := bool(tx.run("add_pipe", **row, settings=stored, state=_REBUILDING if rebuild else "running")):
                 _save(tx, row["id"], starts)
             return added
 
@@ -118,8 +156,22 @@ class PipeCatalog:
 
     @transaction
     def set_settings(self, pipe: PipeRow, settings: PipeSettings) -> None:
+        """Raises Overtaken."""
         with self._driver.scoped(pipe.scope).write(durable=True) as tx:
-            tx.run("set_pipe_settings", id=pipe.id, settings=json.dumps(asdict(settings)))
+            _check_revision(tx, pipe)
+            tx.run("set_pipe_settings", id=pipe.id, settings=json.dumps(settings.to_dict()))
+
+    @transaction
+    def set_target(self, pipe: PipeRow, target_id: str) -> bool:
+        """Returns False if the pipe has a target already, or was deleted."""
+        with self._driver.scoped(pipe.scope).write(durable=True) as tx:
+            return bool(tx.run("set_pipe_target", id=pipe.id, target_id=target_id))
+
+    @transaction
+    def overtake(self, target_id: str) -> None:
+        """Fails the commits that pipes are preparing for a target."""
+        with self._driver.write(durable=True) as tx:
+            tx.run("overtake_pipes", target_id=target_id)
 
     @transaction
     def move(self, move: Move) -> None:
@@ -129,8 +181,36 @@ class PipeCatalog:
     @transaction
     def drop(self, pipe: PipeRow) -> None:
         with self._driver.scoped(pipe.scope).write(durable=True) as tx:
-            tx.run("drop_pipe_positions", id=pipe.id)
-            tx.run("drop_pipe", id=pipe.id)
+            _, target_id = tx.row("pipe_revision", id=pipe.id) or (0, None)
+            if target_id is not None and pipe.rebuild is None:
+                _hand_over(tx, "positions", pipe.id, f"{pipe.source_id} {target_id}")
+            for statement in ("drop_pipe_positions", "drop_pipe_rescues", "drop_pipe"):
+                tx.run(statement, id=pipe.id)
+            tx.run("drop_lost_routes")
+
+
+def take_over(tx: Statements, hidden: PipeRow) -> None:
+    """Gives a pipe the topics, settings and progress of its rebuild, and removes that. Raises Overtaken."""
+    assert hidden.rebuild is not None
+    if tx.row("pipe_revision", id=hidden.id) != (hidden.revision, hidden.target_id):
+        raise Overtaken
+    pipe_id, settings = hidden.rebuild.pipe_id, json.dumps(hidden.settings.to_dict())
+    ids = {"id": pipe_id, "source_id": hidden.source_id, "target_id": hidden.target_id}
+    if not tx.run("take_over_pipe", **ids, settings=settings, created_at=hidden.created_at):
+        raise Overtaken
+    for table in ("positions", "rescues"):
+        _hand_over(tx, table, hidden.id, pipe_id)
+    tx.run("drop_pipe", id=hidden.id)
+
+
+def _hand_over(tx: Statements, table: str, old_id: str, new_id: str) -> None:
+    tx.run(f"drop_pipe_{table}", id=new_id)
+    tx.run(f"move_pipe_{table}", id=old_id, new_id=new_id)
+
+
+def _check_revision(tx: Statements, pipe: PipeRow) -> None:
+    if (tx.row("pipe_revision", id=pipe.id) or [None])[0] != pipe.revision:
+        raise Overtaken
 
 
 def _earliest(reads: Statements | Driver, topic_id: str) -> dict[int, int]:

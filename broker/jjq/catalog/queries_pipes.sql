@@ -5,10 +5,10 @@ SELECT p.id, p.name, p.source_id, p.target_id, p.settings, p.state, p.problem, p
 FROM pipes p LEFT JOIN topics s ON s.id = p.source_id ORDER BY p.name
 
 -- name: pipe_revision
-SELECT revision FROM pipes WHERE id = :id
+SELECT revision, target_id FROM pipes WHERE id = :id
 
 -- name: add_pipe
-INSERT INTO pipes VALUES (:id, :name, :source_id, :target_id, :settings, 'running', NULL, 0, :created_at)
+INSERT INTO pipes VALUES (:id, :name, :source_id, :target_id, :settings, :state, NULL, 0, :created_at)
 ON CONFLICT DO NOTHING
 
 -- name: set_pipe_state
@@ -16,6 +16,13 @@ UPDATE pipes SET state = :state, problem = :problem, revision = revision + 1 WHE
 
 -- name: set_pipe_settings
 UPDATE pipes SET settings = :settings, revision = revision + 1 WHERE id = :id
+
+-- name: overtake_pipes
+UPDATE pipes SET revision = revision + 1 WHERE target_id = :target_id OR target_id IS NULL
+
+-- name: take_over_pipe
+UPDATE pipes SET source_id = :source_id, target_id = :target_id, settings = :settings, created_at = :created_at,
+state = CASE WHEN state = 'paused' THEN state ELSE 'running' END, problem = NULL, revision = revision + 1 WHERE id = :id
 
 -- name: stop_pipes
 UPDATE pipes SET state = 'stopped', problem = :problem, revision = revision + 1
@@ -43,6 +50,27 @@ UPDATE pipe_positions SET blocked = CASE WHEN blocked > 0 THEN :blocked ELSE 0 E
 
 -- name: drop_pipe_positions
 DELETE FROM pipe_positions WHERE pipe_id = :id
+
+-- name: move_pipe_positions
+UPDATE pipe_positions SET pipe_id = :new_id WHERE pipe_id = :id
+
+-- name: drop_lost_routes
+-- A deleted pipe's positions are kept under the IDs of its source and target, for as long as both exist.
+DELETE FROM pipe_positions WHERE length(pipe_id) = 65
+AND (SELECT count(*) FROM topics WHERE id IN (substr(pipe_id, 1, 32), substr(pipe_id, 34))) < 2
+
+-- name: pipe_rescues
+SELECT pipe_id, row_count FROM pipe_rescues
+
+-- name: add_pipe_rescues
+INSERT INTO pipe_rescues VALUES (:id, :rows)
+ON CONFLICT (pipe_id) DO UPDATE SET row_count = pipe_rescues.row_count + excluded.row_count
+
+-- name: move_pipe_rescues
+UPDATE pipe_rescues SET pipe_id = :new_id WHERE pipe_id = :id
+
+-- name: drop_pipe_rescues
+DELETE FROM pipe_rescues WHERE pipe_id = :id
 
 -- name: first_unpiped
 -- Like first_unread.

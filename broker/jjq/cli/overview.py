@@ -77,10 +77,13 @@ def pipe_blocks(pipes: Sequence[Stats], empty: str = "") -> list[output.Block]:
     """A table of pipes, and the reason for each one that is stopped or delayed."""
     rows = [
         {"PIPE": each["name"], **{name.upper(): each[name] for name in ("source", "target", "format", "state")}}
-        | {name.upper(): output.number(each[name]) for name in ("lag", "rows", "dead")}
+        | {name.upper(): output.number(each.get(name, 0)) for name in ("lag", "rows", "dead", "rescued")}
         for each in pipes
     ]
     problems = [f"pipe {each['name']} is {each['state']}: {each['problem']}" for each in pipes if each["problem"]]
+    for name, rebuild in ((each["name"], each["rebuild"]) for each in pipes if each.get("rebuild")):
+        detail = rebuild["problem"] or f"its lag is {output.number(rebuild['lag'])}"
+        problems.append(f"the rebuild of pipe {name} is {rebuild['state']}: {detail}")
     return [output.Table(rows, empty), "\n".join(map(output.plain, problems))]
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -18,6 +19,47 @@ from jjq.pipe_settings import EPOCH_UNITS, FORMATS
 
 group = Group("pipe", "Manage pipes, which decode JSON or Avro records into a table.")
 _pipe = click.argument("pipe")
+_OPTIONS = [
+    option("--format", "Format of the source's values.  [default: json]", FORMATS),
+    option("--registry URL", "Schema registry, for Avro. Credentials come from $JJQ_REGISTRY_USER_INFO or _TOKEN."),
+    option(
+        "--key COLUMNS",
+        "Comma-separated columns that identify a row. A null value then deletes its key.",
+        lambda text: [name.strip() for name in text.split(",")],
+    ),
+    option("--sequence-by COLUMN", "The column that orders the changes of a key."),
+    option("--history TIME", "How long the target keeps replaced and deleted rows."),
+    option("--partitions N", "Partitions of a new target.  [default: as in the source]", arguments.positive),
+    option(
+        "--column NAME:TYPE", "Declare a column instead of inferring it; repeatable.", arguments.column, multiple=True
+    ),
+    option("--epoch-unit", "Unit of the numbers in timestamp columns. Without it, they do not fit.", EPOCH_UNITS),
+    option("--timezone ZONE", "Zone of the times that have none, such as Europe/Paris.  [default: UTC]"),
+    option(
+        "--max-columns N", "Limit for inferred columns; 0 fixes the schema.  [default: 500]", arguments.non_negative
+    ),
+    option(
+        "--on-error",
+        "What a record that does not fit does. With rescue, it becomes a row with the odd values in _rescued.  "
+        "[default: dead-letter; stop for a keyed target]",
+        ("dead-letter", "stop", "rescue"),
+    ),
+]
+_dead_letter = option("--dead-letter TOPIC", "Topic for the records that do not fit.  [default: NAME.dead]")
+_unset = option("--unset SETTING", "Restore a setting's default, as in --unset epoch-unit; repeatable.", multiple=True)
+
+
+def _settings(handler: Any) -> Any:
+    return functools.reduce(lambda inner, add: add(inner), reversed(_OPTIONS), handler)
+
+
+def _given(
+    column: Sequence[pa.Field], on_error: str | None, unset: Sequence[str] = (), **others: Any
+) -> dict[str, Any]:
+    """The settings that the options name, as the library takes them."""
+    others |= {"schema": pa.schema(column) if column else None, "on_error": on_error and on_error.replace("-", "_")}
+    defaults = dict.fromkeys("schema" if name == "column" else name.replace("-", "_") for name in unset)
+    return defaults | {name: value for name, value in others.items() if value is not None}
 
 
 def _document(pipe: jjq.PipeInfo) -> dict[str, Any]:
@@ -31,50 +73,64 @@ def _show_all(cli: Invocation, pipes: Sequence[jjq.PipeInfo]) -> None:
 
 @group.command(
     examples=[
-        "jjq pipe create orders orders-table --format json --key id",
+        "jjq pipe create orders orders-table --key id --on-error rescue",
         'jjq pipe create clicks clicks-table --format avro --registry "$SCHEMA_REGISTRY_URL"',
         "jjq pipe create events events-table --column at:timestamp --epoch-unit ms",
     ]
 )
 @click.argument("source")
 @click.argument("target")
-@option("--format", "Format of the source's values.", FORMATS, default="json")
-@option("--registry URL", "Schema registry, for Avro. Credentials come from $JJQ_REGISTRY_USER_INFO or _TOKEN.")
-@option(
-    "--key COLUMNS",
-    "Comma-separated columns that identify a row. A null value then deletes its key.",
-    lambda text: [name.strip() for name in text.split(",")],
-)
-@option("--sequence-by COLUMN", "The column that orders the changes of a key.")
-@option("--history TIME", "How long the target keeps replaced and deleted rows.")
-@option("--partitions N", "Partitions of a new target.  [default: as in the source]", arguments.positive)
-@option("--column NAME:TYPE", "Declare a column instead of inferring it; repeatable.", arguments.column, multiple=True)
-@option("--epoch-unit", "Unit of the numbers in timestamp columns. Without it, they do not fit.", EPOCH_UNITS)
-@option("--timezone ZONE", "Zone of the times that have none, such as Europe/Paris.  [default: UTC]")
-@option("--max-columns N", "Limit for inferred columns; 0 fixes the schema.  [default: 500]", arguments.non_negative)
-@option(
-    "--on-error",
-    "What a record that does not fit does.  [default: dead-letter; stop for a keyed target]",
-    ("dead-letter", "stop"),
-)
-@option("--dead-letter TOPIC", "Topic for the records that do not fit.  [default: NAME.dead]")
+@_settings
+@_dead_letter
 @option("--name NAME", "Name of the pipe.  [default: the target's]")
 @arguments.start_option
 @arguments.exist_ok_option
-def create(
-    cli: Invocation, source: str, target: str, column: Sequence[pa.Field], on_error: str | None, **given: Any
-) -> None:
+def create(cli: Invocation, source: str, target: str, **given: Any) -> None:
     """Create a pipe from a topic without a schema to a table.
 
     A missing target is created with the first rows. Brokers run pipes; without one, use `jjq pipe run`.
     """
     with cli.open() as store:
-        schema = pa.schema(column) if column else None
-        pipe = store.create_pipe(
-            source, target, schema=schema, on_error=on_error and on_error.replace("-", "_"), **given
-        )
+        pipe = store.create_pipe(source, target, **_given(**given))
     advice = "" if cli.broker_url() else "; a broker runs it, or else `jjq pipe run`"
     cli.show(_document(pipe), f"pipe {pipe.name} decodes {pipe.source} into {pipe.target}{advice}")
+
+
+@group.command(examples=["jjq pipe alter orders-table --on-error rescue --epoch-unit ms"])
+@_pipe
+@_settings
+@_dead_letter
+@_unset
+def alter(cli: Invocation, pipe: str, **given: Any) -> None:
+    """Change a pipe's settings for the records that follow.
+
+    The pipe keeps its position, and the settings that you leave out.
+    """
+    with cli.open() as store:
+        found = store.alter_pipe(pipe, **_given(**given))
+    advice = f"; it is {found.state} until `jjq pipe resume {pipe}`" if found.state in ("stopped", "paused") else ""
+    cli.show(_document(found), f"pipe {pipe} altered{advice}")
+
+
+@group.command(examples=["jjq pipe rebuild orders-table --column at:timestamp --epoch-unit ms"])
+@_pipe
+@_settings
+@_unset
+@option("--accept-loss", "Rebuild even if that removes rows which the source cannot give again.")
+@option("--no-wait", "Only start the rebuild. A broker or `jjq pipe run` completes it.")
+@option("--cancel", "Discard an unfinished rebuild instead.")
+def rebuild(cli: Invocation, pipe: str, accept_loss: bool, no_wait: bool, cancel: bool, **given: Any) -> None:
+    """Decode the source again, and replace the table and its dead letters.
+
+    The present table stays in use until the new one has caught up. Settings that you leave out are kept.
+    """
+    with interrupt_on_sigterm(), cli.open(wait_s=None) as store:
+        if cancel:
+            store.cancel_rebuild(pipe)
+            cli.show(_document(store.pipe(pipe)), f"pipe {pipe} is not being rebuilt")
+            return
+        found = _document(store.rebuild_pipe(pipe, accept_loss=accept_loss, wait=not no_wait, **_given(**given)))
+    cli.show(found, *pipe_blocks([found]))
 
 
 @group.command("list", examples=["jjq pipe list --json"])
@@ -95,7 +151,7 @@ def run(cli: Invocation, pipe: Sequence[str], follow: bool) -> int:
     with interrupt_on_sigterm(), cli.open(maintenance=follow, wait_s=None) as store:
         pipes = store.run_pipes(pipe or None, follow=follow)
     _show_all(cli, pipes)
-    return ERROR if any(each.problem for each in pipes) else OK
+    return ERROR if any(each.problem or (each.rebuild or {}).get("problem") for each in pipes) else OK
 
 
 @group.command(examples=["jjq pipe pause orders-table"])
@@ -121,9 +177,13 @@ def resume(cli: Invocation, pipe: str, skip: bool) -> None:
 @_pipe
 @arguments.yes_option
 def delete(cli: Invocation, pipe: str, yes: bool) -> None:
-    """Delete a pipe and its position; its topics stay."""
+    """Delete a pipe; its topics stay."""
     with cli.open() as store:
         found = store.pipe(pipe)
-        confirm(yes, f"This deletes pipe {found.name}, so {found.target} gets no more rows from {found.source}.")
+        confirm(
+            yes,
+            f"This deletes pipe {found.name}, so {found.target} gets no more rows from {found.source}. "
+            f"Retention may then remove the records that it has not read, now {found.lag:,}.",
+        )
         store.delete_pipe(pipe)
     cli.show(_document(found), f"pipe {pipe} deleted")

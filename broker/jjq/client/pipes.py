@@ -38,6 +38,15 @@ class RemotePipes:
     def set_paused(self, name: str, paused: bool, skip: bool) -> None:
         self._connection.act("pause_pipe", once=skip, name=name, paused=paused, skip=skip)
 
+    def alter(self, name: str, changes: dict[str, Any]) -> PipeInfo:
+        return PipeInfo.from_dict(self._connection.act("alter_pipe", name=name, settings=changes))
+
+    def rebuild(self, name: str, changes: dict[str, Any], accept_loss: bool) -> None:
+        self._connection.act("rebuild_pipe", once=True, name=name, settings=changes, accept_loss=accept_loss)
+
+    def cancel_rebuild(self, name: str) -> None:
+        self._connection.act("cancel_rebuild", name=name)
+
     def delete(self, name: str) -> None:
         self._connection.act("delete_pipe", once=True, name=name)
 
@@ -47,11 +56,11 @@ class RemotePipes:
         waiting = {each.name: each.source for each in self.all() if names is None or each.name in names}
         offsets = self._connection.ask("all_offsets", names=sorted(set(waiting.values())))
         ends = {name: {each[0]: each[2] for each in partitions} for _, name, partitions in offsets}
+
+        def is_busy(pipe: PipeInfo) -> bool:
+            is_behind = any(pipe.positions.get(p, end) < end for p, end in ends.get(pipe.source, {}).items())
+            return (pipe.state == "running" and is_behind) or (pipe.rebuild or {}).get("state") == "running"
+
         backoff = Backoff(0.01, 0.5)
-        while any(
-            each.name in waiting
-            and each.state == "running"
-            and any(each.positions.get(p, end) < end for p, end in ends.get(each.source, {}).items())
-            for each in self.all()
-        ):
+        while any(each.name in waiting and is_busy(each) for each in self.all()):
             time.sleep(backoff.next())

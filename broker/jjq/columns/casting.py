@@ -133,7 +133,7 @@ def convert(array: pa.Array, kind: pa.DataType) -> pa.Array:
     is_, have = pa.types, array.type
     if have == kind:
         return array
-    if is_.is_null(have) or not len(array):
+    if array.null_count == len(array):
         return pa.nulls(len(array), kind)
     if is_.is_dictionary(have):
         return convert(materialize(array).dictionary_decode(), kind)
@@ -147,6 +147,9 @@ def convert(array: pa.Array, kind: pa.DataType) -> pa.Array:
         return pa.StructArray.from_arrays(
             children, fields=list(kind), mask=array.is_null() if array.null_count else None
         )
+    if is_.is_map(have) and is_.is_struct(kind) and array.items.null_count == len(array.items):  # see `provisional`
+        children = [pa.nulls(len(array), field.type) for field in kind]
+        return pa.StructArray.from_arrays(children, fields=list(kind), mask=array.is_null())
     if (is_.is_map(have) and is_.is_map(kind)) or ((is_list(have) or is_.is_map(have)) and is_.is_list(kind)):
         return _convert_items(array, kind)
     return _convert_scalars(array, kind)

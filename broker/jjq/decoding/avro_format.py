@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import io
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 import pyarrow as pa
@@ -13,7 +13,7 @@ from jjq.columns.coercion import CONVERSION_ERRORS
 from jjq.columns.schema import check_schema
 from jjq.decoding.avro_schemas import translate
 from jjq.decoding.declared import AS_IS, top_level
-from jjq.decoding.registry import PREFIX_BYTES, Registry
+from jjq.decoding.registry import PREFIX_BYTES, Registry, SchemaName
 from jjq.decoding.rows import RECORD_ERRORS, Rows
 from jjq.errors import InvalidArgument
 
@@ -36,12 +36,15 @@ def require_fastavro() -> Any:
 class _Reader:
     """Reads the values of one schema. Raises ValueError if that is invalid or has no form as columns."""
 
-    def __init__(self, schemas: list[Any]) -> None:
-        fastavro = require_fastavro()
+    def __init__(self, schemas: list[Any], table: pa.Schema, has_epoch_unit: bool) -> None:
+        fastavro, self.table = require_fastavro(), table
         try:
-            plain, (self.type, self._fix), self.unions = translate(schemas)
+            plain, (self.type, self._fix), self.unions = translate(schemas, pa.struct(table), has_epoch_unit)
             self._parsed = fastavro.parse_schema(plain)
-            self.columns = check_schema(top_level(self.type))
+            columns: dict[str, pa.Field] = {}
+            for field in top_level(self.type):  # of names that differ only in case, the first gets the column
+                columns.setdefault(field.name.lower(), field)
+            self.columns = check_schema(pa.schema(columns.values()))
         except (*RECORD_ERRORS, TypeError, LookupError, AttributeError, fastavro.schema.SchemaParseException) as error:
             raise ValueError(f"unusable Avro schema: {error}") from None
         self._read: Callable[[io.BytesIO, Any], Any] = fastavro.schemaless_reader
@@ -79,36 +82,45 @@ class _Reader:
         return value
 
 
-class AvroFormat:
-    def __init__(self, registry: Registry) -> None:
-        self._registry = registry
-        self._readers: dict[bytes, _Reader] = {}
+def _schema_name(data: bytes, subject: str | None) -> SchemaName | None:
+    return None if len(data) < PREFIX_BYTES or data[0] else (int.from_bytes(data[:PREFIX_BYTES]), subject)
 
-    def _reader(self, prefix: bytes) -> _Reader:
-        if prefix not in self._readers:
-            if len(prefix) < PREFIX_BYTES or prefix[0]:
-                raise ValueError("invalid Avro: the value does not start with a zero byte and a schema ID")
+
+class AvroFormat:
+    def __init__(self, registry: Registry, has_epoch_unit: bool) -> None:
+        self._registry, self._has_epoch_unit = registry, has_epoch_unit
+        self._readers: dict[SchemaName, _Reader] = {}
+
+    def _reader(self, name: SchemaName | None, table: pa.Schema) -> _Reader:
+        if name is None:
+            raise ValueError("invalid Avro: the value does not start with a zero byte and a schema ID")
+        if name not in self._readers or self._readers[name].table != table:
             if len(self._readers) >= _MAX_READERS:
                 self._readers.clear()
-            self._readers[prefix] = _Reader(self._registry.schemas(int.from_bytes(prefix)))
-        return self._readers[prefix]
+            self._readers[name] = _Reader(self._registry.schemas(name), table, self._has_epoch_unit)
+        return self._readers[name]
 
-    def columns(self, prefix: bytes) -> pa.Schema:
-        return self._reader(prefix).columns
+    def expect(self, values: Iterable[tuple[bytes, str | None]]) -> None:
+        """Takes values with their subjects; see `Registry.expect`."""
+        self._registry.expect(filter(None, (_schema_name(*each) for each in values)))
 
-    def key(self, data: bytes) -> Any:
+    def columns(self, prefix: bytes, subject: str | None, table: pa.Schema) -> pa.Schema:
+        return self._reader(_schema_name(prefix, subject), table).columns
+
+    def key(self, data: bytes, subject: str | None, columns: Sequence[pa.Field]) -> Any:
         """The value of a key that has this format. Raises ValueError."""
-        reader = self._reader(data[:PREFIX_BYTES])
+        reader = self._reader(_schema_name(data, subject), pa.schema([*columns, columns[0].with_name("value")]))
         value = reader.typed([reader.read(data)])[0].as_py()
         return value["value"] if list(value) == ["value"] else value
 
-    def read(self, values: pa.Array, indices: pa.Array, rows: Rows) -> None:
-        by_schema: dict[bytes, dict[int, bytes]] = {}
+    def read(self, values: pa.Array, indices: pa.Array, rows: Rows, subjects: Sequence[str | None]) -> None:
+        by_schema: dict[tuple[bytes, str | None], dict[int, bytes]] = {}
         for index, data in zip(indices.to_pylist(), values.to_pylist(), strict=True):
-            by_schema.setdefault(data[:PREFIX_BYTES], {})[index] = data
-        for prefix, records in by_schema.items():
+            by_schema.setdefault((data[:PREFIX_BYTES], subjects[index]), {})[index] = data
+        self.expect(by_schema)
+        for name, records in by_schema.items():
             try:
-                reader = self._reader(prefix)
+                reader = self._reader(_schema_name(*name), rows.schema)
             except MissingExtra:
                 raise
             except ValueError as error:

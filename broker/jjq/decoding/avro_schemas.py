@@ -15,7 +15,9 @@ from typing import Any
 import pyarrow as pa
 
 from jjq.columns.schema import MAX_COLUMNS, MAX_DIGITS, TIME, TIMESTAMP
+from jjq.decoding.connect import named_time
 from jjq.decoding.declared import AS_IS, AS_JSON, Declared, list_of, map_of, struct_of, unscaled
+from jjq.decoding.names import column_name
 
 _PRIMITIVES = {
     "null": pa.string(),
@@ -44,29 +46,36 @@ _LOGICAL = {
     ),
 }
 _NUMERIC_UNIONS = {frozenset(("int", "long")): pa.int64(), frozenset(("float", "double")): pa.float64()}
+_RECORD = b"jjq.avro_record"  # metadata of the first field of a nested record, with the record's name
+_NEW = pa.null()  # the type of a column that the table does not have yet
 
 
-def translate(schemas: Sequence[Any]) -> tuple[dict[str, Any], Declared, set[pa.DataType]]:
+def translate(
+    schemas: Sequence[Any], table: pa.StructType, has_epoch_unit: bool
+) -> tuple[dict[str, Any], Declared, set[pa.DataType]]:
     """The plain form and type of the last schema, which may refer to the others, and the structs that are unions.
 
-    Any other type than a record is a field `value`.
+    Any other type than a record is a field `value`. Values keep the form that they already have in the `table`.
     """
-    translator = _Translator()
+    translator, last = _Translator(has_epoch_unit), schemas[-1]
     for each in schemas[:-1]:
-        translator.walk(each, "")
-    plain, declared = translator.walk(schemas[-1], "")
-    if isinstance(plain, dict) and plain["type"] == "record" and plain["fields"]:
-        return plain, declared, translator.unions
+        translator.walk(each, "", _NEW)
+    if translator.record_fields(last, ""):
+        return *translator.walk(last, "", table, is_nested=False), translator.unions
+    plain, declared = translator.walk(last, "", _field_type(table, "value"))
     return translator.record({"value": plain}), struct_of({"value": declared}), translator.unions
 
 
 class _Translator:
-    """A named type is translated anew at each use, except inside itself, where it is JSON text."""
+    """A named type is translated anew at each use, except inside itself, where it is JSON text.
 
-    def __init__(self) -> None:
+    In each method, `column` is the type that the table has for the value.
+    """
+
+    def __init__(self, has_epoch_unit: bool) -> None:
         self._named: dict[str, tuple[dict[str, Any], str]] = {}  # with the namespace around the definition
         self._open: dict[str, str] = {}  # the plain name of each record that is being translated
-        self._numbers = itertools.count()
+        self._numbers, self._has_epoch_unit = itertools.count(), has_epoch_unit
         self.unions: set[pa.DataType] = set()
 
     def _new_name(self) -> str:
@@ -78,32 +87,65 @@ class _Translator:
         listed = [{"name": field, "type": each} for field, each in fields.items()]
         return {"type": "record", "name": name or self._new_name(), "fields": listed}
 
-    def walk(self, schema: Any, namespace: str) -> tuple[Any, Declared]:
+    def _full_name(self, name: str, namespace: str) -> str | None:
+        return next((each for each in (f"{namespace}.{name}", name) if each in self._named), None)
+
+    def record_fields(self, schema: Any, namespace: str) -> list[str]:
+        """The names of the fields, if the schema becomes a struct of them."""
+        if isinstance(schema, str):
+            name = self._full_name(schema, namespace)
+            return [] if name is None or name in self._open else self.record_fields(*self._named[name])
         if isinstance(schema, list):
-            return self._union(schema, namespace)
+            return []
+        is_record = schema["type"] in ("record", "error")
+        return (
+            [each["name"] for each in schema["fields"]] if is_record else self.record_fields(schema["type"], namespace)
+        )
+
+    def walk(self, schema: Any, namespace: str, column: pa.DataType, is_nested: bool = True) -> tuple[Any, Declared]:
+        if isinstance(schema, list):
+            return self._union(schema, namespace, column)
         if isinstance(schema, str):
             if schema in _PRIMITIVES:
                 return schema, Declared(_PRIMITIVES[schema], AS_IS)
-            name = next((each for each in (f"{namespace}.{schema}", schema) if each in self._named), None)
-            if name is None:
+            if (name := self._full_name(schema, namespace)) is None:
                 raise ValueError(f"it uses the undefined type {schema!r}")
-            return (self._open[name], AS_JSON) if name in self._open else self.walk(*self._named[name])
+            return (
+                (self._open[name], AS_JSON) if name in self._open else self.walk(*self._named[name], column, is_nested)
+            )
         kind = schema["type"]
+        if kind in ("record", "error") and is_nested and schema["fields"]:
+            return self._nested_record(schema, namespace, column)
         if kind in ("record", "error", "enum", "fixed"):
-            plain, declared = self._define(schema, namespace)
+            plain, declared = self._define(schema, namespace, column)
         elif kind == "array":
-            items, item = self.walk(schema["items"], namespace)
+            items, item = self.walk(schema["items"], namespace, getattr(column, "value_type", column))
             if _is_empty(items):  # a few bytes could then claim billions of items
                 raise ValueError("it has an array of items without any content")
             return {"type": kind, "items": items}, list_of(item)
         elif kind == "map":
-            items, item = self.walk(schema["values"], namespace)
+            items, item = self.walk(schema["values"], namespace, getattr(column, "item_type", column))
             return {"type": kind, "values": items}, map_of(Declared(pa.string(), AS_IS), item)
         else:
-            plain, declared = self.walk(kind, namespace)
-        return plain, _logical(schema) or declared
+            plain, declared = self.walk(kind, namespace, column, is_nested)
+        return plain, _logical(schema) or self._connect_time(schema, column) or declared
 
-    def _define(self, schema: dict[str, Any], around: str) -> tuple[Any, Declared]:
+    def _connect_time(self, schema: dict[str, Any], column: pa.DataType) -> Declared | None:
+        """A column that already takes the plain numbers or text keeps getting those."""
+        time = named_time(schema.get("connect.name"))
+        is_time = pa.types.is_timestamp(column) and not self._has_epoch_unit
+        return time if time and (is_time or column in (_NEW, time.type)) else None
+
+    def _nested_record(self, schema: dict[str, Any], namespace: str, column: pa.DataType) -> tuple[Any, Declared]:
+        """If the column was created for a union with this record, the record goes to its branch."""
+        name = _branch_name(schema)
+        is_branch = _has_branch(column, name) and name not in self.record_fields(schema, namespace)
+        plain, (kind, fix) = self._define(schema, namespace, _field_type(column, name) if is_branch else column)
+        first, *others = kind
+        declared = Declared(pa.struct([first.with_metadata({_RECORD: name}), *others]), fix)
+        return (self.record({name: plain}), struct_of({name: declared})) if is_branch else (plain, declared)
+
+    def _define(self, schema: dict[str, Any], around: str, column: pa.DataType) -> tuple[Any, Declared]:
         name, namespace = schema["name"], schema.get("namespace", around)
         name = name if "." in name or not namespace else f"{namespace}.{name}"
         self._named[name] = schema, around
@@ -113,30 +155,77 @@ class _Translator:
         if schema["type"] == "fixed":
             return plain | {"size": schema["size"]}, Declared(pa.binary(), AS_IS)
         self._open[name] = plain["name"]
-        fields = {each["name"]: self.walk(each["type"], name.rpartition(".")[0]) for each in schema["fields"]}
+        fields = {
+            each["name"]: self.walk(each["type"], name.rpartition(".")[0], _field_type(column, each["name"]))
+            for each in schema["fields"]
+        }
         if len(fields) != len(schema["fields"]):
             raise ValueError(f"the record {name} repeats a field")
         record = self.record({field: each[0] for field, each in fields.items()}, self._open.pop(name))
         return record, struct_of({field: each[1] for field, each in fields.items()})
 
-    def _union(self, schemas: list[Any], namespace: str) -> tuple[Any, Declared]:
-        branches = [self.walk(each, namespace) for each in schemas]
-        plain, present = [each for each, _ in branches], [each for each in branches if each[0] != "null"]
+    def _union(self, schemas: list[Any], namespace: str, column: pa.DataType) -> tuple[Any, Declared]:
+        present = {index: each for index, each in enumerate(schemas) if _branch_name(each) != "null"}
+        plain: list[Any] = ["null"] * len(schemas)
         if len(present) <= 1:
-            return plain, (present or branches)[0][1]
-        names = frozenset(each for each in schemas if isinstance(each, str) and each != "null")
+            index = min(present, default=0)
+            plain[index], declared = self.walk(schemas[index], namespace, column)
+            return plain, declared
+        names = frozenset(each for each in present.values() if isinstance(each, str))
         if len(present) == 2 and names in _NUMERIC_UNIONS:
-            return plain, Declared(_NUMERIC_UNIONS[names], AS_IS)
-        fields = {}
-        for index, (branch, declared) in enumerate(branches):
-            if branch != "null":
-                given = schemas[index]
-                name = (given if isinstance(given, str) else given.get("name") or given["type"]).rpartition(".")[2]
-                name = f"{name}_{index}" if name in fields else name
-                plain[index], fields[name] = self.record({name: branch}), declared
+            return schemas, Declared(_NUMERIC_UNIONS[names], AS_IS)
+        original = self._original_branch(present, namespace, column)
+        taken = [] if original is None else [each.lower() for each in self.record_fields(schemas[original], namespace)]
+        fields, own = dict[str, Declared](), None
+        for index, each in present.items():
+            name = _branch_name(each)
+            name = f"{name}_{index}" if name in fields or name.lower() in taken else name
+            branch, fields[name] = self.walk(
+                each, namespace, column if index == original else _field_type(column, name)
+            )
+            plain[index], own = self.record({name: branch}), name if index == original else own
         union = struct_of(fields)
-        self.unions.add(union.type)
-        return plain, union
+        if own is None:
+            self.unions.add(union.type)
+            return plain, union
+        kind = pa.struct([*fields[own].type, *(each for each in union.type if each.name != own)])
+        return plain, Declared(kind, lambda value: union.fix(value).get(own, value))
+
+    def _original_branch(self, branches: dict[int, Any], namespace: str, column: pa.DataType) -> int | None:
+        """The record for which the column was created before the field became a union. Its fields stay where they are."""
+        if not pa.types.is_struct(column):
+            return None
+        recorded, stored = (column.field(0).metadata or {}).get(_RECORD), {each.lower() for each in column.names}
+        if recorded is None and any(column.field(0).name == _branch_name(each) for each in branches.values()):
+            return None
+        scores = {}
+        for index, each in branches.items():
+            name, fields = _branch_name(each), {field.lower() for field in self.record_fields(each, namespace)}
+            if fields and name.encode() == recorded:
+                return index
+            if fields & stored and not _has_branch(column, name):  # a column that has no record's name
+                scores[index] = len(fields & stored) / len(fields | stored)
+        return max(scores, key=scores.__getitem__, default=None) if recorded is None else None
+
+
+def _branch_name(schema: Any) -> str:
+    return schema.rpartition(".")[2] if isinstance(schema, str) else _branch_name(schema.get("name") or schema["type"])
+
+
+def _has_branch(column: pa.DataType, name: str) -> bool:
+    return bool(pa.types.is_struct(column) and name in column.names and pa.types.is_struct(column[name].type))
+
+
+def _field_type(column: pa.DataType, name: str) -> pa.DataType:
+    """A column that is not a struct holds the whole value, so its type also applies to the parts."""
+    if not pa.types.is_struct(column):
+        return column
+    wanted = name.lower(), column_name(name).lower()
+    return (
+        column[name].type
+        if column.get_field_index(name) >= 0
+        else next((each.type for each in column if each.name.lower() in wanted), _NEW)
+    )
 
 
 def _is_empty(plain: Any) -> bool:

@@ -12,6 +12,7 @@ import pyarrow as pa
 
 from jjq.columns.schema import MAX_DIGITS, TIME, TIMESTAMP
 from jjq.decoding.declared import AS_IS, Declared, list_of, map_of, struct_of, top_level, unscaled
+from jjq.decoding.values import parse_time
 
 _PLAIN = {name: pa.type_for_alias(name) for name in ("int8", "int16", "int32", "int64", "float", "double", "string")}
 _PLAIN["boolean"] = pa.bool_()
@@ -67,12 +68,19 @@ class ConnectSchemas:
             raise ValueError(f"invalid Kafka Connect schema or payload ({type(error).__name__}: {error})") from None
 
 
-def _declared(schema: dict[str, Any]) -> Declared:
-    kind, name = schema["type"], schema.get("name")
-    if name in _TIMES:
+def named_time(name: object) -> Declared | None:
+    """The date or time that one of Connect's or Debezium's logical names stands for."""
+    if isinstance(name, str) and name in _TIMES:
         return Declared(_TIMES[name][0], lambda value: _time(value, *_TIMES[name]))
     if name == _DEBEZIUM + "ZonedTimestamp":
-        return Declared(TIMESTAMP, AS_IS)
+        return Declared(TIMESTAMP, lambda value: (type(value) is str and parse_time(value)) or value)
+    return None
+
+
+def _declared(schema: dict[str, Any]) -> Declared:
+    kind, name = schema["type"], schema.get("name")
+    if time := named_time(name):
+        return time
     if name == _CONNECT + "Decimal":
         scale = int(schema["parameters"]["scale"])
         digits = min(int(schema["parameters"].get("connect.decimal.precision", MAX_DIGITS)), MAX_DIGITS)

@@ -7,7 +7,8 @@ from typing import Any, NamedTuple
 
 import pyarrow as pa
 
-from jjq.decoding.rows import column_name
+from jjq.columns.provisional import innermost, leaves, marked, replaced
+from jjq.decoding.names import column_name
 from jjq.decoding.values import Convert, entries_of, json_text
 
 
@@ -61,4 +62,7 @@ def unscaled(data: bytes, scale: int) -> Decimal:
 
 
 def top_level(kind: pa.StructType) -> pa.Schema:
-    return pa.schema([field.with_name(column_name(field.name)) for field in kind])
+    """The columns of a record. Its integers are provisional, since a later version may make them doubles."""
+    fields = [field.with_name(column_name(field.name)) for field in kind]
+    integers = {path: each for path, each in leaves(fields).items() if pa.types.is_integer(innermost(each.type))}
+    return replaced(fields, {path: marked(each, True) for path, each in integers.items()})

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
 import pyarrow as pa
@@ -12,78 +12,149 @@ import pyarrow as pa
 from jjq.base.checks import short_repr
 from jjq.columns import compute as pc
 from jjq.columns.declared_key import DELETED, KeyFormat
+from jjq.columns.provisional import Path, innermost, leaves, replaced, with_innermost
 from jjq.columns.schema import match_names
 from jjq.decoding.avro_format import AvroFormat, MissingExtra, require_fastavro
 from jjq.decoding.connect import struct_fields
+from jjq.decoding.inference import common_schema, width
 from jjq.decoding.json_format import JsonFormat
+from jjq.decoding.names import NO_COLUMNS, RESCUED, Rules, column_name
 from jjq.decoding.registry import PREFIX_BYTES, Registry
-from jjq.decoding.rows import RECORD_ERRORS, Decoded, Rows, column_name
+from jjq.decoding.rows import RECORD_ERRORS, Decoded, Rows
+from jjq.decoding.sizes import SizeLimit
 from jjq.decoding.values import Converters
 from jjq.errors import InvalidArgument
 from jjq.pipe_settings import Decoding
 
-NO_COLUMNS = pa.schema([])
+_NO_RULES = Rules()
+_INFERENCE_PASSES = 4  # enough for a field to go from dates through both kinds of time to text
 
 
 class Decoder:
-    """For one thread at a time. See `Converters` for `ignore_new`, and `Registry` for `wait_s`."""
+    """For one thread at a time. See `Converters` for `ignore_new`, and `Registry` for `wait_s` and `retry_s`.
 
-    def __init__(self, settings: Decoding, *, ignore_new: bool = False, wait_s: float | None = None) -> None:
-        self._max_columns = settings.max_columns
-        self._converters = Converters(settings.epoch_unit, settings.timezone, ignore_new)
-        self._json = JsonFormat()
-        self._registry = None if settings.registry is None else Registry(settings.registry, wait_s)
-        self._avro = None if self._registry is None else AvroFormat(self._registry)
-        self._format = self._avro if settings.format == "avro" and self._avro else self._json
+    `subject` is that of the values' schemas in the registry. By default it is named after each record's topic.
+    """
+
+    def __init__(
+        self,
+        settings: Decoding,
+        *,
+        rescue: bool = False,
+        ignore_new: bool = False,
+        subject: str | None = None,
+        wait_s: float | None = None,
+        retry_s: float = 0,
+    ) -> None:
+        self._max_columns, self._rescue, self._subject = settings.max_columns, rescue, subject
+        self._converters = Converters(settings.epoch_unit, settings.timezone, ignore_new, bool(settings.max_columns))
+        self._json, self._is_json = JsonFormat(), settings.format == "json"
+        self._registry = None if settings.registry is None else Registry(settings.registry, wait_s, retry_s)
+        self._avro = None if self._registry is None else AvroFormat(self._registry, settings.epoch_unit is not None)
 
     def decode(
-        self, values: pa.Array, schema: pa.Schema = NO_COLUMNS, key: Sequence[str] = (), keys: pa.Array | None = None
+        self,
+        values: pa.Array,
+        schema: pa.Schema = NO_COLUMNS,
+        rules: Rules = _NO_RULES,
+        keys: pa.Array | None = None,
+        *,
+        topics: pa.Array | None = None,
+        max_bytes: int | None = None,
     ) -> Decoded:
-        """Fits binary `values` to `schema`, which the result extends. Raises RegistryUnavailable.
+        """Fits binary `values` to `schema`, which the result extends. Raises RegistryUnavailable or TooLarge.
 
-        With the `key` columns, a null value becomes a row that deletes the key in `keys`. If there are no such columns
+        If the table has a key, a null value becomes a row that deletes the key in `keys`. If there are no key columns
         yet, it has nothing to delete, and is neither a row nor rejected.
         """
-        rows, indices = Rows(schema, key, self._max_columns, self._converters), pc.arange(0, len(values))
+        size = None if max_bytes is None else SizeLimit(values, max_bytes)
+        rows = Rows(schema, rules, self._max_columns, self._converters, self._rescue, size)
+        indices = pc.arange(0, len(values))
+        topics = pa.nulls(len(values), pa.string()) if topics is None else topics
         if values.null_count:
             rows.deletes += indices.filter(values.is_null()).to_pylist()
             values, indices = values.drop_null(), indices.filter(values.is_valid())
-        self._format.read(values, indices, rows)
-        if key and keys is not None:
-            self._add_deletes(rows, match_names(key, rows.schema.names), keys)
-            return _with_keys(rows.finish(), match_names(key, rows.schema.names))
+        if self._avro is None or self._is_json:
+            self._json.read(values, indices, rows)
+        else:
+            self._avro.read(values, indices, rows, _subjects(topics, "value", self._subject))
+        if rules.key and keys is not None:
+            self._add_deletes(rows, match_names(rules.key, rows.schema.names), keys, topics)
+            return _with_keys(rows.finish(), match_names(rules.key, rows.schema.names))
         rows.rejected |= dict.fromkeys(rows.deletes, "a null value is a delete, but the table has no key")
         return rows.finish()
+
+    def end_batch(self) -> None:
+        """Until this is called, decoding the same values again gets the same answers about unknown schemas."""
+        if self._registry is not None:
+            self._registry.forget_missing()
+
+    def infer(self, values: pa.Array, schema: pa.Schema, rules: Rules) -> pa.Schema:
+        """Extends a schema under which nothing is stored. A column of times can therefore still become text."""
+        for _ in range(_INFERENCE_PASSES):
+            found = self.decode(values, schema, rules)
+            schema, misfits = found.schema, list(found.rejected)
+            if self._rescue:
+                misfits += found.indices.filter(found.columns[-1].is_valid()).to_pylist()
+            if not misfits:
+                break
+            values = values.take(sorted(misfits))
+            both = [schema, self.decode(values, NO_COLUMNS, rules).schema]
+            wider = leaves(common_schema(both, exact_names=self._rescue, to_text=False))
+            times = [path for path, each in leaves(schema).items() if pa.types.is_temporal(innermost(each.type))]
+            schema = replaced(schema, {path: wider[path] for path in times if path in wider})
+            if schema == found.schema:
+                break
+        return schema
+
+    def common_columns(self, schemas: Sequence[pa.Schema]) -> pa.Schema:
+        """Combines the results of `infer`. With `rescue`, the columns of the earlier ones fill the limit."""
+        if not self._rescue:
+            return common_schema(schemas)
+        schemas = [pa.schema(field for field in each if field.name != RESCUED.name) for each in schemas]
+        common = common_schema(schemas, exact_names=True)
+        present = leaves(common)
+        paths = [path for each in schemas for path in leaves(each) if path in present]
+        limit = max([self._max_columns, *map(width, schemas)])  # a key may exceed the limit
+        return pa.schema(_only(common, set(list(dict.fromkeys(paths))[:limit])))
 
     def subject_columns(self, subject: str) -> pa.Schema:
         """The columns of all versions of a subject in the registry. Raises InvalidArgument or RegistryUnavailable."""
         assert self._registry is not None
         try:
-            return self.prefix_columns([each.to_bytes(PREFIX_BYTES) for each in self._registry.subject_ids(subject)])
+            return self._columns_of(
+                [(each.to_bytes(PREFIX_BYTES), subject) for each in self._registry.subject_ids(subject)]
+            )
         except ValueError as error:
             raise InvalidArgument(f"subject {subject!r}: {error}") from None
 
-    def prefix_columns(self, prefixes: Sequence[bytes]) -> pa.Schema:
+    def prefix_columns(self, prefixes: Sequence[bytes], topics: pa.Array) -> pa.Schema:
         """The columns of the Avro values that start with these bytes, ignoring those that name no usable schema."""
+        return self._columns_of(list(zip(prefixes, _subjects(topics, "value"), strict=True)))
+
+    def _columns_of(self, prefixes: Sequence[tuple[bytes, str | None]]) -> pa.Schema:
         assert self._avro is not None
         require_fastavro()
-        rows = Rows(NO_COLUMNS, (), self._max_columns, self._converters)
-        for prefix in prefixes:
+        rows = Rows(NO_COLUMNS, _NO_RULES, self._max_columns, self._converters, self._rescue)
+        self._avro.expect(prefixes)
+        for prefix, subject in prefixes:
             with contextlib.suppress(ValueError):
-                rows.declare(self._avro.columns(prefix))
+                rows.declare(self._avro.columns(prefix, subject, rows.schema))
         return rows.schema
 
-    def _add_deletes(self, rows: Rows, key: list[str], keys: pa.Array) -> None:
+    def _add_deletes(self, rows: Rows, key: list[str], keys: pa.Array, topics: pa.Array) -> None:
         if not rows.deletes or not set(key).issubset(rows.schema.names):
             return
         from_text = functools.partial(KeyFormat(rows.schema, key).columns_of, schema=rows.schema)
-        deletes = {}
-        for index in sorted(rows.deletes):
-            data = keys[index].as_py()
+        deletes, order = {}, sorted(rows.deletes)
+        given = list(zip(keys.take(order).to_pylist(), _subjects(topics.take(order), "key"), strict=True))
+        if self._avro is not None:
+            self._avro.expect(each for each in given if each[0])
+        for index, (data, subject) in zip(order, given, strict=True):
             try:
                 if data is None:
                     raise ValueError("the record has no key")
-                deletes[index] = self._key_columns(data, key, rows.schema, from_text) | {DELETED: True}
+                deletes[index] = self._key_columns(data, subject, key, rows.schema, from_text) | {DELETED: True}
             except MissingExtra:
                 raise
             except RECORD_ERRORS as error:
@@ -92,14 +163,18 @@ class Decoder:
             rows.schema = rows.schema.append(pa.field(DELETED, pa.bool_()))
         rows.add_objects(deletes)
 
-    def _key_columns(self, data: bytes, key: list[str], schema: pa.Schema, from_text: Any) -> dict[str, Any]:
+    def _key_columns(
+        self, data: bytes, subject: str | None, key: list[str], schema: pa.Schema, from_text: Any
+    ) -> dict[str, Any]:
         """Reads a key as Avro, as JSON, as Connect's struct, or else as text."""
         kind, value = schema.field(key[0]).type, None
         if data[:1] == b"\0" and (self._avro is not None or kind != pa.binary()):
             try:
-                value = (self._avro or self._json).key(data)
+                value = (
+                    self._avro.key(data, subject, list(map(schema.field, key))) if self._avro else self._json.key(data)
+                )
             except ValueError as error:
-                if self._format is not self._json or isinstance(error, MissingExtra):
+                if not self._is_json or isinstance(error, MissingExtra):
                     raise
                 value = self._json.key(data)
         elif data[:1] in (b"{", b'"'):
@@ -120,12 +195,29 @@ class Decoder:
         return {key[0]: value}
 
 
+def _subjects(topics: pa.Array, part: str, given: str | None = None) -> list[str | None]:
+    """The subject of each record's key or value, as Confluent's serializers name it by default."""
+    names = {each: given or (each and f"{each}-{part}") for each in topics.unique().to_pylist()}
+    return [*names.values()] * len(topics) if len(names) == 1 else list(map(names.get, topics.to_pylist()))
+
+
+def _only(fields: Iterable[pa.Field], paths: set[Path], parent: Path = ()) -> Iterator[pa.Field]:
+    for field in fields:
+        inner, path = innermost(field.type), (*parent, field.name)
+        if path in paths:
+            yield field
+        elif pa.types.is_struct(inner) and (kept := list(_only(inner, paths, path))):
+            yield field.with_type(with_innermost(field.type, pa.struct(kept)))
+
+
 def _with_keys(decoded: Decoded, key: list[str]) -> Decoded:
     """Rejects the rows whose key is null or has a null field."""
+    is_envelope = {"op", "source"} <= set(decoded.schema.names) and {"before", "after"} & set(decoded.schema.names)
+    advice = "; a pipe does not unwrap Debezium's envelope, so use the Spark job `cdc`" if is_envelope else ""
     for name in key:
         index = decoded.schema.get_field_index(name)
         present = _is_complete(decoded.columns[index] if index >= 0 else pa.nulls(len(decoded.indices)))
-        decoded = decoded.only(present, f"key column {name!r} is null or missing")
+        decoded = decoded.only(present, f"key column {name!r} is null or missing{advice}")
     return decoded
 
 

@@ -1,4 +1,4 @@
-"""Finds the types that hold decoded values. Stored types only ever gain fields or widen."""
+"""Finds the types that hold decoded values. Stored types gain fields or widen, unless they are provisional."""
 
 from __future__ import annotations
 
@@ -12,8 +12,10 @@ from typing import Any
 import pyarrow as pa
 
 from jjq.columns.evolution import merge_schemas
+from jjq.columns.iso_times import may_be_range
+from jjq.columns.provisional import innermost, is_inferred, is_placeholder, known_type, marked, with_innermost
 from jjq.columns.schema import MAX_DEPTH, MAX_DIGITS, TIME, TIMESTAMP
-from jjq.decoding.values import INFERRED, as_number, entries_of, fits_double, parse_time
+from jjq.decoding.values import as_number, entries_of, fits_double, parse_time
 from jjq.errors import SchemaMismatch
 
 _NONE, _OBJECT, _LIST, _NUMBER = pa.null(), pa.struct([]), pa.list_(pa.null()), pa.int64()
@@ -22,11 +24,28 @@ _KINDS = {bool: pa.bool_(), dict: _OBJECT, list: _LIST, bytes: pa.binary(), date
 _KINDS |= dict.fromkeys((int, Decimal, float), _NUMBER)
 _SCALES = (0, 2, 6, 12, 19)  # few steps, because each one changes the schema
 _INT64_DIGITS = 19
-_MAP_NAMES = 50  # a new nested object with more names than this, few of which repeat, is a map
+_EMPTY_OBJECT = pa.map_(pa.string(), _NONE)
+_TEXTS = (pa.string(), TIMESTAMP, _LOCAL, pa.date32())  # what JSON's strings become; each holds the later ones
+_MAP_NAMES = 50  # an object with fewer names is never a map
 
 
-def grown_fields(fields: Iterable[pa.Field], objects: Sequence[dict[str, Any]], depth: int = 0) -> list[pa.Field]:
-    """The fields with those that the objects add. A name that has only nulls adds none."""
+def width(fields: Iterable[pa.Field]) -> int:
+    """The number of columns, counting each nested field."""
+    return sum(
+        1
+        if not each.type.num_fields or is_placeholder(each)
+        else width(map(each.type.field, range(each.type.num_fields)))
+        for each in fields
+    )
+
+
+def grown_fields(
+    fields: Iterable[pa.Field], objects: Sequence[dict[str, Any]], maps: bool = False, depth: int = 0
+) -> list[pa.Field]:
+    """The fields with those that the objects add. A name that has only nulls adds none.
+
+    With `maps`, a new nested object whose names look like data becomes a map.
+    """
     found = {field.name: field for field in fields}
     spellings = {name.lower(): name for name in found}
     columns: dict[str, list[Any]] = {}
@@ -37,36 +56,45 @@ def grown_fields(fields: Iterable[pa.Field], objects: Sequence[dict[str, Any]], 
                     value
                 )
     for name, values in columns.items():
-        if name in found:
-            found[name] = found[name].with_type(_grown(found[name].type, values, depth + 1))
+        field = found.get(name)
+        if field is None or is_inferred(field):
+            kind = _NONE if field is None else known_type(field)
+            kind = _grown(kind, values, True, maps, depth + 1)
+            is_new = field is None or is_placeholder(field)
+            found[name] = _inferred_field(name, kind) if is_new else found[name].with_type(kind)
         else:
-            found[name] = _inferred_field(name, _grown(_NONE, values, depth + 1))
+            found[name] = field.with_type(_grown(field.type, values, False, maps, depth + 1))
     return list(found.values())
 
 
 def _inferred_field(name: str, kind: pa.DataType) -> pa.Field:
-    item = kind
-    while pa.types.is_list(item) or pa.types.is_map(item):
-        item = item.item_type if pa.types.is_map(item) else item.value_type
-    return pa.field(name, kind, metadata={INFERRED: b"true"} if item == pa.float64() else None)
+    inner = innermost(kind)
+    field = pa.field(name, with_innermost(kind, pa.string()) if inner == _NONE else kind)
+    return marked(field, inner in (_NONE, _NUMBER, pa.float64()))
 
 
-def _grown(kind: pa.DataType, given: Iterable[Any], depth: int) -> pa.DataType:
-    """A part that has no value to go by, such as the items of empty lists, becomes text, which holds anything."""
+def _grown(kind: pa.DataType, given: Iterable[Any], inferred: bool, maps: bool, depth: int) -> pa.DataType:
+    """A part that has no value to go by, such as the items of empty lists, has the type `null`."""
     is_, values = pa.types, [each for each in given if each is not None]
     if depth > MAX_DEPTH:
         raise SchemaMismatch(f"the value has more than {MAX_DEPTH} levels of nesting")
-    if kind == _NONE:
+    if kind == _NONE and values:
         kind = _first_type(values)
-    if is_.is_struct(kind):
-        fields = grown_fields(kind, [each for each in values if type(each) is dict], depth)
-        return pa.struct(fields) if fields else pa.map_(pa.string(), pa.string())
+    if is_.is_struct(kind) or kind == _EMPTY_OBJECT:
+        known, values = list(kind) if is_.is_struct(kind) else [], [each for each in values if type(each) is dict]
+        if known or not (maps and _has_data_as_names(values)):
+            fields = grown_fields(known, values, maps, depth)
+            return pa.struct(fields) if fields else _EMPTY_OBJECT
+        kind = _EMPTY_OBJECT
     if is_.is_list(kind):
         items = (item for each in values if type(each) is list for item in each)
-        return pa.list_(kind.value_field.with_type(_grown(kind.value_type, items, depth + 1)))
+        return pa.list_(kind.value_field.with_type(_grown(kind.value_type, items, inferred, maps, depth + 1)))
     if is_.is_map(kind):
         items = (item for each in values for _, item in entries_of(each) or ())
-        return pa.map_(kind.key_field, kind.item_field.with_type(_grown(kind.item_type, items, depth + 2)))
+        item = kind.item_field.with_type(_grown(kind.item_type, items, inferred, maps, depth + 2))
+        return pa.map_(kind.key_field, item)
+    if inferred and kind == _NUMBER and _number_type(values) == pa.float64():
+        return pa.float64()
     if is_.is_integer(kind) or is_.is_decimal(kind):
         return _widened(kind, [number for each in values if (number := as_number(each)) is not None])
     if kind == pa.float32() and any(not -(1 << 24) <= (as_number(each) or 0) <= 1 << 24 for each in values):
@@ -75,7 +103,8 @@ def _grown(kind: pa.DataType, given: Iterable[Any], depth: int) -> pa.DataType:
 
 
 def _kind_of(value: Any) -> pa.DataType:
-    value = (parse_time(value) or value) if type(value) is str else value
+    if type(value) is str and (parsed := parse_time(value)) and not may_be_range(value):
+        value = parsed
     if type(value) is datetime:
         return _LOCAL if value.tzinfo is None else TIMESTAMP
     return _KINDS.get(type(value), pa.string())
@@ -88,17 +117,27 @@ def _first_type(values: Sequence[Any]) -> pa.DataType:
         if counts[wide]:
             counts[wide] += counts.pop(narrow, 0)
     kind = max([pa.string(), *counts], key=counts.__getitem__)
-    if kind == _OBJECT:
-        objects = [each for each in values if type(each) is dict]
-        if len(set().union(*objects)) > max(_MAP_NAMES, 3 * max(map(len, objects))):
-            return pa.map_(pa.string(), _NONE)
-    if kind == _NUMBER and any(type(each) in (Decimal, float) for each in values):
-        long = (Decimal(each) for each in values if type(each) in (int, Decimal) and len(str(each)) > 15)
-        if all(map(fits_double, long)):
-            return pa.float64()
-        exact = _widened(pa.decimal128(1), [each for each in values if type(each) in (int, Decimal)])
-        return pa.float64() if exact == pa.decimal128(1) else exact
-    return kind
+    return _number_type(values) if kind == _NUMBER else kind
+
+
+def _number_type(values: Sequence[Any]) -> pa.DataType:
+    if not any(type(each) in (Decimal, float) for each in values):
+        return _NUMBER
+    exact = [each for each in values if type(each) in (int, Decimal)]
+    if all(fits_double(Decimal(each)) for each in exact if len(str(each)) > 15):
+        return pa.float64()
+    kind = _widened(pa.decimal128(1), exact)
+    return pa.float64() if kind == pa.decimal128(1) else kind
+
+
+def _has_data_as_names(objects: Sequence[dict[str, Any]]) -> bool:
+    """Whether the objects have many names, few of which repeat, and values of one kind."""
+    if not objects or len(set().union(*objects)) <= max(_MAP_NAMES, 3 * max(map(len, objects))):
+        return False
+    values = [value for each in objects for value in each.values()]
+    while values and all(type(each) is list for each in values if each is not None):
+        values = [item for each in values for item in each or ()]
+    return len({_KINDS.get(type(each)) for each in values if each is not None}) == 1
 
 
 def _widened(kind: pa.DataType, numbers: Sequence[int | Decimal]) -> pa.DataType:
@@ -123,30 +162,39 @@ def _widened(kind: pa.DataType, numbers: Sequence[int | Decimal]) -> pa.DataType
     return kind
 
 
-def common_schema(schemas: Sequence[pa.Schema]) -> pa.Schema:
-    """One schema for values from which several were inferred, none of which has been stored."""
-    return pa.schema(_common_fields([field for each in schemas for field in each]))
+def common_schema(schemas: Iterable[pa.Schema], *, exact_names: bool = False, to_text: bool = True) -> pa.Schema:
+    """One schema for values from which several were inferred, none of which has been stored.
 
+    Of unrelated types the first is kept, except that text wins with `to_text`. With `exact_names`, a field is left out
+    if an earlier one has its name in another case.
+    """
 
-def _common_fields(fields: Sequence[pa.Field]) -> list[pa.Field]:
-    by_name: dict[str, list[pa.Field]] = {}
-    for field in fields:
-        by_name.setdefault(field.name.lower(), []).append(field)
-    return [_inferred_field(same[0].name, _common([each.type for each in same])) for same in by_name.values()]
+    def common_fields(fields: Iterable[pa.Field]) -> list[pa.Field]:
+        by_name: dict[str, list[pa.Field]] = {}
+        for field in fields:
+            same = by_name.setdefault(field.name.lower(), [])
+            if not (exact_names and same) or same[0].name == field.name:
+                same.append(field)
+        return [_inferred_field(same[0].name, common(map(known_type, same))) for same in by_name.values()]
 
+    def common(given: Iterable[pa.DataType]) -> pa.DataType:
+        is_, kinds = pa.types, [each for each in given if each != _NONE]
+        if not kinds:
+            return _NONE
+        first = next(filter(is_.is_nested, kinds), None) if to_text else kinds[0]
+        if first is None:
+            first = pa.string() if set(kinds) & set(_TEXTS) and not set(kinds) <= set(_TEXTS[1:]) else kinds[0]
+        if is_.is_list(first):
+            return pa.list_(common(each.value_type for each in kinds if is_.is_list(each)))
+        if is_.is_nested(first):
+            fields = [field for each in kinds if is_.is_struct(each) for field in each]
+            if items := [each.item_type for each in kinds if is_.is_map(each) and each != _EMPTY_OBJECT]:
+                return pa.map_(pa.string(), common([*items, *map(known_type, fields)]))
+            return pa.struct(common_fields(fields)) if fields else _EMPTY_OBJECT
+        numbers = [each for each in kinds if is_.is_integer(each) or is_.is_decimal(each) or is_.is_floating(each)]
+        if first in numbers:
+            columns = [pa.schema({"number": each}) for each in numbers]
+            return pa.float64() if pa.float64() in kinds else functools.reduce(merge_schemas, columns).field(0).type
+        return next(each for each in _TEXTS if each in (first, *kinds)) if first in _TEXTS else first
 
-def _common(kinds: list[pa.DataType]) -> pa.DataType:
-    """Nested types come first, since an empty object or list gave text elsewhere."""
-    is_ = pa.types
-    if structs := list(filter(is_.is_struct, kinds)):
-        return pa.struct(_common_fields([field for each in structs for field in each]))
-    if lists := list(filter(is_.is_list, kinds)):
-        return pa.list_(_common([each.value_type for each in lists]))
-    if maps := list(filter(is_.is_map, kinds)):
-        return pa.map_(pa.string(), _common([each.item_type for each in maps]))
-    if all(is_.is_integer(each) or is_.is_decimal(each) or is_.is_floating(each) for each in kinds):
-        columns = [pa.schema({"number": each}) for each in kinds]
-        return pa.float64() if pa.float64() in kinds else functools.reduce(merge_schemas, columns).field(0).type
-    if set(kinds) <= {pa.date32(), _LOCAL, TIMESTAMP}:
-        return next(each for each in (TIMESTAMP, _LOCAL, pa.date32()) if each in kinds)
-    return kinds[0] if len(set(kinds)) == 1 else pa.string()
+    return pa.schema(common_fields(field for each in schemas for field in each))

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import functools
 import json
-from collections.abc import Iterable
 from decimal import Decimal
 from typing import Any
 
@@ -13,11 +12,13 @@ import pyarrow as pa
 
 from jjq.base.checks import short_repr, unique
 from jjq.columns import compute as pc
-from jjq.columns.json_bulk import cast_times, parse_objects
+from jjq.columns.iso_times import cast_times
+from jjq.columns.json_bulk import parse_objects
+from jjq.columns.provisional import can_replace, innermost, is_inferred, leaves
 from jjq.decoding.connect import ConnectSchemas, is_envelope
 from jjq.decoding.registry import PREFIX_BYTES
 from jjq.decoding.rows import RECORD_ERRORS, Rows
-from jjq.decoding.values import Converters, is_inferred
+from jjq.decoding.values import Converters
 from jjq.errors import SchemaMismatch
 
 _PARSER = json.JSONDecoder(parse_float=Decimal, object_pairs_hook=unique)
@@ -82,7 +83,9 @@ class JsonFormat:
         schema, converters = rows.schema, rows.converters
         if not len(schema) or not len(values) or {"schema", "payload"}.issubset(schema.names):
             return False
-        if _has_inferred(schema) and pc.any(pc.match_substring_regex(values, _LONG_FRACTION)).as_py():
+        inferred = {path: innermost(each.type) for path, each in leaves(schema).items() if is_inferred(each)}
+        placeholders = [path for path, kind in inferred.items() if kind == pa.string()]
+        if pa.float64() in inferred.values() and pc.any(pc.match_substring_regex(values, _LONG_FRACTION)).as_py():
             return False
         if pc.all(pc.starts_with(values, "\0")).as_py():
             values = pc.binary_replace_slice(values, 0, PREFIX_BYTES, b"")
@@ -98,6 +101,8 @@ class JsonFormat:
                         each if each.type == field.type else _from_epoch(each, field.type, converters)
                         for each, field in zip(columns, schema, strict=False)
                     ]
+                    if not all(can_replace(typed[schema.names.index(path[0])], path[1:]) for path in placeholders):
+                        return False
                     rows.add_table(indices, pa.Table.from_arrays(typed, schema=schema))
                     return True
         return False
@@ -108,10 +113,6 @@ def _parse(data: bytes) -> Any:
         return _PARSER.decode((data[PREFIX_BYTES:] if data[:1] == b"\0" else data).decode().removeprefix("\ufeff"))
     except (ValueError, ArithmeticError) as error:
         raise ValueError(f"invalid JSON: {error}") from None
-
-
-def _has_inferred(fields: Iterable[pa.Field]) -> bool:
-    return any(is_inferred(f) or _has_inferred(map(f.type.field, range(f.type.num_fields))) for f in fields)
 
 
 def _times(converters: Converters, texts: pa.Array, kind: pa.DataType) -> pa.Array:

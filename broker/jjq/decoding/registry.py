@@ -7,12 +7,17 @@ import concurrent.futures
 import http.client
 import json
 import os
+import re
+import ssl
 import threading
+import time
 import urllib.error
 import urllib.request
+from collections.abc import Iterable
 from typing import Any
 from urllib.parse import quote
 
+from jjq.base.backoff import Backoff
 from jjq.errors import RegistryUnavailable
 from jjq.pipe_settings import REGISTRY_TOKEN, REGISTRY_USER_INFO
 
@@ -20,11 +25,20 @@ PREFIX_BYTES = 5  # of a value: a zero and the schema's ID
 _TIMEOUT_S = 10.0
 _MAX_REPLY_BYTES = 16 << 20
 _NOT_FOUND = (40401, 40402, 40403)  # subject, version, schema
+_CONTEXT = re.compile(r":\.[^:]*:")  # the start of a qualified subject
 _MAX_SCHEMAS = 10_000
+_LAG_S = 5.0  # how long a secondary node may take to learn of a new schema
+_TRANSIENT = (408, 429, 500, 502, 503, 504)
+_CERT, _KEY, _KEY_PASSWORD = "JJQ_REGISTRY_CERT", "JJQ_REGISTRY_KEY", "JJQ_REGISTRY_KEY_PASSWORD"
+SchemaName = tuple[int, str | None]  # an ID, and the subject that tells in which of the registry's contexts it is
 
 
 class SchemaPending(RegistryUnavailable):
     """The request is still in progress."""
+
+
+class _NotFound(ValueError):
+    """The registry says that it has no such subject, version or schema."""
 
 
 class _NoRedirects(urllib.request.HTTPRedirectHandler):
@@ -33,33 +47,63 @@ class _NoRedirects(urllib.request.HTTPRedirectHandler):
 
 
 class Registry:
-    """With `wait_s`, a slower request continues in the background, and a later call gets its result."""
+    """With `wait_s`, a slower request continues in the background, and a later call gets its result.
 
-    def __init__(self, url: str, wait_s: float | None = None) -> None:
-        self.url, self._wait_s = url.rstrip("/"), wait_s
-        self._requests: dict[int, concurrent.futures.Future[list[Any]]] = {}
+    A request that fails for a temporary reason is repeated for up to `retry_s` seconds.
+    """
 
-    def schemas(self, schema_id: int) -> list[Any]:
+    def __init__(self, url: str, wait_s: float | None = None, retry_s: float = 0) -> None:
+        self.url, self._wait_s, self._retry_s = url.rstrip("/"), wait_s, retry_s
+        self._requests: dict[SchemaName, concurrent.futures.Future[list[Any]]] = {}
+        self._first_seen: dict[SchemaName, float] = {}
+
+    def expect(self, names: Iterable[SchemaName]) -> None:
+        """Notes the schemas of a batch, so that the unknown ones share one wait for a lagging node."""
+        for name in names:
+            self._first_seen.setdefault(name, time.monotonic())
+
+    def forget_missing(self) -> None:
+        """Lets the next batch ask again for the schemas that were not found."""
+        if len(self._first_seen) > _MAX_SCHEMAS:
+            self._first_seen, self._requests = {}, {}
+        self._requests = {name: each for name, each in self._requests.items() if not (each.done() and each.exception())}
+
+    def schemas(self, name: SchemaName) -> list[Any]:
         """The parsed JSON of the Avro schemas that a schema refers to, followed by its own.
 
-        Raises ValueError if the registry says that it has no such schema, and otherwise RegistryUnavailable.
+        Raises ValueError if the registry keeps saying that it has no such schema, and otherwise RegistryUnavailable.
         """
-        if (request := self._requests.get(schema_id)) is None:
-            if len(self._requests) >= _MAX_SCHEMAS:
-                self._requests.clear()
-            request = self._requests[schema_id] = concurrent.futures.Future()
-            threading.Thread(target=self._fetch, args=(schema_id, request), name="jjq-registry", daemon=True).start()
+        if (request := self._requests.get(name)) is None:
+            request = self._requests[name] = concurrent.futures.Future()
+            until = self._first_seen.setdefault(name, time.monotonic()) + _LAG_S * bool(name[0])  # no ID is 0
+            threading.Thread(target=self._fetch, args=(name, until, request), name="jjq-registry", daemon=True).start()
         if not concurrent.futures.wait([request], self._wait_s).done:
-            raise SchemaPending(f"waiting for schema {schema_id} from the registry at {self.url}")
-        if request.exception() is not None:
-            del self._requests[schema_id]
+            raise SchemaPending(f"waiting for schema {name[0]} from the registry at {self.url}")
+        if not isinstance(request.exception(), ValueError | None):
+            del self._requests[name], self._first_seen[name]
         return request.result()
 
-    def _fetch(self, schema_id: int, request: concurrent.futures.Future[list[Any]]) -> None:
+    def _fetch(self, name: SchemaName, until: float, request: concurrent.futures.Future[list[Any]]) -> None:
         try:
-            request.set_result(self._with_references(f"schemas/ids/{schema_id}", set()))
+            request.set_result(self._by_id(*name, until))
         except Exception as error:  # noqa: BLE001 - raised by `schemas`
             request.set_exception(error)
+
+    def _by_id(self, schema_id: int, subject: str | None, until: float) -> list[Any]:
+        """The last request has no subject, because producers may name subjects after something other than the topic."""
+        path, backoff = f"schemas/ids/{schema_id}", Backoff(0.1, 1.0)
+        query = "" if subject is None else f"?subject={quote(subject, safe='')}"
+        while True:
+            left = until - time.monotonic()
+            try:
+                return self._with_references(path + query, set())
+            except _NotFound:
+                if left > 0:
+                    time.sleep(min(backoff.next(), left))
+                elif query:
+                    query = ""
+                else:
+                    raise
 
     def _with_references(self, path: str, seen: set[str]) -> list[Any]:
         seen.add(path)
@@ -67,8 +111,10 @@ class Registry:
         try:
             if (kind := reply.get("schemaType") or "AVRO") != "AVRO":
                 raise ValueError(f"the registry's {path} is {kind}, not Avro")
+            context = _CONTEXT.match(reply.get("subject") or "")  # a reference is relative to its parent's context
             for each in reply.get("references") or ():
-                if (other := _version_path(each["subject"], each["version"])) not in seen:
+                prefix = context[0] if context and not _CONTEXT.match(each["subject"]) else ""
+                if (other := _version_path(prefix + each["subject"], each["version"])) not in seen:
                     found += self._with_references(other, seen)
             return [*found, json.loads(reply["schema"])]
         except (AttributeError, KeyError, TypeError):
@@ -76,38 +122,65 @@ class Registry:
 
     def subject_ids(self, subject: str) -> list[int]:
         """The IDs of a subject's schemas, oldest first."""
-        versions = sorted(self._get(_version_path(subject, "").rstrip("/")))
+        versions = sorted(self._get(_version_path(subject, "")))
         return [self._get(_version_path(subject, each))["id"] for each in versions]
 
     def _get(self, path: str) -> Any:
+        until, backoff = time.monotonic() + self._retry_s, Backoff(0.5, 8.0, jitter=True)
+        while True:
+            try:
+                return self._get_once(path)
+            except RegistryUnavailable as error:
+                wait = error.details.get("retry_after")
+                if wait is None or time.monotonic() + (wait := wait + backoff.next()) > until:
+                    raise
+                time.sleep(wait)
+
+    def _opener(self) -> urllib.request.OpenerDirector:
+        if not (certificate := os.environ.get(_CERT)):
+            return urllib.request.build_opener(_NoRedirects)
+        tls = ssl.create_default_context()
+        try:
+            tls.load_cert_chain(certificate, os.environ.get(_KEY) or None, os.environ.get(_KEY_PASSWORD, ""))
+        except OSError as error:
+            raise self._unavailable(
+                f"cannot load the client certificate ({error}); check {_CERT}, {_KEY} and {_KEY_PASSWORD}"
+            ) from None
+        return urllib.request.build_opener(_NoRedirects, urllib.request.HTTPSHandler(context=tls))
+
+    def _get_once(self, path: str) -> Any:
         headers = {"Accept": "application/vnd.schemaregistry.v1+json, application/json"}
         if token := os.environ.get(REGISTRY_TOKEN, "").strip():
             headers["Authorization"] = f"Bearer {quote(token, safe='+/=:')}"
         elif user_info := os.environ.get(REGISTRY_USER_INFO, "").strip():
             headers["Authorization"] = f"Basic {base64.b64encode(user_info.encode()).decode()}"
         request = urllib.request.Request(f"{self.url}/{path}", headers=headers)  # noqa: S310 - only http and https
+        opener = self._opener()
         try:
-            with urllib.request.build_opener(_NoRedirects).open(request, timeout=_TIMEOUT_S) as reply:
+            with opener.open(request, timeout=_TIMEOUT_S) as reply:
                 return json.loads(reply.read(_MAX_REPLY_BYTES))
         except urllib.error.HTTPError as error:
             with error:
                 if error.code == 404 and _error_code(error) in _NOT_FOUND:
-                    raise ValueError(f"the registry has no {path}") from None
+                    raise _NotFound(f"the registry has no {path.partition('?')[0]}") from None
             advice = (
                 f"; set {REGISTRY_USER_INFO} (user:password) or {REGISTRY_TOKEN}" if error.code in (401, 403) else ""
             )
-            raise self._unavailable(f"it answered {path} with status {error.code}{advice}") from None
+            asked = error.headers.get("Retry-After", "")
+            wait = (float(asked) if asked.isdecimal() else 0) if error.code in _TRANSIENT else None
+            raise self._unavailable(f"it answered {path} with status {error.code}{advice}", wait) from None
         except (OSError, http.client.HTTPException) as error:
-            raise self._unavailable(str(getattr(error, "reason", type(error).__name__))) from None
+            raise self._unavailable(str(getattr(error, "reason", type(error).__name__)), 0) from None
         except ValueError:
             raise self._unavailable("its reply is not JSON") from None
 
-    def _unavailable(self, reason: str) -> RegistryUnavailable:
-        return RegistryUnavailable(f"cannot use the schema registry at {self.url}: {reason}")
+    def _unavailable(self, reason: str, retry_after: float | None = None) -> RegistryUnavailable:
+        return RegistryUnavailable(f"cannot use the schema registry at {self.url}: {reason}", retry_after=retry_after)
 
 
 def _version_path(subject: str, version: object) -> str:
-    return f"subjects/{quote(subject, safe='')}/versions/{quote(str(version), safe='')}"
+    """Includes soft-deleted versions, since records that use them may remain."""
+    return f"subjects/{quote(subject, safe='')}/versions/{quote(str(version), safe='')}".rstrip("/") + "?deleted=true"
 
 
 def _error_code(error: urllib.error.HTTPError) -> object:

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-import functools
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import pyarrow as pa
@@ -12,14 +11,18 @@ import pyarrow as pa
 from jjq.columns import compute as pc
 from jjq.columns.buffers import integers
 from jjq.columns.casting import conform, convert
-from jjq.columns.declared_key import check_keeps_keys
+from jjq.columns.declared_key import DELETED, check_keeps_keys
 from jjq.columns.evolution import merge_schemas
-from jjq.columns.schema import is_reserved
-from jjq.decoding.inference import grown_fields
+from jjq.columns.provisional import can_replace, innermost, leaves, replaced, replacements, updated
+from jjq.columns.schema import check_limits
+from jjq.decoding.inference import grown_fields, width
+from jjq.decoding.names import RESCUED, SOURCE, Rules, column_name
+from jjq.decoding.rescue import Rescuer, admitted
+from jjq.decoding.sizes import SizeLimit
 from jjq.decoding.values import Converters, NewField, Outgrown, reason_of
 from jjq.errors import SchemaMismatch
 
-SOURCE = pa.schema({"_source_topic": pa.string(), "_source_partition": pa.int32(), "_source_offset": pa.int64()})
+_RESCUE_ADVICE = "; with on_error=rescue, such a record becomes a row"
 RECORD_ERRORS = (ValueError, ArithmeticError, RecursionError)  # what an invalid record raises
 
 
@@ -41,46 +44,72 @@ class Decoded(NamedTuple):
         return Decoded(self.schema, [each.filter(keep) for each in self.columns], self.indices.filter(keep), rejected)
 
 
-@functools.lru_cache(4096)
-def column_name(field: str) -> str:
-    """The column for a top-level field. Names that jjq uses itself get a prefix."""
-    return f"value{field}" if not field or is_reserved(field) or field.lower() in SOURCE.names else field
-
-
-def width(fields: Iterable[pa.Field]) -> int:
-    """The number of columns, counting each nested field."""
-    return sum(width(each.type.field(i) for i in range(each.type.num_fields)) or 1 for each in fields)
-
-
 class Rows:
-    """`schema` may have no columns. It grows to at most `max_columns`, and with 0 it does not change at all."""
+    """`schema` may have no columns. It grows to at most `max_columns`, and with 0 it does not change at all.
 
-    def __init__(self, schema: pa.Schema, key: Sequence[str], max_columns: int, converters: Converters) -> None:
-        self.schema, self.converters = schema, converters
-        self._key, self._limit = [name for name in key if name in schema.names], max_columns
+    With `rescue`, the result also has the column `RESCUED`, which `schema` leaves out until then.
+    """
+
+    def __init__(
+        self,
+        schema: pa.Schema,
+        rules: Rules,
+        max_columns: int,
+        converters: Converters,
+        rescue: bool = False,
+        size: SizeLimit | None = None,
+    ) -> None:
+        self.converters, self._rules, self._limit, self._rescue, self._size = (
+            converters,
+            rules,
+            max_columns,
+            rescue,
+            size,
+        )
+        self._key = [name for name in rules.key if name in schema.names]
         self.rejected: dict[int, str] = {}
         self.deletes: list[int] = []
         self._parts: list[tuple[pa.Array, pa.Table]] = []
+        self._adopt(pa.schema([each for each in schema if not (rescue and each.name == RESCUED.name)]))
+
+    def _adopt(self, schema: pa.Schema) -> None:
+        """The integers of a key or a sequence must stay exact, so their types are never provisional."""
+        required = {name.lower() for name in self._rules.required}
+        found = leaves(each for each in schema if each.name.lower() in required)
+        final = [path for path, each in found.items() if pa.types.is_integer(innermost(each.type))]
+        self.schema: pa.Schema = replaced(schema, dict.fromkeys(final)) if final else schema
+        if self._size is not None:
+            self._size.check(schema)
 
     def reject(self, index: int, error: Exception) -> None:
         self.rejected[index] = reason_of(error)
 
     def declare(self, given: pa.Schema) -> None:
         """Adds the columns that a writer's schema declares, if they are within the limit."""
-        with contextlib.suppress(SchemaMismatch):  # the records that need them are rejected
-            self.schema = self._merged(given)
-
-    def _merged(self, given: pa.Schema) -> pa.Schema:
+        given = pa.schema([each for each in given if not (self._rescue and each.name.lower() == RESCUED.name)])
         if not len(given) or not self._limit:
-            return self.schema
-        schema = merge_schemas(self.schema, given)
-        check_keeps_keys(self.schema, schema, self._key)
-        if width(schema) > max(self._limit, width(self.schema)):
+            return
+        with contextlib.suppress(SchemaMismatch):  # the values that need them do not fit
+            self._keep_used_types(given)
+            self._adopt(self._checked(merge_schemas(updated(self.schema, given), given), self._limit))
+
+    def _keep_used_types(self, wanted: pa.Schema) -> bool:
+        """Makes final each provisional type that `wanted` replaces but earlier rows need. Returns whether it did."""
+        batches = [each for _, table in self._parts for each in table.to_batches()]
+        paths = replacements(self.schema, wanted)
+        if used := [path for path in paths if not all(can_replace(each.to_struct_array(), path) for each in batches)]:
+            self.schema = replaced(self.schema, dict.fromkeys(used))
+        return bool(used)
+
+    def _checked(self, schema: pa.Schema, limit: int | None) -> pa.Schema:
+        if limit is not None and width(schema) > max(limit, width(self.schema)):
             raise self._too_wide()
+        check_limits([*schema, *SOURCE, RESCUED, pa.field(DELETED, pa.bool_())])
+        check_keeps_keys(self.schema, schema, self._key)
         return schema
 
     def add_table(self, indices: Sequence[int] | pa.Array, table: pa.Table) -> None:
-        """Adds the typed rows of the records at ascending `indices`. Raises SchemaMismatch, and adds none, unless all fit the schema."""
+        """Adds the rows of the records at ascending `indices`. Raises SchemaMismatch, and adds none, unless all fit."""
         table = table if table.schema == self.schema else conform(table, self.schema)
         self._parts.append((indices if isinstance(indices, pa.Array) else integers(indices, pa.int64()), table))
 
@@ -89,80 +118,128 @@ class Rows:
         names = set().union(*objects.values())
         if any(column_name(name) != name for name in names):
             objects = self._renamed(objects)
-        rows, errors = self._converted(objects, self.schema)
+        rows, errors = self._converted(objects, self.schema, may_grow=bool(self._limit))
+        self._add_rows(rows)
         if self._limit and (outgrown := {i: objects[i] for i in errors if isinstance(errors[i], Outgrown)}):
-            before, refused = self.schema, self._grow(outgrown)
-            if self.schema != before:
-                rows, errors = self._converted(objects, self.schema)
-            errors |= {index: error for index, error in refused.items() if index in errors}
+            errors = {index: error for index, error in errors.items() if index not in outgrown} | self._grow(outgrown)
         for index, error in errors.items():
             self.reject(index, error)
+        if errors and not self._rescue:
+            rescuer, required = self._rescuer(self.schema), {name.lower() for name in self._rules.required} - {DELETED}
+            for index in errors:
+                with contextlib.suppress(*RECORD_ERRORS):
+                    rescuer(objects[index])
+                    if required <= {name.lower() for name, each in objects[index].items() if each is not None}:
+                        self.rejected[index] += _RESCUE_ADVICE
+
+    def _add_rows(self, rows: dict[int, Any]) -> None:
         if rows:
-            columns = pa.array(rows.values(), pa.struct(self.schema), size=len(rows)).flatten()
-            self.add_table(list(rows), pa.Table.from_arrays(columns, schema=self.schema))
+            schema = self._full_schema()
+            columns = pa.array(rows.values(), pa.struct(schema), size=len(rows)).flatten()
+            self._parts.append((integers(list(rows), pa.int64()), pa.Table.from_arrays(columns, schema=schema)))
+
+    def _full_schema(self) -> pa.Schema:
+        return self.schema.append(RESCUED) if self._rescue else self.schema
 
     def _renamed(self, objects: Mapping[int, dict[str, Any]]) -> dict[int, dict[str, Any]]:
         renamed = {}
         for index, each in objects.items():
-            if len(row := {column_name(name): value for name, value in each.items()}) == len(each):
+            row = {name if column_name(name) in each else column_name(name): value for name, value in each.items()}
+            if self._rescue or all(column_name(name) == name for name in row):
                 renamed[index] = row
             else:
                 self.reject(index, ValueError("a field has a reserved name, and another has the name that replaces it"))
         return renamed
 
+    def _rescuer(self, schema: pa.Schema) -> Rescuer:
+        return Rescuer(self.converters, schema, self._rules.declared, self._rules.required)
+
     def _converted(
-        self, objects: Mapping[int, dict[str, Any]], schema: pa.Schema
+        self, objects: Mapping[int, dict[str, Any]], schema: pa.Schema, may_grow: bool = False
     ) -> tuple[dict[int, Any], dict[int, Exception]]:
-        convert_row, rows, errors = self.converters.of(pa.struct(schema)), {}, dict[int, Exception]()
+        """If the schema `may_grow`, nothing is rescued that a wider one might hold."""
+        rescuer = self._rescuer(schema) if self._rescue else None
+        convert_row, rows, errors = rescuer or self.converters.of(pa.struct(schema)), {}, dict[int, Exception]()
         for index, each in objects.items():
             try:
                 rows[index] = convert_row(each)
             except RECORD_ERRORS as error:
                 errors[index] = error.with_traceback(None)
+            else:
+                if may_grow and rescuer and rescuer.is_outgrown:
+                    del rows[index]
+                    errors[index] = Outgrown("it needs a wider schema")
         return rows, errors
 
     def _grow(self, objects: dict[int, dict[str, Any]]) -> dict[int, Exception]:
-        """Extends the schema for the objects that then fit. Returns why the others do not."""
+        """Extends the schema for the objects that then fit, and adds those. Returns why the others do not."""
+        for maps in (False, True):  # maps depend on the batch, so they are only a way to stay within the limit
+            with contextlib.suppress(*RECORD_ERRORS):
+                return self._grow_for_all(objects, maps)
         refused: dict[int, Exception] = {}
-        with contextlib.suppress(*RECORD_ERRORS):
-            schema = self._holding(objects)
-            if refused := self._converted(objects, schema)[1]:
-                schema = self._holding({index: each for index, each in objects.items() if index not in refused})
-            self.schema = schema
-            return refused
+        waiting: dict[int, Any] = {}
         convert_row, is_full = None, False
         for index, each in objects.items():  # some exceed a limit, which must not keep the others out
             if convert_row is None:
                 convert_row, is_full = self.converters.of(pa.struct(self.schema)), width(self.schema) >= self._limit
             try:
-                try:
-                    convert_row(each)
-                except Outgrown as error:
-                    if is_full and isinstance(error, NewField):
-                        raise self._too_wide() from None
-                    schema = self._holding({index: each})
-                    self.converters.of(pa.struct(schema))(each)
-                    self.schema, convert_row = schema, None
+                if not self._rescue:
+                    try:
+                        waiting[index] = convert_row(each)
+                        continue
+                    except Outgrown as error:
+                        if is_full and isinstance(error, NewField):
+                            raise self._too_wide() from None
+                self._add_rows(waiting)
+                waiting, convert_row = {}, None
+                refused |= self._grow_for_all({index: each}, False)
             except RECORD_ERRORS as error:
                 refused[index] = error.with_traceback(None)
+        self._add_rows(waiting)
+        return refused
+
+    def _grow_for_all(self, objects: dict[int, dict[str, Any]], maps: bool) -> dict[int, Exception]:
+        """Like `_grow`, but raises SchemaMismatch, and adds nothing, if the objects together exceed a limit."""
+        schema = self._holding(objects.values(), maps)
+        rows, refused = self._converted(objects, schema)
+        if refused:  # a rejected record adds no columns
+            schema = self._holding([objects[index] for index in rows], maps)
+            rows, again = self._converted(objects, schema)
+            refused = {index: refused.get(index, error) for index, error in again.items()}
+        self._adopt(schema)
+        self._add_rows(rows)
         return refused
 
     def _too_wide(self) -> SchemaMismatch:
         return SchemaMismatch(f"its new fields would exceed the limit of {self._limit:,} columns")
 
-    def _holding(self, objects: dict[int, dict[str, Any]]) -> pa.Schema:
-        fields = grown_fields(self.schema, list(objects.values()))
-        if len(fields) > max(self._limit, len(self.schema)):  # spares the work of merging
-            raise self._too_wide()
-        return self._merged(pa.schema(fields))
+    def _holding(self, objects: Collection[dict[str, Any]], maps: bool) -> pa.Schema:
+        room, rules = self._limit - width(self.schema), self._rules
+        while True:
+            parts = (
+                admitted(self.schema, objects, room, rules.required, rules.declared.names) if self._rescue else objects
+            )
+            schema = pa.schema(grown_fields(self.schema, list(parts), maps and not self._rescue))
+            if self._keep_used_types(schema):
+                continue
+            try:
+                return self._checked(schema, None if self._rescue else self._limit)
+            except SchemaMismatch:  # a topic's own limit also counts lists and structs
+                if not self._rescue:
+                    raise
+                if room <= 0:
+                    if len(objects) > 1:
+                        raise
+                    return self.schema
+                room //= 2
 
     def finish(self) -> Decoded:
         indices = pa.concat_arrays([integers([], pa.int64()), *(each for each, _ in self._parts)])
-        columns = [self._column(field) for field in self.schema]
+        columns = [self._column(field) for field in self._full_schema()]
         if len(self._parts) > 1:
             order = pc.sort_indices(indices)
             indices, columns = indices.take(order), [each.take(order) for each in columns]
-        return Decoded(self.schema, columns, indices, self.rejected)
+        return Decoded(self._full_schema(), columns, indices, self.rejected)
 
     def _column(self, field: pa.Field) -> pa.Array:
         chunks: list[pa.Array] = []

@@ -15,23 +15,17 @@ import pyarrow as pa
 from jjq.base.checks import short_repr
 from jjq.base.clock import EARLIEST_US, LATEST_US
 from jjq.columns.coercion import exact_decimal
+from jjq.columns.iso_times import parse_iso
 from jjq.columns.json_values import decode_base64, fitted, jsonable
+from jjq.columns.provisional import is_inferred, known_type
 from jjq.columns.schema import MAX_DIGITS, match_names
 from jjq.errors import SchemaMismatch
 
 Convert = Callable[[Any], Any]
-INFERRED = b"jjq.inferred"  # field metadata that marks an inferred double, which refuses numbers that it would round
 _SAFE_DIGITS, _DOUBLE_DIGITS, _SAFE_EXPONENT = 15, 17, 300
 MICROSECONDS = {"s": Decimal(1_000_000), "ms": Decimal(1000), "us": Decimal(1), "ns": Decimal("0.001")}
 _NUMBER = re.compile(r"[-+]?(0|[1-9]\d*)(\.\d+)?([eE][-+]?\d{1,4})?", re.ASCII)
 _NON_FINITE = re.compile(r"nan|[-+]?inf(inity)?", re.IGNORECASE)
-_TIME = re.compile(
-    r"""(?P<local>\d{4}-\d\d-\d\d(?:[T\ ]\d\d(?::\d\d(?::\d\d(?:[.,]\d+)?)?)?)?)
-    (?: \ ?(?P<offset>Z|[-+]\d\d(?::?\d\d(?::\d\d)?)?) (?:\[[\w/+:-]+\]|\ [A-Z]{2,5}|\ [-+]\d{2,4})?
-      | [\ \[](?P<name>UTC|GMT|[A-Z]\w+(?:/[\w+-]+)+)\]?
-    )?""",
-    re.ASCII | re.VERBOSE,
-)
 _EXTRA_DIGITS = re.compile(r"(?<=\.\d{6})\d+")
 _EPOCH, _MICROSECOND = datetime(1970, 1, 1, tzinfo=UTC), timedelta(microseconds=1)
 
@@ -44,6 +38,13 @@ class Unfit(ValueError):
 
     def __str__(self) -> str:
         return f"column {short_repr('.'.join(self.path))}: {self.problem}" if self.path else self.problem
+
+    @staticmethod
+    def inside(name: str | None, error: Exception) -> Unfit:
+        """The error of a field's value, as an error of the object that has the field."""
+        found = error if isinstance(error, Unfit) else Unfit(str(error))
+        found.path[:0] = [] if name is None else [name]
+        return found
 
 
 class Outgrown(Unfit):
@@ -60,14 +61,9 @@ def _needs_matching(names: Iterable[str], known: Container[str], folded: Contain
 
 def parse_time(text: str) -> date | None:
     """An ISO date, or a datetime cut to microseconds. Returns None for any other text."""
-    if (match := _TIME.fullmatch(text)) is None:
-        return None
     try:
-        if len(match["local"]) == 10:
-            return date.fromisoformat(text)
-        value = datetime.fromisoformat(match["local"] + (match["offset"] or ""))
-        return value.replace(tzinfo=zoneinfo.ZoneInfo(match["name"])) if match["name"] else value
-    except (ValueError, KeyError, OSError):
+        return parse_iso(text)
+    except ValueError:
         return None
 
 
@@ -94,10 +90,6 @@ def fits_double(number: Decimal) -> bool:
 
 def _significant(number: Decimal) -> int:
     return len(bytes(number.as_tuple().digits).rstrip(b"\0")) or 1
-
-
-def is_inferred(field: pa.Field) -> bool:
-    return INFERRED in (field.metadata or ())
 
 
 def json_text(value: Any) -> str:
@@ -127,17 +119,25 @@ def _text(value: Any) -> str:
 class Converters:
     """Builds functions that take a value other than None, and return one that `pa.array` stores unchanged.
 
-    They raise Unfit or another ValueError. With `ignore_new`, unknown fields are left out.
+    They raise Unfit or another ValueError. With `ignore_new`, unknown fields are left out. If types `can_change`,
+    a number such as 2.0 outgrows an inferred integer.
     """
 
-    def __init__(self, epoch_unit: str | None, timezone: str | None, ignore_new: bool) -> None:
-        self.epoch_unit, self._ignore_new = epoch_unit, ignore_new
+    def __init__(self, epoch_unit: str | None, timezone: str | None, ignore_new: bool, can_change: bool) -> None:
+        self.epoch_unit, self._ignore_new, self._can_change = epoch_unit, ignore_new, can_change
         self.zone: tzinfo | None = zoneinfo.ZoneInfo(timezone) if timezone else None
+
+    def of_field(self, field: pa.Field) -> Convert:
+        return self.of(known_type(field), is_inferred(field))
 
     def of(self, kind: pa.DataType, inferred: bool = False) -> Convert:
         is_ = pa.types
         if inferred and is_.is_floating(kind):
             return _exact_double
+        if inferred and self._can_change and is_.is_int64(kind):
+            return _inferred_integer
+        if is_.is_null(kind):
+            return _first_item
         if is_.is_string(kind):
             return _text
         if is_.is_struct(kind):
@@ -149,7 +149,7 @@ class Converters:
         return self._timestamp(kind) if is_.is_timestamp(kind) else lambda value: self._other(value, kind)
 
     def _struct(self, kind: pa.DataType) -> Convert:
-        fields = {field.name: self.of(field.type, is_inferred(field)) for field in kind}
+        fields = {field.name: self.of_field(field) for field in kind}
         folded = {name.lower() for name in fields}
 
         def convert(value: Any) -> dict[str, Any]:
@@ -167,9 +167,7 @@ class Converters:
                     elif not self._ignore_new:
                         raise NewField("it is not in the schema")
             except (ValueError, ArithmeticError) as error:
-                found = error if isinstance(error, Unfit) else Unfit(str(error))
-                found.path[:0] = [] if name is None else [name]
-                raise found from None
+                raise Unfit.inside(name, error) from None
             return row
 
         return convert
@@ -186,9 +184,10 @@ class Converters:
 
     def _map(self, kind: pa.DataType, inferred: bool) -> Convert:
         key, item = self.of(kind.key_type), self.of(kind.item_type, inferred)
+        takes_pairs = not pa.types.is_null(kind.item_type)
 
         def convert(value: Any) -> list[Any]:
-            if (pairs := entries_of(value)) is None:
+            if (pairs := entries_of(value)) is None or not (takes_pairs or type(value) is dict):
                 raise _unfit(value, kind)
             return [(key(name), None if each is None else item(each)) for name, each in pairs]
 
@@ -301,7 +300,17 @@ def _float(kind: pa.DataType) -> Convert:
     return convert
 
 
-_double = _float(pa.float64())
+_double, _long = _float(pa.float64()), _integer(pa.int64())
+
+
+def _first_item(_: Any) -> Any:
+    raise Outgrown("it has only had empty values, and has no type for this one")
+
+
+def _inferred_integer(value: Any) -> Any:
+    if type(value) is float or (type(value) is Decimal and fits_double(value)):
+        raise _unfit(value, pa.int64(), Outgrown)
+    return _long(value)
 
 
 def _exact_double(value: Any) -> Any:

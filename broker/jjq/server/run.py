@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import functools
 import logging
 import os
 import signal
@@ -18,6 +19,7 @@ from jjq.server.auth.certificates import tls_context, warn_if_expiring
 from jjq.server.auth.guard import Guard
 from jjq.server.membership import member_of
 from jjq.server.operations.internals import internals
+from jjq.server.operations.pipes import letter_routes
 from jjq.server.operations.shared_tokens import SharedTokens
 from jjq.server.protocols import PROTOCOLS, Protocol, ProtocolServer, enabled
 from jjq.server.settings import ServerSettings
@@ -66,6 +68,7 @@ class Broker:
             classes = {each: each.server_class() for each in enabled(settings)}
             self._store = self._open_store()
             internals(self._store).warm()
+            guard.letter_routes = functools.partial(letter_routes, self._store)
             for protocol, server_class in classes.items():
                 server = server_class(self._store, settings, guard, self._ended, dict(self._servers))
                 ports[protocol] = self._start(server, protocol)

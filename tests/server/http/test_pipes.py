@@ -1,5 +1,7 @@
 """Pipes over HTTP, their metrics, and their permissions."""
 
+import contextlib
+
 import pytest
 
 import jjq
@@ -75,3 +77,54 @@ def test_permissions(tmp_path) -> None:
         for each in clients:
             each.close()
         broker.stop()
+
+
+def test_rescue_alter_and_rebuild(front: RunningServer) -> None:
+    front.store.create_topic("orders").push_many([b'{"n": 1}', b'{"n": 2}', b'{"n": "many"}'])
+    assert front.json("GET", "/api/topics/orders/pipe-preview?rescue=true")["rescued"] == 1
+    front.json("POST", "/api/pipes", json={"source": "orders", "target": "table", "epoch_unit": "s"}, status=201)
+    assert (
+        front.json("PATCH", "/api/pipes/table", json={"on_error": "rescue", "epoch_unit": None})["epoch_unit"] is None
+    )
+    front.store.run_pipes()
+    assert (
+        'jjq_pipe_rescued_total{pipe="table",source="orders",target="table"} 1.0' in front.client.get("/metrics").text
+    )
+    front.json("POST", "/api/pipes/table/rebuild", status=204)
+    assert front.json("GET", "/api/pipes/table")["rebuild"]["lag"] == 3
+    front.json("DELETE", "/api/pipes/table/rebuild", status=204)
+    front.json("POST", "/api/pipes/table/rebuild", json={"schema": {"n": "string"}}, status=204)
+    front.store.run_pipes()
+    assert front.store.topic("table").read().read_all()["n"].to_pylist() == ["1", "2", "many"]
+
+
+def test_creator_reads_only_the_dead_letters_of_its_own_pipe(tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr("jjq.engine.pipes.runner._REFRESH_S", 0.02)
+    rights = {
+        "root": {"admin": "*"},
+        "owner": {"read": "orders", "write": "*", "admin": "*table"},
+        "blind": {"admin": "*table"},
+    }
+    secrets = [create_token_secret(tmp_path / "store", name, **each) for name, each in rights.items()]
+    with contextlib.ExitStack() as stack:
+        broker = Broker(ServerSettings(store=tmp_path / "store", flight_port=0, http_port=0))
+        stack.callback(broker.stop)
+        url = broker.start().flight
+        root, owner, blind = (stack.enter_context(jjq.connect(url, token=each)) for each in secrets)
+        root.create_topic("orders").push_many([b"junk", b'{"id": 1}'])
+        root.create_topic("b-table.dead").push(b"private")
+        owner.create_pipe("orders", "a-table")
+        owner.create_pipe("orders", "b-table")
+        for run in (owner.run_pipes, lambda: owner.rebuild_pipe("a-table")):
+            run()
+            assert owner.topic("a-table.dead").read().read_all()["value"].to_pylist() == [b"junk"]
+        for call in (
+            lambda: owner.topic("b-table.dead").read().read_all(),
+            lambda: owner.rebuild_pipe("b-table", accept_loss=True),
+            lambda: owner.alter_pipe("a-table", registry=url.replace("grpc", "http")),
+            lambda: blind.topic("a-table.dead").read().read_all(),
+            lambda: blind.alter_pipe("a-table", on_error="rescue"),
+            lambda: blind.rebuild_pipe("a-table"),
+        ):
+            with pytest.raises((jjq.Forbidden, jjq.PipeNotFound)):
+                call()

@@ -25,6 +25,7 @@ BY_HTTP = {
         "create_topic": "POST /api/topics", "topic": f"GET {TOPIC}", "topics": "GET /api/topics", "offsets": "GET /api/topics",
         "alter_topic": f"PATCH {TOPIC}", "delete_topic": f"DELETE {TOPIC}", "pause_topic": f"POST {TOPIC}/pause",
         "create_pipe": "POST /api/pipes", "pipes": "GET /api/pipes", "pipe": "GET /api/pipes/{pipe}",
+        "alter_pipe": "PATCH /api/pipes/{pipe}", "rebuild_pipe": "POST /api/pipes/{pipe}/rebuild", "cancel_rebuild": "DELETE /api/pipes/{pipe}/rebuild",
         "pause_pipe": "POST /api/pipes/{pipe}/pause", "resume_pipe": "POST /api/pipes/{pipe}/resume", "delete_pipe": "DELETE /api/pipes/{pipe}",
         "empty_topic": f"POST {TOPIC}/empty", "create_subscriber": "POST /api/subscribers",
         "subscriber": f"GET {SUBSCRIBER}", "subscribers": "GET /api/subscribers", "delete_subscriber": f"DELETE {SUBSCRIBER}",

@@ -102,10 +102,10 @@ def restore_writer(catalog: Catalog, writer: WriterInfo, batches: Mapping[int, P
 # Like cursors, these tables cannot be rebuilt from files, so they are copied from an older catalog.
 _CARRIED = (
     *("channels", "channel_partitions", "channel_leases"),
-    *("objects", "object_references", "pushed", "pipes", "pipe_positions"),
+    *("objects", "object_references", "pushed", "pipes", "pipe_positions", "pipe_rescues"),
 )
 _STALE_PIPE = (
-    "the catalog was rebuilt, so the pipe's position may not match its target; delete both and create the pipe again, "
+    "the catalog was rebuilt, so the pipe's position may not match its target; run `jjq pipe rebuild`, "
     "or resume it and accept repeated or missing rows"
 )
 

@@ -19,6 +19,7 @@ from jjq.base.clock import now_us
 from jjq.catalog.base import Catalog
 from jjq.catalog.rows import PartitionRow, Positions
 from jjq.columns.evolution import extends, merge_schemas
+from jjq.columns.provisional import updated
 from jjq.columns.schema import RAW, physical
 from jjq.config import MAX_PARTITIONS, TopicConfig
 from jjq.directory import layout, sidecars, topic_file
@@ -161,7 +162,7 @@ class Rebuild:
         # Schemas only grow, so a header that is neither an earlier nor a later form may be damaged.
         known = topic.row.schema if topic.schemas else max(seen, key=lambda each: seen[each], default=None)
         for schema in sorted(seen, key=len):
-            if (extends(schema, known) and schema != known) or (topic.learned and extends(known, schema)):
+            if (_is_later(schema, known) and schema != known) or (topic.learned and _is_later(known, schema)):
                 _add_schema(topic, schema)
         if not topic.schemas:
             topic.schemas[1] = None
@@ -451,6 +452,10 @@ def _has_staged_note(path: Path) -> bool:
     return "staged" in (layout.read_json(path.with_suffix(layout.NOTE)) or ())
 
 
+def _is_later(new: pa.Schema, old: pa.Schema) -> bool:
+    return extends(new, updated(old, new))
+
+
 def _same_header(first: pa.Schema, second: pa.Schema | None) -> bool:
     return stream_head(physical(first)) == stream_head(physical(second))
 
@@ -458,7 +463,7 @@ def _same_header(first: pa.Schema, second: pa.Schema | None) -> bool:
 def _add_schema(topic: RecoveredTopic, schema: pa.Schema) -> None:
     """Adds a version for a file's schema and, if necessary, a later one that also holds the earlier versions."""
     try:
-        merged = schema if topic.row.schema is None else merge_schemas(topic.row.schema, schema)
+        merged = schema if topic.row.schema is None else merge_schemas(updated(topic.row.schema, schema), schema)
     except SchemaMismatch:  # a damaged header
         return
     for each in [schema] if merged == schema else [schema, merged]:

@@ -1,8 +1,11 @@
-"""Creates, lists, pauses and deletes pipes."""
+"""Creates, lists, changes, pauses and deletes pipes."""
 
 from __future__ import annotations
 
 import itertools
+import json
+import logging
+import re
 import uuid
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext, suppress
@@ -10,15 +13,19 @@ from dataclasses import asdict, replace
 from typing import Any
 
 from jjq.api.pipes import not_found
-from jjq.catalog.pipes import Overtaken, PipeCatalog, PipeRow, Progress
+from jjq.api.topic import Topic
+from jjq.catalog.pipes import BLOCKED, Overtaken, PipeCatalog, PipeRow, Progress
 from jjq.columns.evolution import schema_from_text
 from jjq.engine import topics
 from jjq.engine.pipes.source import source_offsets, start_positions
-from jjq.engine.topic_log import find_topic
-from jjq.errors import Hint, InvalidArgument, PipeExists, SchemaMismatch
-from jjq.model import TopicOffsets, check_name
-from jjq.pipe_settings import PipeInfo, PipeSettings
+from jjq.engine.topic_log import open_topic
+from jjq.errors import Hint, InvalidArgument, PipeExists
+from jjq.model import Place, TopicOffsets, TopicRow, check_name
+from jjq.pipe_settings import Decoding, PipeInfo, PipeSettings
+from jjq.start import Edge, parse_for
 from jjq.storage.context import Context
+
+log = logging.getLogger("jjq.pipes")
 
 
 class EnginePipes:
@@ -36,24 +43,22 @@ class EnginePipes:
         check_dead_letter: Callable[[str, bool], None] = lambda *_: None,
     ) -> PipeInfo:
         """`check_dead_letter` gets that topic's name, and whether it is a new one that is named after the target."""
-        from jjq.engine.pipes.target import check_settings
+        from jjq.engine.pipes.target import check_settings, find_source
 
         context, known = self._context, self._catalog.all()
         name = name or default_name(known, settings)
         if same := next((each for each in known if each.name == name), None):
             return self._existing(same, settings, exist_ok)
-        source = find_topic(context, settings.source)
-        if source.schema is not None or source.config.ephemeral:
-            raise SchemaMismatch(
-                f"topic {source.name!r} {'is ephemeral' if source.schema is None else 'already has columns'}; a pipe "
-                "decodes a durable topic without a schema"
-            )
+        source = find_source(context, settings)
         dead = settings.dead_letter or check_name(f"{name}.dead", "topic")
         check_dead_letter(dead, dead == f"{default_name(known, settings)}.dead" and not context.catalog.topic(dead))
         settings = replace(settings, dead_letter=dead)
         _check_no_loop(known, settings)
         target = check_settings(context, settings)
+        if not (settings.key or (target and target.config.get("key"))):
+            _check_no_twin(known, source.id, settings)
         earliest, places = self._catalog.earliest(source.id), start_positions(source, start)
+        continued = {} if target is None else self._continued(source, target, start, places)
         if target is not None:
             settings = replace(settings, key=tuple(target.config.get("key") or ()))
             added = None if settings.schema is None else schema_from_text(settings.schema)
@@ -61,20 +66,53 @@ class EnginePipes:
                 topics.alter(context, topics.state_of(context, target), None, added, {"timestamps": "producer"})
         ids = {"id": uuid.uuid4().hex, "source_id": source.id, "target_id": target and target.id}
         while True:  # retention does not wait for the pipe yet, so it may pass the start
-            starts = {p: Progress(*place) for p, place in places.items()}
+            starts = {p: Progress(*place) for p, place in (places | continued).items()}
             with suppress(Overtaken):
                 if self._catalog.add(ids | {"name": name, "created_at": context.now_us()}, settings, starts, earliest):
                     return self._describe([self._find(name)])[0]
                 return self._existing(self._find(name), settings, exist_ok)
             earliest, places = self._catalog.earliest(source.id), start_positions(source, start)
 
+    def _continued(self, source: Topic, row: TopicRow, start: Any, places: dict[int, Place]) -> dict[int, Place]:
+        """The positions that replace `earliest` after a deleted pipe. Raises InvalidArgument if rows would repeat."""
+        from jjq.engine.pipes.stored import source_ends
+
+        target = open_topic(self._context, row)
+        others = [
+            each for each in self._catalog.all() if each.source_id == source.id and each.settings.target == row.name
+        ]
+        if not any(each.end > each.start for each in target.offsets()) and not target.table_snapshots():
+            return {}
+        named = parse_for(start, source.partitions)
+        is_earliest = all(named.get(each, Edge.EARLIEST) is Edge.EARLIEST for each in places)
+        left = self._catalog.left_at(source.id, row.id)
+        if left and is_earliest:
+            log.warning("%r has rows from %r, so the pipe continues where the deleted one ended", row.name, source.name)
+            return {p: (each.offset, each.lineage) for p, each in left.items()}
+        if target.key:
+            return {}
+        ends = {p: each.offset for p, each in left.items()}
+        if not left and not others and is_earliest and source.row.created_at <= row.created_at:
+            ends = source_ends(self._context, target, source.name)  # the pipe was lost, or deleted by version 0.4.0
+        if any(places[p][0] < end for p, end in ends.items() if p in places):
+            after = {p: max(offset, ends.get(p, 0)) for p, (offset, _) in places.items()}
+            listed = ",".join(f"{p}={offset}" for p, offset in after.items())
+            ways = f"pass start={after}", f"add --start {listed}", f'set "start": {json.dumps(after)}'
+            raise InvalidArgument(
+                f"topic {row.name!r} already has rows from {source.name!r}, which this pipe would add again",
+                hint=Hint(*(f"to continue after them, {way}" for way in ways)),
+            )
+        return {}
+
     def _existing(self, pipe: PipeRow, wanted: PipeSettings, exist_ok: bool) -> PipeInfo:
         if not exist_ok:
             hint = Hint("pass exist_ok=True to use it", "add --exist-ok to use it", 'set "exist_ok": true to use it')
             raise PipeExists(f"pipe {pipe.name!r} already exists", hint=hint)
         stored = asdict(pipe.settings)
+        if wanted.max_columns == Decoding().max_columns:  # not given, so it may have been altered since
+            wanted = replace(wanted, max_columns=stored["max_columns"])
         if other := [name for name, value in asdict(wanted).items() if value not in (None, (), stored[name])]:
-            raise PipeExists(f"pipe {pipe.name!r} already exists with another {other[0]}; delete it, or choose a name")
+            raise PipeExists(f"pipe {pipe.name!r} already exists with another {other[0]}; alter it, or choose a name")
         return self._describe([pipe])[0]
 
     def all(self) -> list[PipeInfo]:
@@ -84,12 +122,68 @@ class EnginePipes:
         self._catalog.set_paused(self._find(name), paused, skip)
 
     def delete(self, name: str) -> None:
+        self.cancel_rebuild(name)
         self._catalog.drop(self._find(name))
+
+    def alter(
+        self, name: str, changes: dict[str, Any], check_dead_letter: Callable[[str, bool], None] = lambda *_: None
+    ) -> PipeInfo:
+        from jjq.engine.pipes import target as targets
+
+        while True:
+            pipe = self._without_rebuild(name)
+            settings = targets.changed(pipe.settings, changes)
+            settings = replace(settings, dead_letter=settings.dead_letter or f"{name}.dead")
+            if settings.dead_letter != pipe.settings.dead_letter:
+                check_dead_letter(str(settings.dead_letter), False)
+                _check_no_loop([each for each in self._catalog.all() if each.id != pipe.id], settings)
+            targets.alter_target(self._context, name, settings, changes.keys())
+            with suppress(Overtaken):
+                self._catalog.set_settings(pipe, settings)
+                return self._describe([self._find(name)])[0]
+
+    def rebuild(self, name: str, changes: dict[str, Any], accept_loss: bool) -> None:
+        from jjq.engine.pipes import rebuild
+
+        rebuild.begin(self._context, self._without_rebuild(name), changes, accept_loss)
+
+    def cancel_rebuild(self, name: str) -> None:
+        if hidden := self._rebuild_of(self._find(name)):
+            from jjq.engine.pipes import rebuild
+
+            rebuild.cancel(self._context, hidden)
+
+    def _rebuild_of(self, pipe: PipeRow) -> PipeRow | None:
+        return next((each for each in self._catalog.all() if each.rebuild and each.visible_name == pipe.name), None)
+
+    def _without_rebuild(self, name: str) -> PipeRow:
+        """Finds a pipe, and discards a rebuild of it that has failed. Raises InvalidArgument if one is in progress."""
+        from jjq.engine.pipes import rebuild
+
+        if hidden := self._rebuild_of(self._find(name)):
+            if hidden.state == "running":
+                raise rebuild.in_progress(name)
+            rebuild.cancel(self._context, hidden)
+        return self._find(name)
+
+    def letter_routes(self) -> dict[str, list[tuple[str, str]]]:
+        """For each dead-letter topic that a pipe creates itself, the source and target of all pipes that write to it."""
+        pipes = [(each, each.settings) for each in self._catalog.all()]
+        created = {each.name: each.created_at for each in self._context.catalog.topics()} if pipes else {}
+        routes: dict[str, list[tuple[str, str]]] = {}
+        own = set()
+        for pipe, settings in pipes:
+            dead = str(settings.dead_letter)
+            routes.setdefault(dead, []).append((settings.source, settings.target))
+            is_default = re.fullmatch(rf"{re.escape(default_name([], settings))}(-\d+)?\.dead", dead)
+            if is_default and dead == f"{pipe.name}.dead" and created.get(dead, pipe.created_at) >= pipe.created_at:
+                own.add(dead)
+        return {name: routes[name] for name in own}
 
     def run(self, names: list[str] | None, follow: bool) -> None:
         from jjq.engine.pipes.runner import Runner
 
-        runner = Runner(self._context, lambda pipe, _: names is None or pipe.name in names, patient=not follow)
+        runner = Runner(self._context, lambda pipe, _: names is None or pipe.visible_name in names, patient=not follow)
         runner.follow() if follow else runner.catch_up()
 
     def running(self) -> AbstractContextManager[None]:
@@ -99,7 +193,7 @@ class EnginePipes:
         return nullcontext() if self._context.read_only else running(self._context)
 
     def _find(self, name: str) -> PipeRow:
-        known = {each.name: each for each in self._catalog.all()}
+        known = {each.name: each for each in self._catalog.all() if not each.rebuild}
         if name not in known:
             raise not_found(name, list(known))
         return known[name]
@@ -109,7 +203,16 @@ class EnginePipes:
             return []
         progress = self._catalog.progress()
         sources = source_offsets(self._context, {each.settings.source for each in pipes})
-        return [_info(each, progress.get(each.id, {}), sources.get(each.source_id)) for each in pipes]
+        rescued = self._catalog.rescued()
+        found = {
+            p.name: _info(p, progress.get(p.id, {}), sources.get(p.source_id), rescued.get(p.id, 0)) for p in pipes
+        }
+        for hidden in (each for each in pipes if each.rebuild):
+            info, name = found.pop(hidden.name), hidden.visible_name
+            if name in found:
+                summary = {each: getattr(info, each) for each in ("state", "problem", "lag", "rows")}
+                found[name] = replace(found[name], rebuild=summary)
+        return list(found.values())
 
 
 def default_name(known: list[PipeRow], settings: PipeSettings) -> str:
@@ -119,6 +222,19 @@ def default_name(known: list[PipeRow], settings: PipeSettings) -> str:
     first = settings.target.lstrip("._-") or "pipe"
     names = itertools.chain([first], (f"{first}-{number}" for number in itertools.count(2)))
     return check_name(next(each for each in names if each not in taken), "pipe")
+
+
+def _check_no_twin(known: list[PipeRow], source_id: str, settings: PipeSettings) -> None:
+    for each in known:
+        if (each.source_id, each.settings.target, each.settings.format) == (
+            source_id,
+            settings.target,
+            settings.format,
+        ):
+            raise PipeExists(
+                f"pipe {each.visible_name!r} already decodes {settings.source!r} into {settings.target!r}, and a second "
+                "one would repeat its rows; alter that pipe instead"
+            )
 
 
 def _check_no_loop(known: list[PipeRow], settings: PipeSettings) -> None:
@@ -132,7 +248,7 @@ def _check_no_loop(known: list[PipeRow], settings: PipeSettings) -> None:
         )
 
 
-def _info(pipe: PipeRow, progress: dict[int, Progress], source: TopicOffsets | None) -> PipeInfo:
+def _info(pipe: PipeRow, progress: dict[int, Progress], source: TopicOffsets | None, rescued: int) -> PipeInfo:
     settings = pipe.settings
     delay = next((each.delay for each in progress.values() if each.delay), None) if pipe.state == "running" else None
     positions = {p: progress.get(p, Progress()).offset for p in range(pipe.partitions or len(progress))}
@@ -146,7 +262,9 @@ def _info(pipe: PipeRow, progress: dict[int, Progress], source: TopicOffsets | N
         rows=sum(each.rows for each in progress.values()),
         dead=sum(each.dead for each in progress.values()),
         positions=positions,
-        on_error=settings.on_error or ("stop" if settings.key else "dead_letter"),
+        on_error=settings.on_error or settings.on_rejection,
+        rescued=rescued,
+        stopped_partition=next((p for p, each in progress.items() if each.blocked == BLOCKED), None),
         created_at=pipe.created_at,
         **{name: getattr(settings, name) for name in copied},
     )

@@ -17,11 +17,12 @@ from jjq.catalog.pipes import BLOCKED, MAY_SKIP, Overtaken, PipeCatalog, PipeRow
 from jjq.decoding.avro_format import MissingExtra
 from jjq.decoding.registry import SchemaPending
 from jjq.decoding.values import reason_of
+from jjq.engine.pipes import rebuild
 from jjq.engine.pipes.order import Batch, counts, merged
 from jjq.engine.pipes.worker import METADATA, Worker
 from jjq.engine.read import Loss, Part, WaitingRead, Wanted, batches_of, read
 from jjq.engine.topic_log import open_topic
-from jjq.errors import InvalidArgument, JjqError, TopicDeleted
+from jjq.errors import InvalidArgument, JjqError, TopicDeleted, TopicInUse
 from jjq.model import Place
 from jjq.storage.context import Context
 
@@ -70,18 +71,19 @@ class Runner:
     def catch_up(self) -> None:
         """Runs until each pipe has reached its source's present end, or has stopped or failed once."""
         self._refresh()
-        ends = {key: [p.end for p in each.source.offsets()] for key, each in self._active.items()}
+        ends = {each.source.id: [p.end for p in each.source.offsets()] for each in self._active.values()}
 
-        def is_behind(key: str, each: _Active) -> bool:
+        def is_behind(each: _Active) -> bool:
             is_live = not each.failed and each.worker.pipe.state == "running"
-            return is_live and any(each.worker.at(p).offset < end for p, end in enumerate(ends.get(key, ())))
+            is_before_end = any(each.worker.at(p).offset < end for p, end in enumerate(ends.get(each.source.id, ())))
+            return is_live and (is_before_end or each.worker.pipe.rebuild is not None)
 
         behind = list(self._active.values())  # all at first, since a position beyond the end is a loss
         while behind:
             self._round(behind, 0)
             if time.monotonic() >= self._refresh_at:
                 self._refresh()
-            behind = [each for key, each in self._active.items() if is_behind(key, each)]
+            behind = list(filter(is_behind, self._active.values()))
 
     def follow(self) -> None:
         """Runs until `stop` is called or the store closes."""
@@ -111,8 +113,11 @@ class Runner:
 
     def _refresh(self) -> None:
         """One statement, unless something has changed."""
-        active = {}
-        for pipe in self._catalog.all():
+        active, pipes = {}, self._catalog.all()
+        for pipe in pipes:
+            if pipe.rebuild and all(each.id != pipe.rebuild.pipe_id for each in pipes):  # deleted by an older version
+                rebuild.cancel(self._context, pipe)
+                continue
             if pipe.state != "running" or not (owned := self._owned(pipe)):
                 continue
             each = self._active.get(pipe.id)
@@ -135,10 +140,11 @@ class Runner:
     def _owned(self, pipe: PipeRow) -> list[int]:
         """Return the source partitions that this process handles.
 
-        One process handles all partitions of a keyed pipe, so that it can merge their records by timestamp.
+        One process handles all partitions of a keyed pipe, so that it can merge their records by timestamp, and
+        those of a rebuild, so that it knows when that has caught up.
         """
         partitions = range(pipe.partitions or 1)
-        if pipe.is_keyed:
+        if pipe.is_keyed or pipe.rebuild:
             return list(partitions) if self._owns(pipe, 0) else []
         return [each for each in partitions if self._owns(pipe, each)]
 
@@ -147,7 +153,7 @@ class Runner:
             parts = iter(self._read.parts([one for each in ready for one in each.wanted()], _READ_BYTES))
         for each in ready:
             own = list(itertools.islice(parts, len(each.partitions)))
-            if any(part.has_news() for part in own) and not self._stopping.is_set():
+            if (each.worker.pipe.rebuild or any(part.has_news() for part in own)) and not self._stopping.is_set():
                 try:
                     self._advance(each, own)
                 except Overtaken:
@@ -157,13 +163,16 @@ class Runner:
         worker, began = active.worker, time.monotonic()
         try:
             is_caught_up = _decode(self._context, active, parts)
+            if is_caught_up and worker.pipe.rebuild and worker.pipe.state == "running":
+                rebuild.finish(self._context, worker.pipe)
+                self._refresh_at, self._is_stale = 0.0, True
         except Overtaken:
             raise
         except SchemaPending:
             active.due_at = time.monotonic() + _REGISTRY_WAIT_S
         except Exception as error:  # noqa: BLE001 - one pipe's failure must not end the others
             self._context.check_open(write=True)
-            self._fail(active, [part for part in parts if part.has_news()], error)
+            self._fail(active, [part for part in parts if part.has_news()] or parts, error)
         else:
             rest = min(max(_REST_FACTOR * (time.monotonic() - began), _MIN_REST_S), _MAX_REST_S)
             active.due_at = time.monotonic() + rest if is_caught_up else 0.0
@@ -178,7 +187,7 @@ class Runner:
         before = {part.wanted.partition: worker.at(part.wanted.partition) for part in parts}
         if isinstance(error, TopicDeleted) and self._context.catalog.topic_by_id(worker.pipe.source_id) is None:
             self._refresh_at = 0.0  # which stops the pipe
-        elif isinstance(error, (InvalidArgument, TopicDeleted)) and not isinstance(error, MissingExtra):
+        elif isinstance(error, (InvalidArgument, TopicDeleted, TopicInUse)) and not isinstance(error, MissingExtra):
             worker.move(before, reason)
         elif any(each.delay != reason for each in before.values()):
             log.warning("pipe %r is delayed: %s", worker.pipe.name, reason, exc_info=not isinstance(error, JjqError))
@@ -254,7 +263,7 @@ def _handle_losses(worker: Worker, losses: dict[Part, Loss]) -> None:
     for part, loss in losses.items():
         partition = part.wanted.partition
         before = worker.at(partition)._replace(delay=None)
-        if before.blocked == MAY_SKIP:
+        if before.blocked == MAY_SKIP or (worker.pipe.rebuild and worker.pipe.rebuild.accepts_loss):
             after[partition] = before._replace(offset=loss.error.earliest, lineage=part.offsets.lineage, blocked=0)
         else:
             after[partition] = before._replace(blocked=BLOCKED)

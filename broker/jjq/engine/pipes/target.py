@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
+from dataclasses import asdict, replace
 from typing import Any
 
 import pyarrow as pa
@@ -11,17 +12,22 @@ import pyarrow as pa
 from jjq.api.objects import HEADER as OBJECT
 from jjq.api.objects import digest_of
 from jjq.api.topic import Topic
+from jjq.base.clock import format_duration
 from jjq.columns import compute as pc
 from jjq.columns.declared_key import DELETED, KeyFormat, declare, declare_sequence
-from jjq.columns.evolution import schema_from_text
+from jjq.columns.evolution import holds, schema_from_text, schema_to_text
 from jjq.columns.headers import headers_array
 from jjq.columns.schema import match_names
-from jjq.config import MAX_RECORD_BYTES, TopicConfig, check_partitions
+from jjq.config import MAX_RECORD_BYTES, TopicConfig, check_partitions, normalise
 from jjq.decoding.avro_format import require_fastavro
-from jjq.decoding.rows import SOURCE, Decoded
+from jjq.decoding.names import RESCUED, SOURCE
+from jjq.decoding.rows import Decoded
+from jjq.decoding.sizes import fixed_bytes
 from jjq.engine import topics
 from jjq.engine.consume.dead_letter_topics import PREFIX
-from jjq.errors import InvalidArgument, SchemaMismatch, TopicExists
+from jjq.engine.pipes.stored import has_origins
+from jjq.engine.topic_log import find_topic
+from jjq.errors import Hint, InvalidArgument, SchemaMismatch, TopicExists
 from jjq.model import TopicRow
 from jjq.pipe_settings import PipeSettings
 from jjq.storage.context import Context
@@ -29,6 +35,7 @@ from jjq.storage.context import Context
 _ORIGIN = tuple(PREFIX + each for each in ("topic", "partition", "offset"))
 _OWN_HEADERS = (*_ORIGIN, PREFIX + "pipe", PREFIX + "reason")
 _HEADER_BYTES = 1 << 16  # room for those headers
+_SPARSE_ROW_BYTES, _SPARSE_FACTOR = 512, 4  # rows above this size, and this multiple of their records', are mostly null
 
 
 def _table_settings(settings: PipeSettings) -> dict[str, Any]:
@@ -40,6 +47,47 @@ def declared_columns(settings: PipeSettings) -> pa.Schema:
     return pa.schema([]) if settings.schema is None else schema_from_text(settings.schema)
 
 
+def _overridden(old: pa.Schema, new: pa.Schema) -> pa.Schema:
+    return pa.schema({each.name.lower(): each for each in (*old, *new)}.values())
+
+
+def declared_in(context: Context, settings: PipeSettings, target_id: str) -> pa.Schema:
+    """The columns that a pipe declares, and those that its target had before any pipe wrote to it."""
+    versions = [each for _, each in sorted(context.catalog.schemas(target_id).items()) if not has_origins(each)]
+    own = [each for each in (versions[-1] if versions else None) or () if each.name not in (DELETED, RESCUED.name)]
+    return _overridden(pa.schema(own), declared_columns(settings))
+
+
+def changed(settings: PipeSettings, changes: Mapping[str, Any]) -> PipeSettings:
+    """None restores a setting's default. The columns of a `schema` join those that are declared already."""
+    if fixed := sorted({"source", "target", "name", "start"} & changes.keys()):
+        raise InvalidArgument(f"a pipe's {fixed[0]} cannot change; create another pipe")
+    new = PipeSettings.of(asdict(settings) | dict(changes))
+    if changes.get("schema") is None:
+        return new
+    return replace(new, schema=schema_to_text(_overridden(declared_columns(settings), declared_columns(new))))
+
+
+def as_stored(settings: PipeSettings, target: TopicRow) -> PipeSettings:
+    """Takes the table's settings from the target, which may have been created or altered outside the pipe."""
+    config, history = TopicConfig.from_dict(target.config), settings.history
+    if history is None or normalise({"history": history})["history_us"] != config.history_us:
+        history = None if config.history_us is None else format_duration(config.history_us)
+    return replace(
+        settings, key=config.key or (), sequence_by=config.sequence_by, history=history, partitions=target.partitions
+    )
+
+
+def find_source(context: Context, settings: PipeSettings) -> Topic:
+    source = find_topic(context, settings.source)
+    if source.schema is not None or source.config.ephemeral:
+        raise SchemaMismatch(
+            f"topic {source.name!r} {'is ephemeral' if source.schema is None else 'already has columns'}; a pipe "
+            "decodes a durable topic without a schema"
+        )
+    return source
+
+
 def own_columns(settings: PipeSettings, target: Topic | None) -> pa.Schema:
     """The columns to decode. One that this pipe declares no longer counts as inferred, if another pipe added it."""
     declared = {field.name: field for field in declared_columns(settings)}
@@ -48,7 +96,7 @@ def own_columns(settings: PipeSettings, target: Topic | None) -> pa.Schema:
     return pa.schema([given if (given := declared.get(each.name, each)).type == each.type else each for each in own])
 
 
-def check_settings(context: Context, settings: PipeSettings) -> TopicRow | None:
+def check_settings(context: Context, settings: PipeSettings, *, replacing: bool = False) -> TopicRow | None:
     """Returns the target, if it exists. Raises InvalidArgument if a new pipe could not write its topics."""
     if settings.registry is not None:
         require_fastavro()
@@ -56,7 +104,8 @@ def check_settings(context: Context, settings: PipeSettings) -> TopicRow | None:
         check_partitions(settings.partitions)
     if (dead := context.catalog.topic(str(settings.dead_letter))) is not None:
         _check_dead_letter_topic(dead)
-    if (target := context.catalog.topic(settings.target)) is not None:
+    _check_rescued(settings, declared_columns(settings))
+    if not replacing and (target := context.catalog.topic(settings.target)) is not None:
         check_target(context, settings, target)
         return target
     TopicConfig().changed(_table_settings(settings))
@@ -76,11 +125,53 @@ def check_target(context: Context, settings: PipeSettings, target: TopicRow) -> 
             f"topic {target.name!r} {'has no schema' if target.schema is None else 'is ephemeral'}, so it cannot be a "
             "pipe's target; choose a new name, or a topic with columns"
         )
+    _check_rescued(settings, target.schema)
     wanted = _table_settings(settings)
     wanted["key"] = match_names(settings.key, target.schema.names) or target.config.get("key")
     if settings.sequence_by:
         wanted["sequence_by"] = match_names([settings.sequence_by], target.schema.names)[0]
     topics.create(context, target.name, settings.partitions, None, True, wanted)  # only compares
+
+
+def alter_target(context: Context, pipe: str, settings: PipeSettings, given: Collection[str]) -> None:
+    """Checks a pipe's new settings, and applies the `given` ones that belong to its target."""
+    if (target := context.catalog.topic(settings.target)) is None:
+        check_settings(context, settings)
+        return
+    stored, added = as_stored(settings, target), declared_columns(settings)
+    check_settings(context, stored)
+    types = {each.name.lower(): each.type for each in target.schema or ()}
+    fixed = ("key", "sequence_by", *["partitions"] * bool(stored.key and settings.partitions))
+    others = [name for name in fixed if name in given and getattr(settings, name) != getattr(stored, name)]
+    if "schema" in given:
+        others += [f"column {f.name!r}" for f in added if not holds(types.get(f.name.lower(), f.type), f.type)]
+    if others:
+        ways = "rebuild_pipe", f"`jjq pipe rebuild {pipe}`", f"POST /api/pipes/{pipe}/rebuild"
+        raise InvalidArgument(
+            f"the {others[0]} of the existing table {target.name!r} cannot change",
+            hint=Hint(*(f"give these settings to {way}, which decodes the source again" for way in ways)),
+        )
+    if {"partitions", "schema", "history"} & set(given):
+        new = pa.schema([each for each in added if each.name.lower() not in types])
+        partitions = settings.partitions if "partitions" in given else None
+        history = {"history": settings.history} if "history" in given else {}
+        topics.alter(context, topics.state_of(context, target), partitions, new if len(new) else None, history)
+
+
+def _check_rescued(settings: PipeSettings, schema: pa.Schema) -> None:
+    for field in schema if settings.on_error == "rescue" else ():
+        if field.name.lower() == RESCUED.name and not field.equals(RESCUED):
+            raise SchemaMismatch(
+                f"rescued values need a string column {RESCUED.name}, but {field.name!r} is {field.type}"
+            )
+
+
+def compress_if_sparse(context: Context, target: Topic, schema: pa.Schema, values: pa.Array) -> None:
+    """Turns compression on for a table that a pipe has created, since a null takes as much space as a value."""
+    limit = max(_SPARSE_ROW_BYTES, _SPARSE_FACTOR * values.nbytes / len(values))
+    is_wasteful = target.config.compression is None and sum(fixed_bytes(schema)) > limit
+    if is_wasteful and all(map(has_origins, context.catalog.schemas(target.id).values())):
+        topics.alter(context, topics.state_of(context, target.row), None, None, {"compression": "zstd"})
 
 
 def create_target(context: Context, settings: PipeSettings, schema: pa.Schema, source: TopicRow) -> None:
@@ -97,12 +188,16 @@ def _check_dead_letter_topic(dead: TopicRow) -> None:
         )
 
 
+def dead_letter_settings(source: TopicRow) -> dict[str, Any]:
+    limit = min(TopicConfig.from_dict(source.config).max_record_bytes + _HEADER_BYTES, MAX_RECORD_BYTES)
+    return {"timestamps": "producer", "max_record_bytes": limit}
+
+
 def dead_letter_topic(context: Context, settings: PipeSettings, source: TopicRow) -> TopicRow:
     name = str(settings.dead_letter)
     if (dead := context.catalog.topic(name)) is None:
-        limit = min(TopicConfig.from_dict(source.config).max_record_bytes + _HEADER_BYTES, MAX_RECORD_BYTES)
         with contextlib.suppress(TopicExists):
-            topics.create(context, name, None, None, False, {"timestamps": "producer", "max_record_bytes": limit})
+            topics.create(context, name, None, None, False, dead_letter_settings(source))
         dead = topics.find(context, name)
     _check_dead_letter_topic(dead)
     return dead

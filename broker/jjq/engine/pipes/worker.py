@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 
@@ -13,11 +14,18 @@ from jjq.catalog.objects import copy_references
 from jjq.catalog.pipes import BLOCKED, MAY_SKIP, Move, Overtaken, PipeCatalog, PipeRow, Progress
 from jjq.catalog.rows import Positions, Statements
 from jjq.columns import compute as pc
+from jjq.columns.evolution import holds_fields
+from jjq.columns.provisional import replacements
 from jjq.decoding.decoder import Decoder
-from jjq.decoding.rows import SOURCE, Decoded
+from jjq.decoding.names import RESCUED, SOURCE, Rules
+from jjq.decoding.rows import Decoded
+from jjq.decoding.sizes import TooLarge
 from jjq.decoding.values import reason_of
+from jjq.engine.pipes import rebuild
 from jjq.engine.pipes import target as targets
 from jjq.engine.pipes.order import Batch, counts
+from jjq.engine.pipes.retries import LetterKeys, without_superseded
+from jjq.engine.pipes.stored import replace_types
 from jjq.engine.topic_log import open_topic
 from jjq.engine.write import staging
 from jjq.errors import InvalidArgument, RecordTooLarge, SchemaMismatch
@@ -27,6 +35,7 @@ from jjq.storage.context import Context
 METADATA = ("_partition", "_offset", "_timestamp", "_key", "_headers")
 _IS_OBJECT = "the record refers to a large object, which a pipe does not decode"
 _SCHEMA_ATTEMPTS = 3  # other writers may add conflicting columns
+_DECODED_BYTES = 32 << 20  # of a batch, not counting its text
 
 
 class Worker:
@@ -35,7 +44,9 @@ class Worker:
     def __init__(self, context: Context, pipe: PipeRow, registry_wait_s: float | None) -> None:
         self._context, self.pipe, self._settings = context, pipe, pipe.settings
         self.progress: dict[int, Progress] = {}
-        self._decoder = Decoder(self._settings, wait_s=registry_wait_s)
+        self._decoder = Decoder(self._settings, rescue=self._settings.on_error == "rescue", wait_s=registry_wait_s)
+        self._declared: pa.Schema | None = None
+        self._letter_keys = LetterKeys()
 
     def at(self, partition: int) -> Progress:
         return self.progress.get(partition, Progress())
@@ -56,11 +67,16 @@ class Worker:
         """Commits the records, which have a value and `METADATA`, up to the first that stops the pipe."""
         records = targets.with_origins(batch.records, self._settings.source)
         too_large = {_position(records, index): _IS_OBJECT for index in targets.large_objects(records)}
-        conflicts = 0
+        conflicts, count = 0, len(records)
         while True:
             try:
-                if self._attempt(Batch(records, batch.ends), too_large):
-                    return
+                if self._attempt(Batch(records, batch.ends).first(count), too_large):
+                    records, conflicts = records.slice(min(count, len(records))), 0
+                    if not len(records) or self.pipe.state != "running":
+                        self._decoder.end_batch()
+                        return
+            except TooLarge as error:
+                count = error.count
             except SchemaMismatch:
                 if (conflicts := conflicts + 1) == _SCHEMA_ATTEMPTS:
                     raise
@@ -68,7 +84,7 @@ class Worker:
     def _target(self) -> Topic | None:
         context, pipe = self._context, self.pipe
         if pipe.target_id is None:
-            if (row := context.catalog.topic(self._settings.target)) is None:
+            if pipe.rebuild or (row := context.catalog.topic(self._settings.target)) is None:
                 return None
             targets.check_target(context, self._settings, row)
             if not self._settings.key and (key := row.config.get("key")):  # created after the pipe
@@ -76,14 +92,14 @@ class Worker:
                 raise Overtaken
         elif (row := context.catalog.topic_by_id(pipe.target_id)) is None:
             raise InvalidArgument(
-                f"the target {self._settings.target!r} was deleted; to rebuild it, delete the pipe and create it again"
+                f"the target {self._settings.target!r} was deleted; `jjq pipe rebuild {pipe.visible_name}` fills it again"
             )
         return open_topic(context, row)
 
     def _attempt(self, batch: Batch, too_large: dict[tuple[int, int], str]) -> bool:
         """Returns False if it must be repeated, having created the target or added to `too_large`."""
         target, stop = self._target(), None
-        stops = (self._settings.on_error or ("stop" if self._settings.key else "dead_letter")) == "stop"
+        stops = self._settings.on_rejection == "stop"
         while True:
             records = batch.records
             decoded = self._decode(records, target, too_large)
@@ -92,10 +108,15 @@ class Worker:
             stop = *_position(records, index), decoded.rejected[index]
             batch = batch.first(index)  # decodes again, so that the later records add no columns
         kept = records if len(decoded.indices) == len(records) else records.take(decoded.indices)
-        if target is None and len(kept):
-            targets.create_target(self._context, self._settings, decoded.schema, self._source())
+        if len(kept) and not self._prepare_target(target, decoded, kept):
             return False
+        if len(kept) + len(decoded.rejected) < len(records):
+            decoded.rejected.update(self._deletes_to_keep(records, decoded))
         move = self._move(batch, stop, kept, records.take(pa.array(decoded.rejected, pa.int64())), target)
+        if self._settings.on_error == "rescue":
+            move = replace(
+                move, rescued=len(kept) - decoded.columns[decoded.schema.names.index(RESCUED.name)].null_count
+            )
         with staging.EngineStage(self._context, inline_bytes=staging.INLINE_BYTES) as stage:
             if target is not None and len(kept) and not _stage_rows(stage, target, decoded, kept, too_large):
                 return False
@@ -113,6 +134,44 @@ class Worker:
         self._moved(move)
         return True
 
+    def _prepare_target(self, target: Topic | None, decoded: Decoded, kept: pa.RecordBatch) -> bool:
+        """Returns False after creating the target. Raises Overtaken after replacing a provisional type."""
+        context = self._context
+        if target is None:
+            if self.pipe.rebuild:
+                self.pipe = self.pipe._replace(target_id=rebuild.create_draft(context, self.pipe, decoded.schema).id)
+            else:
+                targets.create_target(context, self._settings, decoded.schema, self._source())
+            return False
+        if wanted := replacements(target.schema or (), decoded.schema):
+            replace_types(context, target, wanted)
+            raise Overtaken
+        is_first = not any(each.rows for each in self.progress.values())
+        if is_first or not holds_fields(target.schema or (), decoded.schema):
+            targets.compress_if_sparse(context, target, decoded.schema, kept["value"])
+        return True
+
+    def _deletes_to_keep(self, records: pa.RecordBatch, decoded: Decoded) -> dict[int, str]:
+        if not (decoded.rejected or any(each.dead for each in self.progress.values())):
+            return {}
+        is_original = pc.equal(records[SOURCE.names[0]], self._settings.source)  # a retried row may be superseded
+        candidates = pc.indices_nonzero(pc.or_(is_original, records["value"].is_null())).to_pylist()
+        unused = set(candidates).difference(decoded.indices.to_pylist(), decoded.rejected)
+        return self._letter_keys.deletes_to_keep(self._dead_letter_topic(), records, unused, decoded.rejected)
+
+    def _dead_letter_topic(self) -> Topic:
+        context = self._context
+        if draft := self.pipe.rebuild:
+            return open_topic(context, context.topic_row(draft.dead_id))
+        return open_topic(context, targets.dead_letter_topic(context, self._settings, self._source()))
+
+    def _declared_columns(self, target: Topic | None) -> pa.Schema:
+        if target is None:
+            return targets.declared_columns(self._settings)
+        if self._declared is None:
+            self._declared = targets.declared_in(self._context, self._settings, target.id)
+        return self._declared
+
     def _source(self) -> TopicRow:
         return self._context.topic_row(self.pipe.source_id)
 
@@ -123,11 +182,15 @@ class Worker:
         key = settings.key if target is None else target.key or ()
         sequence_by = settings.sequence_by if target is None else target.config.sequence_by
         own = targets.own_columns(settings, target)
-        decoded = self._decoder.decode(records["value"], own, key, records["_key"])
+        rules, topics = Rules(key, sequence_by, self._declared_columns(target)), records[SOURCE.names[0]]
+        decode = functools.partial(self._decoder.decode, records["value"], topics=topics, max_bytes=_DECODED_BYTES)
+        decoded = decode(own, rules, records["_key"])
         if target is None and sequence_by and (numeric := targets.with_numeric_sequence(decoded, sequence_by, own)):
-            decoded = self._decoder.decode(records["value"], numeric, key, records["_key"])
+            decoded = decode(numeric, rules, records["_key"])
         origins = [records[name].take(decoded.indices) for name in SOURCE.names]
         decoded = decoded._replace(schema=pa.schema([*decoded.schema, *SOURCE]), columns=decoded.columns + origins)
+        if target is not None and key:
+            decoded = without_superseded(self._context, target, decoded, records, settings.source)
         if sequence_by is not None and len(decoded.indices):
             decoded = targets.sequenced(decoded, key, sequence_by, target)
         if too_large:
@@ -166,8 +229,8 @@ class Worker:
         self, stage: Stage, records: pa.RecordBatch, rejected: Mapping[int, str]
     ) -> Callable[[Statements, Positions], None] | None:
         """Returns what the commit must do to keep the letters' large objects, if they have any."""
-        dead = open_topic(self._context, targets.dead_letter_topic(self._context, self._settings, self._source()))
-        letters = targets.dead_letters(records, rejected, self.pipe.name)
+        dead = self._dead_letter_topic()
+        letters = targets.dead_letters(records, rejected, self.pipe.visible_name)
         if dead.config.timestamps != "producer":
             del letters["timestamp"]
         stage.write(dead, pa.table(letters), partition=0)

@@ -68,7 +68,10 @@ NEEDS = {
     "channel.empty": "admin",
     "channel.delete": "admin",
     "pipe.list": "read",  # on the source
-    "pipe.create": "admin",  # on the target, as for the next three
+    "pipe.create": "admin",  # on the target, as for the following ones
+    "pipe.alter": "admin",
+    "pipe.rebuild": "admin",
+    "pipe.cancel_rebuild": "admin",
     "pipe.pause": "admin",
     "pipe.resume": "admin",
     "pipe.delete": "admin",
@@ -121,7 +124,11 @@ class Caller:
         if action not in (*ACTIONS, ANY):
             raise ValueError(f"unknown action {action!r}")
         token = self._known().token(self._hash)
-        return token is None or allows(token, action, topic)
+        if token is None or allows(token, action, topic):
+            return True
+        # A token that could create a pipe may read its dead letters.
+        routes = self._known().letter_routes(topic) if topic and token.admin and action in ("read", ANY) else ()
+        return bool(routes) and all(allows(token, "read", each) and allows(token, "admin", to) for each, to in routes)
 
     def may(self, action: str, topic: str | None, *, named: bool = True) -> None:
         """Like `can`, but raise Forbidden if the permission is missing.
@@ -245,6 +252,7 @@ class Guard:
         """Raises InvalidArgument for a malformed token file and StoreError for an unreadable one."""
         self._settings = settings
         self._clock = clock
+        self.letter_routes: Callable[[str], list[tuple[str, str]]] = lambda _: []  # set once the store is open
         self._mutex = threading.Lock()
         self._subscriptions = Slots(settings.max_subscriptions, "max_subscriptions", retry_after=1.0)
         self.memory = RequestMemory(settings.request_memory_bytes)

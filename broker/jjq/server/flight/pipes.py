@@ -37,3 +37,21 @@ def pause_pipe(call: Call, name: Any, paused: Any, skip: Any = False) -> None:
 def delete_pipe(call: Call, name: Any) -> None:
     operations.find_pipe(call.store, call.caller, name, "pipe.delete")
     call.store.delete_pipe(name)
+
+
+@action
+def alter_pipe(call: Call, name: Any, settings: Any) -> dict[str, Any]:
+    return operations.alter_pipe(call.store, call.caller, name, named_values(settings, "settings"))
+
+
+@action
+def rebuild_pipe(call: Call, name: Any, settings: Any, accept_loss: Any = False) -> None:
+    """Start a rebuild. The action `pipes` shows its progress."""
+    given = named_values(settings, "settings")
+    operations.rebuild_pipe(call.store, call.caller, name, given, flag(accept_loss, "accept_loss"))
+
+
+@action
+def cancel_rebuild(call: Call, name: Any) -> None:
+    operations.find_pipe(call.store, call.caller, name, "pipe.cancel_rebuild")
+    call.store.cancel_rebuild(name)

@@ -53,6 +53,7 @@ _PIPE = {
     "lag_records": "Records of the source that the pipe has yet to decode.",
     "rows_total": "Rows written.",
     "dead_total": "Dead letters.",
+    "rescued_total": "Rows with a value that was set aside in _rescued.",
     "stopped": "1 if the pipe has stopped, and must be resumed.",
     "delayed": "1 if the pipe is retrying after a failure.",
     "paused": "1 if the pipe is paused.",

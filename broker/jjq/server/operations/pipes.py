@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import functools
+import time
 from collections.abc import Iterable, Mapping
 from typing import Any
 
@@ -36,7 +38,43 @@ def create_pipe(
             caller.may(NEEDS["push"], topic)
 
     created = internals(store).pipes.create(settings, name, start, exist_ok, check_dead_letter)
+    _letter_routes.cache_clear()
     return hide_location(store, created.to_dict())
+
+
+def _to_change(store: Store, caller: Caller, name: Any, changes: dict[str, Any], operation: str) -> dict[str, Any]:
+    pipe = find_pipe(store, caller, name, operation)
+    caller.may(NEEDS["read"], pipe["source"], named=False)
+    if changes.get("registry") is not None:
+        caller.may(NEEDS[operation], None)
+    return pipe
+
+
+def alter_pipe(store: Store, caller: Caller, name: Any, changes: dict[str, Any]) -> dict[str, Any]:
+    """Needs the same permissions as creating the pipe."""
+    _to_change(store, caller, name, changes, "pipe.alter")
+    altered = internals(store).pipes.alter(name, changes, lambda topic, _: caller.may(NEEDS["push"], topic))
+    _letter_routes.cache_clear()
+    return hide_location(store, altered.to_dict())
+
+
+def rebuild_pipe(store: Store, caller: Caller, name: Any, changes: dict[str, Any], accept_loss: bool) -> None:
+    """The dead letters are replaced too, which needs admin on their topic unless the pipe has created it."""
+    pipe, pipes = _to_change(store, caller, name, changes, "pipe.rebuild"), internals(store).pipes
+    if pipe["dead_letter"] not in pipes.letter_routes():
+        caller.may(NEEDS["pipe.rebuild"], pipe["dead_letter"])
+    pipes.rebuild(name, changes, accept_loss)
+
+
+def letter_routes(store: Store, topic: str) -> list[tuple[str, str]]:
+    """The source and target of the pipes that write to a topic, if it is a pipe's own dead-letter topic."""
+    return _letter_routes(store, int(time.monotonic())).get(topic, []) if topic.endswith(".dead") else []
+
+
+@functools.lru_cache(1)
+def _letter_routes(store: Store, _second: int) -> dict[str, list[tuple[str, str]]]:
+    """Permissions are checked for every request and listed topic, so the catalog is asked at most once a second."""
+    return internals(store).pipes.letter_routes()
 
 
 def visible_pipes(store: Store, caller: Caller, pipes: Iterable[Mapping[str, Any]]) -> list[dict[str, Any]]:
@@ -65,7 +103,7 @@ def find_pipe(store: Store, caller: Caller, name: Any, operation: str | None = N
     return hide_location(store, pipe)
 
 
-def preview(topic: Topic) -> dict[str, Any]:
+def preview(topic: Topic, rescue: bool) -> dict[str, Any]:
     """The columns that a JSON pipe would infer from a topic's first records."""
     from jjq.decoding.decoder import Decoder
 
@@ -80,10 +118,11 @@ def preview(topic: Topic) -> dict[str, Any]:
         values += [each for each in found if (size := size + len(each)) <= _PREVIEW_BYTES]
         if size > _PREVIEW_BYTES:
             break
-    decoded = Decoder(Decoding()).decode(pa.array(values, pa.binary()))
+    decoded = Decoder(Decoding(), rescue=rescue).decode(pa.array(values, pa.binary()))
     return {
         "columns": [{"name": each.name, "type": str(each.type)} for each in decoded.schema],
         "sampled": len(values),
         "rejected": len(decoded.rejected),
+        "rescued": len(decoded.columns[-1].drop_null()) if rescue else 0,
         "problem": decoded.rejected[min(decoded.rejected)] if decoded.rejected else None,
     }

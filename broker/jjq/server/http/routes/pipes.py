@@ -33,18 +33,17 @@ _PIPE_INFO = shape(
     lag=int,
     rows=int,
     dead=int,
+    rescued=int,
+    rebuild=dict | None,
     problem=str | None,
     positions=dict,
 )
 
 
-class NewPipe(Body):
-    """Needs read on `source` and admin on `target`. A `registry` needs admin on every topic."""
+class PipeChanges(Body):
+    """Needs read on the source and admin on the target. Null restores a default, and `schema` adds declared columns."""
 
-    source: TopicName
-    target: TopicName
-    name: Annotated[str, Meta(extra_json_schema={"pattern": NAME})] | None = None
-    format: Literal["json", "avro"] = "json"
+    format: Literal["json", "avro"] | None = None
     registry: str | None = None
     key: str | list[str] | None = None
     sequence_by: str | None = None
@@ -54,10 +53,31 @@ class NewPipe(Body):
     epoch_unit: Literal["s", "ms", "us", "ns"] | None = None
     timezone: str | None = None
     max_columns: int | None = None
-    on_error: Literal["dead_letter", "stop"] | None = None
+    on_error: Literal["dead_letter", "stop", "rescue"] | None = None
     dead_letter: TopicName | None = None
+
+
+class PipeRebuild(PipeChanges):
+    """With `accept_loss`, rows that the source cannot give again are removed."""
+
+    accept_loss: bool = False
+
+
+class NewPipe(PipeChanges, kw_only=True):
+    """Needs read on `source` and admin on `target`. A `registry` needs admin on every topic."""
+
+    source: TopicName
+    target: TopicName
+    name: Annotated[str, Meta(extra_json_schema={"pattern": NAME})] | None = None
     start: Start = "earliest"
     exist_ok: bool = False
+
+
+async def _settings(request: Request) -> dict[str, Any]:
+    given: dict[str, Any] = await request.document()
+    if given.get("schema") is not None:
+        given["schema"] = schema_to_text(columns_of(given["schema"]))
+    return given
 
 
 def with_instant(pipe: dict[str, Any]) -> dict[str, Any]:
@@ -87,10 +107,8 @@ async def list_pipes(request: Request) -> dict[str, Any]:
     scope="body",
 )
 async def create_pipe(request: Request) -> Response:
-    given = await request.document()
+    given = await _settings(request)
     name, start, exist_ok = given.pop("name", None), given.pop("start", "earliest"), given.pop("exist_ok", False)
-    if given.get("schema") is not None:
-        given["schema"] = schema_to_text(columns_of(given["schema"]))
 
     def create() -> dict[str, Any]:
         request.caller.may("read", given["source"])
@@ -109,6 +127,43 @@ async def _pipe(request: Request, operation: str | None = None) -> dict[str, Any
 )
 async def describe_pipe(request: Request) -> dict[str, Any]:
     return with_instant(await _pipe(request))
+
+
+@table.operation(
+    "PATCH",
+    "/api/pipes/{pipe}",
+    "pipe.alter",
+    "Change a pipe's settings.",
+    parameters=[_PIPE],
+    body=PipeChanges,
+    returns=_PIPE_INFO,
+    scope="pipe",
+)
+async def alter_pipe(request: Request) -> dict[str, Any]:
+    name, given = request.arguments["pipe"], await _settings(request)
+    return with_instant(await request.run(pipes.alter_pipe, request.store, request.caller, name, given))
+
+
+@table.operation(
+    "POST",
+    "/api/pipes/{pipe}/rebuild",
+    "pipe.rebuild",
+    "Start to rebuild a pipe's table. The pipe's `rebuild` shows the progress.",
+    parameters=[_PIPE],
+    body=PipeRebuild,
+    scope="pipe",
+)
+async def rebuild_pipe(request: Request) -> None:
+    given = await _settings(request)
+    accept_loss = given.pop("accept_loss", False)
+    await request.run(pipes.rebuild_pipe, request.store, request.caller, request.arguments["pipe"], given, accept_loss)
+
+
+@table.operation(
+    "DELETE", "/api/pipes/{pipe}/rebuild", "pipe.cancel_rebuild", "Cancel a rebuild.", parameters=[_PIPE], scope="pipe"
+)
+async def cancel_rebuild(request: Request) -> None:
+    await request.run(request.store.cancel_rebuild, (await _pipe(request, "pipe.cancel_rebuild"))["name"])
 
 
 @table.operation("POST", "/api/pipes/{pipe}/pause", "pipe.pause", "Pause a pipe.", parameters=[_PIPE], scope="pipe")
@@ -141,15 +196,16 @@ async def delete_pipe(request: Request) -> None:
     "/api/topics/{topic}/pipe-preview",
     "read",
     "Preview the columns that a JSON pipe would infer.",
-    parameters=[TOPIC],
+    parameters=[TOPIC, query("rescue", "Preview a pipe whose on_error is rescue.", bool)],
     returns=shape(
         "PipePreview",
         "Of `sampled` records from the start, `rejected` do not fit; `problem` is the first reason.",
         columns=OBJECTS,
         sampled=int,
         rejected=int,
+        rescued=int,
         problem=str | None,
     ),
 )
 async def preview_pipe(request: Request) -> dict[str, Any]:
-    return await request.run(lambda: pipes.preview(request.topic()))
+    return await request.run(lambda: pipes.preview(request.topic(), bool(request.arguments["rescue"])))

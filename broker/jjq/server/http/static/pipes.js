@@ -18,6 +18,7 @@ export const pipeTable = () => table({
     numberColumn("Lag", (each) => number(each.lag)),
     numberColumn("Rows", (each) => number(each.rows)),
     numberColumn("Dead letters", (each) => number(each.dead), (each) => each.dead),
+    numberColumn("Rescued", (each) => number(each.rescued)),
     textColumn("State", (each) => each.state, (each) => each.state !== "running"),
   ],
 });
@@ -26,12 +27,15 @@ function pipeCard(pipe, change) {
   const path = apiPath("pipes", pipe.name);
   const summary = figures();
   const problem = element("p", { class: "attention" });
+  const record = element("a", {}, "Show the record");
+  const rebuild = hint();
   const pause = button("", () => change("POST", `${path}/${["paused", "stopped"].includes(pipe.state) ? "resume" : "pause"}`));
   const skip = dangerButton("Skip", `the problem of pipe ${pipe.name}`,
     "The record that stopped it becomes a dead letter, or lost records are passed over. The table lacks those changes.",
     () => change("POST", `${path}/resume?skip=true`));
   const controls = row(pause, skip,
-    dangerButton("Delete", `pipe ${pipe.name}`, "Its position is lost. Its topics stay.", () => change("DELETE", path)));
+    dangerButton("Delete", `pipe ${pipe.name}`, "Its topics stay, but retention may remove the records that it has not read.",
+      () => change("DELETE", path)));
   controls.hidden = true;
   get(apiPath("session"), { topic: pipe.target }).then(({ can }) => { controls.hidden = !can.includes("admin"); }, () => {});
   const deadLetters = hint("Dead letters are kept in ", topicLink(pipe.dead_letter), ".");
@@ -41,13 +45,20 @@ function pipeCard(pipe, change) {
     pipe = current;
     summary.update([
       ["Lag", number(pipe.lag)], ["Rows", number(pipe.rows)], ["Dead letters", number(pipe.dead)],
-      ["Key", pipe.key.join(", ") || "–"], ["State", pipe.state],
+      ["Rescued", number(pipe.rescued)], ["Key", pipe.key.join(", ") || "–"], ["State", pipe.state],
     ]);
     setText(problem, pipe.problem ?? "");
+    const partition = pipe.stopped_partition;
+    record.hidden = partition === null;
+    record.href = `${topicHash(pipe.source, "records")}?partition=${partition}&start=${pipe.positions[partition]}`;
+    rebuild.hidden = !pipe.rebuild;
+    if (pipe.rebuild) {
+      setText(rebuild, `A rebuild is ${pipe.rebuild.state}: ${pipe.rebuild.problem ?? `${count(pipe.rebuild.lag, "record")} to go.`}`);
+    }
     setText(pause, ["paused", "stopped"].includes(pipe.state) ? "Resume" : "Pause");
     [problem.hidden, skip.hidden, deadLetters.hidden] = [!pipe.problem, pipe.state !== "stopped", !pipe.dead];
   }
-  return { node: card(`Pipe ${pipe.name}`, [controls], summary.node, problem, route, deadLetters), update };
+  return { node: card(`Pipe ${pipe.name}`, [controls], summary.node, problem, record, rebuild, route, deadLetters), update };
 }
 
 export function pipesTab(topic) {
@@ -73,9 +84,9 @@ export function pipesTab(topic) {
   return { node: element("div", {}, cards, placeholder), refresh };
 }
 
-function openCreateDialog(source, { columns, sampled, rejected, problem }) {
+function openCreateDialog(source, { columns, sampled, rejected, rescued, problem }) {
   const target = input("target", { required: true, value: `${source}-table` });
-  const keyable = columns.filter(({ type }) => !/^(double|list|map)/.test(type));
+  const keyable = columns.filter(({ name, type }) => name !== "_rescued" && !/^(double|list|map)/.test(type));
   const key = select("key", [["", "None: keep every record"], ...keyable.map(({ name }) => [name, name])]);
   const preview = table({
     id: "preview",
@@ -91,10 +102,12 @@ function openCreateDialog(source, { columns, sampled, rejected, problem }) {
     content: [
       field("Table name", target), field("Key", key), preview.node,
       hint(`Inferred from the first ${count(sampled, "record")}. Later fields become columns too.${misfits}`),
+      hint(`A value that does not fit its column is kept in _rescued${rescued ? `, as in ${count(rescued, "record")} of these` : ""}.`),
     ],
     label: "Create table",
     async action() {
-      const pipe = await request("POST", apiPath("pipes"), { source, target: target.value.trim(), key: key.value || null });
+      const settings = { source, target: target.value.trim(), key: key.value || null, on_error: "rescue" };
+      const pipe = await request("POST", apiPath("pipes"), settings);
       location.hash = topicHash(source, "pipes");
       notify(`Pipe ${pipe.name} is filling ${pipe.target}.`);
     },
@@ -103,14 +116,14 @@ function openCreateDialog(source, { columns, sampled, rejected, problem }) {
 
 // A button that `offer` reveals if most of the topic's first records are JSON objects.
 export function createTableButton(name) {
-  const preview = () => get(apiPath("topics", name, "pipe-preview"));
+  const preview = () => get(apiPath("topics", name, "pipe-preview"), { rescue: true });
   const node = button("Create table…", async () => openCreateDialog(name, await preview()), { id: "create-table", hidden: true });
 
   async function offer(topic, session) {
     if (!node.hidden || topic.columns || topic.config.ephemeral) return;
     if (!session.can.includes("read") || !session.can_somewhere.includes("admin")) return;
     const found = await preview().catch(() => null);  // the tab reports a topic that cannot be read
-    node.hidden = !found?.columns.length || found.rejected * 2 > found.sampled;
+    node.hidden = !(found?.columns.length > 1) || found.rejected * 2 > found.sampled;
   }
   return { node, offer };
 }

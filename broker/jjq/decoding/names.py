@@ -1,0 +1,35 @@
+"""The columns that have a special meaning in decoding."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+import pyarrow as pa
+
+from jjq.columns.declared_key import DELETED
+from jjq.columns.schema import is_reserved
+
+SOURCE = pa.schema({"_source_topic": pa.string(), "_source_partition": pa.int32(), "_source_offset": pa.int64()})
+RESCUED = pa.field("_rescued", pa.string())
+NO_COLUMNS = pa.schema([])
+
+
+@functools.lru_cache(4096)
+def column_name(field: str) -> str:
+    """The column for a top-level field. Names that jjq uses itself get a prefix."""
+    return f"value{field}" if not field or is_reserved(field) or field.lower() in SOURCE.names else field
+
+
+@dataclass(frozen=True, slots=True)
+class Rules:
+    """What the table requires of its rows. Values of these columns are never rescued."""
+
+    key: Sequence[str] = ()
+    sequence_by: str | None = None
+    declared: pa.Schema = NO_COLUMNS
+
+    @property
+    def required(self) -> list[str]:
+        return [*self.key, *filter(None, [self.sequence_by]), DELETED] if self.key else []

@@ -1,0 +1,167 @@
+"""`on_error="rescue"`: keeps a row, and sets the values that do not fit aside, as JSON by path."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Collection, Iterable, Sequence
+from typing import Any
+
+import pyarrow as pa
+
+from jjq.columns.provisional import innermost, is_placeholder
+from jjq.columns.schema import MAX_DEPTH
+from jjq.decoding.names import RESCUED, column_name
+from jjq.decoding.values import Converters, Outgrown, Unfit, json_text
+
+_Steps = tuple[str | int, ...]
+_Convert = Callable[[Any, _Steps], Any]
+_PLAIN_NAME, _SURROGATE = re.compile(r"[^.\[\]]+"), re.compile("[\ud800-\udfff]")
+
+
+def _spellings(value: dict[str, Any], folded: dict[str, str]) -> dict[str, str]:
+    """The names in an object that stand for a declared field in another case. `folded` has those by lower case."""
+    found: dict[str, str] = {}
+    for name in value if folded else ():
+        if (known := folded.get(name.lower())) is not None and known not in value:
+            found.setdefault(known, name)
+    return {name: known for known, name in found.items()}
+
+
+class Rescuer:
+    """Converts objects to rows of a schema. Only the `declared` fields and the `required` columns must fit.
+
+    After each call, `is_outgrown` says whether a wider schema might hold more of the object.
+    """
+
+    def __init__(
+        self, converters: Converters, schema: pa.Schema, declared: pa.Schema, required: Collection[str]
+    ) -> None:
+        self._converters, self.is_outgrown = converters, False
+        self._aside: list[tuple[_Steps, Any]] = []
+        self._row = self._struct(pa.struct(schema), declared, {name.lower() for name in required})
+
+    def __call__(self, value: dict[str, Any]) -> dict[str, Any]:
+        self._aside, self.is_outgrown = [], False
+        row: dict[str, Any] = self._row(value, ())
+        if self._aside:
+            text = json_text({_path_text(path): each for path, each in self._aside})
+            row[RESCUED.name] = text.encode(errors="backslashreplace").decode()  # escapes lone surrogates
+        return row
+
+    def _field(self, field: pa.Field, declared: pa.Field | None, is_required: bool) -> _Convert:
+        """A list or map is set aside as a whole, except that the objects in a list keep their other fields."""
+        kind, depth = field.type, 0
+        while pa.types.is_list(kind):
+            kind, depth = kind.value_type, depth + 1
+        if is_required or not pa.types.is_struct(kind):
+            plain = self._converters.of_field(field)
+            return lambda value, _: plain(value)
+        inner = pa.null() if declared is None else innermost(declared.type)
+        convert = self._struct(kind, inner if pa.types.is_struct(inner) else ())
+        for _ in range(depth):
+            convert = _each_item(convert)
+        return convert
+
+    def _struct(self, kind: pa.StructType, declared: Iterable[pa.Field], required: Collection[str] = ()) -> _Convert:
+        given = {field.name.lower(): field for field in declared}
+        fields = {f.name: self._field(f, given.get(f.name.lower()), f.name.lower() in required) for f in kind}
+        folded = {name.lower(): name for name in fields}
+        strict = {lower: name for lower, name in folded.items() if lower in given or lower in required}
+
+        def convert(value: Any, path: _Steps) -> dict[str, Any]:
+            if type(value) is not dict:
+                raise Unfit("it is not an object")
+            row, aside = {}, self._aside
+            spellings = {} if value.keys() <= fields.keys() else _spellings(value, strict)
+            for name, each in value.items():
+                if each is None:
+                    continue
+                known, here, before = spellings.get(name) or name, (*path, name), len(aside)
+                if known not in fields:
+                    self.is_outgrown |= name.lower() not in folded
+                    aside.append((here, each))
+                    continue
+                try:
+                    row[known] = fields[known](each, here)
+                except (ValueError, ArithmeticError) as error:
+                    if known.lower() in strict:
+                        raise Unfit.inside(known, error) from None
+                    self.is_outgrown |= isinstance(error, Outgrown)
+                    aside[before:] = [(here, each)]
+            return row
+
+        return convert
+
+
+def _each_item(item: _Convert) -> _Convert:
+    def convert(value: Any, path: _Steps) -> list[Any]:
+        if type(value) is not list:
+            raise Unfit("it is not a list")
+        return [None if each is None else item(each, (*path, index)) for index, each in enumerate(value)]
+
+    return convert
+
+
+def _path_text(path: _Steps) -> str:
+    """As in `items[0].price`, or `labels["app.name"]` for a name that would be ambiguous."""
+    steps = (
+        f".{step}" if type(step) is str and _PLAIN_NAME.fullmatch(step) else f"[{json_text(step)}]" for step in path
+    )
+    return "".join(steps).removeprefix(".")
+
+
+class _Names:
+    """The fields that a column or nested field has been given, by lower case. None if its type can have none."""
+
+    def __init__(self, name: str, field: pa.Field | None = None) -> None:
+        self.name, self.map_depths = name, set[int]()
+        self.fields: dict[str, _Names] | None = {}
+        if field is not None and not is_placeholder(field):
+            kind, depth = field.type, 0
+            while pa.types.is_list(kind) or pa.types.is_map(kind):
+                if pa.types.is_map(kind):
+                    self.map_depths.add(depth)
+                kind, depth = kind.item_type if pa.types.is_map(kind) else kind.value_type, depth + 1
+            self.fields = {f.name.lower(): _Names(f.name, f) for f in kind} if pa.types.is_struct(kind) else None
+
+
+def admitted(
+    schema: pa.Schema, objects: Iterable[dict[str, Any]], room: int, required: Sequence[str], declared: Sequence[str]
+) -> list[dict[str, Any]]:
+    """The parts of the objects from which to infer columns. At most `room` are new, apart from the `required` ones.
+
+    Fields are admitted in order of arrival, so that the result does not depend on how records are batched.
+    """
+    root = _Names("", pa.field("", pa.struct(schema)))
+    needed = {name.lower(): name for name in required}
+    strict = needed | {name.lower(): name for name in declared}
+
+    def part(value: Any, parent: _Names, depth: int, inside: int = 0) -> Any:
+        nonlocal room
+        if parent.fields is None or type(value) not in (list, dict):
+            return value
+        if depth > MAX_DEPTH - 4:  # leaves room for a placeholder
+            return None
+        if type(value) is list:
+            return [part(each, parent, depth + 1, inside + 1) for each in value]
+        if inside in parent.map_depths:
+            return {name: part(each, parent, depth + 2, inside + 1) for name, each in value.items()}
+        kept = {}
+        for name, each in value.items():
+            lower = name.lower()
+            is_strict = not depth and lower in strict
+            if each is None or (is_strict and name != strict[lower] and strict[lower] in value):
+                continue
+            if lower not in parent.fields:
+                if _SURROGATE.search(name) or (not depth and (lower == RESCUED.name or column_name(name) != name)):
+                    continue
+                if parent.fields or not depth:  # an object's first field takes the object's own column
+                    if room <= 0 and not is_strict:
+                        continue
+                    room -= 1
+                parent.fields[lower] = _Names(name)
+            if is_strict or parent.fields[lower].name == name:
+                kept[name] = each if is_strict and lower in needed else part(each, parent.fields[lower], depth + 1)
+        return kept
+
+    return [part(each, root, 0) for each in objects]

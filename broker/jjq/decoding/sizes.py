@@ -1,0 +1,52 @@
+"""Limits a batch by its decoded size. A null takes as much space as a value, so sparse records can grow a hundredfold."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Iterable
+
+import pyarrow as pa
+
+from jjq.columns import compute as pc
+
+_OFFSET_BYTES = 4
+
+
+class TooLarge(Exception):
+    """Only the first `count` values may be decoded together."""
+
+    def __init__(self, count: int) -> None:
+        self.count = count
+
+
+def fixed_bytes(fields: Iterable[pa.Field]) -> tuple[int, int]:
+    """The bytes of a row of nulls, and those of the widest item that one of its lists can have."""
+    row = item = 0
+    for field in fields:
+        kind = field.type
+        if pa.types.is_nested(kind):
+            inner, deeper = fixed_bytes(map(kind.field, range(kind.num_fields)))
+            is_struct = pa.types.is_struct(kind)
+            row, item = row + (inner if is_struct else _OFFSET_BYTES), max(item, deeper, 0 if is_struct else inner)
+        else:
+            row += _OFFSET_BYTES if kind in (pa.string(), pa.binary()) else max(kind.bit_width // 8, 1)
+    return row, item
+
+
+class SizeLimit:
+    def __init__(self, values: pa.Array, max_bytes: int) -> None:
+        self._values, self._max_bytes = values, max_bytes
+
+    @functools.cached_property
+    def _objects(self) -> pa.Array:
+        """An upper bound for the objects in the lists of each JSON value."""
+        return pc.count_substring_regex(self._values, r"[\[,]\s*[{n]").fill_null(0).cast(pa.int64())
+
+    def check(self, schema: pa.Schema) -> None:
+        """Raises TooLarge with a count that fills half the limit, so that the schema can still grow."""
+        (row, item), count = fixed_bytes(schema), len(self._values)
+        if count < 2 or row * count + item * self._values.nbytes // 8 <= self._max_bytes:
+            return
+        sizes = pc.cumulative_sum(pc.add(pc.multiply(self._objects, item), row) if item else pa.repeat(row, count))
+        if sizes[-1].as_py() > self._max_bytes:
+            raise TooLarge(max(pc.less_equal(sizes, self._max_bytes // 2).true_count, 1))

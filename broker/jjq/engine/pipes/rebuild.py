@@ -1,0 +1,188 @@
+"""Rebuilds a pipe's table. A hidden pipe fills drafts of the table and its dead letters, and then swaps them in.
+
+The hidden pipe is stored like any other, so it holds back retention, and any runner can continue it after a crash.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import uuid
+from dataclasses import replace
+from typing import Any
+
+import pyarrow as pa
+
+from jjq.api.topic import Topic
+from jjq.catalog.pipes import REBUILD, Overtaken, PipeCatalog, PipeRow, Progress, Rebuild, take_over
+from jjq.columns import compute as pc
+from jjq.columns.evolution import schema_to_text
+from jjq.decoding.names import SOURCE
+from jjq.engine import swap, topics
+from jjq.engine.pipes import target as targets
+from jjq.engine.pipes.source import start_positions
+from jjq.engine.pipes.stored import has_origins, stored_rows
+from jjq.engine.topic_log import open_topic
+from jjq.errors import DataLoss, Hint, InvalidArgument, TopicDeleted
+from jjq.model import TopicRow, is_hidden
+from jjq.pipe_settings import PipeSettings
+from jjq.storage.context import Context
+
+_ACCEPT = Hint(
+    *(
+        f"to rebuild without them, {how}"
+        for how in ("pass accept_loss=True", "add --accept-loss", 'set "accept_loss": true')
+    )
+)
+
+
+def begin(context: Context, pipe: PipeRow, changes: dict[str, Any], accept_loss: bool) -> None:
+    """See `Store.rebuild_pipe`."""
+    catalog, settings = PipeCatalog(context.catalog.driver), _new_settings(context, pipe, changes)
+    source, identity, dead = targets.find_source(context, settings), uuid.uuid4().hex, str(settings.dead_letter)
+    targets.check_settings(context, settings, replacing=True)
+    for name in (settings.target, dead):
+        swap.check_unused(context, name, pipes=[pipe.id])
+    if not accept_loss:
+        _check_only_writer(context, pipe.name, settings)
+    given = {} if context.catalog.topic(dead) else targets.dead_letter_settings(source.row)
+    letters = swap.draft(context, dead, "overwrite", None, None, given, pipes=[pipe.id, identity])
+    row = {"id": identity, "name": REBUILD + pipe.name, "source_id": source.id, "target_id": None}
+    try:
+        while True:  # retention does not wait for the rebuild yet
+            earliest = catalog.earliest(source.id)
+            starts = {p: Progress(*place) for p, place in start_positions(source, "earliest").items()}
+            if not accept_loss:
+                _check_source(
+                    context, pipe, source, {p: at.offset for p, at in starts.items()} if settings.key else earliest
+                )
+            with contextlib.suppress(Overtaken):
+                rebuild = Rebuild(pipe.id, letters.id, accept_loss)
+                if catalog.add(row | {"created_at": context.now_us()}, settings, starts, earliest, rebuild):
+                    return
+                raise in_progress(pipe.name)
+    except (DataLoss, InvalidArgument):
+        _discard(context, letters.id)
+        raise
+
+
+def _new_settings(context: Context, pipe: PipeRow, changes: dict[str, Any]) -> PipeSettings:
+    """The new table keeps what was declared for the present one, also outside the pipe."""
+    if "dead_letter" in changes:
+        raise InvalidArgument("a rebuild replaces the pipe's dead letters; to use another topic, alter the pipe first")
+    settings = pipe.settings
+    if (target := context.catalog.topic(settings.target)) is not None:
+        declared = targets.declared_in(context, settings, target.id)
+        settings = targets.as_stored(settings, target)
+        settings = replace(settings, schema=schema_to_text(declared) if len(declared) else None)
+    if "key" in changes and not changes["key"]:
+        settings = replace(settings, sequence_by=None, history=None)
+    return targets.changed(settings, changes)
+
+
+def _check_source(context: Context, pipe: PipeRow, source: Topic, starts: dict[int, int]) -> None:
+    if source.id != pipe.source_id:
+        problem = "was deleted and created again, so it lacks the earlier records"
+    elif any(starts.values()):
+        problem = f"no longer has its first {sum(starts.values()):,} records"
+    elif _has_moved_back(context, pipe, source):
+        problem = "has lost records in a power cut, failover or repair"
+    else:
+        return
+    partition = max(starts, key=starts.__getitem__)
+    where = {"partition": partition, "asked": 0, "earliest": starts[partition], "lost": sum(starts.values())}
+    raise DataLoss(
+        f"the source {source.name!r} {problem}, whose rows a rebuild would remove",
+        hint=_ACCEPT,
+        topic=source.name,
+        **where,
+    )
+
+
+def _has_moved_back(context: Context, pipe: PipeRow, source: Topic) -> bool:
+    """Whether the end of the source has fallen below records that the pipe had decoded."""
+    offsets, reader = source.offsets(), context.reader(source.id, source.name)
+    return any(
+        at.rows + at.dead > at.offset  # the pipe was told to skip such a loss
+        or (at.lineage != offsets[p].lineage and reader.check_lineage(p, at.offset, at.lineage) is not None)
+        for p, at in PipeCatalog(context.catalog.driver).progress().get(pipe.id, {}).items()
+    )
+
+
+def _check_only_writer(context: Context, name: str, settings: PipeSettings) -> None:
+    """Raises InvalidArgument if the table or the dead letters have records that the source cannot give again."""
+    origin = SOURCE.names[0]
+    for row in filter(None, map(context.catalog.topic, (settings.target, str(settings.dead_letter)))):
+        topic = open_topic(context, row)
+        if row.schema is None:
+            batches = stored_rows(context, topic, [], ["_partition", "_headers"])
+            origins = (targets.with_origins(each, "")[origin] for each in batches)
+        elif has_origins(row.schema):
+            origins = (each[origin] for each in stored_rows(context, topic, [origin]))
+        else:
+            origins = (pa.nulls(len(each), pa.string()) for each in stored_rows(context, topic, []))
+        if others := sum(len(each) - pc.equal(each, settings.source).true_count for each in origins):
+            raise InvalidArgument(
+                f"{others:,} records of {row.name!r} did not come from {settings.source!r}, so rebuilding pipe {name!r} "
+                "would undo those writes",
+                hint=_ACCEPT,
+            )
+
+
+def create_draft(context: Context, hidden: PipeRow, schema: pa.Schema) -> TopicRow:
+    """Creates the table of a rebuild. Raises Overtaken if another process was first."""
+    settings, rebuild = hidden.settings, hidden.rebuild
+    assert rebuild is not None
+    given = {"key": settings.key or None, "sequence_by": settings.sequence_by, "history": settings.history}
+    partitions, users = settings.partitions or hidden.partitions, [rebuild.pipe_id, hidden.id]
+    row = swap.draft(
+        context, settings.target, "overwrite", partitions, schema, given | {"timestamps": "producer"}, pipes=users
+    )
+    if not PipeCatalog(context.catalog.driver).set_target(hidden, row.id):
+        _discard(context, row.id)
+        raise Overtaken
+    return row
+
+
+def finish(context: Context, hidden: PipeRow) -> None:
+    """Swaps the drafts in, and gives the pipe the settings and positions of its rebuild. Raises Overtaken."""
+    settings, rebuild = hidden.settings, hidden.rebuild
+    assert rebuild is not None
+    if not rebuild.accepts_loss:
+        _check_only_writer(context, hidden.visible_name, settings)
+    if hidden.target_id is None and context.catalog.topic(settings.target):
+        raise InvalidArgument("no record of the source became a row, so the present table is kept")
+    letters = open_topic(context, context.topic_row(rebuild.dead_id))
+    drafts = [context.topic_row(each) for each in filter(None, [hidden.target_id])]
+    if not drafts or context.catalog.topic(str(settings.dead_letter)) or any(each.end for each in letters.offsets()):
+        drafts.append(letters.row)
+    if not all(is_hidden(each.name) for each in drafts):
+        raise Overtaken  # another process has finished the rebuild
+    swap.swap(
+        context,
+        drafts,
+        pipes=[rebuild.pipe_id, hidden.id],
+        check_unchanged=False,
+        also=lambda tx: take_over(tx, hidden),
+    )
+    _discard(context, letters.id)
+
+
+def cancel(context: Context, hidden: PipeRow) -> None:
+    assert hidden.rebuild is not None
+    PipeCatalog(context.catalog.driver).drop(hidden)
+    for each in filter(None, (hidden.target_id, hidden.rebuild.dead_id)):
+        _discard(context, each)
+
+
+def _discard(context: Context, topic_id: str) -> None:
+    """Deletes a draft, unless it has been swapped in."""
+    if (row := context.catalog.topic_by_id(topic_id)) is not None and is_hidden(row.name):
+        with contextlib.suppress(TopicDeleted):
+            topics.delete(context, row)
+
+
+def in_progress(name: str) -> InvalidArgument:
+    ways = "cancel_rebuild", f"`jjq pipe rebuild {name} --cancel`", f"DELETE /api/pipes/{name}/rebuild"
+    return InvalidArgument(
+        f"pipe {name!r} is being rebuilt", hint=Hint(*(f"let that finish, or end it with {way}" for way in ways))
+    )

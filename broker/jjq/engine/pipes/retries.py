@@ -1,0 +1,86 @@
+"""Retried dead letters reach a keyed table late. They must not undo the changes that followed them in their source."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Collection
+from typing import Any
+
+import pyarrow as pa
+
+from jjq.api.topic import Topic
+from jjq.columns import compute as pc
+from jjq.columns.declared_key import DELETED, KeyFormat
+from jjq.decoding.names import SOURCE
+from jjq.decoding.rows import Decoded
+from jjq.engine.pipes.stored import has_origins, stored_rows
+from jjq.storage.context import Context
+
+_FORGOTTEN = "the table's history no longer shows whether a later record deleted this key"
+_FOLLOWS = "the delete found no row, but it may belong to an earlier dead letter, and is kept for the retry of that"
+
+
+def without_superseded(
+    context: Context, target: Topic, decoded: Decoded, records: pa.RecordBatch, source: str
+) -> Decoded:
+    """Leaves out each retried change of a key that has changed since. Between rows, `sequence_by` decides instead."""
+    is_retry = pc.not_equal(records[SOURCE.names[0]].take(decoded.indices), source)
+    if not (target.key and is_retry.true_count and has_origins(target.schema)):
+        return decoded
+    keys, _ = KeyFormat(decoded.schema, target.key).apply(decoded.columns)
+    changes: dict[bytes, list[dict[str, Any]]] = {}
+    for batch in stored_rows(context, target, [*SOURCE.names, DELETED], ["_key", "_timestamp"]):
+        for change in _with_microseconds(batch.filter(pc.is_in(batch["_key"], keys))):
+            changes.setdefault(change["_key"], []).append(change)
+    letters = _with_microseconds(records.select([*SOURCE.names, "_timestamp"]).take(decoded.indices))
+    deletes = decoded.columns[decoded.schema.names.index(DELETED)].to_pylist()
+    horizon, is_current, is_known = _history_start(target), [], []
+    for key, letter, is_delete, retried in zip(keys.to_pylist(), letters, deletes, is_retry.to_pylist(), strict=True):
+        rivals = (each for each in changes.get(key, ()) if is_delete or each[DELETED] or not target.config.sequence_by)
+        is_current.append(not (retried and any(_follows(each, letter) for each in rivals)))
+        is_known.append(not retried or is_delete or key in changes or horizon is None or letter["_timestamp"] > horizon)
+    decoded = decoded.only(pa.array(is_current), None)
+    return decoded.only(pa.array(itertools.compress(is_known, is_current), pa.bool_()), _FORGOTTEN)
+
+
+def _with_microseconds(batch: pa.RecordBatch) -> list[dict[str, Any]]:
+    index = batch.schema.get_field_index("_timestamp")
+    return list(batch.set_column(index, "_timestamp", batch[index].cast(pa.int64())).to_pylist())
+
+
+def _follows(change: dict[str, Any], letter: dict[str, Any]) -> bool:
+    topic, partition, offset = SOURCE.names
+    if (change[topic], change[partition]) == (letter[topic], letter[partition]):
+        return bool((change[offset] or 0) >= letter[offset])
+    return bool(change["_timestamp"] > letter["_timestamp"])
+
+
+def _history_start(target: Topic) -> int | None:
+    """The latest timestamp that a delete can have had if the target has forgotten it."""
+    return max((each.max_ts for each in target.table_snapshots() if each.is_base), default=None)
+
+
+class LetterKeys:
+    """The record keys in a dead-letter topic, which are read only once."""
+
+    def __init__(self) -> None:
+        self._keys: set[bytes | None] = set()
+        self._ends: dict[tuple[str, int], int] = {}
+
+    def deletes_to_keep(
+        self, dead: Topic, records: pa.RecordBatch, unused: Collection[int], rejected: Collection[int]
+    ) -> dict[int, str]:
+        """Of the `unused` deletes, which leave no trace in the table, those that must follow a dead letter."""
+        offsets = dead.offsets()
+        start = {p.partition: min(max(p.start, self._ends.get((dead.id, p.partition), 0)), p.end) for p in offsets}
+        for batch in dead.read(start, columns=[], metadata=["_key"]):
+            self._keys.update(batch["_key"].to_pylist())
+        self._ends = {(dead.id, each.partition): each.end for each in offsets}
+        kept, earlier = {}, set()
+        for index in sorted([*unused, *rejected]):
+            key = records["_key"][index].as_py()
+            if index in rejected:
+                earlier.add(key)
+            elif any(key in each or None in each for each in (earlier, self._keys)):
+                kept[index] = _FOLLOWS
+        return kept

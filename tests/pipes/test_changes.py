@@ -1,0 +1,210 @@
+"""Altering, rebuilding and recreating a pipe, and retrying its dead letters, neither lose nor repeat rows."""
+
+import ast
+
+import pyarrow as pa
+import pytest
+
+import jjq
+from jjq.engine import swap
+from jjq.recovery import repair
+from tests.crash.losing import lose_catalog
+from tests.pipes.test_pipes import TIME, column, headers, progress, push, records, source_of
+from tests.support.cluster import wait_until
+
+AT = {"at": "timestamp"}
+
+
+def piped(store, *values, **settings):
+    source = source_of(store, *values, segment_rows=2)
+    store.create_pipe("orders", "table", **settings)
+    store.run_pipes()
+    return source
+
+
+def drafts(store):
+    return [each.name for each in store.context.catalog.topics() if each.name.startswith("#new")]
+
+
+def test_altered_pipe_keeps_its_backlog(store, through_broker):
+    piped(store, {"id": 0}, *({"id": n, "at": n} for n in range(1, 6)), key="id", schema=AT, timezone="Asia/Tokyo")
+    store.alter_topic("orders", retention="1 us")
+    pipe = store.alter_pipe("table", epoch_unit="s", timezone=None, schema={"n": "int16"}, history="1 day")
+    assert (pipe.state, pipe.positions, pipe.epoch_unit, pipe.timezone) == ("stopped", {0: 1}, "s", None)
+    store.maintain()
+    store.resume_pipe("table")
+    assert (progress(store), column(store)) == (("running", 0, 6, 0), list(range(6)))
+    table = store.topic("table")
+    assert (table.schema.field("n").type, table.config.history_us) == (pa.int16(), 86_400 * 10**6)
+
+
+def test_invalid_changes_change_nothing(store, through_broker):
+    piped(store, {"id": 1, "n": 1}, key="id")
+    before = store.pipe("table")
+    invalid = [{"source": "x"}, {"format": "avro"}, {"epoch": "s"}, {"dead_letter": "orders"}, {"history": "soon"}]
+    need_rebuild = [{"key": "n"}, {"sequence_by": "id"}, {"partitions": 3}, {"schema": {"n": str}}, {"key": None}]
+    for call, changes in ((store.alter_pipe, invalid + need_rebuild), (store.rebuild_pipe, invalid)):
+        for each in changes:
+            with pytest.raises(jjq.InvalidArgument):
+                call("table", **each)
+    assert store.pipe("table") == before
+    for each in need_rebuild:
+        store.rebuild_pipe("table", **each)
+    assert (store.topic("table").key, store.topic("table").partitions, column(store, "n")) == (None, 3, ["1"])
+
+
+@pytest.mark.embedded
+def test_key_of_an_unusable_type_can_be_altered(store):
+    piped(store, {"id": 1.5}, key="id")
+    assert store.alter_pipe("table", schema={"id": str}).state == "stopped"
+    store.resume_pipe("table")
+    assert (progress(store), column(store)) == (("running", 0, 1, 0), ["1.5"])
+
+
+def test_rebuild_replaces_the_table_and_its_dead_letters(store, through_broker):
+    store.create_topic("table", schema=AT, retention="30 days")
+    source = piped(store, {"id": 1}, {"id": 2, "at": 5}, b"junk", {"id": 3, "ID": 0})
+    pipe = store.rebuild_pipe("table", epoch_unit="s", on_error="rescue")
+    assert (pipe.rows, pipe.dead, pipe.rescued, pipe.rebuild, pipe.epoch_unit) == (3, 1, 1, None, "s")
+    assert [(each["value"], headers(each)["jjq-dead-pipe"]) for each in records(store, "table.dead")] == [
+        (b"junk", b"table")
+    ]
+    push(source, {"id": 4}, b"more")
+    assert (progress(store), column(store), column(store, "at")[1].second) == (("running", 0, 4, 2), [1, 2, 3, 4], 5)
+    assert store.topic("table").config.retention_us == 30 * 86_400 * 10**6
+    assert ([each.name for each in store.pipes()], store.verify().problems) == (["table"], [])
+
+
+def test_interrupted_rebuild_holds_retention_and_is_completed_later(store, monkeypatch):
+    source = piped(store, *({"id": n} for n in range(5)))
+    source.push_file(b"large")
+    assert store.rebuild_pipe("table", schema={"id": str}, wait=False).rebuild["lag"] == 6
+    store.alter_topic("orders", retention="1 us")
+    store.maintain()
+    for call in (store.alter_pipe, store.rebuild_pipe):
+        with pytest.raises(jjq.InvalidArgument):
+            call("table")
+
+    def interrupted(*_, **__):
+        raise KeyboardInterrupt
+
+    with monkeypatch.context() as patch:
+        patch.setattr(swap, "swap", interrupted)
+        with pytest.raises(KeyboardInterrupt):
+            store.run_pipes()
+    assert column(store) == list(range(5))
+    push(source, {"id": 5})
+    assert (progress(store), column(store), drafts(store)) == (("running", 0, 6, 1), list("012345"), [])
+    store.maintain(grace_us=0)
+    with store.open_object(headers(records(store, "table.dead")[0])["jjq-object"]) as file:
+        assert file.read() == b"large"
+
+
+def test_failed_or_cancelled_rebuild_leaves_nothing(store):
+    piped(store, {"id": 1}, {"other": 2})
+    before = store.pipe("table"), store.topic("table").id, []
+    for settings in ({"key": "id"}, {"key": "missing", "on_error": "dead_letter"}):
+        with pytest.raises(jjq.InvalidArgument):
+            store.rebuild_pipe("table", **settings)
+    store.rebuild_pipe("table", wait=False)
+    store.cancel_rebuild("table")
+    store.create_subscriber("table", name="reader").close()
+    with pytest.raises(jjq.TopicInUse):
+        store.rebuild_pipe("table")
+    assert (store.pipe("table"), store.topic("table").id, drafts(store)) == before
+
+
+@pytest.mark.parametrize("loss", ["emptied", "recreated", "other rows", "other letters"])
+def test_rebuild_removes_rows_only_if_told_to(store, loss):
+    source = piped(store, {"id": 1}, b"junk")
+    if loss == "emptied":
+        source.empty()
+    elif loss == "recreated":
+        store.delete_topic("orders")
+        source = source_of(store)
+    else:
+        store.topic("table").push({"id": 9}) if loss == "other rows" else store.topic("table.dead").push(b"own")
+    push(source, {"id": 2})
+    with pytest.raises(jjq.InvalidArgument if "other" in loss else jjq.DataLoss):
+        store.rebuild_pipe("table")
+    assert (column(store)[0], drafts(store)) == (1, [])
+    assert store.rebuild_pipe("table", accept_loss=True).state == "running"
+    assert column(store) == ([1, 2] if "other" in loss else [2])
+
+
+@pytest.mark.embedded
+def test_write_during_a_rebuild_stops_it(store):
+    piped(store, {"id": 1}, key="id")
+    store.rebuild_pipe("table", wait=False)
+    store.topic("table").delete(1)
+    assert (store.run_pipes()[0].rebuild["state"], column(store)) == ("stopped", [])
+
+
+@pytest.mark.parametrize("lost", ["target", "catalog"])
+def test_rebuild_is_the_remedy_for_a_stop(tmp_path, lost):
+    with jjq.open(tmp_path / "store", maintenance=False) as store:
+        source = piped(store, {"id": 1})
+        store.maintain()
+        push(source, {"id": 2})
+        store.delete_topic("table") if lost == "target" else store.run_pipes()
+    if lost == "catalog":
+        lose_catalog(tmp_path / "store")
+        repair(tmp_path / "store")
+    with jjq.open(tmp_path / "store", maintenance=False) as store:
+        assert "jjq pipe rebuild" in store.run_pipes()[0].problem
+        assert (store.rebuild_pipe("table").state, column(store)) == ("running", [1, 2])
+
+
+def test_pipe_that_is_created_again_continues(store, through_broker):
+    source = piped(store, {"id": 1}, b"junk")
+    with pytest.raises(jjq.PipeExists):
+        store.create_pipe("orders", "table", name="twin")
+    store.delete_pipe("table")
+    push(source, {"id": 2})
+    with pytest.raises(jjq.InvalidArgument):
+        store.create_pipe("orders", "table", start={0: 0})
+    store.create_pipe("orders", "table", max_columns=9)
+    assert (progress(store), column(store)) == (("running", 0, 1, 0), [1, 2])
+    store.delete_pipe("table")
+    store.topic("table").empty()
+    store.create_pipe("orders", "table")
+    assert (progress(store)[2], column(store)) == (2, [1, 2])
+
+
+@pytest.mark.embedded
+def test_copied_rows_are_not_added_again(store):
+    source = piped(store, {"id": 1})
+    rows = store.topic("table").read().read_all()
+    store.create_topic("copy", schema=rows.schema).push_table(rows)
+    push(source, {"id": 2})
+    with pytest.raises(jjq.InvalidArgument) as raised:
+        store.create_pipe("orders", "copy")
+    store.create_pipe("orders", "copy", start=ast.literal_eval(raised.value.message.rpartition("start=")[2]))
+    assert (progress(store, "copy")[2], column(store, topic="copy")) == (1, [1, 2])
+
+
+@pytest.mark.parametrize("sequence_by", [None, "v"])
+@pytest.mark.parametrize("apart", [False, True])
+def test_retry_undoes_no_later_change(store, sequence_by, apart):
+    """For each key: `r` is a row, `l` a record that becomes a dead letter, and `d` a delete."""
+    source = piped(store, key="id", sequence_by=sequence_by, schema=AT, on_error="dead_letter")
+    for key, steps in enumerate(["ld", "rld", "lr", "rl", "rdl", "ldr", "ld"]):
+        for v, step in enumerate(steps):
+            value = {"id": key, "v": v, "at": 1 if step == "l" else None}
+            push(source, None if step == "d" else value, key=b"%d" % key, timestamp=TIME)
+            if apart:
+                store.run_pipes()
+    store.run_pipes()
+    store.create_pipe("table.dead", "table", epoch_unit="s")
+    assert progress(store, "table-2")[::3] == ("running", 0)
+    assert dict(zip(column(store), column(store, "v"), strict=True)) == {2: 1, 3: 1, 4: 2, 5: 2}
+
+
+@pytest.mark.embedded
+def test_retry_stops_if_the_table_has_forgotten_its_deletes(store):
+    source = piped(store, {"id": 1}, {"id": 1, "at": 1}, key="id", history="1 us", schema=AT, on_error="dead_letter")
+    push(source, None, key=b"1")
+    store.run_pipes()
+    wait_until(lambda: store.maintain() and store.topic("table").offsets()[0].start == 2)
+    store.create_pipe("table.dead", "table", epoch_unit="s")
+    assert (progress(store, "table-2")[0], column(store)) == ("stopped", [])

@@ -1,0 +1,93 @@
+"""With on_error="rescue", every JSON object becomes a row, and the values that do not fit are kept beside it."""
+
+import json
+
+import pyarrow as pa
+import pytest
+
+import jjq
+from tests.pipes.decoding import decode
+from tests.pipes.test_pipes import column, headers, progress, push, records, source_of
+
+DEEP = json.loads("[" * 70 + "1" + "]" * 70)
+SCHEMA = {
+    "n": pa.int64(),
+    "day": pa.date32(),
+    "xy": pa.list_(pa.int64()),
+    "items": pa.list_(pa.struct({"n": pa.int64()})),
+}
+
+
+@pytest.mark.parametrize(
+    ("value", "kept", "rescued"),
+    [
+        ({"n": 1}, {"n": 1}, None),
+        ({"n": 1, "day": "2018_11_05", "new": 2}, {"n": 1, "new": 2}, {"day": "2018_11_05"}),
+        ({"N": 2, "n": 1}, {"n": 1}, {"N": 2}),
+        ({"N": 2}, {}, {"N": 2}),
+        ({"e": "trade", "E": 5}, {"e": "trade"}, {"E": 5}),
+        ({"xy": [1, [2]]}, {}, {"xy": [1, [2]]}),
+        ({"items": [{"n": 1}, {"n": True}]}, {"items": [{"n": 1}, {"n": None}]}, {"items[1].n": True}),
+        ({"items": [{"n": True}, 5]}, {}, {"items": [{"n": True}, 5]}),
+        ({"o": {"a.b": 1, "A.b": 2}}, {"o": {"a.b": 1}}, {'o["A.b"]': 2}),
+        ({"a": 1, "b": {"c": 2, "d": 3}, "e": []}, {"a": 1, "b": {"c": 2}}, {"b.d": 3, "e": []}),
+        ({"_rescued": 1, "_key": 2, "value_key": 3}, {"value_key": 3}, {"_rescued": 1, "_key": 2}),
+        ({"\ud800": 1, "s": "\ud800"}, {}, {"\ud800": 1, "s": "\ud800"}),
+        ({"n": 10**40}, {}, {"n": 10**40}),
+        ({"deep": DEEP}, {}, {"deep": DEEP}),
+    ],
+    ids=range(14),
+)
+def test_value_is_set_aside(value, kept, rescued):
+    [row] = decode([value], SCHEMA, rescue=True, max_columns=6).rows
+    assert json.loads(row.pop("_rescued") or "null") == rescued
+    assert {name: each for name, each in row.items() if each is not None} == kept
+
+
+def test_key_gets_a_column_beyond_the_limit():
+    found = decode([{"a": 1, "b": 2, "ID": 3, "id": 4}], key=["id"], rescue=True, max_columns=1)
+    assert found.rows == [{"a": 1, "id": 4, "_rescued": '{"b":2,"ID":3}'}]
+
+
+def test_fields_beyond_the_limit_of_a_topic_are_rescued():
+    [row] = decode([{f"c{n}": [[[n]]] for n in range(1100)}], rescue=True, max_columns=4000).rows
+    assert len(json.loads(row.pop("_rescued")) | row) == 1100
+
+
+@pytest.mark.parametrize("in_target", [False, True])
+def test_declared_columns_and_other_values_become_dead_letters(store, through_broker, in_target):
+    schema = {"o": pa.struct({"n": pa.int64()})}
+    if in_target:
+        store.create_topic("table", schema=schema)
+    source = source_of(store, {"id": 1, "O": {"N": 1, "more": 1}})
+    assert (
+        store.create_pipe("orders", "table", on_error="rescue", schema=None if in_target else schema).on_error
+        == "rescue"
+    )
+    store.run_pipes()
+    push(source, {"id": 2, "o": {"n": "x"}, "unused": 1}, [1], b"junk", {"id": "x", "o": {"more": "x"}})
+    assert (progress(store), store.pipe("table").rescued) == (("running", 0, 2, 3), 1)
+    assert column(store, "_rescued") == [None, '{"id":"x","o.more":"x"}']
+    assert "unused" not in store.topic("table").schema.names
+
+
+@pytest.mark.embedded
+@pytest.mark.parametrize("bad", [{"id": "x", "v": 1}, {"id": 2, "v": "x"}, {"v": 1}, {"id": 1, "v": 2, "_deleted": 1}])
+def test_bad_key_or_sequence_stops_a_keyed_pipe(store, bad):
+    source = source_of(store, {"id": 1, "v": 1})
+    store.create_pipe("orders", "table", key="id", sequence_by="v", on_error="rescue")
+    store.run_pipes()
+    push(source, bad)
+    assert (progress(store), store.pipe("table").stopped_partition) == (("stopped", 1, 1, 0), 0)
+
+
+@pytest.mark.embedded
+def test_dead_letter_names_rescue_only_where_that_helps(store):
+    source_of(store, {"id": 1}, {"id": 2}, {"id": "x"}, {"e": 1, "E": 2}, {"at": "x"}, b"junk")
+    store.create_pipe("orders", "table", schema={"at": "timestamp"})
+    store.run_pipes()
+    assert [b"rescue" in headers(each)["jjq-dead-reason"] for each in records(store, "table.dead")] == [1, 1, 0, 0]
+    store.rebuild_pipe("table", on_error="rescue")
+    assert column(store, "_source_offset") == [0, 1, 2, 3]
+    with pytest.raises(jjq.SchemaMismatch):
+        store.create_pipe("orders", "other", on_error="rescue", schema={"_rescued": int})

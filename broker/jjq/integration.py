@@ -27,7 +27,7 @@ from jjq.api.tables.source import LogAccess
 from jjq.base.backoff import Backoff
 from jjq.base.checks import counted, reject_tilde, short_repr, unique
 from jjq.base.clock import format_duration, host, parse_instant, to_us
-from jjq.base.run_ids import RunId
+from jjq.base.run_ids import RunId, run_with_call
 from jjq.base.suggestions import did_you_mean
 from jjq.base.urls import is_connection_string, is_database_url, without_password
 from jjq.client.detached import DetachedTopic
@@ -136,6 +136,7 @@ __all__ = [
     "read_scan",
     "record_keys",
     "reject_tilde",
+    "run_with_call",
     "short_repr",
     "store_identity",
     "store_time_us",

@@ -51,7 +51,7 @@ class BatchFunction:
     def __call__(self, frame: DataFrame, batch_id: int, *, number: int | None = None) -> None:
         """Write a frame. `number` is the write's place among those to its topic, from 1. The default is the next one."""
         from jjq import InvalidArgument
-        from jjq.integration import RunId
+        from jjq.integration import RunId, run_with_call
         from pyspark_jjq.write.call_site import name_of_call
         from pyspark_jjq.write.checkpoints import checkpoint_of, source_digest
         from pyspark_jjq.write.identity import RUN_OPTION
@@ -64,9 +64,9 @@ class BatchFunction:
             _written[run.query_id] = batch, Counter()
         counts = _written[run.query_id][1]
         checkpoint = None if _is_connect(frame) else checkpoint_of(frame.sparkSession, run.query_id)
-        run_id = RunId(run.run_id, is_micro_batch=True, source=source_digest(checkpoint, run.query_id, batch_id))
+        run_id = str(RunId(run.run_id, is_micro_batch=True, source=source_digest(checkpoint, run.query_id, batch_id)))
         if number is None:
-            number, run_id = counts[topic] + 1, run_id._replace(call=name_of_call(frame) or "")
+            number, run_id = counts[topic] + 1, run_with_call(run_id, name_of_call(frame))
         writer = _writer_id(run.query_id, topic, number)
         options = self._options | {"writerId": writer, "batchId": batch_id, RUN_OPTION: f"{run.query_id} {run_id}"}
         frame.write.format("jjq").mode("append").options(**options).save()

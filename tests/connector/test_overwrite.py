@@ -35,7 +35,7 @@ def is_large(batch):
     return pc.greater(batch["n"], 1)
 
 
-with_and_without_key = pytest.mark.parametrize("key", ["id"])
+with_and_without_key = pytest.mark.parametrize("key", ["id", None])
 
 
 @with_and_without_key
@@ -61,6 +61,7 @@ def test_an_overwrite_never_undoes_a_concurrent_change(store, key):
         with pytest.raises(jjq.CommitConflict):
             late()
     assert table(store) == OLD | {4: 4}
+    assert [each.name for each in store.backend.context.catalog.topics()] == ["t"]  # no draft remains
 
 
 @with_and_without_key
@@ -104,6 +105,20 @@ def test_merge_schema_widens_a_column_instead_of_cutting_a_value(store, key, ove
     save(sink(store, mergeSchema=True), wider, overwrite=overwrite)
     assert table(store) == ({2: 9.99} if overwrite else {1: 1, 2: 9.99})
     assert "note" in store.topic("t").schema.names
+
+
+def test_a_given_draft_is_filled_and_swapped_in(store):
+    create(store)
+    draft = store.draft_topic("t", schema=rows({}).schema, key="id")
+    save(sink(store), rows({7: 7}), draft=draft.name)
+    assert (table(store), store.topic("t").id) == ({7: 7}, draft.id)
+
+
+def test_a_batch_is_still_a_repeat_after_its_topic_was_renamed(store):
+    save(sink(store, topic="old", writerId="w", batchId=1), rows(OLD))
+    store.rename_topic("old", "t")
+    save(sink(store, writerId="w", batchId=1), rows(OLD))
+    assert table(store) == OLD
 
 
 def test_an_overwrite_by_condition_leaves_other_keys_to_other_writers(store):

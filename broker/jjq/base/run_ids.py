@@ -29,3 +29,8 @@ class RunId(NamedTuple):
     def __str__(self) -> str:
         batch = f"{_MICRO_BATCH}{self.topic_id}/{self.source}" if self.is_micro_batch else ""
         return f"{self.run}{batch}{self.call and _CALL}{self.call}"
+
+
+def run_with_call(run_id: str, call: str | None) -> str:
+    """A run ID that also names the call of `write_batches` that commits."""
+    return str(RunId.parse(run_id)._replace(call=call or ""))

@@ -62,8 +62,13 @@ def batch_record(reads: Statements | Driver, writer_id: str, batch_id: int) -> B
         message = f"writer {writer_id!r} was reset during the commit of batch {batch_id}; nothing was written"
         raise WriterConflict(message, writer=writer_id, batch=batch_id)
     query_id, last_batch, updated_at, run_id, positions = row
-    ids = {name: each for name, spans in json.loads(positions).items() for span in spans.values() for each in span[2:]}
-    return BatchRecord(writer_id, batch_id, query_id, last_batch, updated_at, RunId.parse(run_id), ids)
+    run = RunId.parse(run_id)
+    return BatchRecord(writer_id, batch_id, query_id, last_batch, updated_at, run, topic_ids_in(positions))
+
+
+def topic_ids_in(positions: str) -> dict[str, str]:
+    """The topic IDs in a batch's stored positions, by name."""
+    return {name: each for name, spans in json.loads(positions).items() for span in spans.values() for each in span[2:]}
 
 
 def add_batch(

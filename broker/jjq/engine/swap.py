@@ -25,7 +25,7 @@ from jjq.columns.declared_key import without_deleted
 from jjq.config import DAY_US, TopicConfig
 from jjq.engine import topics
 from jjq.engine.write import objects
-from jjq.engine.write.repeats import find_repeat
+from jjq.engine.write.repeats import check_swap_in_effect, find_repeat
 from jjq.errors import (
     CommitConflict,
     Hint,
@@ -158,7 +158,7 @@ def swap_once(context: Context, name: str, expected: TopicOffsets | None, batch:
         if writer is not None:
             if known_batch(tx, *writer) is not None:
                 raise _Repeated
-            spans = {each.partition: (0, each.end_offset) for each in _partitions(tx, new) if each.end_offset}
+            spans = {each.partition: (0, each.end_offset) for each in _partitions(tx, new)}
             add_batch(
                 tx, writer, {visible_name(name): spans}, batch.run_id, context.now_us(), {visible_name(name): new.id}
             )
@@ -166,8 +166,9 @@ def swap_once(context: Context, name: str, expected: TopicOffsets | None, batch:
     try:
         swap(context, [new], expected=expected, also=record)
     except _Repeated:
-        if find_repeat(context, batch) is None:  # the writer has just been reset
+        if (repeated := find_repeat(context, batch)) is None:  # the writer has just been reset
             return swap_once(context, name, expected, batch)
+        check_swap_in_effect(context, batch, repeated, visible_name(name))
         topics.delete(context, new)
         return topics.find(context, visible_name(name))
     return context.topic_row(new.id)

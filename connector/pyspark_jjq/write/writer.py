@@ -25,6 +25,7 @@ from pyspark_jjq.options.parse import SinkOptions, parse_sink
 from pyspark_jjq.session_tables import to_write
 from pyspark_jjq.stores import open_store, with_retries
 from pyspark_jjq.versions import DataSourceStreamArrowWriter
+from pyspark_jjq.write import drafts
 from pyspark_jjq.write.checkpoints import source_digest
 from pyspark_jjq.write.destination import Destination, destination
 from pyspark_jjq.write.identity import BATCH_ID, QUERY_ID, RUN_ID, RUN_OPTION, Run, run_id_of
@@ -156,7 +157,8 @@ class BatchWriter(DataSourceArrowWriter):
     Deduplication requires writerId and batchId. Spark's own IDs are the same for two writes in one foreachBatch, so
     using them would drop the second write.
 
-    The commit is conditional on `read_at`. An overwrite replaces all rows, or those that match `where`.
+    The commit is conditional on `read_at`. An overwrite replaces all rows, or those that match `where`. With
+    `draft`, the rows go to that hidden topic, which the commit swaps in.
     """
 
     def __init__(
@@ -167,6 +169,7 @@ class BatchWriter(DataSourceArrowWriter):
         *,
         read_at: ReadPoint | None = None,
         where: RowFilter | None = None,
+        draft: str | None = None,
     ) -> None:
         # `write_batches` names the run, which the tasks of Spark Connect do not know.
         self.run = Run(*given[RUN_OPTION].split(maxsplit=1)) if RUN_OPTION in given else None
@@ -175,14 +178,21 @@ class BatchWriter(DataSourceArrowWriter):
             raise InvalidArgument(
                 "writerId and batchId must be set together in a batch write, as must txnAppId and txnVersion; set both (foreachBatch supplies a batch ID) or neither"
             )
-        self.target = destination(options, schema, streaming=False, overwrite=overwrite)
-        self.target.warn()
-        self.read_at, self.where = read_at, where
-        if overwrite and not self.target.key:
-            raise InvalidArgument('overwriting needs a topic with a declared key; use mode("append") or INSERT INTO')
-        if overwrite and read_at is None:
-            store = self.target.create() if self.target.new else open_store(options.path)
-            self.read_at = ReadPoint.of(store.topic(str(options.topic)))
+        target = destination(
+            replace(options, topic=draft or options.topic), schema, streaming=False, overwrite=overwrite
+        )
+        target.warn()
+        if where is not None and not target.key:
+            raise InvalidArgument(
+                f"an overwrite by condition needs a declared key, which topic {options.topic!r} lacks; overwrite all "
+                "of it, with the new rows and those that should stay"
+            )
+        if overwrite and (target.new or not target.key):
+            draft = drafts.create(target)
+            target = replace(target, options=replace(target.options, topic=draft), replaces_table=False)
+        elif overwrite and read_at is None:
+            read_at = ReadPoint.of(open_store(options.path).topic_by_id(target.topic_id))
+        self.target, self.read_at, self.where, self.draft = target, read_at, where, draft
 
     @message_first()
     def write(self, iterator: Iterator[pa.RecordBatch]) -> Staged:
@@ -192,16 +202,22 @@ class BatchWriter(DataSourceArrowWriter):
     def commit(self, messages: list[WriterCommitMessage | None]) -> None:
         store, writer, batch = open_store(self.options.path), self.options.writer_id, self.options.batch_id
         owner = None if writer is None or batch is None else (writer, batch)
+        query, run = self._query_and_run(messages)
         points, replacement = [] if self.read_at is None else [self.read_at], None
         if self.read_at is not None and self.target.replaces_table:
             replacement = Replacement(store, store.topic_by_id(self.read_at.topic_id), self.read_at, self.where)
         with all_files(self.target, store, messages, owner, replacement) as files:
             if not any(isinstance(each, Staged) and (each.rows or each.files) for each in messages):
                 self.target.add_columns(store)
+            if self.draft is not None:
+                store.commit(files)
+                ids = {"writer_id": writer, "batch_id": batch, "query_id": query, "run_id": run}
+                is_new = drafts.swap(store, self.draft, self.read_at, **ids)
+                _log_duplicate(Commit(duplicate=not is_new), writer, batch, None)
+                return
             if writer is None:
                 store.commit(files, read_at=points)
                 return
-            query, run = self._query_and_run(messages)
             may_differ = self.run is not None or bool(points)  # the first commit changed the table that a repeat reads
             done = with_retries(
                 lambda: store.commit(
@@ -218,6 +234,8 @@ class BatchWriter(DataSourceArrowWriter):
 
     def abort(self, messages: list[WriterCommitMessage | None]) -> None:
         discard(self.options, files_of(messages))
+        if self.draft is not None:
+            drafts.discard(self.options.path, self.draft)
 
 
 def truncate(given: Mapping[str, str]) -> None:
@@ -225,10 +243,16 @@ def truncate(given: Mapping[str, str]) -> None:
     options = parse_sink(given)
     store = open_store(options.path)
     topic = store.topic(str(options.topic))
-    if not topic.key:
-        raise InvalidArgument("truncating needs a topic with a declared key")
-    replacement = Replacement(store, topic)
-    store.commit(replacement.stage_deletes([], None), read_at=[replacement.point])
+    if topic.key:
+        replacement = Replacement(store, topic)
+        store.commit(replacement.stage_deletes([], None), read_at=[replacement.point])
+        return
+    draft = store.draft_topic(topic.name, mode="overwrite")
+    try:
+        store.swap_topic(draft)
+    except JjqError:
+        drafts.discard(options.path, draft.name)
+        raise
 
 
 class StreamWriter(DataSourceStreamArrowWriter):

@@ -8,7 +8,7 @@ from jjq.api.stage import CommitRequest
 from jjq.base.checks import counted
 from jjq.base.run_ids import RunId
 from jjq.catalog.rows import Positions
-from jjq.catalog.writers import BatchRecord, batch_record, reset_advice
+from jjq.catalog.writers import BatchRecord, batch_record, reset_advice, topic_ids_in
 from jjq.errors import Hint, WriterConflict
 from jjq.model import Commit
 from jjq.storage.context import Context
@@ -32,6 +32,25 @@ def skip_repeat(context: Context, request: CommitRequest, known: Positions) -> C
     _check_rows(request, known)
     _check_run(context, request, record, same_files)
     return Commit(known, duplicate=True)
+
+
+def check_swap_in_effect(context: Context, request: CommitRequest, repeated: Commit, name: str) -> None:
+    """Raises WriterConflict unless the topic `name` is the result of a repeated batch, or of a later one of its writer."""
+    assert request.writer is not None
+    writer, batch, _ = request.writer
+    batches, topic = context.catalog.driver.rows("writer_batches", writer_id=writer), context.catalog.topic(name)
+    ids = {topic_ids_in(positions).get(name) for number, positions in batches if number >= batch}
+    if name not in repeated.positions or topic is None or topic.id not in ids:
+        raise _not_in_topic(request, name)
+
+
+def _not_in_topic(request: CommitRequest, name: str) -> WriterConflict:
+    assert request.writer is not None
+    return _conflict(
+        request,
+        f"to another topic than the current {name!r}, such as one that has been deleted or replaced",
+        reset_advice(request.writer[0], "to write it to the current topic, use another writer name or"),
+    )
 
 
 def _check_micro_batch(request: CommitRequest, record: BatchRecord) -> None:
@@ -65,11 +84,7 @@ def _under_current_names(context: Context, request: CommitRequest, record: Batch
             continue
         # Older versions and a rebuilt catalog have no IDs.
         if name in record.topic_ids or context.topic_row(topic_id).created_at > record.updated_at:
-            raise _conflict(
-                request,
-                f"to an earlier topic {name!r}, which has been deleted, renamed or replaced",
-                reset_advice(record.writer, "to write it to the current topic, use another writer name or"),
-            )
+            raise _not_in_topic(request, name)
     return {names.get(record.topic_ids.get(name, ""), name): spans for name, spans in known.items()}
 
 

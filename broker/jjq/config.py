@@ -23,6 +23,7 @@ MAX_PARTITIONS = 1024
 MAX_RECORD_BYTES = (1 << 31) - (1 << 20)
 DAY_US = 86_400_000_000
 GRACE_US = 600_000_000  # how long a file outlives its catalog row, so that planned reads can finish
+EMPTIED = "emptied"  # an entry beside a topic's stored settings: the time and end offsets of its last `empty`
 HAD_HISTORY = "had_history"  # an entry beside a topic's stored settings
 _TYPES_CHANGED = "upgrade jjq (column types changed): "  # refused by 0.1.0
 _KEYED = "upgrade jjq (keyed topic): "  # refused by 0.1.0 and 0.2.0

@@ -524,6 +524,20 @@ def test_a_wait_over_http_ends_when_its_token_is_revoked(world: World) -> None:
     assert record.value == b"after"
 
 
+def test_a_conditional_commit_requires_read_permission(world: World) -> None:
+    point = jjq.ReadPoint.of(world.store.create_topic("conditional", schema={"id": int}, key="id"))
+    try:
+        with jjq.connect(world.broker.flight, token=world.tokens["write all"]) as store, store.stage() as stage:
+            stage.write("conditional", pa.table({"id": [1]}))
+            files = stage.finish()
+            with pytest.raises(jjq.Forbidden):
+                store.commit(files, read_at=[point])
+        with jjq.connect(world.broker.flight, token=world.tokens["admin all"]) as store:
+            assert store.commit(files, read_at=[point]).rows == 1
+    finally:
+        world.store.delete_topic("conditional")
+
+
 def test_writer_id_requires_write_permission_on_its_topics(world: World) -> None:
     """A batch committed by someone else, even an empty one, would cause the owner's batch to be refused."""
     world.prepare()

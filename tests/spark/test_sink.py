@@ -235,11 +235,15 @@ def test_nonexistent_partition_is_refused(spark: SparkSession, store: jjq.Store)
 # --- modes
 
 
-def test_overwrite_is_refused_with_a_reason(spark: SparkSession, store: jjq.Store) -> None:
-    store.create_topic("t").push(b"kept")
-    with pytest.raises(AnalysisException, match=r'InvalidArgument.*mode\("append"\)'):
-        write(spark.sql("select 'a' as value"), store, "overwrite", topic="t")
-    assert len(records(store)) == 1
+@pytest.mark.parametrize("key", [None, pytest.param("id", marks=pytest.mark.exhaustive)])
+def test_an_overwrite_can_read_its_own_topic(spark: SparkSession, store: jjq.Store, key: str | None) -> None:
+    store.create_topic("t", schema={"id": int}, key=key).push_many([{"id": 1}, {"id": 2}])
+    own = spark.read.format("jjq").options(topic="t", latestByKey=bool(key)).load(str(store.path))
+    with pytest.raises(Exception, match="USER_RAISED_EXCEPTION"):
+        write(own.where("assert_true(id < 2) is null"), store, "overwrite", topic="t")
+    assert [each.name for each in store.backend.context.catalog.topics()] == ["t"]
+    write(own.where("id > 1"), store, "overwrite", topic="t")
+    assert store.topic("t").read(latest_by_key=bool(key)).read_all().to_pylist() == [{"id": 2}]
 
 
 def test_a_batch_of_one_writer_counts_once(spark: SparkSession, store: jjq.Store) -> None:

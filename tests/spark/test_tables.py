@@ -216,8 +216,7 @@ def test_create_table_as_select_is_refused_with_advice_and_creates_nothing(
 @pytest.mark.parametrize(
     ("sql", "says"),
     [
-        ("INSERT OVERWRITE flights WITH ({options}) VALUES ('B6', 20)", "InvalidArgument.*overwriting"),
-        ("INSERT OVERWRITE flights VALUES ('B6', 20)", "InvalidArgument.*overwriting"),
+        ("INSERT OVERWRITE flights VALUES ('B6', 20)", "InvalidArgument.*no store"),
         ("TRUNCATE TABLE flights", "does not support truncates"),
         ("DELETE FROM flights WHERE delay = 4", "does not support deletes"),
         ("UPDATE flights SET delay = 0", "UPDATE"),
@@ -225,11 +224,18 @@ def test_create_table_as_select_is_refused_with_advice_and_creates_nothing(
     ],
 )
 @pytest.mark.sampled(3)
-def test_sql_can_only_append_to_a_topic(spark: SparkSession, store: jjq.Store, sql: str, says: str) -> None:
+def test_unsupported_statements_change_nothing(spark: SparkSession, store: jjq.Store, sql: str, says: str) -> None:
     spark.sql(f"CREATE TABLE flights USING jjq OPTIONS ({options(store)})")
     with pytest.raises(Exception, match=says):
         spark.sql(sql.format(options=options(store), path=store.path))
     assert len(rows(store)) == 2
+
+
+@pytest.mark.exhaustive
+def test_insert_overwrite_with_options_replaces_the_rows(spark: SparkSession, store: jjq.Store) -> None:
+    spark.sql(f"CREATE TABLE flights USING jjq OPTIONS ({options(store)})")
+    spark.sql(f"INSERT OVERWRITE flights WITH ({options(store)}) VALUES ('B6', 20)")
+    assert [tuple(row) for row in spark.table("flights").collect()] == [("B6", 20)]
 
 
 # --- topics without a schema, and temporary views

@@ -6,8 +6,8 @@ import json
 from dataclasses import astuple, dataclass
 from typing import Protocol
 
-from jjq.api.tables.history import EMPTIED
 from jjq.base.checks import check_int, short_repr
+from jjq.config import EMPTIED
 from jjq.errors import InvalidArgument
 from jjq.model import PartitionOffsets, Place, TopicRow, is_id
 

@@ -11,14 +11,13 @@ from urllib.parse import quote
 
 import pyarrow as pa
 
-from jjq.api.tables.history import EMPTIED
 from jjq.api.topic_state import TopicState
 from jjq.base.checks import counted
 from jjq.base.suggestions import which
 from jjq.catalog.garbage import segment_keys
 from jjq.columns.declared_key import declare, declare_sequence, without_deleted
 from jjq.columns.evolution import add_columns, change_columns
-from jjq.config import GRACE_US, TopicConfig, normalise, written
+from jjq.config import EMPTIED, GRACE_US, TopicConfig, normalise, written
 from jjq.errors import (
     Hint,
     InvalidArgument,

@@ -9,11 +9,10 @@ from typing import Any
 from jjq.api.topic_state import TopicState
 from jjq.base.checks import counted
 from jjq.base.clock import iso
+from jjq.config import EMPTIED
 from jjq.errors import DataLoss, Hint
 from jjq.model import PartitionOffsets, TableSnapshot, TopicRow
 from jjq.start import At, Edge, parse_for
-
-EMPTIED = "emptied"  # an entry beside a topic's stored settings: the time and end offsets of its last `empty`
 
 
 def emptied_at(row: TopicRow, partition: int) -> int:

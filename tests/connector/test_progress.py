@@ -26,7 +26,7 @@ def test_two_queries_with_one_subscriber_are_warned_once_each(
     assert caplog.text.count("moved subscriber 'q'") == 2
 
 
-def test_subscriber_moved_by_emptying_or_retention_causes_no_warning(
+def test_subscriber_moved_by_emptying_causes_no_warning_of_its_own(
     store: jjq.Store, caplog: pytest.LogCaptureFixture
 ) -> None:
     topic = store.create_topic("t", partitions=2)
@@ -38,7 +38,7 @@ def test_subscriber_moved_by_emptying_or_retention_causes_no_warning(
         topic.empty()
         topic.push(b"x", partition=1)
     reader.latestOffset(at, ALL)
-    assert caplog.records == []
+    assert [each.module for each in caplog.records] == ["emptied"] * 2  # one for each emptying that the stream passed
 
 
 @pytest.mark.parametrize(("declared", "position"), [(False, 1), (True, 0)])

@@ -46,7 +46,7 @@ def _metadata(text: str) -> list[str]:
     examples=[
         "jjq export flights flights.parquet",
         "jjq export flights recent.csv.gz --start '-1 hour' --columns carrier,delay",
-        "jjq export flights late.parquet --where 'delay > 15'",
+        "jjq export flights late.parquet --where 'delay BETWEEN 15 AND 60'",
         "jjq export flights --metadata offset,timestamp | jq .",
         "jjq export users users.csv --latest-by-key --end 2026-01-01T00:00:00Z",
     ],

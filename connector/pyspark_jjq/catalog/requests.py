@@ -11,6 +11,7 @@ from pyspark.sql.types import StringType, StructField, StructType
 
 from jjq import InvalidArgument, StoreNotFound, Topic, TopicExists
 from jjq.integration import check_name
+from pyspark_jjq.catalog import columnar
 from pyspark_jjq.catalog.definition import topic_arguments
 from pyspark_jjq.catalog.options import Connection
 from pyspark_jjq.catalog.properties import properties_of
@@ -150,7 +151,11 @@ def _reader(request: Request) -> tuple[TableReader, dict[str, Any]]:
 def _scan(request: Request) -> Answer:
     reader, moment = _reader(request)
     warn_ignored(reader.options.ignored)
-    return Answer({"schema": reader.rows.schema.jsonValue(), "moment": moment}, reader=reader)
+    wraps = columnar.is_used(request.get("columnar", "false"), reader.rows.schema)
+    schema, source = (columnar.MESSAGES, columnar.MessageReader(reader)) if wraps else (reader.rows.schema, reader)
+    filters = zip(request.get("filters", ()), request.get("filterTexts", ()), strict=False)
+    used = ", ".join(text for each, text in filters if reader.uses(each))
+    return Answer({"schema": schema.jsonValue(), "moment": moment, "columnar": wraps, "filters": used}, reader=source)
 
 
 def _count(request: Request) -> Answer:

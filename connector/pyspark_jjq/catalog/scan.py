@@ -72,6 +72,10 @@ class TableReader(BatchReader):
         rows, with_base = replace(rows, where=None if where == ALWAYS else where), _is_compacted(topic)
         super().__init__(options, rows, with_base=with_base, as_of=with_base and table.as_of_us is not None)
 
+    def uses(self, condition: Node) -> bool:
+        """Return whether one of the query's filters rules out any rows before they reach Spark."""
+        return translate([condition], {each.name: each for each in self.rows.schema}) != ALWAYS
+
     def _views(self) -> dict[str, TopicView]:
         view = super()._views()[self._table.topic]
         self._table.check_same(view.id)

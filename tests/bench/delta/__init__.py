@@ -31,6 +31,8 @@ SETTINGS = {
 }
 # Benchmark names, and the row label to show when one is skipped.
 MEASURED = {
+    "delta-tpch": "queries derived from TPC-H",
+    "delta-tpch-shared": "queries derived from TPC-H, on a shared store",
     "delta-queries": "SQL queries of a topic",
     "delta-keyed": "SQL queries and upserts of a keyed topic",
     "delta-streams": "streams from table to table",

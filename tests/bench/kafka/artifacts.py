@@ -74,9 +74,25 @@ def jars(cache: Path, group: str, artifact: str, number: str, exclude: str = "")
     return place
 
 
+def jar(cache: Path, coordinates: str) -> Path:
+    """Return one artifact, without its dependencies."""
+    place = cache / f"{coordinates.replace(':', '-')}.jar"
+    if not place.exists():
+        with tempfile.TemporaryDirectory(prefix="fetch-", dir=cache) as made:
+            command = ["mvn", "-B", "-q", COPY.removesuffix("-dependencies"), f"-Dartifact={coordinates}"]
+            _run([*command, f"-DoutputDirectory={made}"], f"Maven could not fetch {coordinates}", made)
+            next(Path(made).glob("*.jar")).rename(place)
+    return place
+
+
 def spark(cache: Path, number: str) -> Path:
     """Return a PYTHONPATH directory with this Spark version. It uses the installed Spark's dependencies."""
-    place = cache / f"pyspark-{number}"
+    return package(cache, "pyspark", number)
+
+
+def package(cache: Path, name: str, number: str) -> Path:
+    """Return a directory with a Python package, without its dependencies."""
+    place = cache / f"{name}-{number}"
     if place.is_dir():
         return place
     cache.mkdir(parents=True, exist_ok=True)
@@ -88,9 +104,9 @@ def spark(cache: Path, number: str) -> Path:
             "--use-pep517",
             "--target",
             f"{made}/site",
-            f"pyspark=={number}",
+            f"{name}=={number}",
         ]
-        _run(command, f"pip could not fetch pyspark {number}", made)
+        _run(command, f"pip could not fetch {name} {number}", made)
         Path(made, "site").rename(place)
     return place
 

@@ -10,15 +10,19 @@ import org.apache.spark.sql.connector.read.PartitionReaderFactory;
 import org.apache.spark.sql.connector.read.Statistics;
 import org.apache.spark.sql.connector.read.SupportsReportStatistics;
 import org.apache.spark.sql.connector.read.streaming.MicroBatchStream;
+import org.apache.spark.sql.internal.SQLConf;
 import org.apache.spark.sql.types.StructType;
 
 /** A batch or streaming read. Python's rows may have further columns after those of the schema, which Spark ignores. */
 final class TopicScan implements SupportsReportStatistics, Batch {
+  static final String COLUMNAR = "spark.jjq.columnarReads";
+
   private final Moment moment = Moment.ofQuery();
   private final String name;
   private final ObjectNode arguments;
   private final StructType schema;
   private Batch planned;
+  private volatile JsonNode plan;
   private JsonNode size;
 
   TopicScan(String name, ObjectNode arguments, StructType schema) {
@@ -34,7 +38,7 @@ final class TopicScan implements SupportsReportStatistics, Batch {
 
   @Override
   public String description() {
-    return name;
+    return plan == null ? name : name + " PushedFilters: [" + plan.get("filters").asText() + "]";
   }
 
   @Override
@@ -72,14 +76,16 @@ final class TopicScan implements SupportsReportStatistics, Batch {
 
   @Override
   public PartitionReaderFactory createReaderFactory() {
-    return planned().createReaderFactory();
+    PartitionReaderFactory python = planned().createReaderFactory();
+    return plan.get("columnar").asBoolean() ? (PartitionReaderFactory) new ColumnarReads(python, schema) : python;
   }
 
   private Batch planned() {
     synchronized (moment) {
       if (planned == null) {
-        Call call = new Call("scan", moment.addTo(arguments));
-        planned = call.scan(Call.schema(moment.keep(call.answer()).get("schema"))).toBatch();
+        Call call = new Call("scan", moment.addTo(arguments).put("columnar", SQLConf.get().getConfString(COLUMNAR, "true")));
+        plan = moment.keep(call.answer());
+        planned = call.scan(Call.schema(plan.get("schema"))).toBatch();
       }
       return planned;
     }

@@ -52,6 +52,14 @@ final class TopicScanBuilder
     for (Predicate each : predicates) {
       encode(each, filters.addObject());
     }
+    ArrayNode texts = arguments.putArray("filterTexts");
+    for (Predicate each : predicates) {
+      try {
+        texts.add(each.describe());
+      } catch (RuntimeException unprintable) {
+        texts.add(each.name());
+      }
+    }
     return predicates;
   }
 

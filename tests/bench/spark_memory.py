@@ -8,6 +8,8 @@ import threading
 from collections.abc import Callable
 from pathlib import Path
 
+from pyspark_jjq import register_catalog
+from tests.bench.delta.workloads import wide
 from tests.bench.run import Run
 from tests.bench.spark_session import place, session
 from tests.bench.table import Row, at_most_more
@@ -92,4 +94,30 @@ def memory(run: Run) -> list[Row]:
     ]
 
 
-BENCHMARKS = {"spark-memory": memory}
+def catalog_memory(run: Run) -> list[Row]:
+    """A columnar scan of all 20 columns, before and after the table grows to ten times its rows."""
+    step, python, arrow = run.amount(400_000, 100), [], []
+    with place(run) as here:
+        register_catalog(session(), **here.options)
+        topic = here.store.create_topic("wide", schema=wide(0, 0).schema)
+        for number in range(10):
+            topic.push_table(wide(number * step, step))
+            if number in (0, 9):
+                python.append(peak(session().sql("SELECT sum(hash(*)) FROM jjq.wide").collect))
+                arrow.append(
+                    session()._jvm.org.apache.spark.sql.util.ArrowUtils.rootAllocator().getPeakMemoryAllocation()
+                )
+    return [
+        Row(
+            f"Catalog scan of {10 * step:,} rows, {what}",
+            "A tenth of the rows",
+            "B",
+            sizes[1:],
+            sizes[:1],
+            at_most_more(MOST_MORE),
+        )
+        for what, sizes in (("Python worker", python), ("Arrow memory in the JVM", arrow))
+    ]
+
+
+BENCHMARKS = {"spark-catalog-memory": catalog_memory, "spark-memory": memory}

@@ -155,6 +155,11 @@ def test_a_small_driver_reads_two_similar_partitions_in_two_tasks(cores: int, co
     assert len(tasks([[Piece(0, 10_000, 1023 * MB)]], lambda _: 0, driver_cores=cores)) == 8
 
 
+@pytest.mark.parametrize(("share", "count"), [(1, 30), (0.5, 17), (0.25, 10)])
+def test_a_read_of_fewer_columns_has_fewer_tasks(share: float, count: int) -> None:
+    assert len(tasks([[Piece(0, 10_000, 3800 * MB)]], lambda _: 0, driver_cores=2, read_share=share)) == count
+
+
 def test_many_small_objects_are_spread_over_tasks() -> None:
     for partitions, count in ((1, 10), (12, 12), (120, 120)):
         ranges = [[Piece(n, n + 1, 1000) for n in range(1200 // partitions)]] * partitions

@@ -19,10 +19,16 @@ pytestmark = pytest.mark.spark
 SETTING = "spark.jjq.columnarReads"
 VALUES = {
     pa.bool_(): [True, False],
-    **{kind: [-(2 ** (kind.bit_width - 1)), 2 ** (kind.bit_width - 1) - 1, 1] for kind in (pa.int8(), pa.int16(), pa.int32(), pa.int64())},
+    **{
+        kind: [-(2 ** (kind.bit_width - 1)), 2 ** (kind.bit_width - 1) - 1, 1]
+        for kind in (pa.int8(), pa.int16(), pa.int32(), pa.int64())
+    },
     pa.uint32(): [0, 2**32 - 1],
     **{kind: [-0.0, 1.5, float("nan"), float("-inf")] for kind in (pa.float32(), pa.float64())},
-    **{pa.decimal128(digits, 2): [Decimal(f"{sign}{'9' * (digits - 2)}.99") for sign in "+-"] + [Decimal("-0.01")] for digits in (5, 18, 19, 38)},
+    **{
+        pa.decimal128(digits, 2): [Decimal(f"{sign}{'9' * (digits - 2)}.99") for sign in "+-"] + [Decimal("-0.01")]
+        for digits in (5, 18, 19, 38)
+    },
     pa.string(): ["", "é東京", "x" * 100],
     pa.binary(): [b"", b"\0\xff"],
     pa.date32(): [-700_000, 20_000],
@@ -89,7 +95,9 @@ def test_every_type_equals_the_row_path(spark, store, codegen):
 
 @pytest.mark.exhaustive
 def test_other_types_use_rows_only_if_they_are_read(spark, store):
-    columns = "1 id, 'a' COLLATE UTF8_LCASE name, array(parse_json('[1]')) variants, INTERVAL '1 2:3:4' DAY TO SECOND span"
+    columns = (
+        "1 id, 'a' COLLATE UTF8_LCASE name, array(parse_json('[1]')) variants, INTERVAL '1 2:3:4' DAY TO SECOND span"
+    )
     spark.sql(f"CREATE TABLE jjq.t AS SELECT {columns}")
     assert_same_as_rows(spark, "SELECT id, name FROM jjq.t WHERE name = 'A'")
     assert_same_as_rows(spark, "SELECT string(variants) FROM jjq.t", columnar=False)

@@ -25,6 +25,7 @@ Ends = Sequence[Sequence[int]]  # the end offset and lineage of each partition
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _COMPRESSION_RATIO = 6  # high, because Spark can run out of memory when it broadcasts an underestimated table
+_GUESSED_BYTES = 20  # of a value whose length varies
 _VALUE_BYTES = 8  # what Spark's rows take for each value, beside the contents of a variable-length one
 
 
@@ -71,6 +72,7 @@ class TableReader(BatchReader):
         where = all_of([rows.where or ALWAYS, timely, translate(filters, {each.name: each for each in schema})])
         rows, with_base = replace(rows, where=None if where == ALWAYS else where), _is_compacted(topic)
         super().__init__(options, rows, with_base=with_base, as_of=with_base and table.as_of_us is not None)
+        self._read_share = _read_share(topic, rows)
 
     def uses(self, condition: Node) -> bool:
         """Return whether one of the query's filters rules out any rows before they reach Spark."""
@@ -107,6 +109,13 @@ class TableReader(BatchReader):
             return size
         stored *= _COMPRESSION_RATIO if topic.config.compression else 1
         return size + max(0, stored - int(count * sum(_width(each.type) for each in topic.schema or ())))
+
+
+def _read_share(topic: Topic, rows: Rows) -> float:
+    """Guess the share of a topic's bytes that a read needs. It is at least a quarter, in case the guess is far too low."""
+    widths = {each.name: _width(each.type) or _GUESSED_BYTES for each in topic.schema or ()}
+    read = sum(widths.get(name, 0) for name in rows.stored_names(topic).values())
+    return max(0.25, read / sum(widths.values())) if widths else 1.0
 
 
 def _width(kind: pa.DataType) -> float:

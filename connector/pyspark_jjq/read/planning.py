@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Generic, Protocol, Self, TypeVar
@@ -141,26 +142,32 @@ def tasks(
     at_least: int = 1,
     max_rows: int | None = None,
     driver_cores: int = FEW_TASKS,
+    read_share: float = 1.0,
 ) -> list[tuple[AnyRange, ...]]:
     """Split and pack each partition's slices into tasks, keeping their order.
 
     `open_bytes` gives the fixed cost of a slice. There are `at_least` tasks if there are enough records, and none
     exceeds `max_rows`. A driver with few cores probably runs the tasks itself, so it gets fewer.
+    `read_share` is the share of the stored bytes that the selected columns have.
     """
     few = max(2, min(FEW_TASKS, driver_cores))
     weighted = [[_Weighted(r, r.start, r.end, r.bytes + open_bytes(r)) for r in each] for each in ranges]
-    done = [tuple(each.piece for each in task) for task in _by_size(weighted, 1, few)]
+    done = [tuple(each.piece for each in task) for task in _by_size(weighted, 1, few, read_share)]
     if len(done) < at_least:
-        done = max(done, _by_size(ranges, at_least, few), key=len)
+        done = max(done, _by_size(ranges, at_least, few, read_share), key=len)
     if max_rows is not None:
         done = [part for task in done for part in cut_rows(task, max_rows)]
     return done
 
 
-def _by_size(ranges: Sequence[Sequence[AnyRange]], at_least: int, few: int) -> list[tuple[AnyRange, ...]]:
+def _by_size(
+    ranges: Sequence[Sequence[AnyRange]], at_least: int, few: int, read_share: float
+) -> list[tuple[AnyRange, ...]]:
     sized = [(each, sum(piece.bytes for piece in each)) for each in ranges if each]
     total = sum(size for _, size in sized)
-    usual = min(TASK_BYTES_MAX, max(TASK_BYTES_MIN, int(total * _UNEVEN / few)))
+    per_core = int(total * _UNEVEN / few)
+    rounds = max(1, math.ceil(per_core * read_share / TASK_BYTES_MAX))
+    usual = max(TASK_BYTES_MIN, min(TASK_BYTES_MAX, per_core), per_core // rounds)
     target = max(1, min(usual, -(-total // at_least))) if at_least > 1 else usual
     limit = min(PACKED_BYTES, target)
     done = [task for each, size in sized if size >= limit for task in cut(each, target)]

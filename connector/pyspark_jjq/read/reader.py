@@ -66,11 +66,18 @@ class LivePartition(InputPartition):
         return bool((zlib.crc32(topic.encode()) + partition) % count == index)
 
 
-def input_partitions(options: SourceOptions, slices: Sequence[Sequence[Slice]]) -> list[InputPartition]:
+def input_partitions(
+    options: SourceOptions, slices: Sequence[Sequence[Slice]], read_share: float = 1.0
+) -> list[InputPartition]:
     """Pack slices into tasks."""
     cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
     created = tasks(
-        slices, table_tasks.open_bytes, options.min_partitions or 1, options.max_records_per_partition, cores
+        slices,
+        table_tasks.open_bytes,
+        options.min_partitions or 1,
+        options.max_records_per_partition,
+        cores,
+        read_share,
     )
     topics = _definitions(options, slices)
     return [SlicePartition(each, topics) for each in created]
@@ -149,6 +156,8 @@ def _open_in_task(options: SourceOptions) -> Store:
 class BatchReader(DataSourceReader):
     """One read of a range that is fixed when the query is planned, or with liveRead when each task starts."""
 
+    _read_share = 1.0  # see `planning.tasks`
+
     def __init__(self, options: SourceOptions, rows: Rows, *, with_base: bool = False, as_of: bool = False) -> None:
         """`with_base` and `as_of` are those of `Scan`."""
         if options.subscriber is not None:
@@ -184,7 +193,7 @@ class BatchReader(DataSourceReader):
         slices, divided = self._plan(share)
         names = list(dict.fromkeys(each.part.topic_id for each in divided))
         tables = sorted(table_partitions(options, divided), key=lambda task: names.index(task.value[0].topic_id))
-        return tables + input_partitions(options, slices)
+        return tables + input_partitions(options, slices, self._read_share)
 
     def _plan(self, share: LivePartition | None = None) -> tuple[list[list[Slice]], list[Divided]]:
         """Return each partition's records if they are read as they are, and otherwise its part of a scan."""

@@ -8,7 +8,13 @@ from pyspark_jjq import register_catalog
 from tests.bench.delta import tpch, workloads
 from tests.bench.spark_session import place, session
 
-MEASUREMENTS = {"delta-tpch": tpch.in_directory, "delta-tpch-shared": tpch.in_shared_store, "delta-queries": workloads.queries, "delta-keyed": workloads.keyed, "delta-streams": workloads.streams}
+MEASUREMENTS = {
+    "delta-tpch": tpch.in_directory,
+    "delta-tpch-shared": tpch.in_shared_store,
+    "delta-queries": workloads.queries,
+    "delta-keyed": workloads.keyed,
+    "delta-streams": workloads.streams,
+}
 
 if __name__ == "__main__":
     job = Path(sys.argv[1])

@@ -84,7 +84,14 @@ def compare(run: Run, here: Place, stores: dict[str, tuple[jjq.Store, str | None
         ours, theirs = times[name], times[DELTA]
         _, worst = max((ours[number] / theirs[number], number) for number in ours)
         rows += [
-            Row(f"All 22 queries, {name}", PEER, "s", [sum(ours.values())], [sum(theirs.values())], target and at_most(target)),
+            Row(
+                f"All 22 queries, {name}",
+                PEER,
+                "s",
+                [sum(ours.values())],
+                [sum(theirs.values())],
+                target and at_most(target),
+            ),
             Row(f"Worst query ({worst}), {name}", PEER, "s", [ours[worst]], [theirs[worst]]),
             Row(f"Size of lineitem, {name}", PEER, "B", [sizes[name]], [delta_bytes]),
         ]

@@ -37,7 +37,7 @@ class Answer:
     """The reply to the adapter, and for a read, the reader or the stream's options that Spark asks for next."""
 
     reply: Any
-    reader: TableReader | None = None
+    reader: TableReader | columnar.MessageReader | None = None
     options: Mapping[str, str] | None = None
 
     def as_schema(self) -> StructType:

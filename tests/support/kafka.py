@@ -15,6 +15,7 @@ from kafka.record.memory_records import MemoryRecords
 
 import jjq
 from jjq.server.kafka.messages import APIS
+from jjq.server.kafka.records import decode_batch, open_batch
 from jjq.server.run import Broker
 from jjq.server.settings import load
 
@@ -34,6 +35,11 @@ def batch(values, *, keys=None, producer=(-1, -1, -1), timestamp=1_700_000_000_0
     for i, value in enumerate(values):
         builder.append(i, timestamp, keys and keys[i], value, [])
     return bytes(builder.build())
+
+
+def read_batch(data, budget):
+    """Decode a batch as the broker does."""
+    return decode_batch(open_batch(data, budget), budget)
 
 
 def records_in(data):

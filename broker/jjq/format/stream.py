@@ -27,6 +27,8 @@ from jjq.system import files
 
 RUN_BYTES = 1 << 20  # messages are verified in runs of about this size
 _ENTRIES_AT_ONCE = 4096
+_FIRST_ENTRIES = 128  # a scan reads this many, and then ever more
+_JOINED_BYTES = 64 << 10  # copying a smaller message is cheaper than passing it on alone
 _SINGLES = 64  # for more records, decoding with Arrow is as fast
 _REREADS = 3
 _MMAP_FROM = 256 << 10  # below this a read is cheaper than a mapping
@@ -250,9 +252,13 @@ class StreamReader:
         if known != start:
             at = self._find(start + 1, count, lambda entry: entry.end)
         expected: int | None = None
+        step = min(_FIRST_ENTRIES, _ENTRIES_AT_ONCE)
+        for last in self._entries_before_damage(count - 1, count)[0] if at + step < count else ():
+            end = min(end, last.base) if last.kind == CLOSE else end  # closing may have discarded records
         while at < count:
             # Include the preceding entry, whose checksum seeds this run's.
-            entries, damage = self._entries_before_damage(at - 1, min(at + _ENTRIES_AT_ONCE, count))
+            entries, damage = self._entries_before_damage(at - 1, min(at + step, count))
+            step = min(4 * step, _ENTRIES_AT_ONCE)
             if damage is not None and len(entries) < 2:
                 raise damage
             before, found = entries[0], entries[1:]
@@ -337,8 +343,23 @@ class StreamReader:
             verified.remember(self.path, last)
         return True
 
+    def _joined(self, run: list[Entry], data: pa.Buffer) -> pa.RecordBatch | None:
+        """A run of small messages with several rows each, as one batch. Returns None for any other run, or damage."""
+        size, rows = run[-1].end_position - run[0].position, run[-1].end - run[0].base
+        if len(run) < 4 or rows <= 2 * len(run) or size > len(run) * _JOINED_BYTES:
+            return None
+        try:
+            messages = pa.ipc.MessageReader.open_stream(data.slice(0, size))
+            batch = pa.concat_batches([pa.ipc.read_record_batch(each, self.schema) for each in messages])
+        except (pa.ArrowInvalid, OSError):
+            return None
+        return batch if batch.num_rows == rows else None
+
     def _decode(self, run: list[Entry], data: pa.Buffer) -> Batches:
         if not run:
+            return
+        if (joined := self._joined(run, data)) is not None:
+            yield run[0].base, joined
             return
         template, at = self._template, 0
         raw: bytes | None = None

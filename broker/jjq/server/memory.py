@@ -46,8 +46,9 @@ class RequestMemory:
 
     def charge(self, hold: Hold, size: int) -> None:
         with self._mutex:
-            hold.size += size
-            self.used += size
+            if not hold.is_closed:  # a thread may outlive its connection
+                hold.size += size
+                self.used += size
 
     def admit(self, hold: Hold, wake: Callable[[], object] | None = None) -> bool:
         """Whether the hold may continue. If not, `wake` is called once it may."""
@@ -89,7 +90,7 @@ class Hold:
     """
 
     def __init__(self, memory: RequestMemory) -> None:
-        self._memory, self.size, self._closed = memory, 0, False
+        self._memory, self.size, self.is_closed = memory, 0, False
         self.restart_clock()
 
     @property
@@ -113,8 +114,7 @@ class Hold:
     def grow(self, size: int) -> None:
         latest = self._memory.shortage_s() + _SLACK_S
         self._due = min(self._due + size / _MIN_BYTES_PER_S, latest) if self.is_large else latest
-        if not self._closed:
-            self._memory.charge(self, size)
+        self._memory.charge(self, size)
 
     def settle(self, size: int = 0) -> None:
         """A request has ended. Keep `size` bytes for those that follow it, and let another request overdraw."""
@@ -145,7 +145,7 @@ class Hold:
             self.restart_clock()
 
     def close(self) -> None:
-        self._closed = True
+        self.is_closed = True
         self.settle()
 
     def __enter__(self) -> Self:

@@ -23,7 +23,7 @@ from tests.bench.kafka.artifacts import SERVER
 from tests.bench.kafka.broker import Kafka, broker, formatted, free_ports, listens
 from tests.bench.run import Run
 from tests.bench.table import Row, at_least, at_most
-from tests.compat.harness import V0_3
+from tests.compat.harness import V0_3, V0_4
 from tests.support.brokers import COMMAND, environment, serving
 from tests.support.kafka_tools import TOOLS, create_topic, downloaded, java_command, output_of, running
 from tests.support.programs import MissingProgram
@@ -50,7 +50,9 @@ def _delete_topic(address: str, name: str) -> None:
         admin.delete_topics([name])[name].result()
 
 
-def _java_rates(run: Run, address: str, topic: str, count: int, size: int) -> tuple[float, float]:
+def _java_rates(
+    run: Run, address: str, topic: str, count: int, size: int, between: Callable[[], object] = int
+) -> tuple[float, float]:
     """Records per second as the tools report them, without the JVM's start and the consumer's rebalance."""
 
     def tool(name: str, *arguments: object) -> str:
@@ -58,6 +60,7 @@ def _java_rates(run: Run, address: str, topic: str, count: int, size: int) -> tu
         return output_of([*command, "--bootstrap-server", address, "--num-records", count, *arguments])
 
     written = tool("ProducerPerformance", "--record-size", size, "--throughput", -1, "--command-property", "acks=all")
+    between()
     sent, rate = re.findall(r"(\d+) records sent, ([\d.]+) records/sec", written)[-1]
     names, values = (line.split(", ") for line in tool("ConsumerPerformance", "--timeout", 60_000).splitlines()[-2:])
     read = dict(zip(names, values, strict=True))
@@ -191,6 +194,49 @@ def typed_json_cpu(run: Run) -> list[Row]:
     ]
 
 
+def broker_cpu(run: Run) -> list[Row]:
+    """The broker's CPU time for each record, with default clients."""
+    large, small = run.scaled(200_000, 2000), run.scaled(500_000, 10_000)
+    loads = {
+        "Java producer, 1 KB": (large, 0.75),
+        "Java consumer, 1 KB": (large, 0.5),
+        "confluent-kafka producer, 100 B with a key and a header": (small, 0.5),
+    }
+
+    def measure(**variables: str) -> list[float]:
+        flags = "--kafka-port", "0", "--no-http"  # an idle HTTP server uses CPU while the JVMs start
+        with run.place() as directory, serving(directory / "store", *flags, **variables) as served:
+            address, used = served.ready["kafka"].partition("://")[2], []
+
+            def note() -> None:
+                used.append(_process_cpu_s(served.process.pid))
+
+            for name in ("warm-up", "java", "keyed"):
+                create_topic(address, name, PARTITIONS)
+            _send(address, "warm-up", [bytes(100)] * 10_000, keyed=True)  # loads the code
+            _receive(address, "warm-up", 10_000)
+            note()
+            _java_rates(run, address, "java", large, 1000, between=note)
+            note()
+            _send(address, "keyed", [bytes(100)] * small, keyed=True)
+            note()
+            return [after - before for before, after in itertools.pairwise(used)]
+
+    with run.place() as source:
+        released = functools.partial(measure, PYTHONPATH=V0_4.export(source)["PYTHONPATH"])
+        found = run.interleave({"jjq": measure, "released": released}, rounds=3).values()
+    return [
+        Row(
+            f"broker CPU per record: {what}",
+            "release 0.4.0",
+            "s",
+            *([r[i] / count for r in side] for side in found),
+            at_most(target),
+        )
+        for i, (what, (count, target)) in enumerate(loads.items())
+    ]
+
+
 def json_to_aggregate(run: Run, kafka: Kafka) -> list[Row]:
     """The CPU of the client, the broker and Spark together. The JSON is encoded beforehand."""
     count, names = run.amount(2_000_000, 2000), (f"events{i}" for i in itertools.count())
@@ -281,5 +327,6 @@ BENCHMARKS = {
     "kafka-port-rates": _or_skipped(java_tools, "Java producer and consumer tools"),
     "kafka-port-keys": _or_skipped(keyed_producer, "confluent-kafka producer"),
     "kafka-port-typed": typed_json_cpu,
+    "kafka-port-cpu": _or_skipped(broker_cpu, "broker CPU per record"),
     "kafka-port-footprint": _or_skipped(footprint, "broker memory and start time"),
 }

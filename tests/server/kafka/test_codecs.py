@@ -14,8 +14,8 @@ from kafka.record.util import decode_varint
 from jjq.server.kafka import messages
 from jjq.server.kafka.codes import Code, KafkaError, ProtocolError
 from jjq.server.kafka.fields import MAX_ELEMENTS
-from jjq.server.kafka.records import Budget, decode_batch, encode_batches
-from tests.support.kafka import BY_NAME, batch, frame, records_in
+from jjq.server.kafka.records import Budget, encode_batches
+from tests.support.kafka import BY_NAME, batch, frame, read_batch, records_in
 
 CODECS = {"gzip": 1, "snappy": 2, "lz4": 3, "zstd": 4, "xerial": 2}
 
@@ -55,7 +55,7 @@ def compressed(data, codec):
 
 
 def decoded(data, limit=1 << 30):
-    found = decode_batch(data, Budget(limit)).listed()
+    found = read_batch(data, Budget(limit)).listed()
     return list(zip(found.timestamps, found.keys, found.values, found.headers or [None] * len(found.keys), strict=True))
 
 
@@ -97,7 +97,7 @@ def test_expanding_batch_is_refused_before_allocating(codec):
     tracemalloc.start()
     try:
         with pytest.raises(KafkaError) as raised:
-            decode_batch(bomb, budget)
+            read_batch(bomb, budget)
         assert tracemalloc.get_traced_memory()[1] < 8 << 20
     finally:
         tracemalloc.stop()
@@ -106,9 +106,9 @@ def test_expanding_batch_is_refused_before_allocating(codec):
 
 def test_records_and_headers_are_counted_across_a_request():
     budget, data = Budget(1 << 20, items=5), built([(0, None, b"", [("a", None), ("b", None)])])
-    decode_batch(data, budget)
+    read_batch(data, budget)
     with pytest.raises(KafkaError) as raised:
-        decode_batch(data, budget)
+        read_batch(data, budget)
     assert raised.value.code == Code.MESSAGE_TOO_LARGE
 
 

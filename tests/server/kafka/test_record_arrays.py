@@ -13,7 +13,7 @@ from jjq.columns.headers import headers_array
 from jjq.server.kafka import record_arrays, records
 from jjq.server.kafka.codes import Code, KafkaError
 from tests.server.kafka.test_codecs import built, mutated, random_records, sealed
-from tests.support.kafka import batch, records_in
+from tests.support.kafka import batch, read_batch, records_in
 from tests.support.tiers import by_tier
 
 LARGE = 2 * records.ARRAY_ROWS
@@ -49,16 +49,16 @@ def test_arrays_encode_to_the_same_bytes(shape, append_time):
 def test_arrays_decode_to_the_same_records_or_decline():
     chance = random.Random(1)
     rows = random_records(chance, LARGE)
-    assert as_rows(records.decode_batch(built(rows), records.Budget(1 << 30)).records) == rows
+    assert as_rows(read_batch(built(rows), records.Budget(1 << 30)).records) == rows
     small = [(t, k and k[:3], v and v[:70], h and [(n, b and b[:2]) for n, b in h]) for t, k, v, h in rows[:6]]
     data, accepted = built(small), 0
     for _ in range(by_tier(fast=300, default=2000, full=50_000)):
         body = mutated(chance, data[61:])
-        found = record_arrays.decode(body, len(small), small[0][0], int)
+        found = record_arrays.decode([(body, len(small), small[0][0])], int)
         if found is not None:
             for column in found:
                 column.validate(full=True)
-            listed = records.decode_batch(sealed(data[:61] + body), records.Budget(1 << 30)).listed()
+            listed = read_batch(sealed(data[:61] + body), records.Budget(1 << 30)).listed()
             expected = zip(listed.timestamps, listed.keys, listed.values, listed.headers or [None] * 6, strict=True)
             assert as_rows(found) == list(expected)
             accepted += 1
@@ -69,7 +69,7 @@ def test_a_large_malformed_batch_names_its_record():
     data = built([(0, None, b"v", [("name", b"x")])] * LARGE)
     at = data.rindex(b"name")
     with pytest.raises(KafkaError) as raised:
-        records.decode_batch(sealed(data[:at] + b"\xff" + data[at + 1 :]), records.Budget(1 << 30))
+        read_batch(sealed(data[:at] + b"\xff" + data[at + 1 :]), records.Budget(1 << 30))
     assert (raised.value.code, raised.value.records) == (Code.INVALID_RECORD, [LARGE - 1])
 
 

@@ -99,7 +99,7 @@ def _audited(client: Client, action: str, group: str, topics: Mapping[str | None
     """Write an audit line with the details for each topic, and another if the block fails."""
     caller = client.caller
     for topic, details in topics.items():
-        client.state.guard.audit(caller, action, topic, group=group, **details)
+        caller.audit(action, topic, group=group, **details)
     try:
         yield
     except JjqError as error:

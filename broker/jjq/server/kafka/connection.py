@@ -106,6 +106,7 @@ class Connection(asyncio.Protocol):
                     async with asyncio.timeout(_CLOSE_S if self._socket_transport.get_write_buffer_size() else 0):
                         await self._lost.wait()
             finally:
+                session.responses.close()
                 self._socket_transport.abort()
 
     async def _start_reading(self) -> None:
@@ -123,6 +124,8 @@ class Connection(asyncio.Protocol):
         frames: deque[bytes] = deque()
         while not session.failed:
             self._changed.clear()
+            if session.responses.size and not self._unsent():
+                session.responses.settle()
             if not frames:
                 self._take_frames(session, frames)
             if frames and self._ended and session.may_wait(frames[0]):
@@ -153,8 +156,17 @@ class Connection(asyncio.Protocol):
         output, self._waiting, self._active_at = step.result(), None, time.monotonic()
         self.memory.settle(len(self._input) + (self._taken if frames else 0))
         if output and not self.transport.is_closing():
-            self.transport.write(output[0] if len(output) == 1 else b"".join(output))
+            data = memoryview(output[0] if len(output) == 1 else b"".join(output))  # slicing a view copies nothing
+            if session.responses.size:
+                session.responses.settle(self._unsent() + len(data))
+            self.transport.write(data)
         return True
+
+    def _unsent(self) -> int:
+        """TLS passes a whole response to the socket's transport, without calling `pause_writing`."""
+        return sum(
+            each.get_write_buffer_size() for each in {self.transport, self._socket_transport} if not each.is_closing()
+        )
 
     async def _read_on(self) -> None:
         """Continue reading an incomplete frame once there is memory for it."""
@@ -189,14 +201,15 @@ class Connection(asyncio.Protocol):
         """Wait for the socket. Returns False after a timeout."""
         if self._writable and not self._input:
             session.throttle.reset()
-        deadline = self._active_at + (_PAUSE_S if self._input or not self._writable else _IDLE_S)
+        is_sending = not self._writable or session.responses.size > 0
+        deadline = self._active_at + (_PAUSE_S if self._input or is_sending else _IDLE_S)
         if not session.established:
             deadline = self._connected_at + HANDSHAKE_S
         if (left := deadline - time.monotonic()) <= 0:
             return False
         if self.memory.is_overdue:
             raise ProtocolError(TOO_SLOW)
-        left = min(left, CHECK_S) if self.memory.is_large else left
+        left = min(left, CHECK_S) if self.memory.is_large or session.responses.size else left
         timer = asyncio.get_running_loop().call_later(left, self._changed.set)
         try:
             await self._changed.wait()

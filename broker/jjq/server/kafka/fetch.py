@@ -19,6 +19,7 @@ from jjq.server.kafka.record_arrays import Columns, milliseconds
 from jjq.server.kafka.records import Buffer, encode_columns, encode_gap, encode_sparse
 from jjq.server.kafka.rows import to_values
 from jjq.server.kafka.state import Client, Served, check_partition
+from jjq.server.memory import SMALL_BYTES
 from jjq.server.operations.internals import (
     Loss,
     Part,
@@ -34,6 +35,8 @@ _METADATA = ("_timestamp", "_key", "_headers")
 _MIN_RECORD_BYTES = 8
 _MAX_ROWS = 1 << 16  # from one partition in one read
 _MAX_WAIT_S = 60.0
+_MEMORY_SHARE = 8  # a response may take one in this many bytes of the free budget
+_MEMORY_RETRY_S = 0.5
 _MARKERS_FROM = 5  # a version of Fetch; kafka-python 2.0 uses 4, and takes a commit marker for a record
 
 
@@ -59,6 +62,7 @@ class _Fetch:
         self._client, self._reading, self._min_bytes = client, reading, max(body.min_bytes, 1)
         self._room, self._size = min(body.max_bytes, RESPONSE_BYTES), 0
         self._has_more = False  # a partition has records that did not fit
+        self._is_full = False
         self._cursors: list[_Cursor] = []
         self._replies: list[Reply] = []
         self.hold_s = 0.0  # until the last poll's withheld records may be read
@@ -69,15 +73,19 @@ class _Fetch:
                 _Cursor(topic.topic, p.partition, p.current_leader_epoch, p.fetch_offset, p.partition_max_bytes, reply)
                 for p, reply in zip(topic.partitions, replies, strict=True)
             ]
-        # Start elsewhere each time, so that a full response does not always leave out the same partitions.
+        # The partition that has waited longest comes first, where a record of any size fits.
         client.fetches += 1
-        first = client.fetches % max(len(self._cursors), 1)
-        self._cursors = self._cursors[first:] + self._cursors[:first]
+        self._cursors.sort(key=self._last_turn)
+
+    def _last_turn(self, cursor: _Cursor) -> int:
+        served = self._client.served.get((cursor.name, cursor.partition))
+        return 0 if served is None else served.turn
 
     def poll(self) -> bool:
         """Read what has arrived, and return whether the response is due."""
         now, due = store_time_us(self._client.state.store), []  # before the offsets are read
-        self.hold_s = 0.0
+        self.hold_s, self._is_full = 0.0, False
+        self._limit_room()
         for cursor, part in self._parts():
             with self._reporting(cursor):
                 self._check(cursor, part)
@@ -85,15 +93,32 @@ class _Fetch:
                     self.hold_s = held_s
                 elif cursor.offset < part.offsets.end:
                     due.append((cursor, part))
-        found = batches_of([part for _, part in due], _METADATA)
-        for cursor, part in due:
-            if self._room > 0 or not self._size:
-                with self._reporting(cursor):
-                    self._advance(cursor, part, next(found))
-            self._has_more |= cursor.offset < part.offsets.end and not cursor.failed
+        if due:
+            self._fill(due)
         if any(each.failed for each in self._cursors):
             self._reading.stop()  # one more poll, in case the other partitions' offsets came from an earlier check
         return self._has_more or self._size >= self._min_bytes
+
+    def _limit_room(self) -> None:
+        """Responses get shorter as their memory runs out, so no consumer waits for a slower one."""
+        memory = self._client.state.response_memory
+        free = memory.limit - memory.used
+        self._room = min(self._room, max(SMALL_BYTES - self._size, free // _MEMORY_SHARE))
+
+    def _fill(self, due: list[tuple[_Cursor, Part]]) -> None:
+        """Add the records of the parts in turn. Those that a full response has no room for are not read."""
+        self._limit_room()
+        before, reserved = self._size, max(self._room, 0)
+        self._client.responses.grow(reserved)
+        found = batches_of([part for _, part in due], _METADATA)
+        for cursor, part in due:
+            if self._is_full or (self._size and self._room <= reserved // 32):
+                break
+            part.max_bytes = max(1, min(part.max_bytes, self._room))
+            with self._reporting(cursor):
+                self._advance(cursor, part, next(found))
+        self._client.responses.grow(self._size - before - reserved)
+        self._has_more = self._size > 0 and any(c.offset < part.offsets.end and not c.failed for c, part in due)
 
     def _parts(self, *, retry: bool = True) -> list[tuple[_Cursor, Part]]:
         """Read at every cursor that has not failed."""
@@ -125,7 +150,7 @@ class _Fetch:
         served, room = self._served(cursor), max(min(cursor.room, self._room), 1)
         lineage = None if served is None or served.topic_id != topic.id else served.lineage
         # Records that turn out not to fit have been read and encoded for nothing, so expect the size of the last ones.
-        rows = min(room // max(_MIN_RECORD_BYTES, served.record_bytes if served else 0) + 1, _MAX_ROWS)
+        rows = min((room - room // 16) // max(_MIN_RECORD_BYTES, served.record_bytes if served else 0) + 1, _MAX_ROWS)
         return Wanted(topic, cursor.partition, cursor.offset, lineage, rows, room, with_base=True)
 
     def _served(self, cursor: _Cursor) -> Served | None:
@@ -160,7 +185,7 @@ class _Fetch:
                 self._client.served.pop((cursor.name, cursor.partition), None)
             raise KafkaError(Code.OFFSET_OUT_OF_RANGE)
         self._client.served[cursor.name, cursor.partition] = Served(
-            topic.id, offsets.lineage, cursor.offset, served.record_bytes if served else 0
+            topic.id, offsets.lineage, cursor.offset, served.record_bytes if served else 0, self._last_turn(cursor)
         )
 
     def _advance(self, cursor: _Cursor, part: Part, found: Iterator[pa.RecordBatch] | Loss | JjqError) -> None:
@@ -174,20 +199,28 @@ class _Fetch:
             room = min(cursor.room, self._room)
             chunks, count, end = _encode(topic, batch, cursor.offset, epoch, room)
             if (size := sum(map(len, chunks))) > room and self._size:  # only a response's first record may exceed it
+                self._is_full = not cursor.chunks  # the next fetch begins with this record
+                return
+            if size > max(room, SMALL_BYTES) and self._others_fill_memory():
+                self.hold_s, self._is_full = _MEMORY_RETRY_S, True
                 return
             self._add(cursor, part, chunks, count, end)
-            if count < batch.num_rows or size >= room:
+            if count < batch.num_rows or size >= room - room // 8:
                 return
         if cursor.offset < part.position:  # the last records before the log were not kept in the base
             marked = part.position >= part.offsets.end and self._version >= _MARKERS_FROM
             self._add(cursor, part, [encode_gap(part.position, epoch, marked=marked)], 1, part.position)
+
+    def _others_fill_memory(self) -> bool:
+        memory = self._client.state.response_memory
+        return memory.used - self._client.responses.size >= memory.limit
 
     def _add(self, cursor: _Cursor, part: Part, chunks: list[Buffer], records: int, end: int) -> None:
         size = sum(map(len, chunks))
         cursor.chunks += chunks
         cursor.offset, cursor.room = end, cursor.room - size
         self._size, self._room = self._size + size, self._room - size
-        served = Served(part.wanted.topic.id, part.offsets.lineage, end, size // records)
+        served = Served(part.wanted.topic.id, part.offsets.lineage, end, size // records, self._client.fetches)
         self._client.served[cursor.name, cursor.partition] = served
 
     def reply(self) -> Reply:

@@ -1,4 +1,7 @@
-"""Produce requests. Those that wait together on a connection are appended in one call, and share a commit."""
+"""Produce requests. Those that wait together on a connection are appended in one call, and share a commit.
+
+Most of the cost is per batch, so a partition's small batches are also decoded together.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +10,7 @@ import secrets
 from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 import pyarrow as pa
 
@@ -23,11 +26,21 @@ from jjq.server.kafka import configs, rows
 from jjq.server.kafka.codes import Code, KafkaError, ProtocolError
 from jjq.server.kafka.messages import PRODUCE, Reply, Request, api_of, decode
 from jjq.server.kafka.record_arrays import Columns
-from jjq.server.kafka.records import NO_TIMESTAMP, Batch, Budget, decode_batch, sequence_of
+from jjq.server.kafka.records import (
+    NO_TIMESTAMP,
+    Batch,
+    Budget,
+    Opened,
+    decode_batch,
+    decode_together,
+    open_batch,
+    sequence_of,
+)
 from jjq.server.kafka.state import Client, check_partition
 from jjq.server.memory import Hold
 from jjq.server.operations.internals import internals, store_time_us
 from jjq.server.operations.limits import check_limit
+from jjq.server.workers import LARGE_WRITE_BYTES
 
 NO_TRANSACTIONS = KafkaError(Code.TRANSACTIONAL_ID_AUTHORIZATION_FAILED, "jjq does not support Kafka's transactions")
 _ROUND_BYTES = 8 << 20  # a round takes no further request after this much, decompressed
@@ -48,7 +61,18 @@ def init_producer_id(client: Client, request: Request) -> Reply:
 
 
 class NoMemory(Exception):
-    """A request cannot be decoded until the connection's memory is admitted. It is still in the input."""
+    """A request cannot be decoded until the connection's memory is admitted. Call `Round.read` again then."""
+
+
+class _Received(NamedTuple):
+    """A batch that awaits decoding. `budget` is its request's."""
+
+    topic: Topic
+    partition: int
+    batch: Opened
+    sequenced: Sequenced | None
+    budget: Budget
+    reply: Reply
 
 
 @dataclass(slots=True)
@@ -56,7 +80,7 @@ class _Write:
     topic: Topic
     partition: int
     request: Append
-    reply: Reply
+    replies: list[tuple[int, Reply]]  # of its batches, with their record counts
 
     @property
     def key(self) -> tuple[str, int, int]:
@@ -72,12 +96,37 @@ class Round:
         self._client, self._memory = client, memory
         self._decoded = self._charged = 0  # bytes of memory
         self.largest = 0  # the size of the largest batch
+        self._received: list[_Received] = []
+        self._undecoded: deque[list[_Received]] = deque()
+        self._joint_budget = Budget(0, use_memory=self._use_memory)  # for the headers of batches that are joined
         self._writes: list[_Write] = []
         self._records = self._bytes = self._batches = 0
         self.replies: list[tuple[Request, Reply]] = []
         self.hold_s = math.inf  # how long the requests can wait without their client sending them again
 
+    @property
+    def is_read(self) -> bool:
+        return bool(self.replies) and not self._undecoded
+
     def read(self, frames: deque[bytes]) -> None:
+        """Take and decode at least one request. Raises ProtocolError or NoMemory."""
+        if not self.replies:
+            self._take(frames)
+            self._undecoded, self._received = _joinable(self._received), []
+        while self._undecoded:
+            group = self._undecoded[0]
+            budget = self._joint_budget if len(group) > 1 else group[0].budget
+            before = self._decoded, budget.items
+            try:
+                is_done = self._decode(group, budget)
+            except NoMemory:
+                self._decoded, budget.items = before
+                raise
+            self._undecoded.popleft()
+            if not is_done:
+                self._undecoded.extendleft([each] for each in reversed(group))
+
+    def _take(self, frames: deque[bytes]) -> None:
         """Take and check requests. One that is malformed or needs memory is left for the next round.
 
         If it is the first, this raises ProtocolError or NoMemory.
@@ -104,7 +153,7 @@ class Round:
     def _add_all(self, request: Request) -> list[Reply]:
         """Add all batches of a request, or none."""
         budget = Budget(self._client.state.settings.max_request_bytes, use_memory=self._use_memory)
-        before = len(self._writes), self._records, self._bytes, self._batches, self._decoded, self.largest
+        before = len(self._received), self._bytes, self._batches, self._decoded, self.largest
         try:
             return [
                 {
@@ -116,8 +165,8 @@ class Round:
                 for topic in request.body.topic_data
             ]
         except NoMemory:
-            count, self._records, self._bytes, self._batches, self._decoded, self.largest = before
-            del self._writes[count:]
+            count, self._bytes, self._batches, self._decoded, self.largest = before
+            del self._received[count:]
             raise
 
     def _use_memory(self, size: int) -> None:
@@ -129,7 +178,7 @@ class Round:
         if self._decoded > self._charged:
             self._charge(self._decoded)
             if not self._memory.try_admit():
-                self._charge(self._decoded if self.replies else 2 * self._decoded)
+                self._charge(self._decoded if self.is_read else 2 * self._decoded)
                 raise NoMemory
 
     def _charge(self, total: int) -> None:
@@ -151,27 +200,45 @@ class Round:
                     topic.catch_up()
                 if not 0 <= data.index < topic.partitions:
                     raise KafkaError(Code.UNKNOWN_TOPIC_OR_PARTITION, f"the topic has no partition {data.index}")
-                batch = decode_batch(data.records or b"", budget)
-                self._bytes, self.largest = self._bytes + batch.size, max(self.largest, batch.size)
-                _check_sizes(batch, client.state.settings.max_record_bytes)
-                self._writes.append(self._prepare(topic, data.index, batch, reply))
-                self._records += len(batch.records.values)
+                batch = open_batch(data.records or b"", budget)
+                self._bytes, self.largest = self._bytes + len(batch.body), max(self.largest, len(batch.body))
+                self._received.append(_Received(topic, data.index, batch, sequence_of(data.records), budget, reply))
         except KafkaError as error:
             self._refuse(name[: _MAX_TOPIC_NAME + 1], reply, sequence_of(data.records), error, exists=topic is not None)
         return reply
 
-    def _prepare(self, topic: Topic, partition: int, batch: Batch, reply: Reply) -> _Write:
+    def _decode(self, group: list[_Received], budget: Budget) -> bool:
+        """Prepare or refuse batches. Returns False if they must be decoded singly, so that an invalid one fails alone."""
+        first, opened = group[0], [each.batch for each in group]
+        try:
+            with self._client.translated(Code.INVALID_RECORD):
+                batch = decode_together(opened, budget) if len(group) > 1 else decode_batch(first.batch, budget)
+                if batch is None:
+                    return False
+                _check_sizes(batch, self._client.state.settings.max_record_bytes)
+                topic, request = self._prepare(first.topic, first.partition, batch)
+        except KafkaError as error:
+            if len(group) > 1:
+                return False
+            self._refuse(first.topic.name, first.reply, first.sequenced, error)
+        else:
+            request.sequenced, self._records = first.sequenced, self._records + request.rows
+            replies = [(each.batch.rows, each.reply) for each in group]
+            self._writes.append(_Write(topic, first.partition, request, replies))
+        return True
+
+    def _prepare(self, topic: Topic, partition: int, batch: Batch) -> tuple[Topic, Append]:
         """Clients do not retry a refused record, so a cached topic refuses one only if it is still current."""
         now = store_time_us(self._client.state.store)
         try:
-            return _Write(topic, partition, _request(topic, partition, batch, now), reply)
+            return topic, _request(topic, partition, batch, now)
         except (JjqError, KafkaError):
             self._client.state.forget_topic(topic.name)
             current = self._client.state.topic(topic.name)
             if (current.id, current.config) == (topic.id, topic.config):
                 raise
         check_partition(partition, range(current.partitions))
-        return _Write(current, partition, _request(current, partition, batch, now), reply)
+        return current, _request(current, partition, batch, now)
 
     def write(self) -> None:
         """Raises TooManyRequests, without writing, while the token is over its rate."""
@@ -188,7 +255,8 @@ class Round:
     def refuse(self, error: KafkaError) -> None:
         """Answer the requests without writing."""
         for write in self._writes:
-            self._refuse(write.topic.name, write.reply, write.request.sequenced, error)
+            for _, reply in write.replies:
+                self._refuse(write.topic.name, reply, write.request.sequenced, error)
 
     def _append(self, writes: Sequence[_Write]) -> None:
         """Append to one topic, and fill in the replies.
@@ -212,12 +280,16 @@ class Round:
             failed = client.failed_batches.get(write.key)
             overtakes = bool(sequenced and failed and sequenced.follows(failed))
             if (refusal := _error_of(request, failure, overtakes)) is not None:
-                self._refuse(topic.name, write.reply, sequenced, refusal)
+                for _, reply in write.replies:
+                    self._refuse(topic.name, reply, sequenced, refusal)
                 continue
             if sequenced and failed and not failed.follows(sequenced):
                 del client.failed_batches[write.key]
             append_time = request.timestamp // 1000 if request.stamps is None else NO_TIMESTAMP
-            write.reply |= {"base_offset": max(request.offset, -1), "log_append_time_ms": append_time}
+            offset = request.offset
+            for count, reply in write.replies:
+                reply |= {"base_offset": max(offset, -1), "log_append_time_ms": append_time}
+                offset += count
 
     def _refuse(
         self, name: str, reply: Reply, batch: Sequenced | None, error: KafkaError, *, exists: bool = True
@@ -233,6 +305,27 @@ class Round:
             failed[key] = batch._replace(resumes=False)
         if len(failed) > _MAX_FAILED_BATCHES:
             raise ProtocolError("too many batches have failed on this connection")
+
+
+def _joinable(batches: Sequence[_Received]) -> deque[list[_Received]]:
+    """Group a partition's consecutive small batches, keeping its order.
+
+    An idempotent producer's batch stays alone, because it is stored with its sequence number. So does one for an
+    ephemeral topic, which may have room for only some.
+    """
+    groups: deque[list[_Received]] = deque()
+    growing: dict[tuple[str, int], tuple[list[_Received], int]] = {}  # with their sizes
+    for each in batches:
+        key, size = (each.topic.name, each.partition), len(each.batch.body)
+        group, total = growing.pop(key, ([], 0))
+        is_alone = each.sequenced is not None or each.topic.config.ephemeral
+        if is_alone or not group or total + size > LARGE_WRITE_BYTES:
+            group, total = [], 0
+            groups.append(group)
+        group.append(each)
+        if not is_alone:
+            growing[key] = group, total + size
+    return groups
 
 
 def _error_of(request: Append, failure: KafkaError | None, overtakes: bool) -> KafkaError | None:
@@ -275,10 +368,6 @@ def _request(topic: Topic, partition: int, batch: Batch, now: int) -> Append:
     if topic.config.timestamps == "producer":
         times = records.timestamps.to_pylist() if isinstance(records, Columns) else records.timestamps
         request.stamps = _microseconds(times, now)
-    if batch.producer_id >= 1 << ID_BITS:
-        raise KafkaError(Code.INVALID_RECORD, "the producer ID was not issued by this store")
-    if batch.producer_id >= 0:
-        request.sequenced = Sequenced(batch.producer_id, batch.epoch, batch.sequence)
     return request
 
 

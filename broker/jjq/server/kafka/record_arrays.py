@@ -6,7 +6,7 @@ The results equal those of the loops in `records.py`, which are faster for small
 from __future__ import annotations
 
 import itertools
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -131,24 +131,30 @@ class _Span(NamedTuple):
     is_null: np.ndarray[Any, Any]
 
 
-def decode(data: bytes, count: int, first_ts: int, take_headers: Callable[[int], None]) -> Columns | None:
-    """Decode the records of a batch. Returns None if any is malformed or unusual.
+def decode(batches: Sequence[tuple[bytes, int, int]], take_headers: Callable[[int], None]) -> Columns | None:
+    """Decode batches together, given their data, record counts and first timestamps.
 
+    Returns None if any record is malformed or unusual.
     `take_headers` is given the number of headers before they are built.
     """
+    bodies, sizes, first_times = zip(*batches, strict=True)
+    data, count, stops = b"".join(bodies), sum(sizes), np.cumsum(sizes)
     try:
         raw, bounds = np.frombuffer(data, np.uint8), _bounds(data, count)
         size, at = _varint(raw, bounds[:-1])
-        if bounds[-1] != len(raw) or len(raw) >= 1 << 31 or (at + size != bounds[1:]).any():
+        if bounds[stops].tolist() != list(itertools.accumulate(map(len, bodies))):
+            return None
+        if len(raw) >= 1 << 31 or (at + size != bounds[1:]).any():
             return None
         delta, at = _varint(raw, at + 1)  # after the unused attributes
         index, at = _varint(raw, at)
         keys = _span(raw, at)
         values = _span(raw, keys.end)
         counts, at = _varint(raw, values.end)
+        index += np.repeat(stops - sizes, sizes)
         if (index != np.arange(count)).any() or not 0 <= counts.min() <= counts.max() <= _MAX_HEADERS:
             return None
-        if abs(first_ts) >> 62 or (at + 2 * counts > bounds[1:]).any():
+        if max(map(abs, first_times)) >> 62 or (at + 2 * counts > bounds[1:]).any():
             return None
         ends = np.append(0, counts.cumsum())
         take_headers(int(ends[-1]))
@@ -165,7 +171,9 @@ def decode(data: bytes, count: int, first_ts: int, take_headers: Callable[[int],
             names, contents = (_gather(buffer, _Span(start, end, null > 0)) for start, end, null in spans)
             pairs = pa.StructArray.from_arrays([names.cast(pa.string()), contents], fields=list(HEADERS.value_type))
             headers = pa.ListArray.from_arrays(ends.astype(np.int32), pairs, HEADERS, mask=pa.array(counts == 0))
-        return Columns(pa.array(first_ts + delta), _gather(buffer, keys), _gather(buffer, values), headers)
+        return Columns(
+            pa.array(np.repeat(first_times, sizes) + delta), _gather(buffer, keys), _gather(buffer, values), headers
+        )
     except (IndexError, ValueError):  # which includes a name that is not UTF-8
         return None
 

@@ -15,7 +15,7 @@ from typing import NamedTuple
 import pyarrow as pa
 from crc32c import crc32c
 
-from jjq.format.sequences import Sequenced
+from jjq.format.sequences import ID_BITS, Sequenced
 from jjq.server.kafka import record_arrays
 from jjq.server.kafka.codes import Code, KafkaError
 from jjq.server.kafka.compression import check_size, decompress
@@ -64,14 +64,19 @@ class Listed(NamedTuple):
     timestamps: list[int]
 
 
+class Opened(NamedTuple):
+    """A batch whose header and checksum are valid, with its decompressed records."""
+
+    body: bytes
+    rows: int
+    first_ts: int
+
+
 class Batch(NamedTuple):
-    """A decoded batch. `producer_id` is negative without idempotence."""
+    """Decoded records."""
 
     records: Listed | Columns
     size: int  # decompressed
-    producer_id: int
-    epoch: int
-    sequence: int
 
     def listed(self) -> Listed:
         return _listed(self.records) if isinstance(self.records, Columns) else self.records
@@ -100,8 +105,8 @@ def sequence_of(data: bytes | None) -> Sequenced | None:
     return found if found.producer >= 0 else None
 
 
-def decode_batch(data: bytes, budget: Budget) -> Batch:
-    """Decode the single batch that a produce request has for a partition. Raises KafkaError."""
+def open_batch(data: bytes, budget: Budget) -> Opened:
+    """Check the single batch that a produce request has for a partition. Raises KafkaError."""
     if len(data) > _FORMAT_AT and data[_FORMAT_AT] != 2:
         raise KafkaError(Code.UNSUPPORTED_FOR_MESSAGE_FORMAT, "only record format 2, of Kafka 0.11, is supported")
     if len(data) < _BATCH_OVERHEAD:
@@ -118,6 +123,8 @@ def decode_batch(data: bytes, budget: Budget) -> Batch:
         raise KafkaError(Code.INVALID_RECORD, f"the batch has {count} records, but its last offset is {last}")
     if producer_id >= 0 and min(epoch, sequence) < 0:
         raise KafkaError(Code.INVALID_RECORD, "a batch with a producer ID needs an epoch and a sequence number")
+    if producer_id >= 1 << ID_BITS:
+        raise KafkaError(Code.INVALID_RECORD, "the producer ID was not issued by this store")
     budget.take_items(count)
     body, limit = data[_BATCH_OVERHEAD:], budget.bytes
     if attributes & _CODEC:
@@ -125,8 +132,20 @@ def decode_batch(data: bytes, budget: Budget) -> Batch:
         body = decompress(attributes & _CODEC, body, limit, budget.use_memory)
     check_size(len(body), limit)
     budget.bytes = limit - len(body)
-    columns = record_arrays.decode(body, count, first_ts, budget.take_items) if count >= ARRAY_ROWS else None
-    return Batch(columns or _decode_records(body, count, first_ts, budget), len(body), producer_id, epoch, sequence)
+    return Opened(body, count, first_ts)
+
+
+def decode_batch(batch: Opened, budget: Budget) -> Batch:
+    """Raises KafkaError."""
+    return decode_together([batch], budget) or Batch(_decode_records(*batch, budget), len(batch.body))
+
+
+def decode_together(batches: Sequence[Opened], budget: Budget) -> Batch | None:
+    """Returns None if the records are too few to gain from it, or if `decode_batch` has to judge them."""
+    if sum(each.rows for each in batches) < ARRAY_ROWS:
+        return None
+    columns = record_arrays.decode(batches, budget.take_items)
+    return columns and Batch(columns, sum(len(each.body) for each in batches))
 
 
 def _decode_records(data: bytes, count: int, first_ts: int, budget: Budget) -> Listed:

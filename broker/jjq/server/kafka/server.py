@@ -65,7 +65,7 @@ class KafkaServer(TcpServer[Connection, Session]):
 
     def _begin(self, connection: Connection, peer: tuple[str, int]) -> tuple[Session, Coroutine[Any, Any, None]]:
         state, table = self._shared
-        session = Session(Client(state, peer[0]), table, self.requests, connection.memory)
+        session = Session(Client(state, peer[0], state.response_memory.hold()), table, self.requests, connection.memory)
         return session, connection.serve(session, peer[0])
 
     def _refusal(self, reason: str) -> bytes:

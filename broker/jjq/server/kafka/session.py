@@ -73,7 +73,7 @@ class Session:
         self._client, self._handlers, self._requests, self._memory = client, table, requests, memory
         self._sasl_version: int | None = None  # of the handshake, while its token is awaited
         self._open = False  # the broker had no tokens when the client connected
-        self.throttle = Throttle(client)
+        self.throttle, self.responses = Throttle(client), client.responses
         self.is_throttled = False  # it has written nothing of the running request, which can be abandoned
         self.established = False  # the client has authenticated, or need not
         self.failed = False  # close after sending the output
@@ -150,7 +150,7 @@ class Session:
             return None if batch.largest > LARGE_WRITE_BYTES else self.throttle.write(batch)  # saves a change of thread
 
         limit = None
-        while not batch.replies:
+        while not batch.is_read:
             try:
                 limit = await asyncio.to_thread(read)
             except produce.NoMemory:

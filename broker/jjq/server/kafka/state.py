@@ -19,6 +19,7 @@ from jjq.server.auth.guard import ANY, Caller, Guard
 from jjq.server.counters import Requests
 from jjq.server.kafka.codes import Code, KafkaError, code_of
 from jjq.server.kafka.refusals import Refusals
+from jjq.server.memory import Hold, RequestMemory
 from jjq.server.operations.internals import Lock, cluster_of, internals, lock_address, owner_of
 from jjq.server.operations.redaction import without_paths
 from jjq.server.operations.topics import TopicHandles
@@ -70,6 +71,8 @@ class State:
 
     def __init__(self, store: Store, settings: ServerSettings, guard: Guard, node: Node, requests: Requests) -> None:
         self.store, self.settings, self.guard = store, settings, guard
+        # Fetch responses have a budget of their own, so that slow consumers cannot delay producers.
+        self.response_memory = RequestMemory(settings.request_memory_bytes)
         self.refusals = Refusals(requests)
         self._nodes, self._nodes_at = Nodes(node, {str(node.id): node}), float("-inf")
         self._mutex = threading.Lock()
@@ -130,6 +133,7 @@ class Served(NamedTuple):
     lineage: int
     offset: int
     record_bytes: int  # their average size, or 0
+    turn: int  # the number of that fetch, or 0
 
 
 @dataclass(eq=False, slots=True)
@@ -138,6 +142,7 @@ class Client:
 
     state: State
     host: str
+    responses: Hold  # the memory of those that are being built or sent
     authenticated: bool = False
     _caller: Caller | None = None
     served: dict[tuple[str, int], Served] = field(default_factory=dict)

@@ -18,11 +18,12 @@ from tests.bench.kafka.artifacts import SERVER, Missing, fetch
 from tests.bench.kafka.broker import broker as kafka_broker
 from tests.bench.run import CACHE
 from tests.server.kafka.test_groups import Member
-from tests.support.kafka import WAIT_S, Clients, batch, consume, deliver, until
+from tests.support.kafka import WAIT_S, Clients, batch, consume, deliver, records_in, until
 from tests.support.kafka_admin import EVERY_SETTING, Admin
 from tests.support.kafka_tools import QUICK_START, TOOLS, create_topic, downloaded, java_command, output_of
 from tests.support.programs import MissingProgram
 from tests.support.service_fixtures import required
+from tests.support.tables import pass_history
 
 pytestmark = pytest.mark.exhaustive
 
@@ -307,3 +308,40 @@ def test_settings_and_deletion_of_records(on_both):
     found = on_both(scenario)
     assert (found["given"], found["highest"]) == (EVERY_SETTING, [(0, 1, START_MS + 9), (2, -1, -1)])
     assert found["deleted"] == [{0: (0, 3), 1: (0, 4), 2: (Code.OFFSET_OUT_OF_RANGE, -1)}, {0: (0, 3)}]
+
+
+def test_compaction_keeps_tombstones_and_finds_records_by_time(on_both, broker):
+    def scenario(clients, topic):
+        wire, admin = clients.wire(), Admin(clients.wire())
+        settings = {"cleanup.policy": "compact", "segment.ms": "1000", "min.cleanable.dirty.ratio": "0.0"}
+        assert admin.replace(topic, settings) == Code.NONE
+        until(lambda: admin.overrides(topic) == settings)
+        written = [(b"a", b"1"), (b"b", b"1"), (b"c", b"1"), (b"a", None), (b"c", b"2"), (b"d", None)]
+        for number, (key, value) in enumerate(written):  # the timestamps make Kafka start a segment for each
+            assert wire.produce(topic, batch([value], keys=[key], timestamp=START_MS + 5000 * number)).error_code == 0
+        if clients.address == broker.address:
+            broker.store.alter_topic(topic, history="1 day")
+            pass_history(broker.store, topic)
+        until(lambda: not {0, 2} & {r.offset for at in (0, 2) for r in records_in(wire.fetch(topic, at).records)})
+        consumer, partition = clients.consumer(topic), TopicPartition(topic, 0, 0)
+        consumer.assign([partition])
+        found = [(each.offset(), each.key(), each.value()) for each in consume(consumer, 4)]
+        times = [TopicPartition(topic, 0, START_MS + 5000 * number) for number in range(7)]
+        seeks = [consumer.offsets_for_times([each], WAIT_S)[0].offset for each in times]
+        return found, seeks, consumer.position([partition])[0].offset, consumer.get_watermark_offsets(partition, WAIT_S)
+
+    kept = [(1, b"b", b"1"), (3, b"a", None), (4, b"c", b"2"), (5, b"d", None)]
+    assert on_both(scenario) == (kept, [1, 1, 3, 3, 4, 5, -1], 6, (0, 6))
+
+
+def test_java_and_python_clients_hide_the_marker_at_the_end_of_a_base(broker):
+    topic = broker.store.create_topic("t", cleanup_policy="compact", history="1 day")
+    topic.push_many([b"kept", b"deleted", None], keys=["a", "b", "b"])
+    pass_history(broker.store)
+    tool = [*required(java_command, TOOLS), *QUICK_START, "org.apache.kafka.tools.consumer.ConsoleConsumer"]
+    flags = ["--topic", "t", "--group", "g", "--from-beginning", "--isolation-level", "read_committed"]
+    output = output_of([*tool, "--bootstrap-server", broker.address, *flags, "--timeout-ms", 15_000])
+    assert (output.split(), broker.wire().committed("g", "t")) == (["kept"], 3)
+    consumer = broker.python_consumer("t")
+    assert [each.value for own in consumer.poll(WAIT_S * 1000).values() for each in own] == [b"kept"]
+    assert [consumer.position(each) for each in consumer.assignment()] == [3]

@@ -210,12 +210,13 @@ def _subscriber(subscriber: Subscriber, lag: list[PartitionLag]) -> dict[str, An
 
 
 def _groups(context: Context, topics: set[str]) -> list[dict[str, Any]]:
-    """The lag of each Kafka consumer group in each topic. `positions` has the partitions with a commit."""
+    """The lag and members of each Kafka group in each topic. `positions` has the partitions with a commit."""
     found: dict[tuple[str, str], dict[str, Any]] = {}
     for group in groups.find_all(context, topics):
         for each in group.partitions:
             empty = {"name": group.name, "topic": each.topic, "records": 0, "lost": 0, "positions": {}}
-            row = found.setdefault((group.name, each.topic), empty)
+            if (row := found.setdefault((group.name, each.topic), empty)) is empty:
+                row["members"] = sum(each.topic in member.topics for member in group.members)
             row["records"] += each.records
             row["lost"] += each.lost
             if each.position is not None:

@@ -22,7 +22,7 @@ from tests.support import cold
 from tests.support.browser import Browser, is_installed, open_browser
 from tests.support.console import Console
 from tests.support.http import HttpServerFactory, RunningServer
-from tests.support.kafka import kafka_serving
+from tests.support.kafka import consume, kafka_serving
 from tests.support.services import free_port
 from tests.support.shared import LARGE, Shared
 from tests.support.stores import without_active_file
@@ -92,6 +92,19 @@ def test_overview_updates_and_keeps_the_focus(console: Console, store: jjq.Store
     console.browser.until("return document.querySelector('#throughput .line').getBBox().height > 40")
     console.type("Filter topics", "DEAD")
     console.expect("#topics a", ["orders.workers.dead"])
+
+
+def test_overview_shows_the_kafka_address_and_group_members(tmp_path: Path, browser: Browser) -> None:
+    with kafka_serving(tmp_path / "kafka", http=True, http_port=0) as broker:
+        broker.store.create_topic("t").push(b"a")
+        consumer = broker.consumer("g")
+        consumer.subscribe(["t"])
+        consume(consumer, 1)
+        console = Console(browser, broker.http)
+        console.open()
+        console.see("#brokers td", f"kafka://{broker.address}")
+        console.expect_column("Clients", ["1"])
+        browser.open("about:blank")  # before the broker stops
 
 
 def test_lag_of_a_kafka_group(console: Console, store: jjq.Store) -> None:

@@ -266,7 +266,7 @@ def test_lag_is_in_the_statistics_and_metrics(location, serve, capsys):
     wire = broker.wire()
     assert wire.commit('a "group"', "t", 1) == 0
     (group,) = broker.store.stats()["groups"]
-    assert group == {"name": 'a "group"', "topic": "t", "records": 5, "lost": 2, "positions": {"0": 1}}
+    assert group == {"name": 'a "group"', "topic": "t", "records": 5, "lost": 2, "positions": {"0": 1}, "members": 0}
     assert main(["stats", "--store", str(location)]) == 0
     assert ["a", '"group"', "t", "5", "2"] in [line.split() for line in capsys.readouterr().out.splitlines()]
     text = httpx.get(f"{broker.http}/metrics", trust_env=False).text

@@ -24,8 +24,9 @@ from jjq.server.http.health import Health
 from jjq.server.http.routing import Operation
 from jjq.server.operations.internals import cluster_of, store_id
 from jjq.server.operations.topics import TopicHandles
-from jjq.server.protocols import ProtocolServer
+from jjq.server.protocols import PROTOCOLS, ProtocolServer
 from jjq.server.settings import ServerSettings
+from jjq.server.tcp import TcpServer
 from jjq.store import Store
 
 _SEARCHES = 4
@@ -105,6 +106,16 @@ class HttpState:
             "slow_clients": counters.slow_clients,
             "refused_connections": counters.refused_connections,
             "channel_consumers": len(self.consumers),
+        }
+
+    def tcp_urls(self) -> dict[str, str]:
+        """The advertised addresses of this broker's Kafka and NSQ ports, by protocol."""
+        settings = self.settings
+        peers: Mapping[str, object] = self.peers
+        return {
+            each.name: each.url(settings.advertised_host, each.advertised_port(settings, peer.port), tls=settings.tls)
+            for each in PROTOCOLS
+            if isinstance(peer := peers.get(each.name), TcpServer)
         }
 
     async def store_stats(self) -> dict[str, Any]:

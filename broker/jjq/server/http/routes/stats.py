@@ -38,7 +38,7 @@ def visible(request: Request, found: dict[str, Any]) -> dict[str, Any]:
         "at": instant(found["at"]),
         "damaged": request.visible_damage(found["damaged"]),
         "pipes": visible_pipes(request.store, request.caller, map(with_instant, found["pipes"])),
-        "broker": request.state.broker_stats(),
+        "broker": request.state.broker_stats() | {"urls": request.state.tcp_urls()},
     }
     if request.caller.can("read", None):
         return found

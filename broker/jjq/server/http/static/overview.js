@@ -50,7 +50,7 @@ const consumerTable = () => table({
     numberColumn("Oldest", (each) => age(each.seconds)),
     numberColumn("In flight", (each) => number(each.in_flight)),
     numberColumn("Dead letters", (each) => number(each.dead), hasNewDeadLetters),
-    numberColumn("Clients", (each) => number(each.consumers?.length)),
+    numberColumn("Clients", (each) => number(each.members ?? each.consumers?.length)),
     textColumn("Type", (each) => each.kind + (each.paused ? ", paused" : ""), (each) => each.paused),
   ],
 });
@@ -120,7 +120,8 @@ export function overviewPage({ history, session }) {
     const [listed, cluster] = await Promise.all([get(apiPath("writers")), get(apiPath("cluster"))]);
     writers.update(listed.writers.sort((a, b) => b.updated_at.localeCompare(a.updated_at)));
     // Only the brokers of a shared store register themselves.
-    const thisBroker = { ...history.stats.broker, id: "", urls: { http: location.origin }, version: session.version };
+    const { broker } = history.stats;
+    const thisBroker = { ...broker, id: "", urls: { ...broker.urls, http: location.origin }, version: session.version };
     brokers.update(cluster.brokers.length ? cluster.brokers : [thisBroker]);
   }
   return { node, update, refresh };

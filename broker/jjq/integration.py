@@ -37,6 +37,7 @@ from jjq.columns.declared_key import DELETED, KeyFormat, declare, declare_sequen
 from jjq.columns.evolution import as_version, holds, merge_schemas
 from jjq.columns.schema import check_schema, describe_unknown_columns, is_reserved, match_names
 from jjq.config import MAX_PARTITIONS, has_bases
+from jjq.decoding.inference import common_schema
 from jjq.decoding.names import RESCUED, Rules
 from jjq.filters import columns as filter_columns
 from jjq.filters.language import parse_where
@@ -101,6 +102,7 @@ __all__ = [
     "check_parts",
     "check_placement",
     "check_schema",
+    "common_schema",
     "compute",
     "conform",
     "convertible",

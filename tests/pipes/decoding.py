@@ -6,7 +6,6 @@ from typing import NamedTuple
 import pyarrow as pa
 
 from jjq.decoding.decoder import Decoder
-from jjq.decoding.names import Rules
 from jjq.pipe_settings import Decoding
 
 
@@ -23,9 +22,7 @@ def encoded(value):
 def decode(values, schema=(), key=(), keys=None, decoder=None, rescue=False, **settings):
     values = pa.array(map(encoded, values), pa.binary())
     keys = pa.array(keys or [None] * len(values), pa.binary())
-    found = (decoder or Decoder(Decoding(**settings), rescue=rescue)).decode(
-        values, pa.schema(schema), Rules(key), keys
-    )
+    found = (decoder or Decoder(Decoding(**settings), rescue=rescue)).decode(values, pa.schema(schema), key, keys)
     table = pa.Table.from_arrays(found.columns, schema=found.schema)
     table.validate(full=True)
     assert not set(found.indices.to_pylist()) & set(found.rejected)

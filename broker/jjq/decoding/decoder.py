@@ -26,7 +26,6 @@ from jjq.decoding.values import Converters
 from jjq.errors import InvalidArgument
 from jjq.pipe_settings import Decoding
 
-_NO_RULES = Rules()
 _INFERENCE_PASSES = 4  # enough for a field to go from dates through both kinds of time to text
 
 
@@ -56,7 +55,7 @@ class Decoder:
         self,
         values: pa.Array,
         schema: pa.Schema = NO_COLUMNS,
-        rules: Rules = _NO_RULES,
+        key: Sequence[str] | Rules = (),
         keys: pa.Array | None = None,
         *,
         topics: pa.Array | None = None,
@@ -67,6 +66,7 @@ class Decoder:
         If the table has a key, a null value becomes a row that deletes the key in `keys`. If there are no key columns
         yet, it has nothing to delete, and is neither a row nor rejected.
         """
+        rules = key if isinstance(key, Rules) else Rules(key)
         size = None if max_bytes is None else SizeLimit(values, max_bytes)
         rows = Rows(schema, rules, self._max_columns, self._converters, self._rescue, size)
         indices = pc.arange(0, len(values))
@@ -135,7 +135,7 @@ class Decoder:
     def _columns_of(self, prefixes: Sequence[tuple[bytes, str | None]]) -> pa.Schema:
         assert self._avro is not None
         require_fastavro()
-        rows = Rows(NO_COLUMNS, _NO_RULES, self._max_columns, self._converters, self._rescue)
+        rows = Rows(NO_COLUMNS, Rules(), self._max_columns, self._converters, self._rescue)
         self._avro.expect(prefixes)
         for prefix, subject in prefixes:
             with contextlib.suppress(ValueError):

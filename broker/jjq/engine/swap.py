@@ -222,10 +222,11 @@ def _move(context: Context, names: Sequence[str], plan: Plan, pipes: Collection[
     catalog = context.catalog
 
     def attempt() -> list[TopicRow]:
+        # During another swap, two of these reads can find the same topic.
         ids = {name: row.id for name in names if (row := catalog.topic(name))}
         with contextlib.ExitStack() as stack:
             try:
-                locks = stack.enter_context(context.storage.topics.lock_all(ids.values()))
+                locks = stack.enter_context(context.storage.topics.lock_all(set(ids.values())))
             except TopicDeleted:
                 raise _Stale from None
             for lock in locks.values():

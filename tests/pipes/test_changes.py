@@ -1,12 +1,14 @@
 """Altering, rebuilding and recreating a pipe, and retrying its dead letters, neither lose nor repeat rows."""
 
 import ast
+import contextlib
 
 import pyarrow as pa
 import pytest
 
 import jjq
 from jjq.engine import swap
+from jjq.engine.pipes.runner import running
 from jjq.recovery import repair
 from tests.crash.losing import lose_catalog
 from tests.pipes.test_pipes import TIME, column, headers, progress, push, records, source_of
@@ -133,11 +135,59 @@ def test_rebuild_removes_rows_only_if_told_to(store, loss):
 
 
 @pytest.mark.embedded
-def test_write_during_a_rebuild_stops_it(store):
-    piped(store, {"id": 1}, key="id")
+@pytest.mark.parametrize("expected", [[], [5]], ids=["delete", "update"])
+def test_write_during_a_rebuild_stops_it(store, expected):
+    piped(store, {"id": 1, "n": 1}, key="id")
     store.rebuild_pipe("table", wait=False)
-    store.topic("table").delete(1)
-    assert (store.run_pipes()[0].rebuild["state"], column(store)) == ("stopped", [])
+    table = store.topic("table")
+    table.push(table.get(1) | {"n": 5}) if expected else table.delete(1)
+    assert (store.run_pipes()[0].rebuild["state"], column(store, "n")) == ("stopped", expected)
+    store.rebuild_pipe("table", accept_loss=True)
+    assert column(store, "n") == [1]
+    store.delete_pipe("table")
+    store.revert_topic("table")
+    assert column(store, "n") == expected
+
+
+def test_two_runners_finish_a_rebuild_at_once(store, location, monkeypatch):
+    piped(store, {"id": 1})
+    store.rebuild_pipe("table", schema={"id": str}, wait=False)
+    find, move = store.context.catalog.topic, swap._move
+
+    def overtaken(name):
+        monkeypatch.undo()
+        found = find(name)
+        with jjq.open(location, maintenance=False) as rival:
+            rival.run_pipes()
+        return found
+
+    def late(*arguments, **options):
+        monkeypatch.setattr(store.context.catalog, "topic", overtaken)
+        return move(*arguments, **options)
+
+    monkeypatch.setattr(swap, "_move", late)
+    assert (progress(store), column(store), drafts(store)) == (("running", 0, 1, 0), ["1"], [])
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("key", [None, "id"])
+def test_rival_runners_rebuild_and_change_types_under_load(store, location, monkeypatch, key):
+    monkeypatch.setattr("jjq.engine.pipes.runner._REFRESH_S", 0.02)
+    source = source_of(store, {"id": 0}, partitions=3)
+    store.create_pipe("orders", "table", key=key, on_error="dead_letter")
+    with contextlib.ExitStack() as stack:
+        for _ in range(2):
+            stack.enter_context(running(stack.enter_context(jjq.open(location, maintenance=False)).context))
+        for n in range(1, 41):
+            push(source, {"id": n, f"x{n // 4}": [[], [0], [0.5], [1]][n % 4]}, b"junk", partition=n % 3)
+            if n % 5 == 0:
+                wait_until(lambda: store.pipe("table").rebuild is None)
+                store.rebuild_pipe("table", wait=False)
+            if n % 2:
+                store.run_pipes()
+        wait_until(lambda: progress(store) == ("running", 0, 41, 40) and not store.pipe("table").rebuild)
+    assert (sorted(column(store)), len(records(store, "table.dead"))) == (list(range(41)), 40)
+    assert (drafts(store), store.verify().problems) == ([], [])
 
 
 @pytest.mark.parametrize("lost", ["target", "catalog"])

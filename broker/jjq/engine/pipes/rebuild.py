@@ -13,6 +13,7 @@ from typing import Any
 import pyarrow as pa
 
 from jjq.api.topic import Topic
+from jjq.base.checks import counted
 from jjq.catalog.pipes import REBUILD, Overtaken, PipeCatalog, PipeRow, Progress, Rebuild, take_over
 from jjq.columns import compute as pc
 from jjq.columns.evolution import schema_to_text
@@ -20,7 +21,7 @@ from jjq.decoding.names import SOURCE
 from jjq.engine import swap, topics
 from jjq.engine.pipes import target as targets
 from jjq.engine.pipes.source import start_positions
-from jjq.engine.pipes.stored import has_origins, stored_rows
+from jjq.engine.pipes.stored import has_origins, stored_rows, updated_rows
 from jjq.engine.topic_log import open_topic
 from jjq.errors import DataLoss, Hint, InvalidArgument, TopicDeleted
 from jjq.model import TopicRow, is_hidden
@@ -120,9 +121,10 @@ def _check_only_writer(context: Context, name: str, settings: PipeSettings) -> N
             origins = (each[origin] for each in stored_rows(context, topic, [origin]))
         else:
             origins = (pa.nulls(len(each), pa.string()) for each in stored_rows(context, topic, []))
-        if others := sum(len(each) - pc.equal(each, settings.source).true_count for each in origins):
+        others = sum(len(each) - pc.equal(each, settings.source).true_count for each in origins)
+        if others := others or updated_rows(context, topic):
             raise InvalidArgument(
-                f"{others:,} records of {row.name!r} did not come from {settings.source!r}, so rebuilding pipe {name!r} "
+                f"{counted(others, 'record')} of {row.name!r} did not come from {settings.source!r}, so rebuilding pipe {name!r} "
                 "would undo those writes",
                 hint=_ACCEPT,
             )

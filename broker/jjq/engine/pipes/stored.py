@@ -70,6 +70,21 @@ def source_ends(context: Context, target: Topic, source: str) -> dict[int, int]:
     return ends
 
 
+def updated_rows(context: Context, target: Topic) -> int:
+    """The records of a keyed target that repeat another's source position, as a row does after SQL's UPDATE."""
+    if not (target.key and has_origins(target.schema)):
+        return 0
+    names, parts = SOURCE.names[1:], dict[int, list[pa.RecordBatch]]()
+    for batch in filter(len, stored_rows(context, target, names, ["_partition"])):
+        parts.setdefault(batch["_partition"][0].as_py(), []).append(batch.select([*names, "_offset"]))
+    repeats = 0
+    for batches in parts.values():
+        groups = pa.Table.from_batches(batches).group_by(names, use_threads=False)
+        found = groups.aggregate([("_offset", "min"), ("_offset", "max")])
+        repeats += pc.sum(pc.not_equal(found["_offset_min"], found["_offset_max"])).as_py()
+    return repeats
+
+
 def has_origins(schema: pa.Schema | None) -> bool:
     """Whether a pipe has written to a topic with this schema."""
     return schema is not None and set(SOURCE.names) <= set(schema.names)

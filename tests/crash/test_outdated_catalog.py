@@ -39,25 +39,55 @@ def add_column(store):
     store.alter_topic("t", add_columns={"m": int})
 
 
-@pytest.mark.parametrize("later", [commit, append, compact, add_partition, rename, add_column])
-def test_copy_with_a_stale_write_ahead_log_is_recovered(place, later):
+def copy_twice(place, earlier, later):
+    """Returns a copy whose stale write-ahead log hides the later change, and the original's tables and writers."""
     path, copy = place / "store", place / "copy"
     with jjq.open(path, maintenance=False) as store:
         store.create_topic("t", schema={"n": int})
-        commit(store, 0)
+        earlier(store)
         subprocess.run(["cp", "-a", f"{path}/.", copy], check=True)
         later(store)
         expected = tables(store), store.writers()
     subprocess.run(["cp", "-a", f"{path}/.", copy], check=True)
+    return copy, expected
+
+
+@pytest.mark.parametrize("later", [commit, append, compact, add_partition, rename, add_column])
+def test_copy_with_a_stale_write_ahead_log_is_recovered(place, later):
+    copy, expected = copy_twice(place, lambda store: commit(store, 0), later)
     assert {(each.code, each.topic) for each in verify(copy).problems} == {("catalog", "t")}
     with pytest.raises(jjq.StoreFormat):
         backup(copy, place / "backup")
     with jjq.open(copy, maintenance=False) as store:
+        for write in (append, commit, add_column):
+            with pytest.raises(jjq.StoreFormat):
+                write(store)
         store.maintain(grace_us=0)  # must not take the newer files for leftovers
     report = repair(copy)
     assert [each for each in report.quarantined if "catalog" not in each] == report.lost == []
     with jjq.open(copy, maintenance=False) as store:
         assert (tables(store), store.writers()) == expected
+        assert_intact(store)
+
+
+def test_only_the_outdated_topic_refuses_writes_and_only_until_repair(place):
+    copy, _ = copy_twice(place, append, commit)
+    with jjq.open(copy, maintenance=False) as store:
+        with pytest.raises(jjq.StoreFormat):
+            store.topic("t").push_many([{"n": 2}] * 100)
+        store.create_topic("other", schema={"n": int}).push({"n": 3})
+    assert repair(copy).lost == []
+    with jjq.open(copy, maintenance=False) as store:
+        store.topic("t").push({"n": 2})
+        assert store.topic("t").read().read_all()["n"].to_pylist() == [1] * 101 + [2]
+        assert store.topic("other").read().read_all()["n"].to_pylist() == [3]
+
+
+def test_outdated_topic_can_be_deleted(place):
+    copy, _ = copy_twice(place, append, commit)
+    with jjq.open(copy, maintenance=False) as store:
+        store.delete_topic("t")
+        assert store.topics() == []
         assert_intact(store)
 
 

@@ -11,6 +11,7 @@ from jjq.catalog.base import Catalog
 from jjq.config import GRACE_US
 from jjq.directory import layout
 from jjq.directory.log.partition import PartitionLog
+from jjq.directory.outdated import WriteGuard
 from jjq.directory.syncer import Syncer
 from jjq.errors import JjqError
 from jjq.format.requests import Append, Request
@@ -25,6 +26,7 @@ class DirectoryAppender:
     def __init__(self, root: Path, catalog: Catalog, metadata: TopicCache, boot_id: str, lifecycle: Lifecycle) -> None:
         self._root, self._catalog, self._metadata = root, catalog, metadata
         self._boot_id, self._lifecycle = boot_id, lifecycle
+        self._guard = WriteGuard(root, catalog)
         self.partitions = OnFirstUse(self._open_log)
         self._closing: list[PartitionLog] = []
         self._mutex = threading.RLock()
@@ -42,6 +44,7 @@ class DirectoryAppender:
                 self._boot_id,
                 lambda name: f"{directory}/{name}",
                 GRACE_US,
+                lambda: self._guard.check(*key),
                 self._unsynced,
             )
             return self.partitions.setdefault(key, log)

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import os
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -17,7 +18,7 @@ from jjq.directory import layout, sidecars, topic_file
 from jjq.directory.inventory import in_use, uncatalogued_topics
 from jjq.directory.log.recovery import survey
 from jjq.directory.log.salvage import read_index
-from jjq.errors import DamagedSegment, TopicDeleted
+from jjq.errors import DamagedSegment, StoreFormat, TopicDeleted
 from jjq.format.codec import BATCH, ENTRY_SIZE, Entry, valid_prefix
 from jjq.format.stream import damaged
 from jjq.model import TopicRow
@@ -28,12 +29,7 @@ from jjq.system import files, platform
 
 def newer_files(root: Path, catalog: Catalog) -> Iterator[Problem]:
     """Yields a problem for each topic or partition that has records which the catalog lacks."""
-
-    @functools.cache
-    def committed_ends() -> dict[str, int]:
-        manifests = sorted((each for _, each in sidecars.manifests(root)), key=lambda each: each.at)
-        return {each.segment.uuid: each.segment.end for manifest in manifests for each in manifest.segments}
-
+    committed_ends = functools.cache(lambda: _committed_ends(root))
     for directory, name in uncatalogued_topics(root, catalog):
         message = f"the catalog lacks topic {name!r}, which has records in {directory}"
         yield Problem("catalog", message, RUN_REPAIR, name, path=str(directory))
@@ -56,14 +52,55 @@ def _of_topic(root: Path, catalog: Catalog, topic: TopicRow, ends: Callable[[], 
         message = f"the catalog is outdated: {path} has a later name or schema of topic {topic.name!r}"
         yield Problem("catalog", message, RUN_REPAIR, topic.name, path=str(path))
     for partition in range(topic.partitions):
-        row, segments = catalog.segments(topic.id, partition)
-        listed = {row.active, *(each.uuid for each in segments)}
-        for path in layout.segment_files(root / layout.partition_key(topic.id, partition)):
-            if path.stem not in listed and is_newer(root, catalog, path, ends):
-                message = f"the catalog is outdated: it lacks {path}, which has later records of topic {topic.name!r}"
-                advice = f"{RUN_REPAIR} before writing to the store, or new records will take their offsets"
-                yield Problem("catalog", message, advice, topic.name, partition, str(path))
-                break
+        if newer := _newer_file(root, catalog, topic.id, partition, ends):
+            message = f"the catalog is outdated: it lacks {newer}, which has later records of topic {topic.name!r}"
+            yield Problem("catalog", message, RUN_REPAIR, topic.name, partition, str(newer))
+
+
+def _committed_ends(root: Path) -> dict[str, int]:
+    manifests = sorted((each for _, each in sidecars.manifests(root)), key=lambda each: each.at)
+    return {each.segment.uuid: each.segment.end for manifest in manifests for each in manifest.segments}
+
+
+def _newer_file(
+    root: Path, catalog: Catalog, topic_id: str, partition: int, ends: Callable[[], dict[str, int]]
+) -> Path | None:
+    """A writer waits for this, so known files are ruled out by name, without a query or a `Path` for each."""
+    key = layout.partition_key(topic_id, partition)
+    try:
+        names = os.listdir(root / key)
+    except (FileNotFoundError, NotADirectoryError):
+        return None
+    live = {row[0] for row in catalog.driver.rows("segment_ids", topic_id=topic_id, partition=partition)}
+    live.add(catalog.partition(topic_id, partition).active)
+    garbage = {row[0] for row in catalog.driver.rows("garbage_between", after=f"{key}/", before=f"{key}/~")}
+    others = sorted(name for name in names if name.partition(".")[0] not in live and f"{key}/{name}" not in garbage)
+    paths = (root / key / name for name in others if layout.is_segment_file(name))
+    return next((path for path in paths if is_newer(root, catalog, path, ends)), None)
+
+
+class WriteGuard:
+    """Refuses writes that would take the offsets of records which the catalog lacks. Repair could not place those."""
+
+    def __init__(self, root: Path, catalog: Catalog) -> None:
+        self._root, self._catalog = root, catalog
+        self._checked_topic = ""  # spares a write to many partitions from reading the topic's file for each
+
+    def check(self, topic_id: str, partition: int) -> None:
+        """Raises StoreFormat if the topic's definition or the partition's files are newer than the catalog."""
+        root, catalog = self._root, self._catalog
+        if topic_id != self._checked_topic and newer_definition(root, catalog, topic_id):
+            raise self._refusal(topic_file.path_of(root, topic_id))
+        self._checked_topic = topic_id
+        if path := _newer_file(root, catalog, topic_id, partition, functools.cache(lambda: _committed_ends(root))):
+            raise self._refusal(path)
+
+    def _refusal(self, path: Path) -> StoreFormat:
+        return StoreFormat(
+            f"cannot write, because the catalog is older than {path}, as after copying a store that was in use; "
+            "close the store everywhere and run `jjq repair`, which recovers the later changes",
+            path=str(self._root / layout.CATALOG),
+        )
 
 
 def newer_definition(root: Path, catalog: Catalog, topic_id: str) -> TopicRow | None:
@@ -92,6 +129,8 @@ def is_newer(root: Path, catalog: Catalog, path: Path, ends: Callable[[], dict[s
             end, replaces = sidecar.segment.end, sidecar.replaces
         elif base := sidecars.read_base(note):
             end = base.end
+    if not end:
+        return False
     row = catalog.partition(path.parent.parent.name, int(path.parent.name))
     # An interrupted repair or recovery leaves a copy of the active file.
     if end <= row.end_offset or replaces == [row.active] or end <= end_of(root, catalog, row):

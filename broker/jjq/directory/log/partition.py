@@ -44,9 +44,10 @@ class PartitionLog(Partition):
         boot_id: str,
         sidecar: Callable[[str], str],
         grace_us: int,
+        check_catalog: Callable[[], None],
         unsynced: Callable[[PartitionLog, float], None],
     ) -> None:
-        super().__init__(directory, topic_id, partition, catalog, metadata, boot_id, sidecar, grace_us)
+        super().__init__(directory, topic_id, partition, catalog, metadata, boot_id, sidecar, grace_us, check_catalog)
         self._unsynced = unsynced  # schedules a sync within the given number of seconds
         self._groups: GroupCommit[Request] = GroupCommit(self._mutex)
 

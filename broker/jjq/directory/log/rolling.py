@@ -47,6 +47,7 @@ class Partition:
         boot_id: str,
         relative_path: Callable[[str], str],
         grace_us: int,
+        check_catalog: Callable[[], None],
     ) -> None:
         self.directory = directory
         self.topic_id = topic_id
@@ -57,6 +58,8 @@ class Partition:
         self._boot_id = boot_id
         self._relative = relative_path  # maps a file name to its path relative to the store
         self._grace_us = grace_us
+        self._check_catalog = check_catalog  # raises if the catalog is older than the files
+        self._catalog_checked = False
         self._mutex = threading.Lock()
         self._lock_fd = -1
         self._waiting: PeerSync | None = None  # opened on first contention with another process
@@ -195,6 +198,7 @@ class Partition:
             and active.length < self._unchecked_length
         ):
             return active
+        self._check_catalog_once()
         while True:
             active = self._active
             if active is None:
@@ -242,6 +246,11 @@ class Partition:
                 active.close_locked("rolled")
                 self._finish_locked(active, now)
             self._path_checked_at = 0  # force a path check before rolling
+
+    def _check_catalog_once(self) -> None:
+        if not self._catalog_checked:
+            self._check_catalog()
+            self._catalog_checked = True
 
     def _has_cursor_beyond_locked(self, active: ActiveFile) -> bool:
         """Whether a cursor is past the end, as after restoring files that are older than the catalog.
@@ -340,6 +349,8 @@ class Partition:
 
         Returns the partition's row and the closed segment, which is None if it has no records.
         """
+        if reason != "deleted":
+            self._check_catalog_once()
         row = self._row()
         if row.boot_id != self._boot_id:
             row = self.recover_locked(row, self._metadata.settings())

@@ -131,6 +131,23 @@ def test_intact_columns_can_be_exported_before_repair_removes_their_batch(store)
     assert [(each.start, each.end) for each in repair(store.path).lost] == [(0, 1)]
 
 
+def test_emptying_the_quarantine_keeps_the_records_that_repair_recovered(store):
+    for value in (b"before", b"damaged", b"after"):
+        store.create_topic("t", exist_ok=True).push(value)
+    roll(store, "t")
+    store.close()
+    (file,) = (each for each in paths(store.path, "*.arrows") if b"damaged" in each.read_bytes())
+    flip(file, file.read_bytes().index(b"damaged"))
+    assert repair(store.path).quarantined
+    for directory in (store.path / "quarantine").iterdir():
+        shutil.rmtree(directory)
+    with jjq.open(store.path, maintenance=False) as repaired:
+        repaired.topic("t").push(b"new")
+        rows = repaired.topic("t").read(on_data_loss="skip").read_all()
+        assert rows["value"].to_pylist() == [b"before", b"after", b"new"]
+    assert verify(store.path).ok
+
+
 def test_checkpoint_beyond_a_restored_backup_reports_the_loss_and_then_skips_no_new_record(store, tmp_path):
     store.create_topic("t").push(b"saved")
     reader = readers.stream(store)

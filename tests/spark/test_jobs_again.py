@@ -76,9 +76,12 @@ def test_checkpoint_of_another_job_or_store_is_refused(spark: SparkSession, stor
     route.main([*common, str(tmp_path / "b"), *routes], spark)
     assert store.topic("all").offsets()[0].end == 3
     with jjq.open(tmp_path / "other") as other:
-        other.create_topic("t", schema=store.topic("t").schema)
-    words = ["--store", str(tmp_path / "other"), *common[2:], str(tmp_path / "b"), *routes]
-    assert "another store" in refused(route, words, spark)
+        other.create_topic("t", schema=store.topic("t").schema).push_many([{"n": 7}, {"n": 8}])
+        words = ["--store", str(other.path), *routes, *common[2:]]
+        assert "another store" in refused(route, [*words, str(tmp_path / "b")], spark)
+        route.main([*words, str(tmp_path / "new")], spark)  # as the error advises
+        written = other.topic("all").read().read_all()["value"].to_pylist()
+        assert sorted(json.loads(each)["n"] for each in written) == [7, 8]
 
 
 @pytest.mark.exhaustive

@@ -1,5 +1,6 @@
 """Kafka's own applications: MirrorMaker 2, configured as in the migration guide, and Kafka Streams."""
 
+import fnmatch
 import re
 import time
 from collections import Counter
@@ -106,6 +107,12 @@ def test_mirror_maker_migrates_topics_settings_and_offsets(each_broker, tmp_path
         wait_for(lambda: Admin(new).overrides("users") == Admin(old).overrides("users"), process, log)
     assert " ERROR " not in log.read_text()
 
+    (step,) = re.findall(r"Delete MirrorMaker's own topics.*?\n\n", GUIDE.read_text(), re.DOTALL)
+    for pattern in re.findall(r"`(.*?)`", step):
+        for name in fnmatch.filter([each.name for each in target.store.topics()], pattern):
+            target.store.delete_topic(name)
+    assert {each.name for each in target.store.topics()} == set(SETTINGS)
+
     for partition in range(3):
         assert contents(new, "orders", partition) == contents(old, "orders", partition)
     copied = contents(new, "users", 0)
@@ -119,8 +126,6 @@ def test_mirror_maker_migrates_topics_settings_and_offsets(each_broker, tmp_path
     resumed = target.consumer("finished")
     resumed.subscribe(["orders"])
     assert sorted(int(each.key()) for each in consume(resumed, 6)) == list(range(300, 306))
-    names = {each.name for each in target.store.topics() if not each.name.endswith(".internal")}
-    assert names == {*SETTINGS, "heartbeats"}
 
 
 def test_streams_word_count_restores_its_state_and_purges_its_repartition_topic(each_broker, tmp_path):

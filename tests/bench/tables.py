@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import random
 import sqlite3
 from pathlib import Path
 
+import pyarrow as pa
+
 import jjq
 from jjq import recovery
+from jjq.engine.maintenance.snapshots import TAIL_SHARE
 from tests.bench.cold import Setup, with_bucket
 from tests.bench.keyed import PARTITIONS, SCHEMA, changes, read
 from tests.bench.run import Run, percentile, seconds
@@ -84,6 +88,27 @@ def table_read(run: Run) -> list[Row]:
     ]
 
 
+def table_tail(run: Run) -> list[Row]:
+    """Random lookups in two equal tables. In one, each tail is a record short of making a new snapshot due."""
+    keys, gets = run.scaled(2_000_000, 40_000), {}
+    rows = changes(0, keys, keys)
+    rows = rows.set_column(rows.schema.get_field_index("name"), "name", pa.array(f"user-{n}" for n in range(keys)))
+    names = [f"user-{n}" for n in random.Random(0).choices(range(keys), k=run.amount(LOOKUPS, 20))]
+    with run.place() as place, jjq.open(place, maintenance=False) as store:
+        for side in ("none", "longest"):
+            topic = store.create_topic(side, schema=SCHEMA, key="name", partitions=PARTITIONS, sync="none")
+            topic.push_table(rows)
+            gets[side] = functools.partial(median_s, topic.get, names)
+        store.maintain()
+        for partition in range(PARTITIONS):
+            current = topic.table(partitions=[partition])
+            topic.push_table(current[: int(len(current) * TAIL_SHARE) - 1])
+        assert store.maintain().snapshots == 0
+        medians = run.interleave(gets, rounds=3)
+    what = f"get of {keys:,} text keys with the longest tail, p50"
+    return [Row(what, "no tail", "s", medians["longest"], medians["none"], at_most(3))]
+
+
 def table_disk(run: Run) -> list[Row]:
     with run.place() as place, jjq.open(place, maintenance=False) as store:
         pushed, written = build(store, *sizes(run), STEPS, history="1 ms")
@@ -111,4 +136,9 @@ def table_download(run: Run, setup: Setup) -> list[Row]:
     ]
 
 
-BENCHMARKS = {"table-read": table_read, "table-disk": table_disk, "table-download": with_bucket(table_download)}
+BENCHMARKS = {
+    "table-read": table_read,
+    "table-tail": table_tail,
+    "table-disk": table_disk,
+    "table-download": with_bucket(table_download),
+}

@@ -10,11 +10,12 @@ import pytest
 
 import jjq
 from jjq.engine.maintenance import snapshots as building
-from jjq.engine.snapshots import lookups
+from jjq.engine.snapshots import tail_index
 from jjq.format import snapshots as snapshot_format
 from jjq.storage.reader import LogReader
 from tests.support.stores import assert_intact, paths
 from tests.support.tables import eager_snapshots, scanned, snapshot_paths  # noqa: F401
+from tests.support.tiers import sample
 
 pytestmark = pytest.mark.usefixtures("eager_snapshots")
 EVERYTHING = ["_partition", "_offset", "_timestamp", "_key", "_headers"]
@@ -85,7 +86,7 @@ def test_lookups_read_each_record_of_the_tail_once(store, log_rows, monkeypatch)
     log_rows.clear()
     topic.push({"id": "new", "n": 1})
     assert (topic.get("hot"), topic.get("nothing"), log_rows) == ({"id": "hot", "n": 14}, None, [1, 1])
-    monkeypatch.setattr(lookups, "_MAX_KEYS", 1)
+    monkeypatch.setattr(tail_index, "MAX_BYTES", 1)
     topic.push_many([{"id": "hot", "n": 15}, {"id": "new", "_deleted": True}])
     for _ in range(2):
         assert topic.get_many(["hot", "new"]).to_pylist() == [{"id": "hot", "n": 15}]
@@ -121,21 +122,43 @@ def damage(path, at):
 
 
 @pytest.mark.parametrize("noticed_by", ["read", "maintenance"])
-def test_a_missing_or_damaged_snapshot_is_rebuilt(tmp_path, noticed_by):
+@pytest.mark.parametrize("fault", ["missing", "row", "index", "footer"])
+def test_a_missing_or_damaged_snapshot_is_rebuilt(tmp_path, log_rows, fault, noticed_by):
+    with jjq.open(tmp_path, maintenance=False) as store:
+        change(topic := create(store, partitions=1), 300)
+        topic.push({"id": "the last key"})
+        store.maintain()
+        expected, (path,) = table(topic), snapshot_paths(store)
+    marks = {
+        "row": b"the last key",
+        "index": snapshot_format.crc32c(b"the last key").to_bytes(4, "little"),
+        "footer": snapshot_format.KEY,
+    }
+    path.unlink() if fault == "missing" else damage(path, path.read_bytes().index(marks[fault]))
+    with jjq.open(tmp_path, maintenance=False) as store:
+        topic, keys = store.topic("t"), [row["id"] for row in expected]
+        if noticed_by == "read":
+            assert table(topic) == topic.get_many(keys, metadata=EVERYTHING).to_pylist() == expected
+            assert topic.table_snapshots() == []
+        assert store.verify().ok
+        report = store.maintain(grace_us=0)
+        assert (report.errors, report.snapshots, path.exists()) == ([], 1, False)
+        log_rows.clear()
+        assert table(topic) == topic.get_many(keys, metadata=EVERYTHING).to_pylist() == expected
+        assert log_rows == []
+
+
+def test_damage_anywhere_in_a_snapshot_changes_no_answer(tmp_path):
     with jjq.open(tmp_path, maintenance=False) as store:
         change(topic := create(store, partitions=1), 300)
         store.maintain()
         expected, size = table(topic), topic.table_snapshots()[0].length
-    for at in (None, *range(0, size, size // 25)):
+    for at in sample(range(0, size, size // 25), 8):
         with jjq.open(tmp_path, maintenance=False) as store:
-            (path,), topic = snapshot_paths(store), store.topic("t")
-            path.unlink() if at is None else damage(path, at)
-            if noticed_by == "read":
-                assert table(topic) == expected
-                assert topic.get_many([row["id"] for row in expected], metadata=EVERYTHING).to_pylist() == expected
-            assert store.verify().ok
+            damage(*snapshot_paths(store), at)
+            topic, keys = store.topic("t"), [row["id"] for row in expected]
+            assert table(topic) == topic.get_many(keys, metadata=EVERYTHING).to_pylist() == expected
             assert store.maintain(grace_us=0).errors == []
-            assert (table(topic), len(topic.table_snapshots())) == (expected, 1)
 
 
 def test_a_read_survives_the_removal_of_its_snapshots(store):

@@ -7,80 +7,27 @@ from __future__ import annotations
 
 import bisect
 import itertools
-import threading
 import weakref
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, field
-from typing import Any
 
 import pyarrow as pa
 
 from jjq.api.tables import latest
 from jjq.base.background import overlapped
-from jjq.columns import compute as pc
+from jjq.engine.snapshots import tail_index
 from jjq.engine.snapshots.files import SnapshotFile, Unusable
 from jjq.engine.snapshots.locator import Locator, Plan, with_ends
+from jjq.engine.snapshots.tail_index import Change, TailIndex, TailIndexes
 from jjq.errors import DataLoss
 from jjq.format.snapshots import erased
 from jjq.model import Slice, TablePart
 from jjq.storage.context import Context
 from jjq.system.posix import register_at_fork
 
-_MAX_KEYS = 500_000  # in all tail indexes of a store, at about 200 bytes each
 _GAP_ROWS = 1024  # wanted records that are further apart are read separately
 
-Change = tuple[Any, int]  # `sequence_by` (or 0) and offset, so that the greater change wins
-
-
-@dataclass(slots=True)
-class _TailIndex:
-    basis: object  # what the entries depend on, besides the records up to `end`
-    end: int
-    changes: dict[bytes, Change] = field(default_factory=dict)
-
-
-class _TailIndexes:
-    """By topic ID and partition, least recently used first. Thread-safe."""
-
-    def __init__(self) -> None:
-        self._indexes: dict[tuple[str, int], _TailIndex] = {}
-        self._mutex = threading.Lock()
-
-    def known(self, topic_id: str, plan: Plan, basis: object) -> tuple[int, dict[bytes, Change]]:
-        """How far a tail has been indexed, and the changes of the part's keys up to there."""
-        with self._mutex:
-            index = self._indexes.get(place := (topic_id, plan.part.partition))
-            if index is None or index.basis != basis or index.end > plan.part.end:
-                return plan.tail_start, {}
-            self._indexes[place] = self._indexes.pop(place)
-            return index.end, {key: index.changes[key] for key in plan.part.keys or () if key in index.changes}
-
-    def extend(self, topic_id: str, plan: Plan, basis: object, start: int, changes: dict[bytes, Change]) -> None:
-        """Adds the changes from `start` to the part's end, unless another thread has."""
-        with self._mutex:
-            index = self._indexes.get(place := (topic_id, plan.part.partition))
-            if index is not None and (index.basis, index.end) == (basis, start):
-                _add(index.changes, changes)
-                index.end = plan.part.end
-            elif start == plan.tail_start:
-                self._indexes[place] = _TailIndex(basis, plan.part.end, changes)
-            while sum(len(each.changes) for each in self._indexes.values()) > _MAX_KEYS:
-                del self._indexes[next(iter(self._indexes))]
-
-
-_tails: weakref.WeakKeyDictionary[Context, _TailIndexes] = weakref.WeakKeyDictionary()
+_tails: weakref.WeakKeyDictionary[Context, TailIndexes] = weakref.WeakKeyDictionary()
 register_at_fork(after_in_child=_tails.clear)
-
-
-def _add(changes: dict[bytes, Change], later: dict[bytes, Change]) -> None:
-    for key, change in later.items():
-        changes[key] = max(change, changes.get(key, change))
-
-
-def _comparable(sequence: pa.Array) -> list[Any]:
-    if pa.types.is_temporal(sequence.type):  # Python cannot represent all times
-        sequence = sequence.view(pa.int32() if sequence.type.bit_width == 32 else pa.int64())
-    return list(sequence.to_pylist())
 
 
 def find(
@@ -115,29 +62,26 @@ def _find(
 def _tail_changes(locator: Locator, plans: Sequence[Plan]) -> list[dict[bytes, Change]]:
     """The winning change of each wanted key in each plan's tail."""
     topic = locator.topic
-    indexes = _tails.get(locator.context) or _tails.setdefault(locator.context, _TailIndexes())
-    bases = [(each.tail_start, each.part.lineage, topic.schema_version, locator.skip) for each in plans]
-    known = [indexes.known(topic.id, *each) for each in zip(plans, bases, strict=True)]
-    new = {
-        plan.part.partition: (plan, basis, *each)
-        for plan, basis, each in zip(plans, bases, known, strict=True)
-        if each[0] < plan.part.end
-    }
-    if new:
-        slices = locator.slices([(plan.part, start, plan.part.end) for plan, _, start, _ in new.values()])
+    indexes = _tails.get(locator.context) or _tails.setdefault(locator.context, TailIndexes())
+    found: dict[int, dict[bytes, Change]] = {}
+    behind: dict[int, tuple[TablePart, TailIndex]] = {}
+    for part, _, tail_start in plans:
+        empty = TailIndex((tail_start, part.lineage, topic.schema_version, locator.skip), tail_start)
+        index = indexes.get((topic.id, part.partition), empty.basis) or empty
+        found[part.partition] = index.find(part.keys or ())
+        if any(offset >= part.end for _, offset in found[part.partition].values()):  # indexed by a later read
+            index, found[part.partition] = empty, {}
+        if index.end < part.end:
+            behind[part.partition] = part, index
+    if behind:
+        slices = locator.slices([(part, index.end, part.end) for part, index in behind.values()])
         columns = topic.select([topic.config.sequence_by] if topic.config.sequence_by else [])
         for own, read in latest.by_partition(list(itertools.chain(*slices)), locator.read, columns, ("_key",)):
-            plan, basis, start, changes = new[own[0].partition]
-            keys, offsets, *sequence = found = latest.winners(topic, own, read, [])
-            if is_large := len(keys) > _MAX_KEYS:
-                chosen = pc.is_in(keys, pa.array(plan.part.keys, keys.type))
-                keys, offsets, *sequence = (each.filter(chosen) for each in found)
-            order = _comparable(sequence[0]) if sequence else itertools.repeat(0)
-            later = dict(zip(keys.to_pylist(), zip(order, offsets.to_pylist(), strict=False), strict=True))
-            _add(changes, {key: later[key] for key in plan.part.keys or () if key in later})
-            if not is_large:
-                indexes.extend(topic.id, plan, basis, start, later)
-    return [changes for _, changes in known]
+            part, index = behind[own[0].partition]
+            later = latest.winners(topic, own, read, [])
+            found[part.partition] = index.find(part.keys or (), later)
+            indexes.extend((topic.id, part.partition), index, later, part.end)
+    return [found[each.part.partition] for each in plans]
 
 
 def _in_snapshot(
@@ -157,7 +101,7 @@ def _in_snapshot(
             continue
         wins = []
         for key, order in zip(
-            map(wanted.__getitem__, rows["_key"].to_pylist()), _comparable(rows[sequence_by]), strict=True
+            map(wanted.__getitem__, rows["_key"].to_pylist()), tail_index.comparable(rows[sequence_by]), strict=True
         ):
             wins.append(key not in changes or order > changes[key][0])
             if wins[-1]:

@@ -1,0 +1,116 @@
+"""Indexes in memory of the records after a snapshot, which give the winning change of a key.
+
+An index is a few runs of Arrow arrays, each sorted by key. New records add a run, and runs of similar size are merged.
+An entry takes its key, its `sequence_by` value and 16 bytes.
+"""
+
+from __future__ import annotations
+
+import bisect
+import threading
+from collections.abc import Iterator, Sequence
+from typing import Any, NamedTuple
+
+import pyarrow as pa
+
+from jjq.api.tables import latest
+from jjq.columns import compute as pc
+
+MAX_BYTES = 128 << 20  # of all tail indexes of a store
+_RUN_RATIO = 8  # each run is more than this many times as long as the next
+_SEARCH_ROWS = 500  # a binary search in Python takes about as long as Arrow needs to scan this many keys
+
+Change = tuple[Any, int]  # `sequence_by` (or 0) and offset, so that the greater change wins
+
+
+class TailIndex(NamedTuple):
+    """The index of a tail up to the offset `end`. It never changes, so threads search it without a lock."""
+
+    basis: object  # what the entries depend on, besides the records
+    end: int
+    runs: tuple[latest.Changes, ...] = ()  # oldest first
+    size: int = 0  # in bytes
+
+    def extended(self, changes: latest.Changes, end: int) -> TailIndex:
+        """Adds the winners among the records from this index's end to a later one."""
+        if not len(changes[0]):
+            return self._replace(end=end)
+        runs, merged = list(self.runs), [changes]
+        while runs and len(runs[-1][0]) <= _RUN_RATIO * sum(len(each[0]) for each in merged):
+            merged.insert(0, runs.pop())
+        run = changes if len(merged) == 1 else latest.deduplicated(merged)
+        order = pc.array_sort_indices(run[0])
+        runs.append(tuple(each.take(order) for each in run))
+        return TailIndex(self.basis, end, tuple(runs), sum(map(_size, runs)))
+
+    def find(self, keys: Sequence[bytes], later: latest.Changes | None = None) -> dict[bytes, Change]:
+        """The winning change of each key that has one, in the index or among `later` changes in any order."""
+        found = [each for run in self.runs for each in _search(run, keys)]
+        return dict(sorted([*found, *(_scan(later, keys) if later else ())]))
+
+
+def _size(changes: latest.Changes) -> int:
+    return sum(each.get_total_buffer_size() for each in changes)
+
+
+def comparable(sequence: pa.Array) -> list[Any]:
+    if pa.types.is_temporal(sequence.type):  # Python cannot represent all times
+        sequence = sequence.view(pa.int32() if sequence.type.bit_width == 32 else pa.int64())
+    return list(sequence.to_pylist())
+
+
+def _search(run: latest.Changes, keys: Sequence[bytes]) -> Iterator[tuple[bytes, Change]]:
+    if (len(keys) - 1) * _SEARCH_ROWS > len(run[0]):
+        yield from _scan(run, keys)
+        return
+    for key in keys:
+        at = bisect.bisect_left(run[0], key, key=lambda each: each.as_py())
+        if at < len(run[0]) and run[0][at].as_py() == key:
+            yield from _entries(*(each.slice(at, 1) for each in run))
+
+
+def _scan(changes: latest.Changes, keys: Sequence[bytes]) -> Iterator[tuple[bytes, Change]]:
+    chosen = pc.is_in(changes[0], pa.array(keys, changes[0].type))
+    return _entries(*(each.filter(chosen) for each in changes))
+
+
+def _entries(keys: pa.Array, offsets: pa.Array, sequence: pa.Array | None = None) -> Iterator[tuple[bytes, Change]]:
+    order = [0] * len(keys) if sequence is None else comparable(sequence)
+    return zip(keys.to_pylist(), zip(order, offsets.to_pylist(), strict=True), strict=True)
+
+
+class TailIndexes:
+    """The indexes of a store, by topic ID and partition. Thread-safe."""
+
+    def __init__(self) -> None:
+        self._indexes: dict[tuple[str, int], TailIndex] = {}  # least recently used first
+        self._mutex = threading.Lock()
+
+    def get(self, name: tuple[str, int], basis: object) -> TailIndex | None:
+        with self._mutex:
+            index = self._indexes.pop(name, None)
+            if index is None or index.basis != basis:
+                return None
+            self._indexes[name] = index
+            return index
+
+    def extend(self, name: tuple[str, int], index: TailIndex, changes: latest.Changes, end: int) -> None:
+        """Keeps `index.extended(changes, end)`, unless there is no room or another thread has got further.
+
+        Only the indexes of other topics make room. If those of one topic displaced each other, random lookups would sort
+        a tail each time, which is slower than scanning it.
+        """
+        with self._mutex:
+            used = sum(each.size for other, each in self._indexes.items() if other[0] == name[0] and other != name)
+            if used + index.size + _size(changes) > MAX_BYTES or self._reaches_locked(name, index.basis, end):
+                return
+        index = index.extended(changes, end)
+        with self._mutex:
+            if not self._reaches_locked(name, index.basis, end):
+                self._indexes[name] = index
+            while sum(each.size for each in self._indexes.values()) > MAX_BYTES:
+                del self._indexes[next((each for each in self._indexes if each[0] != name[0]), name)]
+
+    def _reaches_locked(self, name: tuple[str, int], basis: object, end: int) -> bool:
+        known = self._indexes.get(name)
+        return known is not None and known.basis == basis and known.end >= end

@@ -19,10 +19,13 @@ from jjq.engine.snapshots.files import SnapshotFile
 from jjq.engine.topic_log import open_topic
 from jjq.errors import DataLoss
 from jjq.model import TablePart, TableSnapshot, TopicRow
+from jjq.storage.bucket import cold
 from jjq.storage.context import Context
 from jjq.storage.contracts import OffsetRange
 from jjq.storage.reader import LOST
 from jjq.storage.upkeep import Expired, Housekeeping, MaintenanceRun
+
+_SMALL_BASE_BYTES = 64 << 10  # copies of such a base cost less to store than to upload
 
 
 class History:
@@ -67,6 +70,11 @@ class History:
             if end > offsets.start and (base is None or self._is_worth_it(base, end, config)):
                 start, starts[wanted.partition] = offsets.start if base is None else base.start, offsets.start
                 parts.append(TablePart(wanted.partition, start, end, offsets.lineage, ((start, end),)))
+            elif end > offsets.start and self._run.stop is None:
+                self._report.waiting.append(
+                    f"{topic.name} partition {wanted.partition}: keeping a few old records, because the base in object "
+                    "storage was rewritten recently"
+                )
         if parts:
             self._build(topic, parts, partial(self._commit, topic, starts))
 
@@ -115,8 +123,14 @@ class History:
         return not self._is_recent(base, config) or end - base.end >= base.rows * TAIL_SHARE
 
     def _is_recent(self, base: TableSnapshot, config: TopicConfig) -> bool:
-        """In the background, a small change waits until the base is as old as a segment gets."""
-        return self._run.stop is not None and 0 <= self._run.now() - base.created_at < config.history_step_us
+        """Whether a small change waits. In the background, it does until the base is as old as a segment gets.
+
+        A bucket keeps each replaced base for the grace period, so there it also waits for half of that.
+        """
+        least_age = 0 if self._run.stop is None else config.history_step_us
+        if base.key is not None and base.length > _SMALL_BASE_BYTES:
+            least_age = max(least_age, (cold.GRACE_US if self._run.grace_us is None else self._run.grace_us) // 2)
+        return 0 <= self._run.now() - base.created_at < least_age
 
     def _commit(self, topic: TopicRow, starts: dict[int, int], bases: list[TableSnapshot]) -> None:
         waits, references = TopicConfig.from_dict(topic.config).retention_waits, dict(self._references(topic, bases))

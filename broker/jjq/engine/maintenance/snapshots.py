@@ -193,20 +193,29 @@ class _Stopped(Exception):
 def _described(locator: Locator, plan: Plan, tail: Sequence[Slice], is_base: bool) -> TableSnapshot:
     """The row of a new snapshot, without what `write` adds."""
     (part, earlier, at), topic = plan, locator.topic
+    now = locator.context.now_us()
+
+    def reach(max_ts: int, written_at: int) -> int:
+        """A producer timestamp in the future does not limit the times of a base; see `future_rows`."""
+        return written_at if is_base and max_ts > now and topic.config.timestamps == "producer" else max_ts
+
     start = history.emptied_at(topic.row, part.partition) if earlier is None else earlier.start
     intact_from, stamps = (
-        (part.start * (part.start > start), [NO_TS]) if earlier is None else (earlier.intact_from, [earlier.max_ts])
+        (part.start * (part.start > start), [NO_TS])
+        if earlier is None
+        else (earlier.intact_from, [reach(earlier.max_ts, earlier.created_at)])
     )
     for each in tail:
         assert each.segment is not None
         intact_from, at = each.start if each.start > at else intact_from, each.end
         if each.segment.appended_at:
-            # With broker timestamps, staged rows count from their commit.
-            stamps += [each.segment.max_ts, *[each.segment.appended_at] * (topic.config.timestamps == "broker")]
+            stamps.append(reach(each.segment.max_ts, each.segment.appended_at))
+            if topic.config.timestamps == "broker":  # staged rows count from their commit
+                stamps.append(each.segment.appended_at)
         else:  # an active file has no catalog row
             batches = locator.read([each], pa.schema([]), ("_timestamp",))
             stamps += [pc.max(batch.column(0).view(pa.int64())).as_py() for batch in batches]
     intact_from = part.end if at < part.end else intact_from
     assert part.lineage is not None
     place = topic.id, part.partition, is_base, min(start, part.start), part.end, part.lineage, intact_from
-    return TableSnapshot("", *place, 0, 0, 0, 0, topic.schema_version, max(stamps), locator.context.now_us())
+    return TableSnapshot("", *place, 0, 0, 0, 0, topic.schema_version, max(stamps), now)

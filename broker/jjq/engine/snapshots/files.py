@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import bisect
 import contextlib
+import itertools
 import weakref
 from collections.abc import Collection, Iterator, Sequence
 
@@ -85,6 +86,12 @@ class SnapshotFile:
                 if found := [at for at in positions if stored[at].as_py() in keys]:
                     rows = batch.slice(found[0], 1) if len(found) == 1 else batch.take(pa.array(found, pa.int32()))
                     yield project(rows, self._file.schema, 0, self._slice, user, metadata, output)
+
+    def spans_since(self, ts: int) -> list[tuple[int, int]]:
+        """The offset ranges of the batches that have a timestamp of at least `ts`."""
+        ranges = itertools.pairwise([*self._index.offsets, self.snapshot.end])
+        with self._translated():
+            return [each for number, each in enumerate(ranges) if self._file.field(number).max_ts >= ts]
 
     def outline(self, names: Sequence[str]) -> list[tuple[int, int, list[Bounds | None]]]:
         """See `SnapshotIndex.outline`."""

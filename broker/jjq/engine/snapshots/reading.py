@@ -16,6 +16,7 @@ from jjq.base.background import overlapped
 from jjq.columns import compute as pc
 from jjq.engine.snapshots import lookups
 from jjq.engine.snapshots.files import SnapshotFile, Unusable
+from jjq.engine.snapshots.future_rows import without_future_rows
 from jjq.engine.snapshots.locator import Locator, Plan, with_ends
 from jjq.errors import DataLoss
 from jjq.format.projection import output_schema
@@ -91,7 +92,8 @@ def winning_records(
     for (part, snapshot, _), tail in planned:
         file = None if snapshot is None else next(files)
         read_tail = next(tails)[1] if tail else locator.read
-        yield part, merged(topic, file, tail, read_tail, part.spans, user, metadata, for_snapshot=for_snapshot)
+        rows = merged(topic, file, tail, read_tail, part.spans, user, metadata, for_snapshot=for_snapshot)
+        yield part, without_future_rows(rows, locator, part, file, tail, read_tail)
 
 
 def for_each(

@@ -1,0 +1,72 @@
+"""Rows that entered a base before the time in their producer timestamp.
+
+A base can be read as of any time after its `max_ts`. That leaves out these rows, or one wrong timestamp would prevent all
+such reads. The base has no earlier value of their keys, so a read must report any such row that its tail does not replace.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+import pyarrow as pa
+
+from jjq.api.tables import latest
+from jjq.api.tables.merging import merged, working_columns
+from jjq.base.checks import counted, short_repr
+from jjq.base.clock import iso
+from jjq.columns import compute as pc
+from jjq.engine.snapshots.files import SnapshotFile
+from jjq.engine.snapshots.locator import Locator
+from jjq.errors import DataLoss, Hint
+from jjq.model import Slice, TablePart
+
+
+def without_future_rows(
+    rows: Iterator[pa.RecordBatch],
+    locator: Locator,
+    part: TablePart,
+    file: SnapshotFile | None,
+    tail: Sequence[Slice],
+    read: latest.Read,
+) -> Iterator[pa.RecordBatch]:
+    """Returns a part's merged `rows`. Raises DataLoss for winners from after the part's time, or skips them.
+
+    It searches beyond the part's spans, because a filter might have matched the earlier value.
+    """
+    if file is None or part.before is None or not (spans := file.spans_since(part.before)):
+        return rows
+    topic, found = locator.topic, []
+    for batch in merged(topic, file, tail, read, spans, *working_columns(topic, pa.schema([]), ("_timestamp",))):
+        is_future = pc.greater_equal(batch["_timestamp"].cast(pa.int64()), part.before)
+        wanted = pc.and_(is_future, pc.greater_equal(batch["_offset"], part.start))
+        if part.keys is not None:
+            wanted = pc.and_(wanted, pc.is_in(batch["_key"], pa.array(part.keys, pa.binary())))
+        found.append(latest.without_deletes(topic, batch.filter(wanted)))
+    if not any(map(len, found)):
+        return rows
+    future = pa.Table.from_batches(found)
+    locator.lost(_unknown_value(topic.name, part, future))
+    return (each.filter(pc.invert(pc.is_in(each["_offset"], future["_offset"]))) for each in rows)
+
+
+def _unknown_value(topic: str, part: TablePart, future: pa.Table) -> DataLoss:
+    offset, advice = (
+        future["_offset"][0].as_py(),
+        "write such keys again with their right timestamps, or leave them out",
+    )
+    return DataLoss(
+        f"partition {part.partition} of topic {topic!r} has {counted(len(future), 'key')} with a later timestamp and no "
+        f"earlier value left in the history; the first is {short_repr(future['_key'][0].as_py())} at "
+        f"{iso(future['_timestamp'][0].value)}",
+        hint=Hint(
+            f"{advice} with on_data_loss='skip'",
+            cli=f"{advice} with --on-data-loss skip",
+            http=f"{advice} with on_data_loss=skip",
+            spark=f"{advice} by setting failOnDataLoss to false",
+        ),
+        topic=topic,
+        partition=part.partition,
+        asked=part.start,
+        earliest=offset,
+        lost=len(future),
+    )

@@ -9,6 +9,7 @@ import os
 from typing import TYPE_CHECKING, Any
 
 from jjq.api.row_keys import record_keys
+from jjq.api.tables.as_of import ends_as_of
 from jjq.api.tables.dividing import Divided, divide, plan_pieces
 from jjq.api.tables.history import check_history, emptied_at
 from jjq.api.tables.latest import check_placement, read_before, warn_of_ordinary_marker
@@ -114,6 +115,7 @@ __all__ = [
     "did_you_mean",
     "divide",
     "emptied_at",
+    "ends_as_of",
     "file_identity",
     "filter_columns",
     "following_bases",

@@ -258,8 +258,9 @@ class Slice:
 class TableSnapshot:
     """A file with the `rows` of a partition that survive the records `[start, end)`.
 
-    A base replaces those records. Any other snapshot is a cache of them. `max_ts` is their highest timestamp. If some
-    were lost, keys may be missing unless a read starts at `intact_from` or later.
+    A base replaces those records. Any other snapshot is a cache of them. `max_ts` is their highest timestamp, except
+    for those still in the future when a base replaced them. If some records were lost, keys may be missing unless a
+    read starts at `intact_from` or later.
     """
 
     uuid: str
@@ -284,6 +285,14 @@ class TableSnapshot:
         """The file as a sealed segment of row numbers. A negative schema version stands for a snapshot's columns."""
         checks, times = (self.length, self.crc, self.meta_crc), (self.max_ts, self.max_ts, self.max_ts, self.created_at)
         return Segment(self.uuid, "arrow", 0, self.rows, *checks, -self.schema_version, *times, 0, self.key)
+
+
+class PastState(NamedTuple):
+    """Where a topic ended at a past time, and the limits of that answer. Times are in microseconds."""
+
+    ends: list[int]  # by partition; the current ends if the topic has producer timestamps
+    removed_at: int | None  # when records were last removed from its beginning
+    thinned_until: int | None  # up to this time, `ends` is exact only for a whole minute
 
 
 class TablePart(NamedTuple):

@@ -55,7 +55,7 @@ def test_a_read_waits_for_an_append_that_has_its_timestamp(shared, topic):
         assert found.result() == [7]
 
 
-def test_a_resent_commit_keeps_its_time_and_only_tables_have_one(shared, topic):
+def test_a_resent_commit_keeps_its_time_unless_the_topic_has_producer_timestamps(shared, topic):
     store, call = shared.open(), PostgresDriver.call
     others = [store.create_topic(name, schema=topic.schema, **settings) for name, settings in _OTHERS.items()]
 
@@ -67,8 +67,12 @@ def test_a_resent_commit_keeps_its_time_and_only_tables_have_one(shared, topic):
         for each in (topic, *others):
             stage.write(each.name, topic.read().read_all())
         store.commit(stage.finish())
-    assert shared.sql("SELECT topic_id, offsets::json FROM commit_times") == [(topic.id, {"0": 1})]
+    assert shared.sql("SELECT topic_id, offsets::json FROM commit_times ORDER BY offsets::text") == [
+        (others[0].id, {"0": 0}),
+        (topic.id, {"0": 1}),
+    ]
     store.delete_topic("t")
+    store.delete_topic("plain")
     assert shared.sql("SELECT count(*) FROM commit_times") == [(0,)]
 
 

@@ -61,7 +61,7 @@ class Topic(HidesInternals, ReleasedTableReads):
     _internal = frozenset({
         "catch_up", "catch_up_with", "check_metadata", "check_partition", "check_partitions",
         "check_producer_timestamps", "check_records", "check_size", "choose", "deletion", "directory", "most_at_once",
-        "plain", "plan_read", "push_chosen", "read_table", "reader", "refresh_before_rounding",
+        "plain", "past_state", "plan_read", "push_chosen", "read_table", "reader", "refresh_before_rounding",
         "retry_schema", "row", "select", "snapshot_outlines", "stamps", "table_snapshots",
         "uses_snapshots", "read_latest", "table_parts",
     })  # fmt: skip

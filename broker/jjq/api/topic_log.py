@@ -14,7 +14,7 @@ from jjq.api.topic_state import TopicSource, TopicState
 from jjq.errors import JjqError
 from jjq.format.requests import Append
 from jjq.format.statistics import Outline, Test
-from jjq.model import Commit, PartitionOffsets, Position, SegmentInfo, Slice, TableRead, TableSnapshot
+from jjq.model import Commit, PartitionOffsets, PastState, Position, SegmentInfo, Slice, TableRead, TableSnapshot
 
 
 class Appender(Protocol):
@@ -110,6 +110,9 @@ class TopicLog(TopicSource, Protocol):
         self, topic: TopicState, position: Any, end: bool, partitions: Sequence[int] | None, closed: bool
     ) -> dict[int, int]:
         """See `Topic.resolve`."""
+
+    def past_state(self, topic: TopicState, ts_us: int) -> PastState:
+        """The topic just before a time, once the writes that were running then have ended."""
 
     def read_range(self, start: Any, end: Any, **selection: Any) -> pa.RecordBatchReader | None:
         """Lets a backend plan a whole `Topic.read` in one round trip. None leaves the planning to `Topic`."""

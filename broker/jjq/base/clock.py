@@ -21,6 +21,7 @@ _DURATION = re.compile(r"^(\d+(?:\.\d+)?)\s*([a-z]+)$")
 # Also matches a bare date, so that it gets the error about a missing time zone.
 _ISO = re.compile(r"^\d{4}-\d{2}-\d{2}([T ].*)?$")
 
+MINUTE_US = _UNITS["minute"]
 EARLIEST_US = -62_135_596_800_000_000  # 0001-01-01, the minimum of Python's datetime
 LATEST_US = 253_402_300_799_999_999  # 9999-12-31
 _SKEW_US = 2_000_000  # how far the "now" of another machine may be ahead

@@ -356,6 +356,7 @@ class Catalog:
                 "drop_topic_group_offsets",
                 "drop_topic_producers",
                 "drop_topic_commit_times",
+                "drop_removal_time",
                 "drop_topic_sequenced",
                 "drop_topic_segments",
                 "drop_lineages",

@@ -2,6 +2,9 @@
 
 Staged rows are stamped before their commit, each by its own writer's clock. A time therefore selects a commit by its
 own time, as a whole. `postgres/additions` has the same rule for a shared store.
+
+A keyed or compacted topic keeps the time of every commit. Any other topic keeps those of its recent commits, and of the
+older ones only what a read as of a whole minute needs.
 """
 
 from __future__ import annotations
@@ -13,14 +16,19 @@ from typing import Any
 from jjq.catalog.rows import Driver, Statements
 from jjq.model import Segment
 
+RECENT_COMMITS = 10_000
 _LATEST_US = 1 << 62  # leaves room for a sum in 64 bits
 _HOUR_US = 3_600_000_000
 
 
 def has_commit_times(config: Mapping[str, Any]) -> bool:
-    """Whether a topic with these stored settings is a table in the order of the store's clock."""
-    is_table = bool(config.get("key")) or config.get("cleanup_policy") == "compact"
-    return is_table and config.get("timestamps") != "producer"
+    """Whether a topic with these stored settings is in the order of the store's clock."""
+    return config.get("timestamps") != "producer"
+
+
+def seeks_by_commit(config: Mapping[str, Any]) -> bool:
+    """Whether commit times apply to every time that is given as a position, and not only to TIMESTAMP AS OF."""
+    return has_commit_times(config) and (bool(config.get("key")) or config.get("cleanup_policy") == "compact")
 
 
 def add_commit(tx: Statements, segments: Mapping[tuple[str, int], Sequence[Segment]], now: int) -> None:
@@ -45,10 +53,21 @@ def add_commit(tx: Statements, segments: Mapping[tuple[str, int], Sequence[Segme
         tx.run("add_commit_time", topic_id=topic_id, committed_at=at, delay=at - earliest, offsets=offsets)
 
 
-def pending_at(reads: Driver, topic_id: str, ts: int) -> dict[int, int]:
-    """The first offset, by partition, of the commits that have rows from before `ts` but were not visible then."""
+def pending_at(reads: Driver, topic_id: str, ts: int, *, as_of: bool = False) -> dict[int, int]:
+    """The first offset, by partition, of the commits that have rows from before `ts` but were not visible then.
+
+    Without `as_of`, only a topic that `seeks_by_commit` has any.
+    """
     found: dict[int, int] = {}
-    for (offsets,) in reads.rows("commits_staged_before", topic_id=topic_id, ts=min(max(ts, 0), _LATEST_US)):
+    for offsets, config in reads.rows("commits_staged_before", topic_id=topic_id, ts=min(max(ts, 0), _LATEST_US)):
+        if not as_of and not seeks_by_commit(json.loads(config or "{}")):
+            break
         for partition, offset in json.loads(offsets).items():
             found[int(partition)] = min(offset, found.get(int(partition), offset))
     return found
+
+
+def thinned_until(reads: Driver, topic_id: str) -> int | None:
+    """The time up to which maintenance may have kept only the commits of whole minutes."""
+    row = reads.row("last_old_commit_time", topic_id=topic_id, recent=RECENT_COMMITS)
+    return None if row is None else int(row[0])

@@ -11,6 +11,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager
 
 from jjq.catalog.garbage import segment_keys
+from jjq.catalog.removal_times import record_removal
 from jjq.catalog.retention import Floor, Waits, floors
 from jjq.catalog.rows import Driver, Statements, add_garbage, segment_values, transaction
 from jjq.catalog.snapshot_rows import drop_snapshots
@@ -73,6 +74,7 @@ class HistoryCatalog:
         spans = _prefixes(topic_id, starts)
         with self._write(topic_id) as tx:
             tx.run_many("advance_start", spans)
+            record_removal(tx, topic_id, self._driver.now_us())
             self._drop(tx, spans)
             if move_cursors:  # including past records that retention removed earlier
                 drop_snapshots(tx, topic_id, due_at, self._driver.now_us())
@@ -100,6 +102,7 @@ class HistoryCatalog:
         """
         with contextlib.suppress(_InputGone), self._write(topic_id) as tx:
             tx.run_many("advance_start", _prefixes(topic_id, starts))
+            record_removal(tx, topic_id, self._driver.now_us())
             dropped = [(p, Segment(*row)) for p, *row in tx.rows("segments_before_start", topic_id=topic_id)]
             cut = {p: each.uuid for p, each in dropped if each.end > starts.get(p, 0)}
             if cut != {p: original.uuid for p, (original, _) in copies.items()}:
@@ -142,6 +145,7 @@ def expire_in(
     slowest = floors(tx, {topic_id: waits})
     allowed = {p: min(end, slowest[topic_id, p].offset) if (topic_id, p) in slowest else end for p, end in ends.items()}
     tx.run_many("advance_start_to_segment", _prefixes(topic_id, allowed))
+    record_removal(tx, topic_id, now)
     rows = tx.rows("segments_before_start", topic_id=topic_id)
     dropped = [(partition, Segment(*row)) for partition, *row in rows if row[3] <= allowed.get(partition, -1)]
     _drop(tx, _prefixes(topic_id, dict(sorted((p, each.end) for p, each in dropped))), now)
@@ -150,8 +154,7 @@ def expire_in(
 
 
 def _drop(tx: Statements, spans: Sequence[Mapping[str, object]], now: int) -> None:
-    tx.run_many("retire_uploads_between", [{**each, "now": now} for each in spans])
-    tx.run_many("drop_segments_between", [dict(each) for each in spans])
+    tx.run_both("retire_uploads_between", "drop_segments_between", [{**each, "now": now} for each in spans])
 
 
 class _InputGone(Exception):

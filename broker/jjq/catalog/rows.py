@@ -34,6 +34,9 @@ class Statements(Protocol):
     def rows(self, name: str, /, **values: Any) -> list[tuple[Any, ...]]: ...
     def row(self, name: str, /, **values: Any) -> tuple[Any, ...] | None: ...
 
+    def run_both(self, first: str, second: str, values: list[dict[str, Any]], /) -> None:
+        """`run_many` for two writes in one round trip. The second must not read or change the table of the first."""
+
     def run_each(self, name: str, values: Iterable[dict[str, Any]], /) -> list[int]:
         """The number of rows that each execution changed."""
 

@@ -24,7 +24,7 @@ from jjq.client.reading import read_ticket
 from jjq.client.session import Session
 from jjq.columns.schema import physical
 from jjq.config import loaded_settings
-from jjq.errors import JjqError
+from jjq.errors import InvalidArgument, JjqError
 from jjq.format.projection import output_schema
 from jjq.format.requests import Append, batch_for
 from jjq.format.sealed import BATCH_BYTES
@@ -32,6 +32,7 @@ from jjq.format.statistics import Bounds, Outline, Test
 from jjq.model import (
     Commit,
     PartitionOffsets,
+    PastState,
     Position,
     SegmentInfo,
     Slice,
@@ -147,6 +148,18 @@ class RemoteTopicLog(TopicLog):
         chosen = None if partitions is None else list(partitions)
         more = {"closed": True} if closed else {}  # older brokers reject the argument
         return dict(self._ask("resolve", position=wire.pack_start(position), end=end, partitions=chosen, **more))
+
+    def past_state(self, topic: TopicState, ts_us: int) -> PastState:
+        try:
+            found = self._ask("past_state", ts_us=ts_us)
+        except InvalidArgument as error:
+            if "unknown action" not in error.message:
+                raise
+            raise InvalidArgument(
+                f"this broker is too old to read the records of topic {self._name!r} as of a time; upgrade it, or filter "
+                "on the records' timestamps, which can select part of a commit"
+            ) from None
+        return PastState(*(found[name] for name in PastState._fields))
 
     def read_range(self, start: Any, end: Any, **selection: Any) -> pa.RecordBatchReader:
         given = {"topic_id": self._id, "start": wire.pack_start(start), "end": wire.pack_start(end), **selection}

@@ -104,6 +104,10 @@ class Transaction:
         """Executes once for each set of values."""
         self.connection.executemany(QUERIES[name], values)
 
+    def run_both(self, first: str, second: str, values: list[dict[str, Any]], /) -> None:
+        self.run_many(first, values)
+        self.run_many(second, values)
+
     def rows(self, name: str, /, **values: Any) -> list[Row]:
         return self.connection.execute(QUERIES[name], values).fetchall()
 

@@ -15,9 +15,9 @@ from jjq.api.tables.filtering import read_filtered
 from jjq.api.topic import Topic
 from jjq.api.topic_log import TopicLog
 from jjq.api.topic_state import TopicState
-from jjq.catalog.commit_times import has_commit_times
+from jjq.catalog.commit_times import seeks_by_commit
 from jjq.config import has_snapshots
-from jjq.engine import swap, topics
+from jjq.engine import past, swap, topics
 from jjq.engine.snapshots import reading
 from jjq.engine.write import ephemeral, objects, staging, trimming
 from jjq.errors import JjqError
@@ -26,6 +26,7 @@ from jjq.format.statistics import Outline
 from jjq.model import (
     Commit,
     PartitionOffsets,
+    PastState,
     Position,
     SegmentInfo,
     Slice,
@@ -148,7 +149,7 @@ class EngineTopicLog(TopicLog):
         for partition in chosen:
             if isinstance(one := parsed.get(partition), At):
                 by_time.setdefault(one.us, []).append(partition)
-        by_commit = has_commit_times(topic.row.config)
+        by_commit = seeks_by_commit(topic.row.config)
         for ts, group in by_time.items() if by_commit and end and not closed else ():
             reader.await_time(group, ts)
         offsets = (reader.closed_offsets if closed else reader.source.offsets)(chosen)
@@ -161,6 +162,9 @@ class EngineTopicLog(TopicLog):
             return offset_of(one, bounds, topic.name, lambda _: sought[bounds.partition], closed)
 
         return {bounds.partition: offset_in(bounds) for bounds in offsets}
+
+    def past_state(self, topic: TopicState, ts_us: int) -> PastState:
+        return past.state_before(self._context, topic, ts_us)
 
     def plan_intact(self, ranges: Mapping[int, tuple[int, int]]) -> dict[int, list[Slice]]:
         return self.reader.plan_intact(OffsetRange(partition, *each) for partition, each in ranges.items())

@@ -87,6 +87,9 @@ class Transaction:
         elif rows := list(values):
             self.run(together, **{key: [each[key] for each in rows] for key in rows[0]})
 
+    def run_both(self, first: str, second: str, values: list[dict[str, Any]], /) -> None:
+        self.run_each(f"{first}+{second}", values)
+
     def run_each(self, name: str, values: Iterable[dict[str, Any]], /) -> list[int]:
         return [cursor.rowcount for cursor in self._results(name, values)]
 

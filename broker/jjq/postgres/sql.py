@@ -52,7 +52,10 @@ def qualify(schema: str, text: str) -> str:
 
 @functools.lru_cache(maxsize=1024)
 def query(schema: str, name: str) -> str:
-    """A named statement with psycopg's placeholders."""
+    """A named statement with psycopg's placeholders. `FIRST+SECOND` combines two writes into one statement."""
+    first, _, second = name.partition("+")
+    if second:
+        return f"WITH first_write AS ({query(schema, first)}) {query(schema, second)}"
     text = re.sub(r"--[^\n]*", "", _QUERIES[name]).replace("%", "%%")
     return qualify(schema, re.sub(r"(?<![:\w]):(\w+)", r"%(\1)s", text))
 

@@ -131,17 +131,20 @@ class LogReader:
     def seek_time(self, partition: int, ts: int, *, closed: bool = False) -> int | None:
         """The first offset with a timestamp of at least `ts` microseconds, or None. `closed` skips the active file.
 
-        In a topic with commit times, a commit from `ts` on counts too, although its rows were stamped earlier.
+        In a topic that seeks by commit, a commit from `ts` on counts too, although its rows were stamped earlier.
         """
         return self.seek_times((partition,), ts, closed=closed)[0]
 
     def seek_times(
-        self, partitions: Sequence[int], ts: int, *, closed: bool = False, by_commit: bool = True
+        self, partitions: Sequence[int], ts: int, *, closed: bool = False, by_commit: bool = True, as_of: bool = False
     ) -> list[int | None]:
-        """`seek_time` for several partitions. Without `by_commit`, only the records' timestamps count."""
+        """`seek_time` for several partitions. Without `by_commit`, only the records' timestamps count.
+
+        With `as_of`, commit times count in any topic.
+        """
         found = self._seek_stamps(partitions, ts, closed)
         # Asked last, so that the answer has every commit that the search saw.
-        if by_commit and (pending := pending_at(self._catalog.driver, self.topic_id, ts)):
+        if by_commit and (pending := pending_at(self._catalog.driver, self.topic_id, ts, as_of=as_of)):
             for i, bounds in enumerate(self.source.offsets(partitions)):
                 first, stamped = pending.get(bounds.partition), found[i]
                 if first is not None and first < (bounds.end if stamped is None else stamped):

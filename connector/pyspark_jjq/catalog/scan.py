@@ -9,7 +9,7 @@ from datetime import UTC, datetime, timedelta
 import pyarrow as pa
 
 from jjq import InvalidArgument, Topic
-from jjq.integration import Compare, has_bases
+from jjq.integration import Compare, ends_as_of, has_bases
 from pyspark_jjq.catalog.filters import ALWAYS, Node, all_of, translate
 from pyspark_jjq.catalog.table import Table
 from pyspark_jjq.errors import message_first
@@ -33,6 +33,8 @@ def current_ends(table: Table, options: SourceOptions) -> Ends:
     if table.as_of_us is not None and table.latest:
         ending = Instant(_end_time(table.as_of_us).isoformat())
         with_retries(lambda: await_ending(replace(options, ending=ending)))
+    elif (time := table.as_of_us) is not None:  # waits for the writes that were running then
+        with_retries(lambda: open_store(options.path).topic_by_id(table.id).past_state(time + 1))
     view = with_retries(lambda: snapshot(options.path, options.selection, must_exist=True))[table.topic]
     return [(each.end, each.lineage) for each in view.offsets.values()]
 
@@ -62,16 +64,16 @@ class TableReader(BatchReader):
             if options.ending is not None:
                 raise InvalidArgument("TIMESTAMP AS OF cannot be combined with an ending option; remove one of them")
             end = _end_time(table.as_of_us)
-            if table.latest or topic.config.timestamps == "broker":
+            if table.latest:
                 options = replace(options, ending=Instant(end.isoformat()))
-            else:  # the records are in any order of time
+            elif topic.config.timestamps == "producer":  # the records are in any order of time
                 columns = [*columns, time := table.metadata_name("_timestamp")]
                 timely = Compare(comparable([time], {time: table.select([time])[0]}), "less", end)
         schema = table.select(columns or [table.metadata_name("_partition")])  # a batch needs a column to have rows
         rows = Rows.of([topic], schema, options, pruned=True)
         where = all_of([rows.where or ALWAYS, timely, translate(filters, {each.name: each for each in schema})])
         rows, with_base = replace(rows, where=None if where == ALWAYS else where), _is_compacted(topic)
-        super().__init__(options, rows, with_base=with_base, as_of=with_base and table.as_of_us is not None)
+        super().__init__(options, rows, with_base=with_base)
         self._read_share = _read_share(topic, rows)
 
     def uses(self, condition: Node) -> bool:
@@ -87,6 +89,10 @@ class TableReader(BatchReader):
                 for p, (end, lineage) in enumerate(self._ends)
             }
             view = replace(view, offsets=offsets)
+        if self._table.as_of_us is not None and not self._table.latest:
+            topic, skip = open_store(self.options.path).topic_by_id(view.id), not self.options.fail_on_data_loss
+            ends = ends_as_of(topic, self._table.as_of_us, with_base=self._with_base, skip=skip)
+            view = replace(view, offsets={p: replace(at, end=min(at.end, ends[p])) for p, at in view.offsets.items()})
         return {view.name: view}
 
     @message_first()

@@ -158,15 +158,15 @@ class BatchReader(DataSourceReader):
 
     _read_share = 1.0  # see `planning.tasks`
 
-    def __init__(self, options: SourceOptions, rows: Rows, *, with_base: bool = False, as_of: bool = False) -> None:
-        """`with_base` and `as_of` are those of `Scan`."""
+    def __init__(self, options: SourceOptions, rows: Rows, *, with_base: bool = False) -> None:
+        """`with_base` is that of `Scan`."""
         if options.subscriber is not None:
             raise InvalidArgument(
                 "subscriber is for streams, because a batch read commits no offsets; remove the option or use readStream"
             )
         self.options = options
         self.rows = rows
-        self._with_base, self._as_of = with_base, as_of
+        self._with_base = with_base
 
     @message_first()
     def partitions(self) -> Sequence[InputPartition]:
@@ -182,7 +182,7 @@ class BatchReader(DataSourceReader):
 
     def _views(self) -> dict[str, TopicView]:
         """Return the state of the topics that the read covers. It must ignore records beyond these ends."""
-        if self.options.latest_by_key or self._as_of:
+        if self.options.latest_by_key:
             scans.await_ending(self.options)
         return snapshot(self.options.path, self.options.selection, must_exist=True)
 
@@ -206,7 +206,7 @@ class BatchReader(DataSourceReader):
                 try:
                     if options.live_read:
                         self.rows.check(open_store(options.path).topic_by_id(view.id))
-                    if options.latest_by_key or self._with_base or self._as_of:
+                    if options.latest_by_key or self._with_base:
                         divided += self._scan(view, own, policy)
                     else:
                         self._warn_of_base(view, own)
@@ -233,7 +233,6 @@ class BatchReader(DataSourceReader):
             current=options.latest_by_key,
             deletes=options.include_deletes,
             with_base=self._with_base,
-            as_of=self._as_of,
             skip=log.skip,
             ends={p: (each.end, each.lineage) for p, each in view.offsets.items()},
         )

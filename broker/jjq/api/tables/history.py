@@ -11,7 +11,7 @@ from jjq.base.checks import counted
 from jjq.base.clock import iso
 from jjq.config import EMPTIED
 from jjq.errors import DataLoss, Hint
-from jjq.model import PartitionOffsets, TableSnapshot, TopicRow
+from jjq.model import SWAP, PartitionOffsets, TableSnapshot, TopicRow
 from jjq.start import At, Edge, parse_for
 
 
@@ -41,6 +41,21 @@ def check_bases(topic: TopicState, snapshots: Sequence[TableSnapshot], start: An
             for base in bases:
                 if isinstance(time := asked.get(base.partition), At) and time.us <= base.max_ts:
                     raise before_base(topic, base, base.start)
+
+
+def check_replaced(topic: TopicState, ends: Iterable[object]) -> None:
+    """Raises DataLoss if a parsed end is a time from before the topic replaced another, when it would appear empty."""
+    since = topic.row.config.get(SWAP, {}).get("history_from") if topic.config.timestamps == "broker" else None
+    if since is not None and any(isinstance(each, At) and each.us <= since for each in ends):
+        raise DataLoss(
+            f"topic {topic.name!r} was replaced at {iso(since)}, and its history begins then; use a later time. For a "
+            f"day, `jjq topic revert {topic.name}` can put the earlier topic and its history in the place of this one",
+            topic=topic.name,
+            partition=0,
+            asked=0,
+            earliest=0,
+            lost=0,
+        )
 
 
 def check_history(

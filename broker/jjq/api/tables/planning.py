@@ -78,7 +78,8 @@ def _ranges(scan: Scan, log: LogAccess, chosen: Sequence[int]) -> tuple[dict[int
     topic.refresh()  # its columns now hold every record before the ends
     bases = topic._bases() if (scan.current or scan.with_base) and any(each.start for each in offsets) else {}
     starts, ends = history.table_starts(offsets, bases.values()), {each.partition: each.end for each in offsets}
-    if scan.current or scan.as_of:
+    if scan.current:
+        history.check_replaced(topic, asked.values())
         history.check_bases(topic, [each for p, each in bases.items() if p in own], scan.start, scan.end)
         try:
             tables = (replace(each, start=starts[each.partition]) for each in offsets if each.partition in own)

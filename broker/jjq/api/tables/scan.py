@@ -28,7 +28,6 @@ class Scan:
     current: bool = False  # the last record of each key, instead of all records
     deletes: bool = False  # with `current`, also those that are deletes
     with_base: bool = False  # without `current`, the records follow the rows of the base
-    as_of: bool = False  # without `current`, the records are the table at the time `end`, so none may have expired
     skip: bool = False  # the policy for data loss
     ends: Mapping[int, Place] = field(default_factory=dict)  # from an earlier moment; later records are ignored
 

@@ -16,7 +16,7 @@ from jjq.config import has_bases, has_snapshots
 from jjq.errors import DamagedSegment, DataLoss
 from jjq.format.sealed import SEALED_BATCH_BYTES
 from jjq.format.statistics import Outline
-from jjq.model import PartitionOffsets, Slice, TablePart, TableRead, TableSnapshot
+from jjq.model import PartitionOffsets, PastState, Slice, TablePart, TableRead, TableSnapshot
 
 _logger = logging.getLogger("jjq.topic")
 _RAW_METADATA = ("_partition", "_offset", "_timestamp", "_key")
@@ -59,6 +59,9 @@ class TableSource(TopicState):
 
     def snapshot_outlines(self, snapshots: Sequence[str], columns: Sequence[str]) -> dict[str, Outline]:
         return self._log.outlines(self, snapshots, columns)
+
+    def past_state(self, ts_us: int) -> PastState:
+        return self._log.past_state(self, ts_us)
 
     def _bases(self) -> dict[int, TableSnapshot]:
         found = self.table_snapshots() if has_bases(self.row.config) else []

@@ -15,7 +15,7 @@ from jjq.catalog.rows import PartitionRow
 from jjq.config import GRACE_US, TopicConfig
 from jjq.engine import swap
 from jjq.engine.consume import ephemeral_channels
-from jjq.engine.maintenance import retention
+from jjq.engine.maintenance import retention, time_travel
 from jjq.engine.maintenance.compactor import STEP_ERRORS, Compactor
 from jjq.engine.maintenance.history import History
 from jjq.engine.maintenance.snapshots import Snapshots
@@ -107,6 +107,8 @@ class Maintenance:
         self._try("snapshots", self._build_snapshots, valid, thorough)
         for topic in topics:
             self._try(topic.name, self._housekeeping.save_topic, topic)
+        if thorough:
+            self._try("time travel", time_travel.maintain, self._catalog)
         self._try("ephemeral topics", self._reap_ephemeral)
         self._try("objects", self._sweep_objects)
         self._try("garbage", self._collect_garbage)

@@ -132,6 +132,12 @@ def offset_for_timestamp(call: Call, topic_id: Any, ts_us: Any, partition: Any =
 
 
 @action
+def past_state(call: Call, topic_id: Any, ts_us: Any) -> dict[str, Any]:
+    """Return the `ends` of the partitions just before `ts_us`, with the times `removed_at` and `thinned_until`."""
+    return call.topic("topic.describe", topic_id).past_state(check_int(ts_us, "ts_us", -MAX_INT))._asdict()
+
+
+@action
 def await_records(call: Call, ends: Any, timeout: Any = 0) -> bool:
     """Wait until the end of any `topic_id, partition, end` changes."""
     if len(listed(ends, "ends")) > MAX_AWAITED:

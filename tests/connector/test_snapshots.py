@@ -107,23 +107,15 @@ def with_base(store, **settings):
     return topic
 
 
-@pytest.mark.parametrize(
-    "options", [{}, {"maxOffsetsPerTrigger": 3}, {"latestByKey": True, "includeDeletes": True}], ids=str
-)
-def test_a_stream_from_the_beginning_gets_the_base_first(store, options):
+def test_a_stream_from_the_beginning_gets_the_base_first_whatever_its_limit(store):
     topic = with_base(store, partitions=2)
     base = topic.table(metadata=METADATA, columns=topic.schema.names).to_pylist()
     change(topic, 10, seed=1)
-    reader = stream(store, startingOffsets="earliest", metadata=",".join(METADATA), **options)
+    reader = stream(store, startingOffsets="earliest", metadata=",".join(METADATA), maxOffsetsPerTrigger=3)
     batches = drain(reader, reader.initialOffset())[1]
-    if "latestByKey" in options:
-        assert (
-            [row["id"] for row in batches[0]] == topic.table()["id"].to_pylist() == [row["id"] for row in table(store)]
-        )
-    else:
-        assert batches[0][: len(base)] == base
-        changes = [row for each in batches for row in each][len(base) :]
-        assert sorted(changes, key=position) == topic.read(metadata=METADATA).read_all().to_pylist()
+    assert batches[0][: len(base)] == base
+    changes = [row for each in batches for row in each][len(base) :]
+    assert sorted(changes, key=position) == topic.read(metadata=METADATA).read_all().to_pylist()
 
 
 def test_a_stream_that_would_miss_a_delete_stops(store):

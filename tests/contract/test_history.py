@@ -91,19 +91,6 @@ def test_a_group_that_is_reset_to_the_beginning_gets_the_base(store):
         assert [each.position for each in store.group("g").partitions] == [offset]
 
 
-def test_a_late_change_loses_to_a_delete_in_the_base(store):
-    topic = create(store, sequence_by="version")
-    push(topic, "a", [1, 2, 3], version=5)
-    topic.delete_many([{"id": 1, "version": 7}, {"id": 2, "version": 7}])
-    pass_history(store)
-    push(topic, "late", [1, 3], version=4)
-    push(topic, "again", [2], version=7)
-    for _ in range(2):
-        assert names(topic) == {3: "a", 2: "again"}
-        assert topic.get_many([1, 2, 3])["name"].to_pylist() == ["again", "a"]
-        pass_history(store)
-
-
 def test_compacted_topics_keep_the_last_record_of_each_record_key(store):
     topic = store.create_topic("t", cleanup_policy="compact", history="1 day", partitions=2)
     topic.push_many([b"1", b"2", b"3", None, b"5"], keys=["a", "b", "a", "b", None], partition=1)

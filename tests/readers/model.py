@@ -53,6 +53,12 @@ STATES = {
     "widened_base": State(KEYED, "write move_base write snapshot note_time widen write"),
     "evicted": State(("plain",), "write note_time write evict write"),
     "evicted_base": State(("keyed", "compacted"), "write move_base write note_time write evict"),
+    "replaced": State(tuple(KINDS), "write note_time replace write"),
+    "replaced_base": State(("keyed",), "write move_base write replace note_time write"),
+    "reverted": State(("plain",), "write note_time write replace revert write"),
+    "reverted_base": State(("keyed", "compacted"), "write move_base write note_time replace revert write"),
+    "renamed": State(("plain",), "write note_time write_under_another_name write"),
+    "renamed_base": State(("keyed", "compacted"), "write move_base note_time write_under_another_name write"),
 }
 
 
@@ -76,7 +82,7 @@ class Model:
         self.log, self.in_base, self.has_expired = [], [], False
         self._numbers = iter(self._random.sample(range(1000), 1000))
         self.created = moment()
-        self.noted_time = self.noted_table = None
+        self.noted_time = self.noted_table = self._replaced = None
 
     def run(self, steps):
         for step in steps.split():
@@ -88,7 +94,7 @@ class Model:
         return list({each.id: each for each in ordered}.values())
 
     def rows_after(self, changes):
-        return [each.pair for each in self.winners(changes) if not each.deleted]
+        return [each for each in self.winners(changes) if not each.deleted]
 
     def remaining_table(self):
         return self.records() if self.kind == "plain" else self.rows_after(self.in_base + self.log)
@@ -100,7 +106,7 @@ class Model:
         return self.noted_table
 
     def records(self):
-        return [each.pair for each in self.log]
+        return list(self.log)
 
     def base_and_records(self):
         return self.rows_after(self.in_base) + self.records()
@@ -161,6 +167,22 @@ class Model:
     def empty(self):
         self.topic.empty()
         self.log, self.in_base, self.has_expired, self.noted_table = [], [], False, DATA_LOSS
+
+    def replace(self):
+        self._replaced = self.log, self.in_base, self.has_expired, self.noted_table
+        self.log, self.in_base, self.has_expired, self.noted_table = [], [], False, DATA_LOSS
+        self.topic = self.store.draft_topic("t", mode="overwrite")
+        self.write()
+        self.topic = self.store.swap_topic(self.topic)
+
+    def revert(self):
+        self.topic = self.store.revert_topic("t")
+        self.log, self.in_base, self.has_expired, self.noted_table = self._replaced
+
+    def write_under_another_name(self):
+        self.topic = self.store.rename_topic("t", "other")
+        self.write()
+        self.topic = self.store.rename_topic("other", "t")
 
     def widen(self):
         self.log.append(change := Change(KEYS, 1 << 40, False))

@@ -10,10 +10,12 @@ import json
 import pickle
 from collections.abc import Callable
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
 import httpx
+import polars as pl
 import pyarrow as pa
 import pyarrow.parquet as pq
 from kafka.record.memory_records import MemoryRecords
@@ -25,7 +27,7 @@ from jjq.integration import to_us
 from jjq.server.kafka.codes import Code
 from pyspark_jjq import DefaultSource
 from pyspark_jjq.catalog import REQUEST_OPTION
-from tests.readers.model import KEYED, KEYS, KINDS, PARTITIONS, TABLES, Model
+from tests.readers.model import KEYED, KEYS, KINDS, PARTITIONS, TABLES, Change, Model
 from tests.support import readers as spark
 from tests.support.kafka import Wire
 from tests.support.writers import micro_batch, sink
@@ -38,7 +40,7 @@ class Read:
     store: jjq.Store
     flight: jjq.Store
     http: httpx.Client
-    kafka: Wire
+    kafka_port: int
     directory: Path
     model: Model = None
     meanwhile: Callable[[], None] = None
@@ -49,6 +51,7 @@ class Reader(NamedTuple):
     expected: Callable[[Model], object]
     kinds: tuple[str, ...]
     changes_store: bool
+    matches: Callable[[Change], bool] = lambda _: True
 
 
 class Refused(Exception):
@@ -59,11 +62,22 @@ class Refused(Exception):
 
 
 READERS = {}
+# Predicates with their meaning for a change. The first prunes batches, and the second can become a lookup.
+FILTERS = {
+    "range": ("n < 400 OR n > 100000", lambda row: row.n < 400 or row.n > 100000),
+    "keys": ("id IN (1, 2, 3, 5, 8, 13, 21, 30)", lambda row: row.id in (1, 2, 3, 5, 8, 13, 21, 30)),
+}
 
 
-def reader(name, expected, kinds=tuple(KINDS), *, changes_store=False, **arguments):
+def reader(name, expected, kinds=tuple(KINDS), *, changes_store=False, filters=False, **arguments):
+    """With `filters`, it also registers a reader for each of `FILTERS`, which gets the argument `where`."""
+
     def register(function):
-        READERS[name] = Reader(lambda read: function(read, **arguments), expected, kinds, changes_store)
+        READERS[name] = Reader(partial(function, **arguments), expected, kinds, changes_store)
+        typed = tuple(each for each in kinds if "schema" in KINDS[each])
+        for label, (where, matches) in FILTERS.items() if filters else ():
+            call = partial(function, where=where, **arguments)
+            READERS[f"{name}_where_{label}"] = Reader(call, expected, typed, changes_store, matches)
         return function
 
     return register
@@ -83,12 +97,12 @@ def live(found):
     return [each for each in found if each[1] is not None]
 
 
-@reader("python_log", Model.records)
-@reader("python_table", Model.table, TABLES, latest_by_key=True)
-@reader("python_past", Model.past_table, TABLES, latest_by_key=True, past=True)
+@reader("python_log", Model.records, filters=True)
+@reader("python_table", Model.table, TABLES, latest_by_key=True, filters=True)
+@reader("python_past", Model.past_table, TABLES, latest_by_key=True, past=True, filters=True)
 @reader("python_skip", Model.remaining_table, TABLES, latest_by_key=True, on_data_loss="skip")
-@reader("flight_log", Model.records, remote=True)
-@reader("flight_table", Model.table, TABLES, remote=True, latest_by_key=True)
+@reader("flight_log", Model.records, remote=True, filters=True)
+@reader("flight_table", Model.table, TABLES, remote=True, latest_by_key=True, filters=True)
 @reader("flight_past", Model.past_table, TABLES, remote=True, latest_by_key=True, past=True)
 @reader("flight_skip", Model.remaining_table, TABLES, remote=True, latest_by_key=True, on_data_loss="skip")
 def library(read, remote=False, past=False, **options):
@@ -106,6 +120,13 @@ def filtered(read, **options):
     column, limit = ("_key", "'2'") if read.model.kind == "compacted" else ("n", 500) if options else ("id", 9)
     first = library(replace(read, meanwhile=lambda: None), where=f"{column} < {limit}", **options)
     return first + library(read, where=f"{column} >= {limit} OR {column} IS NULL", **options)
+
+
+@reader("polars", Model.table, KEYED, filters=True)
+def polars_frame(read, where="true"):
+    frame = read.store.topic("t").scan_polars(latest_by_key=True).filter(pl.sql_expr(where))
+    read.meanwhile()
+    return pairs(frame.collect().to_dicts())
 
 
 @reader("python_get", Model.table, TABLES)
@@ -126,12 +147,12 @@ def http_get(read, route, query, **options):
 
 
 @reader("http_log", Model.records, route="records")
-@reader("http_table", Model.table, TABLES, route="table")
+@reader("http_table", Model.table, TABLES, route="table", filters=True)
 @reader("http_past", Model.past_table, TABLES, route="table", past=True)
-def http_pages(read, route, past=False):
+def http_pages(read, route, past=False, **options):
     found, query = [], {"start": "earliest"} | ({"end": read.model.noted_time.isoformat()} if past else {})
     while True:
-        page = http_get(read, route, query | {"max": 9}).json()
+        page = http_get(read, route, query | options | {"max": 9}).json()
         found += pairs(each if read.model.kind == "compacted" else each["value"] for each in page["records"])
         if page["next"] is None or not page["records"]:
             return found
@@ -139,7 +160,7 @@ def http_pages(read, route, past=False):
         read.meanwhile()
 
 
-@reader("http_arrow", Model.table, TABLES, latest_by_key="true")
+@reader("http_arrow", Model.table, TABLES, latest_by_key="true", filters=True)
 def http_arrow(read, **query):
     reply = http_get(read, "records", query, headers={"accept": "application/vnd.apache.arrow.stream"})
     return pairs(pa.ipc.open_stream(reply.content).read_all())
@@ -162,9 +183,9 @@ def export_log(read):
     return found
 
 
-@reader("export_table", Model.table, TABLES, flags=["--latest-by-key"])
-def export(read, flags):
-    return run_export(read, *flags)[0]
+@reader("export_table", Model.table, TABLES, filters=True)
+def export_table(read, where=None):
+    return run_export(read, "--latest-by-key", *(["--where", where] if where else []))[0]
 
 
 def accepted(reply):
@@ -173,9 +194,9 @@ def accepted(reply):
     return reply
 
 
-def kafka_offset(read, partition, timestamp):
+def kafka_offset(wire, partition, timestamp):
     asked = {"partition_index": partition, "timestamp": timestamp, "current_leader_epoch": -1}
-    reply = read.kafka.call("ListOffsets", topics=[{"name": "t", "partitions": [asked]}])
+    reply = wire.call("ListOffsets", topics=[{"name": "t", "partitions": [asked]}])
     return accepted(reply.topics[0].partitions[0]).offset
 
 
@@ -183,18 +204,22 @@ def kafka_offset(read, partition, timestamp):
 @reader("kafka_by_time", Model.base_and_records, by_time=True)
 def kafka_consumer(read, by_time=False):
     found = []
-    for partition in range(PARTITIONS):
-        offset = kafka_offset(read, partition, to_us(read.model.created) // 1000 if by_time else -2)
-        end = kafka_offset(read, partition, -1)
-        read.meanwhile()
-        while 0 <= offset < end:
-            batches = MemoryRecords(bytes(accepted(read.kafka.fetch("t", offset, partition, max_bytes=400)).records))
-            assert batches.has_next(), f"the consumer stays at {offset}, below the high watermark {end}"
-            while batch := batches.next_batch():
-                records = (each for each in batch if each.offset >= offset and not batch.is_control_batch)
-                found += [pair(json.loads(each.value)) if each.value else (int(each.key), None) for each in records]
-                offset = batch.base_offset + batch.last_offset_delta + 1
-    return found
+    with contextlib.closing(Wire(read.kafka_port)) as wire:
+        for partition in range(PARTITIONS):
+            start = kafka_offset(wire, partition, to_us(read.model.created) // 1000 if by_time else -2)
+            end = kafka_offset(wire, partition, -1)
+            read.meanwhile()
+            found += kafka_records(wire, partition, start, end)
+    return [pair(json.loads(each.value)) if each.value else (int(each.key), None) for each in found]
+
+
+def kafka_records(wire, partition, offset, end):
+    while 0 <= offset < end:
+        batches = MemoryRecords(bytes(accepted(wire.fetch("t", offset, partition, max_bytes=400)).records))
+        assert batches.has_next(), f"the consumer stays at {offset}, below the high watermark {end}"
+        while batch := batches.next_batch():
+            yield from (each for each in batch if each.offset >= offset and not batch.is_control_batch)
+            offset = batch.base_offset + batch.last_offset_delta + 1
 
 
 @reader("kafka_lag", lambda model: (True, 0), TABLES)
@@ -226,9 +251,9 @@ def run_tasks(read, source, tasks):
     return pairs(spark.rows(source, tasks))
 
 
-@reader("spark_log", Model.records)
+@reader("spark_log", Model.records, filters=True)
 @reader("spark_table", Model.table, TABLES, latestByKey=True)
-@reader("spark_split", Model.table, TABLES, latestByKey=True, minPartitions=5)
+@reader("spark_split", Model.table, TABLES, latestByKey=True, minPartitions=5, filters=True)
 @reader("spark_live", Model.table, TABLES, latestByKey=True, liveRead=True)
 @reader("spark_past", Model.past_table, TABLES, latestByKey=True, past=True)
 @reader("spark_skip", Model.remaining_table, TABLES, latestByKey=True, failOnDataLoss=False)
@@ -287,7 +312,7 @@ def catalog(read, namespace=(), past=False):
     return found
 
 
-@reader("complete_mode", lambda model: [(0, 7), (1, 7)], ("keyed",), changes_store=True)
+@reader("complete_mode", lambda model: [Change(0, 7, False), Change(1, 7, False)], ("keyed",), changes_store=True)
 def complete_mode(read):
     """The sink reads the table to delete the keys that a result does not have."""
     for batch_id, ids in enumerate([[1, 2], [0, 1]]):

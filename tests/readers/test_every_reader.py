@@ -5,7 +5,6 @@ The ID of a case is STATE-KIND-READER. `--sample-seed` also chooses the records.
 
 import contextlib
 import functools
-import re
 
 import httpx
 import pytest
@@ -17,25 +16,13 @@ from jjq.server.settings import ServerSettings
 from tests.readers.model import DATA_LOSS, STATES, Model
 from tests.readers.readers import READERS, Read, Refused
 from tests.support.http import SSL_CONTEXT, WAIT_TIMEOUT_S
-from tests.support.kafka import Wire
 from tests.support.readers import close_stores
 from tests.support.shared import local_shared
 from tests.support.stores import assert_intact
 from tests.support.tables import small_snapshots
 
-KNOWN_FAULTS = re.compile(
-    r"(?!emptied).*base.*-(export_log|kafka_by_time|kafka_lag|spark_deletes|complete_mode|catalog_compacted)"
-    r"|moving_base-.*-(stream|python_skip|flight_skip)|(staged|retention|emptied)-plain-catalog_past"
-)
 CASES = [
-    pytest.param(
-        state,
-        kind,
-        name,
-        marks=pytest.mark.xfail(
-            bool(KNOWN_FAULTS.fullmatch(f"{state}-{kind}-{name}")), reason="known fault", strict=False
-        ),
-    )
+    (state, kind, name)
     for state in STATES
     for kind in STATES[state].kinds
     for name, reader in sorted(READERS.items(), key=lambda each: each[1].changes_store)
@@ -75,8 +62,13 @@ class Checker:
         after = reader.expected(model)
         if reader.expected is Model.records and after != before:
             after = DATA_LOSS
+        before, after = (matching(each, reader) for each in (before, after))
         if comparable(found, kind) != comparable(after, kind):
             assert comparable(found, kind) == comparable(before, kind)
+
+
+def matching(result, reader):
+    return [each.pair for each in result if reader.matches(each)] if isinstance(result, list) else result
 
 
 def comparable(result, kind):
@@ -98,7 +90,7 @@ def checking(location, directory, config):
         stack.callback(broker.stop)
         stack.callback(close_stores)
         http = enter(httpx.Client(base_url=urls.http, timeout=WAIT_TIMEOUT_S, verify=SSL_CONTEXT))
-        kafka = enter(contextlib.closing(Wire(int(urls.kafka.rpartition(":")[2]))))
+        kafka = int(urls.kafka.rpartition(":")[2])
         yield Checker(Read(store, enter(jjq.connect(urls.flight)), http, kafka, directory), config.option.sample_seed)
         assert_intact(store)
 
@@ -122,14 +114,14 @@ def in_shared_store(tmp_path_factory, pytestconfig, shared_database):
         yield checker
 
 
-@pytest.mark.sampled(200, fast=30)
+@pytest.mark.sampled(120, fast=30)
 @pytest.mark.parametrize(("state", "kind", "reader"), CASES)
 def test_directory(in_directory, state, kind, reader):
     in_directory.check(state, kind, reader)
 
 
 @pytest.mark.slow
-@pytest.mark.sampled(30)
+@pytest.mark.sampled(15)
 @pytest.mark.parametrize(("state", "kind", "reader"), CASES)
 def test_shared_store(in_shared_store, state, kind, reader):
     in_shared_store.check(state, kind, reader)

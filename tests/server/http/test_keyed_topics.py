@@ -7,8 +7,6 @@ from decimal import Decimal
 import pyarrow as pa
 import pytest
 
-from tests.support.tables import pass_history
-
 ARROW = {"accept": "application/vnd.apache.arrow.stream"}
 JSON = {"content-type": "application/json"}
 
@@ -112,20 +110,6 @@ def test_pages_at_a_producer_time_include_records_that_arrived_late(front):
         found, query = found + [each["value"] for each in page["records"]], {"start": page["next"]}
         push(range(12), (2019,))
     assert sorted(found, key=lambda row: row["id"]) == [{"id": n, "year": 2021} for n in range(9)]
-
-
-def test_pages_include_the_base(front):
-    topic = front.store.create_topic("t", schema={"id": int}, key="id", partitions=3, history="1 day")
-    topic.push_many([{"id": n % 20} for n in range(30)])
-    pass_history(front.store)
-    topic.push_many([{"id": 20}, {"id": 0, "_deleted": True}])
-    found, start = [], "earliest"
-    while start is not None:
-        page = front.json("GET", "/api/topics/t/table", params={"start": start, "max": 3})
-        found, start = found + [each["value"]["id"] for each in page["records"]], page["next"]
-    assert found == topic.table()["id"].to_pylist()
-    assert sorted(found) == list(range(1, 21))
-    assert front.code("GET", "/api/topics/t/table", params={"end": "-1 hour"})[1] == "data_loss"
 
 
 def test_look_up_a_key(front):

@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 from typing import TYPE_CHECKING, Any
 
+from jjq.api.read_point import last_emptied
 from jjq.api.row_keys import record_keys
 from jjq.api.tables.as_of import ends_as_of
 from jjq.api.tables.dividing import Divided, divide, plan_pieces
@@ -126,6 +127,7 @@ __all__ = [
     "is_connection_string",
     "is_database_url",
     "is_reserved",
+    "last_emptied",
     "lookup_parts",
     "match_names",
     "merge_schemas",

@@ -106,13 +106,21 @@ class DefaultSource(DataSource):
     def writer(self, schema: StructType, overwrite: bool) -> DataSourceWriter:
         from pyspark_jjq.write.writer import BatchWriter
 
-        return BatchWriter(self._sink_options(), schema, overwrite)
+        if REQUEST_OPTION in self.options:
+            from pyspark_jjq.catalog.writes import batch_writer
+
+            return batch_writer(self.options[REQUEST_OPTION], schema)
+        return BatchWriter(self.options, schema, overwrite)
 
     @message_first()
     def streamWriter(self, schema: StructType, overwrite: bool) -> DataSourceStreamWriter:
         from pyspark_jjq.write.writer import StreamWriter
 
-        return StreamWriter(self._sink_options(), schema, overwrite)
+        if REQUEST_OPTION in self.options:
+            from pyspark_jjq.catalog.writes import stream_writer
+
+            return stream_writer(self.options[REQUEST_OPTION], schema, overwrite)
+        return StreamWriter(self.options, schema, overwrite)
 
     def _answer_catalog(self) -> StructType:
         """Answer a request of the catalog's adapter. For a read, this source then stands for that read."""
@@ -121,13 +129,6 @@ class DefaultSource(DataSource):
         given = answer(self.options[REQUEST_OPTION])
         self._scan, self.options, self._inferred = given.reader, dict(given.options or {}), True
         return given.as_schema()
-
-    def _sink_options(self) -> Mapping[str, str]:
-        if REQUEST_OPTION not in self.options:
-            return self.options
-        from pyspark_jjq.catalog.requests import sink_options
-
-        return sink_options(self.options[REQUEST_OPTION])
 
     def _parsed(self, given: Mapping[str, str]) -> SourceOptions:
         from pyspark_jjq.options.parse import parse_source, warn_ignored

@@ -110,7 +110,7 @@ def test_names_match_exactly_or_else_in_any_case(adapter, store):
         store.create_topic(name)
     assert [adapter.table(name)["topic"] for name in ("orders.eu", "LOG", "changes")] == ["Orders.EU", "LOG", "changes"]
     assert [adapter.ask("load", name=name) for name in ("other", "not a name")] == [None, None]
-    assert adapter.ask("load", namespace=["Orders"], name="EU") is None
+    assert adapter.table("orders/eu")["topic"] == "Orders.EU"
     for operation, name in (("load", "Log"), ("drop", "orders.eu")):
         with pytest.raises(jjq.InvalidArgument):
             adapter.ask(operation, name=name)
@@ -139,15 +139,18 @@ def test_scans_with_one_moment_ignore_later_records_and_partitions(adapter, stor
     assert adapter.ask("count", table=tables[0], moment=moment)["count"] == 0
 
 
-def test_a_loaded_table_follows_widening_but_not_a_new_topic(adapter, store):
+def test_a_loaded_table_follows_widening_and_its_name(adapter, store):
     topic = store.create_topic("t", schema=pa.schema([("n", pa.int32())]))
     table = adapter.table("t")
     topic.push_table(pa.table({"n": [1], "new": ["a"]}), merge_schema=True)
     assert adapter.scan(table) == [(1,)]
     store.delete_topic("t")
-    store.create_topic("t", schema=pa.schema([("n", pa.int32())]))
-    with pytest.raises(jjq.TopicDeleted):
-        adapter.scan(table)
+    store.create_topic("t", schema={"a": str, "n": int}, key="n").push_many([{"n": 2}, {"n": 2}])
+    assert (adapter.scan(table), adapter.ask("count", table=table, moment={})["count"]) == ([(2,)], 1)
+    for schema in ({"m": int}, {"n": str}):
+        store.swap_topic(store.draft_topic("t", schema=schema))
+        with pytest.raises(jjq.SchemaMismatch):
+            adapter.scan(table)
 
 
 @pytest.mark.parametrize("key", [None, "id"])
@@ -295,7 +298,8 @@ def test_a_copy_of_changes_takes_the_key_of_its_source(adapter, store):
     ("field", "arguments"),
     [
         (ID, {"partitioned": True}),
-        *((ID, {"properties": {name: "delta"}}) for name in ("provider", "location", "comment", "partitions", "kye")),
+        *((ID, {"properties": {name: "delta"}}) for name in ("provider", "location", "partitions", "kye")),
+        *((ID, {"properties": {name: "x"}}) for name in ("retention.hours", "primary_key", "token", "option.team")),
         (ID, {"properties": {"ephemeral": "true"}}),
         (ID, {"properties": {"retention": "7"}}),
         (t.StructField("id", t.LongType(), False), {}),
@@ -309,12 +313,68 @@ def test_what_a_topic_cannot_keep_is_refused(adapter, store, field, arguments):
     assert store.topics() == []
 
 
-def test_a_failed_creation_deletes_only_an_empty_topic(adapter, store):
-    tables = [adapter.create(name, ID)["table"] for name in ("empty", "used")]
-    store.topic("used").push({"id": 1})
-    for table in tables:
-        adapter.ask("abandon", table=table)
-    assert [topic.name for topic in store.topics()] == ["used"]
+def test_a_table_with_a_query_is_invisible_until_its_commit(adapter, store):
+    definition = {"schema": t.StructType([ID]).json(), "properties": {}, "partitioned": False}
+    draft = adapter.ask("prepare", name="t", **definition)["write"]["draft"]
+    assert (adapter.ask("load", name="t"), adapter.ask("tables")) == (None, [])
+    adapter.ask("discard", draft=draft)
+    with pytest.raises(jjq.TopicNotFound):
+        store.topic(draft)
+
+
+def alter(adapter, name, *fields, **properties):
+    schema = t.StructType(list(fields)).json()
+    altered = adapter.ask("alter", table=adapter.table(name), schema=schema, properties=properties)
+    return {each["name"]: each["value"] for each in altered["properties"]}
+
+
+def test_properties_and_comments_are_set_and_unset(adapter, store):
+    own = {"team": "a", "quality": "gold", "user.ttl": "3", "pipelines.reset.allowed": "true", "comment": "none"}
+    adapter.create("t", ID, properties=own)
+    fixed = {"provider": "jjq", "partitions": "2"}
+    given = {"retention": "7 days", "compression": "lz4", "sync": "none"}
+    assert alter(adapter, "t", ID, **given, **fixed) == own | given | fixed
+    assert alter(adapter, "t", ID, **dict.fromkeys(own | given)) == fixed
+
+
+def test_columns_are_removed_or_narrowed_only_without_records(adapter, store, users):
+    adapter.create("empty", ID, NAME, properties={"key": "id"})
+    for fields in ([NAME, ID], [t.StructField("id", t.IntegerType()), NAME], [ID]):
+        with pytest.raises(jjq.SchemaMismatch):
+            alter(adapter, "users", *fields)
+        assert alter(adapter, "empty", *fields)["key"] == "id"
+        assert adapter.table("empty")["schema"] == t.StructType(fields).jsonValue()
+    alter(adapter, "users", ID, NAME, t.StructField("age", t.LongType()))
+    assert adapter.scan(adapter.table("users")) == [(1, "Anna", None)]
+
+
+def test_a_namespace_is_a_prefix(adapter, store):
+    assert [adapter.ask("create_namespace", namespace=["sales"], properties={}) for _ in range(2)] == [True, False]
+    assert adapter.ask("tables", namespace=["sales"]) == []
+    for name in ("sales/orders", "topics/sales/eu/orders", "salesmen", "topics/changes/log"):
+        adapter.create(name, ID)
+    assert adapter.ask("namespaces") == ["changes", "sales", "topics"]
+    assert adapter.ask("namespaces", namespace=["sales"]) == ["eu"]
+    assert adapter.ask("tables", namespace=["SALES"]) == ["eu.orders", "orders"]
+    for namespace, cascade in ((["sales"], False), (["SALES"], True), (["topics"], True), (["changes", "sales"], True)):
+        with pytest.raises(jjq.InvalidArgument):
+            adapter.ask("drop_namespace", namespace=namespace, cascade=cascade)
+    adapter.ask("drop_namespace", namespace=["sales"], cascade=True)
+    assert (adapter.ask("tables"), adapter.ask("tables", namespace=["sales"])) == (["changes.log", "salesmen"], None)
+
+
+def test_a_write_is_conditional_on_the_moment_of_its_scans(adapter, users):
+    table, before = adapter.table("users"), jjq.ReadPoint.of(users)
+    moment = adapter.ask("scan", table=table, moment={})["moment"]
+    users.push({"id": 1})
+    assert jjq.ReadPoint.from_json(adapter.ask("begin", table=table, moment=moment)["read_at"]) == before
+
+
+def test_an_overwrite_refuses_a_condition_that_is_not_exact(adapter, users):
+    exact = call("=", "id", ONE)
+    for where in ([exact, UNKNOWN], [call("NOT", call("OR", exact, UNKNOWN))], [literal("boolean", "false")]):
+        with pytest.raises(jjq.InvalidArgument):
+            adapter.ask("begin", table=adapter.table("users"), moment={}, overwrite=True, where=where)
 
 
 @pytest.mark.embedded

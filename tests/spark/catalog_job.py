@@ -18,6 +18,10 @@ def main(store: str, jar: str | None = None) -> None:
         register_catalog(spark, path=store)
     joined = "jjq.flights a JOIN jjq.flights b USING (carrier)"
     spark.sql(f"CREATE TABLE jjq.late AS SELECT carrier, b.delay FROM {joined} WHERE a.delay > 15")
+    spark.sql("CREATE TABLE jjq.numbers TBLPROPERTIES (key 'id') AS SELECT * FROM range(2)")
+    spark.sql("DELETE FROM jjq.numbers WHERE id = 0")
+    spark.range(1).write.mode("overwrite").saveAsTable("jjq.numbers")
+    assert spark.table("jjq.changes.numbers").count() == 5
     with tempfile.TemporaryDirectory() as checkpoint:
         writer = spark.readStream.table("jjq.late").writeStream.trigger(availableNow=True)
         writer.toTable("jjq.copy", checkpointLocation=checkpoint).awaitTermination()

@@ -225,15 +225,13 @@ def test_types_keep_their_comparisons(spark: SparkSession, store: jjq.Store) -> 
         ("CREATE TABLE jjq.new (a INT DEFAULT 1)", "UNSUPPORTED_FEATURE"),
         ("CREATE TABLE jjq.new (a INT PRIMARY KEY)", "UNSUPPORTED_FEATURE|PARSE_SYNTAX_ERROR"),
         ("CREATE TABLE jjq.new (a INT, CONSTRAINT c CHECK (a > 0))", "UNSUPPORTED_FEATURE|PARSE_SYNTAX_ERROR"),
-        ("CREATE OR REPLACE TABLE jjq.flights AS SELECT * FROM jjq.flights", "InvalidArgument"),
-        ("REPLACE TABLE jjq.flights (a INT)", "InvalidArgument"),
-        ("ALTER TABLE jjq.flights ADD COLUMN a INT", "InvalidArgument"),
-        ("ALTER TABLE jjq.flights RENAME TO other", "InvalidArgument"),
-        ("INSERT OVERWRITE jjq.users VALUES (9, 'x')", "UNSUPPORTED_FEATURE"),
-        ("TRUNCATE TABLE jjq.flights", "does not support"),
-        ("DELETE FROM jjq.users WHERE id = 1", "does not support"),
-        ("UPDATE jjq.users SET name = 'x'", "not support"),
-        ("MERGE INTO jjq.users u USING jjq.users r ON u.id = r.id WHEN MATCHED THEN DELETE", "not support"),
+        ("REPLACE TABLE jjq.flights AS SELECT string(raise_error('no')) AS a", "USER_RAISED_EXCEPTION"),
+        ("ALTER TABLE jjq.flights DROP COLUMN delay", "SchemaMismatch"),
+        ("ALTER TABLE jjq.flights RENAME TO users", "TopicExists"),
+        ("TRUNCATE TABLE jjq.changes.users", "InvalidArgument"),
+        ("DELETE FROM jjq.flights WHERE month = 7", "InvalidArgument"),
+        ("UPDATE jjq.changes.users SET name = 'x'", "InvalidArgument"),
+        ("INSERT INTO jjq.flights REPLACE WHERE month = 7 VALUES ('AA', 1, 7)", "InvalidArgument"),
         ("DROP NAMESPACE jjq.changes CASCADE", "InvalidArgument"),
     ],
 )
@@ -280,9 +278,12 @@ def test_a_stream_sees_the_current_static_side(spark: SparkSession, store: jjq.S
         store.topic("users").push({"id": 1, "name": "Annie"})
         clicks.push({"id": 1})
         query.processAllAvailable()
+        spark.sql("REPLACE TABLE jjq.users AS SELECT 'Nan' AS name, 1 AS id")
+        clicks.push({"id": 1})
+        query.processAllAvailable()
     finally:
         query.stop()
-    assert rows(spark, "SELECT * FROM jjq.named") == [(1, 0, "Anna"), (1, 1, "Annie")]
+    assert rows(spark, "SELECT * FROM jjq.named") == [(1, 0, "Anna"), (1, 1, "Annie"), (1, 2, "Nan")]
 
     def write(batch, _) -> None:  # in a session of its own, which loads the catalog again
         batch.join(batch.sparkSession.table("jjq.users"), "id").write.mode("append").saveAsTable("jjq.named")
@@ -291,7 +292,7 @@ def test_a_stream_sees_the_current_static_side(spark: SparkSession, store: jjq.S
     starter = threading.Thread(target=lambda: batches.start(checkpointLocation=str(tmp_path / "b")).awaitTermination())
     starter.start()
     starter.join()
-    assert store.topic("named").offsets()[0].end == 4
+    assert store.topic("named").offsets()[0].end == 6
 
 
 @pytest.mark.exhaustive

@@ -129,7 +129,7 @@ def catalog_jar(tmp_path: Path) -> Path:
     return tmp_path / "catalog.jar"
 
 
-def test_executors_need_no_catalog_jar(store: jjq.Store, spark_home: Path, tmp_path: Path) -> None:
+def test_executors_get_the_catalog_jar(store: jjq.Store, spark_home: Path, tmp_path: Path) -> None:
     settings = ("spark.ui.enabled=false", f"spark.executor.extraJavaOptions={os.environ['SPARK_SUBMIT_OPTS']}")
     cluster = ("--master", "local-cluster[1,2,1024]", *(word for each in settings for word in ("--conf", each)))
     job = (HERE / "catalog_job.py", store.path)

@@ -6,6 +6,7 @@ import json
 from collections.abc import Collection, Mapping
 from typing import Any
 
+import pyarrow as pa
 from pyspark.sql.types import ArrayType, CharType, DataType, MapType, StringType, StructField, StructType, VarcharType
 
 from jjq import InvalidArgument
@@ -19,7 +20,6 @@ _FROM_SPARK = ("provider", "owner", "table_type")
 _CLAUSES = {
     "location": "LOCATION or path, because the catalog names the store",
     "external": "EXTERNAL, because every topic of the store is already a table",
-    "comment": "the table's COMMENT, because topics have none; columns may have comments",
     "collation": "DEFAULT COLLATION; use COLLATE on the columns",
 }
 
@@ -35,7 +35,7 @@ def topic_arguments(
     if not schema.fields:
         raise InvalidArgument("a new table needs a column list or AS SELECT; an existing topic is already a table")
     options = {name.lower(): value for name, value in options.items()}
-    given = _own_properties(properties) | {name: value for name, value in options.items() if setting_name(name)}
+    given = own_properties(properties) | {name: value for name, value in options.items() if setting_name(name)}
     settings = settings_of(given)
     if changes and DELETED in schema.names and "key" not in settings:
         settings = _inherited(schema) | settings
@@ -43,20 +43,25 @@ def topic_arguments(
     if "timestampcolumn" in options:
         settings["timestamps"] = "producer"
         not_stored |= {options["timestampcolumn"].lower()} & {"_timestamp"}
-    key = [name.lower() for name in settings.get("key", ())]
-    columns = StructType([_column(each, key) for each in schema if each.name.lower() not in not_stored])
-    check_names(columns.names)
-    return {"schema": topic_schema(columns), **settings}
+    columns = StructType([each for each in schema if each.name.lower() not in not_stored])
+    required = [*(settings.get("key") or ()), settings.get("sequence_by") or ""]
+    return {"schema": stored_columns(columns, required), **settings}
 
 
-def _own_properties(properties: Mapping[str, str]) -> dict[str, str]:
+def stored_columns(schema: StructType, required: Collection[str]) -> pa.Schema:
+    """Convert a table's columns, of which only the `required` ones may be NOT NULL."""
+    check_names(schema.names)
+    return topic_schema(StructType([_column(each, [name.lower() for name in required]) for each in schema]))
+
+
+def own_properties(properties: Mapping[str, str]) -> dict[str, str]:
     """Return TBLPROPERTIES and OPTIONS, after checking the other clauses, which Spark also passes as properties."""
-    if (provider := properties.get("provider", "jjq")).lower() not in _PROVIDERS:
+    if (provider := properties.get("provider") or "jjq").lower() not in _PROVIDERS:
         raise InvalidArgument(f'the catalog stores tables as topics, not as {provider}; use USING jjq or format("jjq")')
     for name, clause in _CLAUSES.items():
         if name in properties:
             raise InvalidArgument(f"remove {clause}")
-    return {name.removeprefix("option."): value for name, value in properties.items() if name not in _FROM_SPARK}
+    return {name: value for name, value in properties.items() if name not in _FROM_SPARK}
 
 
 def _inherited(schema: StructType) -> dict[str, Any]:

@@ -6,6 +6,7 @@ import atexit
 import hashlib
 import json
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -18,7 +19,9 @@ import pyspark
 from pyspark.find_spark_home import _find_spark_home
 
 from jjq import JjqError
+from pyspark_jjq.versions import SPARK
 
+_VERSIONED = re.compile(rb"// since Spark (\d+)\.(\d+).*?// end", re.DOTALL)
 # Calls of static interface methods need the class files of Java 8.
 _JANINO = (
     "-XX:TieredStopAtLevel=1",
@@ -28,8 +31,13 @@ _JANINO = (
 
 
 def sources() -> dict[str, bytes]:
-    """The Java files by name. The package may be inside a zip file."""
-    return {each.name: each.read_bytes() for each in (resources.files("pyspark_jjq.catalog") / "java").iterdir()}
+    """The Java files by name, without the parts for later versions of Spark. The package may be inside a zip file."""
+
+    def keep(part: re.Match[bytes]) -> bytes:
+        return part[0] if (int(part[1]), int(part[2])) <= SPARK else b"\n" * part[0].count(b"\n")
+
+    files = (resources.files("pyspark_jjq.catalog") / "java").iterdir()
+    return {each.name: _VERSIONED.sub(keep, each.read_bytes()) for each in files}
 
 
 def write_jar(target: Path, java_home: str | None = None, class_path: str | None = None) -> None:

@@ -74,6 +74,11 @@ class Connection:
         return {name: value for name, value in self._options.items() if name != unused} | {"topic": topic}
 
 
+def merges_schema(given: Mapping[str, str]) -> bool:
+    own = {name.lower(): value for name, value in given.items() if name.lower() == "mergeschema"}
+    return bool(own) and parse_sink(own | {"path": "any"}).merge_schema
+
+
 def _checked(given: Mapping[str, str], decided: Mapping[str, str], ignored: Collection[str] = ()) -> dict[str, str]:
     own = {name.lower(): value for name, value in given.items() if name.lower() not in ignored}
     for name, instead in decided.items():

@@ -7,14 +7,18 @@ from dataclasses import fields
 from typing import Any
 
 from jjq import InvalidArgument, Topic, TopicConfig
-from jjq.integration import format_duration
+from jjq.integration import did_you_mean, format_duration
+from pyspark_jjq.catalog.options import CONNECTION
 from pyspark_jjq.options.values import number, suggest_name
 
 INHERITED = ("key", "partitions", "sequence_by")  # what a copy of a keyed topic's changes takes from it
 INHERITED_KEY = "jjq.table"  # the metadata of the column `_deleted` that carries them
 
 # An ephemeral topic would not outlive the statement, and kafka_settings apply nothing.
-_LEFT_OUT = ("ephemeral", "max_records", "when_full", "boot_id", "kafka_settings", "comment", "properties")
+_LEFT_OUT = ("ephemeral", "max_records", "when_full", "boot_id", "kafka_settings", "properties")
+# Names that would seem to take effect, or would store a credential, if they were accepted as a user's own.
+_RESERVED = (*_LEFT_OUT, *CONNECTION, "topic")
+_KEY_SYNONYMS = ("primarykey", "primarykeys", "keycolumn", "keycolumns", "uniquekey", "pk")
 # The annotation of each setting. Durations are stored in microseconds, but given as text with a unit.
 _TYPES = {"partitions": "int"} | {
     each.name.removesuffix("_us"): "str | None" if each.name.endswith("_us") else str(each.type)
@@ -28,14 +32,40 @@ def setting_name(name: str) -> str | None:
     return next((each for each in _TYPES if each.replace("_", "") == name.lower().replace("_", "")), None)
 
 
-def settings_of(properties: Mapping[str, str]) -> dict[str, Any]:
-    """Return arguments for `create_topic`, which checks the values. Of two names for a setting, the later counts."""
-    settings = {}
+def settings_of(properties: Mapping[str, str | None]) -> dict[str, Any]:
+    """Return arguments for `create_topic` or `alter_topic`, which check the values. None restores a default.
+
+    Of two names for a setting, the later counts.
+    """
+    settings: dict[str, Any] = {}
     for given, text in properties.items():
-        if (name := setting_name(given)) is None:
-            raise InvalidArgument(f"a table has no property {given!r}; {suggest_name(given, list(_TYPES))}")
-        settings[name] = _value(text.strip(), _TYPES[name])
+        if (name := setting_name(given.removeprefix("option."))) is None:
+            if text is not None:
+                _check_own_name(given)
+            settings.setdefault("properties", {})[given] = text
+        elif text is None:
+            settings[name] = 1 if name == "partitions" else getattr(TopicConfig(), name, None)
+        else:
+            settings[name] = (text or None) if name == "comment" else _value(text.strip(), _TYPES[name])
     return settings
+
+
+def _check_own_name(given: str) -> None:
+    """Refuse a property that was probably meant as a setting. The clause OPTIONS has only settings."""
+    name = given.removeprefix("option.")
+    means_key = _letters(name) in _KEY_SYNONYMS or sorted(name.lower()) == sorted("key")  # too short to compare
+    suggestion = did_you_mean("key" if means_key else name, list(_TYPES))
+    if name.startswith("user.") and name == given:
+        return
+    if suggestion or name != given or _letters(name) in map(_letters, _RESERVED):
+        raise InvalidArgument(
+            f"a table has no setting {name!r}; {suggestion or suggest_name(name, list(_TYPES))} "
+            f"(for a property of your own, put 'user.{name}' in TBLPROPERTIES)"
+        )
+
+
+def _letters(name: str) -> str:
+    return "".join(filter(str.isalnum, name.lower()))
 
 
 def _value(text: str, annotation: str) -> Any:
@@ -55,4 +85,4 @@ def properties_of(topic: Topic) -> dict[str, str]:
         if value != defaults[name] and name not in _LEFT_OUT:
             text = ",".join(value) if isinstance(value, tuple) else str(value)
             properties[name.removesuffix("_us")] = format_duration(value) if name.endswith("_us") else text
-    return properties
+    return {name: text for name, text in topic.config.properties if not setting_name(name)} | properties

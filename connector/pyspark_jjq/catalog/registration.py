@@ -85,5 +85,7 @@ def _add_jar(spark: SparkSession) -> None:
         loader, outermost = loader.getParent(), loader
     if outermost is not None and is_instance_of(spark.sparkContext._gateway, outermost, _MUTABLE_LOADER):
         outermost.addURL(jvm.java.io.File(str(jar)).toURI().toURL())
+        if not (context := spark.sparkContext._jsc).isLocal():  # tasks need it too
+            context.addJar(jar.as_uri())
     else:
         spark.sql(f'ADD JAR "{jar.as_uri()}"')

@@ -9,26 +9,26 @@ from typing import Any
 
 from pyspark.sql.types import StringType, StructField, StructType
 
-from jjq import InvalidArgument, StoreNotFound, Topic, TopicExists
-from jjq.integration import check_name
-from pyspark_jjq.catalog import columnar
-from pyspark_jjq.catalog.definition import topic_arguments
+from jjq import InvalidArgument, TopicDeleted
+from pyspark_jjq.catalog import columnar, ddl, description, namespaces, writes
+from pyspark_jjq.catalog.moment import point_in
+from pyspark_jjq.catalog.names import CHANGES, Request
 from pyspark_jjq.catalog.options import Connection
-from pyspark_jjq.catalog.properties import properties_of
-from pyspark_jjq.catalog.scan import TableReader, current_ends, is_counted
-from pyspark_jjq.catalog.table import CHANGES, DEFAULT, Table, find, is_changes
+from pyspark_jjq.catalog.scan import TableReader, is_counted
+from pyspark_jjq.catalog.table import Table
 from pyspark_jjq.options.parse import parse_source, warn_ignored
-from pyspark_jjq.stores import find_topic, open_store
+from pyspark_jjq.stores import open_store
 
-Request = Mapping[str, Any]
-
+_OLD_JAR = "the catalog's jar is from another version of jjq; write it again with `jjq spark-jar`"
 _REFUSALS = {
     "version": "topics have no versions; use TIMESTAMP AS OF, or filter by _offset",
-    "replace": "a table cannot be replaced or overwritten, because subscribers could lose unread records; append to it, "
-    "or write to a new table",
-    "alter": "ALTER TABLE is not supported; use `jjq topic alter` or Store.alter_topic, and the table follows",
-    "rename": "a topic cannot be renamed; copy it with CREATE TABLE … AS SELECT",
-    "namespace": f"the catalog's only namespaces are {DEFAULT} and {CHANGES}; put a table's name in backticks if it has dots",
+    "row_changes": "updating or deleting rows needs a table with a key, outside the schema changes. Without a key, "
+    "write the rows to keep, as in INSERT OVERWRITE t SELECT * FROM t WHERE (condition) IS NOT TRUE; that starts a new "
+    "history, which stops the table's streams",
+    "dynamic": "a table has no partition columns to overwrite; use INSERT INTO … REPLACE WHERE for some rows, or INSERT "
+    "OVERWRITE to replace all of them",
+    "constraint": "a table has no constraints or clustering; ALTER TABLE changes columns and properties",
+    "namespace": "a schema is only a prefix of topic names, and has no properties; set them on its tables",
 }
 
 
@@ -46,110 +46,31 @@ class Answer:
 
 def answer(text: str) -> Answer:
     request = json.loads(text)
-    return _OPERATIONS[request["operation"]](request)
-
-
-def sink_options(text: str) -> dict[str, str]:
-    """Return the options of the write that a request describes."""
-    request = json.loads(text)
-    return Connection(request["store"]).write(request["table"]["topic"], request["options"])
-
-
-def _location(request: Request) -> str:
-    return Connection(request["store"]).location()
-
-
-def _namespaces(request: Request) -> Answer:
-    if is_changes(request["namespace"]) is None:
-        return Answer(None)
-    return Answer([] if request["namespace"] else [CHANGES, DEFAULT])
-
-
-def _tables(request: Request) -> Answer:
-    if (changes := is_changes(request["namespace"])) is None:
-        return Answer(None)
-    return Answer([topic.name for topic in open_store(_location(request)).topics() if topic.key or not changes])
-
-
-def _topic(request: Request) -> Topic | None:
-    if is_changes(request["namespace"]) is None:
-        return None
+    if (read := _READS.get(request["operation"])) is None:
+        return Answer(_STATEMENTS.get(request["operation"], _refuse)(request))
     try:
-        return find(open_store(_location(request)), request["name"])
-    except StoreNotFound:  # the first CREATE TABLE creates it
-        return None
+        return read(request)
+    except TopicDeleted:  # the name may have passed to another topic during the request
+        return read(request)
 
 
-def _load(request: Request) -> Answer:
-    topic = _topic(request)
-    return Answer(None if topic is None else _description(request, topic))
+def _refuse(request: Request) -> None:
+    raise InvalidArgument(_REFUSALS.get(request.get("statement", ""), _OLD_JAR))
 
 
-def _description(request: Request, topic: Topic) -> dict[str, Any]:
-    changes = bool(is_changes(request["namespace"]))
-    table = Table.of(topic, changes=changes, as_of_us=request.get("timestamp"))
-    name = topic.name if topic.name.isidentifier() else f"`{topic.name}`"
-    return {
-        "name": ".".join([request["catalog"], *([CHANGES] if changes else []), name]),
-        "table": table.to_json(),
-        "metadata": table.metadata.jsonValue(),
-        "properties": [
-            {"name": name, "value": value} for name, value in {"provider": "jjq", **properties_of(topic)}.items()
-        ],
-        "counted": is_counted(table, topic),
-    }
-
-
-def _create(request: Request) -> Answer:
-    if (changes := is_changes(request["namespace"])) is None:
-        raise InvalidArgument(_REFUSALS["namespace"])
-    name, schema = check_name(request["name"], "topic"), StructType.fromJson(json.loads(request["schema"]))
-    arguments = topic_arguments(
-        schema, request["properties"], request["options"], partitioned=request["partitioned"], changes=changes
-    )
-    try:
-        return Answer(
-            _description(request, open_store(_location(request), create=True).create_topic(name, **arguments))
-        )
-    except TopicExists:
-        return Answer(None)
-
-
-def _abandon(request: Request) -> Answer:
-    """Delete the topic of a failed CREATE TABLE AS SELECT, unless someone has written to it meanwhile."""
-    store, table = open_store(_location(request)), Table.from_json(request["table"])
-    topic = find_topic(store, table.topic)
-    if topic is not None and topic.id == table.id and not any(each.end for each in topic.offsets()):
-        store.delete_topic(topic.name)
-    return Answer(None)
-
-
-def _drop(request: Request) -> Answer:
-    if (topic := _topic(request)) is not None:
-        if topic.name != request["name"]:  # a repeated DROP must not delete a topic with a similar name
-            raise InvalidArgument(f"DROP TABLE deletes a topic, so it needs the exact name {topic.name!r}")
-        open_store(_location(request)).delete_topic(topic.name)
-    return Answer({"dropped": topic is not None})
-
-
-def _refuse(request: Request) -> Answer:
-    raise InvalidArgument(_REFUSALS[request["statement"]])
-
-
-def _reader(request: Request) -> tuple[TableReader, dict[str, Any]]:
-    """Return the reader, and the query's moment with this table in it. A request without a moment reads all records."""
+def _reader(request: Request) -> tuple[TableReader, dict[str, Any], bool]:
+    """Return the reader, the query's moment with this table in it, and whether each offset is a row."""
     table = Table.from_json(request["table"])
     options = parse_source(Connection(request["store"]).batch(table.topic, request["options"]))
-    # A copied store has the same IDs. A past time has its own ends, as it waits for the commits that it includes.
-    moment, key = dict(request.get("moment", {})), f"{table.id} {table.as_of_us} {options.path}"
-    if "moment" in request and key not in moment:
-        moment[key] = current_ends(table, options)
-    columns = request.get("columns", table.schema.names)
-    return TableReader(table, options, columns, request.get("filters", ()), moment.get(key)), moment
+    topic, columns = open_store(options.path).topic(table.topic), request.get("columns", table.schema.names)
+    table = table.following(topic, columns)
+    point, moment = point_in(request, table, topic, options) if "moment" in request else (None, {})
+    ends = None if point is None else point.places
+    return TableReader(table, options, columns, request.get("filters", ()), ends), moment, is_counted(table, topic)
 
 
 def _scan(request: Request) -> Answer:
-    reader, moment = _reader(request)
+    reader, moment, _ = _reader(request)
     warn_ignored(reader.options.ignored)
     wraps = columnar.is_used(request.get("columnar", "false"), reader.rows.schema)
     schema, source = (columnar.MESSAGES, columnar.MessageReader(reader)) if wraps else (reader.rows.schema, reader)
@@ -159,12 +80,14 @@ def _scan(request: Request) -> Answer:
 
 
 def _count(request: Request) -> Answer:
-    reader, moment = _reader({**request, "columns": ()})
-    return Answer({"count": reader.count(), "moment": moment})
+    reader, moment, counted = _reader({**request, "columns": ()})
+    # A table may have been replaced by a keyed one since Spark loaded it.
+    count = reader.count() if counted else sum(len(rows) for task in reader.partitions() for rows in reader.read(task))
+    return Answer({"count": count, "moment": moment})
 
 
 def _size(request: Request) -> Answer:
-    reader, _ = _reader({**request, "filters": ()})  # pruning would read the statistics of every file twice
+    reader, _, _ = _reader({**request, "filters": ()})  # pruning would read the statistics of every file twice
     return Answer({"bytes": reader.size()})
 
 
@@ -180,16 +103,22 @@ def _stream(request: Request) -> Answer:
     return Answer({"schema": table.select([*expected, *table.schema.names]).jsonValue()}, options=options)
 
 
-_OPERATIONS: dict[str, Callable[[Request], Answer]] = {
-    "namespaces": _namespaces,
-    "tables": _tables,
-    "load": _load,
-    "create": _create,
-    "abandon": _abandon,
-    "drop": _drop,
+_READS = {"scan": _scan, "count": _count, "size": _size, "stream": _stream}
+_STATEMENTS: dict[str, Callable[[Request], Any]] = {
+    "namespaces": namespaces.children,
+    "namespace_exists": namespaces.exists,
+    "create_namespace": namespaces.create,
+    "drop_namespace": namespaces.drop,
+    "tables": namespaces.tables,
+    "load": description.load,
+    "create": ddl.create,
+    "prepare": ddl.prepare,
+    "replace": ddl.replace,
+    "discard": ddl.discard,
+    "alter": ddl.alter,
+    "rename": ddl.rename,
+    "drop": ddl.drop,
+    "begin": writes.begin,
+    "truncate": writes.truncate,
     "refuse": _refuse,
-    "scan": _scan,
-    "count": _count,
-    "size": _size,
-    "stream": _stream,
 }

@@ -1,4 +1,4 @@
-"""The names and columns of a catalog's tables.
+"""The columns of a catalog's tables.
 
 `NAME` is a topic's current rows if it is keyed, and otherwise its records. `changes.NAME` is always its records.
 """
@@ -7,22 +7,17 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from typing import Any
 
-from pyspark.sql.types import StructField, StructType
+from pyspark.sql.types import NumericType, StructField, StructType
 
-from jjq import Forbidden, InvalidArgument, InvalidName, Store, Topic, TopicDeleted
+from jjq import SchemaMismatch, Topic, TopicDeleted
 from jjq.integration import DELETED
 from pyspark_jjq.catalog.properties import INHERITED, INHERITED_KEY, properties_of
 from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.options.selection import Selection
 from pyspark_jjq.read.rows import METADATA_TYPES, spark_schema
-from pyspark_jjq.stores import find_topic
-
-CHANGES = "changes"
-# Another name for the root. spark.catalog needs a current namespace, and takes "default" for its own.
-DEFAULT = "topics"
 
 
 @dataclass(frozen=True)
@@ -35,6 +30,7 @@ class Table:
     typed: bool  # the topic has a schema
     latest: bool  # the rows are the latest of each key
     as_of_us: int | None
+    changes: bool  # it was named within the namespace `changes`
 
     @classmethod
     def of(cls, topic: Topic, *, changes: bool, as_of_us: int | None = None) -> Table:
@@ -45,7 +41,7 @@ class Table:
         if topic.key and changes:  # toTable passes nothing but the columns to the creation of a copy
             inherited = json.dumps({name: text for name, text in properties_of(topic).items() if name in INHERITED})
             schema[DELETED].metadata = {**schema[DELETED].metadata, INHERITED_KEY: inherited}
-        return cls(topic.name, topic.id, schema, typed, latest, as_of_us)
+        return cls(topic.name, topic.id, schema, typed, latest, as_of_us, changes)
 
     @classmethod
     def from_json(cls, values: Mapping[str, Any]) -> Table:
@@ -68,30 +64,22 @@ class Table:
         fields = {each.name: each for each in (*self.schema, *self.metadata)}
         return StructType([fields[name] for name in dict.fromkeys(names)])
 
+    def following(self, topic: Topic, columns: Sequence[str]) -> Table:
+        """This table's columns, read from the topic that now has its name. Raises SchemaMismatch if that lacks one."""
+        if topic.id == self.id:
+            return self
+        new = Table.of(topic, changes=self.changes, as_of_us=self.as_of_us)
+        types = {each.name: each.dataType for each in (*new.schema, *new.metadata)}
+        for each in self.select(columns):
+            both = each.dataType, types.get(each.name)  # a read converts numbers, and fails if one does not fit
+            if both[0] != both[1] and not all(isinstance(kind, NumericType) for kind in both):
+                raise SchemaMismatch(
+                    f"table {self.topic!r} was replaced, and no longer has the column {each.name!r} of type "
+                    f"{each.dataType.simpleString()}; create the DataFrame or view again"
+                )
+        kept = {each.name: each for each in self.select(columns)}
+        return replace(new, schema=StructType([kept.get(each.name, each) for each in new.schema]))
+
     def check_same(self, topic_id: str) -> None:
         if topic_id != self.id:
-            raise TopicDeleted(
-                f"topic {self.topic!r} was deleted and created again after Spark loaded its table; create the DataFrame again"
-            )
-
-
-def is_changes(namespace: Sequence[str]) -> bool | None:
-    """Return whether a namespace is `changes` rather than the root, or None if it is neither."""
-    return {(): False, (DEFAULT,): False, (CHANGES,): True}.get(tuple(each.lower() for each in namespace))
-
-
-def find(store: Store, name: str) -> Topic | None:
-    """Return the topic with this name, or else the only one whose name differs in case, as SQL's names may."""
-    try:
-        topic = find_topic(store, name)
-    except InvalidName:
-        return None
-    if topic is not None:
-        return topic
-    try:
-        similar = list(store.offsets(matching=lambda each: each.lower() == name.lower()))
-    except Forbidden:  # a token may allow writes but not reads
-        return None
-    if len(similar) > 1:
-        raise InvalidArgument(f"table {name!r} could be any of the topics {', '.join(similar)}; write its exact name")
-    return find_topic(store, similar[0]) if similar else None
+            raise TopicDeleted(f"table {self.topic!r} was replaced while Spark planned the statement; run it again")

@@ -12,7 +12,7 @@ import org.apache.spark.sql.connector.catalog.TableProvider;
 import org.apache.spark.sql.connector.expressions.Transform;
 import org.apache.spark.sql.connector.read.Scan;
 import org.apache.spark.sql.connector.write.LogicalWriteInfo;
-import org.apache.spark.sql.connector.write.WriteBuilder;
+import org.apache.spark.sql.connector.write.Write;
 import org.apache.spark.sql.types.DataType;
 import org.apache.spark.sql.types.StructType;
 import org.apache.spark.sql.util.CaseInsensitiveStringMap;
@@ -63,13 +63,19 @@ final class Call {
     return ((SupportsRead) table(schema)).newScanBuilder(options).build();
   }
 
-  WriteBuilder write(final LogicalWriteInfo given) {
+  Write write(final String queryId, final StructType schema) {
     final CaseInsensitiveStringMap request = options;
-    return ((SupportsWrite) table(given.schema())).newWriteBuilder(new LogicalWriteInfo() {
+    return ((SupportsWrite) table(schema)).newWriteBuilder(new LogicalWriteInfo() {
       @Override public CaseInsensitiveStringMap options() { return request; }
-      @Override public String queryId() { return given.queryId(); }
-      @Override public StructType schema() { return given.schema(); }
-    });
+      @Override public String queryId() { return queryId; }
+      @Override public StructType schema() { return schema; }
+    }).build();
+  }
+
+  /** Python raises the error, with its advice. */
+  static RuntimeException refuse(String statement) {
+    new Call("refuse", JSON.createObjectNode().put("statement", statement)).answer();
+    return new UnsupportedOperationException(statement);
   }
 
   private Table table(StructType schema) {

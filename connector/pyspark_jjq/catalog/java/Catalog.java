@@ -2,10 +2,13 @@ package jjq.spark;
 
 import com.fasterxml.jackson.databind.JsonNode;
 import com.fasterxml.jackson.databind.node.ObjectNode;
+import java.util.Arrays;
+import java.util.Collections;
 import java.util.HashMap;
 import java.util.Map;
 import java.util.Set;
 import org.apache.spark.sql.AnalysisException;
+import org.apache.spark.sql.catalyst.analysis.NamespaceAlreadyExistsException;
 import org.apache.spark.sql.catalyst.analysis.NoSuchNamespaceException;
 import org.apache.spark.sql.catalyst.analysis.NoSuchTableException;
 import org.apache.spark.sql.catalyst.analysis.TableAlreadyExistsException;
@@ -26,7 +29,8 @@ import scala.util.Failure;
 /**
  * A store's topics as Spark tables. These classes only pass Spark's calls on to Python, which has all the rules.
  *
- * <p>Janino compiles them, so they use no lambdas, and cast the results of generic methods.
+ * <p>Janino compiles them, so they use no lambdas, and cast the results of generic methods. For an older Spark, jar.py
+ * leaves out the lines between the comments "since" and "end".
  */
 @SuppressWarnings("deprecation") // the overloads with a StructType are the ones that every Spark 4 falls back to
 public final class Catalog implements StagingTableCatalog, SupportsNamespaces {
@@ -84,18 +88,42 @@ public final class Catalog implements StagingTableCatalog, SupportsNamespaces {
 
   @Override
   public Table loadTable(Identifier id, Set<TableWritePrivilege> privileges) throws NoSuchTableException {
-    return load(id, about(id));
+    return loadToWrite(id, about(id), privileges);
+  }
+
+  // since Spark 4.3
+  @Override
+  public Set<String> tableStateOptionKeys() {
+    return Collections.singleton("mergeSchema");
   }
 
   @Override
+  public Table loadTable(
+      Identifier id, org.apache.spark.sql.connector.catalog.TableContext context, CaseInsensitiveStringMap options)
+      throws NoSuchTableException {
+    if (context.timeTravel().isPresent()) {
+      Object time = context.timeTravel().get();
+      if (time instanceof org.apache.spark.sql.connector.catalog.TimeTravel.AsOfTimestamp) {
+        return loadTable(id, ((org.apache.spark.sql.connector.catalog.TimeTravel.AsOfTimestamp) time).micros());
+      }
+      throw Call.refuse("version");
+    }
+    if (context.writePrivileges().isEmpty()) {
+      return loadTable(id);
+    }
+    return loadToWrite(id, about(id).putPOJO("options", options.asCaseSensitiveMap()), context.writePrivileges());
+  }
+  // end
+
+  @Override
   public Table loadTable(Identifier id, String version) {
-    throw refuse("version");
+    throw Call.refuse("version");
   }
 
   @Override
   public Table createTable(Identifier id, StructType schema, Transform[] partitioning, Map<String, String> properties)
       throws TableAlreadyExistsException {
-    return new NewTable(id, about(id), schema, partitioning, properties).create(CaseInsensitiveStringMap.empty());
+    return new NewTable(id, about(id), schema, partitioning, properties).create();
   }
 
   @Override
@@ -108,28 +136,50 @@ public final class Catalog implements StagingTableCatalog, SupportsNamespaces {
   @Override
   public StagedTable stageReplace(
       Identifier id, StructType schema, Transform[] partitioning, Map<String, String> properties) {
-    throw refuse("replace");
+    return stageCreateOrReplace(id, schema, partitioning, properties);
   }
 
   @Override
   public StagedTable stageCreateOrReplace(
       Identifier id, StructType schema, Transform[] partitioning, Map<String, String> properties) {
-    throw refuse("replace");
+    return new NewTable(id, about(id).put("replace", true), schema, partitioning, properties);
   }
 
   @Override
-  public Table alterTable(Identifier id, TableChange... changes) {
-    throw refuse("alter");
+  public Table alterTable(Identifier id, TableChange... changes) throws NoSuchTableException {
+    TopicTable table = load(id, about(id));
+    ObjectNode arguments = about(id).put("schema", table.schemaAfter(changes).json());
+    arguments.setAll(table.arguments(CaseInsensitiveStringMap.empty()));
+    ObjectNode properties = arguments.putObject("properties");
+    for (TableChange change : changes) {
+      if (change instanceof TableChange.SetProperty) {
+        properties.put(((TableChange.SetProperty) change).property(), ((TableChange.SetProperty) change).value());
+      } else if (change instanceof TableChange.RemoveProperty) {
+        properties.putNull(((TableChange.RemoveProperty) change).property());
+      } else if (!(change instanceof TableChange.ColumnChange)) {
+        throw Call.refuse("constraint");
+      }
+    }
+    return change("alter", arguments);
   }
 
   @Override
   public void renameTable(Identifier from, Identifier to) {
-    throw refuse("rename");
+    change("rename", about(from).putPOJO("new_namespace", to.namespace()).put("new_name", to.name()));
   }
 
   @Override
   public boolean dropTable(Identifier id) {
-    return new Call("drop", about(id)).answer().get("dropped").asBoolean();
+    JsonNode answer = new Call("drop", about(id)).answer();
+    if (answer.has("topic")) {
+      Plans.refreshCaches(answer.get("topic").asText());
+    }
+    return answer.get("dropped").asBoolean();
+  }
+
+  @Override
+  public boolean purgeTable(Identifier id) {
+    return dropTable(id);
   }
 
   @Override
@@ -142,30 +192,44 @@ public final class Catalog implements StagingTableCatalog, SupportsNamespaces {
     String[] names = names("namespaces", parent);
     String[][] found = new String[names.length][];
     for (int i = 0; i < names.length; i++) {
-      found[i] = new String[] {names[i]};
+      found[i] = (String[]) (Object) Arrays.copyOf(parent, parent.length + 1);
+      found[i][parent.length] = names[i];
     }
     return found;
   }
 
   @Override
   public Map<String, String> loadNamespaceMetadata(String[] namespace) throws NoSuchNamespaceException {
-    listNamespaces(namespace);
+    if (!new Call("namespace_exists", within(namespace)).answer().asBoolean()) {
+      throw new NoSuchNamespaceException(namespace);
+    }
     return new HashMap<String, String>();
   }
 
   @Override
-  public void createNamespace(String[] namespace, Map<String, String> metadata) {
-    throw refuse("namespace");
+  public void createNamespace(String[] namespace, Map<String, String> metadata) throws NamespaceAlreadyExistsException {
+    if (!new Call("create_namespace", within(namespace).putPOJO("properties", metadata)).answer().asBoolean()) {
+      throw new NamespaceAlreadyExistsException(namespace);
+    }
   }
 
   @Override
   public void alterNamespace(String[] namespace, NamespaceChange... changes) {
-    throw refuse("namespace");
+    throw Call.refuse("namespace");
   }
 
   @Override
   public boolean dropNamespace(String[] namespace, boolean cascade) {
-    throw refuse("namespace");
+    for (JsonNode topic : new Call("drop_namespace", within(namespace).put("cascade", cascade)).answer()) {
+      Plans.refreshCaches(topic.asText());
+    }
+    return true;
+  }
+
+  private static Table change(String operation, ObjectNode arguments) {
+    TopicTable table = new TopicTable(arguments.get("store"), new Call(operation, arguments).answer());
+    Plans.refreshCaches(table.topic());
+    return table;
   }
 
   private ObjectNode within(String[] namespace) {
@@ -177,7 +241,15 @@ public final class Catalog implements StagingTableCatalog, SupportsNamespaces {
     return within(id.namespace()).put("name", id.name());
   }
 
-  private Table load(Identifier id, ObjectNode arguments) throws NoSuchTableException {
+  private Table loadToWrite(Identifier id, ObjectNode arguments, Set<TableWritePrivilege> privileges)
+      throws NoSuchTableException {
+    Table table = load(id, arguments.putPOJO("privileges", privileges));
+    boolean overwrites = privileges.contains(TableWritePrivilege.INSERT) && privileges.contains(TableWritePrivilege.DELETE);
+    NewTable.OVERWRITTEN.set(overwrites ? id : null);
+    return table;
+  }
+
+  private TopicTable load(Identifier id, ObjectNode arguments) throws NoSuchTableException {
     JsonNode answer = new Call("load", arguments).answer();
     if (answer.isNull()) {
       throw new NoSuchTableException(id);
@@ -207,11 +279,5 @@ public final class Catalog implements StagingTableCatalog, SupportsNamespaces {
       throw new NoSuchNamespaceException(namespace);
     }
     return (String[]) (Object) Call.JSON.convertValue(answer, String[].class);
-  }
-
-  /** Python raises the error, with its advice. */
-  private static RuntimeException refuse(String statement) {
-    new Call("refuse", Call.JSON.createObjectNode().put("statement", statement)).answer();
-    return new UnsupportedOperationException(statement);
   }
 }

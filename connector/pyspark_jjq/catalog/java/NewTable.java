@@ -2,7 +2,8 @@ package jjq.spark;
 
 import com.fasterxml.jackson.databind.JsonNode;
 import com.fasterxml.jackson.databind.node.ObjectNode;
-import java.util.Collections;
+import java.util.Arrays;
+import java.util.HashSet;
 import java.util.Map;
 import java.util.Set;
 import org.apache.spark.sql.catalyst.analysis.TableAlreadyExistsException;
@@ -14,40 +15,35 @@ import org.apache.spark.sql.connector.expressions.Transform;
 import org.apache.spark.sql.connector.write.LogicalWriteInfo;
 import org.apache.spark.sql.connector.write.WriteBuilder;
 import org.apache.spark.sql.types.StructType;
-import org.apache.spark.sql.util.CaseInsensitiveStringMap;
 
-/** A table to create. With a query, it waits for the write, whose options may declare a key. */
+/** A table to create or replace. With a query, it waits for the write, whose options may declare a key. */
 final class NewTable implements StagedTable, SupportsWrite {
+  /**
+   * The table that this thread has loaded for an overwrite, until it is written. Only this tells saveAsTable, which loads
+   * a table and then replaces it, from CREATE OR REPLACE TABLE.
+   */
+  static final ThreadLocal<Identifier> OVERWRITTEN = new ThreadLocal<Identifier>();
+
   private final Identifier id;
   private final ObjectNode arguments;
   private final StructType schema;
-  private TopicTable created;
+  private JsonNode prepared;
 
   NewTable(
       Identifier id, ObjectNode arguments, StructType schema, Transform[] partitioning, Map<String, String> properties) {
     this.id = id;
     this.schema = schema;
     this.arguments = arguments.put("schema", schema.json()).put("partitioned", partitioning.length > 0);
-    arguments.putPOJO("properties", properties);
+    arguments.putPOJO("properties", properties).put("loaded", id.equals(OVERWRITTEN.get())).putObject("options");
+    OVERWRITTEN.remove();
   }
 
-  TopicTable create(CaseInsensitiveStringMap options) throws TableAlreadyExistsException {
-    JsonNode answer = new Call("create", arguments.putPOJO("options", options.asCaseSensitiveMap())).answer();
+  TopicTable create() throws TableAlreadyExistsException {
+    JsonNode answer = new Call("create", arguments).answer();
     if (answer.isNull()) {
       throw new TableAlreadyExistsException(id);
     }
     return new TopicTable(arguments.get("store"), answer);
-  }
-
-  private TopicTable createOnce(CaseInsensitiveStringMap options) {
-    try {
-      if (created == null) {
-        created = create(options);
-      }
-      return created;
-    } catch (TableAlreadyExistsException error) {
-      throw new IllegalStateException(error);
-    }
   }
 
   @Override
@@ -63,23 +59,30 @@ final class NewTable implements StagedTable, SupportsWrite {
 
   @Override
   public Set<TableCapability> capabilities() {
-    return Collections.singleton(TableCapability.BATCH_WRITE);
+    return new HashSet<TableCapability>(Arrays.asList(TableCapability.BATCH_WRITE, TableCapability.TRUNCATE));
   }
 
   @Override
   public WriteBuilder newWriteBuilder(LogicalWriteInfo info) {
-    return createOnce(info.options()).newWriteBuilder(info);
+    prepared = new Call("prepare", arguments.putPOJO("options", info.options().asCaseSensitiveMap())).answer();
+    TopicTable table = new TopicTable(arguments.get("store"), prepared);
+    ObjectNode write = table.arguments(info.options());
+    write.setAll((ObjectNode) prepared.get("write"));
+    return new TopicWrite(table, write, info.queryId(), info.schema());
   }
 
+  /** With a query, the commit of the write has already published the table. */
   @Override
   public void commitStagedChanges() {
-    createOnce(CaseInsensitiveStringMap.empty());
+    if (prepared == null) {
+      Plans.refreshCaches(new TopicTable(arguments.get("store"), new Call("replace", arguments).answer()).topic());
+    }
   }
 
   @Override
   public void abortStagedChanges() {
-    if (created != null) {
-      new Call("abandon", created.arguments(CaseInsensitiveStringMap.empty())).answer();
+    if (prepared != null && prepared.get("write").has("draft")) {
+      new Call("discard", arguments.put("draft", prepared.get("write").get("draft").asText())).answer();
     }
   }
 }

@@ -48,10 +48,7 @@ final class TopicScanBuilder
   /** Returns all the filters, so Spark checks each again, and pushes no aggregate past them. */
   @Override
   public Predicate[] pushPredicates(Predicate[] predicates) {
-    ArrayNode filters = arguments.putArray("filters");
-    for (Predicate each : predicates) {
-      encode(each, filters.addObject());
-    }
+    encode(predicates, arguments.putArray("filters"));
     ArrayNode texts = arguments.putArray("filterTexts");
     for (Predicate each : predicates) {
       try {
@@ -66,6 +63,12 @@ final class TopicScanBuilder
   @Override
   public Predicate[] pushedPredicates() {
     return new Predicate[0];
+  }
+
+  static void encode(Predicate[] predicates, ArrayNode json) {
+    for (Predicate each : predicates) {
+      encode(each, json.addObject());
+    }
   }
 
   /** Literals keep Spark's internal form, such as microseconds. Any other kind of expression stays an empty object. */

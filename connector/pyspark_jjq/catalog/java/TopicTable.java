@@ -2,25 +2,39 @@ package jjq.spark;
 
 import com.fasterxml.jackson.databind.JsonNode;
 import com.fasterxml.jackson.databind.node.ObjectNode;
+import java.util.Arrays;
 import java.util.HashSet;
 import java.util.Map;
 import java.util.Set;
 import java.util.TreeMap;
+import org.apache.spark.sql.catalyst.expressions.Cast;
+import org.apache.spark.sql.connector.catalog.CatalogV2Util;
 import org.apache.spark.sql.connector.catalog.MetadataColumn;
 import org.apache.spark.sql.connector.catalog.SupportsMetadataColumns;
 import org.apache.spark.sql.connector.catalog.SupportsRead;
+import org.apache.spark.sql.connector.catalog.SupportsRowLevelOperations;
 import org.apache.spark.sql.connector.catalog.SupportsWrite;
 import org.apache.spark.sql.connector.catalog.TableCapability;
+import org.apache.spark.sql.connector.catalog.TableChange;
+import org.apache.spark.sql.connector.catalog.TruncatableTable;
 import org.apache.spark.sql.connector.read.ScanBuilder;
 import org.apache.spark.sql.connector.write.LogicalWriteInfo;
+import org.apache.spark.sql.connector.write.RowLevelOperationBuilder;
+import org.apache.spark.sql.connector.write.RowLevelOperationInfo;
 import org.apache.spark.sql.connector.write.WriteBuilder;
 import org.apache.spark.sql.types.DataType;
 import org.apache.spark.sql.types.StructField;
 import org.apache.spark.sql.types.StructType;
 import org.apache.spark.sql.util.CaseInsensitiveStringMap;
+import scala.Option;
+import scala.jdk.javaapi.CollectionConverters;
 
 /** A table as Python has described it. Only requests include the store's options, so plans never show a token. */
-final class TopicTable implements SupportsRead, SupportsWrite, SupportsMetadataColumns {
+final class TopicTable implements SupportsRead, SupportsWrite, SupportsMetadataColumns, TruncatableTable,
+    // since Spark 4.3
+    org.apache.spark.sql.connector.catalog.SupportsSchemaEvolution,
+    // end
+    SupportsRowLevelOperations {
   private final JsonNode store;
   private final JsonNode description;
   private final StructType schema;
@@ -29,7 +43,7 @@ final class TopicTable implements SupportsRead, SupportsWrite, SupportsMetadataC
   TopicTable(JsonNode store, JsonNode description) {
     this.store = store;
     this.description = description;
-    schema = Call.schema(description.get("table").get("schema"));
+    schema = Call.schema(description.get("columns"));
     metadata = Call.schema(description.get("metadata"));
   }
 
@@ -73,6 +87,15 @@ final class TopicTable implements SupportsRead, SupportsWrite, SupportsMetadataC
     capabilities.add(TableCapability.BATCH_WRITE);
     capabilities.add(TableCapability.MICRO_BATCH_READ);
     capabilities.add(TableCapability.STREAMING_WRITE);
+    capabilities.add(TableCapability.TRUNCATE);
+    capabilities.add(TableCapability.OVERWRITE_BY_FILTER);
+    capabilities.add(TableCapability.OVERWRITE_DYNAMIC); // so that the refusal has advice
+    // since Spark 4.3
+    capabilities.add(TableCapability.AUTOMATIC_SCHEMA_EVOLUTION);
+    // end
+    if (description.get("any_schema").asBoolean()) {
+      capabilities.add(TableCapability.ACCEPT_ANY_SCHEMA);
+    }
     return capabilities;
   }
 
@@ -83,7 +106,61 @@ final class TopicTable implements SupportsRead, SupportsWrite, SupportsMetadataC
 
   @Override
   public WriteBuilder newWriteBuilder(LogicalWriteInfo info) {
-    return new Call("write", arguments(info.options())).write(info);
+    NewTable.OVERWRITTEN.remove();
+    return new TopicWrite(this, arguments(info.options()), info.queryId(), info.schema());
+  }
+
+  @Override
+  public RowLevelOperationBuilder newRowLevelOperationBuilder(RowLevelOperationInfo info) {
+    NewTable.OVERWRITTEN.remove();
+    if (description.get("row_changes").isNull()) {
+      throw Call.refuse("row_changes");
+    }
+    return new RowChanges(this, info.command(), description.get("row_changes"));
+  }
+
+  @Override
+  public boolean truncateTable() {
+    new Call("truncate", arguments(CaseInsensitiveStringMap.empty())).answer();
+    Plans.refreshCaches(topic());
+    return true;
+  }
+
+  // since Spark 4.3
+  /** WITH SCHEMA EVOLUTION proposes every type of the source, but a narrower one needs only a cast. */
+  @Override
+  public boolean supportsColumnChange(TableChange.ColumnChange change) {
+    if (!(change instanceof TableChange.UpdateColumnType)) {
+      return true;
+    }
+    return !Cast.canUpCast(schemaAfter(new TableChange[] {change}), schema);
+  }
+  // end
+
+  StructType schemaAfter(TableChange[] changes) {
+    return CatalogV2Util.applySchemaChanges(
+        schema, CollectionConverters.asScala(Arrays.asList(changes)).toList(), Option.apply("jjq"), "ALTER TABLE");
+  }
+
+  /** The columns of a write by position. Spark has already named them, unless the table accepts any schema. */
+  StructType nameByPosition(StructType given) {
+    if (!description.get("any_schema").asBoolean()) {
+      return given;
+    }
+    StructType named = new StructType();
+    for (int i = 0; i < given.length(); i++) {
+      named = named.add((i < schema.length() ? schema : given).fields()[i].name(), given.fields()[i].dataType());
+    }
+    return named;
+  }
+
+  String topic() {
+    return description.get("table").get("topic").asText();
+  }
+
+  /** Whether a write to a topic can change this table. Stores are not compared, because one has several addresses. */
+  boolean follows(String topic) {
+    return topic().equals(topic) && description.get("table").get("as_of_us").isNull();
   }
 
   /** A column or a metadata column. */
@@ -98,11 +175,12 @@ final class TopicTable implements SupportsRead, SupportsWrite, SupportsMetadataC
     return arguments;
   }
 
-  /** Spark finds cached data by comparing tables. */
+  /** Spark finds cached data by comparing tables. A MERGE must never read its target from the cache. */
   @Override
   public boolean equals(Object other) {
     return other instanceof TopicTable
         && store.equals(((TopicTable) other).store)
+        && description.get("target").equals(((TopicTable) other).description.get("target"))
         && description.get("table").equals(((TopicTable) other).description.get("table"));
   }
 

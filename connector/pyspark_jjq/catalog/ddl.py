@@ -1,0 +1,145 @@
+"""The requests that create, replace, alter, rename and drop tables."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+from typing import Any
+
+import pyarrow as pa
+from pyspark.sql.types import StructType
+
+from jjq import InvalidArgument, JjqError, SchemaMismatch, Store, Topic, TopicExists, TopicNotFound, TopicOffsets
+from pyspark_jjq.catalog.definition import own_properties, stored_columns, topic_arguments
+from pyspark_jjq.catalog.description import describe
+from pyspark_jjq.catalog.names import Request, is_changes, name_of, store_of, topic_of
+from pyspark_jjq.catalog.properties import settings_of
+from pyspark_jjq.catalog.table import Table
+from pyspark_jjq.schemas import check_details, spark_field
+from pyspark_jjq.write.columns import looks_like_kafka
+
+_REWRITE = (
+    "To change columns in any other way, use CREATE OR REPLACE TABLE … TBLPROPERTIES (…) AS SELECT from the same table. "
+    "That starts a new history, and keeps only the key and settings that you repeat from SHOW TBLPROPERTIES"
+)
+
+
+def _schema(request: Request) -> StructType:
+    return StructType.fromJson(json.loads(request["schema"]))
+
+
+def _arguments(request: Request) -> dict[str, Any]:
+    partitioned, changes = request["partitioned"], is_changes(request["namespace"])
+    return topic_arguments(
+        _schema(request), request["properties"], request["options"], partitioned=partitioned, changes=changes
+    )
+
+
+def create(request: Request) -> dict[str, Any] | None:
+    name, arguments = name_of(request), _arguments(request)
+    try:
+        return describe(request, store_of(request, create=True).create_topic(name, **arguments))
+    except TopicExists:
+        return None
+
+
+def prepare(request: Request) -> dict[str, Any]:
+    """Describe the table that AS SELECT fills, with further arguments for that write."""
+    arguments, old = _arguments(request), topic_of(request)
+    mode = "replace" if request.get("replace") else "create"
+    if mode == "replace" and old is not None and _is_save_as_table(request):
+        if _has_definition(old, request, arguments):
+            return describe(request, old) | {"write": {"overwrite": True}}
+        mode = "overwrite"
+    name = name_of(request) if old is None else old.name
+    draft = store_of(request, create=True).draft_topic(name, mode=mode, **arguments)
+    return describe(request, draft, name) | {"write": {"draft": draft.name}}
+
+
+def _is_save_as_table(request: Request) -> bool:
+    properties = request["properties"]
+    return request["loaded"] and "provider" in properties and not own_properties(properties)
+
+
+def _has_definition(topic: Topic, request: Request, arguments: dict[str, Any]) -> bool:
+    """Return whether an overwrite changes only the rows, so that a keyed topic keeps its history and its readers."""
+    settings = {name: value for name, value in arguments.items() if name not in ("schema", "partitions")}
+    old, new = (
+        {each.name: each.dataType for each in schema.toNullable()}
+        for schema in (Table.of(topic, changes=False).schema, StructType(list(map(spark_field, arguments["schema"]))))
+    )
+    return (
+        (old == new if topic.schema is not None else looks_like_kafka(_schema(request)))
+        and arguments.get("partitions", topic.partitions) == topic.partitions
+        and topic.config.changed(settings) == topic.config
+    )
+
+
+def replace(request: Request) -> dict[str, Any]:
+    """REPLACE TABLE without a query."""
+    draft = prepare({**request, "loaded": False})["write"]["draft"]
+    return describe(request, _swap(store_of(request), draft))
+
+
+def _swap(store: Store, draft: str, expected: TopicOffsets | None = None) -> Topic:
+    try:
+        return store.swap_topic(draft, expected=expected)
+    except JjqError:
+        with contextlib.suppress(JjqError):  # maintenance removes it otherwise
+            store.delete_topic(draft)
+        raise
+
+
+def discard(request: Request) -> None:
+    with contextlib.suppress(TopicNotFound):
+        store_of(request).delete_topic(request["draft"])
+
+
+def alter(request: Request) -> dict[str, Any]:
+    """Apply changed properties, and the columns that Spark has derived from the statement."""
+    store, table = store_of(request), Table.from_json(request["table"])
+    topic, settings = store.topic(table.topic), settings_of(own_properties(request["properties"]))
+    table.check_same(topic.id)
+    required = [name for name in (*(topic.key or ()), topic.config.sequence_by) if name]
+    old, new = (stored_columns(each, required) for each in (table.schema, _schema(request)))
+    try:
+        return describe(request, store.alter_topic(topic.name, **_column_changes(old, new), **settings))
+    except SchemaMismatch as error:
+        offsets = store.offsets([topic.name])[topic.name]
+        if not table.typed or any(each.end for each in offsets.partitions):
+            raise SchemaMismatch(f"{error.message}. {_REWRITE}") from None
+    # A table without records can take any columns. Declarative pipelines truncate a table and then alter it.
+    draft = store.draft_topic(topic.name, mode="overwrite", schema=new, **settings)
+    return describe(request, _swap(store, draft.name, offsets))
+
+
+def _column_changes(old: pa.Schema, new: pa.Schema) -> dict[str, Any]:
+    if new.names[: len(old)] != old.names:
+        raise SchemaMismatch("ALTER TABLE can only add columns at the end, widen their types and set their comments")
+    changed = [after for before, after in zip(old, new, strict=False) if not after.equals(before, check_metadata=True)]
+    for each in changed:
+        check_details(old.field(each.name), each)
+    changes = {"add_columns": list(new)[len(old) :], "change_columns": changed}
+    return {name: pa.schema(fields) for name, fields in changes.items() if fields}
+
+
+def rename(request: Request) -> dict[str, Any]:
+    """Return the table as it was before."""
+    store, namespace = store_of(request), request["new_namespace"]
+    topic = topic_of(request) or store.topic(name_of(request))
+    if namespace != request["namespace"] and namespace[0].lower() == request["catalog"].lower():
+        namespace = namespace[1:]  # Spark does not resolve the new name
+    before, renamed = describe(request, topic), {**request, "namespace": namespace, "name": request["new_name"]}
+    if (other := topic_of(renamed)) is not None and other.id != topic.id:
+        raise TopicExists(f"table {other.name!r} already exists; choose another name")
+    store.rename_topic(topic.name, name_of(renamed))
+    return before
+
+
+def drop(request: Request) -> dict[str, Any]:
+    if (topic := topic_of(request)) is None:
+        return {"dropped": False}
+    if topic.name != name_of(request):  # a repeated DROP must not delete a topic with a similar name
+        raise InvalidArgument(f"DROP TABLE deletes a topic, so it needs the exact name {topic.name!r}")
+    store_of(request).delete_topic(topic.name)
+    return {"dropped": True, "topic": topic.name}

@@ -1,0 +1,59 @@
+"""What the adapter is told about a table when Spark loads it."""
+
+from __future__ import annotations
+
+import copy
+from dataclasses import replace
+from typing import Any
+
+from pyspark.sql.types import BooleanType, StructField, StructType
+
+from jjq import Topic
+from jjq.integration import DELETED
+from pyspark_jjq.catalog.names import CHANGES, Request, is_changes, topic_of
+from pyspark_jjq.catalog.options import merges_schema
+from pyspark_jjq.catalog.properties import properties_of
+from pyspark_jjq.catalog.scan import is_counted
+from pyspark_jjq.catalog.table import Table
+
+
+def load(request: Request) -> dict[str, Any] | None:
+    topic = topic_of(request)
+    return None if topic is None else describe(request, topic)
+
+
+def describe(request: Request, topic: Topic, future_name: str | None = None) -> dict[str, Any]:
+    table = Table.of(topic, changes=is_changes(request["namespace"]), as_of_us=request.get("timestamp"))
+    table = replace(table, topic=future_name or topic.name)
+    name = table.topic if table.topic.isidentifier() else f"`{table.topic}`"
+    privileges, columns = set(request.get("privileges", ())), copy.deepcopy(table.schema)
+    row_changes = _row_changes(table, topic) if table.latest else None
+    if row_changes is not None and privileges & {"UPDATE", "DELETE"}:
+        for index in row_changes["row_id"]:  # Spark refuses a nullable row ID
+            columns[index].nullable = False
+    return {
+        "name": ".".join([request["catalog"], *([CHANGES] if table.changes else []), name]),
+        "table": table.to_json(),
+        "columns": columns.jsonValue(),
+        "metadata": table.metadata.jsonValue(),
+        "properties": [
+            {"name": name, "value": value} for name, value in {**properties_of(topic), "provider": "jjq"}.items()
+        ],
+        "counted": is_counted(table, topic),
+        "target": bool(privileges),
+        # Spark then passes on the frame's own columns and types.
+        "any_schema": privileges - {"DELETE"} == {"INSERT"} and merges_schema(request.get("options", {})),
+        "row_changes": row_changes,
+    }
+
+
+def _row_changes(table: Table, topic: Topic) -> dict[str, Any]:
+    """How DELETE, UPDATE and MERGE become records. A delete carries its row's sequence value, so that it wins."""
+    key = topic.key or ()
+    return {
+        "schema": StructType([*table.schema, StructField(DELETED, BooleanType())]).jsonValue(),
+        "row_id": [table.schema.names.index(name) for name in (*key, topic.config.sequence_by) if name is not None],
+        "key_length": len(key),
+        "changed_key_error": f"an update cannot change the key ({', '.join(key)}) of table {table.topic!r}; "
+        "use INSERT OVERWRITE with a SELECT of all its rows, which gives them their new keys",
+    }

@@ -1,0 +1,170 @@
+package jjq.spark;
+
+import com.fasterxml.jackson.databind.JsonNode;
+import java.io.IOException;
+import java.io.Serializable;
+import java.util.ArrayList;
+import java.util.List;
+import org.apache.spark.sql.catalyst.InternalRow;
+import org.apache.spark.sql.catalyst.expressions.BoundReference;
+import org.apache.spark.sql.catalyst.expressions.GenericInternalRow;
+import org.apache.spark.sql.catalyst.expressions.JoinedRow;
+import org.apache.spark.sql.catalyst.expressions.UnsafeProjection;
+import org.apache.spark.sql.catalyst.expressions.UnsafeRow;
+import org.apache.spark.sql.connector.write.DataWriter;
+import org.apache.spark.sql.connector.write.DataWriterFactory;
+import org.apache.spark.sql.connector.write.DeltaWriter;
+import org.apache.spark.sql.connector.write.DeltaWriterFactory;
+import org.apache.spark.sql.connector.write.WriterCommitMessage;
+import org.apache.spark.sql.types.StructField;
+import org.apache.spark.sql.types.StructType;
+import scala.jdk.javaapi.CollectionConverters;
+
+/**
+ * One task of DELETE, UPDATE or MERGE. Spark pushes rows while Python's writer pulls them, so the task collects them in
+ * chunks of limited size, and runs a Python writer for each.
+ */
+@SuppressWarnings({"rawtypes", "unchecked", "serial"}) // Janino generates no bridge methods for type arguments
+final class ChangeWriter implements DeltaWriter {
+  private static final long BUFFER_BYTES = 32L << 20;
+  private static final int ROW_OVERHEAD_BYTES = 64;
+
+  private final Factory factory;
+  private final int partition;
+  private final long task;
+  private final StructField[] fields;
+  private final int[] rowId;
+  private final UnsafeProjection toRow;
+  private final UnsafeProjection oldKey;
+  private final UnsafeProjection newKey;
+  private final JoinedRow joined = new JoinedRow();
+  private final InternalRow notDeleted = new GenericInternalRow(new Object[] {Boolean.FALSE});
+  private final Output output = new Output();
+
+  ChangeWriter(Factory factory, int partition, long task) {
+    this.factory = factory;
+    this.partition = partition;
+    this.task = task;
+    StructType schema = Call.schema(factory.rules.get("schema"));
+    fields = schema.fields();
+    toRow = UnsafeProjection.create(schema);
+    rowId = rowId(factory.rules);
+    List inId = new ArrayList();
+    List inRow = new ArrayList();
+    for (int i = 0; i < factory.rules.get("key_length").asInt(); i++) {
+      inId.add(new BoundReference(i, fields[rowId[i]].dataType(), true));
+      inRow.add(new BoundReference(rowId[i], fields[rowId[i]].dataType(), true));
+    }
+    oldKey = UnsafeProjection.create(CollectionConverters.asScala(inId).toList());
+    newKey = UnsafeProjection.create(CollectionConverters.asScala(inRow).toList());
+  }
+
+  static int[] rowId(JsonNode rules) {
+    return (int[]) (Object) Call.JSON.convertValue(rules.get("row_id"), int[].class);
+  }
+
+  /** Python's messages of all tasks. Deletes come first, because a MERGE may delete a key's row and insert another. */
+  static WriterCommitMessage[] inOrder(WriterCommitMessage[] outputs) {
+    List all = new ArrayList();
+    for (WriterCommitMessage each : outputs) {
+      if (each != null) {
+        all.addAll(0, ((Output) each).deletes.messages);
+        all.addAll(((Output) each).upserts.messages);
+      }
+    }
+    return (WriterCommitMessage[]) all.toArray(new WriterCommitMessage[0]);
+  }
+
+  @Override
+  public void delete(Object metadata, Object id) throws IOException {
+    Object[] values = new Object[fields.length];
+    for (int i = 0; i < rowId.length; i++) {
+      values[rowId[i]] = ((InternalRow) id).get(i, fields[rowId[i]].dataType());
+    }
+    values[fields.length - 1] = Boolean.TRUE;
+    add(output.deletes, new GenericInternalRow(values));
+  }
+
+  @Override
+  public void update(Object metadata, Object id, Object row) throws IOException {
+    if (!oldKey.apply((InternalRow) id).equals(newKey.apply((InternalRow) row))) {
+      throw new IllegalArgumentException(factory.rules.get("changed_key_error").asText());
+    }
+    insert(row);
+  }
+
+  @Override
+  public void insert(Object row) throws IOException {
+    add(output.upserts, joined.apply((InternalRow) row, notDeleted));
+  }
+
+  @Override
+  public void write(Object row) throws IOException {
+    insert(row);
+  }
+
+  private void add(Chunks chunks, InternalRow row) throws IOException {
+    UnsafeRow packed = toRow.apply(row);
+    chunks.rows.add(((InternalRow) packed).copy());
+    chunks.bytes += packed.getSizeInBytes() + ROW_OVERHEAD_BYTES;
+    if (output.deletes.bytes + output.upserts.bytes > BUFFER_BYTES) {
+      flush(output.deletes.bytes > output.upserts.bytes ? output.deletes : output.upserts);
+    }
+  }
+
+  private void flush(Chunks chunks) throws IOException {
+    if (chunks.rows.isEmpty()) {
+      return;
+    }
+    DataWriter python = factory.python.createWriter(partition, task);
+    try {
+      python.writeAll(chunks.rows.iterator());
+      chunks.messages.add(python.commit());
+    } finally {
+      python.close();
+    }
+    chunks.rows.clear();
+    chunks.bytes = 0;
+  }
+
+  @Override
+  public WriterCommitMessage commit() throws IOException {
+    flush(output.deletes);
+    flush(output.upserts);
+    return output;
+  }
+
+  /** Maintenance removes the files of the chunks that a failed task has written. */
+  @Override
+  public void abort() {}
+
+  @Override
+  public void close() {}
+
+  static final class Factory implements DeltaWriterFactory {
+    final DataWriterFactory python;
+    final JsonNode rules;
+
+    Factory(DataWriterFactory python, JsonNode rules) {
+      this.python = python;
+      this.rules = rules;
+    }
+
+    @Override
+    public DeltaWriter createWriter(int partition, long task) {
+      return new ChangeWriter(this, partition, task);
+    }
+  }
+
+  /** The rows of the next chunk, and Python's messages for the earlier ones. */
+  static final class Chunks implements Serializable {
+    final List rows = new ArrayList();
+    final List messages = new ArrayList();
+    long bytes;
+  }
+
+  static final class Output implements WriterCommitMessage {
+    final Chunks deletes = new Chunks();
+    final Chunks upserts = new Chunks();
+  }
+}

@@ -1,0 +1,111 @@
+package jjq.spark;
+
+import com.fasterxml.jackson.databind.node.ObjectNode;
+import java.lang.reflect.InvocationTargetException;
+import java.lang.reflect.Method;
+import java.util.ArrayList;
+import java.util.List;
+import org.apache.spark.sql.catalyst.expressions.Attribute;
+import org.apache.spark.sql.catalyst.expressions.Cast;
+import org.apache.spark.sql.catalyst.expressions.Expression;
+import org.apache.spark.sql.catalyst.plans.logical.LogicalPlan;
+import org.apache.spark.sql.catalyst.plans.logical.V2WriteCommand;
+import org.apache.spark.sql.catalyst.trees.TreeNode;
+import org.apache.spark.sql.classic.SparkSession;
+import org.apache.spark.sql.connector.catalog.Table;
+import org.apache.spark.sql.execution.CacheManager;
+import org.apache.spark.sql.execution.CachedData;
+import org.apache.spark.sql.execution.SQLExecution;
+import org.apache.spark.sql.execution.datasources.v2.DataSourceV2Relation;
+import scala.Function1;
+import scala.jdk.javaapi.CollectionConverters;
+import scala.runtime.AbstractFunction1;
+
+/** What the adapter needs from Spark's internal plans, because the connector API does not offer it. */
+@SuppressWarnings("cast")
+final class Plans {
+  private Plans() {}
+
+  /** Adds how the running statement produces its rows to the arguments of its write. */
+  static void describeWrite(ObjectNode arguments) {
+    String execution = SparkSession.active().sparkContext().getLocalProperty(SQLExecution.EXECUTION_ID_KEY());
+    for (Object node : nodes(SQLExecution.getQueryExecution(Long.parseLong(execution)).analyzed())) {
+      if (node instanceof V2WriteCommand) {
+        V2WriteCommand write = (V2WriteCommand) node;
+        arguments.put("by_name", write.isByName()).put("narrows", narrows(write)).put("merges", readsTarget(write));
+      }
+    }
+  }
+
+  /** A MERGE that only inserts becomes an append. Unlike an INSERT, it reads and writes one reference to the table. */
+  private static boolean readsTarget(V2WriteCommand write) {
+    Attribute column = (Attribute) ((LogicalPlan) write.table()).output().apply(0);
+    for (Object node : nodes(write.query())) {
+      if (node instanceof DataSourceV2Relation && ((LogicalPlan) node).outputSet().contains(column)) {
+        return true;
+      }
+    }
+    return false;
+  }
+
+  /** Whether Spark casts a value to a column's type that may not hold it. */
+  private static boolean narrows(V2WriteCommand write) {
+    for (Object column : list(write.query().expressions())) {
+      for (Object node : nodes(column)) {
+        if (node instanceof Cast) {
+          Cast cast = (Cast) node;
+          if (cast.getTagValue(Cast.BY_TABLE_INSERTION()).isDefined()
+              && !Cast.canUpCast(((Expression) cast.children().apply(0)).dataType(), cast.dataType())) {
+            return true;
+          }
+        }
+      }
+    }
+    return false;
+  }
+
+  /** Spark itself refreshes only the name that a statement used, but a topic has several. */
+  static void refreshCaches(final String topic) {
+    SparkSession session = SparkSession.active();
+    CacheManager caches = session.sharedState().cacheManager();
+    Object isStale = new AbstractFunction1<Object, Object>() {
+      @Override public Object apply(Object cached) { return Boolean.valueOf(reads(((CachedData) cached).plan(), topic)); }
+    };
+    try {
+      Method recache = CacheManager.class.getDeclaredMethod("recacheByCondition", SparkSession.class, Function1.class);
+      recache.setAccessible(true);
+      recache.invoke(caches, session, isStale);
+    } catch (InvocationTargetException error) {
+      // A cached query no longer fits the table. Spark has already removed the stale entries.
+    } catch (ReflectiveOperationException error) {
+      caches.clearCache();
+    }
+  }
+
+  private static boolean reads(LogicalPlan plan, String topic) {
+    for (Object node : nodes(plan)) {
+      Table table = node instanceof DataSourceV2Relation ? ((DataSourceV2Relation) node).table() : null;
+      if (table instanceof TopicTable && ((TopicTable) table).follows(topic)) {
+        return true;
+      }
+    }
+    return false;
+  }
+
+  /** All nodes of a plan with its subqueries, or of an expression. */
+  private static List<Object> nodes(Object root) {
+    List<Object> found = new ArrayList<Object>();
+    found.add(root);
+    for (int i = 0; i < found.size(); i++) {
+      found.addAll(list(((TreeNode<?>) found.get(i)).children()));
+      if (found.get(i) instanceof LogicalPlan) {
+        found.addAll(list(((LogicalPlan) found.get(i)).subqueries()));
+      }
+    }
+    return found;
+  }
+
+  private static List<?> list(scala.collection.Seq<?> values) {
+    return CollectionConverters.asJava(values);
+  }
+}

@@ -1,0 +1,117 @@
+package jjq.spark;
+
+import com.fasterxml.jackson.databind.node.ObjectNode;
+import org.apache.spark.sql.connector.expressions.filter.Predicate;
+import org.apache.spark.sql.connector.metric.CustomMetric;
+import org.apache.spark.sql.connector.write.BatchWrite;
+import org.apache.spark.sql.connector.write.DataWriterFactory;
+import org.apache.spark.sql.connector.write.PhysicalWriteInfo;
+import org.apache.spark.sql.connector.write.SupportsDynamicOverwrite;
+import org.apache.spark.sql.connector.write.SupportsOverwriteV2;
+import org.apache.spark.sql.connector.write.Write;
+import org.apache.spark.sql.connector.write.WriteBuilder;
+import org.apache.spark.sql.connector.write.WriterCommitMessage;
+import org.apache.spark.sql.connector.write.streaming.StreamingDataWriterFactory;
+import org.apache.spark.sql.connector.write.streaming.StreamingWrite;
+import org.apache.spark.sql.types.StructType;
+
+/** One write to a table. It shares the moment of its statement's scans, so Python knows what the statement has read. */
+final class TopicWrite implements SupportsOverwriteV2, SupportsDynamicOverwrite, Write {
+  private final Moment moment = Moment.ofQuery();
+  private final TopicTable table;
+  private final ObjectNode arguments;
+  private final String queryId;
+  private final StructType schema;
+
+  TopicWrite(TopicTable table, ObjectNode arguments, String queryId, StructType schema) {
+    this.table = table;
+    this.arguments = arguments;
+    this.queryId = queryId;
+    this.schema = schema;
+  }
+
+  @Override
+  public WriteBuilder truncate() {
+    arguments.put("overwrite", true);
+    return this;
+  }
+
+  @Override
+  public WriteBuilder overwrite(Predicate[] predicates) {
+    TopicScanBuilder.encode(predicates, arguments.putArray("where"));
+    return truncate();
+  }
+
+  @Override
+  public WriteBuilder overwriteDynamicPartitions() {
+    throw Call.refuse("dynamic");
+  }
+
+  @Override
+  public Write build() {
+    return this;
+  }
+
+  @Override
+  public CustomMetric[] supportedCustomMetrics() {
+    return new Call("write", arguments).write(queryId, schema).supportedCustomMetrics();
+  }
+
+  @Override
+  public BatchWrite toBatch() {
+    Plans.describeWrite(arguments);
+    if (arguments.has("overwrite") || arguments.has("changes_rows") || arguments.get("merges").asBoolean()) {
+      synchronized (moment) {
+        arguments.set("read_at", moment.keep(new Call("begin", moment.addTo(arguments)).answer()).get("read_at"));
+      }
+    }
+    StructType named = arguments.get("by_name").asBoolean() ? schema : table.nameByPosition(schema);
+    final BatchWrite python = new Call("write", arguments).write(queryId, named).toBatch();
+    final String changed = table.topic();
+    return new BatchWrite() {
+      @Override
+      public DataWriterFactory createBatchWriterFactory(PhysicalWriteInfo info) {
+        return python.createBatchWriterFactory(info);
+      }
+
+      @Override
+      public void commit(WriterCommitMessage[] messages) {
+        python.commit(messages);
+        Plans.refreshCaches(changed);
+      }
+
+      @Override
+      public void abort(WriterCommitMessage[] messages) {
+        python.abort(messages);
+      }
+    };
+  }
+
+  @Override
+  public StreamingWrite toStreaming() {
+    final StreamingWrite python = new Call("write", arguments).write(queryId, schema).toStreaming();
+    final String changed = table.topic();
+    return new StreamingWrite() {
+      @Override
+      public StreamingDataWriterFactory createStreamingWriterFactory(PhysicalWriteInfo info) {
+        return python.createStreamingWriterFactory(info);
+      }
+
+      @Override
+      public void commit(long batch, WriterCommitMessage[] messages) {
+        python.commit(batch, messages);
+        Plans.refreshCaches(changed);
+      }
+
+      @Override
+      public void abort(long batch, WriterCommitMessage[] messages) {
+        python.abort(batch, messages);
+      }
+    };
+  }
+
+  @Override
+  public String toString() {
+    return table.name();
+  }
+}

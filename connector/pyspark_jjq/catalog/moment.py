@@ -1,0 +1,24 @@
+"""The topics and ends that all reads and the write of one statement share. The adapter passes them between requests."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from jjq import ReadPoint, Topic
+from jjq.integration import last_emptied
+from pyspark_jjq.catalog.names import Request
+from pyspark_jjq.catalog.scan import current_ends
+from pyspark_jjq.catalog.table import Table
+from pyspark_jjq.options.parse import SourceOptions
+
+
+def point_in(request: Request, table: Table, topic: Topic, options: SourceOptions) -> tuple[ReadPoint, dict[str, Any]]:
+    """Return where the statement reads the table, and the request's moment with that in it. Raises TopicDeleted."""
+    # A past time has its own ends, as it waits for the commits that it includes.
+    moment, key = dict(request["moment"]), f"{table.topic} {table.as_of_us} {options.path}"
+    if key not in moment:
+        places = tuple((end, lineage) for end, lineage in current_ends(table, options))
+        moment[key] = ReadPoint(topic.id, topic.name, places, last_emptied(topic.row)).to_json()
+    point = ReadPoint.from_json(moment[key])
+    table.check_same(point.topic_id)
+    return point, moment

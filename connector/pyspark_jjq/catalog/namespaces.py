@@ -1,0 +1,70 @@
+"""Requests about namespaces. One exists if CREATE SCHEMA has declared it, or if a topic's name begins with it."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterable
+
+from jjq import InvalidArgument, Store, StoreNotFound
+from pyspark_jjq.catalog.names import CHANGES, DEFAULT, Request, is_changes, prefix_of, store_of
+
+
+def _below(prefix: str, names: Iterable[str]) -> list[str]:
+    return [name[len(prefix) :] for name in names if name.lower().startswith(prefix.lower())]
+
+
+def _declared(store: Store) -> list[str]:
+    try:
+        return store.namespaces()
+    except InvalidArgument:  # an older broker has none
+        return []
+
+
+def children(request: Request) -> list[str] | None:
+    """Return the namespaces within one, or None if it does not exist."""
+    prefix, names = prefix_of(request["namespace"]), []
+    with contextlib.suppress(StoreNotFound):
+        store = store_of(request)
+        names = _below(prefix, [*(topic.name for topic in store.topics()), *(f"{each}." for each in _declared(store))])
+    if prefix and not names:
+        return None
+    found = {name.partition(".")[0] for name in names if "." in name} - {""}
+    return sorted(found if request["namespace"] else found | {CHANGES, DEFAULT})
+
+
+def exists(request: Request) -> bool:
+    return not prefix_of(request["namespace"]) or children(request) is not None
+
+
+def tables(request: Request) -> list[str] | None:
+    if not exists(request):
+        return None
+    names = [topic.name for topic in store_of(request).topics() if topic.key or not is_changes(request["namespace"])]
+    return _below(prefix_of(request["namespace"]), names)
+
+
+def create(request: Request) -> bool:
+    if exists(request):
+        return False
+    if extra := sorted(request["properties"].keys() - {"owner"}):
+        raise InvalidArgument(f"a schema is only a prefix of topic names; remove its {', '.join(extra)}")
+    return store_of(request, create=True).create_namespace(prefix_of(request["namespace"])[:-1])
+
+
+def drop(request: Request) -> list[str]:
+    """Return the names of the topics that CASCADE has deleted."""
+    if not (prefix := prefix_of(request["namespace"])) or is_changes(request["namespace"]):
+        raise InvalidArgument(f"the schemas {DEFAULT} and {CHANGES} are built in, and cannot be dropped")
+    store = store_of(request)
+    names = [topic.name for topic in store.topics() if _below(prefix, [topic.name])]
+    if names and not (request["cascade"] and all(name.startswith(prefix) for name in names)):
+        raise InvalidArgument(
+            f"schema {prefix[:-1]!r} has the topics {', '.join(names)}; to delete them with all their records, "
+            "subscribers and channels, use CASCADE with the schema's exact name"
+        )
+    for name in names:
+        store.delete_topic(name)
+    for name in _declared(store):
+        if _below(prefix, [f"{name}."]):
+            store.delete_namespace(name)
+    return names

@@ -1,0 +1,87 @@
+"""The writers for a table: appends, overwrites, and the changes of DELETE, UPDATE and MERGE."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+from pyspark.sql.types import StructType
+
+from jjq import InvalidArgument, ReadPoint, Topic
+from jjq.integration import paths
+from pyspark_jjq.catalog.filters import ALWAYS, Node, translate
+from pyspark_jjq.catalog.moment import point_in
+from pyspark_jjq.catalog.names import CHANGES, Request, store_of
+from pyspark_jjq.catalog.options import Connection, merges_schema
+from pyspark_jjq.catalog.table import Table
+from pyspark_jjq.options.parse import parse_source
+from pyspark_jjq.write import writer
+from pyspark_jjq.write.replacement import RowFilter
+
+
+def begin(request: Request) -> dict[str, Any]:
+    """Fix the positions after which other writers' records conflict with a statement, before it runs."""
+    table = Table.from_json(request["table"])
+    if "draft" in request or not (table.latest or request.get("overwrite")):
+        return {"moment": request["moment"], "read_at": None}
+    topic = _target(request, table)
+    _replaced_rows(request)  # refuses a condition before the query runs
+    point, moment = point_in(request, table, topic, parse_source(Connection(request["store"]).batch(table.topic, {})))
+    return {"moment": moment, "read_at": point.to_json()}
+
+
+def batch_writer(text: str, schema: StructType) -> writer.BatchWriter:
+    request = json.loads(text)
+    if "draft" in request:
+        return writer.BatchWriter(_options(request), schema, False, draft=request["draft"])
+    if request.get("narrows") and merges_schema(request["options"]):
+        raise InvalidArgument(
+            "mergeSchema cannot widen a column here, because Spark first casts the values to the table's types; use "
+            'ALTER TABLE … ALTER COLUMN … TYPE, or write with format("jjq").save()'
+        )
+    read_at = ReadPoint.from_json(request["read_at"]) if request.get("read_at") else None
+    overwrite = request.get("overwrite", False)
+    return writer.BatchWriter(_options(request), schema, overwrite, read_at=read_at, where=_replaced_rows(request))
+
+
+def stream_writer(text: str, schema: StructType, complete: bool) -> writer.StreamWriter:
+    request = json.loads(text)
+    return writer.StreamWriter(_options(request), schema, request.get("overwrite", complete), is_table=True)
+
+
+def truncate(request: Request) -> None:
+    _target(request, Table.from_json(request["table"]))
+    writer.truncate(_options(request))
+
+
+def _options(request: Request) -> dict[str, str]:
+    return Connection(request["store"]).write(request["table"]["topic"], request["options"])
+
+
+def _target(request: Request, table: Table) -> Topic:
+    topic = store_of(request).topic(table.topic)
+    table.check_same(topic.id)
+    if topic.key and not table.latest:
+        raise InvalidArgument(f"the changes of {table.topic!r} can only be appended to; name it without {CHANGES}")
+    return topic
+
+
+def _replaced_rows(request: Request) -> RowFilter | None:
+    """The condition of an overwrite. Spark does not check it again, so every part of it must be exact."""
+    if "where" not in request:
+        return None
+    table = Table.from_json(request["table"])
+    fields = {each.name: each for each in table.schema}
+    if not table.latest or any(translate([each], fields) == ALWAYS for each in _comparisons(request["where"])):
+        raise InvalidArgument(
+            "an overwrite by condition needs a table with a key, and comparisons of columns with constants; otherwise "
+            "use INSERT OVERWRITE t SELECT * FROM t WHERE (condition) IS NOT TRUE UNION ALL SELECT * FROM new_rows"
+        )
+    condition = translate(request["where"], fields)
+    return RowFilter(sorted({path[0] for path in paths(condition)}), condition.mask)
+
+
+def _comparisons(nodes: Sequence[Node]) -> Iterator[Node]:
+    for each in nodes:
+        yield from _comparisons(each["children"]) if each.get("name") in ("AND", "OR", "NOT") else [each]

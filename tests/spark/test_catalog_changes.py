@@ -38,7 +38,7 @@ def stored(store: jjq.Store, name: str = "users") -> list[tuple]:
 
 def test_delete_update_and_merge(spark, store):
     spark.sql("WITH c AS (SELECT id FROM jjq.users WHERE name = 'Cy') DELETE FROM jjq.users WHERE id IN (TABLE c)")
-    spark.sql("UPDATE jjq.users SET name = upper(name) WHERE id = 1")
+    spark.sql("UPDATE jjq.users SET name = upper(name) WHERE id = 1 AND _offset >= 0")
     assert stored(store) == [(1, "ANN"), BOB]
     spark.sql(
         "MERGE INTO jjq.users u USING (VALUES (2, 'Bo'), (4, 'Di') s(id, name)) s ON u.id = s.id "
@@ -189,7 +189,8 @@ def test_tables_are_altered_renamed_and_dropped(spark, store):
     spark.sql("CREATE TABLE jjq.sales.a (n INT, s STRUCT<x: INT>) COMMENT 'first' TBLPROPERTIES (team 'eu')")
     store.topic("sales.a").push({"n": 1, "s": {"x": 2}})
     for change in (
-        "ADD COLUMNS (note STRING, s.y INT)",
+        "ADD COLUMNS (note VARCHAR(1), s.y INT)",
+        "ALTER COLUMN note TYPE STRING",
         "ALTER COLUMN n TYPE BIGINT",
         "ALTER COLUMN n COMMENT 'count'",
         "SET TBLPROPERTIES (partitions 2)",
@@ -200,6 +201,7 @@ def test_tables_are_altered_renamed_and_dropped(spark, store):
     assert (described["n"], described["Comment"][0]) == (("bigint", "count"), "first")
     assert described["Table Properties"][0] == "[partitions=2,team=eu]"
     assert stored(store, "sales.b") == [(1, {"x": 2, "y": None}, None)]
+    assert spark.table("jjq.sales.b").schema["note"].metadata == {}
     spark.sql("DROP TABLE jjq.sales.b PURGE")
     spark.sql("DROP SCHEMA jjq.sales")
     assert spark.sql("SHOW SCHEMAS IN jjq").collect() == [("changes",), ("topics",)]

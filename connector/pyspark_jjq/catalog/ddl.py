@@ -10,7 +10,7 @@ import pyarrow as pa
 from pyspark.sql.types import StructType
 
 from jjq import InvalidArgument, JjqError, SchemaMismatch, Store, Topic, TopicExists, TopicNotFound, TopicOffsets
-from pyspark_jjq.catalog.definition import own_properties, stored_columns, topic_arguments
+from pyspark_jjq.catalog.definition import LENGTH_KEY, own_properties, stored_columns, topic_arguments
 from pyspark_jjq.catalog.description import describe
 from pyspark_jjq.catalog.names import Request, is_changes, name_of, store_of, topic_of
 from pyspark_jjq.catalog.properties import settings_of
@@ -19,7 +19,7 @@ from pyspark_jjq.schemas import check_details, spark_field
 from pyspark_jjq.write.columns import looks_like_kafka
 
 _REWRITE = (
-    "To change columns in any other way, use CREATE OR REPLACE TABLE … TBLPROPERTIES (…) AS SELECT from the same table. "
+    "In SQL, rewrite it with CREATE OR REPLACE TABLE … TBLPROPERTIES (…) AS SELECT from the same table. "
     "That starts a new history, and keeps only the key and settings that you repeat from SHOW TBLPROPERTIES"
 )
 
@@ -101,7 +101,11 @@ def alter(request: Request) -> dict[str, Any]:
     topic, settings = store.topic(table.topic), settings_of(own_properties(request["properties"]))
     table.check_same(topic.id)
     required = [name for name in (*(topic.key or ()), topic.config.sequence_by) if name]
-    old, new = (stored_columns(each, required) for each in (table.schema, _schema(request)))
+    wanted = _schema(request)
+    for column in wanted:
+        if [column.name] in request.get("retyped", ()):  # Spark leaves the length of the old type
+            column.metadata.pop(LENGTH_KEY, None)
+    old, new = stored_columns(table.schema, required), stored_columns(wanted, required)
     try:
         return describe(request, store.alter_topic(topic.name, **_column_changes(old, new), **settings))
     except SchemaMismatch as error:

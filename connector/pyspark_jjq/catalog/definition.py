@@ -15,6 +15,8 @@ from pyspark_jjq.catalog.properties import INHERITED_KEY, setting_name, settings
 from pyspark_jjq.schemas import topic_schema
 from pyspark_jjq.write.columns import check_names
 
+LENGTH_KEY = "__CHAR_VARCHAR_TYPE_STRING"  # the metadata of a string column that is CHAR or VARCHAR
+
 _PROVIDERS = ("jjq", "parquet")  # saveAsTable and toTable name Spark's default format unless they are given one
 _FROM_SPARK = ("provider", "owner", "table_type")
 _CLAUSES = {
@@ -78,7 +80,7 @@ def _column(field: StructField, key: Collection[str]) -> StructField:
     if _forbids_nulls(field.dataType) or not (field.nullable or field.name.lower() in key):
         raise InvalidArgument(f"column {field.name!r} has NOT NULL, which a topic enforces only for its key; remove it")
     if isinstance(field.dataType, CharType | VarcharType):  # Spark enforces the length that this metadata declares
-        declared = {"__CHAR_VARCHAR_TYPE_STRING": field.dataType.simpleString()}
+        declared = {LENGTH_KEY: field.dataType.simpleString()}
         return StructField(field.name, StringType(), metadata=field.metadata | declared)
     return field
 

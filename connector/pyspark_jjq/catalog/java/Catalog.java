@@ -1,6 +1,7 @@
 package jjq.spark;
 
 import com.fasterxml.jackson.databind.JsonNode;
+import com.fasterxml.jackson.databind.node.ArrayNode;
 import com.fasterxml.jackson.databind.node.ObjectNode;
 import java.util.Arrays;
 import java.util.Collections;
@@ -151,11 +152,14 @@ public final class Catalog implements StagingTableCatalog, SupportsNamespaces {
     ObjectNode arguments = about(id).put("schema", table.schemaAfter(changes).json());
     arguments.setAll(table.arguments(CaseInsensitiveStringMap.empty()));
     ObjectNode properties = arguments.putObject("properties");
+    ArrayNode retyped = arguments.putArray("retyped");
     for (TableChange change : changes) {
       if (change instanceof TableChange.SetProperty) {
         properties.put(((TableChange.SetProperty) change).property(), ((TableChange.SetProperty) change).value());
       } else if (change instanceof TableChange.RemoveProperty) {
         properties.putNull(((TableChange.RemoveProperty) change).property());
+      } else if (change instanceof TableChange.UpdateColumnType) {
+        retyped.addPOJO(((TableChange.UpdateColumnType) change).fieldNames());
       } else if (!(change instanceof TableChange.ColumnChange)) {
         throw Call.refuse("constraint");
       }

@@ -8,7 +8,7 @@ import java.util.List;
 import org.apache.spark.sql.catalyst.InternalRow;
 import org.apache.spark.sql.catalyst.expressions.BoundReference;
 import org.apache.spark.sql.catalyst.expressions.GenericInternalRow;
-import org.apache.spark.sql.catalyst.expressions.JoinedRow;
+import org.apache.spark.sql.catalyst.expressions.Literal;
 import org.apache.spark.sql.catalyst.expressions.UnsafeProjection;
 import org.apache.spark.sql.catalyst.expressions.UnsafeRow;
 import org.apache.spark.sql.connector.write.DataWriter;
@@ -34,11 +34,10 @@ final class ChangeWriter implements DeltaWriter {
   private final long task;
   private final StructField[] fields;
   private final int[] rowId;
-  private final UnsafeProjection toRow;
+  private final UnsafeProjection toDelete;
+  private final UnsafeProjection toUpsert;
   private final UnsafeProjection oldKey;
   private final UnsafeProjection newKey;
-  private final JoinedRow joined = new JoinedRow();
-  private final InternalRow notDeleted = new GenericInternalRow(new Object[] {Boolean.FALSE});
   private final Output output = new Output();
 
   ChangeWriter(Factory factory, int partition, long task) {
@@ -47,7 +46,13 @@ final class ChangeWriter implements DeltaWriter {
     this.task = task;
     StructType schema = Call.schema(factory.rules.get("schema"));
     fields = schema.fields();
-    toRow = UnsafeProjection.create(schema);
+    toDelete = UnsafeProjection.create(schema);
+    List columns = new ArrayList(); // Spark's rows go on with metadata columns if the statement names one
+    for (int i = 0; i < fields.length - 1; i++) {
+      columns.add(new BoundReference(i, fields[i].dataType(), true));
+    }
+    columns.add(Literal.FalseLiteral());
+    toUpsert = projection(columns);
     rowId = rowId(factory.rules);
     List inId = new ArrayList();
     List inRow = new ArrayList();
@@ -55,8 +60,12 @@ final class ChangeWriter implements DeltaWriter {
       inId.add(new BoundReference(i, fields[rowId[i]].dataType(), true));
       inRow.add(new BoundReference(rowId[i], fields[rowId[i]].dataType(), true));
     }
-    oldKey = UnsafeProjection.create(CollectionConverters.asScala(inId).toList());
-    newKey = UnsafeProjection.create(CollectionConverters.asScala(inRow).toList());
+    oldKey = projection(inId);
+    newKey = projection(inRow);
+  }
+
+  private static UnsafeProjection projection(List columns) {
+    return UnsafeProjection.create(CollectionConverters.asScala(columns).toList());
   }
 
   static int[] rowId(JsonNode rules) {
@@ -82,7 +91,7 @@ final class ChangeWriter implements DeltaWriter {
       values[rowId[i]] = ((InternalRow) id).get(i, fields[rowId[i]].dataType());
     }
     values[fields.length - 1] = Boolean.TRUE;
-    add(output.deletes, new GenericInternalRow(values));
+    add(output.deletes, toDelete.apply((InternalRow) new GenericInternalRow(values)));
   }
 
   @Override
@@ -95,7 +104,7 @@ final class ChangeWriter implements DeltaWriter {
 
   @Override
   public void insert(Object row) throws IOException {
-    add(output.upserts, joined.apply((InternalRow) row, notDeleted));
+    add(output.upserts, toUpsert.apply((InternalRow) row));
   }
 
   @Override
@@ -103,8 +112,7 @@ final class ChangeWriter implements DeltaWriter {
     insert(row);
   }
 
-  private void add(Chunks chunks, InternalRow row) throws IOException {
-    UnsafeRow packed = toRow.apply(row);
+  private void add(Chunks chunks, UnsafeRow packed) throws IOException {
     chunks.rows.add(((InternalRow) packed).copy());
     chunks.bytes += packed.getSizeInBytes() + ROW_OVERHEAD_BYTES;
     if (output.deletes.bytes + output.upserts.bytes > BUFFER_BYTES) {

@@ -25,7 +25,7 @@ def test_released_table_keeps_its_types_until_it_is_rebuilt(tmp_path):
     with jjq.open(path, maintenance=False) as store:
         store.alter_pipe("table", on_error="rescue")
         store.topic("orders").push_many([later, '{"l": true}'])
-        assert store.run_pipes()[0].rescued == 1
+        assert store.run_pipes()[0].rescued == 2
         kinds = ["decimal128(21, 2)", "list<item: string>", "map<string, string>"]
         assert list(map(str, store.topic("table").schema.types[:3])) == kinds
         store.rebuild_pipe("table", wait=False)

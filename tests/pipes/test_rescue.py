@@ -25,6 +25,8 @@ SCHEMA = {
         ({"n": 1, "day": "2018_11_05", "new": 2}, {"n": 1, "new": 2}, {"day": "2018_11_05"}),
         ({"N": 2, "n": 1}, {"n": 1}, {"N": 2}),
         ({"N": 2}, {}, {"N": 2}),
+        ({"n": "12E3", "xy": ["1"]}, {}, {"n": "12E3", "xy": ["1"]}),
+        ({"l": ["a", "b", 1]}, {}, {"l": ["a", "b", 1]}),
         ({"e": "trade", "E": 5}, {"e": "trade"}, {"E": 5}),
         ({"xy": [1, [2]]}, {}, {"xy": [1, [2]]}),
         ({"items": [{"n": 1}, {"n": True}]}, {"items": [{"n": 1}, {"n": None}]}, {"items[1].n": True}),
@@ -36,12 +38,17 @@ SCHEMA = {
         ({"n": 10**40}, {}, {"n": 10**40}),
         ({"deep": DEEP}, {}, {"deep": DEEP}),
     ],
-    ids=range(14),
+    ids=range(16),
 )
 def test_value_is_set_aside(value, kept, rescued):
     [row] = decode([value], SCHEMA, rescue=True, max_columns=6).rows
     assert json.loads(row.pop("_rescued") or "null") == rescued
     assert {name: each for name, each in row.items() if each is not None} == kept
+
+
+def test_rescued_text_widens_no_number():
+    found = decode([{"n": 1}, {"n": 2}, {"n": "1.10"}], rescue=True)
+    assert (found.types["n"], found.rows[2]) == (pa.int64(), {"n": None, "_rescued": '{"n":"1.10"}'})
 
 
 def test_key_gets_a_column_beyond_the_limit():

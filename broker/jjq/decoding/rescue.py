@@ -8,10 +8,10 @@ from typing import Any
 
 import pyarrow as pa
 
-from jjq.columns.provisional import innermost, is_placeholder
+from jjq.columns.provisional import innermost, is_placeholder, known_type
 from jjq.columns.schema import MAX_DEPTH
 from jjq.decoding.names import RESCUED, column_name
-from jjq.decoding.values import Converters, Outgrown, Unfit, json_text
+from jjq.decoding.values import Converters, Outgrown, Unfit, as_number, json_text
 
 _Steps = tuple[str | int, ...]
 _Convert = Callable[[Any, _Steps], Any]
@@ -55,7 +55,10 @@ class Rescuer:
             kind, depth = kind.value_type, depth + 1
         if is_required or not pa.types.is_struct(kind):
             plain = self._converters.of_field(field)
-            return lambda value, _: plain(value)
+            if is_required or declared is not None:
+                return lambda value, _: plain(value)
+            check = _type_check(known_type(field))
+            return lambda value, _: plain(check(value))
         inner = pa.null() if declared is None else innermost(declared.type)
         convert = self._struct(kind, inner if pa.types.is_struct(inner) else ())
         for _ in range(depth):
@@ -91,6 +94,25 @@ class Rescuer:
             return row
 
         return convert
+
+
+def _type_check(kind: pa.DataType) -> Callable[[Any], Any]:
+    """Refuses text for a number, and anything else for text, because the original could not be recovered."""
+    is_ = pa.types
+    item = (
+        _type_check(kind.value_type) if is_.is_list(kind) else _type_check(kind.item_type) if is_.is_map(kind) else None
+    )
+    is_text, is_number = is_.is_string(kind), is_.is_integer(kind) or is_.is_floating(kind) or is_.is_decimal(kind)
+
+    def check(value: Any) -> Any:
+        if is_number if type(value) is str else is_text and value is not None:
+            raise Unfit("it has another type than its column")
+        if item is not None and type(value) is (list if is_.is_list(kind) else dict):
+            for each in value.values() if type(value) is dict else value:
+                item(each)
+        return value
+
+    return check
 
 
 def _each_item(item: _Convert) -> _Convert:
@@ -135,10 +157,13 @@ def admitted(
     root = _Names("", pa.field("", pa.struct(schema)))
     needed = {name.lower(): name for name in required}
     strict = needed | {name.lower(): name for name in declared}
+    in_declared = False
 
     def part(value: Any, parent: _Names, depth: int, inside: int = 0) -> Any:
-        nonlocal room
-        if parent.fields is None or type(value) not in (list, dict):
+        nonlocal room, in_declared
+        if type(value) is str and not in_declared and as_number(value) is not None:
+            return ""  # counts as text, and widens no number
+        if type(value) not in (list, dict):
             return value
         if depth > MAX_DEPTH - 4:  # leaves room for a placeholder
             return None
@@ -146,10 +171,13 @@ def admitted(
             return [part(each, parent, depth + 1, inside + 1) for each in value]
         if inside in parent.map_depths:
             return {name: part(each, parent, depth + 2, inside + 1) for name, each in value.items()}
+        if parent.fields is None:
+            return value
         kept = {}
         for name, each in value.items():
             lower = name.lower()
             is_strict = not depth and lower in strict
+            in_declared = in_declared if depth else is_strict
             if each is None or (is_strict and name != strict[lower] and strict[lower] in value):
                 continue
             if lower not in parent.fields:

@@ -258,3 +258,56 @@ def test_retry_stops_if_the_table_has_forgotten_its_deletes(store):
     wait_until(lambda: store.maintain() and store.topic("table").offsets()[0].start == 2)
     store.create_pipe("table.dead", "table", epoch_unit="s")
     assert (progress(store, "table-2")[0], column(store)) == ("stopped", [])
+
+
+def test_retry_repeats_no_row(store):
+    piped(store, {"id": 1, "at": 1}, schema=AT)
+    store.delete_pipe("table")
+    store.create_pipe("orders", "table", schema=AT)  # which writes the letter again
+    store.run_pipes()
+    for source, unit in (("table.dead", None), ("table.dead", "s"), ("table-2.dead", "s")):
+        name = store.create_pipe(source, "table", epoch_unit=unit).name
+        assert progress(store, name)[:2] == ("running", 0)
+        store.delete_pipe(name)
+    assert column(store) == [1]
+
+
+@pytest.mark.embedded
+def test_retry_takes_the_settings_of_the_original_pipe(store):
+    settings = {"key": "id", "schema": AT, "timezone": "Asia/Tokyo", "on_error": "dead_letter"}
+    piped(store, {"id": 1, "at": "2026-01-01 10:00:00", "e": 1, "E": 2}, **settings)
+    store.create_pipe("table.dead", "table", on_error="rescue")
+    store.run_pipes()
+    assert store.topic("table").get(1)["at"].hour == 1
+
+
+@pytest.mark.embedded
+def test_retry_loses_ties_and_follows_the_deletes_of_a_later_pipe(store):
+    settings = {"key": "id", "sequence_by": "v", "schema": AT, "on_error": "dead_letter"}
+    source = piped(store, {"id": 1, "v": 1, "at": 1}, {"id": 2, "v": 1, "at": 1}, {"id": 2, "v": 1}, **settings)
+    store.delete_pipe("table")
+    store.create_pipe("orders", "table", **settings)
+    with pytest.raises(jjq.InvalidArgument):
+        store.alter_pipe("table", dead_letter="other")
+    push(source, None, key=b"1")
+    store.run_pipes()
+    store.create_pipe("table.dead", "table", epoch_unit="s")
+    store.run_pipes()
+    store.topic("table.dead").empty()
+    store.alter_pipe("table", dead_letter="other")
+    assert (column(store), column(store, "at")) == ([2], [None])
+
+
+def test_declarations_and_positions_outlast_a_pipe_and_a_revert(store):
+    source = piped(store, {"id": 1}, schema={"id": str})
+    store.delete_pipe("table")
+    push(source, {"id": 2})
+    store.create_pipe("orders", "table")
+    store.run_pipes()
+    store.rebuild_pipe("table")
+    push(source, {"id": 3})
+    assert (progress(store)[2], column(store)) == (3, ["1", "2", "3"])
+    store.delete_pipe("table")
+    store.revert_topic("table", force=True)
+    store.create_pipe("orders", "table")
+    assert (progress(store)[2], column(store)) == (1, ["1", "2", "3"])

@@ -181,9 +181,8 @@ class PipeCatalog:
     @transaction
     def drop(self, pipe: PipeRow) -> None:
         with self._driver.scoped(pipe.scope).write(durable=True) as tx:
-            _, target_id = tx.row("pipe_revision", id=pipe.id) or (0, None)
-            if target_id is not None and pipe.rebuild is None:
-                _hand_over(tx, "positions", pipe.id, f"{pipe.source_id} {target_id}")
+            if pipe.rebuild is None:
+                _leave_positions(tx, pipe.id)
             for statement in ("drop_pipe_positions", "drop_pipe_rescues", "drop_pipe"):
                 tx.run(statement, id=pipe.id)
             tx.run("drop_lost_routes")
@@ -196,11 +195,18 @@ def take_over(tx: Statements, hidden: PipeRow) -> None:
         raise Overtaken
     pipe_id, settings = hidden.rebuild.pipe_id, json.dumps(hidden.settings.to_dict())
     ids = {"id": pipe_id, "source_id": hidden.source_id, "target_id": hidden.target_id}
+    _leave_positions(tx, pipe_id)  # in case the replaced table is brought back
     if not tx.run("take_over_pipe", **ids, settings=settings, created_at=hidden.created_at):
         raise Overtaken
     for table in ("positions", "rescues"):
         _hand_over(tx, table, hidden.id, pipe_id)
     tx.run("drop_pipe", id=hidden.id)
+
+
+def _leave_positions(tx: Statements, pipe_id: str) -> None:
+    """See `PipeCatalog.left_at`."""
+    if route := tx.row("pipe_route", id=pipe_id):
+        _hand_over(tx, "positions", pipe_id, route[0])
 
 
 def _hand_over(tx: Statements, table: str, old_id: str, new_id: str) -> None:

@@ -7,6 +7,9 @@ FROM pipes p LEFT JOIN topics s ON s.id = p.source_id ORDER BY p.name
 -- name: pipe_revision
 SELECT revision, target_id FROM pipes WHERE id = :id
 
+-- name: pipe_route
+SELECT source_id || ' ' || target_id FROM pipes WHERE id = :id AND target_id IS NOT NULL
+
 -- name: add_pipe
 INSERT INTO pipes VALUES (:id, :name, :source_id, :target_id, :settings, :state, NULL, 0, :created_at)
 ON CONFLICT DO NOTHING

@@ -43,13 +43,16 @@ class EnginePipes:
         check_dead_letter: Callable[[str, bool], None] = lambda *_: None,
     ) -> PipeInfo:
         """`check_dead_letter` gets that topic's name, and whether it is a new one that is named after the target."""
-        from jjq.engine.pipes.target import check_settings, find_source
+        from jjq.engine.pipes.target import check_settings, declared_columns, find_source, inherited
 
         context, known = self._context, self._catalog.all()
         name = name or default_name(known, settings)
         if same := next((each for each in known if each.name == name), None):
             return self._existing(same, settings, exist_ok)
         source = find_source(context, settings)
+        for each in known:
+            if not each.rebuild and (each.settings.dead_letter, each.settings.target) == (source.name, settings.target):
+                settings = inherited(context, settings, each)
         dead = settings.dead_letter or check_name(f"{name}.dead", "topic")
         check_dead_letter(dead, dead == f"{default_name(known, settings)}.dead" and not context.catalog.topic(dead))
         settings = replace(settings, dead_letter=dead)
@@ -61,7 +64,7 @@ class EnginePipes:
         continued = {} if target is None else self._continued(source, target, start, places)
         if target is not None:
             settings = replace(settings, key=tuple(target.config.get("key") or ()))
-            added = None if settings.schema is None else schema_from_text(settings.schema)
+            added = None if settings.schema is None else declared_columns(settings)
             if added is not None or target.config.get("timestamps") != "producer":
                 topics.alter(context, topics.state_of(context, target), None, added, {"timestamps": "producer"})
         ids = {"id": uuid.uuid4().hex, "source_id": source.id, "target_id": target and target.id}
@@ -111,6 +114,10 @@ class EnginePipes:
         stored = asdict(pipe.settings)
         if wanted.max_columns == Decoding().max_columns:  # not given, so it may have been altered since
             wanted = replace(wanted, max_columns=stored["max_columns"])
+        if wanted.schema and stored["schema"]:
+            declared = list(schema_from_text(stored["schema"]))
+            if all(each in declared for each in schema_from_text(wanted.schema)):
+                wanted = replace(wanted, schema=None)
         if other := [name for name, value in asdict(wanted).items() if value not in (None, (), stored[name])]:
             raise PipeExists(f"pipe {pipe.name!r} already exists with another {other[0]}; alter it, or choose a name")
         return self._describe([pipe])[0]
@@ -136,6 +143,7 @@ class EnginePipes:
             settings = replace(settings, dead_letter=settings.dead_letter or f"{name}.dead")
             if settings.dead_letter != pipe.settings.dead_letter:
                 check_dead_letter(str(settings.dead_letter), False)
+                targets.check_may_leave_letters(self._context, pipe.settings)
                 _check_no_loop([each for each in self._catalog.all() if each.id != pipe.id], settings)
             targets.alter_target(self._context, name, settings, changes.keys())
             with suppress(Overtaken):
@@ -221,7 +229,12 @@ def default_name(known: list[PipeRow], settings: PipeSettings) -> str:
     taken = {each.name for each in known if (each.settings.source, each.settings.target) != route}
     first = settings.target.lstrip("._-") or "pipe"
     names = itertools.chain([first], (f"{first}-{number}" for number in itertools.count(2)))
-    return check_name(next(each for each in names if each not in taken), "pipe")
+    return check_name(
+        next(
+            each for each in names if each not in taken and (settings.dead_letter or f"{each}.dead") != settings.source
+        ),
+        "pipe",
+    )
 
 
 def _check_no_twin(known: list[PipeRow], source_id: str, settings: PipeSettings) -> None:

@@ -1,4 +1,4 @@
-"""Retried dead letters reach a keyed table late. They must not undo the changes that followed them in their source."""
+"""Retried dead letters arrive late. They must neither repeat a row nor undo the changes that followed them."""
 
 from __future__ import annotations
 
@@ -23,24 +23,48 @@ _FOLLOWS = "the delete found no row, but it may belong to an earlier dead letter
 def without_superseded(
     context: Context, target: Topic, decoded: Decoded, records: pa.RecordBatch, source: str
 ) -> Decoded:
-    """Leaves out each retried change of a key that has changed since. Between rows, `sequence_by` decides instead."""
+    """Leaves out each retried change of a key that has changed since. Rows of another sequence do not count."""
     is_retry = pc.not_equal(records[SOURCE.names[0]].take(decoded.indices), source)
-    if not (target.key and is_retry.true_count and has_origins(target.schema)):
+    if not is_retry.true_count:
         return decoded
+    letters = records.select([*SOURCE.names, "_timestamp"]).take(decoded.indices)
+    if not target.key:
+        return decoded.only(pc.or_(pc.invert(is_retry), _are_new(context, target, letters)), None)
+    if not has_origins(target.schema):
+        return decoded
+    sequence = target.config.sequence_by
+    own = [name for name in (DELETED, sequence) if name and name not in SOURCE.names]
+    for name in own:
+        letters = letters.append_column(name, decoded.columns[decoded.schema.names.index(name)])
     keys, _ = KeyFormat(decoded.schema, target.key).apply(decoded.columns)
     changes: dict[bytes, list[dict[str, Any]]] = {}
-    for batch in stored_rows(context, target, [*SOURCE.names, DELETED], ["_key", "_timestamp"]):
+    for batch in stored_rows(context, target, [*SOURCE.names, *own], ["_key", "_timestamp"]):
         for change in _with_microseconds(batch.filter(pc.is_in(batch["_key"], keys))):
             changes.setdefault(change["_key"], []).append(change)
-    letters = _with_microseconds(records.select([*SOURCE.names, "_timestamp"]).take(decoded.indices))
-    deletes = decoded.columns[decoded.schema.names.index(DELETED)].to_pylist()
     horizon, is_current, is_known = _history_start(target), [], []
-    for key, letter, is_delete, retried in zip(keys.to_pylist(), letters, deletes, is_retry.to_pylist(), strict=True):
-        rivals = (each for each in changes.get(key, ()) if is_delete or each[DELETED] or not target.config.sequence_by)
+    for key, letter, retried in zip(keys.to_pylist(), _with_microseconds(letters), is_retry.to_pylist(), strict=True):
+        is_delete = letter[DELETED]
+        rivals = (
+            each
+            for each in changes.get(key, ())
+            if is_delete or each[DELETED] or not sequence or each[sequence] == letter[sequence]
+        )
         is_current.append(not (retried and any(_follows(each, letter) for each in rivals)))
         is_known.append(not retried or is_delete or key in changes or horizon is None or letter["_timestamp"] > horizon)
     decoded = decoded.only(pa.array(is_current), None)
     return decoded.only(pa.array(itertools.compress(is_known, is_current), pa.bool_()), _FORGOTTEN)
+
+
+def _are_new(context: Context, target: Topic, letters: pa.RecordBatch) -> pa.Array:
+    """Whether each letter is the first with its origin and timestamp, counting the target's rows."""
+    seen, found, offset = set[tuple[Any, ...]](), [], SOURCE.names[2]
+    for batch in stored_rows(context, target, SOURCE.names, ["_timestamp"]) if has_origins(target.schema) else ():
+        similar = batch.select(letters.schema.names).filter(pc.is_in(batch[offset], letters[offset]))
+        seen.update(tuple(each.values()) for each in _with_microseconds(similar))
+    for identity in (tuple(each.values()) for each in _with_microseconds(letters)):
+        found.append(identity not in seen)
+        seen.add(identity)
+    return pa.array(found, pa.bool_())
 
 
 def _with_microseconds(batch: pa.RecordBatch) -> list[dict[str, Any]]:

@@ -13,6 +13,7 @@ from jjq.api.objects import HEADER as OBJECT
 from jjq.api.objects import digest_of
 from jjq.api.topic import Topic
 from jjq.base.clock import format_duration
+from jjq.catalog.pipes import PipeRow
 from jjq.columns import compute as pc
 from jjq.columns.declared_key import DELETED, KeyFormat, declare, declare_sequence
 from jjq.columns.evolution import holds, schema_from_text, schema_to_text
@@ -34,6 +35,7 @@ from jjq.storage.context import Context
 
 _ORIGIN = tuple(PREFIX + each for each in ("topic", "partition", "offset"))
 _OWN_HEADERS = (*_ORIGIN, PREFIX + "pipe", PREFIX + "reason")
+_DECLARED = b"jjq.declared"  # field metadata, by which a declaration outlasts its pipe
 _HEADER_BYTES = 1 << 16  # room for those headers
 _SPARSE_ROW_BYTES, _SPARSE_FACTOR = 512, 4  # rows above this size, and this multiple of their records', are mostly null
 
@@ -44,7 +46,8 @@ def _table_settings(settings: PipeSettings) -> dict[str, Any]:
 
 
 def declared_columns(settings: PipeSettings) -> pa.Schema:
-    return pa.schema([]) if settings.schema is None else schema_from_text(settings.schema)
+    fields = () if settings.schema is None else schema_from_text(settings.schema)
+    return pa.schema(each.with_metadata({**(each.metadata or {}), _DECLARED: b"true"}) for each in fields)
 
 
 def _overridden(old: pa.Schema, new: pa.Schema) -> pa.Schema:
@@ -52,9 +55,12 @@ def _overridden(old: pa.Schema, new: pa.Schema) -> pa.Schema:
 
 
 def declared_in(context: Context, settings: PipeSettings, target_id: str) -> pa.Schema:
-    """The columns that a pipe declares, and those that its target had before any pipe wrote to it."""
-    versions = [each for _, each in sorted(context.catalog.schemas(target_id).items()) if not has_origins(each)]
+    """The columns that pipes have declared, and those that the target had before any pipe wrote to it."""
+    schemas = [each for _, each in sorted(context.catalog.schemas(target_id).items())]
+    versions = [each for each in schemas if not has_origins(each)]
     own = [each for each in (versions[-1] if versions else None) or () if each.name not in (DELETED, RESCUED.name)]
+    # The oldest version comes last, since later ones may have inferred fields inside a declared column.
+    own += [each for schema in reversed(schemas) for each in schema or () if _DECLARED in (each.metadata or ())]
     return _overridden(pa.schema(own), declared_columns(settings))
 
 
@@ -66,6 +72,27 @@ def changed(settings: PipeSettings, changes: Mapping[str, Any]) -> PipeSettings:
     if changes.get("schema") is None:
         return new
     return replace(new, schema=schema_to_text(_overridden(declared_columns(settings), declared_columns(new))))
+
+
+def inherited(context: Context, retry: PipeSettings, original: PipeRow) -> PipeSettings:
+    """A pipe that retries dead letters reads times as the original does, and would create the same table."""
+    names, parent = ["epoch_unit", "timezone"], original.settings
+    if context.catalog.topic(retry.target) is None:
+        names += ["key", "sequence_by", "history", "partitions"]
+        parent = replace(parent, partitions=parent.partitions or original.partitions)
+        retry = replace(retry, schema=changed(parent, {"schema": retry.schema}).schema or parent.schema)
+    return replace(retry, **{name: getattr(retry, name) or getattr(parent, name) for name in names})
+
+
+def check_may_leave_letters(context: Context, settings: PipeSettings) -> None:
+    """Raises InvalidArgument if a pipe needs its present dead-letter topic; see `LetterKeys.deletes_to_keep`."""
+    target, dead = map(context.catalog.topic, (settings.target, str(settings.dead_letter)))
+    skips_deletes = settings.key if target is None else target.config.get("sequence_by")
+    if skips_deletes and dead and any(each.end > each.start for each in find_topic(context, dead.name).offsets()):
+        raise InvalidArgument(
+            f"later deletes must be able to follow the dead letters in {dead.name!r}; retry those first, and then empty "
+            "that topic, which discards them"
+        )
 
 
 def as_stored(settings: PipeSettings, target: TopicRow) -> PipeSettings:

@@ -152,7 +152,7 @@ class Worker:
         return True
 
     def _deletes_to_keep(self, records: pa.RecordBatch, decoded: Decoded) -> dict[int, str]:
-        if not (decoded.rejected or any(each.dead for each in self.progress.values())):
+        if not (decoded.rejected or self.pipe.rebuild or self._context.catalog.topic(str(self._settings.dead_letter))):
             return {}
         is_original = pc.equal(records[SOURCE.names[0]], self._settings.source)  # a retried row may be superseded
         candidates = pc.indices_nonzero(pc.or_(is_original, records["value"].is_null())).to_pylist()
@@ -189,7 +189,7 @@ class Worker:
             decoded = decode(numeric, rules, records["_key"])
         origins = [records[name].take(decoded.indices) for name in SOURCE.names]
         decoded = decoded._replace(schema=pa.schema([*decoded.schema, *SOURCE]), columns=decoded.columns + origins)
-        if target is not None and key:
+        if target is not None:
             decoded = without_superseded(self._context, target, decoded, records, settings.source)
         if sequence_by is not None and len(decoded.indices):
             decoded = targets.sequenced(decoded, key, sequence_by, target)

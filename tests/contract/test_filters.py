@@ -169,3 +169,11 @@ def test_a_read_of_the_records_warns_if_it_leaves_out_a_base(store, caplog):
         caplog.clear()
         assert ids(topic, None, start=start) == []
         assert [each.name for each in caplog.records] == ["jjq.topic"] * warnings
+
+
+def test_a_handle_from_before_the_history_warns_of_the_base(store, caplog):
+    (topic := store.create_topic("t")).push(b"v", key=b"k")
+    store.alter_topic("t", cleanup_policy="compact", history="1 day")
+    pass_history(store)
+    assert topic.read().read_all().num_rows == 0
+    assert [each.name for each in caplog.records] == ["jjq.topic"]

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import contextlib
-import logging
 import os
 import sys
 import tempfile
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import IO, Any
 
@@ -17,7 +16,7 @@ import pyarrow as pa
 from jjq.api.data_loss import ON_DATA_LOSS
 from jjq.cli import arguments, output
 from jjq.cli.exits import interrupt_on_sigterm
-from jjq.cli.file_options import notifier
+from jjq.cli.file_options import notifier, warnings_to
 from jjq.cli.invocation import Invocation
 from jjq.cli.parsing import Command, option
 from jjq.cli.usage import UsageError
@@ -93,7 +92,7 @@ def export(
     if file is not None and file.is_file() and not overwrite:
         raise UsageError(f"{file} already exists; add --overwrite to replace it")
     encoder = _CsvEncoder("\t" if suffix == ".tsv" else ",", raw=raw)
-    with interrupt_on_sigterm(), _warnings_to(notifier(as_json=cli.json)), cli.open() as store:
+    with interrupt_on_sigterm(), warnings_to(notifier(as_json=cli.json)), cli.open() as store:
         reader = store.topic(topic).read(partitions=None if partition is None else [partition], **selection)
         with reader, _destination(file) as stream:
             if file_format == "parquet":
@@ -114,22 +113,6 @@ def export(
     if file is not None:
         result = {"topic": topic, "file": str(file), "format": file_format, "records": records}
         cli.show(result, f"{output.count(records, 'record')} exported to {file}")
-
-
-@contextlib.contextmanager
-def _warnings_to(notify: Callable[[str], None]) -> Iterator[None]:
-    """Report what a read leaves out like the command's other notes."""
-
-    class Handler(logging.Handler):
-        def emit(self, record: logging.LogRecord) -> None:
-            notify(record.getMessage())
-
-    logger, handler = logging.getLogger("jjq.topic"), Handler(logging.WARNING)
-    logger.addHandler(handler)
-    try:
-        yield
-    finally:
-        logger.removeHandler(handler)
 
 
 @contextlib.contextmanager

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import functools
+import logging
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
@@ -83,6 +84,22 @@ def file_options(handler: Callable[..., Any]) -> Callable[..., Any]:
 def notifier(*, as_json: bool) -> Notify:
     """Return a function that prints what the loader assumed or skipped to standard error."""
     return (lambda note: print(output.to_json({"note": note}), file=sys.stderr)) if as_json else output.warn
+
+
+@contextlib.contextmanager
+def warnings_to(notify: Notify) -> Iterator[None]:
+    """Report what a read leaves out like the command's other notes."""
+
+    class Handler(logging.Handler):
+        def emit(self, record: logging.LogRecord) -> None:
+            notify(record.getMessage())
+
+    logger, handler = logging.getLogger("jjq.topic"), Handler(logging.WARNING)
+    logger.addHandler(handler)
+    try:
+        yield
+    finally:
+        logger.removeHandler(handler)
 
 
 @contextlib.contextmanager

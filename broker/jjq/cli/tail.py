@@ -19,8 +19,10 @@ from jjq.api.data_loss import (
     read_skipping_loss,
     resolve_skipping_loss,
 )
+from jjq.api.tables.planning import warn_of_omitted_base
 from jjq.base.suggestions import command_line
 from jjq.cli import arguments, output
+from jjq.cli.file_options import notifier, warnings_to
 from jjq.cli.invocation import Invocation
 from jjq.cli.parsing import Command, option
 from jjq.cli.records import output_option, record_printer
@@ -70,7 +72,7 @@ def tail(cli: Invocation, topic: str, layout: str | None, **options: Any) -> Non
         raise UsageError("-n 0 is for --follow without --start, where it prints only new records")
     limit = None if query.start is None else query.count
     print_records, seen = record_printer(cli, layout), 0
-    with cli.open(maintenance=query.follow) as store:
+    with warnings_to(notifier(as_json=cli.json)), cli.open(maintenance=query.follow) as store:
         for records in _chunks(query, store, store.topic(topic)):
             print_records(records if limit is None else records[: limit - seen])
             seen += len(records)
@@ -114,6 +116,8 @@ def _chunks(query: _Query, store: jjq.Store, topic: jjq.Topic) -> Iterator[list[
     count = _DEFAULT_COUNT if query.count is None else query.count
     earliest = resolve("earliest")
     starts = resolve(query.start) if query.start is not None else None
+    if starts is not None or sum(ends[each] - earliest[each] for each in chosen) < count:
+        warn_of_omitted_base(topic, "earliest" if starts is None else query.start, chosen)
     streams = []
     for partition in chosen:
         end = ends[partition]

@@ -22,7 +22,7 @@ from jjq.base.checks import counted
 from jjq.config import has_bases
 from jjq.errors import DamagedSegment, DataLoss, InvalidArgument
 from jjq.model import NOW, PartitionOffsets, Slice, TablePart, TableRead, TableSnapshot
-from jjq.start import Edge, check_order, parse_for
+from jjq.start import At, Edge, check_order, parse_for
 
 _KEY_BYTES = 64  # an estimate, for deciding how many partitions' keys to fetch together
 _log = logging.getLogger("jjq.topic")
@@ -111,22 +111,30 @@ def _base_end(topic: TableSource, rows: TablePart, bases: Mapping[int, TableSnap
     return base.end if rows.start == base.start and base.end <= rows.end else None
 
 
-def warn_of_omitted_base(topic: TableSource, start: Any, partitions: Iterable[int] | None) -> None:
-    """Warns if a read of the records asks for a time that only a base covers, or for the beginning."""
-    bases = {each.partition: each for each in topic.table_snapshots() if each.is_base}
-    if not bases:
-        return
-    is_earliest, rows = history.is_earliest(topic, start), 0
+def omitted_base_rows(topic: TableSource, start: Any, partitions: Iterable[int] | None = None) -> int:
+    """The rows that a read of the records leaves out if it asks for the beginning, or a time that only a base covers."""
+    starts = [start.get(p) for p in range(topic.partitions)] if isinstance(start, Mapping) else [start]
+    if all(isinstance(each, int) or str(each) == "latest" for each in starts) or not topic._log.reads_tables(
+        skip=False
+    ):
+        return 0
+    # The handle's settings are not consulted, because they may be from before the topic got a history.
+    if not (bases := {each.partition: each for each in topic._log.snapshots() if each.is_base}):
+        return 0
+    topic.catch_up()
+    asked, rows = parse_for(start, topic.partitions, "start", topic._source.now_us()), 0
     for p in bases.keys() if partitions is None else bases.keys() & set(partitions):
-        try:
-            history.check_bases(topic, [bases[p]], start, "latest")
-            rows += bases[p].rows if is_earliest(p) else 0
-        except DataLoss:
+        at = asked.get(p, Edge.EARLIEST)
+        if at is Edge.EARLIEST or (isinstance(at, At) and at.us <= bases[p].max_ts):
             rows += bases[p].rows
-    if rows:
+    return rows
+
+
+def warn_of_omitted_base(topic: TableSource, start: Any, partitions: Iterable[int] | None) -> None:
+    if rows := omitted_base_rows(topic, start, partitions):
         _log.warning(
             "this read of topic %r leaves out its base, %s from before its history; to get all current rows, read by "
-            "key (latest_by_key=True, --latest-by-key, or latestByKey in Spark)",
+            "key (latest_by_key=True, jjq export --latest-by-key, or latestByKey in Spark)",
             topic.name,
             counted(rows, "row"),
         )

@@ -71,6 +71,8 @@ _HEADERS = [
     (b"content-security-policy", b"default-src 'self'; base-uri 'none'; form-action 'self'; frame-ancestors 'none'"),
 ]
 
+_OMITTED_BASE = b"jjq-omitted-base-rows"
+
 _WORK: dict[str | None, Work] = {
     **dict.fromkeys(("push", "commit"), Work.WRITE),
     **dict.fromkeys(("read", "subscriber.use", "channel.use"), Work.READ),
@@ -101,11 +103,12 @@ class App:
         began = time.perf_counter()
         answered: list[int] = []
         cors = self._cors_headers(scope)
+        added = [*_HEADERS, *cors]
 
         async def sending(message: Any) -> None:
             if message["type"] == "http.response.start":
                 answered.append(message["status"])
-                message["headers"] = [*message.get("headers", ()), *_HEADERS, *cors]
+                message["headers"] = [*message.get("headers", ()), *added]
             await send(message)
 
         if cors and scope["method"] == "OPTIONS":
@@ -123,6 +126,8 @@ class App:
             work.set(_WORK.get(operation.action, Work.OTHER))
             with request.memory:
                 response = await self._answer(request, path_values)
+            if rows := request.omitted_base_rows:
+                added += [(_OMITTED_BASE, b"%d" % rows), (b"access-control-expose-headers", _OMITTED_BASE)]
             await response(scope, receive, sending)
         except ClientGone:
             pass

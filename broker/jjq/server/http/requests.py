@@ -58,6 +58,7 @@ class Request:
         self.arguments: dict[str, Any] = {}
         self.caller = Caller("nobody")
         self.memory = state.guard.memory.hold()  # until the handler returns
+        self.omitted_base_rows = 0  # reported in a response header
         self._ticket: str | None = None
 
     def admit(self) -> None:

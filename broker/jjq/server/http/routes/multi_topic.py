@@ -12,6 +12,7 @@ import re
 from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any
 
+from jjq.api.tables.planning import omitted_base_rows
 from jjq.api.topic import Topic
 from jjq.base.patterns import check_pattern, glob
 from jjq.errors import DataLoss, JjqError, OffsetOutOfRange, TopicDeleted
@@ -111,6 +112,8 @@ class TopicSelection:
             with contextlib.suppress(TopicDeleted):
                 topic, chosen = request.store.topic_by_id(topic_id), _from_start(each)
                 found[topic_id] = cursors.moved(chosen, topic.resolve(begin, partitions=list(chosen)))
+                if any(bounds.start for bounds in each.partitions):
+                    request.omitted_base_rows += omitted_base_rows(topic, begin)
         return found
 
 

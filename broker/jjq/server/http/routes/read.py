@@ -10,14 +10,15 @@ import pyarrow as pa
 from starlette.responses import Response, StreamingResponse
 
 from jjq.api.data_loss import ON_DATA_LOSS
+from jjq.api.tables.planning import omitted_base_rows
 from jjq.api.topic import Topic
 from jjq.format.codec import tight
 from jjq.model import Record
-from jjq.server.http.cursors import Places, checked_start, format_cursor, moved, offsets_of, places_of
+from jjq.server.http.cursors import Places, checked_start, format_cursor, moved, offsets_of, parse_cursor, places_of
 from jjq.server.http.errors import RequestError
 from jjq.server.http.long_poll import long_poll
 from jjq.server.http.parameters import LAST_EVENT_ID, OFFSET, PARTITION, PARTITION_FILTER, TICKET, TOPIC, max_records
-from jjq.server.http.records import RecordEncoding, record_json
+from jjq.server.http.records import RecordEncoding, record_json, start_of
 from jjq.server.http.requests import Request
 from jjq.server.http.responses import PAGE, RECORD, SEARCH
 from jjq.server.http.routing import ARROW, BINARY, BYTES, EVENTS, JSON, Table, query
@@ -67,15 +68,29 @@ async def read_records(request: Request) -> Any:
         raise RequestError(f"{only_arrow[0]} applies only to Arrow streams; send Accept: {ARROW}")
     if given["latest_by_key"]:
         raise RequestError("latest_by_key applies only to Arrow streams; for JSON, get /api/topics/TOPIC/table")
-    feed = await request.run(_feed, topic, given["start"] or "earliest", given["partition"])
+    feed = await request.run(_feed, request, topic, given["start"] or "earliest", given["partition"])
     poll = functools.partial(feed.take_many, given["max"] or 100, RESPONSE_BYTES)
     records = await long_poll(request, topic, poll, given["timeout"] or 0.0)
     following = format_cursor({topic.id: feed.places()})
     return await request.answer({"records": list(map(record_json, records)), "next": following})
 
 
-def _feed(topic: Topic, start: str, partition: int | None) -> Feed:
-    return Feed(topic, places_of(topic, start, partition), new_partitions=partition is None)
+def _places(request: Request, topic: Topic, start: str, partition: int | None = None) -> Places:
+    places = places_of(topic, start, partition)
+    if any(offsets_of(places).values()):
+        _note_omitted_base(request, topic, start, partition)
+    return places
+
+
+def _note_omitted_base(request: Request, topic: Topic, start: str, partition: int | None) -> None:
+    if parse_cursor(start) is None:
+        request.omitted_base_rows = omitted_base_rows(
+            topic, start_of(start), None if partition is None else [partition]
+        )
+
+
+def _feed(request: Request, topic: Topic, start: str, partition: int | None) -> Feed:
+    return Feed(topic, _places(request, topic, start, partition), new_partitions=partition is None)
 
 
 @table.operation(
@@ -129,7 +144,7 @@ async def browse_records(request: Request) -> Any:
     topic = await request.run(request.topic)
     backwards = given["order"] != "oldest"
     start = given["start"] or ("latest" if backwards else "earliest")
-    places = await request.run(places_of, topic, start, given["partition"])
+    places = await request.run(_places, request, topic, start, given["partition"])
     page = await request.run(browse, topic, offsets_of(places), given["max"], backwards=backwards)
     return await _answer_page(request, topic, places, page)
 
@@ -153,7 +168,7 @@ async def search_records(request: Request) -> Any:
     given = request.arguments
     topic = await request.run(request.topic)
     async with request.state.searches:
-        places = await request.run(places_of, topic, given["start"] or "earliest", given["partition"])
+        places = await request.run(_places, request, topic, given["start"] or "earliest", given["partition"])
         page = await request.run(
             search, topic, offsets_of(places), given["contains"], given["max"], ignore_case=bool(given["ignore_case"])
         )
@@ -181,6 +196,8 @@ async def _read_arrow(request: Request, topic: Topic) -> StreamingResponse:
         latest_by_key=bool(given["latest_by_key"]),
     )
     reader = await request.run(read)
+    if not given["latest_by_key"]:
+        await request.run(_note_omitted_base, request, topic, given["start"] or "earliest", given["partition"])
     # Permission can be revoked during a long read.
     check = functools.partial(request.allow, "read", topic.name)
     chunks: Iterator[bytes] = iter(()) if request.scope["method"] == "HEAD" else _arrow_pieces(reader, check)
@@ -212,6 +229,6 @@ async def follow_records(request: Request) -> Stream:
     given = request.arguments
     topic = await request.run(request.topic)
     start = given["last_event_id"] or given["start"] or "latest"
-    places = await request.run(places_of, topic, start)
+    places = await request.run(_places, request, topic, start)
     check = functools.partial(request.allow, "read", topic.name)
     return Stream(request, TopicSource(topic, RecordEncoding(), places), check, format_cursor({topic.id: places}))

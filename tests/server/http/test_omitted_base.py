@@ -1,0 +1,27 @@
+"""The header that tells a reader of the records about a base."""
+
+from tests.support.tables import pass_history
+
+HEADER = "jjq-omitted-base-rows"
+
+
+def test_reads_from_the_beginning_count_the_rows_that_they_leave_out(front):
+    def omitted(path, accept="*/*"):
+        response = front.client.head(f"/api/{path}", headers={"accept": accept})
+        assert response.status_code == 200, path
+        return response.headers.get(HEADER)
+
+    for name in "tu":
+        topic = front.store.create_topic(name, schema={"id": int}, key="id", partitions=2, history="1 day")
+        topic.push_many([{"id": n % 9} for n in range(20)])
+        assert omitted(f"topics/{name}/records") is None
+        pass_history(front.store, name)
+    cursor = front.json("GET", "/api/topics/t/records")["next"]
+    for path in ("records?", "stream?", "search?contains=1&", "browse?order=oldest&"):
+        for start, rows in (("earliest", "9"), ("-1 hour", "9"), ("latest", None), (cursor, None)):
+            assert omitted(f"topics/t/{path}start={start}") == rows, (path, start)
+    assert omitted("topics/u/records?partition=1") == str(len(topic.table(partitions=[1])))
+    assert omitted("records?topics=*") == omitted("stream?topics=t,u&start=earliest") == "18"
+    arrow = "application/vnd.apache.arrow.stream"
+    assert omitted("topics/t/records", arrow) == "9"
+    assert omitted("topics/t/records?latest_by_key=true", arrow) is None

@@ -84,6 +84,9 @@ class SparkLog(LogAccess):
         store = open_store(options.path)
         return cls(store, store.topic_by_id(view.id), policy)
 
+    def strict(self) -> SparkLog:
+        return SparkLog(self._store, self.topic, ranges.LossPolicy(True))
+
     def lost(self, error: DataLoss) -> None:
         if not self.skip:
             raise error

@@ -36,7 +36,7 @@ def group(options: SourceOptions, divided: Sequence[Divided]) -> Iterator[tuple[
 
 
 def _stays_whole(options: SourceOptions, part: Part) -> bool:
-    """Without a snapshot, each task would read all later keys. Only a task with a base's records survives its move."""
+    """Without a snapshot, each task would read all later keys. A base can move past deletes only if it is not split."""
     if part.current:
         return part.log is not None
     is_split = options.min_partitions or options.max_records_per_partition

@@ -48,8 +48,7 @@ class Divided:
         is_first, log = not self.pieces or first == self.pieces[0].start, part.log
         if log is not None and not (part.current and self.is_sequenced):  # any later record can replace a current row
             log = intersect(log, [(first, part.rows.end)] if part.current else spans)
-        base_end = part.base_end if is_first or first < (part.base_end or 0) else None
-        return replace(part, rows=part.rows._replace(spans=spans), log=log, base_end=base_end, is_first=is_first)
+        return replace(part, rows=part.rows._replace(spans=spans), log=log, is_first=is_first)
 
 
 def plan_pieces(scan: Scan, log: LogAccess, where: Filter | None, split_bytes: float) -> list[Divided]:

@@ -163,12 +163,18 @@ def by_partition(
             continue
         held: dict[int, list[pa.RecordBatch]] = {}
         for batch in read([each for own in group for each in own], columns, metadata):
-            at = 0
-            for run in batch.column("_partition").value_counts().to_pylist():  # in order of first appearance
-                held.setdefault(run["values"], []).append(batch.slice(at, run["counts"]))
-                at += run["counts"]
+            for partition, rows in partition_runs(batch):
+                held.setdefault(partition, []).append(rows)
         for own in group:
             yield own, functools.partial(_read_held, held.get(own[0].partition, []))
+
+
+def partition_runs(batch: pa.RecordBatch) -> Iterator[tuple[int, pa.RecordBatch]]:
+    """Splits a batch in which each partition's rows are adjacent."""
+    at = 0
+    for run in batch.column("_partition").value_counts().to_pylist():  # in order of first appearance
+        yield run["values"], batch.slice(at, run["counts"])
+        at += run["counts"]
 
 
 def _read_held(

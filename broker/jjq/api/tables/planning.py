@@ -19,12 +19,17 @@ from jjq.api.tables.scan import Part, Scan
 from jjq.api.tables.source import LogAccess, TableSource
 from jjq.api.topic_state import TopicState, partition_of
 from jjq.base.checks import counted
+from jjq.columns import compute as pc
 from jjq.config import has_bases
 from jjq.errors import DamagedSegment, DataLoss, InvalidArgument
+from jjq.filters.predicates import Column, IsNull, OneOf
+from jjq.filters.pruning import Filter
 from jjq.model import NOW, PartitionOffsets, Slice, TablePart, TableRead, TableSnapshot
 from jjq.start import At, Edge, check_order, parse_for
 
 _KEY_BYTES = 64  # an estimate, for deciding how many partitions' keys to fetch together
+_CHECKED_SLICES = 8  # of each partition are searched for deletes, because a base passes the oldest ones first
+_CHECKED_BYTES = 16 << 20  # are read for that in all, where statistics do not rule deletes out
 _log = logging.getLogger("jjq.topic")
 
 Result = TypeVar("Result")
@@ -159,9 +164,35 @@ def plan_first_batch(log: LogAccess, ranges: Sequence[TablePart], *, current: bo
     topic, bases = log.topic, log.topic._bases()
     ranges = [each for each in ranges if _base_end(topic, each, bases) is not None]
     if not current:
-        return _of_records(log, ranges, bases)
+        return _with_first_deletes(log, _of_records(log, ranges, bases))
     parts = [Part(topic.id, each, True, deletes=each.partition not in bases) for each in ranges]
     return [each for each in parts if not each.deletes or topic._log.extends_tables()]
+
+
+def _with_first_deletes(log: LogAccess, parts: list[Part]) -> list[Part]:
+    """Sets `deletes_from`, which tells a task how far a base may move while it reads."""
+    topic, marker = log.topic, latest.with_marker(log.topic, pa.schema([]))
+    if not marker.names:
+        return [replace(each, deletes_from=each.rows.end) for each in parts]
+    name, found, unsure, room = marker.names[0], {}, [], _CHECKED_BYTES
+    column = Column((name,), marker.types[0])
+    is_delete = Filter(OneOf(column, (True,)) if topic.key else IsNull(column), {name: name})
+    try:
+        for oldest in (each.log[:_CHECKED_SLICES] for each in parts if each.log):
+            found[oldest[0].partition] = oldest[-1].end
+            for piece in is_delete.prune(oldest, topic.reader):
+                if piece.bytes > room:
+                    found[piece.partition] = piece.start
+                    break
+                unsure.append(piece)
+                room -= piece.bytes
+        for batch in log.strict().read(unsure, marker, ("_partition", "_offset")):
+            deletes = batch.filter(is_delete.predicate.mask(batch))
+            for p in deletes["_partition"].unique().to_pylist():
+                found[p] = min(found[p], deletes["_offset"][pc.index(deletes["_partition"], p).as_py()].as_py())
+    except (DamagedSegment, DataLoss):  # the tasks apply the policy
+        return parts
+    return [replace(each, deletes_from=found.get(each.rows.partition, 0)) for each in parts]
 
 
 def following_bases(topic: TableSource, call: Callable[[], Result]) -> Result:

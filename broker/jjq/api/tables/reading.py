@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import functools
 import itertools
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
 import pyarrow as pa
@@ -16,7 +17,7 @@ from jjq.api.tables.scan import Part, Scan
 from jjq.api.tables.source import LogAccess, TableSource
 from jjq.api.topic_state import TopicState
 from jjq.columns import compute as pc
-from jjq.errors import DataLoss, SchemaMismatch
+from jjq.errors import DamagedSegment, DataLoss, SchemaMismatch
 from jjq.filters.pruning import intersect, spans_of
 from jjq.format.projection import output_schema
 from jjq.format.sealed import BATCH_BYTES, rebatch
@@ -81,29 +82,68 @@ def _from_log(log: LogAccess, parts: Sequence[Part], request: TableRead) -> Iter
 
 
 def _records(log: LogAccess, parts: Sequence[Part], request: TableRead) -> Iterator[pa.RecordBatch]:
-    """The rows of the bases, and then the records after them.
+    """The rows of the bases, and then the records after them. A read that a base overtakes continues in that base."""
+    names, access, has_failed = [*request.user.names, *request.metadata], log.strict(), False
+    request = request._replace(metadata=tuple(dict.fromkeys((*request.metadata, "_partition", "_offset"))))
+    left, ends = {each.rows.partition: each for each in parts}, _base_ends(log.topic, parts)
+    while True:
+        left |= {p: _with_base(log, left[p], end, is_forced=has_failed) for p, end in ends.items()}
+        try:
+            for batch in _bases_and_logs(access, list(left.values()), ends, request):
+                yield batch.select(names)
+                for p, own in latest.partition_runs(batch):
+                    left[p] = replace(left[p], rows=left[p].rows.after(own["_offset"][-1].as_py()), is_first=False)
+            return
+        except (DataLoss, DamagedSegment):
+            seen, ends, has_failed = ends, _base_ends(log.topic, parts), True
+            if ends == seen and all(left[p].base_end == end for p, end in ends.items()):
+                if access is log or not log.skip:
+                    raise
+                access = log  # no base has the missing records, so they may be skipped
 
-    If a base has moved within a part's range, the first part of the partition takes the new base in place of its records.
-    A later part cannot: the base lacks the deletes of rows that an earlier part may have returned.
+
+def _base_ends(topic: TableSource, parts: Sequence[Part]) -> dict[int, int]:
+    """Where the parts' bases end now, unless that is beyond their ranges."""
+    limits = {each.rows.partition: each.rows.end for each in parts if each.base_end is not None}
+    return {p: base.end for p, base in topic._bases().items() if base.end <= limits.get(p, -1)} if limits else {}
+
+
+def _with_base(log: LogAccess, part: Part, end: int, *, is_forced: bool) -> Part:
+    """Takes the base that ends at `end` in place of the records that it has replaced.
+
+    The base lacks their deletes, which matter once this part or another may have returned earlier rows. The records are
+    then read for as long as their files remain.
     """
-    topic, edges = log.topic, dict[int, int]()
+    first, last = max(part.first, part.base_end or 0), min(end, part.rows.spans[-1][1] if part.rows.spans else 0)
+    if not part.is_first and max(first, part.deletes_from) < last:
+        if not is_forced:
+            return part
+        log.lost(
+            DataLoss(
+                f"the history of topic {log.topic.name!r} passed offsets {first} to {last - 1} of partition "
+                f"{part.rows.partition} during the read, so deletes may be missing; run the query again",
+                topic=log.topic.name,
+                partition=part.rows.partition,
+                asked=first,
+                earliest=last,
+                lost=last - first,
+            )
+        )
+    return replace(part, base_end=end)
 
-    def read_bases() -> Iterator[pa.RecordBatch]:
-        bases, wanted = topic._bases(), []
-        for each in parts:
-            if each.base_end is not None:
-                base = bases.get(each.rows.partition)
-                end = base.end if base is not None and base.end <= each.rows.end else each.base_end
-                edge = edges[each.rows.partition] = end if each.is_first else each.base_end
-                if spans := tuple((first, min(last, edge)) for first, last in each.rows.spans if first < edge):
-                    wanted.append(each.rows._replace(end=end, spans=spans))
-        # Without a declared key, the records that have no key are rows too.
-        return topic.read_table(request._replace(parts=wanted, unfiltered=not topic.key)) if wanted else iter(())
 
-    if any(each.needs_store for each in parts):
-        yield from planning.following_bases(topic, read_bases)
-    rest = (intersect(each.log or (), [(edges.get(each.rows.partition, 0), each.rows.end)]) for each in parts)
-    if slices := list(itertools.chain(*rest)):
+def _bases_and_logs(
+    log: LogAccess, parts: Sequence[Part], ends: Mapping[int, int], request: TableRead
+) -> Iterator[pa.RecordBatch]:
+    wanted, slices = [], []
+    for each in parts:
+        edge = each.base_end or 0
+        if spans := tuple((first, min(last, edge)) for first, last in each.rows.spans if first < edge):
+            wanted.append(each.rows._replace(end=ends.get(each.rows.partition, edge), spans=spans))
+        slices += intersect(each.log or (), [(max(edge, each.first), each.rows.end)])
+    if wanted:  # without a declared key, the records that have no key are rows too
+        yield from log.topic.read_table(request._replace(parts=wanted, unfiltered=not log.topic.key))
+    if slices:
         yield from log.read(slices, request.user, request.metadata)
 
 

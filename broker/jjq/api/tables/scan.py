@@ -50,6 +50,7 @@ class Part:
     log: Sequence[Slice] | None = None  # the records, if the reader fetches them; otherwise the store finds the rows
     base_end: int | None = None  # without `current`, the rows below this offset come from the base
     is_first: bool = True  # no other part has earlier rows of the partition
+    deletes_from: int = 0  # `log` is known to have no deletes below this offset
 
     @classmethod
     def last_changes(cls, log: Sequence[Slice]) -> Part:

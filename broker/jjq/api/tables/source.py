@@ -74,6 +74,10 @@ class LogAccess:
     def __init__(self, topic: TableSource, skip: bool) -> None:
         self.topic, self.skip = topic, skip
 
+    def strict(self) -> LogAccess:
+        """The same access without `skip`."""
+        return LogAccess(self.topic, False)
+
     def lost(self, error: DataLoss) -> None:
         if not self.skip:
             raise error

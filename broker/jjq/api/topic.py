@@ -22,7 +22,7 @@ from jjq.api.handle import HidesInternals
 from jjq.api.objects import ObjectRecord, Source, record_of
 from jjq.api.tables.compatibility import ReleasedTableReads
 from jjq.api.tables.planning import warn_of_omitted_base
-from jjq.api.tables.reading import lookup, read_scan
+from jjq.api.tables.reading import lookup, open_scan
 from jjq.api.tables.scan import Scan
 from jjq.api.topic_log import TopicLog, TopicReader
 from jjq.api.topic_state import Headers, Timestamp
@@ -339,19 +339,24 @@ class Topic(HidesInternals, ReleasedTableReads):
         partitions = None if partitions is None else list_of(partitions, int, "partitions must be a list of numbers")
         if where is not None and not isinstance(where, str):
             raise InvalidArgument(f"where must be SQL text, such as 'total > 100', not {type(where).__name__}")
-        if not flag(latest_by_key, "latest_by_key"):
+        current, skip = flag(latest_by_key, "latest_by_key"), skips_loss(on_data_loss)
+        if current or where is not None:
+            parts, rows = open_scan(Scan(self, start, end, columns, metadata, partitions, where, current, skip=skip))
+            starts = {each.rows.partition: each.rows.start for each in parts}
+        # Skipping is always done here, so that the caller's process logs it.
+        elif not skip and (
+            found := self._log.read_range(start, end, columns=columns, metadata=metadata, partitions=partitions)
+        ):
+            starts, rows = found
+        else:
+            user, added, slices, starts = self._plan_read(start, end, columns, metadata, partitions, on_data_loss)
+            read = functools.partial(self.reader.read, user=user, metadata=added, target_bytes=BATCH_BYTES)
+            batches = read_skipping_loss(self, slices, read) if skip else read(slices)
+            rows = pa.RecordBatchReader.from_batches(output_schema(user, added), batches)
+        # A partition that is read from offset 0 has no base.
+        if not current and any(starts.get(each) != 0 for each in partitions or range(self.partitions)):
             warn_of_omitted_base(self, start, partitions)
-        if latest_by_key or where is not None:
-            skip = skips_loss(on_data_loss)
-            return read_scan(Scan(self, start, end, columns, metadata, partitions, where, latest_by_key, skip=skip))
-        if on_data_loss == "error":  # skipping is always done here, so that the caller's process logs it
-            found = self._log.read_range(start, end, columns=columns, metadata=metadata, partitions=partitions)
-            if found is not None:
-                return found
-        user, added, each = self.plan_read(start, end, columns, metadata, partitions, on_data_loss)
-        read = functools.partial(self.reader.read, user=user, metadata=added, target_bytes=BATCH_BYTES)
-        batches = read(each) if on_data_loss == "error" else read_skipping_loss(self, each, read)
-        return pa.RecordBatchReader.from_batches(output_schema(user, added), batches)
+        return rows
 
     def table(self, end: Any = "latest", **options: Any) -> pa.Table:
         """The current rows, or those as of `end`, in memory. It takes the options of a latest-by-key `read`.
@@ -401,6 +406,12 @@ class Topic(HidesInternals, ReleasedTableReads):
         on_data_loss: str = "error",
     ) -> tuple[pa.Schema, tuple[str, ...], list[Slice]]:
         """The columns, metadata and slices that `read` would use."""
+        return self._plan_read(start, end, columns, metadata, partitions, on_data_loss)[:3]
+
+    def _plan_read(
+        self, start: Any, end: Any, columns: Any, metadata: Any, partitions: Any, on_data_loss: str
+    ) -> tuple[pa.Schema, tuple[str, ...], list[Slice], dict[int, int]]:
+        """Also returns where each partition's range starts."""
         fails = check_on_data_loss(on_data_loss) == "error"
         plan = plan_or_raise if fails else plan_skipping_loss
         resolve = self.resolve if fails else functools.partial(resolve_skipping_loss, self)
@@ -417,7 +428,7 @@ class Topic(HidesInternals, ReleasedTableReads):
         intact = self._log.plan_intact(ranges)
         slices = [each for p in chosen for each in intact.get(p) or plan(self, p, *ranges[p])]
         self.catch_up_with(slices, new_columns=False)
-        return self.select(columns), added, slices
+        return self.select(columns), added, slices, first
 
     def to_pandas(self, start: Any = "earliest", end: Any = "latest", **options: Any) -> Any:
         """`read` as a pandas DataFrame."""

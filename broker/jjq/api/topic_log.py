@@ -114,8 +114,11 @@ class TopicLog(TopicSource, Protocol):
     def past_state(self, topic: TopicState, ts_us: int) -> PastState:
         """The topic just before a time, once the writes that were running then have ended."""
 
-    def read_range(self, start: Any, end: Any, **selection: Any) -> pa.RecordBatchReader | None:
-        """Lets a backend plan a whole `Topic.read` in one round trip. None leaves the planning to `Topic`."""
+    def read_range(self, start: Any, end: Any, **selection: Any) -> tuple[dict[int, int], pa.RecordBatchReader] | None:
+        """Lets a backend plan a whole `Topic.read` in one round trip. None leaves the planning to `Topic`.
+
+        Returns the first offset of each partition that has rows, and the rows.
+        """
         return None
 
     def plan_intact(self, ranges: Mapping[int, tuple[int, int]]) -> dict[int, list[Slice]]:

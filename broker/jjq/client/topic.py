@@ -161,13 +161,14 @@ class RemoteTopicLog(TopicLog):
             ) from None
         return PastState(*(found[name] for name in PastState._fields))
 
-    def read_range(self, start: Any, end: Any, **selection: Any) -> pa.RecordBatchReader:
+    def read_range(self, start: Any, end: Any, **selection: Any) -> tuple[dict[int, int], pa.RecordBatchReader]:
         given = {"topic_id": self._id, "start": wire.pack_start(start), "end": wire.pack_start(end), **selection}
         connection = self._session.connection
         descriptor = flight.FlightDescriptor.for_command(wire.encode(given))
         info = connection.persist(lambda client, _: client.get_flight_info(descriptor, connection.options(60.0)))
         schema, ticket = info.schema, Ticket.unpack(info.endpoints[0].ticket.ticket)
-        return pa.RecordBatchReader.from_batches(schema, read_ticket(connection, ticket, schema))
+        starts = {each.partition: each.start for each in reversed(ticket.ranges)}
+        return starts, pa.RecordBatchReader.from_batches(schema, read_ticket(connection, ticket, schema))
 
     def reads_tables(self, *, skip: bool) -> bool:
         return self._session.reads_tables and not skip  # a scan logs what it skips in the caller's process

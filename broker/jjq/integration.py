@@ -23,7 +23,7 @@ from jjq.api.tables.planning import (
     stream_starts,
     warn_of_omitted_base,
 )
-from jjq.api.tables.reading import read_latest, read_parts, read_scan
+from jjq.api.tables.reading import read_latest, read_parts
 from jjq.api.tables.scan import Part, Scan
 from jjq.api.tables.source import LogAccess
 from jjq.base.backoff import Backoff
@@ -47,7 +47,6 @@ from jjq.filters.predicates import (
     NEVER,
     Column,
     Compare,
-    CompareColumns,
     IsNull,
     Junction,
     Matches,
@@ -76,7 +75,6 @@ __all__ = [
     "Bounds",
     "Column",
     "Compare",
-    "CompareColumns",
     "Decoding",
     "DetachedTopic",
     "Divided",
@@ -139,7 +137,6 @@ __all__ = [
     "read_before",
     "read_latest",
     "read_parts",
-    "read_scan",
     "record_keys",
     "reject_tilde",
     "run_with_call",

@@ -16,6 +16,7 @@ import pyarrow as pa
 from jjq.api.read_point import ReadPoint, last_emptied
 from jjq.api.stage import CommitRequest
 from jjq.api.tables.history import emptied_at
+from jjq.api.tables.latest import partition_runs
 from jjq.base.background import overlapped
 from jjq.base.checks import short_repr
 from jjq.catalog.rows import MAX_OFFSET, committed_before
@@ -187,10 +188,8 @@ def _by_partition(batches: Iterable[pa.RecordBatch]) -> Iterator[tuple[int, pa.T
     def runs() -> Iterator[tuple[tuple[int, int], pa.RecordBatch]]:
         size = 0
         for batch in batches:
-            at, size = 0, size + batch.nbytes
-            for run in batch["_partition"].value_counts().to_pylist():  # in order of first appearance
-                yield (run["values"], size // _CHUNK_BYTES), batch.slice(at, run["counts"])
-                at += run["counts"]
+            size += batch.nbytes
+            yield from (((p, size // _CHUNK_BYTES), rows) for p, rows in partition_runs(batch))
 
     for (partition, _), group in itertools.groupby(runs(), lambda each: each[0]):
         yield partition, pa.Table.from_batches([rows for _, rows in group])

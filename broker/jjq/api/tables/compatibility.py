@@ -10,7 +10,7 @@ import pyarrow as pa
 
 from jjq.api.data_loss import skips_loss
 from jjq.api.tables.planning import plan
-from jjq.api.tables.reading import read_scan
+from jjq.api.tables.reading import open_scan
 from jjq.api.tables.scan import Scan
 from jjq.api.tables.source import LogAccess, TableSource
 from jjq.base.clock import iso
@@ -29,7 +29,7 @@ class ReleasedTableReads(TableSource):
         times: Mapping[int, int] | None = None,
     ) -> pa.RecordBatchReader:
         scan = Scan(self, start, end, columns, metadata, partitions, current=True, skip=skips_loss(on_data_loss))
-        return read_scan(self._ending_at(scan, end, times) if times else scan)
+        return open_scan(self._ending_at(scan, end, times) if times else scan)[1]
 
     def table_parts(
         self, start: Any, end: Any, last: Any, chosen: Sequence[int], skip: bool, times: Mapping[int, int]

@@ -13,7 +13,7 @@ import bisect
 import functools
 import itertools
 import logging
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 import pyarrow as pa
@@ -25,7 +25,7 @@ from jjq.columns import compute as pc
 from jjq.columns.declared_key import DELETED, without_deleted
 from jjq.columns.schema import RAW
 from jjq.errors import Hint, InvalidArgument, KeyMoved
-from jjq.model import Slice
+from jjq.model import Slice, TablePart
 from jjq.reports import COPY_LOSES
 from jjq.start import At, parse_for
 
@@ -55,6 +55,10 @@ def end_times(topic: TopicState, end: Any) -> dict[int, int]:
         return {}
     ends = parse_for(end, topic.partitions, "end", topic._source.now_us())
     return {partition: each.us for partition, each in ends.items() if isinstance(each, At)}
+
+
+def times_of(parts: Iterable[TablePart]) -> dict[int, int]:
+    return {each.partition: each.before for each in parts if each.before is not None}
 
 
 def read_before(times: Mapping[int, int], read: Read) -> Read:
@@ -138,17 +142,13 @@ def report_keyless(topic: TopicState, partition: int, offsets: pa.Array, *, skip
     _log.warning("skipped %s without a key in partition %d of topic %r", count, partition, topic.name)
 
 
-def _partition(piece: Slice) -> int:
-    return piece.partition
-
-
 def by_partition(
     slices: Sequence[Slice], read: Read, columns: pa.Schema, metadata: Sequence[str]
 ) -> Iterator[tuple[list[Slice], Read]]:
     """Yields each partition's slices, with a `Read` for them that offers `columns`, `metadata` and `_offset`."""
     groups: list[list[list[Slice]]] = []
     room = 0
-    for _, found in itertools.groupby(slices, _partition):
+    for _, found in itertools.groupby(slices, lambda each: each.partition):
         own = list(found)
         size = sum(each.bytes for each in own)
         if not groups or size > room:

@@ -212,12 +212,8 @@ def check_keys_stay(log: LogAccess, parts: Sequence[Part]) -> None:
     if any(each.log is None for each in parts):
         check_parts(log.topic, [each.rows for each in parts], log.topic.read_table, log.skip)
     else:
-        read = latest.read_before(times_of(parts), log.read)
+        read = latest.read_before(latest.times_of(each.rows for each in parts), log.read)
         latest.check_placement(log.topic, [piece for each in parts for piece in each.log or ()], read)
-
-
-def times_of(parts: Iterable[Part]) -> dict[int, int]:
-    return {each.rows.partition: each.rows.before for each in parts if each.rows.before is not None}
 
 
 def lookup_parts(topic: TopicState, keys: Iterable[bytes]) -> list[TablePart]:

@@ -24,10 +24,6 @@ from jjq.format.sealed import BATCH_BYTES, rebatch
 from jjq.model import Slice, TableRead
 
 
-def read_scan(scan: Scan) -> pa.RecordBatchReader:
-    return open_scan(scan)[1]
-
-
 def open_scan(scan: Scan) -> tuple[list[Part], pa.RecordBatchReader]:
     """Plans a scan, and returns its parts and their rows."""
     scan.topic.refresh()
@@ -71,7 +67,7 @@ def _from_log(log: LogAccess, parts: Sequence[Part], request: TableRead) -> Iter
     return read_latest(
         log.topic,
         [piece for each in parts for piece in each.log or ()],
-        latest.read_before(planning.times_of(parts), log.read),
+        latest.read_before(latest.times_of(request.parts), log.read),
         request.user,
         request.metadata,
         candidates=[piece for each in parts for piece in intersect(each.log or (), each.rows.spans)],
@@ -193,6 +189,6 @@ def lookup(
                 raise
             user = latest.table_columns(topic, columns)
     stored, values = list(dict.fromkeys((*metadata, "_key"))), pa.array(wanted, pa.binary())
-    with read_scan(Scan(topic, columns=user.names, metadata=stored, current=True, skip=skip)) as rows:
+    with open_scan(Scan(topic, columns=user.names, metadata=stored, current=True, skip=skip))[1] as rows:
         found = [each.filter(pc.is_in(each["_key"], values)).select([*user.names, *metadata]) for each in rows]
     return wanted, latest.table_columns(topic, user.names), found

@@ -77,7 +77,7 @@ def winning_records(
 ) -> Iterator[tuple[TablePart, Iterator[pa.RecordBatch]]]:
     """Yields each part with its `merged` records. The requests of several partitions overlap."""
     context, topic = locator.context, locator.topic
-    times = {each.part.partition: each.part.before for each, _ in planned if each.part.before is not None}
+    times = latest.times_of(each.part for each, _ in planned)
     slices = [each for _, tail in planned for each in tail]
     tails = latest.by_partition(slices, latest.read_before(times, locator.read), user, metadata)
 

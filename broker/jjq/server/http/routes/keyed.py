@@ -24,6 +24,7 @@ from jjq.server.http.records import plain_bytes, record_json
 from jjq.server.http.requests import Request
 from jjq.server.http.responses import PUSHED, RECORD, shape
 from jjq.server.http.routes.push import pushed
+from jjq.server.http.routes.read import names_in
 from jjq.server.http.routing import JSON, Table, query
 from jjq.server.operations.json_rows import row_for
 from jjq.server.operations.limits import RESPONSE_BYTES, bytes_of
@@ -69,10 +70,6 @@ async def read_table(request: Request) -> Any:
         )
 
 
-def _columns(given: dict[str, Any]) -> list[str] | None:
-    return None if given["columns"] is None else [each for each in given["columns"].split(",") if each]
-
-
 def _row(topic: Topic, given: dict[str, Any]) -> dict[str, Any]:
     if (
         given["start"] not in (None, "earliest")
@@ -82,7 +79,7 @@ def _row(topic: Topic, given: dict[str, Any]) -> dict[str, Any]:
     ):
         raise RequestError("key looks up the current row, so it cannot be combined with start, end, partition or where")
     topic.refresh()
-    key, columns, policy = from_text(topic, given["key"]), _columns(given), given["on_data_loss"] or "error"
+    key, columns, policy = from_text(topic, given["key"]), names_in(given["columns"]), given["on_data_loss"] or "error"
     rows = topic.get_many([key], columns=columns, metadata=METADATA, on_data_loss=policy)
     records = (to_records(topic.name, each, topic.schema is None and columns != []) for each in rows.to_batches())
     return {"records": [record_json(each) for some in records for each in some], "next": None}
@@ -96,7 +93,7 @@ def _page(topic: Topic, given: dict[str, Any]) -> dict[str, Any]:
         topic,
         checked_start(start, lambda: topic),
         moment or checked_start(until or given["end"] or "latest", lambda: topic),
-        _columns(given),
+        names_in(given["columns"]),
         METADATA,
         None if given["partition"] is None else [given["partition"]],
         given["where"],

@@ -188,8 +188,8 @@ async def _read_arrow(request: Request, topic: Topic) -> StreamingResponse:
         topic.read,
         await request.run(checked_start, given["start"] or "earliest", lambda: topic),
         await request.run(checked_start, given["end"] or "latest", lambda: topic),
-        columns=_listed(given["columns"]),
-        metadata=_listed(given["metadata"]),
+        columns=names_in(given["columns"]),
+        metadata=names_in(given["metadata"]),
         partitions=None if given["partition"] is None else [given["partition"]],
         on_data_loss=given["on_data_loss"] or "error",
         where=given["where"],
@@ -204,7 +204,7 @@ async def _read_arrow(request: Request, topic: Topic) -> StreamingResponse:
     return StreamingResponse(chunks, media_type=ARROW, headers={"cache-control": "no-store"})
 
 
-def _listed(text: str | None) -> Sequence[str] | None:
+def names_in(text: str | None) -> Sequence[str] | None:
     return None if text is None else [each for each in text.split(",") if each]
 
 

@@ -147,6 +147,8 @@ def test_a_loaded_table_follows_widening_and_its_name(adapter, store):
     store.delete_topic("t")
     store.create_topic("t", schema={"a": str, "n": int}, key="n").push_many([{"n": 2}, {"n": 2}])
     assert (adapter.scan(table), adapter.ask("count", table=table, moment={})["count"]) == ([(2,)], 1)
+    store.swap_topic(store.draft_topic("t", schema=pa.schema([("n", pa.int8())]))).push({"n": 3})
+    assert adapter.scan(table) == [(3,)]
     for schema in ({"m": int}, {"n": str}):
         store.swap_topic(store.draft_topic("t", schema=schema))
         with pytest.raises(jjq.SchemaMismatch):
@@ -346,6 +348,19 @@ def test_columns_are_removed_or_narrowed_only_without_records(adapter, store, us
         assert adapter.table("empty")["schema"] == t.StructType(fields).jsonValue()
     alter(adapter, "users", ID, NAME, t.StructField("age", t.LongType()))
     assert adapter.scan(adapter.table("users")) == [(1, "Anna", None)]
+
+
+def test_a_change_of_comments_takes_effect_or_fails(adapter, store):
+    noted = t.StructField("id", t.LongType(), metadata={"comment": "a"})
+    folded, nested = t.StructField("c", t.StringType("UTF8_LCASE")), t.StructField("s", t.StructType([ID]))
+    adapter.create("t", noted, folded, nested, properties={"key": "id"})
+    store.topic("t").push({"id": 1})
+    alter(adapter, "t", ID, folded, nested)
+    with pytest.raises(jjq.SchemaMismatch):
+        alter(adapter, "t", ID, folded, t.StructField("s", t.StructType([noted])))
+    table = adapter.table("t")
+    assert table["schema"] == t.StructType([ID, folded, nested]).jsonValue()
+    assert adapter.ask("begin", table=table, moment={}, overwrite=True, where=[call("=", "id", ONE)])["read_at"]
 
 
 def test_a_namespace_is_a_prefix(adapter, store):

@@ -10,12 +10,13 @@ import pyarrow as pa
 from pyspark.sql.types import StructType
 
 from jjq import InvalidArgument, JjqError, SchemaMismatch, Store, Topic, TopicExists, TopicNotFound, TopicOffsets
+from jjq.integration import merge_schemas
 from pyspark_jjq.catalog.definition import LENGTH_KEY, own_properties, stored_columns, topic_arguments
 from pyspark_jjq.catalog.description import describe
 from pyspark_jjq.catalog.names import Request, is_changes, name_of, store_of, topic_of
 from pyspark_jjq.catalog.properties import settings_of
 from pyspark_jjq.catalog.table import Table
-from pyspark_jjq.schemas import check_details, spark_field
+from pyspark_jjq.schemas import DETAILS, check_details, spark_field
 from pyspark_jjq.write.columns import looks_like_kafka
 
 _REWRITE = (
@@ -123,6 +124,12 @@ def _column_changes(old: pa.Schema, new: pa.Schema) -> dict[str, Any]:
     changed = [after for before, after in zip(old, new, strict=False) if not after.equals(before, check_metadata=True)]
     for each in changed:
         check_details(old.field(each.name), each)
+        kept, wanted = (spark_field(one).dataType for one in (merge_schemas(old, new).field(each.name), each))
+        if pa.types.is_nested(each.type) and kept != wanted:
+            raise SchemaMismatch(
+                f"within column {each.name!r}, ALTER TABLE can only add fields at the end and widen them"
+            )
+    changed = [each.with_metadata(each.metadata or {DETAILS: b"{}"}) for each in changed]  # none would keep the old
     changes = {"add_columns": list(new)[len(old) :], "change_columns": changed}
     return {name: pa.schema(fields) for name, fields in changes.items() if fields}
 

@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import copy
 import json
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
@@ -45,7 +46,8 @@ class Table:
 
     @classmethod
     def from_json(cls, values: Mapping[str, Any]) -> Table:
-        return cls(**{**values, "schema": StructType.fromJson(values["schema"])})
+        schema = StructType.fromJson(copy.deepcopy(values["schema"]))  # Spark modifies the collations in its argument
+        return cls(**{**values, "schema": schema})
 
     def to_json(self) -> dict[str, Any]:
         return asdict(self) | {"schema": self.schema.jsonValue()}

@@ -298,6 +298,8 @@ def _check(schema: StructType, available: Mapping[str, StructField], subject: st
                 f"{suggest_name(field.name, list(available))}"
             )
         actual = available[field.name].dataType
+        if table and isinstance(actual, NumericType) and _selects(actual, field.dataType, narrower=True):
+            continue  # the table was replaced by one with a narrower type
         if not _selects(field.dataType, actual, narrower=table):
             if field.dataType.simpleString() == actual.simpleString():
                 raise InvalidArgument(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from pyspark.sql.datasource import DataSource
 
@@ -34,6 +34,7 @@ class DefaultSource(DataSource):
     _warned = False  # whether ignored options were logged; pickled copies inherit this
     _inferred = False  # whether Spark asked for the schema, which it does unless the user or a table supplies one
     _scan: DataSourceReader | None = None  # the read that the catalog asked for
+    _message_columns: dict[str, Any] | None = None  # the schema inside the messages of a columnar stream
 
     @classmethod
     def name(cls) -> str:
@@ -83,6 +84,8 @@ class DefaultSource(DataSource):
         from pyspark_jjq.session_tables import to_read
         from pyspark_jjq.stores import open_topics
 
+        if self._message_columns is not None:
+            schema = schema.fromJson(self._message_columns)
         options = self._parsed(to_read(self.options, schema))
         topics = open_topics(options.path, options.selection)
         if options.latest_by_key:
@@ -96,6 +99,7 @@ class DefaultSource(DataSource):
                 )
             options = replace(options, include_deletes=True)
         rows = Rows.of(topics, schema, options, inferred=self._inferred)
+        rows = replace(rows, as_messages=self._message_columns is not None)
         if not versions.ADMISSION_CONTROL:
             return LegacyStreamReader(options, rows, topics)
         from pyspark_jjq.read.admission_stream import StreamReader
@@ -128,6 +132,8 @@ class DefaultSource(DataSource):
 
         given = answer(self.options[REQUEST_OPTION])
         self._scan, self.options, self._inferred = given.reader, dict(given.options or {}), True
+        if given.options:
+            self._message_columns = given.reply.get("columns")
         return given.as_schema()
 
     def _parsed(self, given: Mapping[str, str]) -> SourceOptions:

@@ -3,13 +3,13 @@
 import jjq
 
 NAMES = [
-    "BrokerInfo", "BrokerUnavailable", "Channel", "ChannelCounts", "ChannelNotFound", "Commit", "ConsumerInfo", "DamagedSegment",
+    "BrokerInfo", "BrokerUnavailable", "Channel", "ChannelCounts", "ChannelNotFound", "Commit", "CommitConflict", "ConsumerInfo", "DamagedSegment",
     "DataLoss", "Delivery", "DeliveryExpired", "Forbidden", "GroupBusy", "GroupInfo", "GroupMember", "GroupNotFound", "GroupPartition",
     "InvalidArgument", "InvalidName", "JjqError", "KeyMoved",
     "LostRange", "MaintenanceReport", "ObjectInfo", "ObjectStoreUnavailable", "OffsetOutOfRange", "PartitionLag", "PartitionOffsets",
     "PipeExists", "PipeInfo", "PipeNotFound", "Position",
-    "PositionRange", "Positions", "Problem", "Producer", "PubSub", "PushFuture", "Record", "RecordTooLarge",
-    "RegistryUnavailable", "RepairReport", "SchemaMismatch", "SegmentInfo", "Slice", "Stage", "StagedFile", "StagedFileMissing", "Store",
+    "PositionRange", "Positions", "Problem", "Producer", "PubSub", "PushFuture", "ReadPoint", "Record", "RecordTooLarge",
+    "RegistryUnavailable", "RepairReport", "SchemaMismatch", "SegmentInfo", "Slice", "Stage", "StagedFile", "StagedFileMissing", "StaleChange", "Store",
     "StoreClosed", "StoreError", "StoreFormat", "StoreNotFound", "StoreReadOnly", "Subscriber", "SubscriberBusy",
     "SubscriberExists", "SubscriberNotFound", "TooManyRequests", "Topic", "TopicConfig", "TopicDeleted", "TopicExists",
     "TopicFull", "TopicInUse", "TopicNotFound", "TopicOffsets", "TopicReader", "Unauthorized", "VerifyReport", "WriterConflict",

@@ -18,7 +18,11 @@ def test_types_filters_and_streams(version: str) -> None:
 @pytest.mark.parametrize("version", ["4.0.0", "4.1.0", "4.2.0"])
 def test_catalog(version: str) -> None:
     options = ["-qs", "--all", "--tb=short", "-Wignore", "--noconftest", "-p", "tests.compat.spark_plugin"]
-    files = ["tests/spark/test_catalog.py", "tests/spark/test_catalog_changes.py"]
+    files = [
+        "tests/spark/test_catalog.py",
+        "tests/spark/test_catalog_changes.py",
+        "tests/spark/test_catalog_columnar.py",
+    ]
     output = python("-m", "pytest", *options, *files, path=(pyspark(version),))
     assert f"Spark {version}" in output
     assert " passed" in output

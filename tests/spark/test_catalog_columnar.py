@@ -149,3 +149,16 @@ def test_explain_shows_only_the_filters_that_the_scan_uses(spark, store):
     explained = spark.sql("EXPLAIN SELECT * FROM jjq.t WHERE id > 7 AND id > other").first()[0]
     used = explained.partition("PushedFilters: [")[2].partition("]")[0].split(", ")
     assert sorted(used) == ["id > 7", "id IS NOT NULL", "other IS NOT NULL"]
+
+
+def test_a_stream_continues_from_its_checkpoint_with_either_setting(spark, store, tmp_path):
+    topic = store.create_topic("t", schema={"id": int, "name": str})
+    for number, columnar in enumerate([False, True]):
+        topic.push_many([{"id": number, "name": "a"}, {"id": number}])
+        with setting(spark, SETTING, columnar):
+            writer = spark.readStream.table("jjq.t").selectExpr("name", "_offset AS at", "id").writeStream
+            query = writer.trigger(availableNow=True).toTable("jjq.copy", checkpointLocation=str(tmp_path / "c"))
+            query.awaitTermination()
+        assert ("ColumnarToRow" in query._jsq.explainInternal(False)) == columnar
+    copied = store.topic("copy").read().read_all().to_pydict()
+    assert copied == {"name": ["a", None] * 2, "at": [0, 1, 2, 3], "id": [0, 0, 1, 1]}

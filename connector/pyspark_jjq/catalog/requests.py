@@ -4,19 +4,20 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from pyspark.sql.types import StringType, StructField, StructType
 
 from jjq import InvalidArgument, TopicDeleted
-from pyspark_jjq.catalog import columnar, ddl, description, namespaces, writes
+from pyspark_jjq.catalog import ddl, description, namespaces, writes
 from pyspark_jjq.catalog.moment import point_in
 from pyspark_jjq.catalog.names import CHANGES, Request
 from pyspark_jjq.catalog.options import Connection
 from pyspark_jjq.catalog.scan import TableReader, is_counted
 from pyspark_jjq.catalog.table import Table
 from pyspark_jjq.options.parse import parse_source, warn_ignored
+from pyspark_jjq.read import columnar
 from pyspark_jjq.stores import open_store
 
 _OLD_JAR = "the catalog's jar is from another version of jjq; write it again with `jjq spark-jar`"
@@ -37,7 +38,7 @@ class Answer:
     """The reply to the adapter, and for a read, the reader or the stream's options that Spark asks for next."""
 
     reply: Any
-    reader: TableReader | columnar.MessageReader | None = None
+    reader: TableReader | None = None
     options: Mapping[str, str] | None = None
 
     def as_schema(self) -> StructType:
@@ -69,14 +70,21 @@ def _reader(request: Request) -> tuple[TableReader, dict[str, Any], bool]:
     return TableReader(table, options, columns, request.get("filters", ()), ends), moment, is_counted(table, topic)
 
 
+def _read_format(request: Request, schema: StructType) -> dict[str, Any]:
+    """The schema of the rows that Python sends and, if those are messages, of the columns in them."""
+    if columnar.is_used(request.get("columnar", "false"), schema):
+        return {"schema": columnar.MESSAGES.jsonValue(), "columns": schema.jsonValue()}
+    return {"schema": schema.jsonValue()}
+
+
 def _scan(request: Request) -> Answer:
     reader, moment, _ = _reader(request)
     warn_ignored(reader.options.ignored)
-    wraps = columnar.is_used(request.get("columnar", "false"), reader.rows.schema)
-    schema, source = (columnar.MESSAGES, columnar.MessageReader(reader)) if wraps else (reader.rows.schema, reader)
+    reply = _read_format(request, reader.rows.schema)
+    reader.rows = replace(reader.rows, as_messages="columns" in reply)
     filters = zip(request.get("filters", ()), request.get("filterTexts", ()), strict=False)
     used = ", ".join(text for each, text in filters if reader.uses(each))
-    return Answer({"schema": schema.jsonValue(), "moment": moment, "columnar": wraps, "filters": used}, reader=source)
+    return Answer(reply | {"moment": moment, "filters": used}, reader=reader)
 
 
 def _count(request: Request) -> Answer:
@@ -100,7 +108,7 @@ def _stream(request: Request) -> Answer:
     options = Connection(request["store"]).stream(table.topic, request["options"])
     # Before 4.2, Spark does not say whether it expects the metadata columns after the others.
     expected = request.get("columns", [*table.schema.names, *table.metadata.names])
-    return Answer({"schema": table.select([*expected, *table.schema.names]).jsonValue()}, options=options)
+    return Answer(_read_format(request, table.select([*expected, *table.schema.names])), options=options)
 
 
 _READS = {"scan": _scan, "count": _count, "size": _size, "stream": _stream}

@@ -167,7 +167,7 @@ def _by_size(
     total = sum(size for _, size in sized)
     per_core = int(total * _UNEVEN / few)
     rounds = max(1, math.ceil(per_core * read_share / TASK_BYTES_MAX))
-    usual = max(TASK_BYTES_MIN, min(TASK_BYTES_MAX, per_core), per_core // rounds)
+    usual = max(min(TASK_BYTES_MAX, max(TASK_BYTES_MIN, per_core)), per_core // rounds)
     target = max(1, min(usual, -(-total // at_least))) if at_least > 1 else usual
     limit = min(PACKED_BYTES, target)
     done = [task for each, size in sized if size >= limit for task in cut(each, target)]

@@ -33,6 +33,7 @@ from pyspark_jjq.errors import message_first
 from pyspark_jjq.options.boundaries import EARLIEST, LATEST
 from pyspark_jjq.options.parse import SharedUrl, SourceOptions
 from pyspark_jjq.read import ranges, scans, table_tasks
+from pyspark_jjq.read.columnar import messages
 from pyspark_jjq.read.conversion import Converter
 from pyspark_jjq.read.offsets import TopicPositions
 from pyspark_jjq.read.planning import PACKED_BYTES, tasks
@@ -143,7 +144,7 @@ def _read_topic(
         found = log.read(slices, columns, converter.metadata)
     for batch in found:
         if (converted := converter.convert(batch)).num_rows:
-            yield converted
+            yield from messages(converted) if rows.as_messages else [converted]
 
 
 def _open_in_task(options: SourceOptions) -> Store:

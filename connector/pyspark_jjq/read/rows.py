@@ -164,6 +164,7 @@ class Rows:
     kafka: bool  # the rows of topics without a schema
     latest: bool = False  # only the current row of each key, and no deletes
     inferred: bool = False  # the schema came from the topics, not from the user or a table
+    as_messages: bool = False  # for the catalog's columnar reads
 
     @classmethod
     def of(

@@ -33,6 +33,7 @@ SETTINGS = {
 MEASURED = {
     "delta-tpch": "queries derived from TPC-H",
     "delta-tpch-shared": "queries derived from TPC-H, on a shared store",
+    "delta-columnar-stream": "a stream with and without columnar reads",
     "delta-queries": "SQL queries of a topic",
     "delta-keyed": "SQL queries and upserts of a keyed topic",
     "delta-streams": "streams from table to table",

@@ -11,6 +11,7 @@ from tests.bench.spark_session import place, session
 MEASUREMENTS = {
     "delta-tpch": tpch.in_directory,
     "delta-tpch-shared": tpch.in_shared_store,
+    "delta-columnar-stream": workloads.columnar_stream,
     "delta-queries": workloads.queries,
     "delta-keyed": workloads.keyed,
     "delta-streams": workloads.streams,

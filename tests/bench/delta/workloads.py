@@ -151,3 +151,23 @@ def streams(run: Run, here: Place) -> list[Row]:
         ours, theirs = run.interleave({each: functools.partial(measure, each) for each in tables}, 3).values()
         rows.append(Row(what, PEER, "s", ours, theirs, at_most(1)))
     return rows
+
+
+def columnar_stream(run: Run, here: Place) -> list[Row]:
+    """Guards the decision to give streams columnar reads. The times leave out the start of the query."""
+    count = run.scaled(4_000_000, 1000)
+    topic = here.store.create_topic("t", schema=wide(0, 0).schema)
+    for start in range(0, count, BATCH_ROWS):
+        topic.push_table(wide(start, min(BATCH_ROWS, count - start)))
+
+    def measure(columnar: bool) -> float:
+        session().conf.set("spark.jjq.columnarReads", columnar)
+        query = here.run_stream(session().readStream.table("jjq.t").where("delay > 50").select("carrier", "delay"))
+        return sum(each.durationMs["addBatch"] for each in query.recentProgress) / 1000
+
+    ours, rows = run.interleave({str(each): functools.partial(measure, each) for each in (True, False)}, 3).values()
+    return [
+        Row(
+            "stream that filters and keeps 2 of 20 columns", "jjq without columnar reads", "s", ours, rows, at_most(0.8)
+        )
+    ]

@@ -60,8 +60,15 @@ final class TopicScan implements SupportsReportStatistics, Batch {
 
   @Override
   public MicroBatchStream toMicroBatchStream(String checkpoint) {
-    Call call = new Call("stream", arguments);
-    return call.scan(Call.schema(call.answer().get("schema"))).toMicroBatchStream(checkpoint);
+    Call call = new Call("stream", withSetting(arguments));
+    JsonNode answer = call.answer();
+    MicroBatchStream python = call.scan(Call.schema(answer.get("schema"))).toMicroBatchStream(checkpoint);
+    return answer.has("columns") ? ColumnarStream.of(python, Call.schema(answer.get("columns"))) : python;
+  }
+
+  private static ObjectNode withSetting(ObjectNode request) {
+    ObjectNode copy = request.deepCopy();
+    return copy.put("columnar", SQLConf.get().getConfString(COLUMNAR, "true"));
   }
 
   @Override
@@ -77,13 +84,13 @@ final class TopicScan implements SupportsReportStatistics, Batch {
   @Override
   public PartitionReaderFactory createReaderFactory() {
     PartitionReaderFactory python = planned().createReaderFactory();
-    return plan.get("columnar").asBoolean() ? (PartitionReaderFactory) new ColumnarReads(python, schema) : python;
+    return plan.has("columns") ? (PartitionReaderFactory) new ColumnarReads(python, schema) : python;
   }
 
   private Batch planned() {
     synchronized (moment) {
       if (planned == null) {
-        Call call = new Call("scan", moment.addTo(arguments).put("columnar", SQLConf.get().getConfString(COLUMNAR, "true")));
+        Call call = new Call("scan", withSetting(moment.addTo(arguments)));
         plan = moment.keep(call.answer());
         planned = call.scan(Call.schema(plan.get("schema"))).toBatch();
       }

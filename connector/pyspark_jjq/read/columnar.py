@@ -6,14 +6,12 @@ Each batch travels as one row with one binary value, its Arrow IPC message. `Col
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 
 import pyarrow as pa
-from pyspark.sql.datasource import DataSourceReader, InputPartition
 from pyspark.sql.types import ArrayType, BinaryType, DataType, MapType, StructType
 
 from jjq import InvalidArgument
-from pyspark_jjq.read.reader import BatchReader
 
 MESSAGES = StructType().add("message", BinaryType())
 
@@ -43,23 +41,10 @@ def _is_supported(kind: DataType) -> bool:
     return kind.typeName() in _SCALARS
 
 
-class MessageReader(DataSourceReader):
-    """Returns another reader's batches as rows of the schema `MESSAGES`."""
-
-    def __init__(self, reader: BatchReader) -> None:
-        self._reader = reader
-
-    def partitions(self) -> Sequence[InputPartition]:
-        return self._reader.partitions()
-
-    def read(self, partition: InputPartition) -> Iterator[pa.RecordBatch]:
-        for batch in self._reader.read(partition):
-            count = max(1, batch.nbytes // _MESSAGE_BYTES)
-            step = min(_MESSAGE_ROWS, -(-len(batch) // count))
-            for start in range(0, len(batch), step):
-                yield _as_row(batch.slice(start, step).serialize())
-
-
-def _as_row(message: pa.Buffer) -> pa.RecordBatch:
-    offsets = pa.py_buffer(struct.pack("=2i", 0, message.size))
-    return pa.RecordBatch.from_arrays([pa.Array.from_buffers(pa.binary(), 1, [None, offsets, message])], MESSAGES.names)
+def messages(batch: pa.RecordBatch) -> Iterator[pa.RecordBatch]:
+    """Yield a batch that is not empty as rows of the schema `MESSAGES`."""
+    step = min(_MESSAGE_ROWS, -(-len(batch) // max(1, batch.nbytes // _MESSAGE_BYTES)))
+    for start in range(0, len(batch), step):
+        message = batch.slice(start, step).serialize()
+        offsets = pa.py_buffer(struct.pack("=2i", 0, message.size))
+        yield pa.record_batch([pa.Array.from_buffers(pa.binary(), 1, [None, offsets, message])], MESSAGES.names)

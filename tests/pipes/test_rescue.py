@@ -46,6 +46,14 @@ def test_value_is_set_aside(value, kept, rescued):
     assert {name: each for name, each in row.items() if each is not None} == kept
 
 
+@pytest.mark.parametrize("schema", [{}, {"at": pa.timestamp("us", "UTC")}], ids=["singly", "in bulk"])
+def test_a_time_with_nanoseconds_fills_its_column_and_is_also_rescued(schema):
+    values = [{"at": f"2026-01-01T10:00:00.123456{digits}Z"} for digits in ("000", "001")]
+    rows = decode(values, schema, rescue=True).rows
+    assert [each["at"].microsecond for each in rows] == [123456] * 2
+    assert [json.loads(each["_rescued"] or "null") for each in rows] == [None, values[1]]
+
+
 def test_rescued_text_widens_no_number():
     found = decode([{"n": 1}, {"n": 2}, {"n": "1.10"}], rescue=True)
     assert (found.types["n"], found.rows[2]) == (pa.int64(), {"n": None, "_rescued": '{"n":"1.10"}'})

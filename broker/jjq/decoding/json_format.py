@@ -17,6 +17,7 @@ from jjq.columns.json_bulk import parse_objects
 from jjq.columns.provisional import can_replace, innermost, is_inferred, leaves
 from jjq.decoding.connect import ConnectSchemas, is_envelope
 from jjq.decoding.registry import PREFIX_BYTES
+from jjq.decoding.rescue import NANOSECONDS
 from jjq.decoding.rows import RECORD_ERRORS, Rows
 from jjq.decoding.values import Converters
 from jjq.errors import SchemaMismatch
@@ -94,7 +95,7 @@ class JsonFormat:
         empty = [pa.field(name, pa.null()) for name in self._empty.difference(schema.names)]
         epochs = [each.with_type(pa.int64()) if pa.types.is_timestamp(each.type) else each for each in schema]
         for fields in [epochs] * (converters.epoch_unit is not None) + [list(schema)]:
-            columns = parse_objects(values, pa.schema(fields + empty), functools.partial(_times, converters))
+            columns = parse_objects(values, pa.schema(fields + empty), functools.partial(_times, rows))
             if columns is not None:
                 with contextlib.suppress(SchemaMismatch, *RECORD_ERRORS):
                     typed = [
@@ -115,11 +116,14 @@ def _parse(data: bytes) -> Any:
         raise ValueError(f"invalid JSON: {error}") from None
 
 
-def _times(converters: Converters, texts: pa.Array, kind: pa.DataType) -> pa.Array:
+def _times(rows: Rows, texts: pa.Array, kind: pa.DataType) -> pa.Array:
     """Tries the common forms on a sample first, because a cast is slow to fail."""
+    converters = rows.converters
     types = [kind, pa.timestamp("us")] if getattr(kind, "tz", None) and converters.zone is None else [kind]
     for cut in (False, True):
         if cut:
+            if rows.rescue and pc.any(pc.match_substring_regex(texts, NANOSECONDS)).as_py():
+                raise ValueError("times with nanoseconds are rescued one by one")
             texts = pc.replace_substring_regex(texts, r"(:\d\d\.\d{6})\d+", r"\1", max_replacements=1)
         for each in types:
             with contextlib.suppress(ValueError):

@@ -13,6 +13,7 @@ from jjq.columns.schema import MAX_DEPTH
 from jjq.decoding.names import RESCUED, column_name
 from jjq.decoding.values import Converters, Outgrown, Unfit, as_number, json_text
 
+NANOSECONDS = r":\d\d[.,]\d{6}0*[1-9]"  # matches a time with digits that no column can hold
 _Steps = tuple[str | int, ...]
 _Convert = Callable[[Any, _Steps], Any]
 _PLAIN_NAME, _SURROGATE = re.compile(r"[^.\[\]]+"), re.compile("[\ud800-\udfff]")
@@ -55,10 +56,16 @@ class Rescuer:
             kind, depth = kind.value_type, depth + 1
         if is_required or not pa.types.is_struct(kind):
             plain = self._converters.of_field(field)
-            if is_required or declared is not None:
-                return lambda value, _: plain(value)
-            check = _type_check(known_type(field))
-            return lambda value, _: plain(check(value))
+            check = None if is_required or declared is not None else _type_check(known_type(field))
+            has_times = pa.types.is_timestamp(innermost(kind))
+
+            def leaf(value: Any, path: _Steps) -> Any:
+                converted = plain(value if check is None else check(value))
+                if has_times and re.search(NANOSECONDS, str(value)):
+                    self._aside.append((path, value))
+                return converted
+
+            return leaf
         inner = pa.null() if declared is None else innermost(declared.type)
         convert = self._struct(kind, inner if pa.types.is_struct(inner) else ())
         for _ in range(depth):

@@ -59,7 +59,7 @@ class Rows:
         rescue: bool = False,
         size: SizeLimit | None = None,
     ) -> None:
-        self.converters, self._rules, self._limit, self._rescue, self._size = (
+        self.converters, self._rules, self._limit, self.rescue, self._size = (
             converters,
             rules,
             max_columns,
@@ -86,7 +86,7 @@ class Rows:
 
     def declare(self, given: pa.Schema) -> None:
         """Adds the columns that a writer's schema declares, if they are within the limit."""
-        given = pa.schema([each for each in given if not (self._rescue and each.name.lower() == RESCUED.name)])
+        given = pa.schema([each for each in given if not (self.rescue and each.name.lower() == RESCUED.name)])
         if not len(given) or not self._limit:
             return
         with contextlib.suppress(SchemaMismatch):  # the values that need them do not fit
@@ -124,7 +124,7 @@ class Rows:
             errors = {index: error for index, error in errors.items() if index not in outgrown} | self._grow(outgrown)
         for index, error in errors.items():
             self.reject(index, error)
-        if errors and not self._rescue:
+        if errors and not self.rescue:
             rescuer, required = self._rescuer(self.schema), {name.lower() for name in self._rules.required} - {DELETED}
             for index in errors:
                 with contextlib.suppress(*RECORD_ERRORS):
@@ -139,13 +139,13 @@ class Rows:
             self._parts.append((integers(list(rows), pa.int64()), pa.Table.from_arrays(columns, schema=schema)))
 
     def _full_schema(self) -> pa.Schema:
-        return self.schema.append(RESCUED) if self._rescue else self.schema
+        return self.schema.append(RESCUED) if self.rescue else self.schema
 
     def _renamed(self, objects: Mapping[int, dict[str, Any]]) -> dict[int, dict[str, Any]]:
         renamed = {}
         for index, each in objects.items():
             row = {name if column_name(name) in each else column_name(name): value for name, value in each.items()}
-            if self._rescue or all(column_name(name) == name for name in row):
+            if self.rescue or all(column_name(name) == name for name in row):
                 renamed[index] = row
             else:
                 self.reject(index, ValueError("a field has a reserved name, and another has the name that replaces it"))
@@ -158,7 +158,7 @@ class Rows:
         self, objects: Mapping[int, dict[str, Any]], schema: pa.Schema, may_grow: bool = False
     ) -> tuple[dict[int, Any], dict[int, Exception]]:
         """If the schema `may_grow`, nothing is rescued that a wider one might hold."""
-        rescuer = self._rescuer(schema) if self._rescue else None
+        rescuer = self._rescuer(schema) if self.rescue else None
         convert_row, rows, errors = rescuer or self.converters.of(pa.struct(schema)), {}, dict[int, Exception]()
         for index, each in objects.items():
             try:
@@ -183,7 +183,7 @@ class Rows:
             if convert_row is None:
                 convert_row, is_full = self.converters.of(pa.struct(self.schema)), width(self.schema) >= self._limit
             try:
-                if not self._rescue:
+                if not self.rescue:
                     try:
                         waiting[index] = convert_row(each)
                         continue
@@ -217,15 +217,15 @@ class Rows:
         room, rules = self._limit - width(self.schema), self._rules
         while True:
             parts = (
-                admitted(self.schema, objects, room, rules.required, rules.declared.names) if self._rescue else objects
+                admitted(self.schema, objects, room, rules.required, rules.declared.names) if self.rescue else objects
             )
-            schema = pa.schema(grown_fields(self.schema, list(parts), maps and not self._rescue))
+            schema = pa.schema(grown_fields(self.schema, list(parts), maps and not self.rescue))
             if self._keep_used_types(schema):
                 continue
             try:
-                return self._checked(schema, None if self._rescue else self._limit)
+                return self._checked(schema, None if self.rescue else self._limit)
             except SchemaMismatch:  # a topic's own limit also counts lists and structs
-                if not self._rescue:
+                if not self.rescue:
                     raise
                 if room <= 0:
                     if len(objects) > 1:

@@ -109,7 +109,6 @@ def test_a_constant_has_one_distinct_value(spark: SparkSession, store: jjq.Store
     assert counts == [[(min(size, 1),)], [(size,)]]
 
 
-@pytest.mark.exhaustive
 def test_a_query_reads_a_table_at_one_moment(spark: SparkSession, store: jjq.Store) -> None:
     flights, stop = store.topic("flights"), threading.Event()
 
@@ -137,7 +136,6 @@ def test_a_query_reads_a_table_at_one_moment(spark: SparkSession, store: jjq.Sto
     assert left.count() == flights.offsets()[0].end
 
 
-@pytest.mark.exhaustive
 def test_small_tables_are_broadcast_and_cached_tables_follow_inserts(spark: SparkSession, store: jjq.Store) -> None:
     large = pa.table({"id": range(300), "text": [f"{n:050000}" for n in range(300)]})
     store.create_topic("large", schema=large.schema).push_table(large)
@@ -153,7 +151,6 @@ def test_small_tables_are_broadcast_and_cached_tables_follow_inserts(spark: Spar
         spark.catalog.clearCache()
 
 
-@pytest.mark.exhaustive
 def test_tables_are_created_and_described(spark: SparkSession, store: jjq.Store) -> None:
     spark.sql(
         "CREATE TABLE jjq.items (id INT NOT NULL, name VARCHAR(3) COMMENT 'short', at BIGINT) USING jjq "
@@ -188,7 +185,6 @@ def test_tables_are_created_and_described(spark: SparkSession, store: jjq.Store)
         spark.sql("USE spark_catalog")
 
 
-@pytest.mark.exhaustive
 def test_types_keep_their_comparisons(spark: SparkSession, store: jjq.Store) -> None:
     values = "'Ab' AS plain, 'Ab' COLLATE UTF8_LCASE AS folded, parse_json('[1]') AS any, INTERVAL 2 DAYS AS span"
     frame = spark.sql(f"SELECT {values}, DATE '1582-10-10' AS day, map('a', 1) AS pairs, array(1.5D) AS vector")
@@ -209,7 +205,7 @@ def test_types_keep_their_comparisons(spark: SparkSession, store: jjq.Store) -> 
     assert rows(spark, "SELECT * FROM jjq.padded WHERE code = 'a '") == [("a  ",)]
 
 
-@pytest.mark.exhaustive
+@pytest.mark.sampled(8)
 @pytest.mark.parametrize(
     ("statement", "error"),
     [
@@ -255,7 +251,6 @@ def test_each_reference_has_its_own_options_or_they_are_refused(spark: SparkSess
     assert spark.read.option("minPartitions", 3).table("jjq.flights").rdd.getNumPartitions() == 3
 
 
-@pytest.mark.exhaustive
 def test_a_stream_copies_a_keyed_topic(spark: SparkSession, store: jjq.Store, tmp_path: Path) -> None:
     for name in ("Cy", "Cyd"):
         store.topic("users").push({"id": 3, "name": name})
@@ -266,7 +261,6 @@ def test_a_stream_copies_a_keyed_topic(spark: SparkSession, store: jjq.Store, tm
         run(spark.readStream.table("jjq.users").writeStream, "jjq.rows", tmp_path)
 
 
-@pytest.mark.exhaustive
 def test_a_stream_sees_the_current_static_side(spark: SparkSession, store: jjq.Store, tmp_path: Path) -> None:
     clicks = store.create_topic("clicks", schema=pa.schema([("id", pa.int64())]))
     clicks.push({"id": 1})
@@ -295,7 +289,6 @@ def test_a_stream_sees_the_current_static_side(spark: SparkSession, store: jjq.S
     assert store.topic("named").offsets()[0].end == 6
 
 
-@pytest.mark.exhaustive
 def test_tokens_apply_and_stay_out_of_plans(spark: SparkSession, store: jjq.Store, tmp_path: Path) -> None:
     secret, _ = TokenFile(tmp_path / "store" / "tokens.json").create("analyst", read=("flights",), write=("flights",))
     with serving(tmp_path / "store", "--no-http") as broker:

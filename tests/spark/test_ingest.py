@@ -50,6 +50,7 @@ def test_each_file_is_detected_separately(run, store, capfd):
     assert "ingest: 3 rows" in capfd.readouterr().out
 
 
+@pytest.mark.exhaustive
 def test_ambiguous_values_are_read_alike_in_all_files_and_runs(run, store, tmp_path):
     flags = ["--schema", "day DATE, price DOUBLE", "--files-per-batch", "1"]
     assert run({"1.csv": b"day;price\n03/04/2024;1.250\n", "2.csv": b"day;price\n25/04/2024;0,5\n"}, *flags) == 0
@@ -78,6 +79,7 @@ def test_parquet_from_pandas_in_a_directory_with_brackets(run, store):
 
 
 @pytest.mark.soak
+@pytest.mark.exhaustive
 def test_executors_do_not_need_the_jobs_modules(store, spark_home, tmp_path):
     (tmp_path / "in").mkdir()
     (tmp_path / "in" / "a.csv").write_text("zip;n\n01067;1,5\n")

@@ -151,6 +151,7 @@ def test_ingest_keeps_the_order_of_files_and_lines(data: Path) -> None:
     assert table["_key"].to_pylist() == [None if pd.isna(tail) else tail.encode() for tail in wanted["tailnum"]]
 
 
+@pytest.mark.exhaustive
 def test_only_new_files_are_read_by_the_next_run(spark: SparkSession, store: jjq.Store, tmp_path: Path) -> None:
     files = tmp_path / "files"
     files.mkdir()
@@ -209,6 +210,7 @@ def test_ingest_does_not_check_loaded_files_against_a_changed_schema(
     assert "lacks o; the columns of --schema are n, o;" in refused(ingest.main, other, spark)
 
 
+@pytest.mark.exhaustive
 def test_ingest_rejects_missing_input_and_columns(spark: SparkSession, store: jjq.Store, tmp_path: Path) -> None:
     files = tmp_path / "files"
     words = ["--store", str(store.path), "--files", str(files), "--checkpoint", str(tmp_path / "c"), "--output", "t"]
@@ -241,6 +243,7 @@ def test_route_writes_joined_records_to_every_matching_topic(data: Path) -> None
         assert table["_key"].to_pylist() == [None if pd.isna(tail) else tail.encode() for tail in wanted["tailnum"]]
 
 
+@pytest.mark.exhaustive
 def test_repeated_micro_batch_adds_nothing_to_any_topic(spark: SparkSession, data: Path) -> None:
     checkpoint = data / "checkpoints" / "route"
     before = {topic: read(data / "jjq", topic, metadata=["_offset"]) for topic in ("late", "cancelled", "punctual")}
@@ -254,7 +257,8 @@ def test_repeated_micro_batch_adds_nothing_to_any_topic(spark: SparkSession, dat
     assert {topic: read(data / "jjq", topic, metadata=["_offset"]) for topic in before} == before
 
 
-@pytest.mark.parametrize("key", [None, pytest.param("item", marks=pytest.mark.exhaustive)])
+@pytest.mark.parametrize("key", [None, "item"])
+@pytest.mark.exhaustive
 def test_dimension_topic_supplies_the_newest_record_of_each_key(
     spark: SparkSession, store: jjq.Store, tmp_path: Path, key: str | None
 ) -> None:
@@ -390,6 +394,7 @@ def test_each_run_archives_new_records_with_keys_and_headers(
 # --- replay -----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.exhaustive
 def test_named_replay_copies_records_with_their_metadata_once(spark: SparkSession, store: jjq.Store) -> None:
     topic = store.create_topic("t", partitions=2, timestamps="producer")
     for hour in range(6):
@@ -413,6 +418,7 @@ def test_replay_of_a_typed_topic_takes_keys_from_a_column(data: Path) -> None:
     assert read(data / "jjq", "late-again")["value"].equals(read(data / "jjq", "late")["value"])
 
 
+@pytest.mark.exhaustive
 def test_replay_of_part_of_a_table_deletes_the_rows_that_leave_it(spark: SparkSession, store: jjq.Store) -> None:
     users = store.create_topic("users", schema={"id": int, "home.land": str}, key="id", partitions=2)
     users.push_many([{"id": number, "home.land": "DE" if number < 4 else "US"} for number in (1, 2, 3, 4)])
@@ -461,8 +467,8 @@ def test_replay_rejects_bad_flags_without_creating_a_topic(spark: SparkSession, 
 # --- mirror -----------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize("direction", ["from-kafka", "to-kafka"])
+@pytest.mark.exhaustive
 def test_mirror_names_the_missing_kafka_package(
     direction: str, spark: SparkSession, store: jjq.Store, tmp_path: Path
 ) -> None:
@@ -517,6 +523,7 @@ def test_mirror_creates_its_topic_with_producer_timestamps(store: jjq.Store) -> 
 # --- running ----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.exhaustive
 def test_follow_processes_new_records_until_stopped(spark: SparkSession, store: jjq.Store, tmp_path: Path) -> None:
     topic = store.create_topic("t", schema=pa.schema([("n", pa.int32())]))
     store.create_topic("all")
@@ -544,6 +551,7 @@ def test_follow_processes_new_records_until_stopped(spark: SparkSession, store: 
 
 @pytest.mark.soak
 @pytest.mark.timeout(SUBMIT_SECONDS + 30)
+@pytest.mark.exhaustive
 def test_spark_submit_runs_a_job_as_documented(tmp_path: Path) -> None:
     files = tmp_path / "files"
     files.mkdir()

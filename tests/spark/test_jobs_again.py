@@ -42,6 +42,7 @@ def archived(spark: SparkSession, output: Path) -> list[int]:
 # --- checkpoints ------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.exhaustive
 def test_checkpoint_in_use_is_refused(spark: SparkSession, store: jjq.Store, tmp_path: Path) -> None:
     checkpoint = tmp_path / "made" / "checkpoint"
     words = ["--store", str(store.path), "--topic", "t", "--to", "all=true", "--checkpoint", str(checkpoint)]
@@ -68,6 +69,7 @@ def test_checkpoint_inside_the_store_is_refused_for_any_sink(
     assert not (store.path / "checkpoint").exists()
 
 
+@pytest.mark.exhaustive
 def test_checkpoint_of_another_job_or_store_is_refused(spark: SparkSession, store: jjq.Store, tmp_path: Path) -> None:
     common = ["--store", str(store.path), "--topic", "t", "--checkpoint"]
     archive.main([*common, f"file:{tmp_path}/a", "--output", str(tmp_path / "archive")], spark)

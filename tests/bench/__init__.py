@@ -18,7 +18,15 @@ Benchmark = Callable[["Run"], list["Row"]]
 # These run by default, in about half an hour on two cores.
 HEADLINE = (
     *("push-always", "push-table", "poll", "channel", "shared-push", "flight-get", "pipe-json"),
-    *("kafka-schema", "kafka-sink", "kafka-port-rates", "kafka-port-keys", "delta-queries", "delta-keyed"),
+    *(
+        "kafka-schema",
+        "kafka-sink",
+        "kafka-port-rates",
+        "kafka-port-keys",
+        "delta-tpch",
+        "delta-queries",
+        "delta-keyed",
+    ),
 )
 MODULES = (
     "push",

@@ -77,7 +77,10 @@ def call(name: str, function: Any) -> list[str]:
     owner, _, method = name.partition(".")
     if method in PROTOCOLS:
         return [f"### `{PROTOCOLS[method].format(owner)}`", description(function)]
-    return [f"### `{name}`", signature(name, function), description(function)]
+    block = signature(name, function)
+    if f"\n{name}()\n" in block:  # it would only repeat the heading
+        return [f"### `{name}()`", description(function)]
+    return [f"### `{name}`", block, description(function)]
 
 
 def section(kind: type, variable: str) -> list[str]:

@@ -4,11 +4,13 @@ import inspect
 import re
 from collections.abc import Iterator
 from pathlib import Path
+from typing import NamedTuple
 
 import click
 
 from jjq.cli.commands import SECTIONS, root
 from jjq.cli.usage import synopsis
+from jjq.server.settings import FIELDS
 
 PAGE = Path(__file__).resolve().parents[2] / "docs" / "reference" / "cli.md"
 ROOT = click.Context(root, info_name="jjq", **root.context_settings)  # click caches -h from the first context
@@ -20,6 +22,10 @@ INTRODUCTION = """\
 The [command-line guide](../guides/cli.md) has examples, formats and exit codes. [Topic settings](topics.md#settings) and
 [broker settings](broker-settings.md) have their own pages. `jjq --version` prints the version, and every command has
 `--help` (`-h`). These options go before or after a command:"""
+SETTINGS = """\
+Every [broker setting](broker-settings.md) is also an option, with hyphens for underscores, as in `--http-port 8080`. A boolean
+setting has two, such as `--http` and `--no-http`."""
+REPEATED_CHARACTERS = 80  # descriptions up to this length are easier to read again than to look up
 
 
 def leaves(context: click.Context) -> Iterator[click.Context]:
@@ -31,27 +37,63 @@ def leaves(context: click.Context) -> Iterator[click.Context]:
 
 
 def markdown(text: str) -> str:
-    """Format flags, variables, types and patterns as code."""
+    """Format flags, variables, types and patterns as code, and link to the forms of a position."""
+    text = re.sub(r"an offset, -N .*? 0=5,1=latest", "a [position](topics.md#positions)", text)
     return re.sub(r"--[a-z-]+|\$\w+|\w+<.*?>|'\S*\*'|\*|\\t", r"`\g<0>`", text)
 
 
-def table(options: list[click.Parameter], context: click.Context) -> str:
-    rows = []
-    for flags, text in (each.get_help_record(context) for each in options):
-        meaning, _, default = text.partition("  [default: ")
-        cells = [f"`{flags}`".replace("|", r"\|"), markdown(meaning), markdown(default.removesuffix("]"))]
-        rows.append(f"| {' | '.join(cells)} |")
-    return "\n".join(["| Option | Meaning | Default |", "|---|---|---|", *rows]) if rows else ""
+class Row(NamedTuple):
+    flags: str
+    meaning: str
+    default: str
+
+
+def row(option: click.Parameter, context: click.Context) -> Row:
+    flags, text = option.get_help_record(context)
+    meaning, _, default = text.partition("  [default: ")
+    return Row(f"`{flags}`".replace("|", r"\|"), markdown(meaning), markdown(default.removesuffix("]")))
+
+
+def table(rows: list[Row]) -> str:
+    width = 3 if any(each.default for each in rows) else 2
+    head, *body = (f"| {' | '.join(each[:width])} |" for each in [Row("Option", "Meaning", "Default"), *rows])
+    return "\n".join([head, "|---" * width + "|", *body]) if rows else ""
+
+
+def options(context: click.Context, described: dict[Row, str]) -> list[str]:
+    """Describe a command's options, with links for those that are described elsewhere.
+
+    `described` maps each earlier row to the first command that has it, and gains this command's rows.
+    """
+    command = context.command_path
+    own = [each for each in context.command.params if isinstance(each, click.Option) and each.expose_value]
+    links = []
+    if command == "jjq serve":
+        own = [each for each in own if each.name not in FIELDS]
+        links.append(SETTINGS)
+    rows = {row(each, context): f"`{max(each.opts, key=len)}`" for each in own}
+    by_command: dict[str, list[Row]] = {}
+    for each in rows:
+        by_command.setdefault(described.get(each, command), []).append(each)
+    for first, shared in by_command.items():
+        if first != command and sum(len(each.meaning) for each in shared) > REPEATED_CHARACTERS:
+            flags = ", ".join(rows.pop(each) for each in shared)
+            links.append(f"As in [`{first}`](#{first.replace(' ', '-')}): {flags}.")
+    for each in rows:
+        described.setdefault(each, command)
+        described.setdefault(each._replace(default=""), command)  # as an `alter` command has it
+    return [table(list(rows)), *links]
 
 
 def render() -> str:
-    parts = [INTRODUCTION, table([each for each in root.params if each.name != "version"], ROOT)]
+    parts = [INTRODUCTION, table([row(each, ROOT) for each in root.params if each.name != "version"])]
+    described: dict[Row, str] = {}
     for title, commands in SECTIONS.items():
         parts.append(f"## {title}")
         for context in (leaf for each in commands for leaf in leaves(click.Context(each, ROOT, each.name))):
-            own = [each for each in context.command.params if isinstance(each, click.Option) and each.expose_value]
+            usage = "" if synopsis(context) == context.command_path else f"`{synopsis(context)}`"
             text = markdown(inspect.cleandoc(context.command.help).replace("\n\n", "\n"))
-            parts += [f"### {context.command_path}", f"`{synopsis(context)}`", text, table(own, context)]
+            parts += [f"### {context.command_path}", usage, text, *options(context, described)]
     return "\n\n".join(filter(None, parts)) + "\n"
 
 

@@ -53,7 +53,7 @@ def test_one_changing_row_replaces_the_base_twice_a_day(store, topic, tmp_path, 
     assert topic.offsets()[0].start == ROWS + 4
 
 
-def test_a_run_without_a_grace_period_and_many_changes_do_not_wait(store, topic):
+def test_base_moves_at_once_without_a_grace_period_or_after_many_changes(store, topic):
     topic.delete(0)
     assert pass_history(store).expired_records == 1
     topic.delete_many(range(ROWS // 2))

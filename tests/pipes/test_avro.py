@@ -210,7 +210,7 @@ def test_record_that_gains_branches_keeps_its_columns(registry):
     assert in_batches(registry, new, old)[-1] == {"pay": {"Cash": None, "Card": {"amount": 5}}}
 
 
-def test_column_without_a_record_name_goes_by_its_fields(registry):
+def test_column_without_a_record_name_is_matched_by_its_fields(registry):
     values = payments(registry, [BANK, CARD], {"amount": 7})
     rows = in_batches(registry, values, values, schema={"pay": pa.struct({"amount": pa.int32()})})
     assert rows == [{"pay": {"amount": 7, "Bank": None}}] * 2
@@ -230,7 +230,7 @@ def test_debezium_times_have_their_types_in_new_columns(registry):
         assert decode(registry, [None], {"day": kind}, ["day"], keys).rows == [{"day": day, "_deleted": True}]
 
 
-def test_rescue(registry):
+def test_conflicting_and_excess_fields_are_rescued(registry):
     values = serialized(registry.url, record("R", e="string", E="long", n="long"), [{"e": "a", "E": 1, "n": 2}])
     values += serialized(registry.url, record("R", n="string", more="int"), [{"n": "x", "more": 3}])
     assert decode(registry, values, rescue=True, max_columns=2).rows == [

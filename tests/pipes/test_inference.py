@@ -170,7 +170,7 @@ def test_avro_promotes_long_to_double(store, registry):
 
 
 @pytest.mark.embedded
-def test_range_of_times_is_no_offset(store):
+def test_range_of_times_is_not_read_as_a_utc_offset(store):
     topic = store.create_topic("direct", schema={"at": "timestamp"})
     for slot in ("2026-01-01 09:00-17:00", "2026-01-01T09:00-12:30"):
         assert decode([{"at": slot}]).rows == [{"at": slot}]

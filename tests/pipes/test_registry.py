@@ -75,7 +75,7 @@ def test_busy_registry_is_asked_again(registry):
 
 
 @pytest.mark.slow
-def test_client_certificate(tmp_path, monkeypatch):
+def test_client_certificate_is_sent_to_the_registry(tmp_path, monkeypatch):
     certificate, key = str(tmp_path / "cert.pem"), str(tmp_path / "key.pem")
     command = (
         "openssl req -x509 -newkey ed25519 -subj /CN=test -addext subjectAltName=IP:127.0.0.1 -passout pass:secret"

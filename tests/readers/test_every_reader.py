@@ -116,12 +116,12 @@ def in_shared_store(tmp_path_factory, pytestconfig, shared_database):
 
 @pytest.mark.sampled(120, fast=30)
 @pytest.mark.parametrize(("state", "kind", "reader"), CASES)
-def test_directory(in_directory, state, kind, reader):
+def test_reader_matches_the_model_in_a_directory(in_directory, state, kind, reader):
     in_directory.check(state, kind, reader)
 
 
 @pytest.mark.slow
 @pytest.mark.sampled(15)
 @pytest.mark.parametrize(("state", "kind", "reader"), CASES)
-def test_shared_store(in_shared_store, state, kind, reader):
+def test_reader_matches_the_model_in_a_shared_store(in_shared_store, state, kind, reader):
     in_shared_store.check(state, kind, reader)

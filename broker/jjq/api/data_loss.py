@@ -105,7 +105,7 @@ def read_skipping_loss(
 ) -> Iterator[pa.RecordBatch]:
     """Reads slices, skipping and logging unreadable ranges. A damaged index skips the rest of its segment.
 
-    DataLoss is raised after all if the caller `can_recover` the records from elsewhere.
+    If the caller `can_recover` lost records from elsewhere, they raise DataLoss instead of being skipped.
     """
     left = list(slices)
     while left:

@@ -33,7 +33,7 @@ def scan(name: str, read: Callable[..., pa.RecordBatchReader], arguments: Mappin
     def read_matching(predicate: Any, **selection: Any) -> pa.RecordBatchReader:
         if predicate is not None and (pushed := to_sql(predicate, types)):
             given = arguments.get("where")  # it may end in a comment
-            with contextlib.suppress(InvalidArgument):  # the store cannot apply it, which leaves that to Polars
+            with contextlib.suppress(InvalidArgument):  # the store cannot apply this filter, so only Polars does
                 return read(**selection, where=f"({given}\n) AND {pushed}" if given else pushed)
         return read(**selection)
 

@@ -60,7 +60,7 @@ class ObjectCatalog:
         return bool(self._driver.rows("object", hash=digest))
 
     def placeholders(self) -> list[str]:
-        """The references that stand for those which a rebuilt catalog may lack."""
+        """The placeholder references, which protect objects whose real references a rebuilt catalog may lack."""
         return [reference for (reference,) in self._driver.rows("placeholder_references")]
 
     @transaction

@@ -11,8 +11,8 @@ from jjq.catalog.rows import Driver, Statements, transaction
 from jjq.pipe_settings import PipeSettings
 
 BLOCKED, MAY_SKIP = 1, 2
-REBUILD = "#rebuild:"  # precedes a pipe's name in that of the hidden pipe which rebuilds it
-_REBUILDING = "rebuilding"  # stored instead of `running` for those, so that version 0.4.0 does not run them
+REBUILD = "#rebuild:"  # the hidden pipe that rebuilds NAME is called `#rebuild:NAME`
+_REBUILDING = "rebuilding"  # a hidden pipe's state instead of `running`, so that version 0.4.0 does not run it
 
 
 class Rebuild(NamedTuple):

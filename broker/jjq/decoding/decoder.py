@@ -85,7 +85,7 @@ class Decoder:
         return rows.finish()
 
     def end_batch(self) -> None:
-        """Until this is called, decoding the same values again gets the same answers about unknown schemas."""
+        """Forgets which schemas the registry lacked. Until then, decoding a batch again treats them as still unknown."""
         if self._registry is not None:
             self._registry.forget_missing()
 
@@ -108,7 +108,7 @@ class Decoder:
         return schema
 
     def common_columns(self, schemas: Sequence[pa.Schema]) -> pa.Schema:
-        """Combines the results of `infer`. With `rescue`, the columns of the earlier ones fill the limit."""
+        """Combines the results of `infer`. With `rescue`, earlier schemas have priority under the column limit."""
         if not self._rescue:
             return common_schema(schemas)
         schemas = [pa.schema(field for field in each if field.name != RESCUED.name) for each in schemas]

@@ -25,7 +25,8 @@ _KINDS |= dict.fromkeys((int, Decimal, float), _NUMBER)
 _SCALES = (0, 2, 6, 12, 19)  # few steps, because each one changes the schema
 _INT64_DIGITS = 19
 _EMPTY_OBJECT = pa.map_(pa.string(), _NONE)
-_TEXTS = (pa.string(), TIMESTAMP, _LOCAL, pa.date32())  # what JSON's strings become; each holds the later ones
+# The types that a JSON string can become. Each can hold the values of the types after it.
+_TEXTS = (pa.string(), TIMESTAMP, _LOCAL, pa.date32())
 _MAP_NAMES = 50  # an object with fewer names is never a map
 
 

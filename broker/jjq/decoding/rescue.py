@@ -20,7 +20,7 @@ _PLAIN_NAME, _SURROGATE = re.compile(r"[^.\[\]]+"), re.compile("[\ud800-\udfff]"
 
 
 def _spellings(value: dict[str, Any], folded: dict[str, str]) -> dict[str, str]:
-    """The names in an object that stand for a declared field in another case. `folded` has those by lower case."""
+    """Maps an object's names to the declared fields that differ only in case. `folded` has the fields by lower case."""
     found: dict[str, str] = {}
     for name in value if folded else ():
         if (known := folded.get(name.lower())) is not None and known not in value:
@@ -157,7 +157,7 @@ class _Names:
 def admitted(
     schema: pa.Schema, objects: Iterable[dict[str, Any]], room: int, required: Sequence[str], declared: Sequence[str]
 ) -> list[dict[str, Any]]:
-    """The parts of the objects from which to infer columns. At most `room` are new, apart from the `required` ones.
+    """Reduces the objects to the fields to infer: at most `room` new columns, apart from the `required` ones.
 
     Fields are admitted in order of arrival, so that the result does not depend on how records are batched.
     """

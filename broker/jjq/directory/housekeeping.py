@@ -211,7 +211,7 @@ class DirectoryHousekeeping:
                     self._report.staged_reaped += 1
 
     def _lacks_files(self, topic: TopicRow, partition: int, directory: Path) -> bool:
-        """If so, a rewrite that the catalog does not list may be the only copy of their records."""
+        """Whether files that the catalog lists are missing. An unlisted rewrite may then be their only copy."""
         row, segments = self._catalog.segments(topic.id, partition)
         names = [layout.data_name(each) for each in segments if each.length and each.key is None]
         names += [row.active + layout.STREAM] if row.active else []

@@ -104,7 +104,10 @@ class WriteGuard:
 
 
 def newer_definition(root: Path, catalog: Catalog, topic_id: str) -> TopicRow | None:
-    """The row in a topic's file if it is ahead of the catalog's, although the catalog is always changed first."""
+    """Returns the definition in `topic.json` if it is newer than the catalog's.
+
+    Every change goes to the catalog first, so such a catalog is outdated.
+    """
     written, known = topic_file.read(root, topic_id), catalog.topic_by_id(topic_id)
     if written is None or known is None:
         return None

@@ -41,7 +41,7 @@ def bases_of(topic: Topic) -> dict[int, TableSnapshot]:
 
 
 def may_have_bases(topic: Topic) -> bool:
-    """Saves a query for a recent handle. It is also true for a topic that could just have been given a history."""
+    """Whether to query for bases. A compacted topic counts, because it may have gained a history since the refresh."""
     return has_snapshots(topic.row.config) or topic.config.cleanup_policy == "compact"
 
 

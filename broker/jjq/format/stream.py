@@ -27,7 +27,7 @@ from jjq.system import files
 
 RUN_BYTES = 1 << 20  # messages are verified in runs of about this size
 _ENTRIES_AT_ONCE = 4096
-_FIRST_ENTRIES = 128  # a scan reads this many, and then ever more
+_FIRST_ENTRIES = 128  # index entries in a scan's first read; later reads are larger
 _JOINED_BYTES = 64 << 10  # copying a smaller message is cheaper than passing it on alone
 _SINGLES = 64  # for more records, decoding with Arrow is as fast
 _REREADS = 3

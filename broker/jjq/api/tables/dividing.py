@@ -28,7 +28,7 @@ _MAX_KEYS = 10_000  # a filter with more is applied to a scan
 
 @dataclass(frozen=True)
 class Divided:
-    """A part, with slices that stand for its rows that may pass the filter."""
+    """A part and its pieces: the offset ranges in which a row may pass the filter."""
 
     part: Part
     pieces: Sequence[Slice]

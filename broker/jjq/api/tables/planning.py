@@ -28,8 +28,9 @@ from jjq.model import NOW, PartitionOffsets, Slice, TablePart, TableRead, TableS
 from jjq.start import At, Edge, check_order, parse_for
 
 _KEY_BYTES = 64  # an estimate, for deciding how many partitions' keys to fetch together
-_CHECKED_SLICES = 8  # of each partition are searched for deletes, because a base passes the oldest ones first
-_CHECKED_BYTES = 16 << 20  # are read for that in all, where statistics do not rule deletes out
+# Only the first slices of each partition are searched for deletes, because a base passes the oldest ones first.
+_CHECKED_SLICES = 8
+_CHECKED_BYTES = 16 << 20  # the most that this search reads in total, where statistics do not rule deletes out
 _log = logging.getLogger("jjq.topic")
 
 Result = TypeVar("Result")
@@ -110,14 +111,17 @@ def _of_records(log: LogAccess, ranges: Sequence[TablePart], bases: Mapping[int,
 
 
 def _base_end(topic: TableSource, rows: TablePart, bases: Mapping[int, TableSnapshot]) -> int | None:
-    """Where the log takes over in a range from the beginning of a table that may have a base. None for other ranges."""
+    """The offset at which a range passes from the base to the log, or 0 if the table has no base yet.
+
+    Returns None if the range does not cover the whole base, or the topic cannot have one.
+    """
     if (base := bases.get(rows.partition)) is None:
         return 0 if rows.start == 0 and has_bases(topic.row.config) else None
     return base.end if rows.start == base.start and base.end <= rows.end else None
 
 
 def omitted_base_rows(topic: TableSource, start: Any, partitions: Iterable[int] | None = None) -> int:
-    """The rows that a read of the records leaves out if it asks for the beginning, or a time that only a base covers."""
+    """Counts the rows of the base that a plain read omits, if it starts at the beginning or at a time in the base."""
     starts = [start.get(p) for p in range(topic.partitions)] if isinstance(start, Mapping) else [start]
     if all(isinstance(each, int) or str(each) == "latest" for each in starts) or not topic._log.reads_tables(
         skip=False

@@ -107,8 +107,8 @@ def _base_ends(topic: TableSource, parts: Sequence[Part]) -> dict[int, int]:
 def _with_base(log: LogAccess, part: Part, end: int, *, is_forced: bool) -> Part:
     """Takes the base that ends at `end` in place of the records that it has replaced.
 
-    The base lacks their deletes, which matter once this part or another may have returned earlier rows. The records are
-    then read for as long as their files remain.
+    The base lacks the deletes among those records, and a row that was already returned may need one. In that case,
+    the read stays on the records for as long as their files remain.
     """
     first, last = max(part.first, part.base_end or 0), min(end, part.rows.spans[-1][1] if part.rows.spans else 0)
     if not part.is_first and max(first, part.deletes_from) < last:

@@ -14,7 +14,7 @@ from jjq.directory.storage import DirectoryStorage
 from jjq.errors import StoreFormat
 from jjq.reports import BackupReport, Progress, ProgressMeter
 
-_Copied = tuple[Contents, list[str]]  # and the keys of the obsolete files
+_Copied = tuple[Contents, list[str]]  # the new backup's contents, and the keys of the obsolete files
 
 
 def back_up(root: Path, path: Path, progress: Progress | None) -> BackupReport:

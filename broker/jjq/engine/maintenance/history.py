@@ -123,9 +123,10 @@ class History:
         return not self._is_recent(base, config) or end - base.end >= base.rows * TAIL_SHARE
 
     def _is_recent(self, base: TableSnapshot, config: TopicConfig) -> bool:
-        """Whether a small change waits. In the background, it does until the base is as old as a segment gets.
+        """Whether the base is too new to be rewritten for a small change.
 
-        A bucket keeps each replaced base for the grace period, so there it also waits for half of that.
+        Background maintenance waits for `history_step_us`. A bucket keeps each replaced base for the grace period, so
+        a large base there must also be older than half of that period.
         """
         least_age = 0 if self._run.stop is None else config.history_step_us
         if base.key is not None and base.length > _SMALL_BASE_BYTES:

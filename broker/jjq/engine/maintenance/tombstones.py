@@ -25,7 +25,11 @@ _KEY = "tombstones"
 
 
 class _Ages(NamedTuple):
-    """A base's deletes below `removed` are gone, and those below `expired` may go. Those below `end` wait `since`."""
+    """The offsets that divide a base's deletes by age.
+
+    Deletes below `removed` are gone, and those below `expired` may be removed. For the others below `end`, the
+    retention counts from the time `since`.
+    """
 
     removed: int = 0
     expired: int = 0

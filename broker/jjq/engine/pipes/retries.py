@@ -23,7 +23,10 @@ _FOLLOWS = "the delete found no row, but it may belong to an earlier dead letter
 def without_superseded(
     context: Context, target: Topic, decoded: Decoded, records: pa.RecordBatch, source: str
 ) -> Decoded:
-    """Leaves out each retried change of a key that has changed since. Rows of another sequence do not count."""
+    """Leaves out each retried change of a key that has changed since.
+
+    With `sequence_by`, two rows with different values in that column are not compared, because the column orders them.
+    """
     is_retry = pc.not_equal(records[SOURCE.names[0]].take(decoded.indices), source)
     if not is_retry.true_count:
         return decoded
@@ -94,7 +97,10 @@ class LetterKeys:
     def deletes_to_keep(
         self, dead: Topic, records: pa.RecordBatch, unused: Collection[int], rejected: Collection[int]
     ) -> dict[int, str]:
-        """Of the `unused` deletes, which leave no trace in the table, those that must follow a dead letter."""
+        """Returns the deletes that must become dead letters too, by index, each with its reason.
+
+        An `unused` delete leaves no trace in the table, so retrying an earlier letter of its key would revive the row.
+        """
         offsets = dead.offsets()
         start = {p.partition: min(max(p.start, self._ends.get((dead.id, p.partition), 0)), p.end) for p in offsets}
         for batch in dead.read(start, columns=[], metadata=["_key"]):

@@ -35,9 +35,10 @@ from jjq.storage.context import Context
 
 _ORIGIN = tuple(PREFIX + each for each in ("topic", "partition", "offset"))
 _OWN_HEADERS = (*_ORIGIN, PREFIX + "pipe", PREFIX + "reason")
-_DECLARED = b"jjq.declared"  # field metadata, by which a declaration outlasts its pipe
+_DECLARED = b"jjq.declared"  # field metadata that keeps a column declared after its pipe is deleted
 _HEADER_BYTES = 1 << 16  # room for those headers
-_SPARSE_ROW_BYTES, _SPARSE_FACTOR = 512, 4  # rows above this size, and this multiple of their records', are mostly null
+# Rows count as mostly null if they exceed this size, and are this many times as large as their source records.
+_SPARSE_ROW_BYTES, _SPARSE_FACTOR = 512, 4
 
 
 def _table_settings(settings: PipeSettings) -> dict[str, Any]:

@@ -35,7 +35,7 @@ from jjq.storage.context import Context
 METADATA = ("_partition", "_offset", "_timestamp", "_key", "_headers")
 _IS_OBJECT = "the record refers to a large object, which a pipe does not decode"
 _SCHEMA_ATTEMPTS = 3  # other writers may add conflicting columns
-_DECODED_BYTES = 32 << 20  # of a batch, not counting its text
+_DECODED_BYTES = 32 << 20  # the size limit of a decoded batch, not counting its text
 
 
 class Worker:

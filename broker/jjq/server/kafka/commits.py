@@ -22,7 +22,7 @@ Codes = dict[tuple[str, int], Code]  # errors by topic and partition
 
 _MAX_METADATA = 4096  # per committed offset, as in Kafka
 _AUDITED_PER_HOUR = 10
-_MAX_AUDITED_GROUPS = 1000  # that one connection remembers
+_MAX_AUDITED_GROUPS = 1000  # the most groups whose audit counts one connection remembers
 
 
 def check_topics(client: Client, group: str, topics: Collection[str]) -> None:

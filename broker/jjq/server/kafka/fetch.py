@@ -35,7 +35,7 @@ _METADATA = ("_timestamp", "_key", "_headers")
 _MIN_RECORD_BYTES = 8
 _MAX_ROWS = 1 << 16  # from one partition in one read
 _MAX_WAIT_S = 60.0
-_MEMORY_SHARE = 8  # a response may take one in this many bytes of the free budget
+_MEMORY_SHARE = 8  # a response may take the free budget divided by this number
 _MEMORY_RETRY_S = 0.5
 _MARKERS_FROM = 5  # a version of Fetch; kafka-python 2.0 uses 4, and takes a commit marker for a record
 

@@ -80,7 +80,7 @@ class _Write:
     topic: Topic
     partition: int
     request: Append
-    replies: list[tuple[int, Reply]]  # of its batches, with their record counts
+    replies: list[tuple[int, Reply]]  # the record count and reply of each batch in the request
 
     @property
     def key(self) -> tuple[str, int, int]:

@@ -141,7 +141,7 @@ def decode_batch(batch: Opened, budget: Budget) -> Batch:
 
 
 def decode_together(batches: Sequence[Opened], budget: Budget) -> Batch | None:
-    """Returns None if the records are too few to gain from it, or if `decode_batch` has to judge them."""
+    """Decode batches as one. Returns None if they have too few records, or must be checked by `decode_batch`."""
     if sum(each.rows for each in batches) < ARRAY_ROWS:
         return None
     columns = record_arrays.decode(batches, budget.take_items)

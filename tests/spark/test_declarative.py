@@ -1,0 +1,36 @@
+"""The example of a declarative pipeline, run with the commands of its guide."""
+
+import os
+import shutil
+import sys
+from pathlib import Path
+
+import pytest
+
+import jjq
+from tests.spark.test_deploy import rows, run, with_connect, with_pipelines
+from tests.support.examples import blocks
+from tests.support.stores import assert_intact
+
+ROOT = Path(__file__).resolve().parents[2]
+pytestmark = [pytest.mark.soak, pytest.mark.timeout(900), with_connect, with_pipelines]
+LOCAL = "--conf spark.ui.enabled=false --conf spark.connect.grpc.binding.address=127.0.0.1"
+
+
+def test_the_pipeline_runs_twice_and_then_with_a_full_refresh(spark_home: Path, tmp_path: Path) -> None:
+    copy = shutil.copytree(ROOT / "spark_jobs" / "declarative", tmp_path / "spark_jobs" / "declarative")
+    spec = copy / "spark-pipeline.yml"
+    spec.write_text(spec.read_text().replace("file:///data", tmp_path.as_uri()))
+    (commands,) = [each.code for each in blocks(ROOT / "docs/guides/jobs.md", "text") if "spark-pipelines" in each.code]
+    commands = commands.strip().replace("pyspark-shell", f"{LOCAL} pyspark-shell")
+    path = os.pathsep.join([str(spark_home / "bin"), str(Path(sys.executable).parent), os.environ["PATH"]])
+    with jjq.open(tmp_path / "data" / "jobs") as store:
+        departures, ids = store.create_topic("departures", schema={"carrier": str, "dep_delay": int}), []
+        for flags, late in (("", [20]), ("", [20, 30]), ("--full-refresh-all", [20, 30, 40])):
+            departures.push_many([{"carrier": "UA", "dep_delay": each} for each in (1, late[-1])])
+            run("sh", "-euc", f"{commands} {flags} >&2", where=tmp_path, PATH=path)
+            assert [row["dep_delay"] for row in rows(store, "late_departures")] == late
+            assert rows(store, "late_by_carrier") == [{"carrier": "UA", "flights": len(late), "worst": late[-1]}]
+            ids.append(store.topic("late_departures").id)
+        assert ids[0] == ids[1] != ids[2]
+        assert_intact(store)

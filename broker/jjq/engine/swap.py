@@ -185,7 +185,11 @@ def revert(context: Context, name: str, force: bool) -> TopicRow:
         if current and not force and _written(tx, current) > current.config.get(SWAP, {}).get("written", 0):
             raise CommitConflict(
                 f"topic {name!r} has gained records since it was swapped in, and the earlier topic lacks them",
-                hint=Hint("pass force=True to revert anyway", cli="add --force to revert anyway"),
+                hint=Hint(
+                    "pass force=True to revert anyway",
+                    cli="add --force to revert anyway",
+                    http="add force=true to revert anyway",
+                ),
                 topic=name,
             )
         return {kept: name, name: kept}

@@ -4,6 +4,7 @@ import inspect
 import io
 from pathlib import Path
 from typing import Any
+from urllib.parse import quote
 
 import pyarrow as pa
 import pytest
@@ -35,6 +36,9 @@ BY_HTTP = {
         "open_object": f"GET {TOPIC}/partitions/{{partition}}/records/{{offset}}/object", "publish": f"POST {TOPIC}/publish",
         "pubsub": "GET /api/stream", "pubsub_channels": "GET /api/stats", "pubsub_numsub": "GET /api/stats",
         "pubsub_numpat": "GET /api/stats", "await_records": "GET /api/records",
+        "draft_topic": f"POST {TOPIC}/drafts", "swap_topic": f"POST {TOPIC}/swap", "revert_topic": f"POST {TOPIC}/revert",
+        "erase_replaced": f"DELETE {TOPIC}/replaced", "rename_topic": f"POST {TOPIC}/rename", "namespaces": "GET /api/namespaces",
+        "create_namespace": "PUT /api/namespaces/{name}", "delete_namespace": "DELETE /api/namespaces/{name}",
         "brokers": "GET /api/cluster",
         "groups": "GET /api/groups", "group": "GET /api/groups/{group}", "reset_group": "POST /api/groups/{group}/reset",
         "delete_group": "DELETE /api/groups/{group}",
@@ -102,6 +106,23 @@ def test_each_documented_method_has_a_route(name: str) -> None:
     documented = {each for each in methods if f".{each}(" in text}
     assert documented
     assert documented <= set(BY_HTTP[name]) | OF_A_HANDLE[name]
+
+
+def test_topics_are_replaced_reverted_and_renamed(front: RunningServer) -> None:
+    old = front.store.create_topic("t")
+    name = front.json("POST", "/api/topics/t/drafts", json={"comment": "c"}, status=201)["name"]
+    front.client.post(f"/api/topics/{quote(name)}/records", content="new").raise_for_status()
+    new = front.json("POST", f"/api/topics/{quote(name)}/swap")
+    assert (new["name"], new["records"], new["config"]["comment"], new["replaced"]["id"]) == ("t", 1, "c", old.id)
+    front.store.topic("t").push(b"more")
+    assert front.code("POST", "/api/topics/t/revert") == (409, "commit_conflict")
+    assert front.json("POST", "/api/topics/t/revert?force=true")["id"] == old.id
+    front.json("DELETE", "/api/topics/t/replaced", status=204)
+    assert "replaced" not in front.json("POST", "/api/topics/t/rename", json={"name": "u"})
+    assert front.store.topic("u").id == old.id
+    for method, expected in (("PUT", ["sales"]), ("DELETE", [])):
+        front.json(method, "/api/namespaces/sales", status=204)
+        assert front.json("GET", "/api/namespaces") == {"namespaces": expected}
 
 
 def test_a_poll_moves_nothing_until_it_is_committed(front: RunningServer) -> None:

@@ -67,6 +67,8 @@ class TopicSettings(Body, kw_only=True):
     ephemeral: bool | UnsetType = UNSET
     max_records: int | UnsetType | None = UNSET
     when_full: str | UnsetType = UNSET
+    comment: str | UnsetType | None = UNSET
+    properties: dict[str, str | None] | UnsetType = UNSET
 
 
 class NewTopic(TopicSettings):
@@ -75,6 +77,19 @@ class NewTopic(TopicSettings):
     key: Annotated[str | list[str], Meta(description="The columns that identify a row.")] | UnsetType | None = UNSET
     sequence_by: Annotated[str, Meta(description="The column that orders a key's changes.")] | UnsetType | None = UNSET
     exist_ok: bool = False
+
+
+class NewDraft(TopicSettings):
+    """With the mode `overwrite`, omitted fields come from the old topic. With `create`, there must be none."""
+
+    mode: str = "replace"
+    schema: Columns | UnsetType = UNSET
+    key: str | list[str] | UnsetType | None = UNSET
+    sequence_by: str | UnsetType | None = UNSET
+
+
+class Rename(Body):
+    name: TopicName
 
 
 class TopicChanges(TopicSettings):

@@ -94,6 +94,8 @@ async def create_topic(request: Request) -> Response:
 
 def described(topic: Topic) -> dict[str, Any]:
     found = topic.describe()
+    if kept := found.get("replaced"):
+        kept |= {name: instant(kept[name]) for name in ("at", "kept_until")}
     # `schema` is an object, and JavaScript reorders keys that look like numbers.
     columns = [{"name": each.name, "type": str(each.type), "nullable": each.nullable} for each in topic.schema or ()]
     return {**found, "created_at": instant(found["created_at"]), "paused": topic.paused, "columns": columns or None}

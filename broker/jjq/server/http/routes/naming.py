@@ -1,0 +1,131 @@
+"""Routes that replace and rename topics, and declare namespaces."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from starlette.responses import Response
+
+from jjq.model import check_name
+from jjq.server.auth.guard import ANY
+from jjq.server.http.bodies import TOPIC_NAME, NewDraft, Rename
+from jjq.server.http.parameters import TOPIC
+from jjq.server.http.requests import Json, Request
+from jjq.server.http.responses import TOPIC_INFO, shape
+from jjq.server.http.routes.topics import columns_of, described
+from jjq.server.http.routing import Table, path, query
+
+table = Table("Replacing topics")
+_NAMESPACE = path("name", "A prefix of topic names.", pattern=TOPIC_NAME)
+
+
+@table.operation(
+    "POST",
+    "/api/topics/{topic}/drafts",
+    "topic.create",
+    "Create a hidden topic to replace this one. Fill it under the returned `name`, URL-encoded.",
+    parameters=[TOPIC],
+    body=NewDraft,
+    returns=TOPIC_INFO,
+    statuses=[201],
+)
+async def draft_topic(request: Request) -> Response:
+    given = await request.document()
+    if "schema" in given:
+        given["schema"] = columns_of(given["schema"])
+    draft = await request.run(request.store.draft_topic, request.arguments["topic"], **given)
+    return Json(await request.run(described, draft), 201)
+
+
+@table.operation(
+    "POST",
+    "/api/topics/{topic}/swap",
+    "topic.replace",
+    "Swap a draft in.",
+    parameters=[path("topic", "The draft's name.")],
+    returns=TOPIC_INFO,
+)
+async def swap_topic(request: Request) -> dict[str, Any]:
+    return await request.run(lambda: described(request.store.swap_topic(request.arguments["topic"])))
+
+
+@table.operation(
+    "POST",
+    "/api/topics/{topic}/revert",
+    "topic.revert",
+    "Swap a topic with the one that it replaced.",
+    parameters=[TOPIC, query("force", "Revert even if the topic has gained records since.", bool)],
+    returns=TOPIC_INFO,
+)
+async def revert_topic(request: Request) -> dict[str, Any]:
+    given = request.arguments
+    return await request.run(lambda: described(request.store.revert_topic(given["topic"], force=bool(given["force"]))))
+
+
+@table.operation(
+    "DELETE",
+    "/api/topics/{topic}/replaced",
+    "topic.erase",
+    "Delete the topic that this one replaced, if it is kept.",
+    parameters=[TOPIC],
+)
+async def erase_replaced(request: Request) -> None:
+    await request.run(request.store.erase_replaced, request.arguments["topic"])
+
+
+@table.operation(
+    "POST",
+    "/api/topics/{topic}/rename",
+    "topic.rename",
+    "Rename a topic.",
+    parameters=[TOPIC],
+    body=Rename,
+    returns=TOPIC_INFO,
+)
+async def rename_topic(request: Request) -> dict[str, Any]:
+    name = (await request.document())["name"]
+    request.allow("topic.create", name)
+    return await request.run(lambda: described(request.store.rename_topic(request.arguments["topic"], name)))
+
+
+@table.operation(
+    "GET",
+    "/api/namespaces",
+    "topic.list",
+    "List the declared namespaces.",
+    returns=shape("Namespaces", "Those on which the caller has any permission.", namespaces=list),
+    scope="list",
+)
+async def list_namespaces(request: Request) -> dict[str, Any]:
+    names = await request.run(request.store.namespaces)
+    return {"namespaces": [name for name in names if request.caller.can(ANY, f"{name}.*")]}
+
+
+@table.operation(
+    "PUT",
+    "/api/namespaces/{name}",
+    "namespace.alter",
+    "Declare a namespace for SQL.",
+    parameters=[_NAMESPACE],
+    scope="body",
+)
+async def create_namespace(request: Request) -> None:
+    await request.run(request.store.create_namespace, _own_namespace(request))
+
+
+@table.operation(
+    "DELETE",
+    "/api/namespaces/{name}",
+    "namespace.alter",
+    "Remove a namespace's declaration, but no topic.",
+    parameters=[_NAMESPACE],
+    scope="body",
+)
+async def delete_namespace(request: Request) -> None:
+    await request.run(request.store.delete_namespace, _own_namespace(request))
+
+
+def _own_namespace(request: Request) -> str:
+    name = check_name(request.arguments["name"], "topic")
+    request.allow("namespace.alter", f"{name}.*")
+    return name

@@ -26,3 +26,11 @@ def test_catalog(version: str) -> None:
     output = python("-m", "pytest", *options, *files, path=(pyspark(version),))
     assert f"Spark {version}" in output
     assert " passed" in output
+
+
+def test_random_statements_on_the_oldest_spark() -> None:
+    plugins = ["tests.compat.spark_plugin", "tests.support.service_fixtures", "tests.support.shared"]
+    options = ["-qs", "--all", "--tb=short", "-Wignore", "--noconftest", *(f"-p{each}" for each in plugins)]
+    output = python("-m", "pytest", *options, "tests/spark/test_catalog_model.py", path=(pyspark("4.0.0"),))
+    assert "Spark 4.0.0" in output
+    assert " passed" in output

@@ -36,16 +36,18 @@ MEASURED = {
     "delta-columnar-stream": "a stream with and without columnar reads",
     "delta-queries": "SQL queries of a topic",
     "delta-keyed": "SQL queries and upserts of a keyed topic",
+    "delta-update": "UPDATE of every row, with a 1 GB heap",
     "delta-streams": "streams from table to table",
     "delta-pipe": "JSON from a Kafka producer to a table",
 }
 
 
-def _environment(cache: Path, with_kafka: bool) -> dict[str, str]:
+def _environment(cache: Path, with_kafka: bool, small_heap: bool) -> dict[str, str]:
     # Delta Lake's other dependencies would shadow the newer versions that Spark has.
     own = [jar for jar in sorted(jars(cache, *DELTA, IN_SPARK).iterdir()) if jar.name.startswith(("delta", "unity"))]
     own += sorted(jars(cache, *CONNECTOR, SPARK, IN_SPARK).iterdir()) if with_kafka else []
     arguments = ["--driver-class-path", os.pathsep.join(map(str, own))]
+    arguments += ["--driver-memory", "1g"] if small_heap else []
     arguments += [word for name, value in SETTINGS.items() for word in ("--conf", f"{name}={value}")]
     return {name: value for name, value in os.environ.items() if name != "SPARK_HOME"} | {
         "PYTHONPATH": os.pathsep.join([str(spark(cache, SPARK)), str(ROOT)]),
@@ -56,7 +58,7 @@ def _environment(cache: Path, with_kafka: bool) -> dict[str, str]:
 def _apart(name: str, run: Run) -> list[Row]:
     module = "tests.bench.delta.pipes" if name == "delta-pipe" else "tests.bench.delta"
     try:
-        environment = _environment(run.cache, with_kafka=name == "delta-pipe")
+        environment = _environment(run.cache, with_kafka=name == "delta-pipe", small_heap=name == "delta-update")
     except Missing as why:
         return [Row(MEASURED[name], PEER, "s", skipped=str(why))]
     with run.place() as place:

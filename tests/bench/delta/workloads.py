@@ -97,14 +97,34 @@ def keyed(run: Run, here: Place) -> list[Row]:
     ]
     updates = f"SELECT id, 'updated' AS name, 1D AS amount, 0L AS version FROM range(0, {keys}, 100, 1)"
     actions = "WHEN MATCHED THEN UPDATE SET * WHEN NOT MATCHED THEN INSERT *"
-    statements = (
-        f"INSERT INTO {tables[0]} {updates}",
-        f"MERGE INTO {tables[1]} t USING ({updates}) u ON t.id = u.id {actions}",
-    )
+    merges = [f"MERGE INTO {each} t USING ({updates}) u ON t.id = u.id {actions}" for each in tables]
+    ours, theirs, upserts = _change(run, tables, [*merges, f"INSERT INTO {tables[0]} {updates}"])
+    return [
+        *rows,
+        Row(f"upsert of 1% of {keys:,} keys", f"{PEER}, MERGE", "s", upserts, theirs, at_most(1)),
+        Row(f"MERGE of 1% of {keys:,} keys", PEER, "s", ours, theirs, at_most(0.5)),
+    ]
+
+
+def _change(run: Run, tables: tuple[str, str], statements: list[str]) -> list[list[float]]:
+    """Time statements that must leave both tables equal."""
     sides = {each: functools.partial(seconds, lambda text=each: session().sql(text)) for each in statements}
-    ours, theirs = run.interleave(sides, 3).values()
+    times = list(run.interleave(sides, 3).values())
     assert len({session().sql(f"SELECT count(*), sum(hash(*)) FROM {each}").first() for each in tables}) == 1
-    return [*rows, Row(f"upsert of 1% of {keys:,} keys", f"{PEER}, MERGE", "s", ours, theirs, at_most(1))]
+    return times
+
+
+def update(run: Run, here: Place) -> list[Row]:
+    """The changed rows do not fit in the heap, so this fails unless the writer's buffer is bounded."""
+    assert session()._jvm.Runtime.getRuntime().maxMemory() <= 1 << 30
+    count = run.scaled(10_000_000, 1000)
+    topic = here.store.create_topic("t", schema=changes.SCHEMA, key="version", partitions=PARTITIONS)
+    for start in range(0, count, BATCH_ROWS):
+        topic.push_table(changes.changes(start, min(BATCH_ROWS, count - start), count))
+    here.store.maintain()
+    tables = _with_delta_copy(here, "t")
+    ours, theirs = _change(run, tables, [f"UPDATE {each} SET amount = amount + 1" for each in tables])
+    return [Row(f"UPDATE of {count:,} rows, with a 1 GB heap", PEER, "s", ours, theirs)]
 
 
 def streams(run: Run, here: Place) -> list[Row]:

@@ -6,6 +6,7 @@ Each runs as a separate program, because a process can have only one Spark.
 import importlib.util
 import json
 import os
+import socket
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -17,6 +18,8 @@ import pytest
 
 import jjq
 from tests.support.brokers import COMMAND
+from tests.support.cluster import wait_until
+from tests.support.services import free_port
 from tests.support.stores import assert_intact
 
 HERE = Path(__file__).parent
@@ -152,3 +155,30 @@ def test_spark_sql_uses_the_catalog_jar(store: jjq.Store, catalog_jar: Path, spa
     )
     query = "SELECT carrier FROM jjq.flights WHERE delay > 15"
     assert run(spark_home / "bin" / "spark-sql", *flags, "-e", query, where=tmp_path).split()[-1] == "UA"
+
+
+def test_a_thrift_server_keeps_the_catalog_after_a_client_leaves(
+    store: jjq.Store, catalog_jar: Path, spark_home: Path, tmp_path: Path
+) -> None:
+    port, command = free_port(), [spark_home / "bin" / "spark-submit", "--master", "local[2]"]
+    command += ["--jars", catalog_jar, "--driver-class-path", catalog_jar]
+    for each in ("ui.enabled=false", "sql.catalog.jjq=jjq.spark.Catalog", f"sql.catalog.jjq.path={store.path}"):
+        command += ["--conf", f"spark.{each}"]
+    command += ["--class", "org.apache.spark.sql.hive.thriftserver.HiveThriftServer2"]
+    for each in (f"port={port}", "bind.host=127.0.0.1"):
+        command += ["--hiveconf", f"hive.server2.thrift.{each}"]
+
+    def is_listening() -> bool:
+        with socket.socket() as probe:
+            return probe.connect_ex(("127.0.0.1", port)) == 0
+
+    environment = os.environ | {"PYSPARK_PYTHON": sys.executable, "SPARK_LOCAL_IP": "127.0.0.1"}
+    client = (spark_home / "bin" / "beeline", "-u", f"jdbc:hive2://127.0.0.1:{port}", "-n", "analyst", "-e")
+    with subprocess.Popen(command, cwd=tmp_path, env=environment) as server:
+        try:
+            wait_until(is_listening)
+            for statement in ("SELECT 1", "CREATE TABLE jjq.copy AS SELECT * FROM jjq.flights"):
+                run(*client, statement, where=tmp_path)
+        finally:
+            server.terminate()
+    assert rows(store, "copy") == rows(store, "flights")

@@ -58,6 +58,26 @@ def test_a_merge_may_delete_and_insert_one_key(spark, store):
 
 
 @pytest.mark.exhaustive
+def test_a_merge_takes_metadata_columns_from_its_source(spark, store):
+    merge = "MERGE INTO jjq.users u USING (SELECT id, _offset AS n FROM jjq.users WHERE id = 1) s ON u.id = s.id"
+    with pytest.raises(Exception, match="InvalidArgument"):
+        spark.sql(f"{merge} WHEN MATCHED AND u._offset = 0 THEN UPDATE SET name = 'first'")
+    spark.sql(f"{merge} WHEN MATCHED AND s.n = 0 THEN UPDATE SET name = 'first'")
+    assert stored(store) == [(1, "first"), BOB, CY]
+
+
+@pytest.mark.exhaustive
+def test_an_overwrite_with_other_columns_or_the_same_refreshes_the_cache_first(spark, store):
+    spark.sql("CACHE TABLE jjq.log")
+    store.topic("log").push({"id": 4, "name": "Di"})
+    spark.sql("INSERT OVERWRITE jjq.log SELECT * FROM jjq.log WHERE id > 2")
+    assert sorted(spark.table("jjq.log").cache().collect()) == [CY, (4, "Di")]
+    store.topic("log").push({"id": 5})
+    spark.table("jjq.log").select("id").write.mode("overwrite").saveAsTable("jjq.log")
+    assert stored(store, "log") == [(3,), (4,), (5,)]
+
+
+@pytest.mark.exhaustive
 def test_keys_change_by_overwrite_but_not_by_update(spark, store):
     with pytest.raises(Exception, match="INSERT OVERWRITE"):
         spark.sql("UPDATE jjq.users SET id = id + 1")

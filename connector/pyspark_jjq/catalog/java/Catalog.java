@@ -247,8 +247,11 @@ public final class Catalog implements StagingTableCatalog, SupportsNamespaces {
 
   private Table loadToWrite(Identifier id, ObjectNode arguments, Set<TableWritePrivilege> privileges)
       throws NoSuchTableException {
-    Table table = load(id, arguments.putPOJO("privileges", privileges));
+    TopicTable table = load(id, arguments.putPOJO("privileges", privileges));
     boolean overwrites = privileges.contains(TableWritePrivilege.INSERT) && privileges.contains(TableWritePrivilege.DELETE);
+    if (overwrites && !privileges.contains(TableWritePrivilege.UPDATE)) {
+      Plans.refreshCaches(table.topic()); // an overwrite from a stale copy of its own table would drop the newer rows
+    }
     NewTable.OVERWRITTEN.set(overwrites ? id : null);
     return table;
   }

@@ -59,6 +59,9 @@ final class RowChanges implements SupportsDelta, RowLevelOperationBuilder {
 
   @Override
   public DeltaWriteBuilder newWriteBuilder(LogicalWriteInfo info) {
+    if (command == RowLevelOperation.Command.MERGE && info.schema().length() > table.schema().length()) {
+      throw Call.refuse("metadata"); // Spark would fail with an internal error
+    }
     ObjectNode arguments = table.arguments(info.options()).put("changes_rows", true);
     return new Builder(new TopicWrite(table, arguments, info.queryId(), Call.schema(rules.get("schema"))), rules);
   }

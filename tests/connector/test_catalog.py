@@ -385,6 +385,17 @@ def test_a_write_is_conditional_on_the_moment_of_its_scans(adapter, users):
     assert jjq.ReadPoint.from_json(adapter.ask("begin", table=table, moment=moment)["read_at"]) == before
 
 
+@pytest.mark.parametrize(("key", "write"), [("id", "changes_rows"), ("id", "overwrite"), (None, "overwrite")])
+def test_a_rewrite_does_not_erase_a_column_that_was_added_during_planning(adapter, store, key, write):
+    store.create_topic("t", schema=USERS, key=key)
+    loaded = adapter.table("t")
+    store.alter_topic("t", add_columns={"age": int}).push({"id": 1, "age": 30})
+    with pytest.raises(jjq.CommitConflict):
+        adapter.ask("begin", table=loaded, moment={}, **{write: True})
+    point = adapter.ask("begin", table=adapter.table("t"), moment={}, **{write: True})["read_at"]
+    assert jjq.ReadPoint.from_json(point).ends == {0: 1}
+
+
 def test_an_overwrite_refuses_a_condition_that_is_not_exact(adapter, users):
     exact = call("=", "id", ONE)
     for where in ([exact, UNKNOWN], [call("NOT", call("OR", exact, UNKNOWN))], [literal("boolean", "false")]):

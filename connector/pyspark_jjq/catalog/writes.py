@@ -8,7 +8,7 @@ from typing import Any
 
 from pyspark.sql.types import StructType
 
-from jjq import InvalidArgument, ReadPoint, Topic
+from jjq import CommitConflict, InvalidArgument, ReadPoint, Topic
 from jjq.integration import paths
 from pyspark_jjq.catalog.filters import ALWAYS, Node, translate
 from pyspark_jjq.catalog.moment import point_in
@@ -28,7 +28,18 @@ def begin(request: Request) -> dict[str, Any]:
     topic = _target(request, table)
     _replaced_rows(request)  # refuses a condition before the query runs
     point, moment = point_in(request, table, topic, parse_source(Connection(request["store"]).batch(table.topic, {})))
+    _check_columns(table, _target(request, table))  # loaded again, so that it has every column up to the point
     return {"moment": moment, "read_at": point.to_json()}
+
+
+def _check_columns(table: Table, topic: Topic) -> None:
+    """A statement writes whole rows, so it would erase the values of a column or field that it does not know."""
+    if Table.of(topic, changes=table.changes).schema.simpleString() != table.schema.simpleString():
+        raise CommitConflict(
+            f"the columns of table {table.topic!r} changed after Spark loaded it, so nothing was written; run the "
+            "statement again, on the table itself or a new view of it",
+            topic=table.topic,
+        )
 
 
 def batch_writer(text: str, schema: StructType) -> writer.BatchWriter:

@@ -67,10 +67,14 @@ def test_a_merge_takes_metadata_columns_from_its_source(spark, store):
 
 
 @pytest.mark.exhaustive
-def test_an_overwrite_with_other_columns_or_the_same_refreshes_the_cache_first(spark, store):
+def test_an_overwrite_never_reads_its_table_from_the_cache(spark, store):
     spark.sql("CACHE TABLE jjq.log")
     store.topic("log").push({"id": 4, "name": "Di"})
-    spark.sql("INSERT OVERWRITE jjq.log SELECT * FROM jjq.log WHERE id > 2")
+    overwrite = "INSERT OVERWRITE jjq.log SELECT * FROM jjq.log WHERE id > 2"
+    with pytest.raises(Exception, match="InvalidArgument"):
+        spark.sql(overwrite)
+    spark.sql("UNCACHE TABLE jjq.log")
+    spark.sql(overwrite)
     assert sorted(spark.table("jjq.log").cache().collect()) == [CY, (4, "Di")]
     store.topic("log").push({"id": 5})
     spark.table("jjq.log").select("id").write.mode("overwrite").saveAsTable("jjq.log")
@@ -102,6 +106,7 @@ def test_changes_follow_a_sequence_and_a_composite_key(spark, store, request):
     )
     with pytest.raises(Exception, match="StaleChange"):
         spark.sql("UPDATE jjq.t SET at = 4")
+    spark.conf.unset("spark.sql.readSideCharPadding")
     spark.sql("ALTER TABLE jjq.t ADD COLUMN extra VARCHAR(2)")
     spark.sql("INSERT INTO jjq.t SELECT 'old', 1, `a.b`, code, NULL FROM jjq.t")  # an ordinary late change
     assert stored(store, "t") == [("new", 6, {"n": 3}, "x ", None)]
@@ -263,7 +268,7 @@ def test_a_cached_table_follows_writes_under_any_name(spark, store):
     assert spark.catalog.isCached("jjq.users")
     store.topic("users").push({"id": 4, "name": "Di"})
     spark.sql("MERGE INTO jjq.users u USING (SELECT 4 id, 'x' name) s ON u.id = s.id WHEN NOT MATCHED THEN INSERT *")
-    spark.sql("REPLACE TABLE jjq.topics.users AS SELECT name FROM jjq.users WHERE id = 4")
+    spark.sql("REPLACE TABLE jjq.topics.users AS SELECT name FROM jjq.changes.users WHERE id = 4")
     assert spark.table("jjq.users").collect() == [("Di",)]
 
 

@@ -44,6 +44,11 @@ def _check_columns(table: Table, topic: Topic) -> None:
 
 def batch_writer(text: str, schema: StructType) -> writer.BatchWriter:
     request = json.loads(text)
+    if request.get("reads_cache") and (request.get("overwrite") or "draft" in request):
+        raise InvalidArgument(
+            f"table {request['table']['topic']!r} cannot be overwritten from a cached copy of itself, which may lack "
+            "newer rows; run UNCACHE TABLE or unpersist() first"
+        )
     if "draft" in request:
         return writer.BatchWriter(_options(request), schema, False, draft=request["draft"])
     if request.get("narrows") and merges_schema(request["options"]):

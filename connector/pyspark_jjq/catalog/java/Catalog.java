@@ -249,9 +249,6 @@ public final class Catalog implements StagingTableCatalog, SupportsNamespaces {
       throws NoSuchTableException {
     TopicTable table = load(id, arguments.putPOJO("privileges", privileges));
     boolean overwrites = privileges.contains(TableWritePrivilege.INSERT) && privileges.contains(TableWritePrivilege.DELETE);
-    if (overwrites && !privileges.contains(TableWritePrivilege.UPDATE)) {
-      Plans.refreshCaches(table.topic()); // an overwrite from a stale copy of its own table would drop the newer rows
-    }
     NewTable.OVERWRITTEN.set(overwrites ? id : null);
     return table;
   }

@@ -15,6 +15,7 @@ import org.apache.spark.sql.classic.SparkSession;
 import org.apache.spark.sql.connector.catalog.Table;
 import org.apache.spark.sql.execution.CacheManager;
 import org.apache.spark.sql.execution.CachedData;
+import org.apache.spark.sql.execution.QueryExecution;
 import org.apache.spark.sql.execution.SQLExecution;
 import org.apache.spark.sql.execution.datasources.v2.DataSourceV2Relation;
 import scala.Function1;
@@ -27,9 +28,11 @@ final class Plans {
   private Plans() {}
 
   /** Adds how the running statement produces its rows to the arguments of its write. */
-  static void describeWrite(ObjectNode arguments) {
+  static void describeWrite(ObjectNode arguments, String topic) {
     String execution = SparkSession.active().sparkContext().getLocalProperty(SQLExecution.EXECUTION_ID_KEY());
-    for (Object node : nodes(SQLExecution.getQueryExecution(Long.parseLong(execution)).analyzed())) {
+    QueryExecution query = SQLExecution.getQueryExecution(Long.parseLong(execution));
+    arguments.put("reads_cache", countReads(query.withCachedData(), topic) < countReads(query.normalized(), topic));
+    for (Object node : nodes(query.analyzed())) {
       if (node instanceof V2WriteCommand) {
         V2WriteCommand write = (V2WriteCommand) node;
         arguments.put("by_name", write.isByName()).put("narrows", narrows(write)).put("merges", readsTarget(write));
@@ -69,7 +72,7 @@ final class Plans {
     SparkSession session = SparkSession.active();
     CacheManager caches = session.sharedState().cacheManager();
     Object isStale = new AbstractFunction1<Object, Object>() {
-      @Override public Object apply(Object cached) { return Boolean.valueOf(reads(((CachedData) cached).plan(), topic)); }
+      @Override public Object apply(Object cached) { return Boolean.valueOf(countReads(((CachedData) cached).plan(), topic) > 0); }
     };
     try {
       Method recache = CacheManager.class.getDeclaredMethod("recacheByCondition", SparkSession.class, Function1.class);
@@ -82,14 +85,15 @@ final class Plans {
     }
   }
 
-  private static boolean reads(LogicalPlan plan, String topic) {
+  private static int countReads(LogicalPlan plan, String topic) {
+    int count = 0;
     for (Object node : nodes(plan)) {
       Table table = node instanceof DataSourceV2Relation ? ((DataSourceV2Relation) node).table() : null;
       if (table instanceof TopicTable && ((TopicTable) table).follows(topic)) {
-        return true;
+        count++;
       }
     }
-    return false;
+    return count;
   }
 
   /** All nodes of a plan with its subqueries, or of an expression. */

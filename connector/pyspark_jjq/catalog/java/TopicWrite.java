@@ -59,7 +59,7 @@ final class TopicWrite implements SupportsOverwriteV2, SupportsDynamicOverwrite,
 
   @Override
   public BatchWrite toBatch() {
-    Plans.describeWrite(arguments);
+    Plans.describeWrite(arguments, table.topic());
     if (arguments.has("overwrite") || arguments.has("changes_rows") || arguments.get("merges").asBoolean()) {
       synchronized (moment) {
         arguments.set("read_at", moment.keep(new Call("begin", moment.addTo(arguments)).answer()).get("read_at"));

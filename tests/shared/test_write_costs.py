@@ -181,3 +181,17 @@ def test_concurrent_wide_writes_neither_deadlock_nor_lose_records(shared):
     assert records_at(store.topic("t"), positions) == list(pushed)
     assert len(values(store.topic("t"))) == len(pushed)
     assert store.verify().ok
+
+
+def test_a_swap_takes_as_many_round_trips_for_any_width(shared):
+    store, round_trips = shared.open(), set()
+    for partitions in WIDTHS:
+        warm_topic(store, partitions)
+        with counting() as costs:
+            draft = store.draft_topic("t", mode="overwrite")
+            draft.push_many(KEYS, keys=KEYS)
+            store.swap_topic(draft)
+        round_trips.add(costs.round_trips)
+        assert len(store.topic("t").read().read_all()) == len(KEYS)
+        store.delete_topic("t")
+    assert len(round_trips) == 1

@@ -106,10 +106,10 @@ def keyed(run: Run, here: Place) -> list[Row]:
     ]
 
 
-def _change(run: Run, tables: tuple[str, str], statements: list[str]) -> list[list[float]]:
+def _change(run: Run, tables: tuple[str, str], statements: list[str], rounds: int = 3) -> list[list[float]]:
     """Time statements that must leave both tables equal."""
     sides = {each: functools.partial(seconds, lambda text=each: session().sql(text)) for each in statements}
-    times = list(run.interleave(sides, 3).values())
+    times = list(run.interleave(sides, rounds).values())
     assert len({session().sql(f"SELECT count(*), sum(hash(*)) FROM {each}").first() for each in tables}) == 1
     return times
 
@@ -123,7 +123,7 @@ def update(run: Run, here: Place) -> list[Row]:
         topic.push_table(changes.changes(start, min(BATCH_ROWS, count - start), count))
     here.store.maintain()
     tables = _with_delta_copy(here, "t")
-    ours, theirs = _change(run, tables, [f"UPDATE {each} SET amount = amount + 1" for each in tables])
+    ours, theirs = _change(run, tables, [f"UPDATE {each} SET amount = amount + 1" for each in tables], rounds=1)
     return [Row(f"UPDATE of {count:,} rows, with a 1 GB heap", PEER, "s", ours, theirs)]
 
 

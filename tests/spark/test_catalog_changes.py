@@ -187,6 +187,8 @@ def test_a_table_is_replaced_from_itself_and_views_follow(spark, store):
     spark.sql("INSERT OVERWRITE jjq.log SELECT * FROM jjq.log WHERE (id < 3) IS NOT TRUE UNION ALL SELECT 4, 'Di'")
     assert (stored(store, "log"), store.topic("log").config.compression) == ([CY, (4, "Di")], "lz4")
     assert spark.table("earlier").count() == 2
+    with pytest.raises(Exception, match="INSERT_COLUMN_ARITY_MISMATCH"):
+        spark.sql("INSERT OVERWRITE jjq.log VALUES (1, 'a', 2)")
     spark.sql("CREATE OR REPLACE TABLE jjq.log USING jjq AS SELECT name AS who, id FROM jjq.log WHERE id = 3")
     assert (frame.select("id").collect(), store.topic("log").config.compression) == ([(3,)], None)
     spark.sql("TRUNCATE TABLE jjq.log")

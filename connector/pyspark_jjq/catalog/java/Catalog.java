@@ -248,9 +248,17 @@ public final class Catalog implements StagingTableCatalog, SupportsNamespaces {
   private Table loadToWrite(Identifier id, ObjectNode arguments, Set<TableWritePrivilege> privileges)
       throws NoSuchTableException {
     TopicTable table = load(id, arguments.putPOJO("privileges", privileges));
-    boolean overwrites = privileges.contains(TableWritePrivilege.INSERT) && privileges.contains(TableWritePrivilege.DELETE);
-    NewTable.OVERWRITTEN.set(overwrites ? id : null);
+    NewTable.OVERWRITTEN.set(privileges.contains(TableWritePrivilege.DELETE) && isInSaveAsTable() ? id : null);
     return table;
+  }
+
+  private static boolean isInSaveAsTable() {
+    for (StackTraceElement frame : Thread.currentThread().getStackTrace()) {
+      if (frame.getClassName().endsWith(".DataFrameWriter") && frame.getMethodName().contains("saveAsTable")) {
+        return true;
+      }
+    }
+    return false;
   }
 
   private TopicTable load(Identifier id, ObjectNode arguments) throws NoSuchTableException {

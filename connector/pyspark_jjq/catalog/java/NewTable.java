@@ -18,10 +18,7 @@ import org.apache.spark.sql.types.StructType;
 
 /** A table to create or replace. With a query, it waits for the write, whose options may declare a key. */
 final class NewTable implements StagedTable, SupportsWrite {
-  /**
-   * The table that this thread has loaded for an overwrite, until it is written. Only this tells saveAsTable, which loads
-   * a table and then replaces it, from CREATE OR REPLACE TABLE.
-   */
+  /** The table that saveAsTable has loaded to overwrite it. Spark then calls the same method as for CREATE OR REPLACE. */
   static final ThreadLocal<Identifier> OVERWRITTEN = new ThreadLocal<Identifier>();
 
   private final Identifier id;

@@ -106,13 +106,11 @@ final class TopicTable implements SupportsRead, SupportsWrite, SupportsMetadataC
 
   @Override
   public WriteBuilder newWriteBuilder(LogicalWriteInfo info) {
-    NewTable.OVERWRITTEN.remove();
     return new TopicWrite(this, arguments(info.options()), info.queryId(), info.schema());
   }
 
   @Override
   public RowLevelOperationBuilder newRowLevelOperationBuilder(RowLevelOperationInfo info) {
-    NewTable.OVERWRITTEN.remove();
     if (description.get("row_changes").isNull()) {
       throw Call.refuse("row_changes");
     }

@@ -4,15 +4,16 @@ import contextlib
 import itertools
 import sqlite3
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pyarrow as pa
 import pytest
 
 import jjq
-from jjq.recovery import backup, repair
+from jjq.recovery import backup, repair, verify
 from tests.crash.losing import lose_catalog
-from tests.support import cold
+from tests.support import cold, readers
 from tests.support.crashes import copy_store, dies
 from tests.support.disk_faults import LEFT, Counting, Filling
 from tests.support.shared import wait_until
@@ -128,6 +129,23 @@ def test_killed_backup_leaves_the_previous_or_the_new_one(store, path, copy, pla
             assert repair(copy_store(target, place / f"repaired-{number}")).rebuilt is None
         backup(path, target)
         assert state(target) == after, number
+
+
+def test_unfinished_first_backup_is_not_taken_for_a_complete_store(store, path, copy, place):
+    def interrupt(done, total, *_):
+        if done > total / 2:
+            raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt):
+        backup(store, copy, interrupt)
+    assert repair(copy_store(copy, place / "salvaged")).gone
+    for use in (verify, lambda source: backup(source, place / "restored")):
+        with pytest.raises(jjq.StoreNotFound, match="jjq backup"):
+            use(copy)
+    with pytest.raises(jjq.StoreFormat, match="jjq backup"):
+        jjq.open(copy)
+    backup(store, copy)
+    assert state(copy) == state(path)
 
 
 def test_full_disk_keeps_the_previous_backup(store, path, copy):
@@ -277,6 +295,32 @@ def test_restored_store_keeps_bases_consumers_writers_and_tokens(store, path, co
         assert restored.topic("t").push_table(pa.table({"n": [0] * 3}), writer_id="w", batch_id=0).duplicate
         cold.maintain(restored)
         assert_intact(restored)
+
+
+@pytest.mark.parametrize("first", ["copy", "later"])
+def test_checkpoint_of_one_restored_store_reports_the_loss_in_the_next(path, copy, place, first):
+    with jjq.open(path, maintenance=False) as store:
+        store.create_topic("t").push(b"saved")
+        backup(store, copy)
+        store.topic("t").push(b"only in the later backup")
+        backup(store, place / "later")
+    backup(place / first, place / "first")
+    try:
+        with jjq.open(place / "first", maintenance=False) as restored:
+            restored.topic("t").push(b"lost")
+            reader = readers.stream(restored)
+            checkpoint, _ = readers.drain(reader, reader.initialOffset())
+        until = time.time() + 2  # lineages count seconds, and each copy above may have advanced them by one
+        wait_until(lambda: time.time() > until)
+        backup(copy, place / "second")
+        with jjq.open(place / "second", maintenance=False) as restored:
+            restored.topic("t").push_many([b"x", b"y", b"z"])
+            with pytest.raises(jjq.DataLoss):
+                readers.drain(readers.stream(restored), checkpoint)
+            _, batches = readers.drain(readers.stream(restored, failOnDataLoss=False), checkpoint)
+            assert [row["value"] for batch in batches for row in batch] == [b"x", b"y", b"z"]
+    finally:
+        readers.close_stores()
 
 
 def test_evicted_segments_are_read_from_the_cold_store(store, path, copy, place):

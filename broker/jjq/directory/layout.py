@@ -115,6 +115,11 @@ def modified_us(path: Path) -> int:
     return path.stat().st_mtime_ns // 1000
 
 
+def is_unfinished_backup(root: Path) -> bool:
+    """Whether the first `jjq backup` to this directory has begun, but has not reached its commit."""
+    return (root / BACKUP_MARKER).exists() and not any((root / name).exists() for name in (IDENTITY, CATALOG))
+
+
 def catalog_is_lost(root: Path) -> bool:
     """Whether the catalog is missing or empty although the store is not new."""
     if _has_catalog(root):

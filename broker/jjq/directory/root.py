@@ -30,6 +30,7 @@ FORMAT = 1
 COLD_FORMAT = 2  # once a cold store is set, because older versions would treat evicted files as lost
 MIGRATED_FORMAT = 1_000_000  # after `jjq migrate`, so that every version of jjq refuses the directory
 _UPGRADE_S = 5.0  # how long an upgrade waits for other processes to close the store
+_UNFINISHED_BACKUP = "is an unfinished backup or restore; let its `jjq backup` finish, or run that command again"
 # Entries that may exist while another process initialises the store, or after it died doing so.
 _INITIAL_ENTRIES = (*layout.DIRECTORIES, layout.STORE_LOCK, layout.CATALOG_LOCK, layout.IDENTITY + layout.UNFINISHED)
 # File systems whose locks or memory mappings are not coherent between hosts.
@@ -64,6 +65,8 @@ def directory_of(given: object) -> Path:
 
 
 def not_found(path: Path) -> StoreNotFound:
+    if layout.is_unfinished_backup(path):
+        return StoreNotFound(f"{path} {_UNFINISHED_BACKUP}")
     hint = Hint(
         "check the path, or create one with jjq.open(path) or `jjq topic create`",
         cli="set --store or JJQ_STORE, or create one with `jjq topic create`",
@@ -89,6 +92,8 @@ def prepare(path: Path, create: bool, read_only: bool | None) -> bool:
 
 
 def _create(path: Path) -> None:
+    if layout.is_unfinished_backup(path):
+        raise StoreFormat(f"{path} {_UNFINISHED_BACKUP}")
     other = _other_file(path) if path.exists() else None
     if other is not None and not (path / layout.IDENTITY).exists():
         raise StoreFormat(f"{path} is not a store and already contains {other}; use a new or empty directory")

@@ -18,7 +18,6 @@ from jjq.directory.log.recovery import lacks_entries
 from jjq.directory.objects import ObjectFiles
 from jjq.directory.outdated import last_entry, recovered_entries
 from jjq.directory.repair.catalog_rows import replace_segment
-from jjq.directory.repair.rebuild import LINEAGE_STEP
 from jjq.directory.sqlite import SqliteDriver
 from jjq.errors import DamagedSegment, StoreError
 from jjq.format.codec import CLOSE, ENTRY_SIZE, Entry, pack_entry
@@ -169,10 +168,15 @@ class Contents:
         return None
 
     def _start_lineages(self, ends: list[tuple[PartitionRow, int]]) -> None:
-        """A restored store reuses the later offsets. The new lineages tell that to checkpoints which are further ahead."""
+        """A restored store reuses the later offsets. The new lineages tell that to checkpoints which are further ahead.
+
+        Their number is the time in seconds, as in a shared store. A counted number would be the same in every store
+        that is restored from one backup, so a checkpoint of the first would skip records of the second.
+        """
+        now_s = self._catalog.driver.now_us() // 1_000_000
         with self._catalog.driver.write(durable=False) as tx:
             for row, end in ends:
-                update_partition(tx, start_lineage(tx, replace(row, lineage=row.lineage + LINEAGE_STEP), end))
+                update_partition(tx, start_lineage(tx, replace(row, lineage=max(row.lineage, now_s - 1)), end))
                 self.ends[layout.partition_key(row.topic_id, row.partition)] = end
 
     def _add_objects(self) -> None:

@@ -53,6 +53,8 @@ class DirectoryRepair:
             self._lock(fd)
             for path in list(layout.misplaced(self.root)):
                 self.quarantine(path, _WRONG_TYPE)
+            if layout.is_unfinished_backup(self.root):
+                self.report.gone.append(f"{self.root} was an unfinished backup, and lacks an unknown number of records")
             self._repair_identity()
             self._repair_catalog()
         except BaseException:

@@ -1,4 +1,7 @@
-"""A partition's queued batches are decoded together, but each gets the answer that it would get alone."""
+"""A partition's queued batches are decoded together, but each gets the answer that it would get alone.
+
+An idempotent producer's batches are decoded singly, and share a sync.
+"""
 
 import errno
 from collections import deque
@@ -6,13 +9,14 @@ from collections import deque
 import pytest
 from kafka.record.default_records import DefaultRecordBatchBuilder
 
+from jjq.server.kafka import connection
 from jjq.server.kafka.codes import Code
 from jjq.server.kafka.produce import NoMemory, Round
 from jjq.server.kafka.state import Client
 from jjq.server.memory import RequestMemory
 from jjq.system import files
 from tests.server.kafka.test_codecs import sealed
-from tests.support.kafka import batch, frame, produce_fields, records_in
+from tests.support.kafka import batch, frame, produce_fields, records_in, until
 
 ROWS = 120
 HEADER_BYTES = 61
@@ -20,6 +24,10 @@ HEADER_BYTES = 61
 
 def values(number):
     return [b'{"id":%d}' % each for each in range(number * ROWS, (number + 1) * ROWS)]
+
+
+def sequenced(number):
+    return batch(values(number), producer=(1, 0, number * ROWS))
 
 
 def queued(broker, batches, memory=None):
@@ -71,9 +79,11 @@ def test_a_record_cannot_continue_in_the_next_batch(broker):
     assert answers(*queued(broker, batches)) == ["INVALID_RECORD"] * 2
 
 
-def test_a_failed_sync_fails_every_joined_batch(broker, monkeypatch):
+@pytest.mark.parametrize("idempotent", [False, True])
+def test_a_failed_sync_fails_every_joined_batch(broker, monkeypatch, idempotent):
     broker.store.create_topic("t")
-    batches, sync, errors = [batch(values(n)) for n in range(3)], files.datasync, [OSError(errno.EIO, "failed")]
+    batches = [sequenced(n) if idempotent else batch(values(n)) for n in range(3)]
+    sync, errors = files.datasync, [OSError(errno.EIO, "failed")]
     assert answers(*queued(broker, batches[:1])) == [0]
 
     def fail_once(*arguments):
@@ -105,3 +115,81 @@ def test_the_headers_of_joined_batches_wait_for_memory(broker):
         assert not requests.is_read
     assert answers(requests, frames) == [0, ROWS]
     assert [each.headers for each in records_in(broker.wire().fetch("t", 0).records)] == [headers] * 2 * ROWS
+
+
+def produce_request(data):
+    return "Produce", None, produce_fields("t", data)
+
+
+def outcomes(wire, count):
+    replies = [wire.receive().responses[0].partition_responses[0] for _ in range(count)]
+    return [Code(each.error_code).name if each.error_code else each.base_offset for each in replies]
+
+
+def while_decoding(monkeypatch, send):
+    """Call `send` during the next round's first read, which continues once the broker has received something."""
+    read, received, pending, arrived = Round.read, connection.Connection.data_received, [send], []
+
+    def read_and_send(requests, frames):
+        read(requests, frames)
+        if pending:
+            arrived.clear()
+            pending.pop()()
+            until(lambda: arrived)
+
+    monkeypatch.setattr(Round, "read", read_and_send)
+    monkeypatch.setattr(connection.Connection, "data_received", lambda *given: arrived.append(received(*given)))
+
+
+@pytest.fixture
+def producing(broker):
+    """A connection whose idempotent producer has written its first batch."""
+    broker.store.create_topic("t")
+    wire = broker.wire()
+    assert wire.produce("t", sequenced(0)).base_offset == 0
+    return wire
+
+
+@pytest.fixture
+def syncs(monkeypatch):
+    sync, calls = files.datasync, []
+    monkeypatch.setattr(files, "datasync", lambda *arguments: calls.append(sync(*arguments)))
+    return calls
+
+
+def test_requests_that_arrive_during_decoding_share_the_sync(broker, producing, syncs, monkeypatch):
+    later = [sequenced(2), sealed(batch(values(9))[:-1]), sequenced(1), sequenced(3)]
+    while_decoding(monkeypatch, lambda: producing.send_together(map(produce_request, later)))
+    producing.send_together([produce_request(sequenced(1))])
+    assert outcomes(producing, 5) == [ROWS, 2 * ROWS, "INVALID_RECORD", ROWS, 3 * ROWS]
+    assert len(syncs) == 1
+    assert broker.values("t") == [each for n in range(4) for each in values(n)]
+
+
+def test_a_round_waits_only_for_as_many_requests_as_the_last_one_had(producing, syncs, monkeypatch):
+    monkeypatch.setattr(connection, "_ARRIVAL_S", 600)
+    producing.send_together([produce_request(sequenced(n)) for n in (1, 2)])
+    assert outcomes(producing, 2) == [ROWS, 2 * ROWS]
+    take, waits = connection.Connection.take_arrived, []
+    monkeypatch.setattr(connection.Connection, "take_arrived", lambda *given: waits.append(1) or take(*given))
+    producing.send_together([produce_request(sequenced(3))])
+    until(lambda: waits)
+    producing.send_together([produce_request(sequenced(4))])
+    assert outcomes(producing, 2) == [3 * ROWS, 4 * ROWS]
+    assert (len(waits), len(syncs)) == (1, 2)
+
+
+@pytest.mark.parametrize(
+    "data",
+    [
+        b"\x7f\xff\xff\xff\0\0",
+        bytes(3) + b"\2\0\0",
+        frame("Produce", **produce_fields("t", b""))[:-1],
+        frame("ApiVersions"),
+    ],
+    ids=["oversized", "malformed", "incomplete", "another API"],
+)
+def test_a_round_is_answered_whatever_arrives_during_decoding(broker, producing, monkeypatch, data):
+    while_decoding(monkeypatch, lambda: producing.socket.sendall(data))
+    assert producing.produce("t", sequenced(1)).base_offset == ROWS
+    assert broker.values("t") == values(0) + values(1)

@@ -24,6 +24,7 @@ _IDLE_S = 600.0  # Kafka's default; clients close idle connections sooner
 _INPUT_BYTES = 4 << 20  # reading pauses when this much awaits execution
 _PREFIX = 4
 _CLOSE_S = 5.0
+_ARRIVAL_S = 0.002  # how long a write waits for the next request, so that they share a sync
 
 
 class Connection(asyncio.Protocol):
@@ -143,7 +144,7 @@ class Connection(asyncio.Protocol):
 
     async def _answer(self, session: Session, frames: deque[bytes]) -> bool:
         """Execute at least one request. Returns False if it was abandoned."""
-        step = asyncio.create_task(session.step(frames))
+        step = asyncio.create_task(session.step(frames, self))
         if session.may_wait(frames[0]):  # for as long as its client likes, so it must not overdraw
             self._waiting = step
             self.memory.settle(len(self._input) + self._taken - len(frames[0]))
@@ -161,6 +162,20 @@ class Connection(asyncio.Protocol):
                 session.responses.settle(self._unsent() + len(data))
             self.transport.write(data)
         return True
+
+    @property
+    def has_input(self) -> bool:
+        return bool(self._input)
+
+    async def take_arrived(self, session: Session, frames: deque[bytes]) -> None:
+        # An oversized frame is refused again after the running request has been answered.
+        with contextlib.suppress(ProtocolError, TimeoutError):
+            async with asyncio.timeout(_ARRIVAL_S):
+                self._take_frames(session, frames)
+                while not frames and not self._ended:
+                    self._changed.clear()
+                    await self._changed.wait()
+                    self._take_frames(session, frames)
 
     def _unsent(self) -> int:
         """TLS passes a whole response to the socket's transport, without calling `pause_writing`."""

@@ -20,7 +20,7 @@ from jjq.base.clock import LATEST_US
 from jjq.columns.headers import headers_size
 from jjq.errors import JjqError, RecordTooLarge
 from jjq.format.requests import Append
-from jjq.format.sequences import ID_BITS, Sequenced, StaleEpoch, UnknownProducer
+from jjq.format.sequences import ID_BITS, REMEMBERED, Sequenced, StaleEpoch, UnknownProducer
 from jjq.server.auth.guard import NEEDS
 from jjq.server.kafka import configs, rows
 from jjq.server.kafka.codes import Code, KafkaError, ProtocolError
@@ -108,9 +108,18 @@ class Round:
     def is_read(self) -> bool:
         return bool(self.replies) and not self._undecoded
 
+    @property
+    def wants_more(self) -> bool:
+        """Whether to read requests that have arrived meanwhile. An idempotent producer has only a few in flight."""
+        return len(self.replies) < REMEMBERED and self._has_room
+
+    @property
+    def _has_room(self) -> bool:
+        return self._bytes < _ROUND_BYTES and self._batches < _ROUND_BATCHES
+
     def read(self, frames: deque[bytes]) -> None:
-        """Take and decode at least one request. Raises ProtocolError or NoMemory."""
-        if not self.replies:
+        """Take and decode requests, and at least one in the first call. Raises ProtocolError or NoMemory."""
+        if not self._undecoded:
             self._take(frames)
             self._undecoded, self._received = _joinable(self._received), []
         while self._undecoded:
@@ -131,7 +140,7 @@ class Round:
 
         If it is the first, this raises ProtocolError or NoMemory.
         """
-        while frames and api_of(frames[0]) is PRODUCE and self._bytes < _ROUND_BYTES and self._batches < _ROUND_BATCHES:
+        while frames and api_of(frames[0]) is PRODUCE and self._has_room:
             try:
                 request = decode(frames[0])
             except ProtocolError:

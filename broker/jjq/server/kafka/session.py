@@ -7,7 +7,7 @@ import inspect
 import time
 from collections import deque
 from collections.abc import Callable, Iterator
-from typing import Any
+from typing import Any, Protocol
 
 from jjq.errors import TooManyRequests, Unauthorized
 from jjq.server.counters import Requests
@@ -37,6 +37,17 @@ _MECHANISM = "PLAIN"
 _HANDSHAKE_BYTES = 64 << 10  # the largest frame before authentication
 _CONTROL_BYTES = 8 << 20  # the largest frame without records
 _INLINE_BYTES = 16 << 10  # larger frames are decoded in a thread
+
+
+class Input(Protocol):
+    """The bytes that a connection receives while it executes a request."""
+
+    @property
+    def has_input(self) -> bool:
+        """Whether another request has begun to arrive. Any thread may ask."""
+
+    async def take_arrived(self, session: Session, frames: deque[bytes]) -> None:
+        """Move complete requests to the empty `frames`, after a brief wait if there are none."""
 
 
 def handlers(coordinator: Coordinator) -> dict[str, Handler]:
@@ -73,6 +84,7 @@ class Session:
         self._client, self._handlers, self._requests, self._memory = client, table, requests, memory
         self._sasl_version: int | None = None  # of the handshake, while its token is awaited
         self._open = False  # the broker had no tokens when the client connected
+        self._last_round = 0  # its number of produce requests
         self.throttle, self.responses = Throttle(client), client.responses
         self.is_throttled = False  # it has written nothing of the running request, which can be abandoned
         self.established = False  # the client has authenticated, or need not
@@ -93,7 +105,7 @@ class Session:
         """Whether a request may wait for other clients. It can then be abandoned."""
         return (api := api_of(frame)) is not None and api.name in ("Fetch", "JoinGroup", "SyncGroup")
 
-    async def step(self, frames: deque[bytes]) -> list[bytearray]:
+    async def step(self, frames: deque[bytes], source: Input) -> list[bytearray]:
         """Take at least one frame and return the responses. Raises ProtocolError, or JjqError if the store fails."""
         if self._sasl_version == 0:  # the token follows without a header, and success is an empty frame
             self.failed = (await asyncio.to_thread(self._authenticate, frames.popleft())).get("error_code", 0) != 0
@@ -105,7 +117,7 @@ class Session:
         work.set(_WORK.get(name, Work.OTHER))
         self._requests.begin(name)
         try:
-            replies = await (self._produce(frames) if api is PRODUCE else self._answer(frames.popleft()))
+            replies = await (self._produce(frames, source) if api is PRODUCE else self._answer(frames.popleft()))
             results = [_finish(*each).name.lower() for each in replies]
             result = results.pop()
             for each in results:
@@ -141,22 +153,39 @@ class Session:
             raise ProtocolError("this broker needs a token; use SASL PLAIN with the token as the password")
         self.established = True
 
-    async def _produce(self, frames: deque[bytes]) -> list[tuple[Request, Reply]]:
+    async def _produce(self, frames: deque[bytes], source: Input) -> list[tuple[Request, Reply]]:
+        """Requests that arrive while a round is decoded join it.
+
+        Otherwise a producer's five requests in flight stay divided between two rounds, which doubles the syncs.
+        A round waits briefly for a request that has begun to arrive, or if the previous round had more.
+        """
         self._check_established()
         batch = produce.Round(self._client, self._memory)
 
-        def read() -> TooManyRequests | None:
-            batch.read(frames)
-            return None if batch.largest > LARGE_WRITE_BYTES else self.throttle.write(batch)  # saves a change of thread
+        def may_grow() -> bool:
+            return batch.wants_more and not frames and (source.has_input or len(batch.replies) < self._last_round)
 
-        limit = None
-        while not batch.is_read:
+        def read() -> tuple[bool, TooManyRequests | None]:
+            """Also writes a small round that is complete, which saves a change of thread."""
+            batch.read(frames)
+            if batch.largest > LARGE_WRITE_BYTES or may_grow():
+                return False, None
+            return True, self.throttle.write(batch)
+
+        while True:
             try:
-                limit = await asyncio.to_thread(read)
+                is_submitted, limit = await asyncio.to_thread(read)
             except produce.NoMemory:
                 await self._memory.admit_async()
-        if batch.largest > LARGE_WRITE_BYTES:
-            work.set(Work.LARGE_WRITE)
+                continue
+            if is_submitted or not may_grow():
+                break
+            await source.take_arrived(self, frames)
+            if not frames:
+                break
+        self._last_round = len(batch.replies)
+        if not is_submitted:
+            work.set(Work.LARGE_WRITE if batch.largest > LARGE_WRITE_BYTES else Work.WRITE)
             limit = await asyncio.to_thread(self.throttle.write, batch)
         while limit is not None:
             self.is_throttled = True

@@ -12,6 +12,7 @@ import pytest
 
 import jjq
 from jjq.base.clock import now_us
+from jjq.base.run_ids import RunId
 from jjq.directory.log import linking
 from jjq.engine.maintenance.run import Maintenance
 from jjq.errors import DataLoss, WriterConflict
@@ -304,6 +305,37 @@ def test_reset_writer_starts_afresh(place: Path) -> None:
         assert store.writers()[0].last_batch == 0
         assert link(store, "t", writer_id="w", batch_id=0).duplicate
         assert not link(store, "t", writer_id="w", batch_id=1).duplicate
+
+
+@pytest.mark.parametrize("known_from", ["manifests", "catalog backup"])
+def test_rebuilt_writers_tell_repeats_from_new_rows(place: Path, known_from: str) -> None:
+    def micro_batch(store: jjq.Store, run: str, source: str) -> jjq.Commit:
+        run_id = str(RunId(run, is_micro_batch=True, source=source))
+        with store.stage() as stage:
+            stage.write("kept", pa.table({"value": [source.encode()]}))
+            return store.commit(stage.finish(), "stream", 0, "query", run_id=run_id, rows_may_differ=True)
+
+    path = place / "store"
+    with jjq.open(path, maintenance=False) as store:
+        store.create_topic("t")
+        link(store, "t", writer_id="w", batch_id=0)
+        store.delete_topic("t")
+        for name in ("t", "kept"):
+            store.create_topic(name)
+        link(store, "kept", writer_id="w", batch_id=1)
+        micro_batch(store, "first", "offsets")
+        if known_from == "catalog backup":
+            assert store.maintain().backup
+    lose_catalog(path)
+    repair(path)
+    with jjq.open(path, maintenance=False) as store:
+        with pytest.raises(WriterConflict):
+            link(store, "t", writer_id="w", batch_id=0)
+        with pytest.raises(WriterConflict):
+            micro_batch(store, "second", "other offsets")
+        assert link(store, "kept", writer_id="w", batch_id=1).duplicate
+        assert micro_batch(store, "third", "offsets").duplicate
+        assert tables(store)["kept"]["value"].to_pylist() == [b"linked 0", b"linked 1", b"offsets"]
 
 
 # --- compaction --------------------------------------------------------------------------------------------------------

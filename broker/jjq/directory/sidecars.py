@@ -106,7 +106,8 @@ class CommittedSegment(NamedTuple):
 class Manifest(NamedTuple):
     """One commit. `writer` is (writer ID, batch ID, query ID) and `at` is in microseconds.
 
-    `positions` holds the assigned offset ranges by topic name and partition.
+    `positions` holds the assigned offset ranges by topic name and partition. Older versions wrote neither `topic_ids`,
+    which is by name too, nor `run_id`.
     """
 
     transaction: str
@@ -114,6 +115,8 @@ class Manifest(NamedTuple):
     at: int
     positions: dict[str, dict[int, tuple[int, int]]]
     segments: list[CommittedSegment]
+    topic_ids: dict[str, str]
+    run_id: str | None
 
 
 def manifests(root: Path) -> Iterator[tuple[Path, Manifest]]:
@@ -135,6 +138,8 @@ def _parse_manifest(body: dict[str, Any]) -> Manifest | None:
                 for name, each in body["positions"].items()
             },
             [CommittedSegment(str(e["topic"]), int(e["partition"]), segment_from_json(e)) for e in body["segments"]],
+            {name: str(each) for name, each in body.get("topic_ids", {}).items()},
+            body.get("run"),
         )
     except (KeyError, TypeError, ValueError, IndexError, AttributeError):
         return None

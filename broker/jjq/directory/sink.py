@@ -143,7 +143,7 @@ class DirectorySink:
                     base, prefix = segment.end, segment.prefix_max_ts
                     positions.setdefault(file.topic, {})[file.partition] = (first, base)
             locks.check()
-            self.write_manifest(transaction, batch.writer, segments, positions, now)
+            self.write_manifest(transaction, batch, segments, positions, now)
             known = linking.link(
                 self._catalog,
                 rows,
@@ -194,7 +194,7 @@ class DirectorySink:
     def write_manifest(
         self,
         transaction: str,
-        writer: tuple[str, int, str | None] | None,
+        batch: CommitBatch,
         segments: dict[tuple[str, int], list[Segment]],
         positions: dict[str, dict[int, tuple[int, int]]],
         now: int,
@@ -202,9 +202,11 @@ class DirectorySink:
         """Durably describes a commit, so that repair can restore it completely or not at all."""
         body = {
             "transaction": transaction,
-            "writer": writer,
+            "writer": batch.writer,
+            "run": batch.run_id,
             "at": now,
             "positions": positions,
+            "topic_ids": {file.topic: file.topic_id for file in batch.staged},
             "segments": [
                 {"topic": topic_id, "partition": partition, **segment_to_json(segment)}
                 for (topic_id, partition), each in segments.items()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import uuid
 from collections.abc import Mapping, Sequence
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 
 import pyarrow as pa
 
@@ -24,7 +24,7 @@ from jjq.catalog.rows import (
     unpack_positions,
     update_partition,
 )
-from jjq.catalog.writers import KEPT_BATCHES
+from jjq.catalog.writers import KEPT_BATCHES, add_batch, batch_record
 from jjq.directory.sqlite import SqliteDriver
 from jjq.model import Segment, TopicRow, WriterInfo
 
@@ -84,19 +84,31 @@ def carry_over_dead_uploads(older: Catalog, catalog: Catalog) -> None:
     cast(SqliteDriver, catalog.driver).fill_table("uploads", columns, dead)
 
 
-def restore_writer(catalog: Catalog, writer: WriterInfo, batches: Mapping[int, Positions]) -> None:
+class KnownBatch(NamedTuple):
+    """A committed batch. Its topic IDs and run ID tell a repeat from other rows with the same number."""
+
+    positions: Positions
+    topic_ids: dict[str, str]  # by name; older versions did not record them
+    run_id: str | None
+
+
+def restore_writer(catalog: Catalog, writer: WriterInfo, batches: Mapping[int, KnownBatch]) -> None:
     """Adds a writer with the batches it is known to have committed."""
     with catalog.driver.write(durable=True) as tx:
-        tx.run("set_writer", **dataclasses.asdict(writer))
-        for batch, positions in batches.items():
-            if batch > writer.last_batch - KEPT_BATCHES:
+        for batch, (positions, topic_ids, run_id) in batches.items():
+            if batch <= writer.last_batch - KEPT_BATCHES:
+                continue
+            if topic_ids.keys() >= positions.keys():
+                add_batch(tx, (writer.id, batch, writer.query_id), positions, run_id, writer.updated_at, topic_ids)
+            else:
                 tx.run(
                     "add_writer_batch",
                     writer_id=writer.id,
                     batch_id=batch,
                     positions=pack_positions(positions),
-                    run=None,
+                    run=run_id,
                 )
+        tx.run("set_writer", **dataclasses.asdict(writer))
 
 
 # Like cursors, these tables cannot be rebuilt from files, so they are copied from an older catalog.
@@ -143,9 +155,13 @@ def fill_positions(catalog: Catalog) -> int:
         return sum(tx.run(name, topic_id=topic_id) for topic_id, *_ in tx.rows("topics") for name in queries)
 
 
-def writer_batches(catalog: Catalog, writer_id: str) -> dict[int, Positions]:
-    """Returns the positions of a writer's batches by batch ID."""
-    return {row[0]: unpack_positions(row[1]) for row in catalog.driver.rows("writer_batches", writer_id=writer_id)}
+def writer_batches(catalog: Catalog, writer_id: str) -> dict[int, KnownBatch]:
+    """Returns a writer's batches by batch ID."""
+    batches = {}
+    for batch, positions in catalog.driver.rows("writer_batches", writer_id=writer_id):
+        record = batch_record(catalog.driver, writer_id, batch)
+        batches[batch] = KnownBatch(unpack_positions(positions), record.topic_ids, str(record.run) or None)
+    return batches
 
 
 def replace_segment(catalog: Catalog, topic_id: str, partition: int, old: Segment, new: Sequence[Segment]) -> None:

@@ -17,7 +17,7 @@ import pyarrow as pa
 from jjq.api.tables.history import emptied_at
 from jjq.base.clock import now_us
 from jjq.catalog.base import Catalog
-from jjq.catalog.rows import PartitionRow, Positions
+from jjq.catalog.rows import PartitionRow
 from jjq.columns.evolution import extends, merge_schemas
 from jjq.columns.provisional import updated
 from jjq.columns.schema import RAW, physical
@@ -36,6 +36,7 @@ from jjq.directory.repair.candidates import (
     stream_candidate,
 )
 from jjq.directory.repair.catalog_rows import (
+    KnownBatch,
     Restored,
     carry_over,
     restore_garbage,
@@ -415,7 +416,7 @@ class Rebuild:
 
     def _restore_writers(self, catalog: Catalog, taken: Sequence[sidecars.Manifest]) -> None:
         writers: dict[str, WriterInfo] = {}
-        batches: dict[str, dict[int, Positions]] = {}
+        batches: dict[str, dict[int, KnownBatch]] = {}
         for older in reversed(self._older):
             for writer in older.writers():
                 writers[writer.id] = writer
@@ -430,7 +431,7 @@ class Rebuild:
             if known is None or batch < known.last_batch:  # a new writer, or one that was reset
                 batches[writer_id] = {}
             writers[writer_id] = WriterInfo(writer_id, query, batch, manifest.at)
-            batches[writer_id][batch] = manifest.positions
+            batches[writer_id][batch] = KnownBatch(manifest.positions, manifest.topic_ids, manifest.run_id)
         for writer in writers.values():
             restore_writer(catalog, writer, batches[writer.id])
 

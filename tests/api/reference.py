@@ -37,6 +37,7 @@ LINKS = {
     "`docs/reference/storage.md`": "the [storage reference](storage.md#statistics)",
 }
 WIDTH = 120
+HEADING_WIDTH = 64  # a signature up to this length is its own heading
 
 
 def members(kind: type) -> Iterator[tuple[str, Any]]:
@@ -78,8 +79,9 @@ def call(name: str, function: Any) -> list[str]:
     if method in PROTOCOLS:
         return [f"### `{PROTOCOLS[method].format(owner)}`", description(function)]
     block = signature(name, function)
-    if f"\n{name}()\n" in block:  # it would only repeat the heading
-        return [f"### `{name}()`", description(function)]
+    _, line, *rest = block.splitlines()
+    if len(rest) == 1 and len(line) <= HEADING_WIDTH:
+        return [f"### `{line}`", description(function)]
     return [f"### `{name}`", block, description(function)]
 
 

@@ -54,6 +54,28 @@ def test_a_time_with_nanoseconds_fills_its_column_and_is_also_rescued(schema):
     assert [json.loads(each["_rescued"] or "null") for each in rows] == [None, values[1]]
 
 
+@pytest.mark.parametrize("beside", [{}, {"new": 1}], ids=["in bulk", "singly"])
+@pytest.mark.parametrize(
+    ("kind", "exact", "inexact"),
+    [
+        (pa.timestamp("us", "UTC"), "2026-01-01 09:00-05:00", "2026-01-01 09:00-10:00"),
+        (pa.date32(), "2026-01-01T00:00:00Z", "2026-01-01T00:00:00.000000001Z"),
+    ],
+    ids=["range", "date"],
+)
+def test_text_that_a_time_column_cannot_give_back_is_rescued(kind, exact, inexact, beside):
+    values = [{"at": exact}, {"at": inexact}, {"all": [exact, inexact]}]
+    for value, is_rescued in zip(values, (False, True, True), strict=True):
+        [row] = decode([value | beside], {"at": kind, "all": pa.list_(kind)}, rescue=True).rows
+        assert json.loads(row["_rescued"] or "null") == (value if is_rescued else None)
+
+
+@pytest.mark.parametrize("kind", ["object", "record", ["object", "null"]], ids=str)
+def test_object_with_another_kind_of_schema_is_not_a_connect_envelope(kind):
+    value = {"schema": {"type": kind}, "payload": {"a": 1}}
+    assert decode([value], rescue=True).rows == [value | {"_rescued": None}]
+
+
 def test_rescued_text_widens_no_number():
     found = decode([{"n": 1}, {"n": 2}, {"n": "1.10"}], rescue=True)
     assert (found.types["n"], found.rows[2]) == (pa.int64(), {"n": None, "_rescued": '{"n":"1.10"}'})

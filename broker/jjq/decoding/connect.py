@@ -16,6 +16,7 @@ from jjq.decoding.values import parse_time
 
 _PLAIN = {name: pa.type_for_alias(name) for name in ("int8", "int16", "int32", "int64", "float", "double", "string")}
 _PLAIN["boolean"] = pa.bool_()
+_TYPES = ("struct", "array", "map", "bytes", *_PLAIN)
 _CONNECT, _DEBEZIUM = "org.apache.kafka.connect.data.", "io.debezium.time."
 _EPOCH, _LOCAL, _DAY_NS = datetime(1970, 1, 1, tzinfo=UTC), pa.timestamp("us"), 86_400 * 10**9
 # The type of each logical name, and the nanoseconds in its unit.
@@ -37,7 +38,7 @@ def is_envelope(value: Any) -> bool:
     if type(value) is not dict or len(value) != 2 or "payload" not in value:
         return False
     schema = value.get("schema", "")
-    return schema is None or (type(schema) is dict and "type" in schema)
+    return schema is None or (type(schema) is dict and schema.get("type") in _TYPES)
 
 
 def struct_fields(text: str) -> dict[str, str]:

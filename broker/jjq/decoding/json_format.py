@@ -12,7 +12,7 @@ import pyarrow as pa
 
 from jjq.base.checks import short_repr, unique
 from jjq.columns import compute as pc
-from jjq.columns.iso_times import cast_times
+from jjq.columns.iso_times import OFFSET_OR_RANGE, cast_times
 from jjq.columns.json_bulk import parse_objects
 from jjq.columns.provisional import can_replace, innermost, is_inferred, leaves
 from jjq.decoding.connect import ConnectSchemas, is_envelope
@@ -119,6 +119,8 @@ def _parse(data: bytes) -> Any:
 def _times(rows: Rows, texts: pa.Array, kind: pa.DataType) -> pa.Array:
     """Tries the common forms on a sample first, because a cast is slow to fail."""
     converters = rows.converters
+    if rows.rescue and getattr(kind, "tz", None) and _may_have_ranges(texts):
+        raise ValueError("possible ranges of times are rescued one by one")
     types = [kind, pa.timestamp("us")] if getattr(kind, "tz", None) and converters.zone is None else [kind]
     for cut in (False, True):
         if cut:
@@ -131,6 +133,12 @@ def _times(rows: Rows, texts: pa.Array, kind: pa.DataType) -> pa.Array:
                 return cast_times(texts, each).cast(kind)
     convert = converters.of(kind)
     return pa.array([None if each is None else convert(each) for each in texts.to_pylist()], kind)
+
+
+def _may_have_ranges(texts: pa.Array) -> bool:
+    """A time with seconds is no range. Testing for that first is much faster than the pattern."""
+    have_seconds = pc.all(pc.starts_with(pc.binary_slice(texts.cast(pa.binary()), 16, 17), ":")).as_py()
+    return not have_seconds and bool(pc.any(pc.match_substring_regex(texts, OFFSET_OR_RANGE)).as_py())
 
 
 def _from_epoch(numbers: pa.Array, kind: pa.DataType, converters: Converters) -> pa.Array:

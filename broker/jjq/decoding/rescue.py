@@ -8,6 +8,7 @@ from typing import Any
 
 import pyarrow as pa
 
+from jjq.columns.iso_times import may_be_range
 from jjq.columns.provisional import innermost, is_placeholder, known_type
 from jjq.columns.schema import MAX_DEPTH
 from jjq.decoding.names import RESCUED, column_name
@@ -57,11 +58,11 @@ class Rescuer:
         if is_required or not pa.types.is_struct(kind):
             plain = self._converters.of_field(field)
             check = None if is_required or declared is not None else _type_check(known_type(field))
-            has_times = pa.types.is_timestamp(innermost(kind))
+            has_times = pa.types.is_timestamp(innermost(kind)) or pa.types.is_date(innermost(kind))
 
             def leaf(value: Any, path: _Steps) -> Any:
                 converted = plain(value if check is None else check(value))
-                if has_times and re.search(NANOSECONDS, str(value)):
+                if has_times and _has_inexact_time(value):
                     self._aside.append((path, value))
                 return converted
 
@@ -101,6 +102,14 @@ class Rescuer:
             return row
 
         return convert
+
+
+def _has_inexact_time(value: Any) -> bool:
+    """Whether the value has text with nanoseconds, or with a UTC offset that may be the end of a range of times."""
+    if type(value) is str:
+        return re.search(NANOSECONDS, value) is not None or may_be_range(value)
+    parts = value.values() if type(value) is dict else value if type(value) in (list, tuple) else ()
+    return any(map(_has_inexact_time, parts))
 
 
 def _type_check(kind: pa.DataType) -> Callable[[Any], Any]:

@@ -282,6 +282,46 @@ def test_retry_takes_the_settings_of_the_original_pipe(store):
 
 
 @pytest.mark.embedded
+@pytest.mark.parametrize(("on_error", "rescued"), [(None, [None, '{"id":"x"}']), ("dead_letter", [None])])
+def test_retry_rescues_if_the_original_pipe_does(store, on_error, rescued):
+    source = piped(store, {"id": 1}, on_error="rescue")
+    store.alter_pipe("table", on_error=None)
+    push(source, {"id": "x"})
+    store.run_pipes()
+    store.alter_pipe("table", on_error="rescue")
+    store.create_pipe("table.dead", "table", on_error=on_error)
+    store.run_pipes()
+    assert column(store, "_rescued") == rescued
+
+
+@pytest.mark.parametrize("on_error", ["stop", "rescue"])
+def test_rebuild_passes_the_records_that_were_skipped(store, on_error):
+    source = piped(store, {"id": 1}, b"junk", {"id": 2}, key="id", on_error=on_error)
+    store.resume_pipe("table", skip=True)
+    store.run_pipes()
+    for _ in range(2):
+        found = store.rebuild_pipe("table")
+        assert (found.state, found.on_error, found.dead, sorted(column(store))) == ("running", on_error, 1, [1, 2])
+    assert [each["value"] for each in records(store, "table.dead")] == [b"junk"]
+    push(source, b"junk")
+    with pytest.raises(jjq.InvalidArgument):
+        store.rebuild_pipe("table")
+
+
+@pytest.mark.embedded
+def test_rebuild_stops_at_a_skipped_record_whose_retry_became_a_row(store):
+    piped(store, {"id": 1}, {"id": 2, "at": 1}, key="id", schema=AT)
+    store.resume_pipe("table", skip=True)
+    store.run_pipes()
+    retry = store.create_pipe("table.dead", "table", epoch_unit="s")
+    store.run_pipes()
+    store.delete_pipe(retry.name)
+    with pytest.raises(jjq.InvalidArgument):
+        store.rebuild_pipe("table")
+    assert sorted(column(store)) == [1, 2]
+
+
+@pytest.mark.embedded
 def test_retry_loses_ties_and_follows_the_deletes_of_a_later_pipe(store):
     settings = {"key": "id", "sequence_by": "v", "schema": AT, "on_error": "dead_letter"}
     source = piped(store, {"id": 1, "v": 1, "at": 1}, {"id": 2, "v": 1, "at": 1}, {"id": 2, "v": 1}, **settings)

@@ -130,6 +130,31 @@ def _check_only_writer(context: Context, name: str, settings: PipeSettings) -> N
             )
 
 
+def were_skipped(context: Context, hidden: PipeRow, records: pa.RecordBatch) -> list[bool]:
+    """Whether the present pipe, which stops at a misfit, has passed each record and left it without a row.
+
+    Such a record does not stop the rebuild, which could otherwise never finish. `records` have the `SOURCE` columns.
+    """
+    assert hidden.rebuild is not None
+    pipe = next((each for each in PipeCatalog(context.catalog.driver).all() if each.id == hidden.rebuild.pipe_id), None)
+    dead, target = map(context.catalog.topic, (str(hidden.settings.dead_letter), hidden.settings.target))
+    if pipe is None or pipe.settings.on_rejection != "stop" or dead is None:
+        return [False] * len(records)
+    offset, identity = SOURCE.names[2], [*SOURCE.names, "value"]
+
+    def similar(batch: pa.RecordBatch, names: list[str]) -> list[tuple[Any, ...]]:
+        found = batch.select(names).filter(pc.is_in(batch[offset], records[offset]))
+        return [tuple(each.values()) for each in found.to_pylist()]
+
+    letters, retried = set[tuple[Any, ...]](), set[tuple[Any, ...]]()
+    for batch in stored_rows(context, open_topic(context, dead), ["value"], ["_partition", "_headers"]):
+        letters.update(similar(targets.with_origins(batch, ""), identity))
+    if letters and target is not None and has_origins(target.schema):
+        for batch in stored_rows(context, open_topic(context, target), SOURCE.names):
+            retried.update(similar(batch, SOURCE.names))
+    return [each in letters and each[:-1] not in retried for each in similar(records, identity)]
+
+
 def create_draft(context: Context, hidden: PipeRow, schema: pa.Schema) -> TopicRow:
     """Creates the table of a rebuild. Raises Overtaken if another process was first."""
     settings, rebuild = hidden.settings, hidden.rebuild

@@ -178,7 +178,7 @@ class Runner:
             active.due_at = time.monotonic() + rest if is_caught_up else 0.0
             active.backoff.reset()
         if worker.pipe.problem is not None:
-            log.warning("pipe %r has stopped: %s", worker.pipe.name, worker.pipe.problem)
+            log.warning("%s has stopped: %s", _label(worker.pipe), worker.pipe.problem)
 
     def _fail(self, active: _Active, parts: list[Part], error: Exception) -> None:
         """Stops the pipe if trying again cannot help, and otherwise delays it."""
@@ -190,7 +190,7 @@ class Runner:
         elif isinstance(error, (InvalidArgument, TopicDeleted, TopicInUse)) and not isinstance(error, MissingExtra):
             worker.move(before, reason)
         elif any(each.delay != reason for each in before.values()):
-            log.warning("pipe %r is delayed: %s", worker.pipe.name, reason, exc_info=not isinstance(error, JjqError))
+            log.warning("%s is delayed: %s", _label(worker.pipe), reason, exc_info=not isinstance(error, JjqError))
             worker.move({partition: each._replace(delay=reason) for partition, each in before.items()})
 
 
@@ -206,6 +206,10 @@ def running(context: Context) -> Iterator[None]:
     finally:
         runner.stop()
         thread.join(_STOP_S)
+
+
+def _label(pipe: PipeRow) -> str:
+    return f"{'the rebuild of pipe' if pipe.rebuild else 'pipe'} {pipe.visible_name!r}"
 
 
 def _decode(context: Context, active: _Active, parts: list[Part]) -> bool:

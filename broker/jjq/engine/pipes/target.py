@@ -76,8 +76,10 @@ def changed(settings: PipeSettings, changes: Mapping[str, Any]) -> PipeSettings:
 
 
 def inherited(context: Context, retry: PipeSettings, original: PipeRow) -> PipeSettings:
-    """A pipe that retries dead letters reads times as the original does, and would create the same table."""
+    """A pipe that retries dead letters reads times and rescues as the original does, and would create the same table."""
     names, parent = ["epoch_unit", "timezone"], original.settings
+    if parent.on_error == "rescue":
+        names.append("on_error")
     if context.catalog.topic(retry.target) is None:
         names += ["key", "sequence_by", "history", "partitions"]
         parent = replace(parent, partitions=parent.partitions or original.partitions)

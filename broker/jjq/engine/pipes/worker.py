@@ -202,7 +202,11 @@ class Worker:
 
     def _first_misfit(self, records: pa.RecordBatch, rejected: Mapping[int, str]) -> int | None:
         """The index of the first rejected record that may not be skipped."""
-        return next((index for index in sorted(rejected) if not self._may_skip(*_position(records, index))), None)
+        misfits = [index for index in sorted(rejected) if not self._may_skip(*_position(records, index))]
+        if misfits and self.pipe.rebuild:
+            skipped = rebuild.were_skipped(self._context, self.pipe, records.take(misfits))
+            misfits = [index for index, was_skipped in zip(misfits, skipped, strict=True) if not was_skipped]
+        return misfits[0] if misfits else None
 
     def _may_skip(self, partition: int, offset: int) -> bool:
         return (self.at(partition).blocked, self.at(partition).offset) == (MAY_SKIP, offset)

@@ -2,10 +2,11 @@
 
 import socket
 import ssl
+import threading
 
 import pytest
 
-from jjq.server.kafka import fetch
+from jjq.server.kafka import fetch, state
 from jjq.server.memory import SMALL_BYTES
 from tests.support.certificates import create_certificates
 from tests.support.kafka import batch, records_in, until
@@ -61,6 +62,42 @@ def test_without_memory_responses_are_short_and_large_records_wait(broker):
         assert wire.produce("t", batch([bytes(200_000)])).base_offset == 501
         wire.send("Fetch", **fields([501], MIB, max_wait_ms=60_000))
     assert len(records_in(wire.receive().responses[0].partitions[0].records)) == 1
+
+
+def test_a_record_that_waits_for_memory_is_not_read_again(each_broker, monkeypatch):
+    each_broker.store.create_topic("t").push(bytes(200_000))
+    wire, encode, encoded = each_broker.wire(), fetch._encode, []
+    monkeypatch.setattr(fetch, "_encode", lambda *arguments: encoded.append(1) or encode(*arguments))
+    with response_memory(each_broker).hold() as others:
+        others.grow(response_memory(each_broker).limit)
+        assert [advance(wire, [0], MIB) for _ in range(3)] == [[0]] * 3
+    assert len(encoded) == 1
+    assert advance(wire, [0], MIB) == [1]
+
+
+def test_only_a_few_fetches_convert_records_at_once(each_broker, monkeypatch):
+    each_broker.store.create_topic("t").push(bytes(200_000))
+    wires = [each_broker.wire() for _ in range(state.CONVERSIONS + 2)]
+    slots = each_broker.broker._servers["kafka"]._shared[0].conversions
+    encode, encoding, go = fetch._encode, [], threading.Event()
+
+    def held(*arguments):
+        encoding.append(1)
+        go.wait()
+        return encode(*arguments)
+
+    monkeypatch.setattr(fetch, "_encode", held)
+    for wire in wires:
+        wire.send("Fetch", **fields([0], 1000))
+    try:
+        until(lambda: len(encoding) + len(slots._cond._waiters) == len(wires))
+        assert len(encoding) == state.CONVERSIONS
+    finally:
+        go.set()
+    for wire in wires:
+        assert [each.value for each in records_in(wire.receive().responses[0].partitions[0].records)] == [
+            bytes(200_000)
+        ]
 
 
 @pytest.mark.parametrize("tls", [False, True])

@@ -39,6 +39,8 @@ _MEMORY_SHARE = 8  # a response may take the free budget divided by this number
 _MEMORY_RETRY_S = 0.5
 _MARKERS_FROM = 5  # a version of Fetch; kafka-python 2.0 uses 4, and takes a commit marker for a record
 
+_Slot = contextlib.AbstractContextManager[object]
+
 
 @dataclass(slots=True)
 class _Cursor:
@@ -52,6 +54,10 @@ class _Cursor:
     reply: Reply
     chunks: list[Buffer] = field(default_factory=list)
     failed: bool = False
+
+    @property
+    def position(self) -> tuple[str, int, int]:
+        return self.name, self.partition, self.offset
 
 
 class _Fetch:
@@ -94,7 +100,11 @@ class _Fetch:
                 elif cursor.offset < part.offsets.end:
                     due.append((cursor, part))
         if due:
-            self._fill(due)
+            # A read from a database or object storage can take long, so only its encoding occupies a slot.
+            slot, no_slot = self._client.state.conversions, contextlib.nullcontext()
+            is_local = all(_is_local(part) for _, part in due)
+            with slot if is_local else no_slot:
+                self._fill(due, no_slot if is_local else slot)
         if any(each.failed for each in self._cursors):
             self._reading.stop()  # one more poll, in case the other partitions' offsets came from an earlier check
         return self._has_more or self._size >= self._min_bytes
@@ -105,7 +115,7 @@ class _Fetch:
         free = memory.limit - memory.used
         self._room = min(self._room, max(SMALL_BYTES - self._size, free // _MEMORY_SHARE))
 
-    def _fill(self, due: list[tuple[_Cursor, Part]]) -> None:
+    def _fill(self, due: list[tuple[_Cursor, Part]], encoding: _Slot) -> None:
         """Add the records of the parts in turn. Those that a full response has no room for are not read."""
         self._limit_room()
         before, reserved = self._size, max(self._room, 0)
@@ -114,9 +124,11 @@ class _Fetch:
         for cursor, part in due:
             if self._is_full or (self._size and self._room <= reserved // 32):
                 break
+            if cursor.position == self._client.withheld and self._withholds(cursor):
+                break
             part.max_bytes = max(1, min(part.max_bytes, self._room))
             with self._reporting(cursor):
-                self._advance(cursor, part, next(found))
+                self._advance(cursor, part, next(found), encoding)
         self._client.responses.grow(self._size - before - reserved)
         self._has_more = self._size > 0 and any(c.offset < part.offsets.end and not c.failed for c, part in due)
 
@@ -188,7 +200,9 @@ class _Fetch:
             topic.id, offsets.lineage, cursor.offset, served.record_bytes if served else 0, self._last_turn(cursor)
         )
 
-    def _advance(self, cursor: _Cursor, part: Part, found: Iterator[pa.RecordBatch] | Loss | JjqError) -> None:
+    def _advance(
+        self, cursor: _Cursor, part: Part, found: Iterator[pa.RecordBatch] | Loss | JjqError, encoding: _Slot
+    ) -> None:
         if isinstance(found, Loss):
             raise found.error if found.kind == "missing" else KafkaError(Code.OFFSET_OUT_OF_RANGE)
         if isinstance(found, JjqError):
@@ -197,12 +211,12 @@ class _Fetch:
         epoch = epoch_of(topic.created_at, part.offsets.lineage)
         for batch in found:
             room = min(cursor.room, self._room)
-            chunks, count, end = _encode(topic, batch, cursor.offset, epoch, room)
+            with encoding:
+                chunks, count, end = _encode(topic, batch, cursor.offset, epoch, room)
             if (size := sum(map(len, chunks))) > room and self._size:  # only a response's first record may exceed it
                 self._is_full = not cursor.chunks  # the next fetch begins with this record
                 return
-            if size > max(room, SMALL_BYTES) and self._others_fill_memory():
-                self.hold_s, self._is_full = _MEMORY_RETRY_S, True
+            if size > max(room, SMALL_BYTES) and self._withholds(cursor):
                 return
             self._add(cursor, part, chunks, count, end)
             if count < batch.num_rows or size >= room - room // 8:
@@ -211,9 +225,13 @@ class _Fetch:
             marked = part.position >= part.offsets.end and self._version >= _MARKERS_FROM
             self._add(cursor, part, [encode_gap(part.position, epoch, marked=marked)], 1, part.position)
 
-    def _others_fill_memory(self) -> bool:
-        memory = self._client.state.response_memory
-        return memory.used - self._client.responses.size >= memory.limit
+    def _withholds(self, cursor: _Cursor) -> bool:
+        """Make the large record at a cursor wait, if other responses fill the memory. Returns whether it waits."""
+        client, memory = self._client, self._client.state.response_memory
+        client.withheld = cursor.position if memory.used - client.responses.size >= memory.limit else None
+        if client.withheld is not None:
+            self.hold_s, self._is_full = _MEMORY_RETRY_S, True
+        return client.withheld is not None
 
     def _add(self, cursor: _Cursor, part: Part, chunks: list[Buffer], records: int, end: int) -> None:
         size = sum(map(len, chunks))
@@ -227,6 +245,15 @@ class _Fetch:
         for cursor in self._cursors:
             cursor.reply["records"] = cursor.chunks
         return {"responses": self._replies}
+
+
+def _is_local(part: Part) -> bool:
+    if part.reader.is_remote:
+        return False
+    try:
+        return not (base.key if (base := part.base) else any(each.cold_url for each in part.slices))
+    except JjqError:  # the read reports it
+        return True
 
 
 def _is_deleted(part: Part) -> bool:

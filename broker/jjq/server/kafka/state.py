@@ -29,6 +29,7 @@ from jjq.wire import shortened
 
 log = logging.getLogger("jjq.server.kafka")
 
+CONVERSIONS = 4
 _NODES_FRESH_S = 1.0
 _LOGGED = (Code.KAFKA_STORAGE_ERROR, Code.CORRUPT_MESSAGE)
 
@@ -73,6 +74,8 @@ class State:
         self.store, self.settings, self.guard = store, settings, guard
         # Fetch responses have a budget of their own, so that slow consumers cannot delay producers.
         self.response_memory = RequestMemory(settings.request_memory_bytes)
+        # A record is copied several times before its size is known and charged, so only a few fetches do that at once.
+        self.conversions = threading.Semaphore(CONVERSIONS)
         self.refusals = Refusals(requests)
         self._nodes, self._nodes_at = Nodes(node, {str(node.id): node}), float("-inf")
         self._mutex = threading.Lock()
@@ -149,6 +152,7 @@ class Client:
     # The first failed batch that has not been stored since, by topic, partition and producer.
     failed_batches: dict[tuple[str, int, int], Sequenced] = field(default_factory=dict)
     fetches: int = 0
+    withheld: tuple[str, int, int] | None = None  # the topic, partition and offset of a record that waits for memory
     # The start of the current hour of each group's audited commits, and their number.
     audited_commits: dict[str, tuple[float, int]] = field(default_factory=dict)
 

@@ -3,23 +3,28 @@
 from __future__ import annotations
 
 import argparse
+import contextlib
 import cProfile
 import importlib
 import json
 import pstats
+import subprocess
 import sys
 import time
 import traceback
 from datetime import UTC, datetime
 from pathlib import Path
 
+import jjq
 from tests.bench import HEADLINE, MODULES, Benchmark
 from tests.bench.results import RESULTS, Results, measured_commit
 from tests.bench.run import CACHE, Run, machine
 from tests.bench.table import markdown, plain
+from tests.compat.harness import RELEASES, release_named
 
 ROOT = Path(__file__).resolve().parents[2]
 MEMORY_DISKS = ("tmpfs", "ramfs")
+OWN_IMPORT_PATH = ("kafka", "delta", "release")  # these modules' processes would not import the chosen release
 
 
 def benchmarks() -> dict[str, Benchmark]:
@@ -27,6 +32,16 @@ def benchmarks() -> dict[str, Benchmark]:
     found: dict[str, Benchmark] = {}
     for module in MODULES:
         found |= importlib.import_module(f"tests.bench.{module}").BENCHMARKS
+    return found
+
+
+def released_benchmarks() -> dict[str, Benchmark]:
+    """The benchmarks that can run on the release that this process has imported."""
+    found: dict[str, Benchmark] = {}
+    for module in MODULES:
+        if not module.startswith(OWN_IMPORT_PATH):
+            with contextlib.suppress(ImportError):
+                found |= importlib.import_module(f"tests.bench.{module}").BENCHMARKS
     return found
 
 
@@ -39,6 +54,9 @@ def main(arguments: list[str] | None = None) -> int:
     parser.add_argument("--resume", action="store_true", help="skip those with a result for this commit and machine")
     parser.add_argument(
         "--results", type=Path, default=RESULTS, metavar="FILE", help="save results in FILE, and leave the docs alone"
+    )
+    parser.add_argument(
+        "--release", choices=list(map(str, RELEASES)), help="measure a release, and save the result as NAME@RELEASE"
     )
     parser.add_argument("--list", action="store_true", help="list the benchmark names and exit")
     parser.add_argument("--quick", action="store_true", help="smoke test with tiny inputs; timings are not meaningful")
@@ -56,7 +74,11 @@ def main(arguments: list[str] | None = None) -> int:
     )
     options = parser.parse_args(arguments)
 
-    known = benchmarks()
+    if options.release and Path(jjq.__file__).is_relative_to(ROOT / "broker"):
+        command = [sys.executable, "-m", "tests.bench", *(sys.argv[1:] if arguments is None else arguments)]
+        return subprocess.run(command, cwd=ROOT, env=release_named(options.release).environment()).returncode
+
+    known = released_benchmarks() if options.release else benchmarks()
     whole = [given for given in options.names or HEADLINE if given in known]
     prefixes = tuple(given for given in options.names if given not in known)
     chosen = {n: b for n, b in known.items() if options.all or n in whole or n.startswith(prefixes)}
@@ -78,6 +100,9 @@ def main(arguments: list[str] | None = None) -> int:
 def measure(chosen: dict[str, Benchmark], options: argparse.Namespace, facts: dict[str, str]) -> int:
     """Run the benchmarks, also those after one that fails, and return the exit code."""
     commit, rounds, failed = measured_commit(), [], []
+    if options.release:
+        commit = release_named(options.release).commit
+        chosen = {f"{name}@{options.release}": benchmark for name, benchmark in chosen.items()}
     for name, benchmark in chosen.items():
         if options.resume and Results(options.results).has(name, commit, facts):
             continue

@@ -45,7 +45,8 @@ class Results:
         if any(row.skipped for row in rows):
             return
         cells = [row.cells()[:5] for row in rows]
-        self.entries[name] = {"version": jjq.__version__, "commit": commit, "machine": machine, "rows": cells}
+        version = name.partition("@")[2] or jjq.__version__
+        self.entries[name] = {"version": version, "commit": commit, "machine": machine, "rows": cells}
         self.write()
 
     def write(self) -> None:
@@ -63,7 +64,8 @@ class Results:
         for name in filter(self.entries.__contains__, names):
             entry, previous = self.entries[name], None
             cores = entry["machine"]["cores"]
-            source = f"`{name}`, {entry['version']}, {next(iter(re.findall('EPYC|Xeon', cores)), cores)}"
+            processor = next(iter(re.findall("EPYC|Xeon", cores)), cores)
+            source = f"`{name.partition('@')[0]}`, {entry['version']}, {processor}"
             for what, result, *rest in entry["rows"]:
                 repeated = (what, result) == previous
                 lines.append((*(("", "") if repeated else (what, result)), *rest, "" if previous else source))

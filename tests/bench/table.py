@@ -104,7 +104,7 @@ class Row:
 def amount(value: float, unit: str) -> str:
     """Format sizes in whole bytes or megabytes, and other values with three significant digits."""
     if unit == "s":
-        scale, name = next(((s, n) for s, n in ((1, "s"), (1e-3, "ms")) if value >= s), (1e-6, "us"))
+        scale, name = next(((s, n) for s, n in ((1, "s"), (1e-3, "ms")) if value >= s), (1e-6, "µs"))
         return f"{value / scale:.3g} {name}"
     if unit == "B":
         return f"{value:,.0f} B" if value < 1e6 else f"{value / 1e6:,.0f} MB"

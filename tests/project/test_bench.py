@@ -66,10 +66,16 @@ def test_an_interrupted_run_keeps_its_results_and_resumes(tmp_path, monkeypatch)
     assert saved == [("first", "0.50"), ("first", "2.00"), ("first", "2.50")]
 
 
+@pytest.mark.slow
+def test_a_release_is_measured_under_its_own_name(tmp_path, capfd):
+    assert main(["push-always", "--release", "0.3.0", "--quick", "--dir", str(tmp_path)]) == 0
+    assert "push-always@0.3.0:" in capfd.readouterr().err
+
+
 def test_the_published_tables_match_the_saved_results():
     page, results = PAGE.read_text(encoding="utf-8"), Results()
     assert results.render(page) == page, "run: python -m tests.bench.results"
-    published = {name for _, names in TABLE.findall(page) for name in names.split()}
+    published = {name.partition("@")[0] for _, names in TABLE.findall(page) for name in names.split()}
     assert set(HEADLINE) <= published <= command.benchmarks().keys()
 
 

@@ -75,9 +75,7 @@ def queries(run: Run, here: Place) -> list[Row]:
     every_column = "SELECT count(*), sum(hash(*)) FROM {} WHERE "
     recent = f"id >= {count - count // 100}"
     return [
-        _query(
-            run, tables, f"group by, on 2 of 20 columns, {of}", "SELECT carrier, sum(delay) FROM {} GROUP BY 1", 1.3
-        ),
+        _query(run, tables, f"group by, on 2 of 20 columns, {of}", "SELECT carrier, sum(delay) FROM {} GROUP BY 1", 1),
         _query(run, tables, f"filter that keeps a scattered 1% of {of}", every_column + "delay = 7", 0.7),
         _query(run, tables, f"filter that keeps the last 1% of {of}", every_column + recent, 0.7),
         _query(run, tables, f"count of {of}", "SELECT count(*) FROM {}", 1.5),

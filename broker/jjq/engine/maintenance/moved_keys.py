@@ -46,7 +46,7 @@ def _with_rows(locator: Locator, keys: pa.ChunkedArray) -> pa.ChunkedArray:
     starts = table_starts(offsets, locator.context.catalog.snapshots.bases(locator.topic.id))
     spans = ((each, (starts[each.partition], each.end)) for each in offsets)
     parts = [TablePart(each.partition, *span, each.lineage, (span,)) for each, span in spans if span[0] < span[1]]
-    # Arrow hashes the keys again for each batch, so batches are larger than they are.
+    # Arrow hashes all of `keys` again for each batch, so each batch is much larger than `keys`.
     request = TableRead(parts, RAW, ("_key",), skip=True, unfiltered=True, target_bytes=max(8 << 20, 8 * keys.nbytes))
     found = [
         rows["_key"].filter(pc.and_(rows[_VALUE].is_valid(), pc.is_in(rows["_key"], keys)))

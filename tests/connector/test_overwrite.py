@@ -51,6 +51,20 @@ def test_an_overwrite_and_a_truncate_keep_the_definition(store, key, task):
     assert (table(store), after.config, after.schema, after.partitions) == ({}, before.config, before.schema, 2)
 
 
+def test_an_overwrite_of_a_compacted_topic_needs_its_record_keys(store):
+    topic = store.create_topic("t", schema={"id": int, "n": int}, cleanup_policy="compact")
+    topic.push({"id": 1, "n": 1}, key="1")
+
+    def records():
+        return store.topic("t").read(metadata=["_key"]).read_all().to_pylist()
+
+    with pytest.raises(jjq.InvalidArgument):
+        save(sink(store), rows({1: 10}), overwrite=True)
+    assert records() == [{"id": 1, "n": 1, "_key": b"1"}]
+    save(sink(store, keyColumn="id"), rows({1: 10}), overwrite=True)
+    assert records() == [{"id": 1, "n": 10, "_key": b"1"}]
+
+
 @with_and_without_key
 def test_an_overwrite_never_undoes_a_concurrent_change(store, key):
     topic = create(store, key=key)

@@ -20,6 +20,12 @@ def create(target: Destination) -> str:
     store = open_store(target.options.path, create=target.new)
     if target.new:
         return store.draft_topic(name, mode="create", **target.definition()).name
+    topic = store.topic(name)
+    if topic.config.cleanup_policy == "compact" and topic.schema is not None and target.options.key_column is None:
+        raise InvalidArgument(
+            f"topic {name!r} is compacted by its record keys, which this overwrite would drop; name the column that "
+            "has them with the option keyColumn, or correct the topic by writing new records"
+        )
     return store.draft_topic(name, mode="overwrite").name
 
 

@@ -55,7 +55,8 @@ def _repair_partition(
         prefix = segment.prefix_max_ts
     if (base := next((each for each in catalog.snapshots.current(key[0], [key[1]]) if each.is_base), None)) is not None:
         _repair_base(storage, files, base, report)
-    # Leading losses are treated as expired, so that the earliest offset is readable. A base must move with it.
+    # Leading losses are treated as expired, so that the earliest offset is readable. That is not done if
+    # the partition has a base, which must end where the log starts.
     elif leading := list(itertools.takewhile(lambda each: each.kind == LOST, catalog.segments(*key)[1])):
         catalog.advance_start(*key, leading[-1].end, [], 0)
 

@@ -60,7 +60,8 @@ class Repair:
         self._ends[key] = end, row.lineage
         if base is not None:
             self._repair_base(files, base)
-        # Leading losses are treated as expired, so that the earliest offset is readable. A base must move with it.
+        # Leading losses are treated as expired, so that the earliest offset is readable. That is not done if
+        # the partition has a base, which must end where the log starts.
         elif leading := list(takewhile(lambda each: each.kind == LOST, segments)):
             self._catalog.advance_start(*key, leading[-1].end, [], now_us())
 

@@ -302,8 +302,9 @@ def _check_unused(reads: Statements | Driver, row: TopicRow, pipes: Collection[s
             users.append(f"pipe {pipe.name!r}")
     if users:
         raise TopicInUse(
-            f"topic {row.name!r} cannot be replaced or renamed while it is used by {', '.join(users)}; delete "
-            f"{'them' if users[1:] else 'that'} first, or write to a topic with another name",
+            f"topic {row.name!r} cannot be replaced or renamed while it is used by {', '.join(users)}; write to a "
+            f"topic with another name, or first delete {'them' if users[1:] else 'that'}, which loses the positions "
+            "reached in the topic",
             topic=row.name,
             users=users,
         )

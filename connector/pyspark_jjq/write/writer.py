@@ -83,9 +83,10 @@ def store_for_stream(target: Destination, batch: int, writer: str | None = None,
     except (StoreNotFound, TopicNotFound) as error:
         which = f"this is micro-batch {batch}" if batch else "that is already committed"
         raise type(error)(
-            f"{error.message}. A stream creates it only in its first micro-batch, and {which}, so the earlier "
-            "output is lost, unless it went to another topic. To continue without it, create the topic with its columns and partitions (`jjq topic "
-            "create`) and restart the query; to write all rows that the source still has, use a new checkpoint"
+            f"{error.message}{'' if error.message.endswith('?') else '.'} A stream creates it only in its first "
+            f"micro-batch, and {which}, so the earlier output is lost, unless it went to another topic. To continue "
+            "without it, create the topic with its columns and partitions (`jjq topic create`) and restart the query; "
+            "to write all rows that the source still has, use a new checkpoint"
         ) from None
 
 

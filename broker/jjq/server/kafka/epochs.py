@@ -1,7 +1,7 @@
 """Leader epochs, by which Kafka's clients notice that offsets were reused.
 
 An epoch must grow when a topic is created again, and when a partition starts a new lineage. It is therefore a time in
-seconds: the topic's creation plus the lineage, or the lineage itself where a failover took that from the clock.
+seconds: the topic's creation plus the lineage, or the lineage itself if a failover or backup took it from the clock.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ def lineage_of(topic: Topic, current: int, epoch: int) -> int | None:
         return current
     if epoch < first:
         return None
-    # PostgreSQL's lineages are 0 and then times; a directory's are counted.
+    # A shared store's lineages are 0 and then times. A directory's are counted, until a backup makes them times too.
     return epoch - first if current < _ORIGIN_S or epoch == first else epoch + _ORIGIN_S - 1
 
 

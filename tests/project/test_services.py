@@ -42,3 +42,13 @@ def test_missing_program_names_its_install_command(monkeypatch, tmp_path):
     monkeypatch.setenv("JJQ_SERVICES_CACHE", str(tmp_path))
     with pytest.raises(programs.MissingProgram, match="conda-forge minio-server"):
         programs.find("minio")
+
+
+@pytest.mark.parametrize(("target", "expected"), [("real/redis-server", "real"), ("real/redis-check-rdb", "bin")])
+def test_a_link_is_followed_only_to_a_program_of_the_same_name(monkeypatch, tmp_path, target, expected):
+    for directory in ("bin", "real"):
+        (tmp_path / directory).mkdir()
+    (tmp_path / target).touch(0o755)
+    (tmp_path / "bin" / "redis-server").symlink_to(tmp_path / target)
+    monkeypatch.setenv("PATH", str(tmp_path / "bin"))
+    assert programs.find("redis-server") == tmp_path / expected / "redis-server"

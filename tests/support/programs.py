@@ -65,7 +65,10 @@ def find(program: str) -> Path:
     """Return the program from PATH or the cache, installing it there if necessary."""
     debian = sorted(map(str, Path("/usr/lib/postgresql").glob("*/bin")), reverse=True)
     if found := shutil.which(program, path=os.pathsep.join([*os.get_exec_path(), *debian])):
-        return Path(found).resolve()
+        # Follow a link to find the program's siblings, unless that changes the name that selects its behaviour:
+        # Debian's redis-server is a link to redis-check-rdb.
+        target = Path(found).resolve()
+        return target if target.name == program else Path(found)
     install, package, directory, advice = _SOURCES[program]
     prefix = cache_directory() / package
     try:

@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 Benchmark = Callable[["Run"], list["Row"]]
 
-# These run by default, in about half an hour on two cores.
+# These run by default, in 30 to 40 minutes on two cores.
 HEADLINE = (
     *("push-always", "push-table", "poll", "channel", "shared-push", "flight-get", "pipe-json"),
     *(

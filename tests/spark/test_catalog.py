@@ -199,7 +199,8 @@ def test_types_keep_their_comparisons(spark: SparkSession, store: jjq.Store) -> 
         "day = DATE '1582-10-10'",
         "pairs.a = 1",
     ]
-    assert repr(spark.table("jjq.types").where(" AND ".join(matching)).collect()) == repr(frame.collect())
+    matched = spark.table("jjq.types").where(" AND ".join(matching))
+    assert (matched.count(), repr(matched.collect())) == (1, repr(frame.collect()))
     spark.sql("CREATE TABLE jjq.padded (code CHAR(3))")
     store.topic("padded").push({"code": "a"})
     assert rows(spark, "SELECT * FROM jjq.padded WHERE code = 'a '") == [("a  ",)]

@@ -99,7 +99,8 @@ def test_other_types_use_rows_only_if_they_are_read(spark, store):
         "1 id, 'a' COLLATE UTF8_LCASE name, array(parse_json('[1]')) variants, INTERVAL '1 2:3:4' DAY TO SECOND span"
     )
     spark.sql(f"CREATE TABLE jjq.t AS SELECT {columns}")
-    assert_same_as_rows(spark, "SELECT id, name FROM jjq.t WHERE name = 'A'")
+    # Spark 4.0.0 collects no rows of any query that returns collated text.
+    assert_same_as_rows(spark, "SELECT id, hex(name) COLLATE UTF8_BINARY FROM jjq.t WHERE name = 'A'")
     assert_same_as_rows(spark, "SELECT string(variants) FROM jjq.t", columnar=False)
     assert_same_as_rows(spark, "SELECT span FROM jjq.t", columnar=False)
 

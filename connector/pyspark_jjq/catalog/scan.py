@@ -25,6 +25,7 @@ Ends = Sequence[Sequence[int]]  # the end offset and lineage of each partition
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _COMPRESSION_RATIO = 6  # high, because Spark can run out of memory when it broadcasts an underestimated table
+_PARQUET_RATIO = 4  # Spark's broadcast threshold is meant for Parquet files, which are smaller than their rows
 _GUESSED_BYTES = 20  # of a value whose length varies
 _VALUE_BYTES = 8  # what Spark's rows take for each value, beside the contents of a variable-length one
 
@@ -108,6 +109,10 @@ class TableReader(BatchReader):
         return self._measure()[0]
 
     def size(self) -> int:
+        """The size that Spark compares with its broadcast threshold."""
+        return -(-self._row_bytes() // _PARQUET_RATIO)
+
+    def _row_bytes(self) -> int:
         """Estimate the bytes of the rows in Spark, erring on the high side."""
         (count, stored), topic = self._measure(), open_store(self.options.path).topic_by_id(self._table.id)
         size = count * _VALUE_BYTES * (1 + len(self.rows.schema))

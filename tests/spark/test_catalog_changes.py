@@ -108,7 +108,7 @@ def test_changes_follow_a_sequence_and_a_composite_key(spark, store, request):
         spark.sql("UPDATE jjq.t SET at = 4")
     spark.conf.unset("spark.sql.readSideCharPadding")
     spark.sql("ALTER TABLE jjq.t ADD COLUMN extra VARCHAR(2)")
-    spark.sql("INSERT INTO jjq.t SELECT 'old', 1, `a.b`, code, NULL FROM jjq.t")  # an ordinary late change
+    spark.sql("INSERT INTO jjq.t SELECT 'old', 1, `a.b`, 'x', NULL FROM jjq.t")  # an ordinary late change
     assert stored(store, "t") == [("new", 6, {"n": 3}, "x ", None)]
 
 

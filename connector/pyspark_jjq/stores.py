@@ -61,12 +61,12 @@ def open_store(path: str, *, create: bool = False) -> Store:
     if known is not None:
         with contextlib.suppress(JjqError, OSError):  # its files may be gone
             known[1].close()
-    _freeze_gc()
+    freeze_gc()
     return store
 
 
 @functools.cache
-def _freeze_gc() -> None:
+def freeze_gc() -> None:
     """Exempt long-lived objects from the collection that Spark runs after each task, which outlasts a small task."""
     main = getattr(sys.modules.get("__main__"), "__spec__", None)
     if main is not None and main.name == "pyspark.daemon":
@@ -131,7 +131,7 @@ def _open_shared(url: SharedUrl, create: bool) -> Store:
     limits = f"{'&' if '?' in url.full else '?'}pool_size=1&idle_s=1" if in_task else ""
     store = jjq.open(url.full + limits, data=url.data, create=create, maintenance=not in_task)
     _opened[key] = None, store
-    _freeze_gc()
+    freeze_gc()
     return store
 
 
@@ -154,7 +154,7 @@ def _connect(broker: BrokerUrl) -> Store:
         if access.files is not None:
             store.see_files(access.files)
         known = _opened[key] = None, store
-        _freeze_gc()
+        freeze_gc()
     return known[1]
 
 

@@ -23,7 +23,7 @@ from jjq.integration import RunId, check_name, counted
 from pyspark_jjq.errors import message_first
 from pyspark_jjq.options.parse import SinkOptions, parse_sink
 from pyspark_jjq.session_tables import to_write
-from pyspark_jjq.stores import open_store, with_retries
+from pyspark_jjq.stores import freeze_gc, open_store, with_retries
 from pyspark_jjq.versions import DataSourceStreamArrowWriter
 from pyspark_jjq.write import drafts
 from pyspark_jjq.write.checkpoints import source_digest
@@ -66,6 +66,7 @@ def run_task(target: Destination, batches: Iterator[pa.RecordBatch], streaming: 
 
     target.check_visible()  # even without files, or a misconfigured query would run until its first large batch
     output = write_task(target, map(inspected, batches), context.partitionId(), owner, store)
+    freeze_gc()  # a small task has not opened the store
     run_id = None if query_id is None else run_id_of(context.getLocalProperty(RUN_ID))
     return replace(output, query_id=query_id, run_id=run_id, micro_batch=micro_batch, has_null_rows=has_null_rows)
 

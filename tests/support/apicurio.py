@@ -8,6 +8,7 @@ from pathlib import Path
 
 import httpx
 
+from tests.bench.kafka.artifacts import publish
 from tests.bench.kafka.broker import java
 from tests.bench.run import CACHE
 from tests.support.cluster import wait_until
@@ -57,7 +58,7 @@ def _built() -> Path:
             done = subprocess.run(command, cwd=directory, capture_output=True, text=True, check=False)
             if done.returncode:
                 raise MissingProgram(f"Maven could not build Apicurio Registry: {done.stdout[:1500]}")
-            Path(directory, "target").rename(place)
+            publish(Path(directory, "target"), place)
     return place / "registry-1-runner.jar"
 
 

@@ -7,6 +7,7 @@ import sys
 import tempfile
 from pathlib import Path
 
+from tests.bench.kafka.artifacts import publish
 from tests.support.programs import cache_directory
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -45,5 +46,5 @@ def pyspark(version: str) -> Path:
                 f"pyspark=={version}",
             )
             shutil.rmtree(new / "pyspark" / "python")  # every worker would compile this zipped copy again
-            new.rename(target)
+            publish(new, target)
     return target

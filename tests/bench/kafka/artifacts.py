@@ -70,7 +70,7 @@ def jars(cache: Path, group: str, artifact: str, number: str, exclude: str = "")
         Path(made, "pom.xml").write_text(_POM.format(group, artifact, number), encoding="utf-8")
         command = ["mvn", "-B", "-q", COPY, "-DincludeScope=runtime", "-DoutputDirectory=jars"]
         _run([*command, *([f"-DexcludeGroupIds={exclude}"] if exclude else [])], f"Maven could not fetch {name}", made)
-        Path(made, "jars").rename(place)  # atomic, so a partial download is never cached
+        publish(Path(made, "jars"), place)
     return place
 
 
@@ -107,8 +107,17 @@ def package(cache: Path, name: str, number: str) -> Path:
             f"{name}=={number}",
         ]
         _run(command, f"pip could not fetch {name} {number}", made)
-        Path(made, "site").rename(place)
+        publish(Path(made, "site"), place)
     return place
+
+
+def publish(download: Path, place: Path) -> None:
+    """Move a complete directory into the cache, unless another process has cached the same download meanwhile."""
+    try:
+        download.rename(place)
+    except OSError:
+        if not place.is_dir():
+            raise
 
 
 def _run(command: list[str], failure: str, directory: str) -> None:

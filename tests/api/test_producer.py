@@ -155,7 +155,6 @@ def test_child_forked_during_the_first_write_can_push(store: jjq.Store) -> None:
     assert sorted(store.topic("t").read().read_all()["value"].to_pylist()) == [b"child"] * 300 + [b"parent"] * 300
 
 
-@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
 def test_forked_child_and_parent_each_write_their_own_records(store: jjq.Store) -> None:
     store.create_topic("t")
     with store.producer(linger_ms=60_000) as producer:

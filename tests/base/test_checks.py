@@ -21,11 +21,11 @@ class Growing(WeakSet[Any]):
     added = False
 
     def __iter__(self) -> Iterator[Any]:
-        for each in super().__iter__():
+        for reference in self.data:  # from Python 3.14, WeakSet itself iterates over a copy
             if not self.added:
                 self.added = True
                 self.add(MORE)
-            yield each
+            yield reference()
 
 
 class One:

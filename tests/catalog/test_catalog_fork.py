@@ -18,7 +18,6 @@ CHILDREN = 60
 
 
 @pytest.mark.slow
-@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
 def test_a_child_forked_while_threads_are_inside_the_catalog_can_use_it(tmp_path: Path) -> None:
     """SQLite has locks for the whole process; a child would inherit one held by a thread that it does not have."""
     context = multiprocessing.get_context("fork")

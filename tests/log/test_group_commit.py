@@ -17,6 +17,7 @@ from jjq.directory.log import partition
 from jjq.storage import group_commit
 from jjq.system import files
 from tests.support.pushers import groups
+from tests.support.tracing import is_signal_point
 
 
 class Interrupt:
@@ -25,10 +26,9 @@ class Interrupt:
     def __init__(self, nth: int, error: type[BaseException]) -> None:
         self.left, self.error = nth, error
 
-    def __call__(self, frame: FrameType, event: str, _: Any) -> None:
-        code = frame.f_code
-        watched = code.co_filename in (group_commit.__file__, partition.__file__) and code.co_name != "<genexpr>"
-        if watched and event in ("call", "c_return"):
+    def __call__(self, frame: FrameType, event: str, function: Any) -> None:
+        watched = frame.f_code.co_filename in (group_commit.__file__, partition.__file__)
+        if watched and is_signal_point(frame, event, function):
             self.left -= 1
             if not self.left:
                 raise self.error

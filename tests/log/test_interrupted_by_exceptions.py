@@ -19,6 +19,7 @@ from jjq.engine.consume import feed, windows
 from jjq.storage import group_commit
 from jjq.system import files
 from tests.support.stores import assert_intact
+from tests.support.tracing import is_signal_point
 
 
 class TooLong(Exception):
@@ -36,10 +37,8 @@ class Interrupting:
     def __init__(self, left: int, files: Collection[str] = FILES) -> None:
         self._left, self._files = left, files
 
-    def __call__(self, frame: FrameType, event: str, _: Any) -> None:
-        code = frame.f_code
-        # Exceptions raised while a generator is closed are ignored.
-        if code.co_filename in self._files and event in {"call", "c_return"} and code.co_name != "<genexpr>":
+    def __call__(self, frame: FrameType, event: str, function: Any) -> None:
+        if frame.f_code.co_filename in self._files and is_signal_point(frame, event, function):
             self._left -= 1
             if not self._left:
                 sys.setprofile(None)

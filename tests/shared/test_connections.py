@@ -89,7 +89,6 @@ def test_threads_share_a_bounded_pool_whose_idle_connections_close(shared, datab
     assert len(values(idle.topic("t"))) == 64
 
 
-@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 def test_a_forked_child_leaves_the_parents_connections_and_locks(shared):
     store = shared.open()
     topic, subscriber = store.create_topic("t"), store.create_subscriber("t", "s")

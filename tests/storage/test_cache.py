@@ -469,7 +469,6 @@ def test_unreferenced_store_can_be_garbage_collected(tmp_path: Path) -> None:
     assert all(held.reader is not reader for held in store.hot._entries.values())
 
 
-@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
 def test_a_forked_child_has_a_hot_store_of_its_own(store: jjq.Store) -> None:
     fill(store)
     subscriber = store.create_subscriber("t", "s")

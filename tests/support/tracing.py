@@ -1,9 +1,18 @@
-"""Raise KeyboardInterrupt at a chosen line of code, using `sys.settrace`."""
+"""Raise KeyboardInterrupt at a chosen point in the code, using `sys.settrace` or `sys.setprofile`."""
 
 import sys
 from collections.abc import Callable
 from types import CodeType, FrameType
 from typing import Any
+
+
+def is_signal_point(frame: FrameType, event: str, function: Any) -> bool:
+    """Whether a profiler that raises at this event acts like a signal handler that raises."""
+    if frame.f_code.co_name == "<genexpr>":  # exceptions raised while a generator is closed are ignored
+        return False
+    # No handler runs between a built-in `__enter__` and its block, although Python 3.15 reports the return.
+    # Python 3.14 does run one there, and skips `__exit__`. The README lists that bug under "Limits".
+    return event == "call" or (event == "c_return" and function.__name__ != "__enter__")
 
 
 def traced(act: Callable[[], object], trace: Callable[[FrameType, str, Any], Any]) -> bool:

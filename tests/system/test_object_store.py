@@ -110,7 +110,6 @@ def test_nested_maps_finish_although_they_exhaust_the_pool():
     assert list(sums) == [4 * number for number in range(40)]
 
 
-@pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 def test_full_pool_blocks_neither_another_caller_nor_a_forked_child():
     arrived, release = threading.Barrier(request_pool.SLOTS + 1, timeout=60), threading.Event()
 

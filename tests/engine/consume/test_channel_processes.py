@@ -227,7 +227,6 @@ def test_timeout_holds_despite_continuous_pushes(store: jjq.Store) -> None:
     thread.join()
 
 
-@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
 def test_forked_child_is_a_separate_consumer_and_leaves_the_parent_intact(store: jjq.Store) -> None:
     store.topic("t").push_many([b"a", b"b", b"c"], partition=0)
     channel = store.channel("t", "work", create=True)

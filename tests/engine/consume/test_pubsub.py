@@ -141,7 +141,6 @@ def publish_to_new_topics(path: Path, parent: Connection) -> None:
             parent.recv()
 
 
-@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
 def test_a_forked_child_leaves_its_parents_subscription_alone(store: jjq.Store) -> None:
     with store.pubsub(ignore_subscribe_messages=True) as subscription:
         subscription.subscribe("news")

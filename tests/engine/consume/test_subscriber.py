@@ -394,7 +394,6 @@ def _in_a_fork(work: object, *arguments: object) -> object:
         mine.close()
 
 
-@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
 def test_forked_child_keeps_popping_and_the_parent_keeps_polling(store: jjq.Store, topic: jjq.Topic) -> None:
     subscriber = store.create_subscriber("t", "s")
     assert subscriber.poll(2)[0].value == b"0"
@@ -411,7 +410,6 @@ def test_forked_child_keeps_popping_and_the_parent_keeps_polling(store: jjq.Stor
     assert _in_a_fork(lambda: [record.value for record in store.subscriber("s").poll(2)]) == [b"3", b"4"]
 
 
-@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
 def test_a_fork_while_another_thread_waits_leaves_the_child_free(store: jjq.Store, topic: jjq.Topic) -> None:
     subscriber = store.create_subscriber("t", "s", start="latest")
     waiter = threading.Thread(target=lambda: subscriber.pop(timeout=None))

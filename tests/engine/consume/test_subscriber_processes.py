@@ -13,12 +13,7 @@ import jjq
 pytestmark = pytest.mark.slow
 
 PARTITIONS = 2
-METHODS = [
-    "spawn",
-    pytest.param(
-        "fork", marks=pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning")
-    ),
-]
+METHODS = ["spawn", "fork"]
 
 
 def produce(path: Path, producer: int, count: int) -> None:

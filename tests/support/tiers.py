@@ -40,6 +40,7 @@ PARTS = {
     "compat": ("compat/",),
     "broker": ("server/", "client/", "pipes/"),
     "durability": ("crash/", "property/", "log/"),
+    "storage": ("storage/", "shared/", "cold/", "system/"),
     "library": ("",),
 }
 

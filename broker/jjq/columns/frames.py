@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
@@ -13,6 +14,8 @@ from jjq.columns.coercion import CONVERSION_ERRORS, check_values, to_array
 from jjq.columns.schema import FROM_INDEX, match_names
 from jjq.columns.views import is_view, value_bytes, view_lengths
 from jjq.errors import InvalidArgument, SchemaMismatch
+
+_log = logging.getLogger("jjq.pushing")
 
 
 def to_table(data: object, user: pa.Schema | None = None) -> pa.Table:
@@ -83,6 +86,7 @@ def _from_pandas(frame: Any, user: pa.Schema | None) -> pa.Table:
         if name is not None and str(name) not in given
     }
     given |= index
+    _warn_of_dropped_index(frame.index)
     types = {field.name: field.type for field in user or ()}
     columns, fields = [], []
     for (name, values), known in zip(given.items(), match_names(list(given), list(types)), strict=True):
@@ -93,6 +97,17 @@ def _from_pandas(frame: Any, user: pa.Schema | None) -> pa.Table:
             raise ValueError(f"column {name!r}: {error}{drop}") from error
         fields.append(pa.field(name, columns[-1].type, metadata=FROM_INDEX if name in index else None))
     return pa.Table.from_arrays(columns, schema=pa.schema(fields))
+
+
+def _warn_of_dropped_index(index: Any) -> None:
+    """Warn about unnamed levels, which are not stored. Integer levels are taken to be row numbers."""
+    for level, name in enumerate(index.names):
+        if name is None and len(index) and (dtype := index.get_level_values(level).dtype).kind not in "iu":
+            _log.warning(
+                "the frame's unnamed index of type %s is not stored; to keep it, name it after a column of the topic "
+                "with rename_axis",
+                dtype,
+            )
 
 
 def _from_series(series: Any, kind: pa.DataType | None) -> Any:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import itertools
 from collections.abc import Callable, Collection, Iterable
@@ -11,6 +12,7 @@ from typing import Any, cast
 import pyarrow as pa
 
 from jjq.base.checks import MAX_INT, size_of
+from jjq.columns import compute as pc
 from jjq.model import Record
 
 # The metadata columns that follow the topic's own columns in the input of `to_records`.
@@ -123,25 +125,37 @@ def python_value(scalar: pa.Scalar) -> Any:
 
 
 def to_frame(table: pa.Table) -> Any:
-    """Convert a table to pandas. A column with out-of-range times gets the object dtype."""
+    """Convert a table to pandas. A column with out-of-range times, or integers that would be rounded, holds objects."""
     try:
         import pandas as pd
     except ModuleNotFoundError as error:
         raise ModuleNotFoundError(
             "a DataFrame needs pandas (pip install pandas); read() gives the rows as Arrow", name=error.name
         ) from error
-    try:
-        return table.to_pandas()
-    except ValueError:
-        return pd.DataFrame(
-            {name: _series(column) for name, column in zip(table.column_names, table.columns, strict=True)}
-        )
+    if not any(map(_would_round, table.columns)):
+        with contextlib.suppress(ValueError):
+            return table.to_pandas()
+    return pd.DataFrame({name: _series(column) for name, column in zip(table.column_names, table.columns, strict=True)})
+
+
+def _would_round(column: pa.ChunkedArray) -> bool:
+    """Whether a column, at any depth, has both nulls and integers beyond 2^53. pandas would get those as floats."""
+    kind = column.type
+    if pa.types.is_struct(kind):
+        return any(map(_would_round, column.flatten()))
+    if pa.types.is_list(kind) or pa.types.is_map(kind):
+        # `flatten` does not support maps, and `values` ignores a chunk's slice.
+        items = [each.values[each.offsets[0].as_py() : each.offsets[-1].as_py()] for each in column.chunks if len(each)]
+        return bool(items) and _would_round(pa.chunked_array(items))
+    if pa.types.is_int64(kind) and 0 < column.null_count < len(column):
+        return any(abs(extreme) > 2**53 for extreme in pc.min_max(column).as_py().values())
+    return False
 
 
 def _series(column: pa.ChunkedArray) -> Any:
     import pandas as pd
 
     try:
-        return column.to_pandas()
+        return column.to_pandas(integer_object_nulls=_would_round(column))
     except ValueError:
         return pd.Series(list(map(python_value, column)), dtype=object)

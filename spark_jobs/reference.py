@@ -42,7 +42,8 @@ def hourly_delays(flights_csv: Path, weather_csv: Path, until: datetime | None =
 
 
 def _read(path: Path, columns: list[str], until: datetime | None) -> pd.DataFrame:
-    # Only NA is a missing value. The default float parser can be wrong in the last bit.
-    frame = pd.read_csv(path, usecols=columns, na_values=["NA"], keep_default_na=False, float_precision="round_trip")
+    # Only NA is a missing value. Numbers are read as text, because read_csv's floats can be wrong in the last bit.
+    frame = pd.read_csv(path, usecols=columns, na_values=["NA"], keep_default_na=False, dtype=str)
+    frame = frame.astype({name: float for name in columns if name not in ("time_hour", "origin")})
     frame["time_hour"] = pd.to_datetime(frame["time_hour"], utc=True).astype("datetime64[us, UTC]")
     return frame if until is None else frame[frame["time_hour"] < until].copy()

@@ -2,11 +2,23 @@
 
 import contextlib
 import logging
+import socket
 
 import pytest
 
 from tests.support.kafka import kafka_serving
 from tests.support.stores import assert_intact
+
+
+class SelfClosingSocket(socket.socket):
+    def __del__(self):
+        self.close()
+
+
+@pytest.fixture(autouse=True)
+def _close_kafka_python_sockets(monkeypatch):
+    """kafka-python can leak a socket when a connection is refused or a client closes. The warning fails a later test."""
+    monkeypatch.setattr("kafka.net.inet.KafkaNetSocket.socket", SelfClosingSocket)
 
 
 @pytest.fixture

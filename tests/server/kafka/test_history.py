@@ -1,15 +1,12 @@
 """Brokers are killed while idempotent producers and a consumer group run, and the history is checked afterwards."""
 
 import contextlib
-import gc
 import json
-import logging
 import signal
 import socket
 import subprocess
 import sys
 import time
-import warnings
 from collections import defaultdict
 
 import pytest
@@ -40,15 +37,6 @@ def write_and_die(self):
 Round.write = write_and_die
 runpy.run_module("jjq", run_name="__main__")
 """
-
-
-@pytest.fixture(autouse=True)
-def _leaked_sockets(caplog):
-    """kafka-python does not close a socket whose connection was refused. Its log records would keep them alive."""
-    caplog.set_level(logging.CRITICAL, "kafka")
-    with warnings.catch_warnings(action="ignore", category=ResourceWarning):
-        yield
-        gc.collect()
 
 
 class Node:

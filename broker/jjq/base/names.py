@@ -23,7 +23,7 @@ def check_name(name: object, what: str) -> str:
         raise InvalidName(f"a {what} name must be a str, not {type(name).__name__}")
     pattern = _TOPIC_NAME if what in ("topic", "channel") else _NAME
     if len(name) > 249 or not pattern.fullmatch(name):
-        name = hide_passwords(name)
+        name = hide_passwords(name[:4096])
         shown = name if len(name) <= 60 else name[:57] + "..."
         raise InvalidName(
             f"invalid {what} name {shown!r}: use 1 to 249 of A-Z a-z 0-9 . _ : - and begin with a letter or digit"

@@ -8,10 +8,14 @@ import re
 from jjq.base.checks import short_repr
 from jjq.errors import InvalidArgument
 
+MAX_CHARACTERS = 1000  # four times the longest name; fnmatch takes quadratic time for unclosed brackets
+
 
 def check_pattern(pattern: object) -> str:
     if not isinstance(pattern, str) or not pattern.isprintable() or not pattern:
         raise InvalidArgument(f"a pattern must be a str such as 'log.*', not {short_repr(pattern)}")
+    if len(pattern) > MAX_CHARACTERS:
+        raise InvalidArgument(f"a pattern is limited to {MAX_CHARACTERS:,} characters, but has {len(pattern):,}")
     return pattern
 
 

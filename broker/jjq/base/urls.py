@@ -6,9 +6,9 @@ import ipaddress
 import re
 from typing import TypeGuard
 
-_USER_PASSWORD = re.compile(r"(:/+[^:/]*):.*@", re.DOTALL)  # greedy, since a password may contain "@" or "/"
+_USER_PASSWORD = re.compile(r"(:/++[^:/]*+):.*", re.DOTALL)
 _OPTION = re.compile(
-    r"(?<=[?&])(\w*pass(?!file)[\w%]*|\w*secret|scram_\w+_key)=.*?(&(?=\w+=)|\Z)", re.DOTALL | re.IGNORECASE
+    r"(?<=[?&])((?>\w*pass(?!file))[\w%]*|\w*secret|scram_\w+_key)=.*?(&(?=\w+=)|\Z)", re.DOTALL | re.IGNORECASE
 )
 _IN_TEXT = re.compile(r"""postgre[\w+]{0,20}:/([^@\n]{0,999}@)?\S*?(?=['"]?(\s|$))""", re.IGNORECASE)
 _SETTINGS = (
@@ -49,7 +49,8 @@ def is_loopback(host: str) -> bool:
 def without_password(url: str) -> str:
     """Removes passwords from a URL, even a malformed one."""
     text, removed = _OPTION.subn("", url)
-    return _USER_PASSWORD.sub(r"\1@", text.rstrip("?&") if removed else text)
+    user, at, host = (text.rstrip("?&") if removed else text).rpartition("@")  # a password may contain "@" or "/"
+    return _USER_PASSWORD.sub(r"\1", user) + at + host
 
 
 def hide_passwords(message: str) -> str:

@@ -14,7 +14,7 @@ from typing import NamedTuple
 from jjq.loading.values import NULL_WORDS
 
 MAX_TITLE_ROWS = 40
-NUMBER_OR_DATE = re.compile(r"\s*[-+−(]?\.?\d[-+\d.,:/ TZ'’\u00a0\u202f]*(?:[eE][-+]?\d+)?\)?\s*")
+NUMBER_OR_DATE = re.compile(r"\s*[-+−(]?\.?\d[-+\d.,:/ TZ'’\u00a0\u202f]*+(?:[eE][-+]?\d+)?\)?\s*")
 _YEAR = re.compile(r"(19|20)\d\d")
 _DATE = re.compile(r"\d+[-/]\d.*|\d+\.\d+\.\d{4}")
 # Values that are no plain numbers, and are rarely the names of columns.

@@ -26,7 +26,7 @@ from jjq.loading.values import ColumnParser, may_have_ranges, needs_checking
 _SAMPLE_VALUES = 1000
 _MAX_DECIMAL_DIGITS = 38
 # These parse as numbers, but are more often postal codes, phone numbers, IP addresses, ordinals or footnotes.
-_IDENTIFIER = re.compile(r"[-−(]?0\d.*|\+.*|[\d ]* [\d ]*|\d+(\.\d+){3,}|.*[.,]|\(\d+\)|\d+-")
+_IDENTIFIER = re.compile(r"[-−(]?0\d.*|\+.*|\d* [\d ]*|\d+(\.\d+){3,}|.*[.,]|\(\d+\)|\d+-")
 _BARE_EXPONENT = re.compile(r"\d+[eE]\d+")  # also a hexadecimal ID
 _GROUP_SEPARATOR = re.compile(r"[^\d()−-]")
 _PAIR = re.compile(r"\d+,(0|[1-9]\d*)")  # a fraction with a decimal comma, or a list of two numbers

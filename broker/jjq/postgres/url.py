@@ -33,7 +33,7 @@ class DatabaseUrl:
     @classmethod
     def parse(cls, url: str) -> DatabaseUrl:
         """Raises InvalidArgument. The URL is never repeated, because a password cannot be located in an invalid one."""
-        if re.search(r"[/@?].*@", url.partition("://")[2]) or not url.isprintable():
+        if re.search("[/@?]", url.partition("://")[2].rpartition("@")[0]) or not url.isprintable():
             raise InvalidArgument(
                 "invalid database URL: percent-encode special characters in names and passwords "
                 "(@ as %40, / as %2F, ? as %3F), or set PGPASSWORD"

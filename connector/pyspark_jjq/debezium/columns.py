@@ -173,8 +173,8 @@ def contradicts(declared: ConnectSchema, sent: ConnectSchema) -> bool:
 def parse_columns(text: str) -> dict[str, ConnectSchema]:
     """Parse a list such as `id int32, price Decimal(10,2)`. Raises InvalidArgument."""
     columns = {}
-    for part in re.split(r",(?![^()]*\))", text):
-        found = re.fullmatch(r"\s*(\S.*?)\s+([a-zA-Z][\w<>]*(?:\s*\([\d\s,]*\)>*)?)\s*", part)
+    for part in re.split(r",(?![^()]{0,99}\))", text):
+        found = re.fullmatch(r"\s*(\S.*?)(?<=\S)\s++([a-zA-Z][\w<>]*(?:\s*\([\d\s,]*\)>*)?)\s*", part)
         if not found or found[1] in columns:
             raise InvalidArgument(f"--columns: {part.strip()!r} is not a new name and a type, such as 'id int32'")
         columns[found[1]] = _parse_type(found[2].replace(" ", "").lower())

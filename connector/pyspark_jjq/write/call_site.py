@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from pyspark.sql import DataFrame
 
 _SHOWN = 80  # characters of a name that are for error messages
-_CONDITION = re.compile(r"^[\s:+-]*((?:Filter|Join) .*)$", re.MULTILINE)
+_CONDITION = re.compile(r"^[ \t:+-]*((?:Filter|Join) .*)$", re.MULTILINE)
 _UNSTABLE = re.compile(r"(_\d+)?#\d+L?|(?<=rand\()-?\d+|(?<=randn\()-?\d+")  # expression IDs and random seeds
 
 

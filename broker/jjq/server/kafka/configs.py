@@ -39,7 +39,7 @@ def _integer(low: int, high: int = _LONG_MAX) -> Parser:
 
 
 def _ratio(text: str) -> float:
-    if not (re.fullmatch(r"\+?([0-9]+\.?[0-9]*|\.[0-9]+)([eE][-+]?[0-9]+)?", text) and float(text) <= 1):
+    if not (re.fullmatch(r"\+?([0-9]++\.?[0-9]*|\.[0-9]+)([eE][-+]?[0-9]+)?", text) and float(text) <= 1):
         raise ValueError("a number from 0 to 1")
     return float(text)
 

@@ -61,4 +61,4 @@ def _profile() -> tuple[dict[str, str], dict[str, str]]:
     name = os.getenv("AWS_PROFILE") or os.getenv("AWS_DEFAULT_PROFILE") or "default"
     profile = sections.get(f"profile {name}") or sections.get(name, {})
     nested = sections.get(f"services {profile.get('services')}", {}).get("s3") or ""
-    return profile, dict(re.findall(r"(\w+)\s*=\s*(\S+)", nested))
+    return profile, dict(re.findall(r"\b(\w+)\s*=\s*(\S+)", nested))

@@ -29,6 +29,7 @@ from jjq.api.tables.source import LogAccess
 from jjq.base.backoff import Backoff
 from jjq.base.checks import counted, reject_tilde, short_repr, unique
 from jjq.base.clock import format_duration, host, parse_instant, to_us
+from jjq.base.names import is_hidden
 from jjq.base.run_ids import RunId, run_with_call
 from jjq.base.suggestions import did_you_mean
 from jjq.base.urls import is_connection_string, is_database_url, without_password
@@ -54,7 +55,7 @@ from jjq.filters.predicates import (
     Predicate,
     paths,
 )
-from jjq.filters.pruning import Filter
+from jjq.filters.pruning import Filter, intersect
 from jjq.format.sealed import SEALED_BATCH_BYTES
 from jjq.format.statistics import Bounds
 from jjq.model import TablePart, TableRead, TableSnapshot, behind, check_name
@@ -122,8 +123,10 @@ __all__ = [
     "has_bases",
     "holds",
     "host",
+    "intersect",
     "is_connection_string",
     "is_database_url",
+    "is_hidden",
     "is_reserved",
     "last_emptied",
     "lookup_parts",

@@ -112,7 +112,7 @@ def test_both_maxima_hold() -> None:
     rows_bind = TriggerLimits(options(maxOffsetsPerTrigger="40", maxBytesPerTrigger="1000000"))
     assert rows_bind.admit(waiting, 0, RunsOf(100)) == {("t", 0): 10, ("t", 1): 30}
     bytes_bind = TriggerLimits(options(maxOffsetsPerTrigger="40", maxBytesPerTrigger="2000"))
-    assert bytes_bind.admit(waiting, 0, RunsOf(100)) == {("t", 0): 4, ("t", 1): 16}
+    assert bytes_bind.admit(waiting, 0, RunsOf(100)) == {("t", 0): 5, ("t", 1): 15}
 
 
 def test_sizes_are_fetched_only_for_a_byte_limit_and_within_the_row_limit() -> None:
@@ -184,3 +184,11 @@ def test_invalid_delay_is_refused(text: str) -> None:
 def test_limits_are_positive_integers(name: str) -> None:
     with pytest.raises(InvalidArgument, match=rf"{name}.*'0'"):
         options(**{name: "0"})
+
+
+def test_byte_limit_takes_the_same_fraction_of_each_backlog() -> None:
+    """Only the start of a long backlog is measured, and the partitions have rows of different sizes."""
+    measured = {("t", 0): [(4096, 40_960)], ("t", 1): [(1000, 60_000), (3096, 3096)]}
+    limits = TriggerLimits(options(maxBytesPerTrigger="20000"))
+    shares = limits.admit({("t", 0): 800_000, ("t", 1): 200_000}, 0, lambda _: measured)
+    assert shares == pytest.approx({("t", 0): 800, ("t", 1): 200}, rel=0.01)

@@ -58,8 +58,8 @@ def test_partitions_are_in_numeric_order() -> None:
 
 
 def test_a_later_version_is_refused_and_says_to_upgrade() -> None:
-    with pytest.raises(InvalidArgument, match="version 2"):
-        Offsets.from_json({"v": 2, "whatever": True})
+    with pytest.raises(InvalidArgument, match="version 3"):
+        Offsets.from_json({"v": 3, "whatever": True})
 
 
 @pytest.mark.parametrize(

@@ -13,7 +13,7 @@ from jjq.api.stage import CommitRequest, Stage
 from jjq.api.topic_state import TopicSource, TopicState
 from jjq.errors import JjqError
 from jjq.format.requests import Append
-from jjq.format.statistics import Outline, Test
+from jjq.format.statistics import Bounds, Outline, Test
 from jjq.model import Commit, PartitionOffsets, PastState, Position, SegmentInfo, Slice, TableRead, TableSnapshot
 
 
@@ -57,6 +57,11 @@ class TopicReader(Protocol):
 
     def where(self, slices: Sequence[Slice], tests: Sequence[Test]) -> list[Slice]:
         """Prunes the parts whose min/max statistics fail a test. Other records may remain."""
+
+    def bounds(
+        self, slices: Sequence[Slice], names: Sequence[str], *, batches: bool
+    ) -> Iterator[tuple[int, int, int, tuple[Bounds | None, ...]]]:
+        """Yields the partition, start, end and column statistics of each sealed file, or of each of its batches."""
 
     def close(self) -> None:
         """Closes open files. The next read reopens them."""

@@ -289,12 +289,18 @@ class RemoteReader:
         self, slices: Sequence[Slice], tests: Sequence[Test], columns: Sequence[str], *, batches: bool
     ) -> list[Slice]:
         without: dict[int, list[tuple[int, int]]] = {}
-        said = self._ask("bounds", ranges=_ranges(slices), columns=columns, batches=batches)
-        for partition, start, end, bounds in said:
-            known = {name: each and Bounds(*each) for name, each in zip(columns, bounds, strict=True)}
+        for partition, start, end, bounds in self.bounds(slices, columns, batches=batches):
+            known = dict(zip(columns, bounds, strict=True))
             if not all((found := known[test.column]) is None or test.may_hold(found) for test in tests):
                 without.setdefault(partition, []).append((start, end))
         return [left for each in slices for left in _left_of(each, without.get(each.partition, ()))]
+
+    def bounds(
+        self, slices: Sequence[Slice], names: Sequence[str], *, batches: bool
+    ) -> Iterator[tuple[int, int, int, tuple[Bounds | None, ...]]]:
+        reply = self._ask("bounds", ranges=_ranges(slices), columns=list(names), batches=batches)
+        for partition, start, end, bounds in reply:
+            yield partition, start, end, tuple(each and Bounds(*each) for each in bounds)
 
     def close(self) -> None:
         """Nothing is open."""

@@ -462,6 +462,9 @@ class SealedReader:
     def bounds(self, name: str) -> list[statistics.Bounds | None]:
         """A column's statistics per batch, with None for unknown."""
         rows = [self.field(number).rows for number in range(len(self))]
+        if name == "_timestamp":
+            fields = map(self.field, range(len(self)))
+            return [statistics.of_record_times(field.min_ts, field.max_ts, field.rows) for field in fields]
         if name not in self.schema.names:  # as above
             return [statistics.Bounds(None, None, count, count) for count in rows]
         return statistics.bounds_of(self._statistics, self.schema.field(name), rows)

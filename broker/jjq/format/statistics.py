@@ -61,6 +61,11 @@ def of_column(column: pa.Array) -> tuple[Any, Any, int] | None:
     return low, high, column.null_count
 
 
+def of_record_times(low_us: int, high_us: int, rows: int) -> Bounds:
+    low, high = pa.array([low_us, high_us], pa.timestamp("us", "UTC"))
+    return Bounds(_value(low), _value(high), 0, rows)
+
+
 def _min_max(column: pa.Array) -> tuple[Any, Any]:
     found = pc.min_max(column)
     return (found["min"], found["max"]) if found["min"].is_valid else (None, None)

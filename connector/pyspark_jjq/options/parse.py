@@ -85,6 +85,7 @@ SOURCE_OPTIONS = (
         "maximum rows per micro-batch, divided among partitions in proportion to their backlog",
     ),
     Option("maxBytesPerTrigger", "-", "maximum stored bytes per micro-batch; at least one record is always read"),
+    Option("eventTimeOrder", "-", "streams: read a backlog that exceeds the limit in the order of this time column"),
     Option(
         "minOffsetsPerTrigger",
         "-",
@@ -195,6 +196,7 @@ class SourceOptions:
     fail_on_data_loss: bool = True
     max_offsets_per_trigger: int | None = None
     max_bytes_per_trigger: int | None = None
+    event_time_order: str | None = None
     min_offsets_per_trigger: int | None = None
     max_trigger_delay_s: float = 900.0
     min_partitions: int | None = None
@@ -253,6 +255,7 @@ def parse_source(options: Mapping[str, str]) -> SourceOptions:
         fail_on_data_loss=_bool(given, "failOnDataLoss", True),
         max_offsets_per_trigger=most,
         max_bytes_per_trigger=_positive(given, "maxBytesPerTrigger"),
+        event_time_order=given.get("eventtimeorder"),
         min_offsets_per_trigger=least,
         max_trigger_delay_s=_seconds(given, "maxTriggerDelay", 900.0),
         min_partitions=_positive(given, "minPartitions"),

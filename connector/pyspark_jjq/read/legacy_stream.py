@@ -31,6 +31,8 @@ _ENDINGS = {
 
 class LegacyStreamReader(BaseStreamReader):
     def __init__(self, options: SourceOptions, rows: Rows, topics: Sequence[Topic]) -> None:
+        if options.event_time_order is not None:
+            raise unsupported("eventTimeOrder", "4.2")
         if options.max_offsets_per_trigger is not None:
             raise unsupported("maxOffsetsPerTrigger", "4.2")
         if options.max_bytes_per_trigger is not None:

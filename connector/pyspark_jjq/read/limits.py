@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 
 from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.options.values import LONG_MAX
-from pyspark_jjq.read.planning import divide_bytes, divide_rows
+from pyspark_jjq.read.planning import divide_bytes, divide_rows, equal_fractions
 
 TopicPartition = tuple[str, int]  # topic name and partition number
 Rows = Mapping[TopicPartition, int]
@@ -36,6 +36,10 @@ class TriggerLimits:
             return None
         return self._max_rows or LONG_MAX
 
+    @property
+    def has_maximum(self) -> bool:
+        return self._max_rows is not None or self._max_bytes is not None
+
     def should_wait(self, rows: int) -> bool:
         """Return whether to wait for more rows.
 
@@ -56,4 +60,4 @@ class TriggerLimits:
             return backlog if self._max_rows is None else divide_rows(self._max_rows, backlog, read_before)
         # The byte limit may admit fewer rows than the row limit, so rotate by calls instead of by rows read.
         rows = backlog if self._max_rows is None else divide_rows(self._max_rows, backlog, self._rotation)
-        return divide_bytes(self._max_bytes, runs(rows), self._rotation)
+        return divide_bytes(self._max_bytes, equal_fractions(self._max_bytes, rows, runs(rows)), self._rotation)

@@ -10,19 +10,22 @@ micro-batch after a restart, and by then "latest", "earliest" and relative times
 
 On Spark 4.0 and 4.1, the first end of a run is chosen without knowing whether the query is new. It has `"initial"`
 instead of `"since"`: the offsets at which a new query would start, or null if they could not be resolved.
+
+While eventTimeOrder reads a backlog, the offsets have version 2 and `"backlog":{"column":"at","time":…,"until":{…}}`.
+The stream has then read all records before `topics`, and those before `until` whose time is null or below `time`.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from jjq import InvalidArgument
 from jjq.integration import MAX_PARTITIONS, short_repr
 from pyspark_jjq.options.values import LONG_MAX, number
 
-VERSION = 1
+VERSION, BACKLOG_VERSION = 1, 2
 INITIAL = "initial"
 
 
@@ -44,16 +47,35 @@ class TopicPositions:
 
 
 @dataclass(frozen=True, slots=True)
+class Backlog:
+    """The fixed end of a backlog that is read in order of time, and the first time that is still unread."""
+
+    column: str
+    time: int
+    until: Mapping[str, TopicPositions]
+
+
+@dataclass(frozen=True, slots=True)
 class Offsets:
     """A stream's positions by topic name. Comparisons ignore `since`."""
 
     topics: Mapping[str, TopicPositions]
     since: Mapping[str, TopicPositions] = field(default_factory=dict, compare=False)
+    backlog: Backlog | None = None
+
+    def renamed(self, names: Mapping[str, str]) -> Offsets:
+        """Return the offsets under the names that `names` has for their topic IDs."""
+        backlog = self.backlog and replace(self.backlog, until=_renamed(self.backlog.until, names))
+        return Offsets(_renamed(self.topics, names), _renamed(self.since, names), backlog)
 
     def to_json(self) -> dict[str, Any]:
         """Return the checkpoint form. Equal positions always serialise to the same text."""
         since = {"since": _to_json(self.since)} if self.since else {}
-        return {"v": VERSION, "topics": _to_json(self.topics), **since}
+        plain = {"v": VERSION, "topics": _to_json(self.topics), **since}
+        if self.backlog is None:
+            return plain
+        backlog = {"column": self.backlog.column, "time": self.backlog.time, "until": _to_json(self.backlog.until)}
+        return plain | {"v": BACKLOG_VERSION, "backlog": backlog}
 
     @classmethod
     def from_json(cls, value: object) -> Offsets:
@@ -61,17 +83,32 @@ class Offsets:
         if not isinstance(value, dict):
             raise InvalidArgument(_invalid_offsets(value))
         version = value.get("v")
-        if type(version) is int and version > VERSION:
+        if type(version) is int and version > BACKLOG_VERSION:
             raise InvalidArgument(
-                f"the checkpoint's offsets have version {version}, and this jjq reads up to {VERSION}: "
+                f"the checkpoint's offsets have version {version}, and this jjq reads up to {BACKLOG_VERSION}: "
                 "they were written by a newer version of jjq; upgrade jjq"
             )
-        if type(version) is not int or version != VERSION:
+        if type(version) is not int or version < VERSION:
             raise InvalidArgument(_invalid_offsets(value))
         try:
-            return cls(_topics(value["topics"]), _topics(value.get("since", {})))
+            backlog = _backlog(value["backlog"]) if version == BACKLOG_VERSION else None
+            return cls(_topics(value["topics"]), _topics(value.get("since", {})), backlog)
         except (KeyError, TypeError, ValueError, AttributeError):
             raise InvalidArgument(_invalid_offsets(value)) from None
+
+
+def _renamed(topics: Mapping[str, TopicPositions], names: Mapping[str, str]) -> dict[str, TopicPositions]:
+    """Versions before 0.6 could list a topic under two names. The entry under its current name is then the right one."""
+    kept = {name: topic for name, topic in topics.items() if names.get(topic.id, name) == name}
+    current = {topic.id for topic in kept.values()}
+    live_last = sorted(topics.values(), key=lambda topic: not topic.gone)
+    return kept | {names[topic.id]: topic for topic in live_last if topic.id not in current}
+
+
+def _backlog(value: Any) -> Backlog:
+    if type(time := value["time"]) is not int or abs(time) > LONG_MAX:
+        raise ValueError(time)
+    return Backlog(_text(value["column"]), time, _topics(value["until"]))
 
 
 def _to_json(topics: Mapping[str, TopicPositions]) -> dict[str, Any]:

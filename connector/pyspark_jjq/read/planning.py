@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import bisect
 import math
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from dataclasses import dataclass
@@ -85,14 +86,37 @@ def divide_bytes(limit: int, backlog: Mapping[Key, Sequence[tuple[int, int]]], r
     return shares
 
 
-def _size_of(runs: Sequence[tuple[int, int]], rows: int) -> int:
-    """Estimate the size of the first `rows` rows, assuming equal sizes within a run."""
-    found = 0
+def equal_fractions(
+    limit: int, backlog: Mapping[Key, int], runs: Mapping[Key, Sequence[tuple[int, int]]]
+) -> dict[Key, list[tuple[int, int]]]:
+    """Cut the runs to the smallest equal fraction of each partition's backlog that exceeds `limit` bytes in total.
+
+    A partition's runs may end early, once they alone exceed the limit.
+    """
+    most = max(1, *backlog.values())
+
+    def shares(step: int) -> dict[Key, int]:
+        return {key: -(-rows * step // most) for key, rows in backlog.items()}
+
+    def size(step: int) -> int:
+        return sum(_size_of(runs[key], rows) for key, rows in shares(step).items())
+
+    step = bisect.bisect_right(range(most), limit, key=size)
+    return {key: _leading(runs[key], rows) for key, rows in shares(step).items()}
+
+
+def _leading(runs: Sequence[tuple[int, int]], rows: int) -> list[tuple[int, int]]:
+    """The runs of the first `rows` rows, assuming equal sizes within a run."""
+    found = []
     for count, size in runs:
-        some = min(rows, count)
-        found += -(-size * some // count) if count else 0
+        if some := min(rows, count):
+            found.append((some, -(-size * some // count)))
         rows -= some
     return found
+
+
+def _size_of(runs: Sequence[tuple[int, int]], rows: int) -> int:
+    return sum(size for _, size in _leading(runs, rows))
 
 
 def _rows_in(runs: Sequence[tuple[int, int]], room: int) -> int:

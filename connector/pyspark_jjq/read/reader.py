@@ -35,6 +35,7 @@ from pyspark_jjq.options.parse import SharedUrl, SourceOptions
 from pyspark_jjq.read import ranges, scans, table_tasks
 from pyspark_jjq.read.columnar import messages
 from pyspark_jjq.read.conversion import Converter
+from pyspark_jjq.read.event_time.column import TimeRange, find_column, selection
 from pyspark_jjq.read.offsets import TopicPositions
 from pyspark_jjq.read.planning import PACKED_BYTES, tasks
 from pyspark_jjq.read.rows import Rows
@@ -44,12 +45,18 @@ from pyspark_jjq.stores import TopicView, not_visible_error, open_store, release
 class SlicePartition(InputPartition):
     """The input of one task: consecutive slices of one partition, or of several small ones.
 
-    A task with `parts` reads those, and its slices only stand for their rows.
+    A task with `parts` reads those, and its slices only stand for their rows. `times` filters the rows.
     """
 
-    def __init__(self, slices: Sequence[Slice], topics: Mapping[str, Any], parts: Sequence[Part] = ()) -> None:
+    def __init__(
+        self,
+        slices: Sequence[Slice],
+        topics: Mapping[str, Any],
+        parts: Sequence[Part] = (),
+        times: TimeRange | None = None,
+    ) -> None:
         super().__init__(tuple(slices))
-        self.parts = parts
+        self.parts, self.times = parts, times
         self.topics = {each.topic_id: topics.get(each.topic_id) for each in slices}
 
 
@@ -68,7 +75,7 @@ class LivePartition(InputPartition):
 
 
 def input_partitions(
-    options: SourceOptions, slices: Sequence[Sequence[Slice]], read_share: float = 1.0
+    options: SourceOptions, slices: Sequence[Sequence[Slice]], read_share: float = 1.0, times: TimeRange | None = None
 ) -> list[InputPartition]:
     """Pack slices into tasks."""
     cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
@@ -81,7 +88,7 @@ def input_partitions(
         read_share,
     )
     topics = _definitions(options, slices)
-    return [SlicePartition(each, topics) for each in created]
+    return [SlicePartition(each, topics, times=times) for each in created]
 
 
 def table_partitions(options: SourceOptions, divided: Sequence[Divided]) -> list[InputPartition]:
@@ -140,11 +147,23 @@ def _read_topic(
     log, columns = scans.SparkLog(store, topic, policy), topic.select(converter.columns)
     if parts:
         found = read_parts(log, parts, columns, converter.metadata, SEALED_BATCH_BYTES)
+    elif task.times is not None:
+        found = _read_times(log, slices, converter, task.times)
     else:
         found = log.read(slices, columns, converter.metadata)
     for batch in found:
         if (converted := converter.convert(batch)).num_rows:
             yield from messages(converted) if rows.as_messages else [converted]
+
+
+def _read_times(
+    log: scans.SparkLog, slices: list[Slice], converter: Converter, times: TimeRange
+) -> Iterator[pa.RecordBatch]:
+    column = find_column(log.topic, times.column)
+    columns, metadata = selection(column)
+    user = log.topic.select(list(dict.fromkeys([*converter.columns, *columns])))
+    for batch in log.read(slices, user, list(dict.fromkeys([*converter.metadata, *metadata]))):
+        yield times.filter(column, batch)
 
 
 def _open_in_task(options: SourceOptions) -> Store:

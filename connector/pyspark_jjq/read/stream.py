@@ -1,49 +1,43 @@
-"""The streaming logic of all Spark versions, which chooses the end of each micro-batch and plans its tasks.
+"""The streaming logic of all Spark versions, which chooses the end of each micro-batch.
 
 Spark keeps each reader in its own Python process for the lifetime of the query.
 """
 
 from __future__ import annotations
 
+import functools
 import time
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 
 import pyarrow as pa
 from pyspark.sql.datasource import DataSourceStreamReader, InputPartition
 
-from jjq import InvalidArgument, JjqError, PartitionOffsets, Slice, Topic, TopicDeleted
-from jjq.integration import Divided, Part, TablePart, check_keys_stay, divide, following_bases, plan_first_batch
+from jjq import InvalidArgument, JjqError, PartitionOffsets, Topic
 from pyspark_jjq.errors import message_first
 from pyspark_jjq.options.boundaries import EARLIEST, LATEST, Boundary
 from pyspark_jjq.options.parse import SourceOptions
-from pyspark_jjq.read import limits, ranges, scans, table_tasks
-from pyspark_jjq.read.emptied import warn_if_emptied
+from pyspark_jjq.read import limits, ranges, scans, sizes
+from pyspark_jjq.read.event_time.column import NULL_TIME, check_topics
+from pyspark_jjq.read.event_time.disorder import Disorder, Planned
 from pyspark_jjq.read.idle_wait import IdleWait
-from pyspark_jjq.read.new_columns import NewColumns
-from pyspark_jjq.read.offsets import INITIAL, Offsets, Position, TopicPositions
+from pyspark_jjq.read.micro_batches import MicroBatches
+from pyspark_jjq.read.offsets import INITIAL, Backlog, Offsets, Position, TopicPositions
 from pyspark_jjq.read.progress import CheckpointTracker, Follower
 from pyspark_jjq.read.reader import (
-    input_partitions,
-    prune_slices,
     read_slices,
-    table_partitions,
 )
 from pyspark_jjq.read.rows import Rows
+from pyspark_jjq.read.stream_losses import StreamLosses
 from pyspark_jjq.stores import (
     TopicView,
     find_topic,
     open_store,
-    release_readers,
     snapshot,
-    snapshot_named,
     with_retries,
 )
 
 NO_OFFSETS = Offsets({})
-
-# Rows measured first under a byte limit. The step quadruples until the limit is reached.
-FIRST_STEP_ROWS = 4096
 
 
 class BaseStreamReader(DataSourceStreamReader):
@@ -53,10 +47,11 @@ class BaseStreamReader(DataSourceStreamReader):
         """`topics` are the existing topics, already checked against `rows`."""
         self.options = options
         self.rows = rows
-        self.policy = ranges.LossPolicy(options.fail_on_data_loss)
+        self.policy = StreamLosses(options.path, options.fail_on_data_loss)
         self._limits = limits.TriggerLimits(options)
         self._checked_ids = {topic.id for topic in topics}
-        self._new_columns = NewColumns(options, rows, topics)
+        self._batches = MicroBatches(options, rows, topics, self.policy)
+        self._disorder = Disorder()
         self._follower: Follower | None = None
         self._checkpoint = CheckpointTracker(asynchronous=options.async_progress)
         self._initial: Offsets | None = None
@@ -64,6 +59,22 @@ class BaseStreamReader(DataSourceStreamReader):
         self._seen: Offsets | None = None  # partition ends at the last poll
         self._target: Offsets | None = None  # where an AvailableNow query ends
         self._idle = IdleWait(options.path)
+        self._check_order(topics)
+
+    def _check_order(self, topics: Sequence[Topic]) -> None:
+        if self.options.event_time_order is None:
+            return
+        check_topics(topics, self.options.event_time_order)
+        if self.options.latest_by_key:
+            raise InvalidArgument(
+                "latestByKey needs the records of a key in their order, which eventTimeOrder changes; remove one of them",
+                option="eventTimeOrder",
+            )
+        if not self._limits.has_maximum:
+            raise InvalidArgument(
+                "eventTimeOrder divides a backlog that exceeds a limit; also set maxOffsetsPerTrigger or maxBytesPerTrigger",
+                option="eventTimeOrder",
+            )
 
     def initialOffset(self) -> dict[str, object]:
         """Return the start of a query that has no checkpoint.
@@ -124,6 +135,25 @@ class BaseStreamReader(DataSourceStreamReader):
         self._idle.watch(views.values())
         self._check_rows(views)
         self._seen = Offsets({name: ranges.positions(view, end=True) for name, view in views.items()})
+        start = self._renamed(start, self._seen)
+        if start.backlog is None:
+            return self._admit(start, views, limited)
+        until = Offsets(start.backlog.until)
+        if limited and self._limits.has_maximum:  # also if the option was removed
+            return self._batches.replay(start, until, start.backlog).advance(start.backlog)
+        return self._admit(until, views, limited=False)
+
+    def _renamed(self, start: Offsets, current: Offsets) -> Offsets:
+        """Follow topics by their IDs, and report those whose names another topic of the checkpoint has taken."""
+        renamed = start.renamed({topic.id: name for name, topic in current.topics.items()})
+        kept = {topic.id for topic in renamed.topics.values()}
+        for name, topic in start.topics.items():
+            if topic.id not in kept and not topic.gone:
+                self.policy.deleted(name, topic.id)
+        return renamed
+
+    def _admit(self, start: Offsets, views: Mapping[str, TopicView], limited: bool) -> Offsets:
+        """Return the end of a micro-batch that starts after all records before `start`."""
         gone = self._deleted_topics(start, views)
         since: dict[str, TopicPositions] = {}
         reached: dict[str, dict[int, Position]] = {}
@@ -150,17 +180,36 @@ class BaseStreamReader(DataSourceStreamReader):
                 return start
             if any(backlog.values()):
                 before = sum(at.offset for begin in reached.values() for at in begin.values())
-                shares = self._limits.admit(backlog, before, lambda rows: self._runs(views, bases, rows))
-        for (name, p), rows in shares.items():
+                measure = functools.partial(sizes.measure, self.options.max_bytes_per_trigger or 0, views, bases)
+                shares = self._limits.admit(backlog, before, measure)
+        column = None if shares == backlog else self.options.event_time_order
+        for (name, p), rows in (shares if column is None else backlog).items():
             if rows > 0:
                 reached[name][p] = Position(bases[name, p].offset + rows, bases[name, p].lineage)
         # Keep absent topics, or they would be read from the start if they returned.
         now = {name: TopicPositions(views[name].id, at) for name, at in reached.items()}
-        return Offsets({**start.topics, **gone, **now}, since)
+        end = Offsets({**start.topics, **gone, **now}, since)
+        if column is not None:
+            fixed = Backlog(column, NULL_TIME, end.topics)
+            return replace(self._batches.replay(start, end, fixed).advance(fixed), since=since)
+        if shares != backlog and not self.options.latest_by_key:
+            self._disorder.check(end, lambda: self._planned(views, bases, backlog))
+        return end
+
+    def _planned(
+        self, views: Mapping[str, TopicView], bases: Mapping[limits.TopicPartition, Position], backlog: limits.Rows
+    ) -> Planned:
+        for name, view in views.items():
+            starts = {p: bases[name, p].offset for p in view.offsets if backlog.get((name, p))}
+            if wanted := {p: (at, at + backlog[name, p]) for p, at in starts.items()}:
+                yield open_store(self.options.path).topic_by_id(view.id), sizes.plan_remaining(view, wanted)
 
     def _check_selection(self, at: Offsets) -> None:
         """Require a selected topic in the checkpoint. Otherwise, reordered sources would silently start over."""
         if not at.topics or any(self.options.selection.wants(name) for name in at.topics):
+            return
+        views = with_retries(lambda: snapshot(self.options.path, self.options.selection))
+        if {view.id for view in views.values()} & {topic.id for topic in at.topics.values()}:  # it was renamed
             return
         names = sorted(at.topics)
         self.policy.lost(
@@ -176,6 +225,7 @@ class BaseStreamReader(DataSourceStreamReader):
                 topic = find_topic(open_store(self.options.path), name)
                 if topic is not None and topic.id == view.id:
                     self.rows.check(topic)
+                    self._check_order([topic])
                     self._checked_ids.add(view.id)
 
     def _deleted_topics(self, start: Offsets, views: Mapping[str, TopicView]) -> dict[str, TopicPositions]:
@@ -185,7 +235,7 @@ class BaseStreamReader(DataSourceStreamReader):
             known = start.topics.get(name)
             if name in views or not self.options.selection.wants(name) or (known is not None and known.gone):
                 continue
-            self.policy.lost(f"topic {name!r} was deleted", topic=name)
+            self.policy.deleted(name, None if known is None else known.id)
             if known is not None:
                 found[name] = replace(known, gone=True)
         return found
@@ -202,7 +252,7 @@ class BaseStreamReader(DataSourceStreamReader):
         known = start.topics.get(view.name)
         if known is None or known.gone or known.id == view.id:
             return {}
-        self._report_recreated(view.name, known.id, view.id)
+        self.policy.recreated(view.name, known.id, view.id)
         return {view.name: replace(known, gone=True)}
 
     def _begin(self, start: Offsets, view: TopicView) -> dict[int, Position]:
@@ -219,10 +269,10 @@ class BaseStreamReader(DataSourceStreamReader):
             return dict(earliest)
         if known.id != view.id:
             if not known.gone:
-                self._report_recreated(view.name, known.id, view.id)
+                self.policy.recreated(view.name, known.id, view.id)
             return dict(earliest)
         if self.options.selection.assigned is None and (fewer := known.partitions.keys() - earliest.keys()):
-            self._report_missing_partitions(view.name, fewer)
+            self.policy.missing_partitions(view.name, fewer)
             # Partitions added later under these numbers will hold different records.
             known = replace(known, partitions={p: at for p, at in known.partitions.items() if p not in fewer})
         added = earliest if self.options.selection.assigned else dict.fromkeys(earliest, Position(0, 0))
@@ -240,15 +290,8 @@ class BaseStreamReader(DataSourceStreamReader):
         if again is None and at.offset <= now.end:
             return at
         onward = now.end if again is None else again
-        self._report_truncation(view.name, now.partition, at, onward)
+        self.policy.truncated(view.name, now.partition, at, onward)
         return Position(onward, now.lineage)
-
-    def _clamp_end(self, view: TopicView, now: PartitionOffsets, at: Position) -> Position:
-        """Clamp a planned end to a partition that has shrunk without a new lineage, as after a restore."""
-        if at.offset <= now.end or at.lineage < now.lineage:
-            return at
-        self._report_truncation(view.name, now.partition, at, now.end)
-        return Position(now.end, now.lineage)
 
     def _end_offset(self, view: TopicView, now: PartitionOffsets) -> int:
         """Return the partition's end, capped at the target of an AvailableNow query."""
@@ -256,61 +299,6 @@ class BaseStreamReader(DataSourceStreamReader):
             return now.end
         fixed = self._target.topics[view.name].partitions
         return min(now.end, fixed[now.partition].offset) if now.partition in fixed else 0
-
-    def _runs(
-        self, views: Mapping[str, TopicView], bases: Mapping[limits.TopicPartition, Position], rows: limits.Rows
-    ) -> limits.Runs:
-        """Measure the backlog as (rows, bytes) per segment. Lost rows count as zero bytes."""
-        found: dict[limits.TopicPartition, list[tuple[int, int]]] = {}
-        for name, view in views.items():
-            own = {p: bases[name, p].offset for p in view.offsets if (name, p) in rows}
-            runs = self._runs_of(view, own, {p: at + rows[name, p] for p, at in own.items()})
-            found |= {(name, p): each for p, each in runs.items()}
-        release_readers(views[name] for name, _ in rows)
-        return {key: found[key] for key in rows}
-
-    def _runs_of(
-        self, view: TopicView, starts: Mapping[int, int], ends: Mapping[int, int]
-    ) -> dict[int, list[tuple[int, int]]]:
-        """Measure only as much as fits in one micro-batch, so that a long backlog is not planned on every trigger."""
-        runs: dict[int, list[tuple[int, int]]] = {p: [] for p in starts}
-        at, room, step = dict(starts), dict.fromkeys(starts, self.options.max_bytes_per_trigger or 0), FIRST_STEP_ROWS
-        while wanted := {p: (at[p], min(end, at[p] + step)) for p, end in ends.items() if at[p] < end and room[p] >= 0}:
-            for (p, (_, stop)), slices in zip(wanted.items(), _plan_remaining(view, wanted), strict=True):
-                for each in slices:
-                    runs[p] += [(each.start - at[p], 0)] if each.start > at[p] else []
-                    runs[p].append((each.end - each.start, each.bytes))
-                    at[p], room[p] = each.end, room[p] - each.bytes
-                runs[p] += [(stop - at[p], 0)] if stop > at[p] else []
-                at[p] = stop
-            step *= 4
-        return runs
-
-    def _report_recreated(self, name: str, old: str, new: str) -> None:
-        self.policy.lost(
-            f"topic {name!r} was deleted and recreated (id {old}, now {new}), so its unread records are lost",
-            topic=name,
-            id=new,
-        )
-
-    def _report_missing_partitions(self, name: str, partitions: Collection[int]) -> None:
-        gone = ", ".join(map(str, sorted(partitions)))
-        self.policy.lost(
-            f"topic {name!r} has no partition {gone}, which this query has read; the store was restored from an "
-            "older copy",
-            topic=name,
-            partitions=gone,
-        )
-
-    def _report_truncation(self, name: str, partition: int, at: Position, onward: int) -> None:
-        self.policy.lost(
-            f"this query has read partition {partition} of topic {name!r} up to offset {at.offset}, but its end moved back to {onward}; records were lost in a power cut or by restoring an older copy of the store",
-            topic=name,
-            partition=partition,
-            asked=at.offset,
-            earliest=onward,
-            lost=at.offset - onward,
-        )
 
     def commit(self, end: dict[str, object]) -> None:
         self._checkpoint.committed(Offsets.from_json(end))
@@ -334,11 +322,12 @@ class BaseStreamReader(DataSourceStreamReader):
             begin = Offsets.from_json(end[INITIAL])
         else:
             begin = Offsets.from_json(start) if until.since else self._parse_start(start)
+        begin = self._renamed(begin, Offsets({name: topic for name, topic in until.topics.items() if not topic.gone}))
         if INITIAL in end:
             self._check_continuity(begin, until)
         self._check_selection(until)
         self._checkpoint.replaying(Offsets({**begin.topics, **until.since}))
-        return with_retries(lambda: self._plan(begin, until))
+        return with_retries(lambda: self._batches.plan(begin, until))
 
     def _check_continuity(self, start: Offsets, end: Offsets) -> None:
         """Report the losses that `_advance` would have found, for an end that was chosen without the start."""
@@ -348,95 +337,18 @@ class BaseStreamReader(DataSourceStreamReader):
                 continue
             last = end.topics.get(name)
             if last is None:
-                self.policy.lost(f"topic {name!r} was deleted", topic=name)
+                self.policy.deleted(name, first.id)
             elif last.id != first.id:
-                self._report_recreated(name, first.id, last.id)
+                self.policy.recreated(name, first.id, last.id)
             else:
                 if self.options.selection.assigned is None and (
                     fewer := first.partitions.keys() - last.partitions.keys()
                 ):
-                    self._report_missing_partitions(name, fewer)
+                    self.policy.missing_partitions(name, fewer)
                 for p, at in last.partitions.items():
                     before = first.partitions.get(p, at)
                     if before.offset > at.offset and before.lineage >= at.lineage:
-                        self._report_truncation(name, p, before, at.offset)
-
-    def _plan(self, start: Offsets, end: Offsets) -> list[InputPartition]:
-        """Plan from the offsets alone, so that a repeated micro-batch has the same rows even if the options changed."""
-        changed = {
-            name: last
-            for name, last in end.topics.items()
-            if (name in end.since or start.topics.get(name) != last) and not last.gone
-        }
-        views = snapshot_named(self.options.path, list(changed))
-        slices: list[list[Slice]] = []
-        divided: list[Divided] = []
-        for name, last in changed.items():
-            view = views.get(name)
-            if view is None:
-                self.policy.lost(f"topic {name!r} was deleted", topic=name)
-                continue
-            if view.id != last.id:
-                self._report_recreated(name, last.id, view.id)
-                continue
-            first = start.topics.get(name)
-            begin = first.partitions if first is not None and first.id == last.id else {}
-            if name not in end.since:
-                warn_if_emptied(self.options.path, view, begin)
-            begin = {**begin, **(end.since[name].partitions if name in end.since else {})}
-            earliest = ranges.positions(view, end=False).partitions
-            # Checkpoints from earlier versions have no `since` entry for new partitions.
-            if fewer := last.partitions.keys() - earliest.keys():
-                self._report_missing_partitions(name, fewer)
-            between = {
-                p: (begin.get(p, Position(0, 0) if begin else earliest[p]), self._clamp_end(view, view.offsets[p], at))
-                for p, at in sorted(last.partitions.items())
-                if p not in fewer
-            }
-            wanted = {p: (since, at) for p, (since, at) in between.items() if since != at}
-            try:
-                records, parts = self._plan_topic(view, wanted)
-            except TopicDeleted:
-                self.policy.lost(f"topic {name!r} was deleted", topic=name)
-                continue
-            slices += prune_slices(self.options, self.rows, view, records)
-            divided += parts
-        release_readers(views.values())
-        self._new_columns.check(piece for own in (*slices, *(each.pieces for each in divided)) for piece in own)
-        return table_partitions(self.options, divided) + input_partitions(self.options, slices)
-
-    def _plan_topic(
-        self, view: TopicView, wanted: Mapping[int, tuple[Position, Position]]
-    ) -> tuple[list[list[Slice]], list[Divided]]:
-        """Return the records that are read as they are, and the parts for latestByKey and for bases."""
-        current = self.options.latest_by_key
-        early = [
-            TablePart(p, start.offset, end.offset, end.lineage, ((start.offset, end.offset),))
-            for p, (start, end) in wanted.items()
-            if start.offset < min(end.offset, view.offsets[p].start or 1)
-        ]
-        if not (early or current):
-            return list(ranges.plan_all(view, wanted, self.policy).values()), []
-        log = scans.SparkLog.of(self.options, view, self.policy)
-        parts = following_bases(log.topic, lambda: plan_first_batch(log, early, current=current)) if early else []
-        rest = {p: wanted[p] for p in sorted(wanted.keys() - {each.rows.partition for each in parts})}
-        records = list(ranges.plan_all(view, rest, self.policy).values())
-        if current:
-            records, parts = [], parts + [Part.last_changes(each) for each in records if each]
-            check_keys_stay(log, parts)
-        return records, divide(log.topic, parts, self.rows.filter(log.topic), table_tasks.split_bytes(self.options))
+                        self.policy.truncated(name, p, before, at.offset)
 
     def read(self, partition: InputPartition) -> Iterator[pa.RecordBatch]:
         return read_slices(self.options, self.rows, self.policy, partition)
-
-
-def _plan_remaining(view: TopicView, wanted: Mapping[int, tuple[int, int]]) -> list[list[Slice]]:
-    """Plan the records that still exist in each partition's range, in one request unless some are lost."""
-    asked = [(p, start, view.offsets[p].lineage, end, view.offsets[p].lineage) for p, (start, end) in wanted.items()]
-    try:
-        return [
-            view.reader.plan(p, *wanted[p], skip_lost=True) if slices is None else slices
-            for p, slices in zip(wanted, view.reader.plan_all(asked), strict=True)
-        ]
-    except TopicDeleted:
-        return [[] for _ in wanted]

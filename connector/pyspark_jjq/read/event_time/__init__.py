@@ -1,0 +1,1 @@
+"""Reading a backlog in ascending ranges of event time, and the warning for streams that should."""

@@ -1,0 +1,126 @@
+"""Describes the times in a backlog: from the statistics of its batches, and more finely by reading some of them."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+
+import numpy as np
+from numpy.typing import NDArray
+
+from jjq import DataLoss, Slice, Topic, TopicDeleted
+from jjq.integration import Bounds, intersect
+from pyspark_jjq.read.event_time.column import (
+    LAST_TIME,
+    NULL_TIME,
+    RECORD_TIME,
+    find_column,
+    selection,
+    time_of,
+    times_of,
+)
+
+Times = NDArray[np.int64]
+
+# The limits of a block without statistics. The driver holds the times of one block.
+_BLOCK_ROWS, _BLOCK_BYTES = 1 << 18, 4 << 20
+_BATCH_BYTES = 1 << 20
+_READ_TOGETHER = 256  # blocks in one request
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Block:
+    """Consecutive records whose times are null, or from `low` to `high`. The defaults mean that nothing is known."""
+
+    piece: Slice
+    low: int = NULL_TIME
+    high: int = LAST_TIME
+    nulls: int = 0
+    is_sampled: bool = False
+
+    @property
+    def rows(self) -> int:
+        return self.piece.end - self.piece.start
+
+    @property
+    def is_unknown(self) -> bool:
+        return (self.low, self.high) == (NULL_TIME, LAST_TIME)
+
+    def overlaps(self, first: int, last: int) -> bool:
+        return (self.low <= last and self.high >= first) or (first == NULL_TIME and self.nulls > 0)
+
+    def split(self, times: Times, rows: int) -> Iterator[Block]:
+        """Yield blocks of `rows` records, with the exact limits of their times."""
+        for at in range(0, len(times), rows):
+            own, start = times[at : at + rows], self.piece.start + at
+            valid, high = own != NULL_TIME, int(own.max())
+            low, nulls = int(own.min(initial=high, where=valid)), len(own) - int(np.count_nonzero(valid))
+            yield Block(self.piece.part(start, start + len(own)), low, high, nulls, is_sampled=True)
+
+
+class TopicTimes:
+    """One topic's time column."""
+
+    def __init__(self, topic: Topic, name: str) -> None:
+        self._topic, self._column = topic, find_column(topic, name)
+
+    def blocks(self, partitions: Sequence[Sequence[Slice]]) -> list[Block]:
+        """Cover each partition's slices with blocks, without reading a record."""
+        slices, path = [piece for own in partitions for piece in own], self._column.path
+        statistics = self._topic.reader.bounds(slices, path, batches=True) if slices and len(path) == 1 else ()
+        known: dict[int, list[tuple[int, int, tuple[int, int, int]]]] = {}
+        for partition, start, end, (bounds,) in statistics:
+            if (limits := self._limits(bounds)) is not None:
+                known.setdefault(partition, []).append((start, end, limits))
+        found: list[Block] = []
+        for own in filter(None, partitions):
+            at = own[0].start
+            for start, end, (low, high, nulls) in known.get(own[0].partition, ()):
+                found += _unknown(intersect(own, [(at, start)]))
+                found += [Block(piece, low, high, nulls) for piece in intersect(own, [(start, end)])]
+                at = end
+            found += _unknown(intersect(own, [(at, own[-1].end)]))
+        return found
+
+    def _limits(self, bounds: Bounds | None) -> tuple[int, int, int] | None:
+        # Brokers before 0.6 have no statistics for the record timestamp, which is never null.
+        if bounds is None or (bounds.nulls and self._column.path == (RECORD_TIME,)):
+            return None
+        if bounds.nulls == bounds.rows:
+            return NULL_TIME, NULL_TIME, bounds.nulls
+        if bounds.low is None or bounds.high is None:
+            return None
+        return time_of(bounds.low), time_of(bounds.high), bounds.nulls
+
+    def read(self, blocks: Sequence[Block]) -> Iterator[tuple[Block, Times | None]]:
+        """Yield each block with its times, or with None if records are gone. Their micro-batch reports that."""
+        done = 0
+        while wanted := blocks[done : done + _READ_TOGETHER]:
+            end = done + len(wanted)
+            with contextlib.suppress(DataLoss, TopicDeleted):
+                for found in self._read(wanted):
+                    yield found
+                    done += 1
+            if done < end:
+                yield blocks[done], None
+                done += 1
+
+    def _read(self, blocks: Sequence[Block]) -> Iterator[tuple[Block, Times]]:
+        columns, metadata = selection(self._column)
+        pieces = [block.piece for block in blocks]
+        batches = iter(self._topic.reader.read(pieces, self._topic.select(columns), metadata, _BATCH_BYTES))
+        held = np.empty(0, np.int64)
+        for block in blocks:
+            while len(held) < block.rows:
+                held = np.concatenate([held, times_of(self._column, next(batches)).to_numpy()])
+            yield block, held[: block.rows]
+            held = held[block.rows :]
+
+
+def _unknown(slices: Sequence[Slice]) -> Iterator[Block]:
+    for piece in slices:
+        rows = min(_BLOCK_ROWS, 1 + (piece.end - piece.start) * _BLOCK_BYTES // max(1, piece.bytes))
+        for start, end in itertools.pairwise([*range(piece.start, piece.end, rows), piece.end]):
+            yield Block(piece.part(start, end))

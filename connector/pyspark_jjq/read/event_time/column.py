@@ -1,0 +1,88 @@
+"""The column that eventTimeOrder names, and its values as integers: microseconds or, for dates, days since 1970."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from datetime import UTC, date, datetime
+
+import pyarrow as pa
+
+from jjq import InvalidArgument, Topic
+from jjq.integration import Column, filter_columns, has_bases, to_us
+from jjq.integration import compute as pc
+
+RECORD_TIME = "_timestamp"
+NULL_TIME, LAST_TIME = -(2**63), 2**63 - 1  # nulls come before all times
+
+
+def has_ordered_changes(topic: Topic) -> bool:
+    """Return whether a later record of a key replaces an earlier one, so that the records must stay in order."""
+    return bool(topic.key) or has_bases(topic.row.config)
+
+
+def check_topics(topics: Sequence[Topic], name: str) -> None:
+    """Raise InvalidArgument unless every topic can be read in the order of this column."""
+    for topic in topics:
+        if has_ordered_changes(topic):
+            raise InvalidArgument(
+                f"eventTimeOrder would reorder the changes of topic {topic.name!r}, so an older row of a key could "
+                "replace a newer one; remove the option",
+                option="eventTimeOrder",
+            )
+        find_column(topic, name)
+
+
+def find_column(topic: Topic, name: str) -> Column:
+    """Find a time column, a nested field or the record timestamp. Raises InvalidArgument."""
+    fields = {each.name: each for each in topic.schema or ()}
+    fields[RECORD_TIME] = pa.field(RECORD_TIME, pa.timestamp("us", "UTC"))
+    if topic.schema is None:
+        fields["timestamp"] = fields[RECORD_TIME]
+    plain = name.replace("`", "")
+    path = [plain] if plain.lower() in map(str.lower, fields) else plain.split(".")
+    try:
+        column, _ = filter_columns.resolve(path, fields)
+    except ValueError as error:
+        raise InvalidArgument(f"eventTimeOrder: in topic {topic.name!r}, {error}", option="eventTimeOrder") from None
+    if not (pa.types.is_timestamp(column.type) or pa.types.is_date(column.type)):
+        raise InvalidArgument(
+            f"eventTimeOrder needs a timestamp or a date, but {name!r} of topic {topic.name!r} is {column.type}; name "
+            f"such a column, or {RECORD_TIME} for the record timestamp",
+            option="eventTimeOrder",
+        )
+    return column
+
+
+def selection(column: Column) -> tuple[list[str], list[str]]:
+    """The columns and the metadata that a read needs for `times_of`."""
+    return ([], [RECORD_TIME]) if column.path[0] == RECORD_TIME else ([column.path[0]], [])
+
+
+def times_of(column: Column, batch: pa.RecordBatch) -> pa.Array:
+    values = column.values(batch)
+    return (
+        values.view(pa.int32() if pa.types.is_date(values.type) else pa.int64()).cast(pa.int64()).fill_null(NULL_TIME)
+    )
+
+
+def time_of(bound: date) -> int:
+    """Convert a minimum or maximum of the statistics."""
+    if isinstance(bound, datetime):
+        return to_us(bound if bound.tzinfo else bound.replace(tzinfo=UTC))
+    return (bound - date(1970, 1, 1)).days
+
+
+@dataclass(frozen=True, slots=True)
+class TimeRange:
+    """The times of one micro-batch. Both limits are inclusive."""
+
+    column: str
+    first: int
+    last: int
+
+    def filter(self, column: Column, batch: pa.RecordBatch) -> pa.RecordBatch:
+        times = times_of(column, batch)
+        first, last = pa.array([self.first, self.last], pa.int64())
+        inside = pc.and_(pc.greater_equal(times, first), pc.less_equal(times, last))
+        return batch if inside.true_count == len(batch) else batch.filter(inside)

@@ -1,0 +1,89 @@
+"""Warns when a limit leaves records unread that are far older than those that the stream reads."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import math
+import time
+from collections.abc import Callable, Iterable, Sequence
+
+import pyarrow as pa
+
+from jjq import JjqError, Slice, Topic
+from jjq.integration import counted
+from pyspark_jjq.read.event_time.blocks import Block, TopicTimes
+from pyspark_jjq.read.event_time.column import NULL_TIME, RECORD_TIME, has_ordered_changes
+from pyspark_jjq.read.offsets import Offsets
+
+log = logging.getLogger("jjq.spark")
+
+Planned = Iterable[tuple[Topic, Sequence[Sequence[Slice]]]]
+
+_HOUR_US = 3600 * 10**6  # what counts as far older; a source does not know the watermark's delay
+# The effort for one backlog: the files whose statistics are fetched, and the bytes that are read for finer blocks.
+_FILES, _BYTES, _PARTS = 256, 16 << 20, 64
+_PAUSE_S = 60  # between two surveys, for a stream that is always a little behind
+
+
+class Disorder:
+    """Compares the minimum and maximum times of a sample of the backlog, so it can miss a few old records."""
+
+    def __init__(self) -> None:
+        self._blocks: dict[str, list[Block]] = {}  # by column
+        self._next_survey = 0.0
+
+    def check(self, end: Offsets, backlog: Callable[[], Planned]) -> None:
+        """Check a micro-batch that leaves a part of the backlog unread."""
+        if not self._blocks and time.monotonic() >= self._next_survey:
+            self._next_survey = time.monotonic() + _PAUSE_S
+            with contextlib.suppress(JjqError):  # the read reports damage and loss
+                self._survey(backlog())
+        ends = {(topic.id, p): at.offset for topic in end.topics.values() for p, at in topic.partitions.items()}
+        for column, blocks in sorted(self._blocks.items(), key=lambda item: item[0] == RECORD_TIME):
+            read, unread = list[int](), list[int]()
+            for block in blocks:
+                piece = block.piece
+                at = ends.get((piece.topic_id, piece.partition), piece.end)
+                if at > piece.start:  # of a block that is partly read, assume the harmless case
+                    read.append(block.high if at >= piece.end else block.low)
+                if at < piece.end:
+                    unread.append(block.low if at <= piece.start else block.high)
+            if not unread:
+                del self._blocks[column]
+            elif read and (gap := max(read) - min(unread)) > _HOUR_US:
+                log.warning(
+                    "this stream's limit leaves unread records whose %r is at least %s before that of records it has "
+                    "read, so a watermark on that time may drop them as late; to read the backlog in order of time, "
+                    "set the option eventTimeOrder to %r",
+                    column,
+                    counted(gap // _HOUR_US, "hour"),
+                    column,
+                )
+                self._blocks, self._next_survey = {}, math.inf
+                return
+
+    def _survey(self, backlog: Planned) -> None:
+        topics = list(backlog)
+        if any(has_ordered_changes(topic) for topic, _ in topics):  # the option would be refused
+            return
+        step = 1 + sum(len(own) for _, partitions in topics for own in partitions) // _FILES
+        shared = set.intersection(*(_time_columns(topic) for topic, _ in topics)) if topics else set()
+        for column in shared:
+            room, found = _BYTES, list[Block]()
+            for topic, partitions in topics:
+                times, small = TopicTimes(topic, column), []
+                for block in times.blocks([own[::step] for own in partitions]):
+                    if block.high - block.low > _HOUR_US and block.piece.bytes <= room:
+                        small.append(block)
+                        room -= block.piece.bytes
+                    else:
+                        found.append(block)
+                for block, values in times.read(small):
+                    found += () if values is None else block.split(values, -(-block.rows // _PARTS))
+            self._blocks[column] = [block for block in found if block.low != NULL_TIME]
+
+
+def _time_columns(topic: Topic) -> set[str]:
+    own = [each.name for each in topic.schema or () if pa.types.is_timestamp(each.type)]
+    return {RECORD_TIME, *(own if len(own) == 1 else ())}

@@ -1,0 +1,156 @@
+"""Plans the tasks of a micro-batch from its offsets alone, so that a repeat has the same rows even if the options changed."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+
+from pyspark.sql.datasource import InputPartition
+
+from jjq import PartitionOffsets, Slice, Topic, TopicDeleted
+from jjq.integration import (
+    Divided,
+    Part,
+    TablePart,
+    check_keys_stay,
+    divide,
+    following_bases,
+    intersect,
+    plan_first_batch,
+)
+from pyspark_jjq.options.parse import SourceOptions
+from pyspark_jjq.read import ranges, scans, table_tasks
+from pyspark_jjq.read.emptied import warn_if_emptied
+from pyspark_jjq.read.event_time.column import LAST_TIME, NULL_TIME, TimeRange
+from pyspark_jjq.read.event_time.replay import Replay
+from pyspark_jjq.read.new_columns import NewColumns
+from pyspark_jjq.read.offsets import Backlog, Offsets, Position
+from pyspark_jjq.read.reader import input_partitions, prune_slices, table_partitions
+from pyspark_jjq.read.rows import Rows
+from pyspark_jjq.read.stream_losses import StreamLosses, current_name
+from pyspark_jjq.stores import TopicView, open_store, release_readers, snapshot_named
+
+Wanted = Mapping[int, tuple[Position, Position]]  # the start and end in each partition
+
+
+class MicroBatches:
+    def __init__(self, options: SourceOptions, rows: Rows, topics: Sequence[Topic], policy: StreamLosses) -> None:
+        self.options, self.rows, self.policy = options, rows, policy
+        self._new_columns = NewColumns(options, rows, topics)
+        self._replay: Replay | None = None
+
+    def plan(self, start: Offsets, end: Offsets) -> list[InputPartition]:
+        if end.backlog is not None:
+            backlog = start.backlog or replace(end.backlog, time=NULL_TIME)
+            return self._plan_times(start, Offsets(backlog.until, end.since), backlog, end.backlog.time - 1)
+        if start.backlog is not None:  # the last range, and any later records if the stream has lost its limit
+            until = Offsets(start.backlog.until)
+            return self._plan_times(start, until, start.backlog, LAST_TIME) + self._plan_offsets(until, end)
+        self._replay = None
+        return self._plan_offsets(start, end)
+
+    def replay(self, start: Offsets, until: Offsets, backlog: Backlog) -> Replay:
+        """Return the plan of a backlog, which is made on first use."""
+        if self._replay is None or not self._replay.covers(backlog):
+            topics = []
+            for view, wanted in self._ranges(start, until):
+                with self._unless_deleted(view):
+                    topic = open_store(self.options.path).topic_by_id(view.id)
+                    topics.append((topic, list(ranges.plan_all(view, wanted, self.policy).values())))
+            self._replay = Replay(self.options, backlog, topics)
+        return self._replay
+
+    def _plan_times(self, start: Offsets, until: Offsets, backlog: Backlog, last: int) -> list[InputPartition]:
+        spans = self.replay(start, until, backlog).spans(backlog.time, last)
+        slices: list[list[Slice]] = []
+        for view, wanted in self._ranges(start, until):
+            narrowed = {
+                p: (replace(end, offset=own[0][0]), replace(end, offset=min(end.offset, own[-1][1])))
+                for p, (_, end) in wanted.items()
+                if (own := spans.get((view.id, p)))
+            }
+            planned = ranges.plan_all(view, narrowed, self.policy)
+            records = [intersect(pieces, spans[view.id, p]) for p, pieces in planned.items()]
+            slices += prune_slices(self.options, self.rows, view, records)
+        self._new_columns.check(piece for own in slices for piece in own)
+        return input_partitions(self.options, slices, times=TimeRange(backlog.column, backlog.time, last))
+
+    def _plan_offsets(self, start: Offsets, end: Offsets) -> list[InputPartition]:
+        slices: list[list[Slice]] = []
+        divided: list[Divided] = []
+        for view, wanted in self._ranges(start, end):
+            with self._unless_deleted(view):
+                records, parts = self._plan_topic(view, wanted)
+                slices += prune_slices(self.options, self.rows, view, records)
+                divided += parts
+        self._new_columns.check(piece for own in (*slices, *(each.pieces for each in divided)) for piece in own)
+        return table_partitions(self.options, divided) + input_partitions(self.options, slices)
+
+    @contextlib.contextmanager
+    def _unless_deleted(self, view: TopicView) -> Iterator[None]:
+        try:
+            yield
+        except TopicDeleted:
+            self.policy.deleted(view.name)
+
+    def _ranges(self, start: Offsets, end: Offsets) -> Iterator[tuple[TopicView, Wanted]]:
+        """Yield the topics that have records between the offsets, and report those that are gone."""
+        changed = {
+            name: last
+            for name, last in end.topics.items()
+            if (name in end.since or start.topics.get(name) != last) and not last.gone
+        }
+        views = snapshot_named(self.options.path, list(changed))
+        for name, last in changed.items():
+            view = views.get(name)
+            if (view is None or view.id != last.id) and (renamed := current_name(self.options.path, last.id)):
+                view = snapshot_named(self.options.path, [renamed]).get(renamed)
+            if view is None:
+                self.policy.deleted(name)
+                continue
+            if view.id != last.id:
+                self.policy.recreated(name, last.id, view.id)
+                continue
+            first = start.topics.get(name)
+            begin = first.partitions if first is not None and first.id == last.id else {}
+            if name not in end.since and start.backlog is None:
+                warn_if_emptied(self.options.path, view, begin)
+            begin = {**begin, **(end.since[name].partitions if name in end.since else {})}
+            earliest = ranges.positions(view, end=False).partitions
+            # Checkpoints from earlier versions have no `since` entry for new partitions.
+            if fewer := last.partitions.keys() - earliest.keys():
+                self.policy.missing_partitions(name, fewer)
+            between = {
+                p: (begin.get(p, Position(0, 0) if begin else earliest[p]), self._clamp_end(view, view.offsets[p], at))
+                for p, at in sorted(last.partitions.items())
+                if p not in fewer
+            }
+            yield view, {p: (since, at) for p, (since, at) in between.items() if since != at}
+        release_readers(views.values())
+
+    def _clamp_end(self, view: TopicView, now: PartitionOffsets, at: Position) -> Position:
+        """Clamp a planned end to a partition that has shrunk without a new lineage, as after a restore."""
+        if at.offset <= now.end or at.lineage < now.lineage:
+            return at
+        self.policy.truncated(view.name, now.partition, at, now.end)
+        return Position(now.end, now.lineage)
+
+    def _plan_topic(self, view: TopicView, wanted: Wanted) -> tuple[list[list[Slice]], list[Divided]]:
+        """Return the records that are read as they are, and the parts for latestByKey and for bases."""
+        current = self.options.latest_by_key
+        early = [
+            TablePart(p, start.offset, end.offset, end.lineage, ((start.offset, end.offset),))
+            for p, (start, end) in wanted.items()
+            if start.offset < min(end.offset, view.offsets[p].start or 1)
+        ]
+        if not (early or current):
+            return list(ranges.plan_all(view, wanted, self.policy).values()), []
+        log = scans.SparkLog.of(self.options, view, self.policy)
+        parts = following_bases(log.topic, lambda: plan_first_batch(log, early, current=current)) if early else []
+        rest = {p: wanted[p] for p in sorted(wanted.keys() - {each.rows.partition for each in parts})}
+        records = list(ranges.plan_all(view, rest, self.policy).values())
+        if current:
+            records, parts = [], parts + [Part.last_changes(each) for each in records if each]
+            check_keys_stay(log, parts)
+        return records, divide(log.topic, parts, self.rows.filter(log.topic), table_tasks.split_bytes(self.options))

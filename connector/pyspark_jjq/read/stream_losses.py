@@ -1,0 +1,68 @@
+"""The ways in which a stream's topics can stop matching its checkpoint, and the advice for each."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from jjq import Forbidden, TopicDeleted
+from jjq.integration import is_hidden
+from pyspark_jjq.read.offsets import Position
+from pyspark_jjq.read.ranges import LossPolicy
+from pyspark_jjq.stores import open_store
+
+
+def current_name(path: str, topic_id: str) -> str | None:
+    """Return None if the topic was deleted or replaced, or if the token may not see it."""
+    try:
+        name = open_store(path).topic_by_id(topic_id).name
+    except (TopicDeleted, Forbidden):
+        return None
+    return None if is_hidden(name) else name
+
+
+class StreamLosses(LossPolicy):
+    def __init__(self, path: str, fail: bool) -> None:
+        super().__init__(fail)
+        self._path = path
+
+    def deleted(self, name: str, topic_id: str | None = None) -> None:
+        self.lost(self._renamed(name, topic_id) or f"topic {name!r} was deleted", topic=name)
+
+    def recreated(self, name: str, old: str, new: str) -> None:
+        what = self._renamed(name, old) or (
+            f"topic {name!r} was replaced, rebuilt, or deleted and recreated (id {old}, now {new}), so its unread "
+            "records are lost"
+        )
+        self.lost(
+            f"{what}. To get each row of the current {name!r} once, run the query with a new checkpoint into a new or "
+            "emptied target. A query that continues reads that topic from its beginning, so the rows that both topics "
+            "have are processed twice",
+            topic=name,
+            id=new,
+        )
+
+    def _renamed(self, name: str, topic_id: str | None) -> str | None:
+        if topic_id is None or (now := current_name(self._path, topic_id)) in (None, name):
+            return None
+        return (
+            f"topic {name!r} was renamed to {now!r}; to follow it, restart the query with that name and its checkpoint"
+        )
+
+    def missing_partitions(self, name: str, partitions: Collection[int]) -> None:
+        gone = ", ".join(map(str, sorted(partitions)))
+        self.lost(
+            f"topic {name!r} has no partition {gone}, which this query has read; the store was restored from an "
+            "older copy",
+            topic=name,
+            partitions=gone,
+        )
+
+    def truncated(self, name: str, partition: int, at: Position, onward: int) -> None:
+        self.lost(
+            f"this query has read partition {partition} of topic {name!r} up to offset {at.offset}, but its end moved back to {onward}; records were lost in a power cut or by restoring an older copy of the store",
+            topic=name,
+            partition=partition,
+            asked=at.offset,
+            earliest=onward,
+            lost=at.offset - onward,
+        )

@@ -24,6 +24,7 @@ final class TopicScan implements SupportsReportStatistics, Batch {
   private Batch planned;
   private volatile JsonNode plan;
   private JsonNode size;
+  private volatile boolean isStream;
 
   TopicScan(String name, ObjectNode arguments, StructType schema) {
     this.name = name;
@@ -43,12 +44,13 @@ final class TopicScan implements SupportsReportStatistics, Batch {
 
   @Override
   public synchronized Statistics estimateStatistics() {
-    if (size == null) {
+    if (size == null && !isStream) {
       size = new Call("size", arguments).answer();
     }
-    final long bytes = size.get("bytes").asLong();
+    // The table's size says nothing about a later micro-batch.
+    final OptionalLong bytes = isStream ? OptionalLong.empty() : OptionalLong.of(size.get("bytes").asLong());
     return new Statistics() {
-      @Override public OptionalLong sizeInBytes() { return OptionalLong.of(bytes); }
+      @Override public OptionalLong sizeInBytes() { return bytes; }
       @Override public OptionalLong numRows() { return OptionalLong.empty(); }
     };
   }
@@ -60,10 +62,11 @@ final class TopicScan implements SupportsReportStatistics, Batch {
 
   @Override
   public MicroBatchStream toMicroBatchStream(String checkpoint) {
+    isStream = true;
     Call call = new Call("stream", withSetting(arguments));
     JsonNode answer = call.answer();
     MicroBatchStream python = call.scan(Call.schema(answer.get("schema"))).toMicroBatchStream(checkpoint);
-    return answer.has("columns") ? ColumnarStream.of(python, Call.schema(answer.get("columns"))) : python;
+    return TopicStream.of(name, python, answer.has("columns") ? Call.schema(answer.get("columns")) : null);
   }
 
   private static ObjectNode withSetting(ObjectNode request) {

@@ -9,6 +9,7 @@ from typing import Any
 
 import pyarrow as pa
 
+from jjq.format.shifted_arrays import normalised
 from jjq.system import files
 
 _IN_MEMORY_BYTES = 32 << 20  # a larger journal moves to a temporary file
@@ -24,7 +25,8 @@ class Journal:
         with files.translated("keep staged rows in", "the temporary directory"):
             position = self._file.seek(0, 2)
             with pa.ipc.new_stream(pa.PythonFile(self._file, "w"), table.schema) as writer:
-                writer.write_table(table)
+                for batch in table.to_batches():
+                    writer.write_batch(normalised(batch))
         self._writes.append((arguments, position))
 
     def __iter__(self) -> Iterator[tuple[dict[str, Any], pa.Table]]:

@@ -15,6 +15,7 @@ from jjq.format import codec as fmt
 from jjq.format.codec import NO_TS
 from jjq.format.mapping import mapped
 from jjq.format.sealed import SealedReader
+from jjq.format.shifted_arrays import find_damage
 from jjq.format.statistics import hold
 from jjq.format.stream import damaged
 from jjq.model import Segment
@@ -50,6 +51,8 @@ def check_sealed(directory: Path, segment: Segment, schema: pa.Schema, tick: Tic
     at, low, high = segment.base, 1 << 62, NO_TS
     declared = {name: reader.bounds(name) for name in schema.names[SYSTEM_COLUMNS:]}
     for number, (base, batch) in enumerate(reader.scan(segment.base, segment.end)):
+        if why := find_damage(batch):
+            raise reader.damaged(why, number)
         bounds = time_range(batch.column(0).cast(pa.int64()))
         field = reader.field(number)
         if base != at or (field.min_ts, field.max_ts) != bounds:

@@ -376,6 +376,7 @@ class SealedReader:
                 if fmt.crc32c(body.slice(start, end - start)) != field.column_crcs[i]:
                     raise flatbuffers.NotAMessage(f"column {self.schema.field(i).name!r} does not match its checksum")
             batch = self._decode(message, head, columns)
+            batch.validate()  # see `shifted_arrays`
         except (flatbuffers.NotAMessage, pa.ArrowInvalid, OSError) as error:
             raise self.damaged(str(error), number) from error
         if batch.num_rows != field.rows:

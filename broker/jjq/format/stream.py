@@ -350,7 +350,9 @@ class StreamReader:
             return None
         try:
             messages = pa.ipc.MessageReader.open_stream(data.slice(0, size))
-            batch = pa.concat_batches([pa.ipc.read_record_batch(each, self.schema) for each in messages])
+            batches = [pa.ipc.read_record_batch(each, self.schema) for each in messages]
+            pa.Table.from_batches(batches).validate()
+            batch = pa.concat_batches(batches)
         except (pa.ArrowInvalid, OSError):
             return None
         return batch if batch.num_rows == rows else None
@@ -385,6 +387,7 @@ class StreamReader:
             message = data.slice(entry.position - origin, entry.length)
             try:
                 batch = pa.ipc.read_record_batch(message, self.schema)
+                batch.validate()  # see `shifted_arrays`
             except (pa.ArrowInvalid, OSError) as error:
                 raise self._damaged(entry, str(error)) from error
             if batch.num_rows != entry.rows:

@@ -11,6 +11,7 @@ import pyarrow as pa
 from jjq.errors import DamagedSegment
 from jjq.format import flatbuffers
 from jjq.format.codec import crc32c, stream_head
+from jjq.format.shifted_arrays import find_damage
 from jjq.format.stream import first_at_least
 from jjq.postgres.driver import PostgresDriver, Row
 from jjq.storage.upkeep import Batches
@@ -26,12 +27,15 @@ class InlineReader:
     def __init__(self, driver: PostgresDriver, uuid: str, schema: pa.Schema) -> None:
         self._driver, self._uuid, self._schema = driver, uuid, schema
 
-    def scan(self, start: int, end: int) -> Batches:
-        """Yields verified, untrimmed batches that cover `[start, end)`, each with its first offset."""
-        rows = self._driver.rows("batches_in", segment=self._uuid, start_offset=start, end_offset=end)
-        yield from self.decode(rows, start)
+    def scan(self, start: int, end: int, *, thorough: bool = False) -> Batches:
+        """Yields verified, untrimmed batches that cover `[start, end)`, each with its first offset.
 
-    def decode(self, rows: Sequence[Row], start: int) -> Batches:
+        `thorough` also finds shifted text, which costs too much for every read.
+        """
+        rows = self._driver.rows("batches_in", segment=self._uuid, start_offset=start, end_offset=end)
+        yield from self.decode(rows, start, thorough=thorough)
+
+    def decode(self, rows: Sequence[Row], start: int, *, thorough: bool = False) -> Batches:
         """Like `scan`, for rows that have been fetched."""
         if not rows:
             raise self._missing()
@@ -49,8 +53,20 @@ class InlineReader:
                 stamps = struct.pack("<q", stamp) * (stop - base)
                 parts += (body[:head], stamps, memoryview(body)[head + len(stamps) :])
             at = stop
+        table = pa.ipc.open_stream(b"".join(parts)).read_all()
+        try:
+            table.validate()
+        except pa.ArrowInvalid:
+            thorough = True
+        batches = table.to_batches() if thorough else []
+        for number, batch in enumerate(batches):
+            if find_damage(batch):
+                table = pa.Table.from_batches(batches[:number], table.schema)
+                at = first + len(table)
+                lost = at, at + len(batch)
+                break
         if at > start:
-            for batch in pa.ipc.open_stream(b"".join(parts)).read_all().combine_chunks().to_batches():
+            for batch in table.combine_chunks().to_batches():
                 yield first, batch
                 first += batch.num_rows
         if lost is not None:

@@ -7,6 +7,8 @@ from collections.abc import Callable, Iterator
 
 from jjq.catalog.rows import PartitionRow
 from jjq.format.sealed import SealedReader
+from jjq.format.shifted_arrays import find_damage
+from jjq.format.stream import damaged
 from jjq.model import Segment, TopicRow
 from jjq.postgres import inline
 from jjq.postgres.driver import PostgresDriver
@@ -41,14 +43,17 @@ class PostgresSegments:
         return inline.location(self._driver, str(row.active))
 
     def scan(self, segment: Segment) -> Batches:
-        return self.scan_range(segment, segment.base, segment.end)
+        return self.scan_range(segment, segment.base, segment.end, thorough=False)
 
-    def scan_range(self, segment: Segment, start: int, end: int) -> Batches:
-        """Reads between two batch boundaries."""
+    def scan_range(self, segment: Segment, start: int, end: int, *, thorough: bool = True) -> Batches:
+        """Reads between two batch boundaries. See `InlineReader.scan` for `thorough`."""
         if segment.key is not None:
-            yield from self._source.open_sealed(self.partition, segment).scan(start, end)
+            for base, batch in self._source.open_sealed(self.partition, segment).scan(start, end):
+                if thorough and (why := find_damage(batch)):
+                    raise damaged(self.location(segment), 0, (base, base + len(batch)), why)
+                yield base, batch
             return
-        for base, batch in self._source.stream(segment).scan(start, end):
+        for base, batch in self._source.stream(segment).scan(start, end, thorough=thorough):
             yield base, batch
             start = base + batch.num_rows
         if start < end:
@@ -67,7 +72,7 @@ class PostgresSegments:
         if segment.key is not None:
             check_object(self._cold(), segment, on_bytes)
         elif segment.rows:
-            for _, batch in self.scan(segment):
+            for _, batch in self.scan_range(segment, segment.base, segment.end):
                 on_bytes(segment.length * batch.num_rows // segment.rows)
 
     def check_active(self, row: PartitionRow, on_bytes: Callable[[int], None]) -> ActiveEnd:

@@ -6,6 +6,7 @@ memory use.
 
 from __future__ import annotations
 
+import contextlib
 import struct
 from pathlib import Path
 
@@ -20,6 +21,7 @@ from jjq.format.check import Tick, check_row, check_sealed, ignore_bytes, prefix
 from jjq.format.codec import BATCH, CLOSE, NO_TS, OPEN, Entry
 from jjq.format.contracts import TopicMetadataSource
 from jjq.format.mapping import mapped
+from jjq.format.shifted_arrays import find_damage
 from jjq.format.stream import StreamReader, damaged, stream_paths
 from jjq.format.template import RowsTemplate
 from jjq.model import Segment
@@ -189,6 +191,10 @@ def _check_entry(
         )
     if entry.appended_at < sums.appended_at:
         raise damaged(reader.index_path, entry.position, (entry.base, entry.end), "append times are out of order")
+    if not entry.layout:  # otherwise a template wrote it, not pyarrow
+        with contextlib.suppress(pa.ArrowInvalid, OSError):  # the scan reports these
+            if why := find_damage(pa.ipc.read_record_batch(message, reader.schema)):
+                raise damaged(reader.path, entry.position, (entry.base, entry.end), why)
     sums.end, sums.position, sums.appended_at = entry.end, entry.end_position, entry.appended_at
 
 

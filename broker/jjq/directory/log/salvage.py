@@ -14,6 +14,7 @@ from jjq.directory.log.recovery import message_at
 from jjq.format import codec as fmt
 from jjq.format import flatbuffers
 from jjq.format.codec import CLOSE, ENTRY_SIZE, Entry
+from jjq.format.shifted_arrays import find_damage
 from jjq.system import files
 
 _EVER = 1 << 62
@@ -121,7 +122,8 @@ class DamagedFile:
 
     def _decodes(self, piece: Piece, schema: pa.Schema) -> bool:
         try:
-            return bool(self.read(piece, schema).num_rows == piece.rows)
+            batch = self.read(piece, schema)
+            return batch.num_rows == piece.rows and find_damage(batch) is None
         except (pa.ArrowException, OSError):
             return False
 

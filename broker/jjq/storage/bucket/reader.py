@@ -7,6 +7,7 @@ run, and a run is fetched with one request. A scan keeps several requests in pro
 from __future__ import annotations
 
 import bisect
+import tempfile
 import threading
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -20,11 +21,13 @@ from jjq.errors import DamagedSegment
 from jjq.format import codec as fmt
 from jjq.format import flatbuffers
 from jjq.format.sealed import BATCH_SUMMARIES, MAGIC, SealedReader, unpack_summaries
+from jjq.format.shifted_arrays import find_damage
 from jjq.format.stream import damaged
 from jjq.model import Segment, Slice
 from jjq.storage.bucket.object_store import ObjectFile, ObjectStore
 from jjq.storage.bucket.packs import part_of
 from jjq.storage.bucket.range_cache import CACHE
+from jjq.system import files
 
 READ_AHEAD_BYTES = 24 << 20
 _RUN_BYTES = 2 << 20
@@ -224,11 +227,18 @@ def check_object(objects: ObjectStore, segment: Segment, on_bytes: Callable[[int
     """Compares every byte of a segment's object with the catalog. Raises DamagedSegment or FileNotFoundError."""
     key = str(segment.key)
     file, crc = objects.open(key), 0
-    for chunk in file.chunks():
-        crc = fmt.crc32c(chunk, crc)
-        on_bytes(len(chunk))
-    if (file.size, crc) != (segment.length, segment.crc):
-        why = "the object does not match the checksum in the catalog"
+    why: str | None = "the object does not match the checksum in the catalog"
+    # Only intact bytes are safe to decode, so they are kept until the checksum is known.
+    with files.reading(Path(tempfile.gettempdir())), tempfile.SpooledTemporaryFile(8 << 20) as copy:
+        for chunk in file.chunks():
+            crc = fmt.crc32c(chunk, crc)
+            on_bytes(len(chunk))
+            copy.write(chunk)
+        if (file.size, crc) == (segment.length, segment.crc):
+            reader = pa.ipc.open_file(pa.PythonFile(copy, "r"), options=pa.ipc.IpcReadOptions(use_threads=False))
+            batches = map(reader.get_batch, range(reader.num_record_batches))
+            why = next(filter(None, map(find_damage, batches)), None)
+    if why:
         raise damaged(objects.location(key), 0, (segment.base, segment.end), why)
 
 

@@ -10,7 +10,8 @@ import jjq
 from jjq import recovery
 from jjq.format import codec
 from jjq.format.shifted_arrays import find_damage
-from tests.engine.test_hidden_topics import store as store
+from tests.support.locations import location as location
+from tests.support.locations import store as store
 
 
 def write(store, topic, values, staged):

@@ -26,6 +26,9 @@ from jjq.api.tables.planning import (
 from jjq.api.tables.reading import read_latest, read_parts
 from jjq.api.tables.scan import Part, Scan
 from jjq.api.tables.source import LogAccess
+from jjq.api.writes.plan import ALL_ROWS, Append, ChangeRows, Swap, WritePlan, WriterBatch, plan_overwrite
+from jjq.api.writes.preconditions import Precondition
+from jjq.api.writes.target import DATABASE_BYTES, Owner
 from jjq.base.backoff import Backoff
 from jjq.base.checks import counted, reject_tilde, short_repr, unique
 from jjq.base.clock import format_duration, host, parse_instant, to_us
@@ -67,13 +70,17 @@ if TYPE_CHECKING:
     from jjq.decoding.decoder import Decoder
 
 __all__ = [
+    "ALL_ROWS",
+    "DATABASE_BYTES",
     "DELETED",
     "MAX_PARTITIONS",
     "NEVER",
     "RESCUED",
     "SEALED_BATCH_BYTES",
+    "Append",
     "Backoff",
     "Bounds",
+    "ChangeRows",
     "Column",
     "Compare",
     "Decoding",
@@ -86,14 +93,19 @@ __all__ = [
     "LogAccess",
     "Matches",
     "OneOf",
+    "Owner",
     "Part",
+    "Precondition",
     "Predicate",
     "Rules",
     "RunId",
     "Scan",
+    "Swap",
     "TablePart",
     "TableRead",
     "TableSnapshot",
+    "WritePlan",
+    "WriterBatch",
     "as_version",
     "behind",
     "cast",
@@ -136,6 +148,7 @@ __all__ = [
     "parse_where",
     "paths",
     "plan_first_batch",
+    "plan_overwrite",
     "plan_pieces",
     "read_before",
     "read_latest",

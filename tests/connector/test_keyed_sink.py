@@ -7,8 +7,8 @@ from hypothesis import strategies as st
 from pyspark.sql.types import StringType, StructField, StructType, VariantType
 
 import jjq
+from jjq.api.writes import deletes
 from pyspark_jjq.session_tables import defined
-from pyspark_jjq.write import replacement
 from tests.support import readers
 from tests.support.writers import LATE_TASK, micro_batch, run_tasks, sink
 
@@ -187,7 +187,7 @@ def test_the_table_equals_the_last_complete_result(tmp_path_factory, steps):
             for batch_id, (result, pushed, event) in enumerate(steps):
                 topic.push_table(users(*pushed, name="pushed"))
                 if event == "restart":
-                    replacement._superseded.clear()
+                    deletes._superseded.clear()
                 elif event == "replay" and batch_id:
                     micro_batch(sink(store), [users()], batch_id - 1, complete=True)
                 elif event == "empty":

@@ -1,17 +1,17 @@
 """Overwrite and truncate, which delete keys in a keyed topic and swap any other topic."""
 
 import pyarrow as pa
-import pyarrow.compute as pc
 import pytest
 from pyspark.sql.pandas.types import from_arrow_schema
 
 import jjq
-from pyspark_jjq.write.replacement import RowFilter
-from pyspark_jjq.write.writer import StreamWriter, truncate
+from jjq.integration import Column, Compare, plan_overwrite
+from pyspark_jjq.write.writer import StreamWriter
 from tests.support.shared import wait_until
 from tests.support.writers import LATE_TASK, micro_batch, save, sink, start_save
 
 OLD = {1: 1, 2: 2, 3: 3}
+IS_LARGE = Compare(Column(("n",), pa.int64()), "greater", 1)
 
 
 def rows(values):
@@ -31,8 +31,8 @@ def table(store):
     return {row["id"]: row["n"] for row in found}
 
 
-def is_large(batch):
-    return pc.greater(batch["n"], 1)
+def truncate(store):
+    plan_overwrite(store, store.topic("t")).commit(store, [])
 
 
 with_and_without_key = pytest.mark.parametrize("key", ["id", None])
@@ -46,7 +46,7 @@ def test_an_overwrite_and_a_truncate_keep_the_definition(store, key, task):
     assert table(store) == OLD
     commit()
     assert table(store) == {2: 20, 4: 40}
-    truncate(sink(store).options)
+    truncate(store)
     after = store.topic("t")
     assert (table(store), after.config, after.schema, after.partitions) == ({}, before.config, before.schema, 2)
 
@@ -138,7 +138,7 @@ def test_a_batch_is_still_a_repeat_after_its_topic_was_renamed(store):
 def test_an_overwrite_by_condition_leaves_other_keys_to_other_writers(store):
     topic = create(store, key="id")
     topic.push({"id": 5, "n": None})
-    commit = start_save(sink(store), rows({2: 20}), overwrite=True, where=RowFilter(["n"], is_large))
+    commit = start_save(sink(store), rows({2: 20}), overwrite=True, where=IS_LARGE)
     topic.push({"id": 1, "n": 0})
     commit()
     assert table(store) == {1: 0, 2: 20, 5: None}
@@ -151,7 +151,7 @@ def test_with_a_sequence_column_an_overwrite_takes_effect_or_fails(store):
     assert table(store) == OLD
     save(sink(store), rows({2: 2}), overwrite=True)
     assert table(store) == {2: 2}
-    truncate(sink(store).options)
+    truncate(store)
     assert table(store) == {}
 
 
@@ -170,7 +170,7 @@ def test_replacements_that_need_a_key_or_a_topic_are_refused(store):
     with pytest.raises(jjq.InvalidArgument):
         StreamWriter(sink(store).options, from_arrow_schema(rows({}).schema), True, is_table=True)
     with pytest.raises(jjq.InvalidArgument):
-        save(sink(store), rows({}), overwrite=True, where=RowFilter(["n"], is_large))
+        save(sink(store), rows({}), overwrite=True, where=IS_LARGE)
     with pytest.raises(jjq.InvalidArgument):
         save(sink(store, topic=None), pa.record_batch({"topic": ["u"], "value": ["x"]}), overwrite=True)
     assert table(store) == OLD

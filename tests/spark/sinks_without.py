@@ -13,9 +13,10 @@ from pyspark import TaskContext, cloudpickle
 from pyspark.sql.datasource import WriterCommitMessage
 from pyspark.sql.types import StructType
 
+from jjq.integration import WriterBatch
 from pyspark_jjq import DefaultSource
 from pyspark_jjq.stores import open_store
-from pyspark_jjq.write.writer import BatchWriter, Staged, StreamWriter, all_files, store_for_stream
+from pyspark_jjq.write.writer import BatchWriter, Staged, StreamWriter, commit_messages, store_for_stream
 
 cloudpickle.register_pickle_by_value(sys.modules[__name__])
 
@@ -25,8 +26,7 @@ class WithoutWriterRow(StreamWriter):
 
     def commit(self, messages: list[WriterCommitMessage | None], batchId: int) -> None:  # noqa: N803 - Spark's name
         store = store_for_stream(self.target, batchId)
-        with all_files(self.target, store, messages, None) as files:
-            store.commit(files)
+        commit_messages(self.target, store, messages, None)
 
 
 class WithoutStaging(StreamWriter):
@@ -55,8 +55,7 @@ class WithMicroBatchIds(BatchWriter):
         [ids] = {m.query_id for m in messages if isinstance(m, Staged)}
         query, batch = str(ids).split()
         store = open_store(self.options.path)
-        with all_files(self.target, store, messages, None) as files:
-            store.commit(files, writer_id=f"spark:{query}", batch_id=int(batch), query_id=query)
+        commit_messages(self.target, store, messages, WriterBatch(f"spark:{query}", int(batch), query))
 
 
 def source(label: str, stream: Any = StreamWriter, batch: Any = BatchWriter) -> type[DefaultSource]:

@@ -17,6 +17,7 @@ from jjq.api.read_point import ReadPoint, last_emptied
 from jjq.api.stage import CommitRequest
 from jjq.api.tables.history import emptied_at
 from jjq.api.tables.latest import partition_runs
+from jjq.api.writes.preconditions import Precondition
 from jjq.base.background import overlapped
 from jjq.base.checks import short_repr
 from jjq.catalog.rows import MAX_OFFSET, committed_before
@@ -24,7 +25,7 @@ from jjq.columns import compute as pc
 from jjq.columns.declared_key import DELETED
 from jjq.engine.topic_log import log_reader, open_topic
 from jjq.engine.write import repeats, staging
-from jjq.errors import CommitConflict, DataLoss, Hint, InvalidArgument, StagedFileMissing, StaleChange, TopicDeleted
+from jjq.errors import CommitConflict, DataLoss, InvalidArgument, StagedFileMissing, StaleChange, TopicDeleted
 from jjq.format.sealed import SEALED_BATCH_BYTES
 from jjq.format.snapshots import erased
 from jjq.model import NOW, Commit, Slice, StagedFile, TablePart, TableRead
@@ -121,30 +122,23 @@ class _Condition:
             for partition, rows in _by_partition(found):
                 fewer, more = sorted((rows["_key"], self._changes(partition)["_key"]), key=len)
                 if (i := pc.index(pc.is_in(more, fewer), True).as_py()) >= 0:
-                    raise self._conflict(f"had its key {_shown(more[i])} changed by another writer")
+                    raise Precondition.KEYS_UNCHANGED.failed(self._topic.name, key=_shown(more[i]))
         except DataLoss as error:
-            raise self._conflict("no longer has the history of the changes made") from error
+            raise Precondition.HISTORY_KEPT.failed(self._topic.name) from error
         self._compared_to.update({each.partition: each.end for each in slices})
 
     def _new_records(self) -> list[Slice]:
         if last_emptied(self._context.topic_row(self._topic.id)) != self._point.emptied_at:
-            raise self._conflict("was emptied")
+            raise Precondition.NOT_EMPTIED.failed(self._topic.name)
         reader, ranges = log_reader(self._topic), []
         for now in reader.source.offsets(sorted(self._compared_to)):
             start = self._compared_to[now.partition]
             if now.lineage != self._point.places[now.partition][1] or now.end < start:
-                raise self._conflict("may have lost records in a failover, restore or power cut")
+                raise Precondition.SAME_LINEAGE.failed(self._topic.name)
             if start < now.end:
                 ranges.append(OffsetRange(now.partition, start, now.end))
         intact = reader.plan_intact(ranges)
         return [piece for each in ranges for piece in intact.get(each.partition) or reader.plan(*each)]
-
-    def _conflict(self, event: str) -> CommitConflict:
-        return CommitConflict(
-            f"topic {self._topic.name!r} {event} after it was read, so nothing was written",
-            hint=Hint("take a new read point, and read and stage the rows again", spark="run the statement again"),
-            topic=self._topic.name,
-        )
 
     def check_sequence(self) -> None:
         """Raises StaleChange if a staged change would lose to its key's current row or delete."""

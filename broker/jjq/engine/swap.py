@@ -7,11 +7,9 @@ Both keep their state beside their stored settings.
 from __future__ import annotations
 
 import contextlib
-import json
 import logging
 import uuid
-import zlib
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -26,6 +24,7 @@ from jjq.config import DAY_US, TopicConfig
 from jjq.engine import topics
 from jjq.engine.write import objects
 from jjq.engine.write.repeats import check_swap_in_effect, find_repeat
+from jjq.engine.write.swap_state import SwapState, check_state
 from jjq.errors import (
     CommitConflict,
     Hint,
@@ -40,6 +39,7 @@ from jjq.model import (
     DRAFT,
     EPHEMERAL,
     SWAP,
+    PartitionOffsets,
     TopicOffsets,
     TopicRow,
     is_hidden,
@@ -67,19 +67,19 @@ def draft(
     pipes: Collection[str] = (),
 ) -> TopicRow:
     """See `Store.draft_topic`. The `pipes`, given by ID, may use the topic, and keep the draft from expiring."""
-    old, defaults, state = context.catalog.topic(name), None, None
+    old, defaults, state = context.catalog.topic(name), None, {"replaces": None}
     _check_lasting(name, settings, *([old.config] if old else []))
     if old is not None:
         if mode == "create":
             raise _exists(name)
         check_unused(context, name, pipes=pipes)
         offsets = context.reader(old.id, name).source.offsets(range(old.partitions))
-        state = [_definition(old), _ends(old.id, ((each.end, each.lineage) for each in offsets))]
+        state = SwapState.of(old, offsets).stored()
         if mode == "overwrite":
             defaults, partitions = TopicConfig.from_dict(old.config), partitions or old.partitions
             if schema is None and old.schema is not None:
                 schema = without_deleted(old.schema) if defaults.key else old.schema
-    stored = {SWAP: {"mode": mode, "replaces": state, "pipes": list(pipes)}}
+    stored = {SWAP: {"mode": mode, **state, "pipes": list(pipes)}}
     hidden = f"{DRAFT}{uuid.uuid4().hex}:{name}"
     return topics.create(context, hidden, partitions, schema, False, settings, defaults=defaults, stored=stored)
 
@@ -119,23 +119,14 @@ def _check_unchanged(tx: Statements, new: TopicRow, old: TopicRow | None, expect
     name, state = visible_name(new.name), new.config[SWAP]
     if old is not None and state["mode"] == "create":
         raise _exists(name)
-    ends = old and _ends(old.id, ((each.end_offset, each.lineage) for each in _partitions(tx, old)))
-    seen = ends if expected is None else _ends(expected.id, ((each.end, each.lineage) for each in expected.partitions))
-    if state["replaces"] != (old and [_definition(old), ends]) or seen != ends:
-        raise CommitConflict(
-            f"topic {name!r} gained records or was changed while its replacement was being written, so it was not "
-            "replaced; stop its writers and write the replacement again",
-            topic=name,
-        )
+    now = None if old is None else SwapState.of(old, _offsets(tx, old))
+    check_state(name, SwapState.from_stored(state), now)
+    if expected is not None:
+        check_state(name, SwapState.of(old or new, expected.partitions)._replace(topic_id=expected.id), now)
 
 
-def _definition(row: TopicRow) -> int:
-    return zlib.crc32(json.dumps([row.partitions, row.schema_version, row.config], sort_keys=True).encode())
-
-
-def _ends(topic_id: str, places: Iterable[tuple[int, int]]) -> list[object]:
-    """Changes with every write. Sums are enough, because an end moves back only when its lineage grows."""
-    return [topic_id, *map(sum, zip(*places, strict=True))]
+def _offsets(tx: Statements, row: TopicRow) -> list[PartitionOffsets]:
+    return [PartitionOffsets(p.partition, p.start_offset, p.end_offset, p.lineage) for p in _partitions(tx, row)]
 
 
 def _partitions(tx: Statements, row: TopicRow) -> list[PartitionRow]:

@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
-import contextlib
 import json
 from typing import Any
 
 import pyarrow as pa
 from pyspark.sql.types import StructType
 
-from jjq import InvalidArgument, JjqError, SchemaMismatch, Store, Topic, TopicExists, TopicNotFound, TopicOffsets
-from jjq.integration import merge_schemas
+from jjq import (
+    InvalidArgument,
+    ReadPoint,
+    SchemaMismatch,
+    Topic,
+    TopicExists,
+)
+from jjq.integration import Swap, merge_schemas
 from pyspark_jjq.catalog.definition import LENGTH_KEY, own_properties, stored_columns, topic_arguments
 from pyspark_jjq.catalog.description import describe
 from pyspark_jjq.catalog.names import Request, is_changes, name_of, store_of, topic_of
@@ -53,8 +58,9 @@ def prepare(request: Request) -> dict[str, Any]:
             return describe(request, old) | {"write": {"overwrite": True}}
         mode = "overwrite"
     name = name_of(request) if old is None else old.name
-    draft = store_of(request, create=True).draft_topic(name, mode=mode, **arguments)
-    return describe(request, draft, name) | {"write": {"draft": draft.name}}
+    store = store_of(request, create=True)
+    plan = Swap.begin(store, name, mode, **arguments)
+    return describe(request, store.topic(plan.draft), name) | {"write": {"draft": plan.draft}}
 
 
 def _is_save_as_table(request: Request) -> bool:
@@ -78,22 +84,19 @@ def _has_definition(topic: Topic, request: Request, arguments: dict[str, Any]) -
 
 def replace(request: Request) -> dict[str, Any]:
     """REPLACE TABLE without a query."""
-    draft = prepare({**request, "loaded": False})["write"]["draft"]
-    return describe(request, _swap(store_of(request), draft))
+    prepared = prepare({**request, "loaded": False})
+    return _swap_in_empty(request, Swap(prepared["write"]["draft"]), prepared["table"]["topic"])
 
 
-def _swap(store: Store, draft: str, expected: TopicOffsets | None = None) -> Topic:
-    try:
-        return store.swap_topic(draft, expected=expected)
-    except JjqError:
-        with contextlib.suppress(JjqError):  # maintenance removes it otherwise
-            store.delete_topic(draft)
-        raise
+def _swap_in_empty(request: Request, plan: Swap, name: str) -> dict[str, Any]:
+    store = store_of(request)
+    with plan.aborting(store):
+        plan.commit(store, [])
+    return describe(request, store.topic(name))
 
 
 def discard(request: Request) -> None:
-    with contextlib.suppress(TopicNotFound):
-        store_of(request).delete_topic(request["draft"])
+    Swap(request["draft"]).abort(store_of(request))
 
 
 def alter(request: Request) -> dict[str, Any]:
@@ -110,12 +113,12 @@ def alter(request: Request) -> dict[str, Any]:
     try:
         return describe(request, store.alter_topic(topic.name, **_column_changes(old, new), **settings))
     except SchemaMismatch as error:
-        offsets = store.offsets([topic.name])[topic.name]
-        if not table.typed or any(each.end for each in offsets.partitions):
+        point = ReadPoint.of(topic)
+        if not table.typed or any(point.ends.values()):
             raise SchemaMismatch(f"{error.message}. {_REWRITE}") from None
     # A table without records can take any columns. Declarative pipelines truncate a table and then alter it.
-    draft = store.draft_topic(topic.name, mode="overwrite", schema=new, **settings)
-    return describe(request, _swap(store, draft.name, offsets))
+    plan = Swap.begin(store, topic.name, "overwrite", point, schema=new, **settings)
+    return _swap_in_empty(request, plan, topic.name)
 
 
 def _column_changes(old: pa.Schema, new: pa.Schema) -> dict[str, Any]:

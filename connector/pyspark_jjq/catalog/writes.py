@@ -9,7 +9,7 @@ from typing import Any
 from pyspark.sql.types import StructType
 
 from jjq import CommitConflict, InvalidArgument, ReadPoint, Topic
-from jjq.integration import paths
+from jjq.integration import Predicate, plan_overwrite
 from pyspark_jjq.catalog.filters import ALWAYS, Node, translate
 from pyspark_jjq.catalog.moment import point_in
 from pyspark_jjq.catalog.names import CHANGES, Request, store_of
@@ -17,7 +17,6 @@ from pyspark_jjq.catalog.options import Connection, merges_schema
 from pyspark_jjq.catalog.table import Table
 from pyspark_jjq.options.parse import parse_source
 from pyspark_jjq.write import writer
-from pyspark_jjq.write.replacement import RowFilter
 
 
 def begin(request: Request) -> dict[str, Any]:
@@ -67,8 +66,10 @@ def stream_writer(text: str, schema: StructType, complete: bool) -> writer.Strea
 
 
 def truncate(request: Request) -> None:
-    _target(request, Table.from_json(request["table"]))
-    writer.truncate(_options(request))
+    store = store_of(request)
+    plan = plan_overwrite(store, _target(request, Table.from_json(request["table"])))
+    with plan.aborting(store):
+        plan.commit(store, [])
 
 
 def _options(request: Request) -> dict[str, str]:
@@ -83,7 +84,7 @@ def _target(request: Request, table: Table) -> Topic:
     return topic
 
 
-def _replaced_rows(request: Request) -> RowFilter | None:
+def _replaced_rows(request: Request) -> Predicate | None:
     """The condition of an overwrite. Spark does not check it again, so every part of it must be exact."""
     if "where" not in request:
         return None
@@ -94,8 +95,7 @@ def _replaced_rows(request: Request) -> RowFilter | None:
             "an overwrite by condition needs a table with a key, and comparisons of columns with constants; otherwise "
             "use INSERT OVERWRITE t SELECT * FROM t WHERE (condition) IS NOT TRUE UNION ALL SELECT * FROM new_rows"
         )
-    condition = translate(request["where"], fields)
-    return RowFilter(sorted({path[0] for path in paths(condition)}), condition.mask)
+    return translate(request["where"], fields)
 
 
 def _comparisons(nodes: Sequence[Node]) -> Iterator[Node]:

@@ -16,7 +16,9 @@ from pyspark.sql.types import BooleanType, StructField, StructType
 from jjq import Forbidden, InvalidArgument, SchemaMismatch, Stage, Store, StoreNotFound, Topic, TopicNotFound
 from jjq.integration import (
     DELETED,
-    KeyFormat,
+    Append,
+    ChangeRows,
+    WritePlan,
     check_name,
     check_schema,
     conform,
@@ -73,7 +75,7 @@ def destination(options: SinkOptions, schema: StructType, *, streaming: bool, ov
         )
     if target.new and not (streaming or overwrite):
         target.create()
-    return replace(target, driver_path=DriverPath.of(options.path), replaces_table=overwrite and bool(target.key))
+    return replace(target, driver_path=DriverPath.of(options.path))
 
 
 def _without(schema: StructType, *names: str | None) -> StructType:
@@ -258,7 +260,7 @@ class Destination(abc.ABC):
     _: KW_ONLY
     new: bool = False  # the topic (or the store, if rows name their topics) does not exist yet
     key: tuple[str, ...] = ()  # the topic's declared key
-    replaces_table: bool = False  # complete mode or an overwrite, on a keyed topic
+    plan: WritePlan = field(default_factory=Append)
     topic_id: str = ""  # if the topic existed
     driver_path: DriverPath | None = None
     ignores_timestamps: bool = False  # the frame has record times, but the topic assigns its own
@@ -278,7 +280,7 @@ class Destination(abc.ABC):
 
     def has_null_rows(self, batch: pa.RecordBatch) -> bool:
         """Return whether a row looks like a delete whose `_deleted` was not selected: it has only a key."""
-        if not self.key or self.replaces_table or DELETED in match_names(self.schema.names, [DELETED]):
+        if not self.key or isinstance(self.plan, ChangeRows) or DELETED in match_names(self.schema.names, [DELETED]):
             return False
         in_deletes = list(filter(None, (*self.key, self.options.sequence_by, self.options.timestamp_column)))
         ignored = match_names(in_deletes, self.schema.names)
@@ -383,9 +385,7 @@ class SchemaRows(Destination):
         merge = self.options.merge_schema and rows.schema != topic.schema
         times, route = self._timestamps(topic, batch), self._route(topic, batch, task)
         staging.stage.write(topic, rows, key=key, timestamps=times, merge_schema=merge, **route)
-        if self.replaces_table:
-            keys, _ = KeyFormat(rows.schema, self.key).apply(rows.columns)
-            staging.keys.extend(keys.chunks)
+        staging.keys.extend(self.plan.admit(rows, self.key))
 
 
 @dataclass(frozen=True)

@@ -14,15 +14,13 @@ import pyarrow as pa
 from pyspark.sql.datasource import WriterCommitMessage
 
 from jjq import StagedFile, Store
+from jjq.integration import DATABASE_BYTES, Owner
 from pyspark_jjq.write.destination import Destination, Staging
 
 # A task does not know how many others there are, so its allowance shrinks with its number. Tasks of equal size send at
 # most DRIVER_BYTES together, and no sizes whatever add up to more than 180 MiB.
 DRIVER_BYTES = 16 << 20
 TASK_BYTES = 4 << 20
-DATABASE_BYTES = 8 << 20  # of one commit; a shared store gets larger ones as objects
-
-Owner = tuple[str, int] | None  # the writer and batch, by which maintenance recognises abandoned files
 
 
 @dataclass(frozen=True)

@@ -6,7 +6,6 @@ also records (writer, batch). Task retries, driver crashes and replayed micro-ba
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import logging
 import uuid
@@ -19,18 +18,27 @@ from pyspark.sql.datasource import DataSourceArrowWriter, WriterCommitMessage
 from pyspark.sql.types import StructType
 
 from jjq import Commit, Forbidden, InvalidArgument, JjqError, ReadPoint, StagedFile, Store, StoreNotFound, TopicNotFound
-from jjq.integration import RunId, check_name, counted
+from jjq.integration import (
+    ALL_ROWS,
+    Append,
+    ChangeRows,
+    Predicate,
+    RunId,
+    Swap,
+    WriterBatch,
+    check_name,
+    counted,
+)
 from pyspark_jjq.errors import message_first
 from pyspark_jjq.options.parse import SinkOptions, parse_sink
 from pyspark_jjq.session_tables import to_write
 from pyspark_jjq.stores import freeze_gc, open_store, with_retries
 from pyspark_jjq.versions import DataSourceStreamArrowWriter
-from pyspark_jjq.write import drafts
 from pyspark_jjq.write.checkpoints import source_digest
 from pyspark_jjq.write.destination import Destination, destination
 from pyspark_jjq.write.identity import BATCH_ID, QUERY_ID, RUN_ID, RUN_OPTION, Run, run_id_of
-from pyspark_jjq.write.replacement import Replacement, RowFilter
-from pyspark_jjq.write.task_output import Owner, Staged, files_of, stage_messages, write_task
+from pyspark_jjq.write.planning import overwriting, with_plan
+from pyspark_jjq.write.task_output import Staged, files_of, stage_messages, write_task
 
 log = logging.getLogger("jjq.spark")
 
@@ -111,39 +119,32 @@ def query_of(messages: Sequence[WriterCommitMessage | None]) -> tuple[str | None
     return next(((m.query_id, m.run_id) for m in messages if isinstance(m, Staged) and m.query_id), (None, None))
 
 
-@contextlib.contextmanager
-def all_files(
-    target: Destination,
-    store: Store,
-    messages: Sequence[WriterCommitMessage | None],
-    owner: Owner,
-    replacement: Replacement | None = None,
-) -> Iterator[list[StagedFile]]:
-    """Stage the rows in the messages, and yield the files to commit. An error discards those that are uncommitted."""
+def commit_messages(
+    target: Destination, store: Store, messages: Sequence[WriterCommitMessage | None], batch: WriterBatch | None
+) -> None:
+    """Stage the rows in the messages, and commit them with the tasks' files."""
     files: list[StagedFile] = []
     keys: list[pa.Array] = []
+    staged = [each for each in messages if isinstance(each, Staged)]
+    if any(each.has_null_rows for each in staged):
+        _warn_of_null_rows(target.options.path, target.options.topic)
     try:
-        staged = [each for each in messages if isinstance(each, Staged)]
-        if any(each.has_null_rows for each in staged):
-            _warn_of_null_rows(target.options.path, target.options.topic)
-        files.extend(stage_messages(target, store, staged, owner, keys))
-        if replacement is not None:
-            files.extend(replacement.stage_deletes(keys, owner))
-        yield files
+        files.extend(stage_messages(target, store, staged, batch.owner if batch else None, keys))
+        done = target.plan.commit(store, files, batch, keys)
     except BaseException:
-        discard(target.options, list(set(files) - set(files_of(messages))))  # Spark's abort knows only the tasks' files
+        Append().abort(store, list(set(files) - set(files_of(messages))))  # Spark's abort knows only the tasks' files
         raise
+    if batch is not None and done.duplicate:
+        _log_duplicate(done, batch, files if isinstance(target.plan, Append) else None)
 
 
-def discard(options: SinkOptions, files: Sequence[StagedFile]) -> None:
-    """Delete the staged files of a failed write. Maintenance removes any that remain."""
-    if not files:
-        return
-    try:
-        open_store(options.path).discard(files)
-    except JjqError as error:
-        # Do not mask the error that failed the write.
-        log.warning("%s of a failed write left for maintenance: %s", counted(len(files), "staged file"), error)
+def abort_messages(target: Destination, messages: Sequence[WriterCommitMessage | None]) -> None:
+    """Maintenance removes whatever remains."""
+    if (files := files_of(messages)) or isinstance(target.plan, Swap):
+        try:
+            target.plan.abort(open_store(target.options.path), files)
+        except JjqError as error:  # do not mask the error that failed the write
+            log.warning("%s of a failed write left for maintenance: %s", counted(len(files), "staged file"), error)
 
 
 def _options(given: Mapping[str, str], schema: StructType) -> SinkOptions:
@@ -170,7 +171,7 @@ class BatchWriter(DataSourceArrowWriter):
         overwrite: bool,
         *,
         read_at: ReadPoint | None = None,
-        where: RowFilter | None = None,
+        where: Predicate | None = None,
         draft: str | None = None,
     ) -> None:
         # `write_batches` names the run, which the tasks of Spark Connect do not know.
@@ -184,17 +185,13 @@ class BatchWriter(DataSourceArrowWriter):
             replace(options, topic=draft or options.topic), schema, streaming=False, overwrite=overwrite
         )
         target.warn()
-        if where is not None and not target.key:
-            raise InvalidArgument(
-                f"an overwrite by condition needs a declared key, which topic {options.topic!r} lacks; overwrite all "
-                "of it, with the new rows and those that should stay"
-            )
-        if overwrite and (target.new or not target.key):
-            draft = drafts.create(target)
-            target = replace(target, options=replace(target.options, topic=draft), replaces_table=False)
-        elif overwrite and read_at is None:
-            read_at = ReadPoint.of(open_store(options.path).topic_by_id(target.topic_id))
-        self.target, self.read_at, self.where, self.draft = target, read_at, where, draft
+        if draft is not None:
+            target = with_plan(target, Swap(draft, read_at))
+        elif overwrite:
+            target = overwriting(target, where, read_at)
+        elif read_at is not None:
+            target = with_plan(target, ChangeRows(read_at))
+        self.target = target
 
     @message_first()
     def write(self, iterator: Iterator[pa.RecordBatch]) -> Staged:
@@ -202,31 +199,17 @@ class BatchWriter(DataSourceArrowWriter):
 
     @message_first()
     def commit(self, messages: list[WriterCommitMessage | None]) -> None:
-        store, writer, batch = open_store(self.options.path), self.options.writer_id, self.options.batch_id
-        owner = None if writer is None or batch is None else (writer, batch)
+        store = open_store(self.options.path)
+        if not any(isinstance(each, Staged) and (each.rows or each.files) for each in messages):
+            self.target.add_columns(store)
+        commit_messages(self.target, store, messages, self._batch(messages))
+
+    def _batch(self, messages: Sequence[WriterCommitMessage | None]) -> WriterBatch | None:
+        writer, batch = self.options.writer_id, self.options.batch_id
+        if writer is None or batch is None:
+            return None
         query, run = self._query_and_run(messages)
-        points, replacement = [] if self.read_at is None else [self.read_at], None
-        if self.read_at is not None and self.target.replaces_table:
-            replacement = Replacement(store, store.topic_by_id(self.read_at.topic_id), self.read_at, self.where)
-        with all_files(self.target, store, messages, owner, replacement) as files:
-            if not any(isinstance(each, Staged) and (each.rows or each.files) for each in messages):
-                self.target.add_columns(store)
-            if self.draft is not None:
-                store.commit(files)
-                ids = {"writer_id": writer, "batch_id": batch, "query_id": query, "run_id": run}
-                is_new = drafts.swap(store, self.draft, self.read_at, **ids)
-                _log_duplicate(Commit(duplicate=not is_new), writer, batch, None)
-                return
-            if writer is None:
-                store.commit(files, read_at=points)
-                return
-            may_differ = self.run is not None or bool(points)  # the first commit changed the table that a repeat reads
-            done = with_retries(
-                lambda: store.commit(
-                    files, writer, batch, query, run_id=run, rows_may_differ=may_differ, read_at=points
-                )
-            )
-        _log_duplicate(done, writer, batch, None if points else files)
+        return WriterBatch(writer, batch, query, run, rows_may_differ=self.run is not None, retry=with_retries)
 
     def _query_and_run(self, messages: Sequence[WriterCommitMessage | None]) -> tuple[str | None, str | None]:
         query, run = self.run or query_of(messages)
@@ -235,26 +218,7 @@ class BatchWriter(DataSourceArrowWriter):
         return query, run
 
     def abort(self, messages: list[WriterCommitMessage | None]) -> None:
-        discard(self.options, files_of(messages))
-        if self.draft is not None:
-            drafts.discard(self.options.path, self.draft)
-
-
-def truncate(given: Mapping[str, str]) -> None:
-    """Remove all rows of the topic that these sink options name, without a Spark job."""
-    options = parse_sink(given)
-    store = open_store(options.path)
-    topic = store.topic(str(options.topic))
-    if topic.key:
-        replacement = Replacement(store, topic)
-        store.commit(replacement.stage_deletes([], None), read_at=[replacement.point])
-        return
-    draft = store.draft_topic(topic.name, mode="overwrite")
-    try:
-        store.swap_topic(draft)
-    except JjqError:
-        drafts.discard(options.path, draft.name)
-        raise
+        abort_messages(self.target, messages)
 
 
 class StreamWriter(DataSourceStreamArrowWriter):
@@ -267,7 +231,9 @@ class StreamWriter(DataSourceStreamArrowWriter):
         if options.batch_id is not None:
             raise InvalidArgument("batchId is for batch writes: in a stream Spark numbers the batches; remove it")
         self.target = destination(options, schema, streaming=True, overwrite=overwrite)
-        if overwrite and is_table and not self.target.key:
+        if overwrite and self.target.key:
+            self.target = with_plan(self.target, ChangeRows(None, ALL_ROWS, topic=str(options.topic)))
+        elif overwrite and is_table:
             raise InvalidArgument(
                 f"complete mode needs a key to replace the earlier results, but table {options.topic!r} has none; "
                 "write to a new table that is created with the grouping columns as its key"
@@ -289,22 +255,10 @@ class StreamWriter(DataSourceStreamArrowWriter):
         writer = writer_of(self.options, query_id)
         assert writer is not None
         store = store_for_stream(self.target, batchId, writer, query_id)
-        replacement = Replacement(store, store.topic(str(self.options.topic))) if self.target.replaces_table else None
-        with all_files(self.target, store, messages, (writer, batchId), replacement) as files:
-            done = with_retries(
-                # A non-deterministic query may replay different rows. The first commit wins.
-                lambda: store.commit(
-                    files,
-                    writer,
-                    batchId,
-                    query_id,
-                    run_id=self._run_id(store, query_id, batchId),
-                    rows_may_differ=True,
-                )
-            )
-        if replacement is not None and not done.duplicate:
-            replacement.committed()
-        _log_duplicate(done, writer, batchId, None if replacement else files)
+        run_id = with_retries(lambda: self._run_id(store, query_id, batchId))
+        # A non-deterministic query may replay different rows. The first commit wins.
+        batch = WriterBatch(writer, batchId, query_id, run_id, rows_may_differ=True, retry=with_retries)
+        commit_messages(self.target, store, messages, batch)
 
     def _run_id(self, store: Store, query_id: str, batch: int) -> str:
         """Each attempt counts as a run of its own, because a stream writes only once in a micro-batch."""
@@ -314,14 +268,12 @@ class StreamWriter(DataSourceStreamArrowWriter):
         return str(RunId(uuid.uuid4().hex, is_micro_batch=True, topic_id=topic_id, source=source))
 
     def abort(self, messages: list[WriterCommitMessage | None], batchId: int) -> None:
-        discard(self.options, files_of(messages))
+        abort_messages(self.target, messages)
 
 
-def _log_duplicate(done: Commit, writer: str | None, batch: int | None, files: Sequence[StagedFile] | None) -> None:
+def _log_duplicate(done: Commit, batch: WriterBatch, files: Sequence[StagedFile] | None) -> None:
     """`files` is None if a repeat is expected to have other rows."""
-    if not done.duplicate:
-        return
-    log.warning("batch %s of writer %s was committed before; skipping the duplicate", batch, writer)
+    log.warning("batch %s of writer %s was committed before; skipping the duplicate", batch.batch_id, batch.writer_id)
     if files is not None and (rows := sum(each.rows for each in files)) != done.rows:
         log.warning(
             "the skipped batch has %s instead of %d, so the query is not deterministic or has changed; if its "

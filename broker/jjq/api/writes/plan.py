@@ -1,0 +1,209 @@
+"""The three kinds of write: `Append`, `ChangeRows` and `Swap`.
+
+A writer gets a plan before it reads or computes its rows, stages files, and gives them to the plan's `commit` or `abort`.
+Plans can be pickled, so each of these steps can run in another process.
+"""
+
+from __future__ import annotations
+
+import abc
+import contextlib
+import logging
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import pyarrow as pa
+
+from jjq.api.read_point import ReadPoint
+from jjq.api.topic import Topic
+from jjq.api.writes.deletes import find_deletes, note_superseded
+from jjq.api.writes.target import DATABASE_BYTES, Owner, WriteStore
+from jjq.base.checks import counted
+from jjq.columns.declared_key import KeyFormat
+from jjq.errors import InvalidArgument, JjqError, TopicNotFound
+from jjq.filters.predicates import Junction, Predicate
+from jjq.model import Commit, PartitionOffsets, StagedFile, TopicOffsets
+
+ALL_ROWS: Predicate = Junction(True)
+_log = logging.getLogger("jjq.topic")
+
+
+@dataclass(frozen=True)
+class WriterBatch:
+    """Identifies a write, so that a repeat is skipped; see `Store.commit`. That makes it safe to `retry` the commit."""
+
+    writer_id: str
+    batch_id: int
+    query_id: str | None = None
+    run_id: str | None = None
+    rows_may_differ: bool = False
+    retry: Callable[[Callable[[], Commit]], Commit] | None = None
+
+    @property
+    def owner(self) -> Owner:
+        return self.writer_id, self.batch_id
+
+    @property
+    def ids(self) -> dict[str, Any]:
+        return {name: getattr(self, name) for name in ("writer_id", "batch_id", "query_id", "run_id")}
+
+
+class WritePlan(abc.ABC):
+    def admit(self, rows: pa.Table, key: Sequence[str]) -> list[pa.Array]:
+        """Call this for all staged rows, in the schema of a topic with this key. Returns the `keys` for `commit`."""
+        return []
+
+    @abc.abstractmethod
+    def commit(
+        self,
+        store: WriteStore,
+        files: Sequence[StagedFile],
+        batch: WriterBatch | None = None,
+        keys: Sequence[pa.Array] = (),
+    ) -> Commit:
+        """Make the write visible in one transaction. Raises CommitConflict if a precondition fails."""
+
+    def abort(self, store: WriteStore, files: Sequence[StagedFile] = ()) -> None:
+        """Remove what a failed write has staged, without masking its error."""
+        try:
+            if files:
+                store.discard(files)
+        except JjqError as error:
+            _log.warning("%s of a failed write left for maintenance: %s", counted(len(files), "staged file"), error)
+
+    @contextlib.contextmanager
+    def aborting(self, store: WriteStore, files: Sequence[StagedFile] = ()) -> Iterator[None]:
+        """Abort if the block fails. It may add to `files`."""
+        try:
+            yield
+        except BaseException:
+            self.abort(store, files)
+            raise
+
+
+@dataclass(frozen=True)
+class Append(WritePlan):
+    """Adds records to any topics. It has no preconditions."""
+
+    def commit(
+        self,
+        store: WriteStore,
+        files: Sequence[StagedFile],
+        batch: WriterBatch | None = None,
+        keys: Sequence[pa.Array] = (),
+    ) -> Commit:
+        return _commit(store, files, batch)
+
+
+@dataclass(frozen=True)
+class ChangeRows(WritePlan):
+    """Sets and deletes rows of a keyed topic, unless another writer has changed their keys since `read_at`.
+
+    Without `read_at`, the write applies to the table as the commit finds it, like the complete result of a stream.
+    """
+
+    read_at: ReadPoint | None
+    replaces: Predicate | None = None  # the rows to delete unless they are written again
+    topic: str = ""  # needed only without `read_at`
+
+    def admit(self, rows: pa.Table, key: Sequence[str]) -> list[pa.Array]:
+        if self.replaces is None:
+            return []
+        keys, _ = KeyFormat(rows.schema, tuple(key)).apply(rows.columns)
+        return list(keys.chunks)
+
+    def commit(
+        self,
+        store: WriteStore,
+        files: Sequence[StagedFile],
+        batch: WriterBatch | None = None,
+        keys: Sequence[pa.Array] = (),
+    ) -> Commit:
+        if self.replaces is None:
+            return _commit(store, files, batch, self.read_at)
+        topic = store.topic(self.topic) if self.read_at is None else store.topic_by_id(self.read_at.topic_id)
+        point = self.read_at or ReadPoint.of(topic)
+        deletes = _stage(store, topic, find_deletes(topic, point, self.replaces, keys), batch)
+        with self.aborting(store, deletes):
+            done = _commit(store, [*files, *deletes], batch, self.read_at)
+        if self.read_at is None and self.replaces == ALL_ROWS and not done.duplicate:
+            note_superseded(point)
+        return done
+
+
+@dataclass(frozen=True)
+class Swap(WritePlan):
+    """Fills the hidden topic `draft`, which replaces its topic unless that has changed since `begin` or `read_at`."""
+
+    draft: str
+    read_at: ReadPoint | None = None
+
+    @classmethod
+    def begin(
+        cls, store: WriteStore, name: str, mode: str, read_at: ReadPoint | None = None, **definition: Any
+    ) -> Swap:
+        """Create the draft; see `Store.draft_topic`."""
+        return cls(store.draft_topic(name, mode=mode, **definition).name, read_at)
+
+    def commit(
+        self,
+        store: WriteStore,
+        files: Sequence[StagedFile],
+        batch: WriterBatch | None = None,
+        keys: Sequence[pa.Array] = (),
+    ) -> Commit:
+        filled = store.commit(files)
+        draft, expected = store.topic(self.draft), None
+        if self.read_at is not None:
+            offsets = tuple(PartitionOffsets(p, 0, *place) for p, place in enumerate(self.read_at.places))
+            expected = TopicOffsets(self.read_at.topic_id, self.read_at.topic, offsets)
+        topic = store.swap_topic(draft, expected=expected, **(batch.ids if batch else {}))
+        if topic.id != draft.id:
+            return Commit(duplicate=True)
+        return Commit({topic.name: filled.positions.get(self.draft, {})}, transaction=filled.transaction)
+
+    def abort(self, store: WriteStore, files: Sequence[StagedFile] = ()) -> None:
+        super().abort(store, files)
+        try:
+            with contextlib.suppress(TopicNotFound):
+                store.delete_topic(self.draft)
+        except JjqError as error:
+            _log.warning("the draft of a failed write was left for maintenance: %s", error)
+
+
+def plan_overwrite(
+    store: WriteStore, topic: Topic, where: Predicate | None = None, read_at: ReadPoint | None = None
+) -> ChangeRows | Swap:
+    """Plan to replace all rows of a topic, or those that match `where`. The topic keeps its definition."""
+    point = read_at or ReadPoint.of(topic)
+    if topic.key:
+        return ChangeRows(point, where or ALL_ROWS)
+    if where is not None:
+        raise InvalidArgument(
+            f"an overwrite by condition needs a declared key, which topic {topic.name!r} lacks; overwrite all of it, "
+            "with the new rows and those that should stay"
+        )
+    return Swap.begin(store, topic.name, "overwrite", point)
+
+
+def _stage(store: WriteStore, topic: Topic, rows: pa.Table, batch: WriterBatch | None) -> list[StagedFile]:
+    if not len(rows):
+        return []
+    with store.stage(owner=batch.owner if batch else None, inline_bytes=DATABASE_BYTES) as stage:
+        stage.write(topic, rows)
+        return stage.finish()
+
+
+def _commit(
+    store: WriteStore, files: Sequence[StagedFile], batch: WriterBatch | None, read_at: ReadPoint | None = None
+) -> Commit:
+    points = [] if read_at is None else [read_at]
+    if batch is None:
+        return store.commit(files, read_at=points)
+
+    def attempt() -> Commit:
+        may_differ = batch.rows_may_differ or bool(points)  # the first commit changed the table that a repeat reads
+        return store.commit(files, **batch.ids, rows_may_differ=may_differ, read_at=points)
+
+    return attempt() if batch.retry is None else batch.retry(attempt)

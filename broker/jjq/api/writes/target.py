@@ -1,0 +1,50 @@
+"""What a write plan needs from a store."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, Protocol
+
+from jjq.api.backend import Backend
+from jjq.api.read_point import ReadPoint
+from jjq.api.stage import Stage
+from jjq.api.topic import Topic
+from jjq.model import Commit, StagedFile, TopicOffsets
+
+DATABASE_BYTES = 8 << 20  # of one commit; a shared store gets larger ones as objects
+
+Owner = tuple[str, int] | None  # the writer and batch, by which maintenance recognises abandoned files
+
+
+class WriteStore(Protocol):
+    """These methods are documented in `Store`, which is in a higher layer."""
+
+    @property
+    def backend(self) -> Backend: ...
+    def topic(self, name: str) -> Topic: ...
+    def topic_by_id(self, topic_id: str) -> Topic: ...
+    def delete_topic(self, name: str) -> None: ...
+    def draft_topic(self, name: str, *, mode: str, **definition: Any) -> Topic: ...
+    def stage(self, *, owner: Owner = None, inline_bytes: int = 0) -> Stage: ...
+    def discard(self, staged: Sequence[StagedFile]) -> None: ...
+    def commit(
+        self,
+        staged: Sequence[StagedFile],
+        writer_id: str | None = None,
+        batch_id: int | None = None,
+        query_id: str | None = None,
+        *,
+        run_id: str | None = None,
+        rows_may_differ: bool = False,
+        read_at: Sequence[ReadPoint] = (),
+    ) -> Commit: ...
+    def swap_topic(
+        self,
+        draft: Topic | str,
+        *,
+        expected: TopicOffsets | None = None,
+        writer_id: str | None = None,
+        batch_id: int | None = None,
+        query_id: str | None = None,
+        run_id: str | None = None,
+    ) -> Topic: ...

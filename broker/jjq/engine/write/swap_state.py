@@ -1,0 +1,53 @@
+"""The state of a topic that a draft was created from, and the preconditions of the swap that compare it."""
+
+from __future__ import annotations
+
+import json
+import zlib
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
+
+from jjq.api.writes.preconditions import Precondition
+from jjq.errors import Hint
+from jjq.model import PartitionOffsets, TopicRow
+
+
+class SwapState(NamedTuple):
+    """Totals over the partitions are enough, because an end moves back only when its lineage grows."""
+
+    topic_id: str
+    definition: int  # a checksum
+    records: int
+    lineages: int
+
+    @classmethod
+    def of(cls, row: TopicRow, offsets: Sequence[PartitionOffsets]) -> SwapState:
+        definition = zlib.crc32(json.dumps([row.partitions, row.schema_version, row.config], sort_keys=True).encode())
+        return cls(row.id, definition, sum(each.end for each in offsets), sum(each.lineage for each in offsets))
+
+    def stored(self) -> dict[str, Any]:
+        """The entries for the draft's settings."""
+        return {"replaces": [self.definition, [self.topic_id, self.records, self.lineages]]}
+
+    @classmethod
+    def from_stored(cls, stored: Mapping[str, Any]) -> SwapState | None:
+        if stored["replaces"] is None:
+            return None
+        definition, (topic_id, records, lineages) = stored["replaces"]
+        return cls(topic_id, definition, records, lineages)
+
+
+def check_state(name: str, seen: SwapState | None, now: SwapState | None) -> None:
+    """Raises CommitConflict for the first precondition that fails. None stands for a missing topic."""
+    if seen is None or now is None:
+        holds = {Precondition.SAME_TOPIC: seen is now}
+    else:
+        holds = {
+            Precondition.SAME_TOPIC: seen.topic_id == now.topic_id,
+            Precondition.SAME_DEFINITION: seen.definition == now.definition,
+            Precondition.SAME_LINEAGE: seen.lineages == now.lineages,
+            Precondition.NO_NEW_RECORDS: seen.records == now.records,
+        }
+    for precondition, is_met in holds.items():
+        if not is_met:
+            raise precondition.failed(name, Hint("stop its writers, and write the replacement again"))

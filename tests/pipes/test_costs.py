@@ -39,7 +39,7 @@ def test_batch_costs_the_same_at_any_width(shared, key):
         for width in WIDTHS:
             source = store.create_topic(f"source{width}", partitions=width)
             store.create_pipe(source.name, f"table{width}", key=key)
-            runner = Runner(store.context, lambda pipe, _, name=f"table{width}": pipe.name == name)
+            runner = Runner(store.context, lambda pipe, name=f"table{width}": pipe.name == name)
             for _ in range(3):
                 source.push_many([json.dumps({"id": n}) for n in range(1000)], keys=list(range(1000)))
                 runner._refresh()

@@ -1,4 +1,4 @@
-"""A keyed pipe applies a key's changes in the order in which they were sent, whichever partitions they are in."""
+"""A pipe applies records in the order in which they were sent, whichever partitions they are in."""
 
 import random
 
@@ -93,8 +93,8 @@ def test_one_broker_runs_all_partitions(store):
     push(source, {"id": 1, "v": 2}, partition=0, timestamp=TIME + 1)
     store.create_pipe("orders", "table", key="id")
     lags = []
-    for share in (1, 0):
-        runner.Runner(store.context, lambda _, partition, own=share: partition == own).catch_up()
+    for share in (False, True):
+        runner.Runner(store.context, lambda _, own=share: own).catch_up()
         lags.append(store.pipe("table").lag)
     assert (lags, versions(store)) == ([2, 0], {1: 2})
 
@@ -162,3 +162,19 @@ def test_busy_partition_gets_most_of_each_batch(store, monkeypatch):
     monkeypatch.setattr(runner.Worker, "write", lambda self, batch: [sizes.append(len(batch[0])), write(self, batch)])
     assert progress(store) == ("running", 0, 5000, 0)
     assert len(sizes) <= 6, sizes
+
+
+@pytest.mark.parametrize("odd", [None, 0, 3 * TIME], ids=["none", "past", "future"])
+def test_pipe_without_a_key_keeps_its_partitions_together(store, monkeypatch, odd):
+    monkeypatch.setattr(runner, "_PIPE_BYTES", 10_000)
+    monkeypatch.setattr(runner, "_MIN_PARTITION_BYTES", 2000)
+    source, states, write = source_of(store, partitions=2), [], runner.Worker.write
+    seconds = [[n for n in range(1000) if n % 5], list(range(0, 1000, 5))]
+    for partition, own in enumerate(seconds):
+        times = [odd if odd is not None and n in (101, 300) else TIME + n * 10**6 for n in own]
+        source.push_many([encoded({"id": n}) for n in own], timestamps=times, partition=partition)
+    store.create_pipe("orders", "table")
+    monkeypatch.setattr(runner.Worker, "write", lambda *given: [write(*given), states.append(column(store))])
+    assert (progress(store), column(store)) == (("running", 0, 1000, 0), seconds[0] + seconds[1])
+    assert 3 < len(states) < 20
+    assert max(max(ids) - len(ids) for ids in states) <= 5

@@ -1,4 +1,4 @@
-"""Brokers divide the partitions of pipes."""
+"""Brokers divide the pipes."""
 
 from dataclasses import asdict
 
@@ -11,7 +11,7 @@ class Members(dict):
         return self
 
 
-def test_each_partition_has_one_broker_that_can_run_it():
+def test_each_pipe_has_one_broker_that_can_run_it():
     def body(name, port, started_at, **more):
         urls = {"kafka": f"kafka://127.0.0.1:{port}"}
         return (

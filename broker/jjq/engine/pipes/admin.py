@@ -191,7 +191,7 @@ class EnginePipes:
     def run(self, names: list[str] | None, follow: bool) -> None:
         from jjq.engine.pipes.runner import Runner
 
-        runner = Runner(self._context, lambda pipe, _: names is None or pipe.visible_name in names, patient=not follow)
+        runner = Runner(self._context, lambda pipe: names is None or pipe.visible_name in names, patient=not follow)
         runner.follow() if follow else runner.catch_up()
 
     def running(self) -> AbstractContextManager[None]:

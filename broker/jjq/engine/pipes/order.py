@@ -1,4 +1,7 @@
-"""The order in which a keyed pipe applies the records of several partitions, since one key can be in more than one."""
+"""The order in which a pipe applies the records of several partitions.
+
+A key can be in more than one, and a stream with a watermark drops the rows of a partition that has fallen behind.
+"""
 
 from __future__ import annotations
 

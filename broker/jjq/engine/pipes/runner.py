@@ -37,12 +37,12 @@ _STOP_S = 10.0
 
 
 class _Active:
-    """A running pipe, with the partitions that this process decodes."""
+    """A running pipe. One process decodes all its partitions, so that it can merge their records by timestamp."""
 
     def __init__(self, context: Context, worker: Worker) -> None:
         self.worker, self.source = worker, open_topic(context, context.topic_row(worker.pipe.source_id))
         self.partitions: list[int] = []
-        self.shares = Counter[int]()  # records by partition in the last batch of a keyed pipe with a backlog
+        self.shares = Counter[int]()  # records by partition in the last batch of a pipe with a backlog
         self.due_at, self.failed, self.backoff = 0.0, False, Backoff(0.2, 10.0)
 
     def wanted(self) -> list[Wanted]:
@@ -55,12 +55,12 @@ class _Active:
 
 
 class Runner:
-    """Runs the partitions of pipes that `owns` selects. Others may run them too, since only one commit can succeed.
+    """Runs the pipes that `owns` selects. Others may run them too, since only one commit can succeed.
 
     A `patient` runner waits for a schema registry instead of turning to other pipes.
     """
 
-    def __init__(self, context: Context, owns: Callable[[PipeRow, int], bool], *, patient: bool = False) -> None:
+    def __init__(self, context: Context, owns: Callable[[PipeRow], bool], *, patient: bool = False) -> None:
         self._context, self._owns, self._catalog = context, owns, PipeCatalog(context.catalog.driver)
         self._registry_wait_s = None if patient else _REGISTRY_WAIT_S
         self._active: dict[str, _Active] = {}
@@ -118,7 +118,7 @@ class Runner:
             if pipe.rebuild and all(each.id != pipe.rebuild.pipe_id for each in pipes):  # deleted by an older version
                 rebuild.cancel(self._context, pipe)
                 continue
-            if pipe.state != "running" or not (owned := self._owned(pipe)):
+            if pipe.state != "running" or not self._owns(pipe):
                 continue
             each = self._active.get(pipe.id)
             if each is None or each.worker.pipe.revision != pipe.revision or pipe.partitions is None:
@@ -129,24 +129,14 @@ class Runner:
                     with contextlib.suppress(Overtaken):
                         worker.move({}, f"the source {pipe.settings.source!r} was deleted")
                     continue
-            self._is_stale |= each.partitions != owned
-            each.worker.pipe, each.partitions, active[pipe.id] = pipe, owned, each
+            partitions = list(range(pipe.partitions or 1))
+            self._is_stale |= each.partitions != partitions
+            each.worker.pipe, each.partitions, active[pipe.id] = pipe, partitions, each
         if self._is_stale and active:
             progress = self._catalog.progress()
             for key, each in active.items():
                 each.worker.progress = progress.get(key, {})
         self._active, self._is_stale, self._refresh_at = active, False, time.monotonic() + _REFRESH_S
-
-    def _owned(self, pipe: PipeRow) -> list[int]:
-        """Return the source partitions that this process handles.
-
-        One process handles all partitions of a keyed pipe, so that it can merge their records by timestamp, and
-        those of a rebuild, so that it knows when that has caught up.
-        """
-        partitions = range(pipe.partitions or 1)
-        if pipe.is_keyed or pipe.rebuild:
-            return list(partitions) if self._owns(pipe, 0) else []
-        return [each for each in partitions if self._owns(pipe, each)]
 
     def _round(self, ready: Sequence[_Active], seconds: float) -> None:
         with WaitingRead(self._context, seconds) as self._read:
@@ -198,7 +188,7 @@ class Runner:
 def running(context: Context) -> Iterator[None]:
     """Runs this broker's share of the pipes in a thread, until the block ends."""
     cluster = context.cluster
-    runner = Runner(context, lambda pipe, p: cluster is None or cluster.runs_pipe(f"{pipe.source_id} {p}"))
+    runner = Runner(context, lambda pipe: cluster is None or cluster.runs_pipe(f"{pipe.source_id} 0"))
     thread = threading.Thread(target=runner.follow, name="jjq-pipes", daemon=True)
     thread.start()
     try:
@@ -215,7 +205,7 @@ def _label(pipe: PipeRow) -> str:
 def _decode(context: Context, active: _Active, parts: list[Part]) -> bool:
     """Commits the parts' records, or handles their losses. Returns whether it has reached their ends."""
     worker, earlier_ends = active.worker, None
-    if worker.pipe.is_keyed and len(parts) > 1 and (active.shares or not parts[0].reader.is_remote):
+    if len(parts) > 1 and (active.shares or (worker.pipe.is_keyed and not parts[0].reader.is_remote)):
         # A second read is needed for two reasons. A directory store reads partitions in turn, so the first read can
         # include a newer record and miss an older one that arrived in a partition it had already read. The first read
         # also gives every partition the same byte limit, which is too small for a busy partition with a backlog.
@@ -235,7 +225,7 @@ def _decode(context: Context, active: _Active, parts: list[Part]) -> bool:
         worker.move({p: worker.at(p)._replace(offset=at[0], lineage=at[1], delay=None) for p, at in ends.items()})
         return not unfinished
     batch = Batch(pa.concat_batches(batches), ends)
-    if worker.pipe.is_keyed:
+    if len(active.partitions) > 1:
         batch = merged(batch, unfinished, earlier_ends)
         active.shares = counts(batch.records) if unfinished else Counter()
     worker.write(batch)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 from collections.abc import Callable, Mapping
 from dataclasses import replace
+from typing import Any
 
 import pyarrow as pa
 
@@ -255,17 +256,24 @@ def _stage_rows(
 ) -> bool:
     """Without a declared key, rows keep their record's key and partition, and so their order."""
     table = pa.Table.from_arrays(decoded.columns, schema=decoded.schema)
+    runs: Mapping[Any, int] = {None: len(table)}
+    if not target.key:
+        sources = records["_partition"]
+        partitions = pc.subtract(sources, pc.multiply(pc.divide(sources, target.partitions), target.partitions))
+        runs = dict(sorted(counts(pa.record_batch({"_partition": partitions})).items()))
+        if len(runs) > 1:
+            order = pc.sort_indices(partitions)
+            table, records = table.take(order), records.drop_columns("value").take(order)
     extra = {"headers": records["_headers"]} | ({} if target.key else {"keys": records["_key"]})
     if target.config.timestamps == "producer":
         extra["timestamps"] = records["_timestamp"]
-    runs = {None: len(table)} if target.key else counts(records)  # a partition's records are adjacent
     start = 0
     for partition, count in runs.items():
         try:
             stage.write(
                 target,
                 table.slice(start, count),
-                partition=None if partition is None else partition % target.partitions,
+                partition=partition,
                 merge_schema=True,
                 **{name: column.slice(start, count) for name, column in extra.items()},
             )

@@ -38,6 +38,19 @@ def test_times_of_common_producers(schema):
     assert decode([{"at": each} for each in TIMES], schema).rows == [{"at": each} for each in TIMES.values()]
 
 
+def test_inferred_column_does_not_guess_a_time_zone():
+    local, zoned = {"at": "2024-01-01T01:00:00.123456"}, {"at": "2024-01-01T00:00:00.123456Z"}
+    assert list(decode([local, zoned]).rejected) == [0]
+    assert list(decode([local, zoned, local]).rejected) == [1]
+    assert list(decode([{"in": [zoned]}, {"in": [local]}]).rejected) == [1]
+    assert list(decode([zoned] * 10_000 + [local]).rejected) == [10_000]  # which is parsed in bulk
+    assert decode([zoned, local], rescue=True).rows[1] == {
+        "at": None,
+        "_rescued": '{"at":"2024-01-01T01:00:00.123456"}',
+    }
+    assert decode([local, zoned, local], timezone="Europe/Paris").rows == [{"at": NEW_YEAR}] * 3
+
+
 def test_times_without_a_zone():
     local, zoned = [{"at": "2024-01-01T01:00:00.1234567"}], [{"at": "2024-01-01T00:00:00.123456Z"}]
     wall_clock = [{"at": NEW_YEAR.replace(hour=1, tzinfo=None)}]

@@ -13,7 +13,8 @@ import pyarrow as pa
 
 from jjq.columns import compute as pc
 
-# The field metadata that marks a provisional type. It also marks an inferred double, which refuses to round a number.
+# The field metadata that marks a provisional type. It also marks an inferred double, which refuses to round a number,
+# and an inferred timestamp, which refuses to guess a time zone.
 INFERRED = b"jjq.inferred"
 Path = tuple[str, ...]  # a column and its nested fields; lists and maps add no step
 

@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from datetime import date, datetime, time
 from decimal import Decimal
-from typing import Any
+from typing import Any, NamedTuple
 
 import pyarrow as pa
 
@@ -30,6 +30,13 @@ _TEXTS = (pa.string(), TIMESTAMP, _LOCAL, pa.date32())
 _MAP_NAMES = 50  # an object with fewer names is never a map
 
 
+class Choices(NamedTuple):
+    """What inference may do with a new field."""
+
+    maps: bool  # a nested object whose names look like data becomes a map
+    has_zone: bool  # a time zone is declared, so times with and without one can share a column
+
+
 def width(fields: Iterable[pa.Field]) -> int:
     """The number of columns, counting each nested field."""
     return sum(
@@ -41,12 +48,9 @@ def width(fields: Iterable[pa.Field]) -> int:
 
 
 def grown_fields(
-    fields: Iterable[pa.Field], objects: Sequence[dict[str, Any]], maps: bool = False, depth: int = 0
+    fields: Iterable[pa.Field], objects: Sequence[dict[str, Any]], choices: Choices, depth: int = 0
 ) -> list[pa.Field]:
-    """The fields with those that the objects add. A name that has only nulls adds none.
-
-    With `maps`, a new nested object whose names look like data becomes a map.
-    """
+    """The fields with those that the objects add. A name that has only nulls adds none."""
     found = {field.name: field for field in fields}
     spellings = {name.lower(): name for name in found}
     columns: dict[str, list[Any]] = {}
@@ -60,39 +64,39 @@ def grown_fields(
         field = found.get(name)
         if field is None or is_inferred(field):
             kind = _NONE if field is None else known_type(field)
-            kind = _grown(kind, values, True, maps, depth + 1)
+            kind = _grown(kind, values, True, choices, depth + 1)
             is_new = field is None or is_placeholder(field)
             found[name] = _inferred_field(name, kind) if is_new else found[name].with_type(kind)
         else:
-            found[name] = field.with_type(_grown(field.type, values, False, maps, depth + 1))
+            found[name] = field.with_type(_grown(field.type, values, False, choices, depth + 1))
     return list(found.values())
 
 
 def _inferred_field(name: str, kind: pa.DataType) -> pa.Field:
     inner = innermost(kind)
     field = pa.field(name, with_innermost(kind, pa.string()) if inner == _NONE else kind)
-    return marked(field, inner in (_NONE, _NUMBER, pa.float64()))
+    return marked(field, inner in (_NONE, _NUMBER, pa.float64(), TIMESTAMP))
 
 
-def _grown(kind: pa.DataType, given: Iterable[Any], inferred: bool, maps: bool, depth: int) -> pa.DataType:
+def _grown(kind: pa.DataType, given: Iterable[Any], inferred: bool, choices: Choices, depth: int) -> pa.DataType:
     """A part that has no value to go by, such as the items of empty lists, has the type `null`."""
     is_, values = pa.types, [each for each in given if each is not None]
     if depth > MAX_DEPTH:
         raise SchemaMismatch(f"the value has more than {MAX_DEPTH} levels of nesting")
     if kind == _NONE and values:
-        kind = _first_type(values)
+        kind = _first_type(values, choices.has_zone)
     if is_.is_struct(kind) or kind == _EMPTY_OBJECT:
         known, values = list(kind) if is_.is_struct(kind) else [], [each for each in values if type(each) is dict]
-        if known or not (maps and _has_data_as_names(values)):
-            fields = grown_fields(known, values, maps, depth)
+        if known or not (choices.maps and _has_data_as_names(values)):
+            fields = grown_fields(known, values, choices, depth)
             return pa.struct(fields) if fields else _EMPTY_OBJECT
         kind = _EMPTY_OBJECT
     if is_.is_list(kind):
         items = (item for each in values if type(each) is list for item in each)
-        return pa.list_(kind.value_field.with_type(_grown(kind.value_type, items, inferred, maps, depth + 1)))
+        return pa.list_(kind.value_field.with_type(_grown(kind.value_type, items, inferred, choices, depth + 1)))
     if is_.is_map(kind):
         items = (item for each in values for _, item in entries_of(each) or ())
-        item = kind.item_field.with_type(_grown(kind.item_type, items, inferred, maps, depth + 2))
+        item = kind.item_field.with_type(_grown(kind.item_type, items, inferred, choices, depth + 2))
         return pa.map_(kind.key_field, item)
     if inferred and kind == _NUMBER and _number_type(values) == pa.float64():
         return pa.float64()
@@ -111,12 +115,13 @@ def _kind_of(value: Any) -> pa.DataType:
     return _KINDS.get(type(value), pa.string())
 
 
-def _first_type(values: Sequence[Any]) -> pa.DataType:
+def _first_type(values: Sequence[Any], has_zone: bool) -> pa.DataType:
     """The type of most values, so that a stray one does not decide it."""
     counts = Counter({pa.string(): 0}) + Counter(map(_kind_of, values))
-    for narrow, wide in ((pa.date32(), _LOCAL), (pa.date32(), TIMESTAMP), (_LOCAL, TIMESTAMP)):
-        if counts[wide]:
-            counts[wide] += counts.pop(narrow, 0)
+    if counts[TIMESTAMP] or counts[_LOCAL]:
+        is_zoned = counts[TIMESTAMP] >= (1 if has_zone else counts[_LOCAL])
+        winner = TIMESTAMP if is_zoned else _LOCAL
+        counts[winner] += sum(counts.pop(kind, 0) for kind in _TEXTS[1:] if kind != winner)
     kind = max([pa.string(), *counts], key=counts.__getitem__)
     return _number_type(values) if kind == _NUMBER else kind
 

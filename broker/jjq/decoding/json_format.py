@@ -94,8 +94,9 @@ class JsonFormat:
             values = pc.ascii_rtrim(values.view(pa.string()), "\r\n").view(pa.binary())
         empty = [pa.field(name, pa.null()) for name in self._empty.difference(schema.names)]
         epochs = [each.with_type(pa.int64()) if pa.types.is_timestamp(each.type) else each for each in schema]
+        needs_zones = any(map(pa.types.is_timestamp, inferred.values()))
         for fields in [epochs] * (converters.epoch_unit is not None) + [list(schema)]:
-            columns = parse_objects(values, pa.schema(fields + empty), functools.partial(_times, rows))
+            columns = parse_objects(values, pa.schema(fields + empty), functools.partial(_times, rows, needs_zones))
             if columns is not None:
                 with contextlib.suppress(SchemaMismatch, *RECORD_ERRORS):
                     typed = [
@@ -116,12 +117,13 @@ def _parse(data: bytes) -> Any:
         raise ValueError(f"invalid JSON: {error}") from None
 
 
-def _times(rows: Rows, texts: pa.Array, kind: pa.DataType) -> pa.Array:
+def _times(rows: Rows, needs_zones: bool, texts: pa.Array, kind: pa.DataType) -> pa.Array:
     """Tries the common forms on a sample first, because a cast is slow to fail."""
     converters = rows.converters
     if rows.rescue and getattr(kind, "tz", None) and _may_have_ranges(texts):
         raise ValueError("possible ranges of times are rescued one by one")
-    types = [kind, pa.timestamp("us")] if getattr(kind, "tz", None) and converters.zone is None else [kind]
+    assumes_utc = getattr(kind, "tz", None) and converters.zone is None and not needs_zones
+    types = [kind, pa.timestamp("us")] if assumes_utc else [kind]
     for cut in (False, True):
         if cut:
             if rows.rescue and pc.any(pc.match_substring_regex(texts, NANOSECONDS)).as_py():
@@ -131,7 +133,7 @@ def _times(rows: Rows, texts: pa.Array, kind: pa.DataType) -> pa.Array:
             with contextlib.suppress(ValueError):
                 texts.slice(0, 16).cast(each)
                 return cast_times(texts, each).cast(kind)
-    convert = converters.of(kind)
+    convert = converters.of(kind, needs_zones)
     return pa.array([None if each is None else convert(each) for each in texts.to_pylist()], kind)
 
 

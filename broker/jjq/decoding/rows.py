@@ -15,7 +15,7 @@ from jjq.columns.declared_key import DELETED, check_keeps_keys
 from jjq.columns.evolution import merge_schemas
 from jjq.columns.provisional import can_replace, innermost, leaves, replaced, replacements, updated
 from jjq.columns.schema import check_limits
-from jjq.decoding.inference import grown_fields, width
+from jjq.decoding.inference import Choices, grown_fields, width
 from jjq.decoding.names import RESCUED, SOURCE, Rules, column_name
 from jjq.decoding.rescue import Rescuer, admitted
 from jjq.decoding.sizes import SizeLimit
@@ -215,11 +215,12 @@ class Rows:
 
     def _holding(self, objects: Collection[dict[str, Any]], maps: bool) -> pa.Schema:
         room, rules = self._limit - width(self.schema), self._rules
+        choices = Choices(maps and not self.rescue, self.converters.zone is not None)
         while True:
             parts = (
                 admitted(self.schema, objects, room, rules.required, rules.declared.names) if self.rescue else objects
             )
-            schema = pa.schema(grown_fields(self.schema, list(parts), maps and not self.rescue))
+            schema = pa.schema(grown_fields(self.schema, list(parts), choices))
             if self._keep_used_types(schema):
                 continue
             try:

@@ -146,7 +146,7 @@ class Converters:
             return self._list(kind, inferred) if is_.is_list(kind) else self._map(kind, inferred)
         if is_.is_integer(kind) or is_.is_decimal(kind) or is_.is_floating(kind):
             return _integer(kind) if is_.is_integer(kind) else _decimal(kind) if is_.is_decimal(kind) else _float(kind)
-        return self._timestamp(kind) if is_.is_timestamp(kind) else lambda value: self._other(value, kind)
+        return self._timestamp(kind, inferred) if is_.is_timestamp(kind) else lambda value: self._other(value, kind)
 
     def _struct(self, kind: pa.DataType) -> Convert:
         fields = {field.name: self.of_field(field) for field in kind}
@@ -201,7 +201,7 @@ class Converters:
             raise Unfit(f"{number} {self.epoch_unit} is outside the years 1 to 9999")
         return int(exact.to_integral_value(ROUND_FLOOR))
 
-    def _timestamp(self, kind: pa.DataType) -> Convert:
+    def _timestamp(self, kind: pa.DataType, inferred: bool) -> Convert:
         zoned = kind.tz is not None
 
         def convert(value: Any) -> int:
@@ -212,6 +212,8 @@ class Converters:
                 return self._microseconds(number)
             moment = found if isinstance(found, datetime) else datetime.combine(found, time())
             if moment.tzinfo is None:
+                if inferred and zoned and self.zone is None and moment is found:
+                    raise Unfit(f"{value} has no time zone, unlike the column's other times; set timezone")
                 moment = moment.replace(tzinfo=self.zone if zoned and self.zone else UTC)
             elif not zoned:
                 if self.zone is None:

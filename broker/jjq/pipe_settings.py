@@ -107,7 +107,8 @@ class PipeInfo:
     says why. `lag` counts the source's records that it has yet to decode, and `positions` has its next offset by
     partition. `rows` and `dead` count the rows and dead letters that it has written, and `rescued` the rows with a value
     in `_rescued`. `created_at` is when it was created or last rebuilt, in microseconds. `stopped_partition` has the record
-    that stopped it. During a rebuild, `rebuild` has the `state`, `problem`, `lag` and `rows` of that.
+    that stopped it. During a rebuild, `rebuild` has the `state`, `problem`, `lag` and `rows` of that. `rebuilt` has the
+    table's `rows`, `dead` and `columns`, both `before` and `after` the last rebuild.
     """
 
     name: str
@@ -131,6 +132,7 @@ class PipeInfo:
     rescued: int = 0
     stopped_partition: int | None = None
     rebuild: dict[str, Any] | None = None
+    rebuilt: dict[str, Any] | None = None
 
     def to_dict(self) -> dict[str, Any]:
         """The fields in JSON's types."""
@@ -140,6 +142,12 @@ class PipeInfo:
     def from_dict(cls, values: dict[str, Any]) -> PipeInfo:
         changed = {"positions": {int(p): at for p, at in values["positions"].items()}, "key": tuple(values["key"])}
         return cls(**{each.name: values[each.name] for each in fields(cls) if each.name in values} | changed)
+
+
+def describe_rebuild(report: dict[str, Any]) -> str:
+    """The counts of `PipeInfo.rebuilt` as text."""
+    before, after = ((each["rows"], each["dead"], len(each["columns"])) for each in (report["before"], report["after"]))
+    return ", ".join(map("{} {:,} -> {:,}".format, ("rows", "dead letters", "columns"), before, after))
 
 
 def _one_of(name: str, value: object, choices: tuple[str, ...]) -> None:

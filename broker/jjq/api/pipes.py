@@ -104,8 +104,8 @@ class PipeMethods(ABC):
 
         The pipe and its table carry on until then. Without `wait`, or if the call is interrupted, whoever runs the pipes
         completes the rebuild. Unless `accept_loss` is set, it raises DataLoss if the source has lost records, and
-        InvalidArgument if others have written to the table. It raises TopicInUse if the table has consumers or other
-        pipes, InvalidArgument if a record stops the rebuild, and StoreError if that is delayed.
+        InvalidArgument if the new table would lose or undo anything in the present one. It raises TopicInUse if the table
+        has consumers or other pipes, InvalidArgument if a record stops the rebuild, and StoreError if that is delayed.
         """
         pipes, wait = self._pipes(write=True), flag(wait, "wait")
         created = {each.name: each.created_at for each in pipes.all()}

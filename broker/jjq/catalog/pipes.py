@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
@@ -50,6 +50,11 @@ class PipeRow(NamedTuple):
         return Rebuild(*json.loads(self.stored_settings)["rebuild"]) if self.name.startswith(REBUILD) else None
 
     @property
+    def notes(self) -> dict[str, Any]:
+        """What the pipe remembers beside its settings, such as the report of its last rebuild."""
+        return dict(json.loads(self.stored_settings).get("notes", {}))
+
+    @property
     def visible_name(self) -> str:
         return self.name.removeprefix(REBUILD)
 
@@ -88,7 +93,7 @@ class Move:
     def apply(self, tx: Statements) -> None:
         """Runs in a transaction of the pipe's scope. Raises Overtaken."""
         pipe = self.pipe
-        current = _by_pipe(tx.rows("pipe_positions", id=pipe.id)).get(pipe.id, {})
+        current = _progress(tx, pipe.id)
         moved = any(current.get(each, Progress()) != self.before[each] for each in self.after)
         if moved:
             raise Overtaken
@@ -119,8 +124,7 @@ class PipeCatalog:
 
     def left_at(self, source_id: str, target_id: str) -> dict[int, Progress]:
         """The positions of the last deleted pipe between two topics."""
-        route = f"{source_id} {target_id}"
-        return _by_pipe(self._driver.rows("pipe_positions", id=route)).get(route, {})
+        return _progress(self._driver, f"{source_id} {target_id}")
 
     def progress(self) -> dict[str, dict[int, Progress]]:
         """By pipe ID and partition."""
@@ -143,7 +147,7 @@ class PipeCatalog:
         with self._driver.write(durable=True) as tx:
             if _earliest(tx, row["source_id"]) != earliest:
                 raise Overtaken
-            stored = json.dumps(settings.to_dict() | ({"rebuild": rebuild} if rebuild else {}))
+            stored = _stored(settings, {}, rebuild)
             if added := bool(tx.run("add_pipe", **row, settings=stored, state=_REBUILDING if rebuild else "running")):
                 _save(tx, row["id"], starts)
             return added
@@ -159,7 +163,7 @@ class PipeCatalog:
         """Raises Overtaken."""
         with self._driver.scoped(pipe.scope).write(durable=True) as tx:
             _check_revision(tx, pipe)
-            tx.run("set_pipe_settings", id=pipe.id, settings=json.dumps(settings.to_dict()))
+            tx.run("set_pipe_settings", id=pipe.id, settings=_stored(settings, pipe.notes, pipe.rebuild))
 
     @transaction
     def set_target(self, pipe: PipeRow, target_id: str) -> bool:
@@ -188,12 +192,28 @@ class PipeCatalog:
             tx.run("drop_lost_routes")
 
 
-def take_over(tx: Statements, hidden: PipeRow) -> None:
+def _stored(settings: PipeSettings, notes: Mapping[str, Any], rebuild: Rebuild | None) -> str:
+    return json.dumps(settings.to_dict() | {"notes": notes} | ({"rebuild": rebuild} if rebuild else {}))
+
+
+def check_reached(reads: Statements | Driver, hidden: PipeRow, ignored: Collection[int]) -> None:
+    """Raises Overtaken if a pipe is ahead of its rebuild in a partition that is not `ignored`."""
+    assert hidden.rebuild is not None
+    live, own = (_progress(reads, each) for each in (hidden.rebuild.pipe_id, hidden.id))
+    if any(at.offset > own.get(p, Progress()).offset for p, at in live.items() if p not in ignored):
+        raise Overtaken
+
+
+def _progress(reads: Statements | Driver, pipe_id: str) -> dict[int, Progress]:
+    return _by_pipe(reads.rows("pipe_positions", id=pipe_id)).get(pipe_id, {})
+
+
+def take_over(tx: Statements, hidden: PipeRow, report: Mapping[str, Any]) -> None:
     """Gives a pipe the topics, settings and progress of its rebuild, and removes that. Raises Overtaken."""
     assert hidden.rebuild is not None
     if tx.row("pipe_revision", id=hidden.id) != (hidden.revision, hidden.target_id):
         raise Overtaken
-    pipe_id, settings = hidden.rebuild.pipe_id, json.dumps(hidden.settings.to_dict())
+    pipe_id, settings = hidden.rebuild.pipe_id, _stored(hidden.settings, hidden.notes | {"rebuilt": report}, None)
     ids = {"id": pipe_id, "source_id": hidden.source_id, "target_id": hidden.target_id}
     _leave_positions(tx, pipe_id)  # in case the replaced table is brought back
     if not tx.run("take_over_pipe", **ids, settings=settings, created_at=hidden.created_at):

@@ -15,7 +15,7 @@ from jjq.cli.exits import ERROR, OK, interrupt_on_sigterm
 from jjq.cli.invocation import Invocation, confirm
 from jjq.cli.overview import pipe_blocks
 from jjq.cli.parsing import Group, option
-from jjq.pipe_settings import EPOCH_UNITS, FORMATS
+from jjq.pipe_settings import EPOCH_UNITS, FORMATS, describe_rebuild
 
 group = Group("pipe", "Manage pipes, which decode JSON or Avro records into a table.")
 _pipe = click.argument("pipe")
@@ -116,7 +116,7 @@ def alter(cli: Invocation, pipe: str, **given: Any) -> None:
 @_pipe
 @_settings
 @_unset
-@option("--accept-loss", "Rebuild even if that removes rows which the source cannot give again.")
+@option("--accept-loss", "Rebuild even if that removes, changes or brings back rows, or removes columns.")
 @option("--no-wait", "Only start the rebuild. A broker or `jjq pipe run` completes it.")
 @option("--cancel", "Discard an unfinished rebuild instead.")
 def rebuild(cli: Invocation, pipe: str, accept_loss: bool, no_wait: bool, cancel: bool, **given: Any) -> None:
@@ -130,7 +130,8 @@ def rebuild(cli: Invocation, pipe: str, accept_loss: bool, no_wait: bool, cancel
             cli.show(_document(store.pipe(pipe)), f"pipe {pipe} is not being rebuilt")
             return
         found = _document(store.rebuild_pipe(pipe, accept_loss=accept_loss, wait=not no_wait, **_given(**given)))
-    cli.show(found, *pipe_blocks([found]))
+    report = describe_rebuild(found["rebuilt"]) if found["rebuilt"] and not found["rebuild"] else ""
+    cli.show(found, *pipe_blocks([found]), report)
 
 
 @group.command("list", examples=["jjq pipe list --json"])

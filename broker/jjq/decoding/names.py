@@ -14,6 +14,19 @@ from jjq.columns.schema import is_reserved
 SOURCE = pa.schema({"_source_topic": pa.string(), "_source_partition": pa.int32(), "_source_offset": pa.int64()})
 RESCUED = pa.field("_rescued", pa.string())
 NO_COLUMNS = pa.schema([])
+DECLARED = b"jjq.declared"  # field metadata of a column whose type a user chose
+
+
+def as_declared(field: pa.Field) -> pa.Field:
+    return field.with_metadata({**(field.metadata or {}), DECLARED: b"true"})
+
+
+def with_declarations(old: pa.Schema, new: pa.Schema) -> pa.Schema:
+    """Marks the columns that a user adds to a pipe's table, or widens, so that a rebuild keeps them."""
+    if not set(SOURCE.names) <= set(old.names):
+        return new
+    known = {(field.name, field.type) for field in old}
+    return pa.schema((each if (each.name, each.type) in known else as_declared(each) for each in new), new.metadata)
 
 
 @functools.lru_cache(4096)

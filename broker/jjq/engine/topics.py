@@ -18,6 +18,7 @@ from jjq.catalog.garbage import segment_keys
 from jjq.columns.declared_key import declare, declare_sequence, without_deleted
 from jjq.columns.evolution import add_columns, change_columns
 from jjq.config import EMPTIED, GRACE_US, TopicConfig, normalise, written
+from jjq.decoding.names import with_declarations
 from jjq.errors import (
     Hint,
     InvalidArgument,
@@ -151,6 +152,7 @@ def alter(
         if changed is not None:
             schema = change_columns(schema, changed)
         if schema is not None:
+            schema = with_declarations(topic.schema, schema)
             version += not schema.equals(topic.schema, check_metadata=changed is not None)
         count = partitions or topic.partitions
         if count < topic.partitions:

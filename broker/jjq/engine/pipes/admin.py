@@ -277,6 +277,7 @@ def _info(pipe: PipeRow, progress: dict[int, Progress], source: TopicOffsets | N
         positions=positions,
         on_error=settings.on_error or settings.on_rejection,
         rescued=rescued,
+        rebuilt=pipe.notes.get("rebuilt"),
         stopped_partition=next((p for p, each in progress.items() if each.blocked == BLOCKED), None),
         created_at=pipe.created_at,
         **{name: getattr(settings, name) for name in copied},

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import uuid
+from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
@@ -14,18 +15,20 @@ import pyarrow as pa
 
 from jjq.api.topic import Topic
 from jjq.base.checks import counted
-from jjq.catalog.pipes import REBUILD, Overtaken, PipeCatalog, PipeRow, Progress, Rebuild, take_over
+from jjq.catalog.pipes import REBUILD, Overtaken, PipeCatalog, PipeRow, Progress, Rebuild, check_reached, take_over
+from jjq.catalog.rows import PartitionRow, Statements, topic_row
 from jjq.columns import compute as pc
 from jjq.columns.evolution import schema_to_text
 from jjq.decoding.names import SOURCE
 from jjq.engine import swap, topics
 from jjq.engine.pipes import target as targets
+from jjq.engine.pipes.comparison import Comparison, Output
 from jjq.engine.pipes.source import start_positions
 from jjq.engine.pipes.stored import has_origins, stored_rows, updated_rows
 from jjq.engine.topic_log import open_topic
 from jjq.errors import DataLoss, Hint, InvalidArgument, TopicDeleted
 from jjq.model import TopicRow, is_hidden
-from jjq.pipe_settings import PipeSettings
+from jjq.pipe_settings import PipeSettings, describe_rebuild
 from jjq.storage.context import Context
 
 _ACCEPT = Hint(
@@ -72,7 +75,9 @@ def _new_settings(context: Context, pipe: PipeRow, changes: dict[str, Any]) -> P
         raise InvalidArgument("a rebuild replaces the pipe's dead letters; to use another topic, alter the pipe first")
     settings = pipe.settings
     if (target := context.catalog.topic(settings.target)) is not None:
-        declared = targets.declared_in(context, settings, target.id)
+        widened = {field.name: field for field in target.schema or () if not field.type.num_fields}
+        fields = targets.declared_in(context, settings, target.id)
+        declared = pa.schema(field.with_type(widened.get(field.name, field).type) for field in fields)
         settings = targets.as_stored(settings, target)
         settings = replace(settings, schema=schema_to_text(declared) if len(declared) else None)
     if "key" in changes and not changes["key"]:
@@ -161,6 +166,11 @@ def create_draft(context: Context, hidden: PipeRow, schema: pa.Schema) -> TopicR
     assert rebuild is not None
     given = {"key": settings.key or None, "sequence_by": settings.sequence_by, "history": settings.history}
     partitions, users = settings.partitions or hidden.partitions, [rebuild.pipe_id, hidden.id]
+    if (
+        old := context.catalog.topic(settings.target)
+    ) is not None:  # declared columns would otherwise move to the front
+        order = {field.name: index for index, field in enumerate(old.schema or ()) if field.name not in SOURCE.names}
+        schema = pa.schema(sorted(schema, key=lambda field: order.get(field.name, len(old.schema or ()))))
     row = swap.draft(
         context, settings.target, "overwrite", partitions, schema, given | {"timestamps": "producer"}, pipes=users
     )
@@ -174,8 +184,6 @@ def finish(context: Context, hidden: PipeRow) -> None:
     """Swaps the drafts in, and gives the pipe the settings and positions of its rebuild. Raises Overtaken."""
     settings, rebuild = hidden.settings, hidden.rebuild
     assert rebuild is not None
-    if not rebuild.accepts_loss:
-        _check_only_writer(context, hidden.visible_name, settings)
     if hidden.target_id is None and context.catalog.topic(settings.target):
         raise InvalidArgument("no record of the source became a row, so the present table is kept")
     letters = open_topic(context, context.topic_row(rebuild.dead_id))
@@ -184,14 +192,72 @@ def finish(context: Context, hidden: PipeRow) -> None:
         drafts.append(letters.row)
     if not all(is_hidden(each.name) for each in drafts):
         raise Overtaken  # another process has finished the rebuild
+    hand_over = _compare(context, hidden, letters)
     swap.swap(
         context,
         drafts,
         pipes=[rebuild.pipe_id, hidden.id],
         check_unchanged=False,
-        also=lambda tx: take_over(tx, hidden),
+        also=hand_over,
     )
     _discard(context, letters.id)
+
+
+def _compare(context: Context, hidden: PipeRow, letters: Topic) -> Callable[[Statements], None]:
+    """Raises InvalidArgument if the swap would lose something. Returns the pipe's part of the swap's transaction.
+
+    Both raise Overtaken if the present pipe is ahead, or if its topics change after the comparison has begun.
+    """
+    catalog, settings, rebuild = PipeCatalog(context.catalog.driver), hidden.settings, hidden.rebuild
+    assert rebuild is not None
+    names = settings.target, str(settings.dead_letter)
+
+    def present() -> list[Topic | None]:
+        return [None if row is None else open_topic(context, row) for row in map(context.catalog.topic, names)]
+
+    opened = present()
+    versions, progress = list(map(_version, opened)), catalog.progress()
+    if (pipe := next((each for each in catalog.all() if each.id == rebuild.pipe_id), None)) is None:
+        raise Overtaken
+    reached = progress.get(pipe.id, {})
+    ends = {each.partition: each.end for each in open_topic(context, context.topic_row(hidden.source_id)).offsets()}
+    unreachable = {p for p, at in reached.items() if pipe.source_id != hidden.source_id or at.offset > ends[p]}
+    check_reached(context.catalog.driver, hidden, unreachable)
+    table = None if hidden.target_id is None else open_topic(context, context.topic_row(hidden.target_id))
+    old, new = Output(pipe.settings, *opened), Output(settings, table, letters)
+    report = {"before": old.summary(), "after": new.summary()}
+    if not rebuild.accepts_loss and (losses := Comparison(context, old, new, reached).losses()):
+        if list(map(_version, present())) != versions:
+            raise Overtaken
+        raise InvalidArgument(
+            f"the rebuild would {' and '.join(losses[:5])} ({describe_rebuild(report)}); to allow that, rebuild with "
+            "accept_loss (--accept-loss)"
+        )
+
+    def hand_over(tx: Statements) -> None:
+        if not rebuild.accepts_loss and [_locked_version(tx, name) for name in names] != versions:
+            raise Overtaken
+        check_reached(tx, hidden, unreachable)
+        take_over(tx, hidden, report)
+
+    if not rebuild.accepts_loss:
+        _check_only_writer(context, pipe.name, settings)
+    return hand_over
+
+
+def _version(topic: Topic | None) -> object:
+    """Changes with every write, new column and `empty`."""
+    if topic is None:
+        return None
+    return topic.id, topic.schema_version, topic.row.config, sum(each.end for each in topic.offsets())
+
+
+def _locked_version(tx: Statements, name: str) -> object:
+    if (found := tx.row("topic_by_name", name=name)) is None:
+        return None
+    row = topic_row(found)
+    ends = (PartitionRow(*each).end_offset for each in tx.rows("partitions", topic_id=row.id))
+    return row.id, row.schema_version, row.config, sum(ends)
 
 
 def cancel(context: Context, hidden: PipeRow) -> None:

@@ -21,7 +21,7 @@ from jjq.columns.headers import headers_array
 from jjq.columns.schema import match_names
 from jjq.config import MAX_RECORD_BYTES, TopicConfig, check_partitions, normalise
 from jjq.decoding.avro_format import require_fastavro
-from jjq.decoding.names import RESCUED, SOURCE
+from jjq.decoding.names import DECLARED, RESCUED, SOURCE, as_declared
 from jjq.decoding.rows import Decoded
 from jjq.decoding.sizes import fixed_bytes
 from jjq.engine import topics
@@ -35,7 +35,6 @@ from jjq.storage.context import Context
 
 _ORIGIN = tuple(PREFIX + each for each in ("topic", "partition", "offset"))
 _OWN_HEADERS = (*_ORIGIN, PREFIX + "pipe", PREFIX + "reason")
-_DECLARED = b"jjq.declared"  # field metadata that keeps a column declared after its pipe is deleted
 _HEADER_BYTES = 1 << 16  # room for those headers
 # Rows count as mostly null if they exceed this size, and are this many times as large as their source records.
 _SPARSE_ROW_BYTES, _SPARSE_FACTOR = 512, 4
@@ -48,7 +47,7 @@ def _table_settings(settings: PipeSettings) -> dict[str, Any]:
 
 def declared_columns(settings: PipeSettings) -> pa.Schema:
     fields = () if settings.schema is None else schema_from_text(settings.schema)
-    return pa.schema(each.with_metadata({**(each.metadata or {}), _DECLARED: b"true"}) for each in fields)
+    return pa.schema(map(as_declared, fields))
 
 
 def _overridden(old: pa.Schema, new: pa.Schema) -> pa.Schema:
@@ -56,12 +55,12 @@ def _overridden(old: pa.Schema, new: pa.Schema) -> pa.Schema:
 
 
 def declared_in(context: Context, settings: PipeSettings, target_id: str) -> pa.Schema:
-    """The columns that pipes have declared, and those that the target had before any pipe wrote to it."""
+    """The columns that pipes or users have declared, and those that the target had before any pipe wrote to it."""
     schemas = [each for _, each in sorted(context.catalog.schemas(target_id).items())]
     versions = [each for each in schemas if not has_origins(each)]
     own = [each for each in (versions[-1] if versions else None) or () if each.name not in (DELETED, RESCUED.name)]
     # The oldest version comes last, since later ones may have inferred fields inside a declared column.
-    own += [each for schema in reversed(schemas) for each in schema or () if _DECLARED in (each.metadata or ())]
+    own += [each for schema in reversed(schemas) for each in schema or () if DECLARED in (each.metadata or ())]
     return _overridden(pa.schema(own), declared_columns(settings))
 
 

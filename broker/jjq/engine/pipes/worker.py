@@ -46,7 +46,7 @@ class Worker:
         self._context, self.pipe, self._settings = context, pipe, pipe.settings
         self.progress: dict[int, Progress] = {}
         self._decoder = Decoder(self._settings, rescue=self._settings.on_error == "rescue", wait_s=registry_wait_s)
-        self._declared: pa.Schema | None = None
+        self._declared: tuple[int, pa.Schema] | None = None  # with the version of the target's schema
         self._letter_keys = LetterKeys()
 
     def at(self, partition: int) -> Progress:
@@ -169,9 +169,9 @@ class Worker:
     def _declared_columns(self, target: Topic | None) -> pa.Schema:
         if target is None:
             return targets.declared_columns(self._settings)
-        if self._declared is None:
-            self._declared = targets.declared_in(self._context, self._settings, target.id)
-        return self._declared
+        if self._declared is None or self._declared[0] != target.schema_version:
+            self._declared = target.schema_version, targets.declared_in(self._context, self._settings, target.id)
+        return self._declared[1]
 
     def _source(self) -> TopicRow:
         return self._context.topic_row(self.pipe.source_id)

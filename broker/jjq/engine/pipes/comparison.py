@@ -1,0 +1,197 @@
+"""Compares a rebuilt table with the one that it would replace. Rows are matched by their position in the source."""
+
+from __future__ import annotations
+
+import itertools
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass
+from datetime import date, timedelta
+from decimal import Decimal
+from typing import Any, NamedTuple
+
+import pyarrow as pa
+
+from jjq.api.topic import Topic
+from jjq.base.checks import counted
+from jjq.catalog.pipes import Progress
+from jjq.columns import compute as pc
+from jjq.columns.declared_key import DELETED
+from jjq.config import EMPTIED
+from jjq.decoding.names import RESCUED, SOURCE
+from jjq.engine.pipes.stored import has_origins, stored_rows
+from jjq.engine.pipes.target import declared_columns, with_origins
+from jjq.pipe_settings import PipeSettings
+from jjq.storage.context import Context
+
+_PARTITION, _OFFSET = _POSITION = SOURCE.names[1:]
+_OFFSET_BITS = 48
+_RETENTION = ("retention_us", "retention_bytes", "retention_segments", "max_records", "history_us")
+_PASS_BYTES = 64 << 20  # of each table in memory at a time
+
+
+class Output(NamedTuple):
+    """What a pipe has written. A topic is None if it does not exist."""
+
+    settings: PipeSettings
+    table: Topic | None
+    letters: Topic | None
+
+    @property
+    def columns(self) -> dict[str, pa.DataType]:
+        fields = () if self.table is None else self.table.schema or ()
+        return {field.name: field.type for field in fields if field.name not in (*SOURCE.names, DELETED, RESCUED.name)}
+
+    def summary(self) -> dict[str, Any]:
+        rows, dead = (
+            0 if topic is None else sum(map(len, _current(topic, columns=[], metadata=["_offset"])))
+            for topic in (self.table, self.letters)
+        )
+        return {"rows": rows, "dead": dead, "columns": {name: str(kind) for name, kind in self.columns.items()}}
+
+
+@dataclass(frozen=True, slots=True)
+class Comparison:
+    """`progress` is that of the pipe that wrote `old`. The `new` output has reached it, and may be ahead."""
+
+    context: Context
+    old: Output
+    new: Output
+    progress: Mapping[int, Progress]
+
+    def losses(self) -> list[str]:
+        """Describes everything that replacing the old output would lose or undo."""
+        kept = {name.lower() for name in self.new.columns}
+        found = [f"remove the column {name!r}" for name in self.old.columns if name.lower() not in kept]
+        letters = self._letters(self.old.letters)
+        if self.old.table is not None and self.new.table is not None and has_origins(self.old.table.schema):
+            found += self._row_losses(self.old.table, self.new.table, letters["origin"].combine_chunks())
+        if lost := self._lost_letters(letters):
+            found.append(f"remove {counted(lost, 'dead letter')} that the source lacks")
+        return found
+
+    def _row_losses(self, old: Topic, new: Topic, letters: pa.Array) -> Iterator[str]:
+        changed, missing, revived = Counter[str](), [], 0
+        for where in _ranges(old, new):
+            before, after = (_current(topic, where=where, metadata=["_key"]).read_all() for topic in (old, new))
+            origins, new_origins = _origins(before), _origins(after)
+            matches = pc.index_in(origins, new_origins)
+            missing.append(before.select([*_POSITION, "_key"]).filter(matches.is_null()))
+            changed += self._changed(before.filter(matches.is_valid()), after.take(matches.drop_null()))
+            revived += len(after) - _count(pc.or_(pc.is_in(new_origins, origins), self._is_new(after, letters)))
+        if lost := self._lost_rows(old, new, pa.concat_tables(missing), letters):
+            yield f"remove {counted(lost, 'row')}"
+        if revived and (old.key != new.key or self._may_have_removed_rows(old)):
+            yield f"bring back {counted(revived, 'row')} that the table no longer has"
+        yield from (f"change {counted(count, 'value')} of {name!r}" for name, count in changed.items())
+
+    def _is_new(self, rows: pa.Table | pa.RecordBatch, letters: pa.Array) -> pa.Array:
+        """Whether each row is from a record that the old pipe has rejected or not yet read."""
+        partitions = pc.index_in(rows[_PARTITION], pa.array(self.progress, pa.int32()))
+        ends = pa.array([at.offset for at in self.progress.values()], pa.int64()).take(partitions).fill_null(0)
+        return pc.or_(pc.greater_equal(rows[_OFFSET], ends), pc.is_in(_origins(rows), letters))
+
+    def _may_have_removed_rows(self, old: Topic) -> bool:
+        """If not, further rows are from before the pipe's `start`, or have expired and will do so again."""
+        offsets, config = old.offsets(), old.config.to_dict()
+        expires = old.key or any(value for name, value in config.items() if name in _RETENTION)
+        is_trimmed = EMPTIED in old.row.config or (not expires and any(each.start for each in offsets))
+        return is_trimmed or sum(each.end for each in offsets) != sum(at.rows for at in self.progress.values())
+
+    def _lost_rows(self, old: Topic, new: Topic, missing: pa.Table, letters: pa.Array) -> int:
+        """A row is not lost if a new record, or a new `sequence_by`, has replaced it under the same key."""
+        if not len(missing) or not new.key or old.key != new.key:
+            return len(missing)
+        records = stored_rows(self.context, new, _POSITION, ["_key"])
+        keys = [batch["_key"].filter(self._is_new(batch, letters)) for batch in records]
+        if old.config.sequence_by != new.config.sequence_by:
+            keys += [batch["_key"] for batch in _current(new, columns=[], metadata=["_key"])]
+        return len(missing) - _count(pc.is_in(missing["_key"], pa.chunked_array(keys, pa.binary())))
+
+    def _changed(self, before: pa.Table, after: pa.Table) -> Counter[str]:
+        """Counts the values that differ, by column, unless the rebuild's own settings ask for that."""
+        old, new, found = self.old.settings, self.new.settings, Counter[str]()
+        # Without an epoch unit no number became a time, so a first unit explains no change.
+        moves_times = old.timezone != new.timezone or old.epoch_unit not in (None, new.epoch_unit)
+        declared = {field.name.lower(): field.type for field in declared_columns(new)}
+        names = {name.lower(): name for name in after.column_names}
+        rescued = before[RESCUED.name] if RESCUED.name in before.column_names else pa.nulls(len(before))
+        for name, kind in self.old.columns.items():
+            if name.lower() not in names or before[name].equals(values := after[names[name.lower()]]):
+                continue
+            is_retyped = kind != values.type and declared.get(name.lower(), kind) != kind
+            free = (object,) if is_retyped else (date, timedelta) if moves_times else ()
+            rows = zip(before[name].to_pylist(), values.to_pylist(), rescued.is_valid().to_pylist(), strict=True)
+            found[name] = sum(not _is_kept(*row, free) for row in rows)
+        return found
+
+    def _letters(self, topic: Topic | None) -> pa.Table:
+        metadata = ["_partition", "_timestamp", "_headers"]
+        batches = () if topic is None else stored_rows(self.context, topic, ["value"], metadata)
+        return _identities(with_origins(batch, "") for batch in batches)
+
+    def _lost_letters(self, letters: pa.Table) -> int:
+        """A dead letter must be one again, or have become a row. Its timestamp tells it from a record that reuses its offset."""
+        if self.old.letters is None or not len(letters := letters.filter(letters["has_value"])):
+            return 0
+        rows = () if self.new.table is None else stored_rows(self.context, self.new.table, _POSITION, ["_timestamp"])
+        known = pa.concat_tables([self._letters(self.new.letters), _identities(rows)])
+        known = known.filter(pc.is_in(known["origin"], letters["origin"]))
+        times = known["time"].take(pc.index_in(letters["origin"], known["origin"]))
+        has_times = self.old.letters.config.timestamps == "producer"
+        return len(letters) - _count(pc.equal(times, letters["time"]) if has_times else times.is_valid())
+
+
+def _current(topic: Topic, **options: Any) -> pa.RecordBatchReader:
+    return topic.read(latest_by_key=bool(topic.key), **options)
+
+
+def _count(mask: pa.Array) -> int:
+    return int(pc.sum(mask).as_py() or 0)
+
+
+def _origins(rows: pa.Table | pa.RecordBatch) -> pa.Array:
+    """Each row's source partition and offset as one number."""
+    return pc.add(pc.shift_left(rows[_PARTITION].cast(pa.int64()), _OFFSET_BITS), rows[_OFFSET])
+
+
+def _identities(batches: Iterable[pa.RecordBatch]) -> pa.Table:
+    schema = pa.schema({"origin": pa.int64(), "time": pa.int64(), "has_value": pa.bool_()})
+    columns = ([_origins(batch), batch["_timestamp"].cast(pa.int64()), batch[0].is_valid()] for batch in batches)
+    return pa.Table.from_batches((pa.record_batch(each, schema=schema) for each in columns), schema)
+
+
+def _ranges(*topics: Topic) -> list[str | None]:
+    """Conditions on the source offset that divide the tables into parts of about `_PASS_BYTES`."""
+    samples = []  # an offset, and the bytes that it stands for
+    for batch in itertools.chain.from_iterable(map(_current, topics)):
+        offsets = batch[_OFFSET].drop_null()[::256].to_pylist()
+        samples += [(offset, batch.nbytes / len(offsets)) for offset in offsets]
+    cuts, size = [], 0.0
+    for offset, weight in sorted(samples):
+        if (size := size + weight) > _PASS_BYTES * len(topics):
+            cuts.append(offset)
+            size = 0
+    if not cuts:
+        return [None]
+    between = (f"{_OFFSET} >= {low} AND {_OFFSET} < {high}" for low, high in itertools.pairwise(cuts))
+    return [f"{_OFFSET} IS NULL OR {_OFFSET} < {cuts[0]}", *between, f"{_OFFSET} >= {cuts[-1]}"]
+
+
+def _is_kept(old: Any, new: Any, was_rescued: bool, free: tuple[type, ...]) -> bool:
+    """Values of the `free` types may change. A null may only be filled in a row that had rescued values."""
+    if old is None or new is None:
+        return old is None and (new is None or was_rescued)
+    if isinstance(old, free) or old == new:
+        return True
+    if dict in (type(old), type(new)):  # an object can be a struct in one table and a map in the other
+        try:
+            old, new = ({name.lower(): value for name, value in dict(each).items()} for each in (old, new))
+        except (TypeError, ValueError, AttributeError):
+            return False
+        return all(_is_kept(old.get(name), new.get(name), was_rescued, free) for name in old | new)
+    if isinstance(old, list | tuple) and isinstance(new, list | tuple):
+        return len(old) == len(new) and all(_is_kept(*pair, was_rescued, free) for pair in zip(old, new, strict=True))
+    if {type(old), type(new)} <= {float, Decimal}:
+        return str(old) == str(new) or Decimal(str(old)) == Decimal(str(new))  # NaN equals only as text
+    return False

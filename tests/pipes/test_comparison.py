@@ -1,0 +1,136 @@
+"""A rebuild compares its table with the present one, and needs `accept_loss` to lose or undo anything."""
+
+from decimal import Decimal
+
+import pytest
+
+import jjq
+from jjq.engine import swap
+from jjq.engine.pipes import comparison
+from jjq.engine.pipes.runner import Runner
+from tests.pipes.decoding import encoded
+from tests.pipes.test_changes import AT, drafts, piped
+from tests.pipes.test_pipes import column, push, records, source_of
+from tests.support.cluster import wait_until
+
+
+def needs_consent(store, **settings):
+    """Returns the report of the rebuild that follows the error's advice."""
+    before = store.topic("table").id
+    with pytest.raises(jjq.InvalidArgument, match="accept_loss"):
+        store.rebuild_pipe("table", **settings)
+    assert (store.topic("table").id, store.pipe("table").rebuild) == (before, None)
+    return store.rebuild_pipe("table", accept_loss=True, **settings).rebuilt
+
+
+def test_rows_that_would_become_dead_letters(store, through_broker):
+    piped(store, {"id": "a"}, {"id": "b"}, {"id": "3"})
+    assert needs_consent(store, schema={"id": int}) == {
+        "before": {"rows": 3, "dead": 0, "columns": {"id": "string"}},
+        "after": {"rows": 1, "dead": 2, "columns": {"id": "int64"}},
+    }
+
+
+@pytest.mark.embedded
+@pytest.mark.parametrize("key", [None, "id"])
+@pytest.mark.parametrize("first", [[{"id": 1}], [{"id": 1}, {"id": 2}], [b"junk"]])
+def test_records_of_an_earlier_source_with_the_same_name(store, key, first):
+    piped(store, *first, key=key, on_error="dead_letter")
+    store.delete_pipe("table")
+    store.delete_topic("orders")
+    piped(store, {"id": 9})
+    needs_consent(store)
+    assert column(store) == [9]
+
+
+@pytest.mark.embedded
+@pytest.mark.parametrize("change", ["delete", "update", "null", "empty"])
+def test_correction_that_the_history_no_longer_shows(store, change):
+    piped(store, {"id": 1, "n": 1}, {"id": 2, "n": 2}, key="id", history="1 us")
+    table = store.topic("table")
+    if change in ("update", "null"):
+        table.push(table.get(1) | {"n": 5 if change == "update" else None})
+    else:
+        table.delete(1) if change == "delete" else table.empty()
+    wait_until(lambda: store.maintain() and table.offsets()[0].start == table.offsets()[0].end)
+    needs_consent(store)
+    assert column(store, "n") == [1, 2]
+
+
+@pytest.mark.embedded
+@pytest.mark.parametrize("settings", [{}, {"epoch_unit": "ms"}, {"schema": {"id": str}}])
+def test_altered_setting_would_change_earlier_rows(store, settings):
+    piped(store, {"id": 1, "at": 1767261600}, schema=AT, epoch_unit="s")
+    store.alter_pipe("table", epoch_unit="ms")
+    needs_consent(store, **settings)
+    assert column(store, "at")[0].year == 1970
+    store.rebuild_pipe("table", epoch_unit="s")
+    assert column(store, "at")[0].year == 2026
+
+
+@pytest.mark.embedded
+@pytest.mark.parametrize("other", [1, 7], ids=["wrong row", "no row"])
+def test_tombstone_of_the_former_key(store, other):
+    push(piped(store, {"id": 1, "n": 2}, {"id": 2, "n": other}, key="id"), None, key=b"1")
+    store.run_pipes()
+    assert needs_consent(store, key="n")["before"]["rows"] == 1
+
+
+def test_added_columns_keep_their_type_and_position(store, through_broker):
+    source = piped(store, {"id": 1, "n": 1}, schema={"n": "int16"})
+    store.alter_topic(
+        "table", add_columns={"price": "decimal(10,2)", "zip": str, "note": str}, change_columns={"n": int}
+    )
+    push(source, {"id": 2, "price": 0.1, "zip": 90210})
+    store.run_pipes()
+    report = store.rebuild_pipe("table").rebuilt
+    assert list(report["after"]["columns"].items()) == list(report["before"]["columns"].items())
+    assert (column(store, "price"), column(store, "zip")) == ([None, Decimal("0.1")], [None, "90210"])
+
+
+@pytest.mark.embedded
+def test_records_that_the_pipe_has_not_applied_are_no_loss(store):
+    source = source_of(store, {"id": 0})
+    store.create_pipe("orders", "table", key="id", start="latest", schema=AT, on_error="dead_letter")
+    push(source, {"id": 1}, {"id": 2}, {"id": 3}, {"id": 4, "x": [float("nan")]}, {"id": 1, "at": 5})
+    store.run_pipes()
+    store.pause_pipe("table")
+    push(source, {"id": 2, "at": 6}, None, key=b"3")
+    store.rebuild_pipe("table", epoch_unit="s")
+    assert (sorted(column(store)), records(store, "table.dead")) == ([0, 1, 2, 4], [])
+
+
+@pytest.mark.embedded
+@pytest.mark.parametrize("key", [None, "id"])
+def test_large_table_is_compared_in_parts(store, monkeypatch, key):
+    monkeypatch.setattr(comparison, "_PASS_BYTES", 20_000)
+    source = source_of(store, partitions=2)
+    source.push_many(
+        [encoded({"id": n % 2000, "at": n + 1}) for n in range(3000)], keys=[n % 2000 for n in range(3000)]
+    )
+    store.create_pipe("orders", "table", key=key, schema=AT, epoch_unit="s")
+    store.run_pipes()
+    rows = store.rebuild_pipe("table", partitions=3).rebuilt["after"]["rows"]
+    assert (rows, len(comparison._ranges(store.topic("table"))) > 2) == (2000 if key else 3000, True)
+    store.alter_pipe("table", epoch_unit="ms")
+    with pytest.raises(jjq.InvalidArgument, match=f"{rows:,} values"):
+        store.rebuild_pipe("table")
+
+
+@pytest.mark.parametrize("writer", ["pipe", "user"])
+def test_write_just_before_the_swap_is_not_lost(store, monkeypatch, writer):
+    source, real, seen = piped(store, {"id": 1}), swap.swap, []
+
+    def late(*arguments, **options):
+        if not seen:
+            push(source, {"id": 2}) if writer == "pipe" else store.topic("table").push({"id": 2})
+            Runner(store.context, lambda pipe: not pipe.rebuild).catch_up()
+            seen.append(column(store))
+        real(*arguments, **options)
+        seen.append(column(store))
+
+    monkeypatch.setattr(swap, "swap", late)
+    store.rebuild_pipe("table", accept_loss=writer == "pipe", wait=False)
+    store.run_pipes()
+    store.cancel_rebuild("table")
+    assert (seen, drafts(store)) == ([[1, 2]] * (2 if writer == "pipe" else 1), [])

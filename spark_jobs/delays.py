@@ -4,8 +4,8 @@
 
 The job streams `flights` and `weather`, aggregates flights in one-hour windows, joins each finished window with that
 airport's weather and appends it to `delays`. A window is finished when both topics have passed its end by --watermark;
-later records for it are dropped. The job processes the available data and exits. With the same checkpoint it resumes
-where it stopped, even after a crash.
+later records for it are dropped. The job processes the available data in order of time and exits. With the same
+checkpoint it resumes where it stopped, even after a crash.
 """
 
 from __future__ import annotations
@@ -30,13 +30,13 @@ LATE_MINUTES = 15  # the threshold that airline statistics use
 def pipeline(spark: SparkSession, options: argparse.Namespace) -> DataStreamWriter:
     store = jobs.store_options(options.store)
 
-    def read(topic: str, columns: list[str], rows_per_batch: int) -> DataFrame:
+    def read(topic: str, columns: list[str], time_column: str, rows_per_batch: int) -> DataFrame:
         reader = spark.readStream.format("jjq").options(**store, topic=topic, startingOffsets="earliest")
-        return reader.options(columns=",".join(columns), maxOffsetsPerTrigger=rows_per_batch).load()
+        return reader.load(columns=",".join(columns), maxOffsetsPerTrigger=rows_per_batch, eventTimeOrder=time_column)
 
     # There are 13 flights for each weather record. Reading at that ratio keeps the join's state small.
-    flights = read(options.flights, FLIGHT_COLUMNS, options.rows)
-    weather = read(options.weather, WEATHER_COLUMNS, max(1, options.rows // 13))
+    flights = read(options.flights, FLIGHT_COLUMNS, "scheduled", options.rows)
+    weather = read(options.weather, WEATHER_COLUMNS, "time_hour", max(1, options.rows // 13))
     delays = with_weather(hourly_delays(flights, options.watermark), weather, options.watermark)
     return delays.writeStream.format("jjq").outputMode("append").options(**store, topic=options.output)
 

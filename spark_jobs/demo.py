@@ -3,8 +3,8 @@
     ./run demo
 
 The demo pushes the records to two topics, streams them through spark_jobs/delays.py and shows the result. It then
-repeats the job in a second store, kills it halfway, restarts it and compares all results row by row. If they differ,
-it prints the differences and exits with 1.
+replays the unsorted records in a second store, kills that job halfway, restarts it and compares all results row by row.
+If they differ, it prints the differences and exits with 1.
 """
 
 from __future__ import annotations
@@ -61,11 +61,15 @@ class Workspace:
         return cls(directory / "store", directory / "checkpoint")
 
 
-def push(workspace: Workspace, tables: dict[str, pa.Table], report: Callable[[str, int, int, float], None]) -> None:
-    """Create a topic for each table and push its rows in order, calling report(topic, rows, total, seconds).
+def inputs(sources: nyc2013.Sources, until: datetime | None, *, sort: bool) -> dict[str, pa.Table]:
+    flights, weather = nyc2013.closed(
+        nyc2013.read_flights(sources.flights, until, sort=sort), nyc2013.read_weather(sources.weather, until, sort=sort)
+    )
+    return {"flights": flights, "weather": weather}
 
-    Each topic has one partition, so all its records are in time order and the job's watermark can be short.
-    """
+
+def push(workspace: Workspace, tables: dict[str, pa.Table], report: Callable[[str, int, int, float], None]) -> None:
+    """Create a topic for each table and push its rows in order, calling report(topic, rows, total, seconds)."""
     with jjq.open(workspace.store) as store:
         for name, table in tables.items():
             topic = store.create_topic(name, schema=table.schema)
@@ -188,11 +192,7 @@ def demo(directory: Path, fast: bool, picture: Path, workspace: Callable[[Path],
     print("This takes a few minutes. Spark starts three times, and is silent until its first micro-batch ends.")
     period = f"the first {FAST_MONTHS} months of 2013" if fast else "2013"
     heading(1, f"Push the flights and hourly weather of New York's airports in {period}, in time order")
-    flights, weather = nyc2013.closed(
-        nyc2013.read_flights(sources.flights, until), nyc2013.read_weather(sources.weather, until)
-    )
-    tables = {"flights": flights, "weather": weather}
-    push(first, tables, show_push)
+    push(first, inputs(sources, until, sort=True), show_push)
 
     heading(2, "Stream both topics through spark_jobs/delays.py, which joins them by hour into the topic delays")
     began = time.monotonic()
@@ -206,8 +206,8 @@ def demo(directory: Path, fast: bool, picture: Path, workspace: Callable[[Path],
     draw(frame, picture)
     print(f"\n   {counted(delays.num_rows, 'row')}; plot of delay against wind and visibility: {picture}")
 
-    heading(4, "Repeat the job in a second store, kill it halfway and restart it")
-    push(second, tables, lambda *_: None)
+    heading(4, "Replay the unsorted records, as they were published, kill the job halfway and restart it")
+    push(second, inputs(sources, until, sort=False), lambda *_: None)
     rows, in_log, in_checkpoint = run_killed(second, per_batch, delays.num_rows // 2)
     batches = counted(in_log, "micro-batch", "micro-batches")
     print(f"   SIGKILL with {counted(rows, 'row')} in delays: {batches} in the log, {in_checkpoint} in the checkpoint")

@@ -106,17 +106,17 @@ def _by_month(path: Path) -> Iterator[tuple[str, list[str]]]:
     yield from sorted(months.items())
 
 
-def read_flights(path: Path, until: datetime | None = None) -> pa.Table:
-    """Return the flights scheduled before `until`, sorted by that time. Ties keep the file's order."""
+def read_flights(path: Path, until: datetime | None = None, *, sort: bool = True) -> pa.Table:
+    """Return the flights scheduled before `until`, by default sorted by that time. Ties keep the file's order."""
     table = _read_csv(path, FLIGHT_CSV)
     minutes = pc.multiply(table["minute"].cast(pa.int64()), 60_000_000).cast(pa.duration("us"))
     table = table.append_column(FLIGHTS.field("scheduled"), pc.add(table["time_hour"], minutes))
-    return _in_time_order(table, "scheduled", until)
+    return _before(table, "scheduled", until, sort)
 
 
-def read_weather(path: Path, until: datetime | None = None) -> pa.Table:
-    """Return the weather before `until`, sorted by time."""
-    return _in_time_order(_read_csv(path, WEATHER), "time_hour", until)
+def read_weather(path: Path, until: datetime | None = None, *, sort: bool = True) -> pa.Table:
+    """Return the weather before `until`, by default sorted by time."""
+    return _before(_read_csv(path, WEATHER), "time_hour", until, sort)
 
 
 def closed(flights: pa.Table, weather: pa.Table) -> tuple[pa.Table, pa.Table]:
@@ -155,9 +155,11 @@ def _read_csv(path: Path, schema: pa.Schema) -> pa.Table:
     return csv.read_csv(io.BytesIO(_csv_bytes(path)), convert_options=options).cast(schema)
 
 
-def _in_time_order(table: pa.Table, column: str, until: datetime | None) -> pa.Table:
+def _before(table: pa.Table, column: str, until: datetime | None, sort: bool) -> pa.Table:
     if until is not None:
         table = table.filter(pc.less(table[column], pa.scalar(until, INSTANT)))
+    if not sort:
+        return table
     # The row number breaks ties.
     numbered = table.append_column("_row", pa.array(range(table.num_rows), pa.int64()))
     return numbered.sort_by([(column, "ascending"), ("_row", "ascending")]).drop_columns(["_row"])

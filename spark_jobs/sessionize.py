@@ -26,7 +26,8 @@ from pyspark_jjq import jobs
 def pipeline(spark: SparkSession, options: argparse.Namespace) -> DataStreamWriter:
     time, key = options.time, options.key
     columns = ",".join(dict.fromkeys([time, key, *options.sums]))
-    records = spark.readStream.format("jjq").options(**jobs.source_options(options), columns=columns).load()
+    reader = spark.readStream.format("jjq").options(**jobs.source_options(options), columns=columns)
+    records = reader.load(**jobs.time_order(options, time))
     sessions = (
         records.withWatermark(time, options.watermark)
         # Records without a key must still advance the watermark. Mentioning the time column stops Spark from moving

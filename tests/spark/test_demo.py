@@ -13,7 +13,7 @@ from spark_jobs.submit import Job, JobError
 
 TEN = datetime(2013, 1, 1, 10, tzinfo=UTC)
 UNTIL = datetime(2013, 1, 15, tzinfo=UTC)
-ROWS_PER_BATCH = 3_100  # five micro-batches, the last with only weather, and then an empty one
+ROWS_PER_BATCH = 3_100  # about five micro-batches
 JOB_SECONDS = 480
 
 
@@ -49,13 +49,9 @@ def test_flights_are_aggregated_by_hour_and_joined_with_the_weather(spark: Spark
 
 @pytest.fixture
 def workspace(tmp_path: Path) -> demo.Workspace:
-    """A store with two weeks of flights and weather."""
-    sources = nyc2013.find_sources()
-    flights, weather = nyc2013.closed(
-        nyc2013.read_flights(sources.flights, UNTIL), nyc2013.read_weather(sources.weather, UNTIL)
-    )
+    """A store with two weeks of unsorted flights and weather."""
     workspace = demo.Workspace.under(tmp_path / "run")
-    demo.push(workspace, {"flights": flights, "weather": weather}, lambda *_: None)
+    demo.push(workspace, demo.inputs(nyc2013.find_sources(), UNTIL, sort=False), lambda *_: None)
     return workspace
 
 

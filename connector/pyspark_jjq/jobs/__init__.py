@@ -16,6 +16,7 @@ from pyspark_jjq.jobs.running import (
     session,
     source_options,
     store_options,
+    time_order,
 )
 
 __all__ = [
@@ -40,5 +41,6 @@ __all__ = [
     "session",
     "source_options",
     "store_options",
+    "time_order",
     "topic_name",
 ]

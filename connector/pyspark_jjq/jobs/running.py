@@ -20,8 +20,9 @@ from pyspark.sql.streaming.readwriter import DataStreamWriter
 import jjq
 from jjq.integration import counted, is_database_url
 from jjq.job_support import safe
-from pyspark_jjq.jobs.checks import Refused
+from pyspark_jjq.jobs.checks import Refused, find_topic
 from pyspark_jjq.jobs.flags import as_local
+from pyspark_jjq.read.event_time.column import has_ordered_changes
 
 FAILED, REFUSED, INTERRUPTED = 1, 2, 130  # exit codes
 
@@ -43,6 +44,13 @@ def source_options(options: argparse.Namespace) -> dict[str, str]:
     if options.skip_lost:
         chosen["failOnDataLoss"] = "false"
     return chosen
+
+
+def time_order(options: argparse.Namespace, column: str) -> dict[str, str]:
+    """Return the option that keeps --rows from making records late, if --topic can be reordered."""
+    if options.rows is None or has_ordered_changes(find_topic(options.store, options.topic)):
+        return {}
+    return {"eventTimeOrder": column}
 
 
 @contextlib.contextmanager

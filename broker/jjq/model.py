@@ -499,6 +499,11 @@ class TopicRow:
         """When the topic got its current name."""
         return int(self.config.get(SWAP, {}).get("at", self.created_at))
 
+    @property
+    def origin(self) -> str:
+        """The ID of the first topic in a series of replacements. It identifies a table across corrections."""
+        return str(self.config.get(SWAP, {}).get("origin", self.id))
+
 
 @dataclass(frozen=True, slots=True)
 class SubscriberRow:

@@ -1,4 +1,4 @@
-"""Exactly-once writes from `foreachBatch`, which is the only way to use update mode with a Python sink.
+"""Exactly-once writes from `foreachBatch`.
 
 Spark imports this module on every data source lookup, so other imports are inside the functions.
 """
@@ -17,6 +17,7 @@ if TYPE_CHECKING:
 
 # By query ID: the run and number of its current micro-batch, and the last write of each topic in it.
 _written: dict[str, tuple[tuple[str, int], Counter[str]]] = {}
+_first_batches: dict[str, tuple[str, int]] = {}  # by query ID: its current run, and that run's first micro-batch
 
 
 def write_batches(**options: Any) -> BatchFunction:
@@ -53,7 +54,7 @@ class BatchFunction:
         from jjq import InvalidArgument
         from jjq.integration import RunId, run_with_call
         from pyspark_jjq.write.call_site import name_of_call
-        from pyspark_jjq.write.checkpoints import checkpoint_of, source_digest
+        from pyspark_jjq.write.checkpoints import digest_in_session
         from pyspark_jjq.write.identity import RUN_OPTION
 
         if number is not None and (type(number) is not int or number < 1):
@@ -62,9 +63,12 @@ class BatchFunction:
         batch = run.run_id, batch_id
         if run.query_id not in _written or _written[run.query_id][0] != batch:
             _written[run.query_id] = batch, Counter()
+        if _first_batches.get(run.query_id, ("", 0))[0] != run.run_id:
+            _first_batches[run.query_id] = batch
         counts = _written[run.query_id][1]
-        checkpoint = None if _is_connect(frame) else checkpoint_of(frame.sparkSession, run.query_id)
-        run_id = str(RunId(run.run_id, is_micro_batch=True, source=source_digest(checkpoint, run.query_id, batch_id)))
+        source = "" if _is_connect(frame) else digest_in_session(frame.sparkSession, run.query_id, batch_id)
+        is_first = _first_batches[run.query_id] == batch
+        run_id = str(RunId(run.run_id, is_micro_batch=True, source=source, is_first=is_first))
         if number is None:
             number, run_id = counts[topic] + 1, run_with_call(run_id, name_of_call(frame))
         writer = _writer_id(run.query_id, topic, number)

@@ -43,7 +43,7 @@ def store(tmp_path: Path) -> Iterator[jjq.Store]:
 
 
 def into(store: jjq.Store, topic: str, schema: StructType, **options: str) -> None:
-    destination(parse_sink({"path": str(store.path), "topic": topic} | options), schema, streaming=False)
+    BatchWriter({"path": str(store.path), "topic": topic} | options, schema, False)
 
 
 @pytest.mark.parametrize(("kind", "says"), REFUSED, ids=str)

@@ -6,10 +6,12 @@ import uuid
 
 import pyarrow as pa
 import pytest
+from pyspark.sql.pandas.types import from_arrow_schema
 
 import jjq
 from pyspark_jjq.write import identity
-from tests.support.writers import LATE_TASK, micro_batch, save, sink
+from pyspark_jjq.write.writer import StreamWriter
+from tests.support.writers import LATE_TASK, micro_batch, run_task, save, sink
 
 
 def rows(*ids, **columns):
@@ -114,6 +116,33 @@ def test_in_foreach_batch_only_sparks_own_numbers_must_be_the_last(store):
     write("constant", 0, 0, run := uuid.uuid4())
     with pytest.raises(jjq.WriterConflict):
         write("constant", 0, 1, run)
+
+
+def test_a_repeat_in_foreach_batch_may_have_other_rows_if_its_run_is_known(store):
+    def write(group, *values):
+        known = {identity.QUERY_ID: "q", identity.BATCH_ID: "0", identity.RUN_ID: str(group)}
+        save(sink(store, txnAppId="app", txnVersion=0), rows(*values), properties=known)
+
+    write(uuid.uuid4(), 1)
+    write(uuid.uuid4(), 1, 2)
+    with pytest.raises(jjq.WriterConflict):
+        write("my jobs", 1, 2)
+    assert ids(store) == [1]
+
+
+def test_a_table_that_spark_created_again_is_refused_until_a_reset(store):
+    def restart(batch):
+        store.create_topic("t", schema={"id": int}, exist_ok=True)
+        writer = StreamWriter(sink(store).options, from_arrow_schema(rows().schema), False, is_first=True)
+        known = {identity.QUERY_ID: "q", identity.BATCH_ID: str(batch)}
+        writer.commit([run_task(writer, [rows(batch)], properties=known)], batch)
+
+    restart(0)
+    store.swap_topic(store.draft_topic("t", mode="overwrite"))  # TRUNCATE
+    restart(1)
+    store.delete_topic("t")
+    refused_until_reset(store, lambda: restart(2))
+    assert ids(store) == [2]
 
 
 def test_a_new_query_under_an_old_writer_id_writes_again_after_a_reset(store):

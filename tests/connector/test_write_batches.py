@@ -59,6 +59,30 @@ def test_a_replay_is_skipped_even_if_its_rows_differ(store, to):
     assert ids(store, "t") == [1, 2, 3]
 
 
+def test_a_repeat_is_skipped_after_its_topic_was_corrected_and_renamed(store, to):
+    to("a")(Run().frame(1, 2), 0)
+    draft = store.draft_topic("a", mode="overwrite")
+    draft.push({"id": 2})
+    store.swap_topic(draft)
+    for batch, (old, new) in enumerate(["ab", "ba"]):
+        store.rename_topic(old, new)
+        run = Run()
+        to(new)(run.frame(-1), batch)
+        to(new)(run.frame(3 + batch), batch + 1)
+    assert ids(store, "a") == [2, 3, 4]
+
+
+def test_a_dropped_topic_stops_the_query_until_it_is_created(store, to):
+    run = Run()
+    to("t")(run.frame(1), 0)
+    store.delete_topic("t")
+    with pytest.raises(jjq.TopicNotFound):
+        to("t")(run.frame(2), 1)
+    store.create_topic("t", schema={"id": int})
+    to("t")(Run().frame(2), 1)
+    assert ids(store, "t") == [2]
+
+
 def test_queries_can_share_a_function_and_a_topic(store, to):
     write, a, b = to("t"), Run("a"), Run("b")
     for run, value in [(a, 1), (b, 2), (a, 3), (Run("b"), 2)]:

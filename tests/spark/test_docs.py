@@ -21,6 +21,7 @@ SEQUELS = {"docs/guides/spark.md": ["docs/guides/spark-updates.md"]}  # pages th
         "docs/quickstart.md",
         "docs/guides/spark.md",
         "docs/guides/sql.md",
+        "docs/guides/replaying.md",
         pytest.param("docs/reference/spark-sql.md", marks=pytest.mark.exhaustive),
         pytest.param("docs/guides/correcting-data.md", marks=pytest.mark.exhaustive),
         "docs/guides/keyed-topics.md",

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-_MICRO_BATCH, _CALL = " jjq.batch=", " jjq.call="
+_FIRST, _MICRO_BATCH, _CALL = " jjq.first", " jjq.batch=", " jjq.call="
 
 
 class RunId(NamedTuple):
@@ -16,19 +16,20 @@ class RunId(NamedTuple):
     run: str
     call: str = ""  # the call of `write_batches` that commits
     is_micro_batch: bool = False  # Spark numbers the batches
-    topic_id: str = ""  # the target of a micro-batch, even if it has no rows
+    topic_id: str = ""  # the origin of the target of a micro-batch, even if it has no rows
     source: str = ""  # a digest of a micro-batch's source offsets
+    is_first: bool = False  # the run's first micro-batch, before which the target may have been renamed or dropped
 
     @classmethod
     def parse(cls, text: str | None) -> RunId:
         rest, _, call = (text or "").partition(_CALL)
         run, found, batch = rest.partition(_MICRO_BATCH)
         topic_id, _, source = batch.partition("/")
-        return cls(run, call, bool(found), topic_id, source)
+        return cls(run.removesuffix(_FIRST), call, bool(found), topic_id, source, run.endswith(_FIRST))
 
     def __str__(self) -> str:
         batch = f"{_MICRO_BATCH}{self.topic_id}/{self.source}" if self.is_micro_batch else ""
-        return f"{self.run}{batch}{self.call and _CALL}{self.call}"
+        return f"{self.run}{_FIRST if self.is_first else ''}{batch}{self.call and _CALL}{self.call}"
 
 
 def run_with_call(run_id: str, call: str | None) -> str:

@@ -24,6 +24,11 @@ class BatchRecord(NamedTuple):
     run: RunId
     topic_ids: dict[str, str]  # by name; older versions did not record them
 
+    @property
+    def targets(self) -> set[str]:
+        """The IDs of the topics that the batch went to, and the origin of a micro-batch's target."""
+        return {self.run.topic_id, *self.topic_ids.values()} - {""}
+
 
 def known_batch(reads: Statements | Driver, writer_id: str, batch_id: int, query_id: str | None) -> Positions | None:
     """Returns the positions of a committed batch, or None for a new one. Raises WriterConflict if ambiguous."""
@@ -64,6 +69,14 @@ def batch_record(reads: Statements | Driver, writer_id: str, batch_id: int) -> B
     query_id, last_batch, updated_at, run_id, positions = row
     run = RunId.parse(run_id)
     return BatchRecord(writer_id, batch_id, query_id, last_batch, updated_at, run, topic_ids_in(positions))
+
+
+def last_batches(reads: Statements | Driver, query_id: str) -> list[BatchRecord]:
+    """The last batch of each of a query's writers, highest number first."""
+    return [
+        BatchRecord(writer, last, query_id, last, updated_at, RunId.parse(run), topic_ids_in(positions))
+        for writer, last, updated_at, run, positions in reads.rows("last_batches_of_query", query_id=query_id)
+    ]
 
 
 def topic_ids_in(positions: str) -> dict[str, str]:

@@ -264,6 +264,7 @@ def _rename(tx: Statements, moves: Sequence[tuple[TopicRow, str]], now: int) -> 
         state = row.config.get(SWAP, {})
         if row.name.startswith(DRAFT):
             state = {"history_from": now} if state["replaces"] else {}
+            state |= {"origin": next((old.origin for old, _ in moves if old.name == name), row.id)}
         state = state | {"at": now, "names": names}
         if is_hidden(row.name) != is_hidden(name):
             state |= {"swapped_at": now, "written": _written(tx, row)}

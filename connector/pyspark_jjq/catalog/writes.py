@@ -17,6 +17,8 @@ from pyspark_jjq.catalog.options import Connection, merges_schema
 from pyspark_jjq.catalog.table import Table
 from pyspark_jjq.options.parse import parse_source
 from pyspark_jjq.write import writer
+from pyspark_jjq.write.checkpoints import digest
+from pyspark_jjq.write.identity import SOURCE_OPTION
 
 
 def begin(request: Request) -> dict[str, Any]:
@@ -62,7 +64,14 @@ def batch_writer(text: str, schema: StructType) -> writer.BatchWriter:
 
 def stream_writer(text: str, schema: StructType, complete: bool) -> writer.StreamWriter:
     request = json.loads(text)
-    return writer.StreamWriter(_options(request), schema, request.get("overwrite", complete), is_table=True)
+    overwrite, is_first = request.get("overwrite", complete), request.get("is_first", False)
+    found = writer.StreamWriter(_options(request), schema, overwrite, is_table=True, is_first=is_first)
+    if request.get("output_mode") == "Update" and not found.target.key:
+        raise InvalidArgument(
+            f"update mode needs a key to replace the earlier results, but table {found.options.topic!r} has none; "
+            "write to a new table that is created with the grouping columns as its key"
+        )
+    return found
 
 
 def truncate(request: Request) -> None:
@@ -73,7 +82,8 @@ def truncate(request: Request) -> None:
 
 
 def _options(request: Request) -> dict[str, str]:
-    return Connection(request["store"]).write(request["table"]["topic"], request["options"])
+    source = {SOURCE_OPTION: digest(request["offset_log"].encode())} if "offset_log" in request else {}
+    return Connection(request["store"]).write(request["table"]["topic"], request["options"]) | source
 
 
 def _target(request: Request, table: Table) -> Topic:

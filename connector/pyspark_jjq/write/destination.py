@@ -48,7 +48,7 @@ log = logging.getLogger("jjq.spark")
 
 
 def destination(options: SinkOptions, schema: StructType, *, streaming: bool, overwrite: bool = False) -> Destination:
-    """Validate a write before any task runs. A batch append also creates a missing topic.
+    """Validate a write before any task runs.
 
     A stream calls this for every micro-batch, so the topic may have gained partitions. Its tasks or its commit create
     the topic, because only they know whether the micro-batch is the first.
@@ -73,8 +73,6 @@ def destination(options: SinkOptions, schema: StructType, *, streaming: bool, ov
             f"complete mode cannot replace the table of topic {options.topic!r}, because rows with a higher "
             f"{target.options.sequence_by} would stay; write to a topic without sequenceBy, or use update mode"
         )
-    if target.new and not (streaming or overwrite):
-        target.create()
     return replace(target, driver_path=DriverPath.of(options.path))
 
 
@@ -116,7 +114,7 @@ def _destination(options: SinkOptions, schema: StructType, streaming: bool) -> D
         for option, name in TOPIC_SETTINGS.items()
         if name in options.settings and topic.config.changed({name: options.settings[name]}) != topic.config
     ]
-    return replace(target, topic_id=topic.id, ignored_settings=", ".join(differing))
+    return replace(target, topic_id=topic.id, origin=topic.row.origin, ignored_settings=", ".join(differing))
 
 
 def _check_holds_deletes(options: SinkOptions, is_keyed: bool) -> None:
@@ -262,6 +260,7 @@ class Destination(abc.ABC):
     key: tuple[str, ...] = ()  # the topic's declared key
     plan: WritePlan = field(default_factory=Append)
     topic_id: str = ""  # if the topic existed
+    origin: str = ""  # see `TopicRow.origin`
     driver_path: DriverPath | None = None
     ignores_timestamps: bool = False  # the frame has record times, but the topic assigns its own
     ignored_settings: str = ""  # the options for a new topic that differ from the existing one

@@ -33,6 +33,7 @@ class Staged(WriterCommitMessage):
     task: int = 0
     rows: bytes = field(default=b"", repr=False)  # an Arrow IPC stream in the frame's schema
     keys: tuple[pa.Array, ...] = field(default=(), repr=False)  # of the files, if they are part of a complete result
+    checkpoint: str = ""  # by the session's setting
     micro_batch: int | None = None  # Spark's number, also in foreachBatch
     has_null_rows: bool = False  # see `Destination.has_null_rows`
 

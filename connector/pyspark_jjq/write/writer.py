@@ -34,9 +34,9 @@ from pyspark_jjq.options.parse import SinkOptions, parse_sink
 from pyspark_jjq.session_tables import to_write
 from pyspark_jjq.stores import freeze_gc, open_store, with_retries
 from pyspark_jjq.versions import DataSourceStreamArrowWriter
-from pyspark_jjq.write.checkpoints import source_digest
+from pyspark_jjq.write.checkpoints import default_checkpoint, source_digest
 from pyspark_jjq.write.destination import Destination, destination
-from pyspark_jjq.write.identity import BATCH_ID, QUERY_ID, RUN_ID, RUN_OPTION, Run, run_id_of
+from pyspark_jjq.write.identity import BATCH_ID, QUERY_ID, RUN_ID, RUN_OPTION, SOURCE_OPTION, Run, run_id_of
 from pyspark_jjq.write.planning import overwriting, with_plan
 from pyspark_jjq.write.task_output import Staged, files_of, stage_messages, write_task
 
@@ -76,7 +76,14 @@ def run_task(target: Destination, batches: Iterator[pa.RecordBatch], streaming: 
     output = write_task(target, map(inspected, batches), context.partitionId(), owner, store)
     freeze_gc()  # a small task has not opened the store
     run_id = None if query_id is None else run_id_of(context.getLocalProperty(RUN_ID))
-    return replace(output, query_id=query_id, run_id=run_id, micro_batch=micro_batch, has_null_rows=has_null_rows)
+    return replace(
+        output,
+        query_id=query_id,
+        run_id=run_id,
+        micro_batch=micro_batch,
+        checkpoint=default_checkpoint(context),
+        has_null_rows=has_null_rows,
+    )
 
 
 def store_for_stream(target: Destination, batch: int, writer: str | None = None, query_id: str | None = None) -> Store:
@@ -84,6 +91,10 @@ def store_for_stream(target: Destination, batch: int, writer: str | None = None,
     target.check_visible()
     if batch == 0 and target.new and not _has_committed(target.options.path, writer, query_id):
         return target.create()
+    return _store_with_topic(target, batch)
+
+
+def _store_with_topic(target: Destination, batch: int) -> Store:
     try:
         store = open_store(target.options.path)
         if target.new and target.options.topic is not None:
@@ -93,14 +104,15 @@ def store_for_stream(target: Destination, batch: int, writer: str | None = None,
         which = f"this is micro-batch {batch}" if batch else "that is already committed"
         raise type(error)(
             f"{error.message}{'' if error.message.endswith('?') else '.'} A stream creates it only in its first "
-            f"micro-batch, and {which}, so the earlier output is lost, unless it went to another topic. To continue "
-            "without it, create the topic with its columns and partitions (`jjq topic create`) and restart the query; "
+            f"micro-batch, and {which}, so the earlier output is lost, unless it went to another topic. If the topic "
+            "was renamed, restart the query with its new name. To continue "
+            "without that output, create the topic with its columns and partitions (`jjq topic create`) and restart the query; "
             "to write all rows that the source still has, use a new checkpoint"
         ) from None
 
 
 def _has_committed(path: str, writer: str | None, query_id: str | None) -> bool:
-    """Return whether this query has committed before, which means that Spark is replaying its first micro-batch."""
+    """Return whether this query has committed before under this writer."""
     try:
         return any((each.id, each.query_id) == (writer, query_id) for each in open_store(path).writers())
     except (StoreNotFound, Forbidden):  # a token may allow writes but not reads
@@ -148,10 +160,24 @@ def abort_messages(target: Destination, messages: Sequence[WriterCommitMessage |
 
 
 def _options(given: Mapping[str, str], schema: StructType) -> SinkOptions:
-    options = parse_sink(to_write(given, schema))
+    options = parse_sink(to_write({k: v for k, v in given.items() if k not in (RUN_OPTION, SOURCE_OPTION)}, schema))
     if options.writer_id is not None:
         check_name(options.writer_id, "writer")
     return options
+
+
+def _micro_batch_id(
+    run: RunId, target: Destination, messages: Sequence[WriterCommitMessage | None], query_id: str, batch: int
+) -> str:
+    """Add a micro-batch's target and source offsets to its run ID, so that the store can recognise a repeat."""
+    options, origin = target.options, target.origin
+    if isinstance(target.plan, Swap):  # the swap compares its own result
+        origin = ""
+    elif not origin and (name := options.topic) is not None:
+        origin = with_retries(lambda: open_store(options.path).topic(name)).row.origin
+    checkpoint = options.checkpoint or next((each.checkpoint for each in messages if isinstance(each, Staged)), "")
+    source = run.source or source_digest(checkpoint, query_id, batch)
+    return str(run._replace(is_micro_batch=True, topic_id=origin, source=source))
 
 
 class BatchWriter(DataSourceArrowWriter):
@@ -176,7 +202,8 @@ class BatchWriter(DataSourceArrowWriter):
     ) -> None:
         # `write_batches` names the run, which the tasks of Spark Connect do not know.
         self.run = Run(*given[RUN_OPTION].split(maxsplit=1)) if RUN_OPTION in given else None
-        self.options = options = _options({k: v for k, v in given.items() if k != RUN_OPTION}, schema)
+        self.options = options = _options(given, schema)
+        self.source = given.get(SOURCE_OPTION, "")
         if (options.writer_id is None) != (options.batch_id is None):
             raise InvalidArgument(
                 "writerId and batchId must be set together in a batch write, as must txnAppId and txnVersion; set both (foreachBatch supplies a batch ID) or neither"
@@ -184,6 +211,10 @@ class BatchWriter(DataSourceArrowWriter):
         target = destination(
             replace(options, topic=draft or options.topic), schema, streaming=False, overwrite=overwrite
         )
+        if target.new and not overwrite:
+            if self.run is not None and _has_committed(options.path, options.writer_id, self.run.query_id):
+                _store_with_topic(target, options.batch_id or 0)
+            target.create()
         target.warn()
         if draft is not None:
             target = with_plan(target, Swap(draft, read_at))
@@ -208,14 +239,16 @@ class BatchWriter(DataSourceArrowWriter):
         writer, batch = self.options.writer_id, self.options.batch_id
         if writer is None or batch is None:
             return None
-        query, run = self._query_and_run(messages)
-        return WriterBatch(writer, batch, query, run, rows_may_differ=self.run is not None, retry=with_retries)
-
-    def _query_and_run(self, messages: Sequence[WriterCommitMessage | None]) -> tuple[str | None, str | None]:
         query, run = self.run or query_of(messages)
-        if query and any(isinstance(each, Staged) and each.micro_batch == self.options.batch_id for each in messages):
-            run = str(RunId.parse(run or uuid.uuid4().hex)._replace(is_micro_batch=True))
-        return query, run
+        may_differ = self.run is not None
+        if query and (self.run or any(isinstance(each, Staged) and each.micro_batch == batch for each in messages)):
+            # A repeat can have other rows, if a lookup table has changed. Only the run tells it from a second write.
+            may_differ = run is not None
+            known = RunId.parse(run or uuid.uuid4().hex)
+            run = _micro_batch_id(
+                known._replace(source=known.source or self.source), self.target, messages, query, batch
+            )
+        return WriterBatch(writer, batch, query, run, rows_may_differ=may_differ, retry=with_retries)
 
     def abort(self, messages: list[WriterCommitMessage | None]) -> None:
         abort_messages(self.target, messages)
@@ -225,8 +258,16 @@ class StreamWriter(DataSourceStreamArrowWriter):
     """`df.writeStream`. Commits every micro-batch, even an empty one, once per (query or writerId, batch ID)."""
 
     def __init__(
-        self, given: Mapping[str, str], schema: StructType, overwrite: bool, *, is_table: bool = False
+        self,
+        given: Mapping[str, str],
+        schema: StructType,
+        overwrite: bool,
+        *,
+        is_table: bool = False,
+        is_first: bool = False,
     ) -> None:
+        """`is_first` marks the first micro-batch of a run of `toTable`, for which Spark has created a missing table."""
+        self.source, self.is_first = given.get(SOURCE_OPTION, ""), is_first
         self.options = options = _options(given, schema)
         if options.batch_id is not None:
             raise InvalidArgument("batchId is for batch writes: in a stream Spark numbers the batches; remove it")
@@ -255,17 +296,15 @@ class StreamWriter(DataSourceStreamArrowWriter):
         writer = writer_of(self.options, query_id)
         assert writer is not None
         store = store_for_stream(self.target, batchId, writer, query_id)
-        run_id = with_retries(lambda: self._run_id(store, query_id, batchId))
+        # Each attempt counts as a run of its own, because a stream writes only once in a micro-batch.
+        run = RunId(uuid.uuid4().hex, source=self.source, is_first=self.is_first and self._is_unwritten(store))
+        run_id = _micro_batch_id(run, self.target, messages, query_id, batchId)
         # A non-deterministic query may replay different rows. The first commit wins.
         batch = WriterBatch(writer, batchId, query_id, run_id, rows_may_differ=True, retry=with_retries)
         commit_messages(self.target, store, messages, batch)
 
-    def _run_id(self, store: Store, query_id: str, batch: int) -> str:
-        """Each attempt counts as a run of its own, because a stream writes only once in a micro-batch."""
-        name = self.options.topic
-        topic_id = self.target.topic_id or ("" if name is None else store.topic(name).id)
-        source = source_digest(self.options.checkpoint, query_id, batch)
-        return str(RunId(uuid.uuid4().hex, is_micro_batch=True, topic_id=topic_id, source=source))
+    def _is_unwritten(self, store: Store) -> bool:
+        return not any(each.end for each in with_retries(store.topic_by_id(self.target.topic_id).offsets))
 
     def abort(self, messages: list[WriterCommitMessage | None], batchId: int) -> None:
         abort_messages(self.target, messages)

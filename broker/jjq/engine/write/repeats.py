@@ -8,16 +8,54 @@ from jjq.api.stage import CommitRequest
 from jjq.base.checks import counted
 from jjq.base.run_ids import RunId
 from jjq.catalog.rows import Positions
-from jjq.catalog.writers import BatchRecord, batch_record, reset_advice, topic_ids_in
+from jjq.catalog.writers import BatchRecord, batch_record, last_batches, reset_advice, topic_ids_in
 from jjq.errors import Hint, WriterConflict
 from jjq.model import Commit
 from jjq.storage.context import Context
+
+_START_OVER = "To get every row once, run the query with a new checkpoint and writer name into a new or emptied topic."
 
 
 def find_repeat(context: Context, request: CommitRequest) -> Commit | None:
     """Like `skip_repeat`, but returns None if the batch is new."""
     known = None if request.writer is None else context.catalog.find_batch(*request.writer)
-    return None if known is None else skip_repeat(context, request, known)
+    if known is not None:
+        return skip_repeat(context, request, known)
+    return _resume(context, request) if RunId.parse(request.run_id).is_first else None
+
+
+def _resume(context: Context, request: CommitRequest) -> Commit | None:
+    """Compares the target of a run's first micro-batch with those of the query's earlier runs."""
+    if request.writer is None or (query_id := request.writer[2]) is None:
+        return None
+    writer, batch, _ = request.writer
+    records = last_batches(context.catalog.driver, query_id)
+    if not writer.startswith(f"spark:{query_id}:"):
+        if any(each.writer == writer and each.targets and not _is_same_target(request, each) for each in records):
+            raise WriterConflict(
+                f"the earlier micro-batches of writer {writer!r} went to another table, which may have been dropped or "
+                "renamed, and this empty one lacks their rows; nothing was written",
+                hint=reset_advice(
+                    writer,
+                    f"if it was renamed, restart the query with its new name. {_START_OVER} To continue without the earlier rows,",
+                ),
+                writer=writer,
+                batch=batch,
+            )
+        return None
+    # The writers of `write_batches` are `spark:QUERY:NUMBER:TOPIC`, so a renamed topic's batch is under its former name.
+    for record in records:
+        if record.writer.split(":")[:3] == writer.split(":")[:3] and _is_same_target(request, record):
+            former = (record.writer, batch, query_id)
+            known = context.catalog.find_batch(*former)
+            return None if known is None else skip_repeat(context, request._replace(writer=former), known)
+    return None
+
+
+def _is_same_target(request: CommitRequest, record: BatchRecord) -> bool:
+    """Whether a micro-batch goes to a recorded batch's table, which may have been renamed or corrected since."""
+    origin = RunId.parse(request.run_id).topic_id
+    return bool(origin) and not record.targets.isdisjoint({origin, *(file.topic_id for file in request.staged)})
 
 
 def skip_repeat(context: Context, request: CommitRequest, known: Positions) -> Commit:
@@ -49,7 +87,10 @@ def _not_in_topic(request: CommitRequest, name: str) -> WriterConflict:
     return _conflict(
         request,
         f"to another topic than the current {name!r}, such as one that has been deleted or replaced",
-        reset_advice(request.writer[0], "to write it to the current topic, use another writer name or"),
+        reset_advice(
+            request.writer[0],
+            "if the current topic has kept its rows, skip this batch. To write it again, use another writer name or",
+        ),
     )
 
 
@@ -61,8 +102,8 @@ def _check_micro_batch(request: CommitRequest, record: BatchRecord) -> None:
         reason = f"and so was batch {record.last_batch}, but Spark repeats only the last one"
     elif _differ(before.source, now.source):
         reason = "with other source offsets"
-    elif _differ(before.topic_id, now.topic_id):
-        reason = "to another topic, or to one that has been deleted or replaced"
+    elif _differ(before.topic_id, now.topic_id) and not _is_same_target(request, record):
+        reason = "to another topic; if that was renamed, restart the query with its new name"
     else:
         return
     raise _conflict(
@@ -71,7 +112,7 @@ def _check_micro_batch(request: CommitRequest, record: BatchRecord) -> None:
         reset_advice(
             record.writer,
             "the checkpoint may have been restored or copied. If another query runs from a copy, give that query its "
-            "own writerId or a new checkpoint. To continue from this checkpoint,",
+            f"own writerId or a new checkpoint. {_START_OVER} To continue from this checkpoint,",
         ),
     )
 
@@ -79,6 +120,8 @@ def _check_micro_batch(request: CommitRequest, record: BatchRecord) -> None:
 def _under_current_names(context: Context, request: CommitRequest, record: BatchRecord, known: Positions) -> Positions:
     """The positions by the names that the topics have now. Raises WriterConflict if a name has a different topic."""
     names = {file.topic_id: file.topic for file in request.staged}
+    if len(names) == len(known) == 1 and _is_same_target(request, record):
+        return dict(zip(names.values(), known.values(), strict=True))
     for topic_id, name in names.items():
         if name not in known or topic_id in record.topic_ids.values():
             continue

@@ -39,6 +39,7 @@ final class TopicTable implements SupportsRead, SupportsWrite, SupportsMetadataC
   private final JsonNode description;
   private final StructType schema;
   private final StructType metadata;
+  volatile boolean hasStreamed; // each run of a query loads its target anew
 
   TopicTable(JsonNode store, JsonNode description) {
     this.store = store;

@@ -13,10 +13,11 @@ import org.apache.spark.sql.connector.write.WriteBuilder;
 import org.apache.spark.sql.connector.write.WriterCommitMessage;
 import org.apache.spark.sql.connector.write.streaming.StreamingDataWriterFactory;
 import org.apache.spark.sql.connector.write.streaming.StreamingWrite;
+import org.apache.spark.sql.internal.connector.SupportsStreamingUpdateAsAppend;
 import org.apache.spark.sql.types.StructType;
 
 /** One write to a table. It shares the moment of its statement's scans, so Python knows what the statement has read. */
-final class TopicWrite implements SupportsOverwriteV2, SupportsDynamicOverwrite, Write {
+final class TopicWrite implements SupportsOverwriteV2, SupportsDynamicOverwrite, SupportsStreamingUpdateAsAppend, Write {
   private final Moment moment = Moment.ofQuery();
   private final TopicTable table;
   private final ObjectNode arguments;
@@ -59,6 +60,7 @@ final class TopicWrite implements SupportsOverwriteV2, SupportsDynamicOverwrite,
 
   @Override
   public BatchWrite toBatch() {
+    RunningQuery.describe(arguments);
     Plans.describeWrite(arguments, table.topic());
     if (arguments.has("overwrite") || arguments.has("changes_rows") || arguments.get("merges").asBoolean()) {
       synchronized (moment) {
@@ -89,6 +91,9 @@ final class TopicWrite implements SupportsOverwriteV2, SupportsDynamicOverwrite,
 
   @Override
   public StreamingWrite toStreaming() {
+    RunningQuery.describe(arguments);
+    arguments.put("is_first", !table.hasStreamed);
+    final TopicTable target = table;
     final StreamingWrite python = new Call("write", arguments).write(queryId, schema).toStreaming();
     final String changed = table.topic();
     return new StreamingWrite() {
@@ -100,6 +105,7 @@ final class TopicWrite implements SupportsOverwriteV2, SupportsDynamicOverwrite,
       @Override
       public void commit(long batch, WriterCommitMessage[] messages) {
         python.commit(batch, messages);
+        target.hasStreamed = true;
         Plans.refreshCaches(changed);
       }
 

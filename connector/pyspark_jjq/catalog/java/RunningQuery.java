@@ -1,0 +1,48 @@
+package jjq.spark;
+
+import com.fasterxml.jackson.databind.node.ObjectNode;
+import java.io.IOException;
+import java.io.InputStream;
+import java.nio.charset.StandardCharsets;
+import java.util.UUID;
+import org.apache.hadoop.fs.Path;
+import org.apache.spark.sql.classic.SparkSession;
+
+/** What Spark does not tell a sink about the streaming query of this thread. Its class has moved between versions. */
+final class RunningQuery {
+  private RunningQuery() {}
+
+  /** Adds the output mode and the micro-batch's entry in the offset log, if a streaming query makes the write. */
+  static void describe(ObjectNode arguments) {
+    SparkSession session = SparkSession.active();
+    String id = session.sparkContext().getLocalProperty("sql.streaming.queryId");
+    String batch = session.sparkContext().getLocalProperty("streaming.sql.batchId");
+    Object query = id == null ? null : session.sharedState().activeStreamingQueries().get(UUID.fromString(id));
+    if (query == null) {
+      return;
+    }
+    arguments.put("output_mode", property(query, "outputMode"));
+    try {
+      arguments.put("offset_log", read(session, new Path(property(query, "resolvedCheckpointRoot"), "offsets/" + batch)));
+    } catch (IOException notWrittenYet) {
+      arguments.remove("offset_log");
+    }
+  }
+
+  private static String read(SparkSession session, Path file) throws IOException {
+    InputStream stream = file.getFileSystem(session.sessionState().newHadoopConf()).open(file);
+    try {
+      return new String(stream.readAllBytes(), StandardCharsets.UTF_8);
+    } finally {
+      stream.close();
+    }
+  }
+
+  private static String property(Object query, String name) {
+    try {
+      return query.getClass().getMethod(name).invoke(query).toString();
+    } catch (ReflectiveOperationException error) {
+      throw new IllegalStateException("jjq's catalog does not work on this Spark; use format(\"jjq\")", error);
+    }
+  }
+}

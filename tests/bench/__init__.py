@@ -55,6 +55,7 @@ MODULES = (
     "spark_read",
     "spark_write",
     "spark_memory",
+    "spark_replay",
     "release",
     "kafka",
     "kafka.rows",

@@ -21,6 +21,10 @@ MOST_MORE = 100e6
 
 def workers() -> list[int]:
     """Spark's Python processes: the descendants of this one that run pyspark's daemon."""
+    return descendants(b"pyspark.daemon")
+
+
+def descendants(command: bytes) -> list[int]:
     children: dict[int, list[int]] = {}
     for entry in os.listdir("/proc"):
         if entry.isdigit():
@@ -32,7 +36,7 @@ def workers() -> list[int]:
         for child in children.get(waiting.pop(), []):
             waiting.append(child)
             with contextlib.suppress(OSError):
-                if b"pyspark.daemon" in Path(f"/proc/{child}/cmdline").read_bytes():
+                if command in Path(f"/proc/{child}/cmdline").read_bytes():
                     found.append(child)
     return found
 

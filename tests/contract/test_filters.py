@@ -177,3 +177,13 @@ def test_a_handle_from_before_the_history_warns_of_the_base(store, caplog):
     pass_history(store)
     assert topic.read().read_all().num_rows == 0
     assert [each.name for each in caplog.records] == ["jjq.topic"]
+
+
+def test_a_column_in_double_quotes_is_refused(store):
+    topic = store.create_topic("t", schema={"closed at": str, "note": str})
+    topic.push_many([{"closed at": "Monday", "note": "note"}, {"note": "x"}])
+    for where in ('"closed at" IS NOT NULL', 'NOT ("closd at") IS NULL', '"Closed at" <=> NULL', '"closed at" != note'):
+        with pytest.raises(jjq.InvalidArgument):
+            topic.read(where=where)
+    for where in ("`closed at` IS NOT NULL", 'note = "note"', 'note IN ("note", "y")', "'a' IS NULL OR note != 'x'"):
+        assert topic.read(where=where).read_all()["note"].to_pylist() == ["note"]

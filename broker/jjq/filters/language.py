@@ -7,10 +7,13 @@ from jjq.filters.columns import Fields
 from jjq.filters.predicates import Predicate
 
 
-def parse_where(sql: str, fields: Fields, *, limited: bool = True, doubled_quotes: bool = True) -> Predicate:
+def parse_where(
+    sql: str, fields: Fields, *, limited: bool = True, doubled_quotes: bool = True, strict: bool = False
+) -> Predicate:
     """Parse a predicate on these columns. Raises InvalidArgument.
 
     `limited` bounds its length and depth. Without `doubled_quotes`, 'it''s' is two adjacent strings, as in Spark 4.0.
+    `strict` refuses a column's name in double quotes even where it could be a value.
     """
     try:
         from jjq.filters.parser import parse
@@ -19,4 +22,4 @@ def parse_where(sql: str, fields: Fields, *, limited: bool = True, doubled_quote
             "where needs the `filters` extra in the process that opens the store, or on Spark's driver: in a jjq "
             "checkout, run pip install '.[filters]'"
         ) from error
-    return parse(sql, fields, limited, doubled_quotes)
+    return parse(sql, fields, limited, doubled_quotes, strict)

@@ -49,7 +49,7 @@ _UNSUPPORTED = {"L_BRACKET", "L_BRACE", "SELECT", "JOIN"}
 _SUPPORTED = "use comparisons, BETWEEN, IN, IS NULL, NOT, AND and OR, and filter the result for the rest"
 
 
-def parse(sql: str, fields: Fields, limited: bool, doubled_quotes: bool) -> Predicate:
+def parse(sql: str, fields: Fields, limited: bool, doubled_quotes: bool, strict: bool) -> Predicate:
     """See `parse_where`."""
     dialect = Dialect.get_or_raise("spark")
     try:
@@ -58,6 +58,7 @@ def parse(sql: str, fields: Fields, limited: bool, doubled_quotes: bool) -> Pred
         tokens = with_spark_literals(dialect.tokenize(sql), sql, doubled_quotes)
         if limited:
             _check_nesting(tokens)
+        _check_quotes(tokens, sql, fields, strict)
         nodes = dialect.parser().parse_into(exp.Condition, tokens, sql)
         if len(nodes) != 1 or nodes[0] is None:
             raise ValueError("expected one predicate, such as delay > 15")
@@ -83,6 +84,20 @@ def _check_nesting(tokens: Sequence[Token]) -> None:
             raise ValueError(f"functions, arrays and subqueries are not supported; {_SUPPORTED}")
         if len(calls) > MAX_DEPTH:
             raise ValueError(f"a filter is limited to {MAX_DEPTH} levels of parentheses; simplify it")
+
+
+def _check_quotes(tokens: Sequence[Token], sql: str, fields: Fields, strict: bool) -> None:
+    """Refuse double-quoted text that is meant as a column, as it would be in standard SQL."""
+    names = {name.lower() for name in fields}
+    tokens = [each for each in tokens if each.token_type is not TokenType.R_PAREN]
+    for token, following in zip(tokens, [*(each.token_type.name for each in tokens[1:]), ""], strict=False):
+        if token.token_type is TokenType.STRING and sql[token.start] == '"':
+            is_subject = following not in ("", "COMMA", "AND", "OR")
+            if following in ("IS", "ISNULL", "NOTNULL") or (token.text.lower() in names and (strict or is_subject)):
+                raise ValueError(
+                    f"{short_repr(token.text)} is in double quotes, which enclose text; put the name of a column in "
+                    "backticks, and text in single quotes"
+                )
 
 
 def _predicate(node: Any, negated: bool, fields: Fields) -> Predicate:

@@ -32,7 +32,8 @@ def topic_arguments(
     """Return the arguments of `create_topic`. `options` are those of the write that follows. Raises InvalidArgument."""
     if partitioned:
         raise InvalidArgument(
-            "a topic is not partitioned or clustered by column values; use TBLPROPERTIES (partitions 4, key 'id') instead"
+            "a topic is not partitioned or clustered by column values; remove PARTITIONED BY, CLUSTER BY or partitionBy. "
+            "Filters still skip files, by their min/max statistics"
         )
     if not schema.fields:
         raise InvalidArgument("a new table needs a column list or AS SELECT; an existing topic is already a table")

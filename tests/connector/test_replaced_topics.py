@@ -1,6 +1,7 @@
 """Spark's reads of a topic that is replaced or renamed while they run, without a JVM."""
 
 import pickle
+from datetime import UTC, datetime
 
 import pytest
 
@@ -44,3 +45,11 @@ def test_a_stream_fails_after_a_swap_and_continues_after_a_revert(store):
         advance(reader, position)
     store.revert_topic("t").push({"id": 2})
     assert [row["id"] for row in advance(stream(store), position)[1]] == [2]
+
+
+def test_a_batch_that_ends_before_a_replacement_reports_the_loss(store):
+    store.create_topic("t", schema={"id": int}).push({"id": 1})
+    before = datetime.now(UTC).isoformat()
+    replace(store)
+    with pytest.raises(jjq.DataLoss):
+        batch(store, endingTimestamp=before).partitions()

@@ -3,6 +3,7 @@
 import contextlib
 import itertools
 from concurrent.futures import ThreadPoolExecutor
+from datetime import UTC, datetime
 
 import pyarrow as pa
 import pytest
@@ -269,3 +270,21 @@ def test_namespaces_are_stored(store, reopen):
     assert reopen().namespaces() == ["hr", "sales"]
     assert [store.delete_namespace("hr") for _ in range(2)] == [True, False]
     assert store.namespaces() == ["sales"]
+
+
+def test_a_read_that_ends_before_a_replacement_reports_the_loss(store, topic):
+    before = datetime.now(UTC)
+    new = replace(store, b"x")
+    for options in ({}, {"where": "value IS NOT NULL"}):
+        with pytest.raises(jjq.DataLoss):
+            new.read(end=before, **options)
+    assert new.read(before, datetime.now(UTC)).read_all()["value"].to_pylist() == [b"x"]
+    assert store.revert_topic("letters").read(end=before).read_all()["value"].to_pylist() == OLD
+
+
+def test_an_old_handle_copies_added_columns_to_a_draft(store, reopen):
+    topic = store.create_topic("t", schema={"id": int})
+    reopen().topic("t").push_table(pa.table({"id": [1], "page": ["/cart"]}), merge_schema=True)
+    draft = store.draft_topic("t", mode="overwrite")
+    draft.push_table(topic.read())
+    assert store.swap_topic(draft).read().read_all().to_pylist() == [{"id": 1, "page": "/cart"}]

@@ -73,6 +73,7 @@ def draft(
         if mode == "create":
             raise _exists(name)
         check_unused(context, name, pipes=pipes)
+        context.metadata(old.id).drafted_version = old.schema_version  # older handles must copy every column too
         offsets = context.reader(old.id, name).source.offsets(range(old.partitions))
         state = SwapState.of(old, offsets).stored()
         if mode == "overwrite":

@@ -149,6 +149,8 @@ class EngineTopicLog(TopicLog):
         for partition in chosen:
             if isinstance(one := parsed.get(partition), At):
                 by_time.setdefault(one.us, []).append(partition)
+        if end and by_time and not closed:
+            past.check_end(self._context, topic, min(by_time))
         by_commit = seeks_by_commit(topic.row.config)
         for ts, group in by_time.items() if by_commit and end and not closed else ():
             reader.await_time(group, ts)

@@ -21,6 +21,7 @@ class TopicMetadata:
     def __init__(self, catalog: Catalog, topic_id: str) -> None:
         self._catalog, self._topic_id = catalog, topic_id
         self.written_as: str | None = None  # the name under which this process appends
+        self.drafted_version = 0  # of the schema, when this process last began to replace the topic
         self._physical: dict[int, pa.Schema] = {}
         self._templates: dict[int, RowsTemplate | None] = {}
         self._row_templates: dict[int, SingleRowTemplate | None] = {}
@@ -44,7 +45,8 @@ class TopicMetadata:
         return self._catalog.driver.now_us()
 
     def is_stale(self, row: TopicRow) -> bool:
-        return self._catalog.check_current(self._topic_id, row.name) != row.partitions
+        partitions = self._catalog.check_current(self._topic_id, row.name)
+        return partitions != row.partitions or row.schema_version < self.drafted_version
 
     def check_writable(self, row: TopicRow) -> TopicRow:
         """Raises TopicDeleted if a definition that an append has just read shows a replacement or a new name.

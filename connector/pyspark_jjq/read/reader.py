@@ -202,7 +202,7 @@ class BatchReader(DataSourceReader):
 
     def _views(self) -> dict[str, TopicView]:
         """Return the state of the topics that the read covers. It must ignore records beyond these ends."""
-        if self.options.latest_by_key:
+        if self.options.latest_by_key or self.options.fail_on_data_loss:  # also refuses a time before a replacement
             scans.await_ending(self.options)
         return snapshot(self.options.path, self.options.selection, must_exist=True)
 

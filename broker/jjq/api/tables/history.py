@@ -43,10 +43,15 @@ def check_bases(topic: TopicState, snapshots: Sequence[TableSnapshot], start: An
                     raise before_base(topic, base, base.start)
 
 
+def replaced_at(topic: TopicState) -> int:
+    """The time at which a topic first took the place of another, or 0."""
+    return int(topic.row.config.get(SWAP, {}).get("history_from", 0))
+
+
 def check_replaced(topic: TopicState, ends: Iterable[object]) -> None:
     """Raises DataLoss if a parsed end is a time from before the topic replaced another, when it would appear empty."""
-    since = topic.row.config.get(SWAP, {}).get("history_from") if topic.config.timestamps == "broker" else None
-    if since is not None and any(isinstance(each, At) and each.us <= since for each in ends):
+    since = replaced_at(topic) if topic.config.timestamps == "broker" else 0
+    if since and any(isinstance(each, At) and each.us <= since for each in ends):
         raise DataLoss(
             f"topic {topic.name!r} was replaced at {iso(since)}, and its history begins then; use a later time. For a "
             f"day, `jjq topic revert {topic.name}` can put the earlier topic and its history in the place of this one",

@@ -1,0 +1,183 @@
+"""Every way to write to a topic, and what each should do to the model. Spark's writers run without a JVM."""
+
+import pickle
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import NamedTuple
+
+import pyarrow as pa
+from pyspark.sql.pandas.types import from_arrow_schema
+
+import jjq
+from tests.connector.test_catalog import Adapter, call, literal
+from tests.support.writers import LATE_TASK, run_task, run_tasks, sink, start_save
+from tests.writers.model import KINDS, Model, Row
+
+NEW = (Row(1, 20, "Bob"), Row(20, 20, "Bob"))  # the first has the key of an earlier Bob
+ALL = frozenset(KINDS)
+KEYED = frozenset(kind for kind in KINDS if "key" in KINDS[kind])
+IN_USE = {"piped": "topic_in_use"}
+NEEDS_KEY = dict.fromkeys(ALL - KEYED, "invalid_argument")
+
+
+@dataclass
+class Write:
+    """A writer calls `meanwhile` once it has read the topic, and before it commits."""
+
+    store: jjq.Store
+    location: dict[str, str]  # the options by which Spark finds that store
+    model: Model
+    meanwhile: Callable[[], None]
+
+    @property
+    def rows(self):
+        return self.model.table(NEW)
+
+    @property
+    def key(self):
+        """The column of the record keys, if the writer must be told."""
+        return None if self.model.is_keyed or self.model.is_raw else "id"
+
+    @property
+    def sink(self):
+        return sink(self.location, keyColumn=self.key)
+
+    @property
+    def bobs(self):
+        """The condition `is_bob` as Spark passes it on."""
+        column, kind = ("value", "binary") if self.model.is_raw else ("name", "string")
+        return [call("=", column, literal(kind, b"Bob"))]
+
+    @property
+    def catalog(self):
+        adapter = Adapter(self.model.store)
+        adapter.store = self.location
+        return adapter
+
+
+def nothing(row):
+    return False
+
+
+def everything(row):
+    return True
+
+
+def is_bob(row):
+    return row.name == "Bob"
+
+
+class Writer(NamedTuple):
+    call: Callable[[Write], None]
+    removes: Callable[[Row], bool]
+    adds: tuple[Row, ...]
+    refusals: dict[str, str]  # error codes by kind of topic
+    kinds: frozenset[str]
+    races: bool  # it calls `meanwhile`
+
+
+WRITERS: dict[str, Writer] = {}
+
+
+def writer(removes=nothing, adds=NEW, refusals=None, kinds=ALL, races=True):
+    def register(function):
+        WRITERS[function.__name__] = Writer(function, removes, adds, refusals or {}, kinds, races)
+
+    return register
+
+
+@writer(races=False)
+def push_many(write):
+    write.store.topic("t").push_many(list(map(write.model.value, NEW)), keys=[row.id for row in NEW])
+
+
+@writer(races=False)
+def push_table(write):
+    write.store.topic("t").push_table(write.rows, key=write.key)
+
+
+@writer()
+def stage(write):
+    with write.store.stage() as staging:
+        staging.write("t", write.rows, key=write.key)
+        files = staging.finish()
+    write.meanwhile()
+    write.store.commit(files)
+
+
+@writer(everything, refusals=IN_USE | {"keyed_piped": "topic_in_use"}, races=False)
+def draft(write):
+    topic = write.store.draft_topic("t", mode="overwrite")
+    topic.push_table(write.rows, key=write.key)
+    write.store.swap_topic(topic)
+
+
+def finish(write, commit):
+    write.meanwhile()
+    commit()
+
+
+@writer()
+def spark_append(write):
+    finish(write, start_save(write.sink, write.rows))
+
+
+@writer(everything, refusals=IN_USE)
+def spark_overwrite(write):
+    finish(write, start_save(write.sink, write.rows, overwrite=True, task=LATE_TASK))
+
+
+@writer()
+def stream_append(write):
+    finish(write, run_tasks(write.sink, [write.rows], query=write.model.topic.id))
+
+
+@writer(everything, refusals={"sequenced": "invalid_argument"}, kinds=KEYED, races=False)
+def stream_complete(write):
+    run_tasks(write.sink, [write.rows], complete=True, query=write.model.topic.id)()
+
+
+def statement(write, rows, **arguments):
+    """Sends the requests of the catalog's Java adapter for one write."""
+    catalog = write.catalog
+    arguments = {"table": catalog.table("t"), "options": {"keyColumn": write.key} if write.key else {}} | arguments
+    if arguments.keys() & {"overwrite", "changes_rows"}:
+        arguments["read_at"] = catalog.ask("begin", moment={}, **arguments)["read_at"]
+    write.meanwhile()
+    job = pickle.loads(pickle.dumps(catalog.source("write", **arguments).writer(from_arrow_schema(rows.schema), False)))
+    messages = []
+    try:
+        messages.append(run_task(job, [rows]))
+        job.commit(messages)
+    except jjq.JjqError:
+        job.abort(messages)
+        raise
+
+
+@writer()
+def sql_insert(write):
+    statement(write, write.rows)
+
+
+@writer(everything, refusals=IN_USE)
+def sql_overwrite(write):
+    statement(write, write.rows, overwrite=True)
+
+
+@writer(is_bob, refusals=NEEDS_KEY)
+def sql_replace_where(write):
+    statement(write, write.rows, overwrite=True, where=write.bobs)
+
+
+@writer(is_bob, NEW[1:], kinds=KEYED)
+def sql_merge(write):
+    gone = list(filter(is_bob, write.model.rows))
+    rows = write.model.table([*gone, NEW[1]]).append_column("_deleted", pa.array([True] * len(gone) + [False]))
+    statement(write, rows, changes_rows=True)
+
+
+@writer(everything, (Row(1, 0, "Ann"),), IN_USE, races=False)
+def sql_truncate_and_insert(write):
+    """The new row has a lower sequence value than its key had."""
+    write.catalog.ask("truncate", table=write.catalog.table("t"))
+    statement(write, write.model.table([Row(1, 0, "Ann")]))

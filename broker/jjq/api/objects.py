@@ -9,7 +9,10 @@ import re
 from collections.abc import Iterator
 from typing import IO, Any, NamedTuple
 
+import pyarrow as pa
+
 from jjq.api.topic_state import Headers, Timestamp, TopicState
+from jjq.columns import compute as pc
 from jjq.columns.coercion import as_mapping
 from jjq.columns.headers import check_headers
 from jjq.columns.records import python_value
@@ -94,3 +97,15 @@ def digest_of(record: Record | str | bytes) -> str:
     if match is None:
         raise InvalidArgument(f"invalid object reference {text!r}; expected sha256: followed by 64 hexadecimal digits")
     return match.group(1)
+
+
+def digests_in(headers: pa.Array) -> list[str | None]:
+    """The hash of the object that each record refers to, if any, given the column `_headers`."""
+    digests: list[str | None] = [None] * len(headers)
+    names, values = pc.list_flatten(headers).flatten()
+    chosen = pc.equal(names, HEADER)
+    rows = pc.list_parent_indices(headers).filter(chosen)
+    for row, value in zip(rows.to_pylist(), values.filter(chosen).to_pylist(), strict=True):
+        with contextlib.suppress(InvalidArgument):
+            digests[row] = digests[row] or digest_of(value)
+    return digests

@@ -52,13 +52,23 @@ class ReadPoint:
     def from_json(cls, text: str) -> ReadPoint:
         """The inverse of `to_json`. Raises InvalidArgument."""
         try:
-            topic_id, name, places, emptied_at = json.loads(text)
+            topic_id, name, places, emptied_at, *rest = json.loads(text)
             if not (is_id(topic_id) and isinstance(name, str) and name.isprintable()):
                 raise ValueError("malformed topic ID or name")
             checked = tuple((check_int(end, "offset"), check_int(lineage, "lineage")) for end, lineage in places)
-            return cls(topic_id, name, checked, check_int(emptied_at, "emptied_at"))
+            values = topic_id, name, checked, check_int(emptied_at, "emptied_at")
+            if not rest:
+                return ReadPoint(*values)
+            return OverwritePoint(*values, tuple(check_int(n, "offset") for _, n in zip(checked, *rest, strict=True)))
         except (TypeError, ValueError, RecursionError) as error:
             raise InvalidArgument(f"invalid read point: {error}; pass the text from to_json unchanged") from error
+
+
+@dataclass(frozen=True, slots=True)
+class OverwritePoint(ReadPoint):
+    """The read point of an overwrite, which has compared the records of other overwrites up to these offsets."""
+
+    compared: tuple[int, ...]
 
 
 def last_emptied(row: TopicRow) -> int:

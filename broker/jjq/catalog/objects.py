@@ -76,6 +76,9 @@ class ObjectCatalog:
     def topic_ids(self, digest: str) -> list[str]:
         return [topic_id for (topic_id,) in self._driver.rows("topics_of_object", hash=digest)]
 
+    def has_any(self, topic_id: str) -> bool:
+        return self._driver.row("topic_has_objects", topic_id=topic_id) is not None
+
     def count_begun(self, digest: str) -> int:
         """Counts the references to an object whose records may exist."""
         return len(self._driver.rows("begun_references", hash=digest))

@@ -28,6 +28,9 @@ SELECT o.hash, o.bytes, o.created_at, COUNT(r.id) FROM objects o
 LEFT JOIN object_references r ON r.hash = o.hash AND r.partition <> -2
 GROUP BY o.hash, o.bytes, o.created_at ORDER BY o.hash
 
+-- name: topic_has_objects
+SELECT 1 FROM object_references WHERE topic_id = :topic_id LIMIT 1
+
 -- name: topics_of_object
 SELECT DISTINCT topic_id FROM object_references WHERE hash = :hash
 

@@ -13,18 +13,20 @@ from collections.abc import Iterable, Iterator, Sequence
 
 import pyarrow as pa
 
-from jjq.api.read_point import ReadPoint, last_emptied
+from jjq.api.objects import digests_in
+from jjq.api.read_point import OverwritePoint, ReadPoint, last_emptied
 from jjq.api.stage import CommitRequest
 from jjq.api.tables.history import emptied_at
 from jjq.api.tables.latest import partition_runs
 from jjq.api.writes.preconditions import Precondition
 from jjq.base.background import overlapped
 from jjq.base.checks import short_repr
-from jjq.catalog.rows import MAX_OFFSET, committed_before
+from jjq.catalog.objects import copy_references
+from jjq.catalog.rows import MAX_OFFSET, Positions, Statements, committed_before
 from jjq.columns import compute as pc
 from jjq.columns.declared_key import DELETED
 from jjq.engine.topic_log import log_reader, open_topic
-from jjq.engine.write import repeats, staging
+from jjq.engine.write import overwrites, repeats, staging
 from jjq.errors import CommitConflict, DataLoss, InvalidArgument, StagedFileMissing, StaleChange, TopicDeleted
 from jjq.format.sealed import SEALED_BATCH_BYTES
 from jjq.format.snapshots import erased
@@ -51,19 +53,25 @@ def commit(context: Context, request: CommitRequest) -> Commit:
         return repeated
     try:
         return _commit_if_unchanged(context, request)
-    except (CommitConflict, StaleChange, StagedFileMissing):
+    except (CommitConflict, StaleChange, StagedFileMissing) as error:
         # The changes may be those of another attempt at this commit.
         if (repeated := repeats.find_repeat(context, request)) is not None:
             return repeated
         if context.sink.are_committed(request.staged):
             raise committed_before(request.staged[0].uuid, request.staged[0].uuid) from None
-        context.sink.discard(request.staged)
+        if "spans" not in error.details:  # otherwise the writer compares those, and may commit the files again
+            context.sink.discard(request.staged)
         raise
 
 
 def _commit_if_unchanged(context: Context, request: CommitRequest) -> Commit:
     given = [_Condition(context, point, request.staged) for point in request.read_at]
     conditions = [each for each in given if each.files]
+    scope = next(filter(None, [each.scope() for each in conditions]), None)
+
+    def record(tx: Statements, positions: Positions) -> None:
+        for each in conditions:
+            each.record(tx, positions)
 
     def attempt(*, is_last: bool) -> Commit:
         def check_locked() -> None:
@@ -72,7 +80,9 @@ def _commit_if_unchanged(context: Context, request: CommitRequest) -> Commit:
 
         for each in conditions:
             each.check_unchanged()
-        return staging.commit(context, request, check=check_locked if conditions else None)
+        return staging.commit(
+            context, request, record if scope else None, scope, check=check_locked if conditions else None
+        )
 
     for each in conditions:
         each.check_sequence()
@@ -97,11 +107,32 @@ class _Condition:
             raise TopicDeleted(f"topic {point.topic!r} was replaced after it was read; read it again")
         self._compared_to = {file.partition: point.places[file.partition][0] for file in self.files}
         self._staged: dict[int, pa.Table] = {}
+        self._has_objects = bool(self.files) and context.catalog.objects.has_any(topic.id)
+        self._digests = {p: self._staged_digests(p) for p in self._compared_to if self._has_objects}
+
+    def _staged_digests(self, partition: int) -> list[str | None]:
+        return [digest for chunk in self._changes(partition)["_headers"].chunks for digest in digests_in(chunk)]
+
+    def scope(self) -> str | None:
+        """The scope of what `record` changes, or None if it changes nothing."""
+        if isinstance(self._point, OverwritePoint):
+            return overwrites.key_of(self._point)
+        return f"objects of {self._topic.id}" if self._has_objects else None
+
+    def record(self, tx: Statements, positions: Positions) -> None:
+        """Notes an overwrite, and lets large objects outlive the records whose headers the commit has copied."""
+        written, topic_id = positions[self.files[0].topic], self._topic.id
+        if isinstance(self._point, OverwritePoint):
+            overwrites.record(tx, self._point, written)
+        for partition, digests in self._digests.items():
+            if any(digests):
+                start = written[partition][0]
+                copy_references(tx, topic_id, topic_id, partition, start, digests, self._context.now_us())
 
     def _changes(self, partition: int) -> pa.Table:
         """The staged keys and sequence values of a partition. The first call reads those of all partitions."""
         if not self._staged:
-            names = list(filter(None, ("_key", self._topic.config.sequence_by)))
+            names = list(filter(None, ("_key", self._topic.config.sequence_by))) + ["_headers"] * self._has_objects
             metadata = self._context.metadata(self._topic.id)
             metadata.note(self._topic.row)  # or each thread would query the schema
             read = functools.partial(read_staged, self._context.sink, metadata, names)
@@ -113,6 +144,8 @@ class _Condition:
 
     def check_unchanged(self, *, only_if_quick: bool = False) -> None:
         """Compares the records since the last call with the staged keys. Raises CommitConflict."""
+        if isinstance(self._point, OverwritePoint):
+            overwrites.check_compared(self._context.catalog.driver, self._point)
         try:
             if not (slices := self._new_records()):
                 return

@@ -123,7 +123,9 @@ def _check_unchanged(tx: Statements, new: TopicRow, old: TopicRow | None, expect
     now = None if old is None else SwapState.of(old, _offsets(tx, old))
     check_state(name, SwapState.from_stored(state), now)
     if expected is not None:
-        check_state(name, SwapState.of(old or new, expected.partitions)._replace(topic_id=expected.id), now)
+        seen = SwapState.of(old or new, expected.partitions)
+        # A writer that knows only the ends gives 0 for the starts.
+        check_state(name, seen._replace(topic_id=expected.id, removed=seen.removed or None), now)
 
 
 def _offsets(tx: Statements, row: TopicRow) -> list[PartitionOffsets]:

@@ -212,6 +212,7 @@ class EngineTopicLog(TopicLog):
             "schema_version": topic.schema_version,
             "schema": None if topic.schema is None else {field.name: str(field.type) for field in topic.schema},
             "config": topic.config.to_dict(),
+            **({"has_objects": True} if self._context.catalog.objects.has_any(topic.id) else {}),
             "partitions": partitions,
             "records": sum(each["records"] for each in partitions),
             "bytes": sum(each["bytes"] for each in partitions),

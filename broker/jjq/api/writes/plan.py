@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import abc
 import contextlib
+import functools
 import logging
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import pyarrow as pa
@@ -18,11 +19,15 @@ import pyarrow as pa
 from jjq.api.read_point import ReadPoint
 from jjq.api.topic import Topic
 from jjq.api.writes.deletes import find_deletes, note_superseded
+from jjq.api.writes.inserts import find_collision, inserts_and_deletes
+from jjq.api.writes.overlaps import commit_overwrite
+from jjq.api.writes.preconditions import APPEND_ONLY, check_may_change, is_append_only
 from jjq.api.writes.target import DATABASE_BYTES, Owner, WriteStore
-from jjq.base.checks import counted
-from jjq.columns.declared_key import KeyFormat
-from jjq.errors import InvalidArgument, JjqError, TopicNotFound
-from jjq.filters.predicates import Junction, Predicate
+from jjq.base.checks import counted, short_repr
+from jjq.columns import compute as pc
+from jjq.columns.declared_key import DELETED, KeyFormat
+from jjq.errors import CommitConflict, InvalidArgument, JjqError, TopicNotFound
+from jjq.filters.predicates import Junction, Predicate, paths
 from jjq.model import Commit, PartitionOffsets, StagedFile, TopicOffsets
 
 ALL_ROWS: Predicate = Junction(True)
@@ -50,8 +55,11 @@ class WriterBatch:
 
 
 class WritePlan(abc.ABC):
-    def admit(self, rows: pa.Table, key: Sequence[str]) -> list[pa.Array]:
-        """Call this for all staged rows, in the schema of a topic with this key. Returns the `keys` for `commit`."""
+    def admit(self, rows: pa.Table, key: Sequence[str], inserted: pa.Array | None = None) -> list[pa.Array]:
+        """Call this for all staged rows, in the schema of a topic with this key. Returns the `keys` for `commit`.
+
+        `inserted` tells the inserts of a merge from its updates. Raises InvalidArgument for a row that the plan forbids.
+        """
         return []
 
     @abc.abstractmethod
@@ -106,12 +114,20 @@ class ChangeRows(WritePlan):
     read_at: ReadPoint | None
     replaces: Predicate | None = None  # the rows to delete unless they are written again
     topic: str = ""  # needed only without `read_at`
+    checks_inserts: bool = False  # an insert must not replace a row
+    may_delete: bool = True
 
-    def admit(self, rows: pa.Table, key: Sequence[str]) -> list[pa.Array]:
-        if self.replaces is None:
+    def admit(self, rows: pa.Table, key: Sequence[str], inserted: pa.Array | None = None) -> list[pa.Array]:
+        if self.replaces is None and not self.checks_inserts:
             return []
         keys, _ = KeyFormat(rows.schema, tuple(key)).apply(rows.columns)
-        return list(keys.chunks)
+        if self.replaces is not None:
+            _check_within(rows, self.replaces)
+            return list(keys.chunks)
+        deleted = rows[DELETED].fill_null(False)
+        if not self.may_delete and pc.any(deleted).as_py():
+            raise InvalidArgument(f"a topic with the property {APPEND_ONLY} takes no deletes; set it to false first")
+        return [inserts_and_deletes(keys, deleted, inserted)]
 
     def commit(
         self,
@@ -120,16 +136,30 @@ class ChangeRows(WritePlan):
         batch: WriterBatch | None = None,
         keys: Sequence[pa.Array] = (),
     ) -> Commit:
-        if self.replaces is None:
+        if self.replaces is None and not self.checks_inserts:
             return _commit(store, files, batch, self.read_at)
         topic = store.topic(self.topic) if self.read_at is None else store.topic_by_id(self.read_at.topic_id)
         point = self.read_at or ReadPoint.of(topic)
+        if self.replaces is None:
+            if (key := find_collision(topic, point, keys)) is None:
+                return _commit(store, files, batch, point)
+            return _skip_if_repeated(store, files, batch, point, self._collision(topic.name, key))
         deletes = _stage(store, topic, find_deletes(topic, point, self.replaces, keys), batch)
+        commit = functools.partial(_commit, store, [*files, *deletes], batch)
         with self.aborting(store, deletes):
-            done = _commit(store, [*files, *deletes], batch, self.read_at)
+            is_load = files and self.read_at is not None
+            done = commit_overwrite(topic, point, self.replaces, commit) if is_load else commit(self.read_at)
         if self.read_at is None and self.replaces == ALL_ROWS and not done.duplicate:
             note_superseded(point)
         return done
+
+    def _collision(self, topic: str, key: str) -> InvalidArgument:
+        advice = "match that row and update it" if self.may_delete else f"set the property {APPEND_ONLY} to false"
+        return InvalidArgument(
+            f"an inserted row has the key {short_repr(key)}, which a row of topic {topic!r} already has, so nothing was "
+            f"written; give the new row another key, or {advice}",
+            topic=topic,
+        )
 
 
 @dataclass(frozen=True)
@@ -144,6 +174,9 @@ class Swap(WritePlan):
         cls, store: WriteStore, name: str, mode: str, read_at: ReadPoint | None = None, **definition: Any
     ) -> Swap:
         """Create the draft; see `Store.draft_topic`."""
+        if mode != "create":
+            with contextlib.suppress(TopicNotFound):
+                check_may_change(store.topic(name))
         return cls(store.draft_topic(name, mode=mode, **definition).name, read_at)
 
     def commit(
@@ -172,11 +205,19 @@ class Swap(WritePlan):
             _log.warning("the draft of a failed write was left for maintenance: %s", error)
 
 
+def plan_append(topic: Topic) -> Append | ChangeRows:
+    """Plan to add rows. In a keyed topic they replace the rows of their keys, unless the topic is append-only."""
+    if topic.key and is_append_only(topic):
+        return ChangeRows(None, topic=topic.name, checks_inserts=True, may_delete=False)
+    return Append()
+
+
 def plan_overwrite(
     store: WriteStore, topic: Topic, where: Predicate | None = None, read_at: ReadPoint | None = None
 ) -> ChangeRows | Swap:
     """Plan to replace all rows of a topic, or those that match `where`. The topic keeps its definition."""
     point = read_at or ReadPoint.of(topic)
+    check_may_change(topic)
     if topic.key:
         return ChangeRows(point, where or ALL_ROWS)
     if where is not None:
@@ -185,6 +226,28 @@ def plan_overwrite(
             "with the new rows and those that should stay"
         )
     return Swap.begin(store, topic.name, "overwrite", point)
+
+
+def _check_within(rows: pa.Table, where: Predicate) -> None:
+    """A new row outside the condition would replace a row that the write does not name, or be added by each repeat."""
+    for batch in rows.to_batches() if where != ALL_ROWS else ():
+        if (i := pc.index(where.mask(batch).fill_null(False), False).as_py()) >= 0:
+            names = sorted({path[0] for path in paths(where)})
+            values = ", ".join(f"{name} {short_repr(str(batch[name][i]))}" for name in names)
+            raise InvalidArgument(
+                f"a new row ({values}) does not match the condition of the overwrite, so nothing was written; filter "
+                "the new rows by that condition, or widen it"
+            )
+
+
+def _skip_if_repeated(
+    store: WriteStore, files: Sequence[StagedFile], batch: WriterBatch | None, point: ReadPoint, error: JjqError
+) -> Commit:
+    """Raise `error` unless the batch is a repeat, which may collide with the rows of its own first commit."""
+    if batch is not None:
+        with contextlib.suppress(CommitConflict):  # the store recognises a repeat first, and this point never holds
+            return _commit(store, files, batch, replace(point, emptied_at=point.emptied_at + 1))
+    raise error
 
 
 def _stage(store: WriteStore, topic: Topic, rows: pa.Table, batch: WriterBatch | None) -> list[StagedFile]:

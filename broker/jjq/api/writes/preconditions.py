@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import enum
 
-from jjq.errors import CommitConflict, Hint
+from jjq.api.topic_state import TopicState
+from jjq.errors import CommitConflict, Hint, InvalidArgument
 
+APPEND_ONLY = "delta.appendOnly"  # a topic property
 _READ_AGAIN = Hint("read the topic again, and repeat the write", spark="run the statement again")
 
 
@@ -14,13 +16,15 @@ class Precondition(enum.Enum):
 
     # Swap
     SAME_TOPIC = "was created, deleted or replaced"
-    SAME_DEFINITION = "had its columns or settings changed"
     NO_NEW_RECORDS = "gained records"
+    NOT_TRIMMED = "had records removed"
     # ChangeRows
+    NO_OVERLAPPING_OVERWRITE = "had rows that this write replaces overwritten by another writer"
     KEYS_UNCHANGED = "had its key {key} changed by another writer"
     NOT_EMPTIED = "was emptied"
     HISTORY_KEPT = "no longer has the history of the changes made"
     # Both
+    SAME_DEFINITION = "had its columns or settings changed"
     SAME_LINEAGE = "may have lost records in a failover, restore or power cut"
 
     def failed(self, topic: str, hint: Hint = _READ_AGAIN, **values: str) -> CommitConflict:
@@ -29,4 +33,18 @@ class Precondition(enum.Enum):
             hint=hint,
             topic=topic,
             precondition=self.name.lower(),
+        )
+
+
+def is_append_only(topic: TopicState) -> bool:
+    return any((name.lower(), text.lower()) == (APPEND_ONLY.lower(), "true") for name, text in topic.config.properties)
+
+
+def check_may_change(topic: TopicState) -> None:
+    """Raises InvalidArgument if the topic's rows must not be updated or deleted."""
+    if is_append_only(topic):
+        raise InvalidArgument(
+            f"topic {topic.name!r} has the property {APPEND_ONLY}, so its rows cannot be changed or deleted; set the "
+            "property to false first",
+            topic=topic.name,
         )

@@ -19,22 +19,24 @@ class SwapState(NamedTuple):
     definition: int  # a checksum
     records: int
     lineages: int
+    removed: int | None  # the start offsets, which older versions leave out
 
     @classmethod
     def of(cls, row: TopicRow, offsets: Sequence[PartitionOffsets]) -> SwapState:
         definition = zlib.crc32(json.dumps([row.partitions, row.schema_version, row.config], sort_keys=True).encode())
-        return cls(row.id, definition, sum(each.end for each in offsets), sum(each.lineage for each in offsets))
+        records, lineages = sum(each.end for each in offsets), sum(each.lineage for each in offsets)
+        return cls(row.id, definition, records, lineages, sum(each.start for each in offsets))
 
     def stored(self) -> dict[str, Any]:
         """The entries for the draft's settings."""
-        return {"replaces": [self.definition, [self.topic_id, self.records, self.lineages]]}
+        return {"replaces": [self.definition, [self.topic_id, self.records, self.lineages]], "removed": self.removed}
 
     @classmethod
     def from_stored(cls, stored: Mapping[str, Any]) -> SwapState | None:
         if stored["replaces"] is None:
             return None
         definition, (topic_id, records, lineages) = stored["replaces"]
-        return cls(topic_id, definition, records, lineages)
+        return cls(topic_id, definition, records, lineages, stored.get("removed"))
 
 
 def check_state(name: str, seen: SwapState | None, now: SwapState | None) -> None:
@@ -47,6 +49,7 @@ def check_state(name: str, seen: SwapState | None, now: SwapState | None) -> Non
             Precondition.SAME_DEFINITION: seen.definition == now.definition,
             Precondition.SAME_LINEAGE: seen.lineages == now.lineages,
             Precondition.NO_NEW_RECORDS: seen.records == now.records,
+            Precondition.NOT_TRIMMED: seen.removed in (None, now.removed),
         }
     for precondition, is_met in holds.items():
         if not is_met:

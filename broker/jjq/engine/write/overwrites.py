@@ -1,0 +1,45 @@
+"""The offsets that a keyed topic's recent overwrites have written; see `api/writes/overlaps.py`."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+
+from jjq.api.read_point import OverwritePoint
+from jjq.api.writes.preconditions import Precondition
+from jjq.catalog.rows import Driver, Statements
+
+_KEPT = 16  # earlier overwrites are joined into one, which includes the appends between them
+_REPORTED = 100  # partitions in one error, whose size gRPC limits
+
+Spans = dict[str, list[int]]  # the start, end and lineage, by partition
+
+
+def key_of(point: OverwritePoint) -> str:
+    """The key in the table `meta`, which is also the scope of its changes."""
+    return f"overwrites {point.topic_id}"
+
+
+def check_compared(reads: Statements | Driver, point: OverwritePoint) -> list[Spans]:
+    """Returns the overwrites. Raises CommitConflict with the `spans` of the first that the writer has not compared."""
+    (text,) = reads.row("meta", key=key_of(point)) or ("[]",)
+    overwrites: list[Spans] = json.loads(text)
+    for overwrite in overwrites:
+        spans = [
+            [p, max(start, point.compared[p]), end]
+            for p, (start, end, lineage) in zip(map(int, overwrite), overwrite.values(), strict=True)
+            if end > point.compared[p] and lineage >= point.places[p][1]
+        ]
+        if spans:
+            error = Precondition.NO_OVERLAPPING_OVERWRITE.failed(point.topic)
+            error.details["spans"] = spans[:_REPORTED]
+            raise error
+    return overwrites
+
+
+def record(tx: Statements, point: OverwritePoint, written: Mapping[int, tuple[int, int]]) -> None:
+    """Checks again and adds an overwrite, in the transaction that commits it."""
+    overwrites = [*check_compared(tx, point), {str(p): [*span, point.places[p][1]] for p, span in written.items()}]
+    if len(overwrites) > _KEPT:
+        overwrites[:2] = [{p: [0, *span[1:]] for p, span in (overwrites[0] | overwrites[1]).items()}]
+    tx.run("set_meta", key=key_of(point), value=json.dumps(overwrites))

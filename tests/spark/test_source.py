@@ -324,9 +324,9 @@ def test_a_checkpoint_of_a_later_version_is_refused(spark: SparkSession, store: 
     newest = stream.checkpoint / "offsets" / "0"
     text = newest.read_text()
     assert '{"v": 1, "topics"' in text
-    newest.write_text(text.replace('{"v": 1', '{"v": 2'))
+    newest.write_text(text.replace('{"v": 1', '{"v": 3'))
     newest.with_name(f".{newest.name}.crc").unlink(missing_ok=True)
-    with pytest.raises(StreamingQueryException, match=r"InvalidArgument.*version 2"):
+    with pytest.raises(StreamingQueryException, match=r"InvalidArgument.*version 3"):
         stream.run()
 
 

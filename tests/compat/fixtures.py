@@ -15,7 +15,7 @@ from pathlib import Path
 import pyarrow as pa
 
 import jjq
-from tests.compat import table_fixture
+from tests.compat import corrected_fixture, table_fixture
 from tests.compat.harness import ROOT, Release, run_cli, run_python
 from tests.support import services
 
@@ -95,6 +95,11 @@ def write_catalog_checkpoint(directory: Path, release: Release) -> None:
     pack(release, "catalog_checkpoint", directory)
 
 
+def write_txn_checkpoint(directory: Path, release: Release) -> None:
+    copy_numbers(directory, "txn")
+    pack(release, "txn_checkpoint", directory)
+
+
 def write_batches_checkpoints(directory: Path, release: Release) -> None:
     """Two queries that use `write_batches`. One has stopped, and one failed before the last write of micro-batch 1."""
     copy_numbers(directory / "stopped", "write_batches")
@@ -157,6 +162,37 @@ def write_table_shared_store(directory: Path, release: Release) -> None:
     with backed_up(directory) as url:
         table_fixture.fill(url, directory)
     pack(release, "table_shared_store", directory)
+
+
+def write_corrected_store(directory: Path, release: Release) -> None:
+    corrected_fixture.fill(str(directory / "store"))
+    pack(release, "corrected_store", directory)
+
+
+def write_corrected_shared_store(directory: Path, release: Release) -> None:
+    with backed_up(directory) as url:
+        corrected_fixture.fill(url)
+    pack(release, "corrected_shared_store", directory)
+
+
+def write_backups(directory: Path, release: Release) -> None:
+    """A `store`, its `backup`, and two stores restored from that: `restored` has been written to, and `unused` has not."""
+    from jjq.recovery import backup
+
+    with jjq.open(directory / "store", maintenance=False) as store:
+        store.create_topic("expiring", retention="1 ms").push(b"expired")
+        log = store.create_topic("log")
+        log.push(b"first")
+        backup(store, directory / "backup")
+        log.push_file(b"content", b"second")
+        store.create_subscriber("log", "reader").pop()
+        backup(store, directory / "backup")
+        log.push(b"after the backup")
+    for name in ("restored", "unused"):
+        backup(directory / "backup", directory / name)
+    with jjq.open(directory / "restored", maintenance=False) as store:
+        store.topic("log").push(b"after the restore")
+    pack(release, "backups", directory)
 
 
 def write_shared_store(directory: Path, release: Release) -> None:

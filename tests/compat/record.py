@@ -20,6 +20,7 @@ FIXTURES = {
         *("store", "checkpoint", "cold_store", "widened_topic", "shared_store"),
         *("batches_checkpoints", "keyed_store", "keyed_shared_store", "packed_store"),
         *("table_store", "table_shared_store", "catalog_checkpoint"),
+        *("corrected_store", "corrected_shared_store", "txn_checkpoint", "backups"),
     )
 }
 # Saved exactly as observed.

@@ -89,8 +89,9 @@ def test_released_clients_use_packs_through_a_broker(database, bucket):
         assert run_python("-c", CLIENT, addresses["flight"], "read") == f"{4 * count} {4950 * count}\n"
 
 
-def test_a_recorded_store_can_be_read_and_continued(tmp_path, database, bucket):
-    with jjq.open(V0_4.restore("packed_store", tmp_path, database, bucket), maintenance=False) as store:
+@pytest.mark.parametrize("release", since(V0_4), ids=str)
+def test_a_recorded_store_can_be_read_and_continued(release, tmp_path, database, bucket):
+    with jjq.open(release.restore("packed_store", tmp_path, database, bucket), maintenance=False) as store:
         topic = store.topic("t")
         assert len(packs_in(bucket)) == 2
         before = ids(topic)

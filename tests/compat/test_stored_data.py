@@ -7,7 +7,7 @@ import pyarrow as pa
 import pytest
 
 import jjq
-from tests.compat.harness import RELEASES, V0_3, V0_4, Release, broker, run_cli, run_python, since
+from tests.compat.harness import RELEASES, V0_3, V0_4, V0_5, Release, broker, run_cli, run_python, since
 from tests.compat.probes import http
 from tests.compat.probes.store import observe
 from tests.compat.recordings import assert_compatible
@@ -96,6 +96,8 @@ def test_query_resumes_from_released_checkpoint_exactly_once(tmp_path: Path) -> 
         found = {each.unpack("checkpoint", tmp_path / f"{state}-{each}"): "sink" for each in RELEASES}
         for release in since(V0_4):
             found[release.unpack("catalog_checkpoint", tmp_path / f"{state}-catalog-{release}")] = "catalog"
+        for release in by_tier(default=[], full=since(V0_5)):
+            found[release.unpack("txn_checkpoint", tmp_path / f"{state}-txn-{release}")] = "txn"
         for release in by_tier(default=[], full=since(V0_3)):
             found[release.unpack("batches_checkpoints", tmp_path / f"{state}-batches-{release}") / "stopped"] = (
                 "write_batches"

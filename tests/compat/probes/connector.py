@@ -16,7 +16,7 @@ from pyspark.sql.pandas.types import from_arrow_schema
 
 import jjq
 from pyspark_jjq import DefaultSource
-from tests.compat.harness import V0_2, V0_3, V0_4, Release, broker, release_named, run_cli
+from tests.compat.harness import V0_2, V0_3, V0_4, V0_5, Release, broker, release_named, run_cli
 from tests.compat.probes.library import TABLE, plain
 
 BATCH_READS = [
@@ -59,8 +59,8 @@ def read(data: DefaultSource) -> dict[str, Any]:
     return {"schema": data.schema().simpleString(), "rows": rows(reader, reader.partitions())}
 
 
-def write(data: DefaultSource, table: pa.Table = TABLE) -> None:
-    writer = data.writer(from_arrow_schema(table.schema), False)
+def write(data: DefaultSource, table: pa.Table = TABLE, overwrite: bool = False) -> None:
+    writer = data.writer(from_arrow_schema(table.schema), overwrite)
     task = mock.Mock(**{"partitionId.return_value": 0, "getLocalProperty.return_value": None})
     with mock.patch("pyspark.TaskContext.get", return_value=task):
         writer.commit([writer.write(iter(table.to_batches()))])
@@ -117,6 +117,16 @@ def since_0_4(path: Path) -> dict[str, Any]:
     return found | {"stream with latestByKey": micro_batch(reader, reader.initialOffset())}
 
 
+def since_0_5(path: Path) -> dict[str, Any]:
+    for version in (1, 1, 2):
+        write(source("topic=loaded txnAppId=nightly", path=path, txnVersion=version))
+    found = {"txnAppId": read(source("topic=loaded", path=path))}
+    for name, options in (("loaded", ""), ("keyed", "latestByKey=true")):
+        write(source(f"topic={name}", path=path), TABLE[:1], overwrite=True)
+        found[f"overwrite {name}"] = read(source(f"topic={name} {options}", path=path))
+    return found
+
+
 def through_broker(directory: Path, release: Release) -> dict[str, Any]:
     store = directory / "store"
     token = json.loads(run_cli(["token", "create", "job", "--admin", "*", "--store", str(store), "--json"]).stdout)
@@ -152,6 +162,8 @@ def observe(directory: Path, release: Release) -> dict[str, Any]:
         found |= since_0_3(path)
     if release >= V0_4:
         found |= since_0_4(path)
+    if release >= V0_5:
+        found |= since_0_5(path)
     found["broker options"] = through_broker(directory, release)
     return found
 

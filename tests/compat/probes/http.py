@@ -5,6 +5,7 @@ import re
 import string
 from pathlib import Path
 from typing import Any
+from urllib.parse import quote
 
 import httpx
 import pyarrow as pa
@@ -118,6 +119,8 @@ def observe(directory: Path, release: Release = LATEST) -> dict[str, Any]:
             found[f"{line} (again)" if line in found else line] = result
             if isinstance(body := result.get("body"), dict):
                 variables |= {name: json.dumps(body[name]) for name in ("next", "staged") if name in body}
+                if "/drafts " in line:
+                    variables["draft"] = quote(body["name"], safe="")
                 if isinstance(body.get("deliveries"), list):
                     variables["deliveries"] = json.dumps([each["id"] for each in body["deliveries"]])
     found["GET /metrics"]["body"].pop("jjq_maintenance_age_seconds", None)

@@ -12,7 +12,7 @@ from typing import Any
 import pyarrow as pa
 
 import jjq
-from tests.compat.harness import LATEST, V0_2, V0_3, V0_4, Release, broker, release_named
+from tests.compat.harness import LATEST, V0_2, V0_3, V0_4, V0_5, Release, broker, release_named
 from tests.compat.recordings import shape
 
 Steps = Iterator[tuple[str, Any]]
@@ -200,12 +200,36 @@ def since_0_4(store: jjq.Store) -> Steps:
     yield "trim", [raw.trim(2), raw.read(columns=["value"])]
 
 
+def since_0_5(store: jjq.Store) -> Steps:
+    store.create_topic("prices", schema={"number": "int32"}, comment="Net", properties={"a": "b"}).push({"number": 1})
+    yield "change_columns", store.alter_topic("prices", change_columns={"number": "int64"}).schema
+    (draft := store.draft_topic("prices", mode="overwrite")).push_many([{"number": 2}, {"number": 3}])
+    prices = store.swap_topic(draft)
+    yield "swap_topic", [prices.name, prices.config.comment, prices.read(columns=["number"], where="number > 2")]
+    prices.push({"number": 4})
+    yield "revert after a write", failure(store.revert_topic, "prices")
+    yield "revert_topic", store.revert_topic("prices", force=True).read(columns=["number"])
+    yield "erase_replaced", [store.erase_replaced("prices"), failure(store.revert_topic, "prices")]
+    yield "rename_topic", store.rename_topic("prices", "sales.prices").name
+    yield "namespaces", [store.create_namespace("sales"), store.namespaces(), store.delete_namespace("sales")]
+    point = jjq.ReadPoint.of(store.topic("keyed"))
+    for name in ("conditional commit", "conflicting commit"):
+        with store.stage() as stage:
+            stage.write("keyed", TABLE[:1])
+            yield name, failure(lambda files: store.commit(files, read_at=[point]), stage.finish())
+    store.create_topic("json").push_many([b'{"id": 1}', b'{"id": 2}', b'{"id": [3]}'])
+    store.create_pipe("json", "decoded")
+    store.run_pipes()
+    yield "alter_pipe", store.alter_pipe("decoded", on_error="rescue").on_error
+    yield "rebuild_pipe", store.rebuild_pipe("decoded").rescued
+    yield "rescued values", store.topic("decoded").read(columns=["id", "_rescued"])
+
+
 def observe(store: jjq.Store, release: Release) -> dict[str, Any]:
     with store:
         groups = [topics, transactions, consumers, administration]
-        groups += [
-            group for first, group in ((V0_2, since_0_2), (V0_3, since_0_3), (V0_4, since_0_4)) if release >= first
-        ]
+        added = {V0_2: since_0_2, V0_3: since_0_3, V0_4: since_0_4, V0_5: since_0_5}
+        groups += [group for first, group in added.items() if release >= first]
         return {name: plain(value) for group in groups for name, value in group(store)}
 
 

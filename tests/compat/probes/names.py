@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 import jjq
-from tests.compat.harness import LATEST, V0_1, V0_3, V0_4, Release, broker
+from tests.compat.harness import LATEST, V0_1, V0_3, V0_4, V0_5, Release, broker
 from tests.compat.probes.library import TABLE, plain
 
 MODULE_NAMES = {
@@ -98,6 +98,7 @@ def names(_: Path, release: Release) -> dict[str, Any]:
     paths += DOCUMENTED_SINCE_0_2 if release > V0_1 else ()
     paths += ["pyspark_jjq:write_batches"] if release >= V0_3 else ()
     paths += DOCUMENTED_SINCE_0_4 if release >= V0_4 else ()
+    paths += ["jjq.recovery:backup"] if release >= V0_5 else ()
     found, first_paths = {}, {}
     for path in paths:
         subject = pkgutil.resolve_name(path)

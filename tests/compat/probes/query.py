@@ -33,6 +33,14 @@ def with_write_batches(rows: DataFrame, store: str, checkpoint: str, fail_in_bat
         writer.start(checkpointLocation=checkpoint).awaitTermination()
 
 
+def with_txn_app_id(rows: DataFrame, store: str, checkpoint: str) -> None:
+    def write(frame: DataFrame, batch_id: int) -> None:
+        frame.write.format("jjq").mode("append").save(store, topic="sink", txnAppId="copy", txnVersion=batch_id)
+
+    writer = rows.writeStream.foreachBatch(write).trigger(availableNow=True)
+    writer.start(checkpointLocation=checkpoint).awaitTermination()
+
+
 def with_catalog(rows: DataFrame, store: str, checkpoint: str) -> None:
     """Reads and writes tables. Each store needs a new session, because Spark keeps a catalog once it is loaded."""
     spark = rows.sparkSession.newSession()
@@ -44,6 +52,7 @@ def with_catalog(rows: DataFrame, store: str, checkpoint: str) -> None:
 JOBS = {
     "catalog": with_catalog,
     "sink": with_sink,
+    "txn": with_txn_app_id,
     "write_batches": with_write_batches,
     "interrupted": functools.partial(with_write_batches, fail_in_batch=1),
 }

@@ -50,6 +50,8 @@ services:
 
   s3:
     image: docker.io/chrislusf/seaweedfs:4.18
+    # SeaweedFS acknowledges uploads without syncing them, so a power failure or kernel crash can lose committed
+    # records. If you cannot accept that, use an object store with durable writes instead of this service.
     # Only the S3 port checks credentials, so the other ports stay inside the container.
     command:
       - server

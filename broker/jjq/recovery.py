@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import os
 from functools import partial
+from pathlib import Path
 
 from jjq.base.checks import flag
 from jjq.base.urls import is_database_url, without_password
-from jjq.directory.backup.run import back_up
+from jjq.directory.backup import run
 from jjq.directory.repair.directory import DirectoryRepair
 from jjq.directory.repair.objects import restore_objects
 from jjq.directory.repair.repair import Repair
@@ -24,22 +25,47 @@ from jjq.system import files
 
 
 def backup(
-    store: Store | str | os.PathLike[str], directory: str | os.PathLike[str], progress: Progress | None = None
+    store: Store | str | os.PathLike[str],
+    directory: str | os.PathLike[str],
+    progress: Progress | None = None,
+    *,
+    check: bool = False,
+    accept_loss: bool = False,
 ) -> BackupReport:
     """Copies a directory store, which may be in use, to `directory`, or updates the backup that is there.
 
     The copy is a store with everything that was acknowledged before the call. A failure leaves the previous backup
-    usable. Raises InvalidArgument (the directory has other contents), DamagedSegment, StoreFormat or StoreError.
+    usable. `check` reads the files that the backup already has, and replaces damaged ones.
+
+    Raises DataLoss, unless `accept_loss`, if the backup has records that the store lost through damage or a restore.
+    Also raises InvalidArgument (the directory has other contents), DamagedSegment, StoreFormat or StoreError.
     """
-    path = store.location if isinstance(store, Store) else store
-    if is_database_url(path):
+    root, target = _directories(store.location if isinstance(store, Store) else store, directory)
+    with files.translated("back up to", target):
+        return run.back_up(
+            root, target, progress, check=flag(check, "check"), accept_loss=flag(accept_loss, "accept_loss")
+        )
+
+
+def restore_backup(
+    directory: str | os.PathLike[str], path: str | os.PathLike[str], progress: Progress | None = None
+) -> BackupReport:
+    """Creates a store at the new or empty `path` from the backup in `directory`, which may be read-only.
+
+    Raises InvalidArgument (`path` has other contents), StoreNotFound, DamagedSegment, StoreFormat or StoreError.
+    """
+    source, root = _directories(directory, path)
+    with files.translated("restore to", root):
+        return run.restore(source, root, progress)
+
+
+def _directories(path: object, directory: object) -> tuple[Path, Path]:
+    if is_database_url(path) or is_database_url(directory):
         raise InvalidArgument("a shared store is backed up with its database and bucket; see docs/guides/backup.md")
     for each in (path, directory):
         if "://" in str(each):
             raise InvalidArgument(f"a backup copies one local directory to another, not {without_password(str(each))}")
-    root, target = directory_of(path), directory_of(directory)
-    with files.translated("back up to", target):
-        return back_up(root, target, progress)
+    return directory_of(path), directory_of(directory)
 
 
 def verify(

@@ -252,6 +252,7 @@ class BackupReport:
     """The result of a backup. `bytes` is the size of all its data files, and `copied` counts those that this run wrote.
 
     `removed` counts obsolete files of the previous backup, and `evicted` the files that are only in the cold store.
+    `replaced` counts the damaged files that were copied again.
     """
 
     path: str
@@ -261,15 +262,17 @@ class BackupReport:
     copied_bytes: int = 0
     removed: int = 0
     evicted: int = 0
+    replaced: int = 0
 
     def to_dict(self) -> dict[str, Any]:
         return asdict(self)
 
     def __str__(self) -> str:
-        cold = f"\nnote: {counted(self.evicted, 'file is', 'files are')} only in the cold store, which the backup needs"
+        cold = f"\nnote: {counted(self.evicted, 'file is', 'files are')} only in the cold store, which this copy needs"
+        replaced = f"; replaced {counted(self.replaced, 'damaged file')}" if self.replaced else ""
         return (
-            f"{self.path}: backed up {counted(self.topics, 'topic')}, {sized(self.bytes)}; "
-            f"copied {counted(self.copied, 'file')} ({sized(self.copied_bytes)}){cold if self.evicted else ''}"
+            f"{self.path} now has {counted(self.topics, 'topic')}, {sized(self.bytes)}; "
+            f"copied {counted(self.copied, 'file')} ({sized(self.copied_bytes)}){replaced}{cold if self.evicted else ''}"
         )
 
 

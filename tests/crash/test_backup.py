@@ -1,17 +1,25 @@
 """A backup is one moment of the store, whatever happens to either of them meanwhile."""
 
 import contextlib
+import errno
+import fcntl
 import itertools
+import os
 import sqlite3
+import struct
+import sys
 import threading
 import time
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
+from urllib.parse import unquote, urlparse
 
 import pyarrow as pa
 import pytest
 
 import jjq
-from jjq.recovery import backup, repair, verify
+from jjq.directory import sqlite
+from jjq.directory.backup import contents as capturing
+from jjq.recovery import backup, repair, restore_backup, verify
 from tests.crash.losing import lose_catalog
 from tests.support import cold, readers
 from tests.support.crashes import copy_store, dies
@@ -154,6 +162,130 @@ def test_full_disk_keeps_the_previous_backup(store, path, copy):
     store.topic("t").push_file(bytes(1 << 20), {"n": 1})
     with Filling(500_000), pytest.raises(jjq.StoreError):
         backup(store, copy)
+    assert state(copy) == before
+
+
+@pytest.mark.parametrize("is_first", [False, True])
+def test_failed_run_is_resumed_and_its_obsolete_files_go_first(store, path, copy, is_first, monkeypatch):
+    def fail(*_):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    if not is_first:
+        backup(store, copy)
+    store.create_topic("large").push_file(b"obsolete object", b"obsolete record")
+    store.topic("t").push_file(bytes(100_000), {"n": 1})
+    with monkeypatch.context() as patch:
+        patch.setattr("jjq.directory.backup.target.Target.prepare", fail)
+        with pytest.raises(jjq.StoreError):
+            backup(store, copy)
+        assert sum(b"obsolete " in data for data in contents(copy).values()) == 2
+        store.delete_topic("large")
+        cold.maintain(store)
+        patch.setattr("jjq.directory.backup.run.capture", fail)  # the first step that needs space
+        with pytest.raises(jjq.StoreError):
+            backup(store, copy)
+    assert not any(b"obsolete " in data for data in contents(copy).values())
+    assert backup(store, copy).copied_bytes < 100_000
+    assert state(copy) == state(path)
+
+
+@pytest.mark.parametrize(
+    "pattern", ["topics/*/*/*.arrow", "topics/*/*/*.arrows", "topics/*/*/*.index", "objects/*/*", "catalog.db"]
+)
+def test_check_replaces_damaged_files(store, path, copy, pattern):
+    backup(store, copy)
+    for file in (damaged := list(copy.glob(pattern))):
+        flip(file, 5)
+    assert not verify(copy).ok
+    assert backup(store, copy, check=True).replaced == len(damaged)
+    assert state(copy) == state(path)
+    report = backup(store, copy, check=True)
+    assert (report.copied, report.replaced) == (0, 0)
+
+
+def test_check_does_not_overwrite_a_restored_store_whose_catalog_is_damaged(store, copy):
+    backup(store, copy)
+    with jjq.open(copy, maintenance=False) as restored:
+        restored.topic("t").push({"n": 99})
+    flip(copy / "catalog.db", 5)
+    with pytest.raises((jjq.InvalidArgument, jjq.StoreFormat)):
+        backup(store, copy, check=True)
+    repair(copy)
+    assert state(copy)[0]["t"]["n"][-1].as_py() == 99
+
+
+def nfs_locks(monkeypatch, copy, stack):
+    """An exclusive lock needs a file that is open for writing."""
+    real = fcntl.flock
+
+    def flock(fd, operation):
+        if operation & fcntl.LOCK_EX and fcntl.fcntl(fd, fcntl.F_GETFL) & os.O_ACCMODE == os.O_RDONLY:
+            raise OSError(errno.EBADF, "Bad file descriptor")
+        real(fd, operation)
+
+    monkeypatch.setattr(fcntl, "flock", flock)
+
+
+def no_chmod(monkeypatch, copy, stack):
+    def refuse(*_):
+        raise PermissionError(errno.EPERM, "Operation not permitted")
+
+    for name in ("chmod", "fchmod"):
+        monkeypatch.setattr(os, name, refuse)
+
+
+def lost_and_found(monkeypatch, copy, stack):
+    for directory in (copy / "lost+found", copy.with_name("restored") / "lost+found"):
+        directory.mkdir(parents=True)
+        (directory / "#12").touch()
+        directory.chmod(0)
+        stack.callback(directory.chmod, 0o700)
+
+
+def no_sqlite_locks(monkeypatch, copy, stack):
+    """Locks all bytes of each database in the backup before SQLite opens it, so that every lock of SQLite fails."""
+    if sys.platform != "linux":
+        pytest.skip("needs open file description locks")
+    real = sqlite3.connect
+
+    def connect(database, **options):
+        if (name := unquote(urlparse(str(database)).path)).startswith(f"{copy}/"):
+            stack.callback(os.close, fd := os.open(name, os.O_RDWR | os.O_CREAT, 0o644))
+            with contextlib.suppress(BlockingIOError):
+                fcntl.fcntl(fd, fcntl.F_OFD_SETLK, struct.pack("hhqqi4x", fcntl.F_WRLCK, 0, 0, 0, 0))
+        return real(database, **options)
+
+    monkeypatch.setattr(sqlite3, "connect", connect)
+    monkeypatch.setattr(sqlite, "_FIRST_WAIT_MS", 1)
+
+
+@pytest.mark.parametrize("restrict", [nfs_locks, no_chmod, lost_and_found, no_sqlite_locks])
+def test_backup_and_restore_on_other_file_systems(store, path, copy, place, monkeypatch, restrict):
+    (path / "tokens.json").write_text("{}")
+    with contextlib.ExitStack() as stack:
+        restrict(monkeypatch, copy, stack)
+        backup(store, copy)
+        add(store, 1)
+        backup(store, copy, check=True)
+        restore_backup(copy, place / "restored")
+        assert state(place / "restored") == state(copy) == state(path)
+    assert (place / "restored/tokens.json").read_text() == "{}"
+
+
+def test_record_is_not_captured_without_its_large_object(store, path, copy, monkeypatch):
+    measure, pushes = capturing._size, []
+
+    def push_and_measure(index):
+        if not pushes:  # the catalog has been read, and no index has
+            pushes.append(pool.submit(store.topic("t").push_file, b"late object", {"n": 9}))
+            wait(pushes, timeout=0.5)  # it should be blocked
+        return measure(index)
+
+    before = state(path)
+    with ThreadPoolExecutor() as pool:
+        monkeypatch.setattr(capturing, "_size", push_and_measure)
+        backup(store, copy)
+    assert pushes[0].result().offset == 5
     assert state(copy) == before
 
 

@@ -11,6 +11,7 @@ import pytest
 
 import jjq
 from jjq.engine.maintenance import scheduler
+from jjq.recovery import backup, restore_backup
 from jjq.server.run import Broker
 from jjq.server.settings import ServerSettings
 from tests.readers.model import DATA_LOSS, STATES, Model
@@ -44,6 +45,11 @@ class Checker:
         self._read.model = model = Model(store, kind, f"{self._seed} {state} {kind}")
         model.run(STATES[state].steps)
         assert sum(each.end - each.start for each in store.topic("t").offsets()) == len(model.log)
+
+    def adopt(self, model, state):
+        """Continues with the copy that this store has of the model's topic."""
+        model.store, model.topic = self._read.store, self._read.store.topic("t")
+        self._read.model, self._built = model, (state, model.kind)
 
     def check(self, state, kind, name):
         read, reader, during = self._read, READERS[name], STATES[state].during
@@ -125,3 +131,23 @@ def test_reader_matches_the_model_in_a_directory(in_directory, state, kind, read
 @pytest.mark.parametrize(("state", "kind", "reader"), CASES)
 def test_reader_matches_the_model_in_a_shared_store(in_shared_store, state, kind, reader):
     in_shared_store.check(state, kind, reader)
+
+
+@pytest.mark.slow
+@pytest.mark.sampled(2)
+@pytest.mark.parametrize("after", ["", "write"])
+@pytest.mark.parametrize(("state", "kind"), sorted({case[:2] for case in CASES if not STATES[case[0]].during}))
+def test_readers_match_the_model_in_a_restored_store(tmp_path, pytestconfig, state, kind, after):
+    with small_snapshots(), jjq.open(tmp_path / "store", maintenance=False) as store:
+        store.set_cold_store((tmp_path / "cold").as_uri())
+        model = Model(store, kind, f"{pytestconfig.option.sample_seed} {state} {kind}")
+        for step in STATES[state].steps.split():
+            model.run(step)
+            backup(store, tmp_path / "backup")
+    restore_backup(tmp_path / "backup", tmp_path / "restored")
+    with checking(tmp_path / "restored", tmp_path, pytestconfig) as checker:
+        checker.adopt(model, state)
+        model.run(after)
+        for name, reader in READERS.items():
+            if kind in reader.kinds and not reader.changes_store:
+                checker.check(state, kind, name)

@@ -59,6 +59,7 @@ SECTIONS: dict[str, list[click.Command]] = {
     "Monitoring": [segments.group, writers.group, stats.stats, stats.top],
     "Maintenance and diagnostics": [
         maintenance.backup,
+        maintenance.restore,
         maintenance.verify,
         maintenance.repair,
         maintenance.maintain,

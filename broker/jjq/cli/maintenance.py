@@ -1,4 +1,4 @@
-"""`jjq backup`, `jjq verify`, `jjq repair` and `jjq maintain`."""
+"""`jjq backup`, `jjq restore`, `jjq verify`, `jjq repair` and `jjq maintain`."""
 
 from __future__ import annotations
 
@@ -14,7 +14,9 @@ from jjq.cli.progress import progress_bar
 
 @click.command(cls=Command, local_only=True, examples=["jjq backup /mnt/backup/jjq --store /srv/jjq"])
 @click.argument("directory")
-def backup(cli: Invocation, directory: str) -> None:
+@option("--check", "Also read the files that the backup already has, and replace damaged ones.")
+@option("--accept-loss", "Delete records from the backup even if the store lost them through damage or a restore.")
+def backup(cli: Invocation, directory: str, check: bool, accept_loss: bool) -> None:
     """Copy a directory store while it is in use.
 
     DIRECTORY must be new, empty or an earlier backup of this store, which is updated to match the store: records that
@@ -23,7 +25,21 @@ def backup(cli: Invocation, directory: str) -> None:
     from jjq import recovery
 
     with progress_bar("backup", quiet=cli.json) as progress:
-        report = recovery.backup(cli.store_path(), directory, progress)
+        report = recovery.backup(cli.store_path(), directory, progress, check=check, accept_loss=accept_loss)
+    cli.show(report.to_dict(), "\n".join(map(output.plain, str(report).splitlines())))
+
+
+@click.command(cls=Command, local_only=True, examples=["jjq restore /mnt/backup/jjq --store /srv/jjq"])
+@click.argument("backup")
+def restore(cli: Invocation, backup: str) -> None:
+    """Create a directory store from a backup.
+
+    The store's directory must be new or empty. BACKUP may be read-only. To restore from a bucket, use `jjq cold restore`.
+    """
+    from jjq import recovery
+
+    with progress_bar("restore", quiet=cli.json) as progress:
+        report = recovery.restore_backup(backup, cli.store_path(), progress)
     cli.show(report.to_dict(), "\n".join(map(output.plain, str(report).splitlines())))
 
 

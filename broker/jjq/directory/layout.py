@@ -28,6 +28,7 @@ UNFINISHED = ".new"  # temporary file of an atomic write
 MANIFESTS, QUARANTINE = "links", "quarantine"
 DIRECTORIES = (TOPICS, MANIFESTS, QUARANTINE)
 OBJECTS, HOLDERS = "objects", "holders"
+LOST_AND_FOUND = "lost+found"  # belongs to the file system, and only root may list it
 IDENTITY = "jjq.json"
 TOPIC_FILE = "topic.json"
 PARTITION_FILES = ("lock", "waiting")
@@ -145,7 +146,7 @@ def walk(directory: Path, prefix: str = "") -> Iterator[str]:
         key = prefix + path.name
         if not path.is_dir() or (path.is_symlink() and not re.fullmatch(_DIRECTORY, key)):
             yield key
-        elif key != QUARANTINE:
+        elif key not in (QUARANTINE, LOST_AND_FOUND):
             yield from walk(path, f"{key}/")
 
 

@@ -30,7 +30,7 @@ FORMAT = 1
 COLD_FORMAT = 2  # once a cold store is set, because older versions would treat evicted files as lost
 MIGRATED_FORMAT = 1_000_000  # after `jjq migrate`, so that every version of jjq refuses the directory
 _UPGRADE_S = 5.0  # how long an upgrade waits for other processes to close the store
-_UNFINISHED_BACKUP = "is an unfinished backup or restore; let its `jjq backup` finish, or run that command again"
+_UNFINISHED_BACKUP = "is an unfinished backup or restore; let its `jjq backup` or `jjq restore` finish, or run it again"
 # Entries that may exist while another process initialises the store, or after it died doing so.
 _INITIAL_ENTRIES = (*layout.DIRECTORIES, layout.STORE_LOCK, layout.CATALOG_LOCK, layout.IDENTITY + layout.UNFINISHED)
 # File systems whose locks or memory mappings are not coherent between hosts.
@@ -172,6 +172,8 @@ def _refuse_network(path: Path) -> None:
 
 def _other_file(path: Path) -> str | None:
     for entry in path.iterdir():
+        if entry.name == layout.LOST_AND_FOUND:
+            continue
         if entry.name not in _INITIAL_ENTRIES or (entry.is_dir() and any(entry.iterdir())):
             return entry.name
     return None

@@ -23,12 +23,14 @@ from typing import Any, Self, TypeVar
 from jjq.base.checks import live_members
 from jjq.base.clock import now_us
 from jjq.catalog.statements import QUERIES, additions, migrations
+from jjq.directory.layout import BACKUP_MARKER
 from jjq.errors import StoreClosed, StoreError, StoreFormat, StoreReadOnly, TopicDeleted
 from jjq.system import files
 from jjq.system.posix import register_at_fork
 
 MIN_SQLITE = (3, 24, 0)  # for INSERT ... ON CONFLICT
 _BUSY_S = 30.0
+_FIRST_WAIT_MS = 1000
 Row = tuple[Any, ...]
 Result = TypeVar("Result")
 
@@ -90,6 +92,11 @@ def _closed_if_failed(connection: sqlite3.Connection) -> Iterator[sqlite3.Connec
         raise
 
 
+def connect_exclusively(path: Path) -> sqlite3.Connection:
+    """Connects without SQLite's locks and shared memory, which network shares may lack. The caller excludes others."""
+    return SqliteDriver._connect(f"{path.as_uri()}?vfs=unix-none", "locking_mode = EXCLUSIVE")
+
+
 class Transaction:
     """Runs named queries inside one transaction. Raises StoreError after the transaction has ended."""
 
@@ -134,13 +141,16 @@ class Transaction:
 
 
 class SqliteDriver:
-    """This process's connection to a catalog file. Thread-safe and fork-safe."""
+    """This process's connection to a catalog file. Thread-safe and fork-safe.
 
-    def __init__(self, path: Path, lock_path: Path, *, read_only: bool = False) -> None:
+    For `exclusive`, see `connect_exclusively`.
+    """
+
+    def __init__(self, path: Path, lock_path: Path, *, read_only: bool = False, exclusive: bool = False) -> None:
         check_sqlite_version()
         self.path = path
         self.read_only = read_only
-        self._lock_path = lock_path
+        self._lock_path, self._exclusive = lock_path, exclusive
         self._mutex = threading.RLock()
         self._connection: sqlite3.Connection | None = None
         self._lock_fd = -1
@@ -352,7 +362,10 @@ class SqliteDriver:
                 raise StoreClosed(f"the store at {self.path.parent} was closed; open it again")
             if self._opened is not None:  # reconnecting after a fork: SQLite would recreate a missing file
                 self.check_not_replaced()
-            connection = self._connect_read_only() if self.read_only else self._connect(self.path.as_uri())
+            if self._exclusive:
+                connection = connect_exclusively(self.path)
+            else:
+                connection = self._connect_read_only() if self.read_only else self._connect(self.path.as_uri())
             try:
                 if self.read_only:
                     self._check_version(connection)  # `migrate` checks writable catalogs
@@ -391,12 +404,13 @@ class SqliteDriver:
         return found.st_dev, found.st_ino
 
     @staticmethod
-    def _connect(uri: str) -> sqlite3.Connection:
+    def _connect(uri: str, *pragmas: str) -> sqlite3.Connection:
         connection = sqlite3.connect(
             uri, uri=True, timeout=_BUSY_S, isolation_level=None, check_same_thread=False, cached_statements=256
         )
         with _closed_if_failed(connection):
-            connection.execute("PRAGMA cache_size = -8192")
+            for pragma in (*pragmas, "cache_size = -8192"):
+                connection.execute(f"PRAGMA {pragma}")
             connection.execute("PRAGMA fullfsync = ON")  # needed for durability on macOS; ignored elsewhere
         return connection
 
@@ -406,18 +420,23 @@ class SqliteDriver:
         SQLite cannot open a WAL database in a read-only directory unless a writer has it open. If none does, a
         temporary copy has the same contents.
         """
-        try:
-            with _closed_if_failed(self._connect(f"{self.path.as_uri()}?mode=ro")) as connection:
-                connection.execute("SELECT COUNT(*) FROM meta").fetchone()
-            return connection
-        except sqlite3.OperationalError:
-            self._copy = tempfile.TemporaryDirectory(prefix="jjq-catalog-")
-            target = Path(self._copy.name) / self.path.name
-            for suffix in ("-wal", ""):
-                source = self.path.with_name(self.path.name + suffix)
-                if source.exists():
-                    shutil.copyfile(source, target.with_name(target.name + suffix))
-            return self._connect(target.as_uri())
+        uri, full_wait = f"{self.path.as_uri()}?mode=ro", f"busy_timeout = {_BUSY_S * 1000:.0f}"
+        for wait in (f"busy_timeout = {_FIRST_WAIT_MS}", full_wait):
+            with contextlib.suppress(sqlite3.OperationalError):
+                with _closed_if_failed(self._connect(uri, wait)) as connection:
+                    connection.execute("SELECT COUNT(*) FROM meta").fetchone()
+                    connection.execute(f"PRAGMA {full_wait}")
+                return connection
+            # SQLite also reports a file system without locks as busy. A backup that is really in use has a log.
+            if self.path.with_name(BACKUP_MARKER).exists() and not os.path.exists(f"{self.path}-wal"):
+                break
+        self._copy = tempfile.TemporaryDirectory(prefix="jjq-catalog-")
+        target = Path(self._copy.name) / self.path.name
+        for suffix in ("-wal", ""):
+            source = self.path.with_name(self.path.name + suffix)
+            if source.exists():
+                shutil.copyfile(source, target.with_name(target.name + suffix))
+        return self._connect(target.as_uri())
 
     @contextlib.contextmanager
     def _translated(self) -> Iterator[None]:

@@ -11,7 +11,7 @@ from typing import IO, Self
 
 from jjq.base.clock import now_us
 from jjq.catalog.base import Catalog
-from jjq.directory import layout, root
+from jjq.directory import layout, provenance, root
 from jjq.directory.appender import DirectoryAppender
 from jjq.directory.coordinator import LocalCoordinator
 from jjq.directory.objects import ObjectFiles
@@ -178,6 +178,9 @@ class DirectoryStorage:
 
     def set_maintainer(self, maintain: Callable[[], list[str]], is_scheduled: Callable[[], bool]) -> None:
         """Rolled files can wait for maintenance indefinitely."""
+
+    def is_unwritten_copy(self) -> bool:
+        return provenance.is_unwritten_copy(self.path, self.catalog)
 
     def set_cold_store(self, url: object, *, adopt: bool) -> None:
         local = object_url.local_path(object_url.check_url(url))

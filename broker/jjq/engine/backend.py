@@ -310,6 +310,10 @@ class Engine(Backend):
 
     # Operations for brokers
 
+    def begin_serving(self) -> None:
+        """Allows background maintenance, even of a copy that has not been written to."""
+        self.context.is_live = True
+
     def warm(self) -> None:
         """Starts to load the archived segments at which subscribers are waiting."""
         warming.warm(self.context)

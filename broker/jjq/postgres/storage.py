@@ -148,6 +148,9 @@ class PostgresStorage:
     def figures(self, topic_id: str | None) -> Figures | None:
         return figures(self.driver, topic_id)
 
+    def is_unwritten_copy(self) -> bool:
+        return False  # a copy of the database deletes no object until it is adopted
+
     def set_maintainer(self, maintain: Callable[[], list[str]], is_scheduled: Callable[[], bool]) -> None:
         self._backlog.maintain, self._backlog.is_scheduled = maintain, is_scheduled
 

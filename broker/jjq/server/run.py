@@ -67,6 +67,7 @@ class Broker:
             warn_if_expiring(settings)
             classes = {each: each.server_class() for each in enabled(settings)}
             self._store = self._open_store()
+            internals(self._store).begin_serving()
             internals(self._store).warm()
             guard.letter_routes = functools.partial(letter_routes, self._store)
             for protocol, server_class in classes.items():

@@ -42,6 +42,7 @@ class Context:
         self.logs, self.metadata, self.now_us = storage.appender.partitions, storage.metadata.of, storage.now_us
         self.handles: weakref.WeakSet[Handle] = weakref.WeakSet()
         self.scheduler: Worker | None = None
+        self.is_live = False  # known to be served, written to, or not a backup
         self._mutex = threading.RLock()
         self._readers: dict[tuple[str, str], LogReader] = {}  # by topic ID and name
         self._listeners: weakref.WeakSet[Listener] = weakref.WeakSet()

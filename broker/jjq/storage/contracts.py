@@ -414,6 +414,9 @@ class Storage(Protocol):
     def figures(self, topic_id: str | None) -> Figures | None:
         """The statistics of one topic or of all, or None if the caller has to visit each topic and consumer."""
 
+    def is_unwritten_copy(self) -> bool:
+        """Whether this is a backup, or a store restored from one, that has no records of its own."""
+
     def set_maintainer(self, maintain: Callable[[], list[str]], is_scheduled: Callable[[], bool]) -> None:
         """Lets a writer run maintenance, which returns its errors, when records are waiting for compaction."""
 

@@ -18,7 +18,7 @@ from jjq.directory.log.recovery import lacks_entries
 from jjq.directory.objects import ObjectFiles
 from jjq.directory.outdated import last_entry, recovered_entries
 from jjq.directory.repair.catalog_rows import replace_segment
-from jjq.directory.sqlite import SqliteDriver
+from jjq.directory.sqlite import SqliteDriver, connect_exclusively
 from jjq.errors import DamagedSegment, StoreError
 from jjq.format.codec import CLOSE, ENTRY_SIZE, Entry, pack_entry
 from jjq.model import Segment
@@ -36,13 +36,13 @@ class DataFile(NamedTuple):
 
 @contextlib.contextmanager
 def locked(path: Path) -> Iterator[None]:
-    """Holds one of a store's locks. This needs no write permission."""
+    """Excludes the users of one of a store's locks. A shared lock needs no write permission, even on NFS."""
     with contextlib.ExitStack() as stack:
         with contextlib.suppress(FileNotFoundError):  # no process has ever taken it
             fd = files.open_lock(path, read_only=True)
             stack.callback(files.close, fd)
             stack.callback(files.set_lock, fd, files.FREE)  # a forked child may share the descriptor
-            files.lock(fd)
+            files.lock(fd, shared=True)
         yield
 
 
@@ -60,7 +60,7 @@ def capture(root: Path, copy: Path) -> dict[str, int]:
             rows = [PartitionRow(*each[1:]) for each in tx.rows("partitions_by_topic")]
             sizes = {row.active: _size(root / _key(row, row.active, layout.INDEX)) for row in rows if row.active}
         try:
-            tx.connection.backup(stack.enter_context(contextlib.closing(sqlite3.connect(copy))))
+            tx.connection.backup(stack.enter_context(contextlib.closing(connect_exclusively(copy))))
         except sqlite3.OperationalError as error:
             raise StoreError(f"cannot copy the catalog to {copy.parent}: {error}", path=str(copy)) from error
     return sizes

@@ -6,26 +6,39 @@ import contextlib
 from collections.abc import Callable
 from pathlib import Path
 
-from jjq.directory import layout
+from jjq.directory import layout, provenance
 from jjq.directory.backup.contents import Contents, capture, damaged_source, locked
+from jjq.directory.backup.losses import refuse_losses
 from jjq.directory.backup.target import NEXT_CATALOG, Target, mark_unused
 from jjq.directory.outdated import newer_files
 from jjq.directory.storage import DirectoryStorage
-from jjq.errors import StoreFormat
+from jjq.errors import InvalidArgument, StoreFormat
 from jjq.reports import BackupReport, Progress, ProgressMeter
 
 _Copied = tuple[Contents, list[str]]  # the new backup's contents, and the keys of the obsolete files
 
 
-def back_up(root: Path, path: Path, progress: Progress | None) -> BackupReport:
-    target, report = Target(path, root), BackupReport(str(path))
+def restore(backup: Path, path: Path, progress: Progress | None) -> BackupReport:
+    """A restore is a backup that never replaces a store."""
+    if (path / layout.IDENTITY).exists():
+        raise InvalidArgument(
+            f"{path} already has a store or a backup, so nothing was restored; restore to a new or empty directory, "
+            "or stop this one's users and move it aside"
+        )
+    return back_up(backup, path, progress)
+
+
+def back_up(
+    root: Path, path: Path, progress: Progress | None, *, check: bool = False, accept_loss: bool = False
+) -> BackupReport:
+    target, report = Target(path, root, check=check), BackupReport(str(path))
     with DirectoryStorage(root, create=False, read_only=True) as source, target.claimed(source.id):
         for problem in [*source.catalog.problems(), *(each.message for each in newer_files(root, source.catalog))]:
-            raise StoreFormat(f"{root} was not backed up: {problem}; run `jjq repair`", path=str(root / layout.CATALOG))
-        contents, obsolete = _with_retries(root, lambda: _copy(root, target, report, progress))
+            raise StoreFormat(f"{root} was not copied: {problem}; run `jjq repair`", path=str(root / layout.CATALOG))
+        contents, obsolete = _with_retries(root, lambda: _copy(source, target, report, progress, accept_loss))
         target.commit()
         target.finish(contents, obsolete)
-    report.removed = len(obsolete)
+    report.removed, report.replaced = len(obsolete), len(target.damaged)
     return report
 
 
@@ -42,11 +55,19 @@ def _with_retries(root: Path, copy: Callable[[], _Copied]) -> _Copied:
             raise damaged_source(error.filename) from error
 
 
-def _copy(root: Path, target: Target, report: BackupReport, progress: Progress | None) -> _Copied:
+def _copy(
+    source: DirectoryStorage, target: Target, report: BackupReport, progress: Progress | None, accept_loss: bool
+) -> _Copied:
+    root = source.path
     target.remove_temporary_files()
-    index_sizes = capture(root, target.path / NEXT_CATALOG)
-    with target.previous() as previous, target.catalog(NEXT_CATALOG) as catalog:
+    with target.previous() as previous, contextlib.ExitStack() as stack:
+        target.remove_leftovers(previous, source.catalog)
+        index_sizes = capture(root, target.path / NEXT_CATALOG)
+        catalog = stack.enter_context(target.catalog(NEXT_CATALOG))
+        provenance.record_copy(root, catalog)
         contents, topics = Contents(root, catalog, index_sizes, target.path, previous), catalog.topics()
+        if previous is not None and not accept_loss:
+            refuse_losses(target.path, previous, catalog, contents.ends)
         missing = {key: file.length for key, file in contents.data.items() if not target.has(key, file)}
         if previous is not None:
             mark_unused(previous, missing, [each.id for each in topics])

@@ -7,34 +7,37 @@ the new catalog lists the old ones.
 from __future__ import annotations
 
 import contextlib
+import errno
 import hashlib
 import io
 import json
+import shutil
 import stat
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 
 from jjq.catalog.base import Catalog
 from jjq.catalog.rows import add_garbage
-from jjq.directory import layout, root, topic_file
+from jjq.directory import layout, provenance, root, topic_file
 from jjq.directory.backup.contents import Contents, DataFile, damaged_source
 from jjq.directory.inventory import in_use
 from jjq.directory.objects import ObjectFiles
-from jjq.directory.outdated import end_of
+from jjq.directory.outdated import newer_files
 from jjq.directory.sqlite import SqliteDriver
-from jjq.errors import InvalidArgument, StoreError
+from jjq.errors import DamagedSegment, InvalidArgument, StoreError, StoreFormat
 from jjq.format.codec import ENTRY_SIZE, crc32c, entries_valid
 from jjq.system import files
 
 NEXT_CATALOG = f"{layout.BACKUP_PART}-catalog"
-_ENDS = "backup"  # the key in `meta` of the end offsets that were copied
+_NO_CHMOD = {errno.EPERM, errno.EACCES, errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOSYS}
 _CHUNK_BYTES = ENTRY_SIZE << 14
-_ELSEWHERE = "nothing was changed. Back up to a new or empty directory"
+_ELSEWHERE = "nothing was changed. Use a new or empty directory"
 
 
 class Target:
-    def __init__(self, path: Path, source: Path) -> None:
-        self.path, self._source = path, source
+    def __init__(self, path: Path, source: Path, *, check: bool = False) -> None:
+        self.path, self._source, self._check = path, source, check
+        self.damaged: set[str] = set()  # the keys of the files that have to be replaced
 
     @contextlib.contextmanager
     def claimed(self, store_id: str) -> Iterator[None]:
@@ -42,12 +45,12 @@ class Target:
         marker = self.path / layout.BACKUP_MARKER
         for outer in self.path.resolve().parents:
             if (outer / layout.IDENTITY).exists():
-                raise InvalidArgument(f"{self.path} is inside the store {outer}; back up to a directory outside it")
+                raise InvalidArgument(f"{self.path} is inside the store {outer}; use a directory outside it")
         if not self.path.exists():
             files.make_dirs(self.path.parent)
             self.path.mkdir(stat.S_IMODE(self._source.stat().st_mode) | stat.S_IRWXU, exist_ok=True)
             files.sync_dir(self.path.parent)
-        if {each.name for each in self.path.iterdir()} <= {marker.name + layout.UNFINISHED}:
+        if {each.name for each in self.path.iterdir()} <= {marker.name + layout.UNFINISHED, layout.LOST_AND_FOUND}:
             layout.write_json(marker, {"store": store_id})
         if (layout.read_json(marker) or {}).get("store") != store_id or self.path.samefile(self._source):
             raise InvalidArgument(f"{self.path} is not a backup of {self._source}; {_ELSEWHERE}")
@@ -69,33 +72,77 @@ class Target:
 
     @contextlib.contextmanager
     def catalog(self, name: str = layout.CATALOG) -> Iterator[Catalog]:
-        with contextlib.closing(SqliteDriver(self.path / name, self.path / layout.CATALOG_LOCK)) as driver:
+        driver = SqliteDriver(self.path / name, self.path / layout.CATALOG_LOCK, exclusive=True)
+        with contextlib.closing(driver):
             driver.migrate()
             yield Catalog(driver)
 
     @contextlib.contextmanager
     def previous(self) -> Iterator[Catalog | None]:
         """Opens the last complete backup. Raises InvalidArgument if it has since been used as a store."""
-        if not (self.path / layout.IDENTITY).exists():
+        if layout.is_unfinished_backup(self.path):
             yield None
             return
-        root.read_identity(self.path)
+        if isinstance(version := (layout.read_json(self.path / layout.IDENTITY) or {}).get("format"), int):
+            root.check_format(self.path, version)
+        if self._check and not self._is_usable(layout.CATALOG):
+            self._use_spare_catalog()
         root.refuse_lost_catalog(self.path)
         with self.catalog() as catalog:
-            copied = json.loads(catalog.meta(_ENDS) or "{}")
-            for name, row in catalog.partitions_by_topic():
-                end = end_of(self.path, catalog, row, recover=False)
-                if end > copied.get(layout.partition_key(row.topic_id, row.partition), 0):
-                    raise InvalidArgument(
-                        f"{self.path} was written to or repaired after its last backup, and another would delete its own "
-                        f"records of topic {name!r}; {_ELSEWHERE}"
-                    )
+            self._refuse_own_records(catalog)
             yield catalog
 
+    def _refuse_own_records(self, catalog: Catalog) -> None:
+        if name := provenance.written_topic(self.path, catalog):
+            raise InvalidArgument(
+                f"{self.path} was written to or repaired after its last backup, and another would delete its own "
+                f"records of topic {name!r}; {_ELSEWHERE}"
+            )
+
+    def _is_usable(self, name: str) -> bool:
+        if (path := self.path / name).exists() and path.stat().st_size:
+            with contextlib.suppress(StoreFormat), self.catalog(name) as catalog:
+                return not catalog.problems() and not any(newer_files(self.path, catalog))
+        return False
+
+    def _use_spare_catalog(self) -> None:
+        """Without a catalog, nothing would tell whether the backup has records that the store lacks."""
+        if not self._is_usable(layout.BACKUP):
+            raise StoreFormat(f"both catalogs of the backup {self.path} are damaged or outdated; {_ELSEWHERE}")
+        with self.catalog(layout.BACKUP) as spare:
+            self._refuse_own_records(spare)
+        self._replace_catalog(layout.BACKUP)
+        self.damaged.add(layout.CATALOG)
+
+    def remove_leftovers(self, previous: Catalog | None, source: Catalog) -> None:
+        """Frees the space of files that a failed run left, unless this run would have to copy them again."""
+        catalogs = [source] if previous is None else [previous, source]
+        for key in layout.walk(self.path) if previous is None else previous.garbage():
+            is_file = layout.SEGMENT_PATH.fullmatch(key) and (self.path / key).exists()
+            if is_file and not any(in_use(catalog, key) for catalog in catalogs):
+                files.unlink(self.path / key)
+        objects = ObjectFiles(self.path)
+        unused = (
+            [digest for digest, _ in previous.objects.unreferenced()]
+            if previous
+            else [path.stem for path in self.path.glob(f"{layout.OBJECTS}/*/*")]
+        )
+        for digest in unused:
+            if not source.objects.count_begun(digest) and objects.location(digest).exists():
+                objects.remove(digest)
+
     def has(self, key: str, file: DataFile) -> bool:
-        """A file gets its name only when it is complete and verified."""
+        """A file gets its name only when it is complete and verified, so it is read only if a check was asked for."""
         path = self.path / key
-        return path.is_file() and path.stat().st_size == file.length
+        if not path.is_file():
+            return False
+        with contextlib.suppress(DamagedSegment, OSError):
+            if path.stat().st_size == file.length:
+                for _ in _verified_chunks(file._replace(source=path)) if self._check else ():
+                    pass
+                return True
+        self.damaged.add(key)
+        return False
 
     def copy(self, key: str, file: DataFile, advance: Callable[[int], None]) -> None:
         part = self.path / layout.BACKUP_PART
@@ -126,20 +173,26 @@ class Target:
         obsolete = [key for key in sorted(set(layout.walk(self.path)).difference(keys)) if _is_obsolete(catalog, key)]
         topics = [each.name for each in layout.topic_directories(self.path)]
         mark_unused(catalog, {key: (self.path / key).lstat().st_size for key in obsolete}, topics)
-        catalog.set_meta(_ENDS, json.dumps(contents.ends))
+        catalog.set_meta(provenance.ENDS, json.dumps(contents.ends))
         return obsolete
 
     def commit(self) -> None:
+        self._replace_catalog(NEXT_CATALOG)
+        self._mirror(layout.IDENTITY)  # a first backup becomes a store here
+
+    def _replace_catalog(self, replacement: str) -> None:
         """Both catalogs must be closed. SQLite would apply a remaining write-ahead log to the new one."""
-        if (self.path / f"{NEXT_CATALOG}-wal").exists():  # closing ignores a failed checkpoint
-            raise StoreError(f"cannot write the catalog to {self.path}{files.FULL}", path=str(self.path))
-        layout.sync_file(self.path / NEXT_CATALOG)
+        self._check_closed(replacement)
+        layout.sync_file(self.path / replacement)
         for name in layout.CATALOG_FILES[1:]:
             files.unlink(self.path / name)
         files.sync_dir(self.path)
-        files.replace(self.path / NEXT_CATALOG, self.path / layout.CATALOG)
+        files.replace(self.path / replacement, self.path / layout.CATALOG)
         files.sync_dir(self.path)
-        self._mirror(layout.IDENTITY)  # a first backup becomes a store here
+
+    def _check_closed(self, name: str) -> None:
+        if (self.path / f"{name}-wal").exists():  # closing ignores a failed checkpoint
+            raise StoreError(f"cannot write the catalog to {self.path}{files.FULL}", path=str(self.path))
 
     def finish(self, contents: Contents, obsolete: list[str]) -> None:
         """Updates the files that repair relies on, and removes the obsolete ones."""
@@ -158,19 +211,30 @@ class Target:
                     with contextlib.suppress(OSError):  # it has unknown files
                         for each in (*layout.entries(directory), directory):
                             files.remove_dir(each)
-            catalog.backup(self.path / layout.BACKUP_PART)
+        self._check_closed(layout.CATALOG)
+        shutil.copyfile(self.path / layout.CATALOG, self.path / layout.BACKUP_PART)
         layout.sync_file(self.path / layout.BACKUP_PART)
+        for journal in self.path.glob(f"{layout.BACKUP}-*"):
+            files.unlink(journal)
         files.replace(self.path / layout.BACKUP_PART, self.path / layout.BACKUP)
 
     def _mirror(self, key: str) -> None:
         if (path := self._source / key).exists():
-            self._write(key, files.read(path), stat.S_IMODE(path.stat().st_mode))
+            mode = stat.S_IMODE(path.stat().st_mode)
+            if mode & (stat.S_IXUSR | stat.S_IWOTH):  # made up by a file system that has no permissions
+                mode = 0o600
+            self._write(key, files.read(path), mode if key == layout.TOKENS else None)
         elif key != layout.IDENTITY:
             files.unlink(self.path / key)
 
     def _write(self, key: str, data: bytes, mode: int | None = None) -> None:
         if not (path := self.path / key).exists() or files.read(path) != data:
-            files.write_small(path, data, mode)
+            try:
+                files.write_small(path, data, mode)
+            except OSError as error:
+                if mode is None or error.errno not in _NO_CHMOD:
+                    raise
+                files.write_small(path, data)  # such a file system takes its permissions from the mount
 
 
 def mark_unused(catalog: Catalog, sizes: dict[str, int], topic_ids: Iterable[str]) -> None:

@@ -9,7 +9,7 @@ from uuid import uuid4
 
 from jjq.base.clock import from_us, iso, now_us
 from jjq.catalog.base import Catalog
-from jjq.directory import layout, sidecars, topic_file
+from jjq.directory import layout, provenance, sidecars, topic_file
 from jjq.directory.archive import safeguards
 from jjq.directory.inventory import in_use, unknown_files
 from jjq.directory.objects import ObjectFiles
@@ -115,6 +115,7 @@ class DirectoryRepair:
             # A topic known only to the backup may have been deleted since, unless all topics are missing.
             Rebuild(self.root, older, older if topics_lost else readable, self.report, boot_id()).into(Catalog(driver))
             self._restore_cold_store(Catalog(driver), older)
+            provenance.record_rebuild(Catalog(driver), next(iter(older), None), is_current=bool(readable))
             if not readable:
                 self.report.notes.append(self._consumer_note(backup))
                 if self._stand_ins:

@@ -11,7 +11,8 @@ from itertools import takewhile
 
 from jjq.base.checks import counted
 from jjq.base.clock import now_us
-from jjq.catalog.garbage import segment_keys
+from jjq.catalog.garbage import partition_key, segment_keys
+from jjq.directory import provenance
 from jjq.directory.repair.bases import intact_batches
 from jjq.directory.repair.catalog_rows import fill_positions, raise_prefix, replace_active, replace_segment
 from jjq.directory.repair.directory import DirectoryRepair
@@ -58,12 +59,18 @@ class Repair:
         end = self._repair_active(files)
         row, segments = self._catalog.segments(*key)
         self._ends[key] = end, row.lineage
+        for gap in (segment for segment in segments if segment.kind == LOST):
+            self._record_loss(files, gap.base, gap.end, gap.appended_at)
         if base is not None:
             self._repair_base(files, base)
         # Leading losses are treated as expired, so that the earliest offset is readable. That is not done if
         # the partition has a base, which must end where the log starts.
         elif leading := list(takewhile(lambda each: each.kind == LOST, segments)):
             self._catalog.advance_start(*key, leading[-1].end, [], now_us())
+
+    def _record_loss(self, files: PartitionFiles, start: int, end: int, at: int) -> None:
+        key = partition_key(files.topic.id, files.partition)
+        provenance.record(self._catalog, [provenance.Event(provenance.LOST, at, key, start, end)])
 
     def _repair_base(self, files: PartitionFiles, base: TableSnapshot) -> None:
         self._report.bytes += base.length
@@ -76,6 +83,8 @@ class Repair:
             self._bucket_is_down = True
             self._report.notes.append(f"archived segments were not checked: {error}")
         except (DamagedSegment, OSError) as error:
+            if sum(batch.num_rows for batch in intact_batches(files, base)) < base.rows:
+                self._record_loss(files, base.start, base.end, base.created_at)
             replace_base(self._store, files, base, intact_batches(files, base), self._report)
             for key in segment_keys(base.topic_id, base.partition, [base.file]):
                 self._storage.quarantine(key, str(error))

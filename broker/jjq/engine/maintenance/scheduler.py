@@ -57,6 +57,9 @@ class MaintenanceScheduler:
 
     def turn(self, context: Context) -> bool:
         """Runs maintenance if it is due. Returns whether it ran."""
+        if not context.is_live and context.storage.is_unwritten_copy():
+            return False  # retention would empty a backup that is only being read
+        context.is_live = True
         last = last_run(context) or {}
         now = context.now_us()
         # A time in the future means that the clock was set back, and is ignored.

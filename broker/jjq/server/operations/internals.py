@@ -155,6 +155,8 @@ class Internals(Protocol):
     def cold_warning(self) -> str | None:
         """Why the last maintenance of the cold store failed, if it did."""
 
+    def begin_serving(self) -> None: ...
+
     def warm(self) -> None:
         """Start to load the archived segments at which subscribers are waiting."""
 

@@ -1,0 +1,93 @@
+"""Finds records of the previous backup that the store has lost, rather than deleted or expired."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterator
+from pathlib import Path
+
+from jjq.base.names import is_hidden, is_replaced, visible_name
+from jjq.catalog.base import Catalog
+from jjq.catalog.rows import PartitionRow
+from jjq.directory import layout, provenance
+from jjq.directory.provenance import COPIED, REBUILT, Event
+from jjq.errors import DataLoss, Hint
+from jjq.model import TopicRow
+from jjq.storage.reader import LOST
+
+_Range = tuple[int, int]
+
+
+def refuse_losses(path: Path, previous: Catalog, catalog: Catalog, ends: dict[str, int]) -> None:
+    """Raises DataLoss if the new `catalog`, whose partitions have these `ends`, must not replace the backup at `path`."""
+    if found := list(_losses(previous, catalog, ends)):
+        topic, partition, start, end = found[0]
+        names = sorted({name for name, *_ in found})
+        raise DataLoss(
+            f"the backup {path} was kept, because it has records of {', '.join(map(repr, names))} that the store lost "
+            f"through damage or a restore, such as offsets {start} to {end - 1} in partition {partition} of {topic!r}. "
+            f"To get them back, run `jjq restore {shlex.quote(str(path))} --store NEW_DIRECTORY` and read them there. "
+            "Meanwhile, back up to another directory",
+            hint=Hint("accept_loss=True deletes them from this one", cli="--accept-loss deletes them from this one"),
+            topic=topic,
+            partition=partition,
+            asked=start,
+            earliest=end,
+            lost=end - start,
+            topics=names,
+        )
+
+
+def _losses(previous: Catalog, catalog: Catalog, ends: dict[str, int]) -> Iterator[tuple[str, int, int, int]]:
+    known, events, copied = provenance.events(previous), provenance.events(catalog), provenance.copied_ends(previous)
+    if _was_restored(events - known):  # the store's later records are not those of the backup
+        restored = provenance.copied_ends(catalog)
+        ends = {key: min(end, restored.get(key, 0)) for key, end in ends.items()}
+    ephemeral = {name for name, _ in previous.ephemeral_topics()}
+    for topic in previous.topics():
+        is_deleted = catalog.topic_by_id(topic.id) is None and not _is_forgotten(topic, known, events)
+        if is_deleted or (is_hidden(topic.name) and not is_replaced(topic.name)) or topic.name in ephemeral:
+            continue
+        for row in previous.partitions(topic.id):
+            key = layout.partition_key(topic.id, row.partition)
+            end = copied.get(key, 0)
+            lost = [(event.start, event.end) for event in events - known if event.subject == key]
+            lost += _missing(previous, catalog, row, ends[key], end) if key in ends else [(0, end)]
+            if lost:
+                for held_start, held_end in _held(previous, row, end):
+                    overlaps = sorted((max(first, held_start), min(last, held_end)) for first, last in lost)
+                    name = visible_name(topic.name)
+                    yield from ((name, row.partition, first, last) for first, last in overlaps if first < last)
+
+
+def _is_forgotten(topic: TopicRow, known: set[Event], events: set[Event]) -> bool:
+    """Whether the store lost a topic with its catalog, or was restored from a copy that is older than the topic."""
+    if any(event.kind == REBUILT and topic.id not in event.subject for event in events - known):
+        return True
+    # The two histories diverge at the first copy that only one of them has.
+    is_later = any(event.kind == COPIED and event.at < topic.created_at for event in events ^ known)
+    return is_later and _was_restored(events - known)
+
+
+def _was_restored(new_events: set[Event]) -> bool:
+    return sum(event.kind == COPIED for event in new_events) > 1  # one of them is the backup in progress
+
+
+def _missing(previous: Catalog, catalog: Catalog, row: PartitionRow, new_end: int, end: int) -> list[_Range]:
+    """The gaps in the store, and the offsets that it has not reached or has reused."""
+    key = row.topic_id, row.partition
+    lineages = set(catalog.lineages(*key, -1)) - set(previous.lineages(*key, -1))
+    common_end = min([new_end, *(start for _, start in lineages)])
+    gaps = [(segment.base, segment.end) for segment in catalog.segments(*key)[1] if segment.kind == LOST]
+    return [*gaps, (common_end, end)] if common_end < end else gaps
+
+
+def _held(previous: Catalog, row: PartitionRow, end: int) -> Iterator[_Range]:
+    """The offsets that a backup has, as records or in a base."""
+    bases = (base.start for base in previous.snapshots.bases(row.topic_id) if base.partition == row.partition)
+    start = next(bases, row.start_offset)
+    for segment in previous.segments(row.topic_id, row.partition)[1]:
+        if segment.kind == LOST:
+            yield start, segment.base
+            start = segment.end
+    yield start, end

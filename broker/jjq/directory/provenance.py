@@ -1,0 +1,82 @@
+"""The copies and repairs that a store has been through. A backup uses them to tell lost records from deleted ones."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable
+from pathlib import Path
+from typing import NamedTuple
+
+from jjq.catalog.base import Catalog
+from jjq.directory import layout
+from jjq.directory.outdated import end_of
+
+ENDS = "backup"  # the key in a copy's `meta` of the end offsets that were copied
+_EVENTS = "provenance"
+COPIED, REBUILT, LOST = "copied", "rebuilt", "lost"
+
+
+class Event(NamedTuple):
+    """`subject` is the key of the partition that LOST `[start, end)`, or the IDs of the topics in a REBUILT catalog."""
+
+    kind: str
+    at: int
+    subject: str = ""
+    start: int = 0
+    end: int = 0
+
+
+def events(catalog: Catalog) -> set[Event]:
+    return {Event(*fields) for fields in json.loads(catalog.meta(_EVENTS) or "[]")}
+
+
+def record(catalog: Catalog, added: Iterable[Event]) -> None:
+    """The caller must be the catalog's only user."""
+    if new := set(added):
+        catalog.set_meta(_EVENTS, json.dumps(sorted(events(catalog) | new)))
+
+
+def record_copy(source: Path, catalog: Catalog) -> None:
+    """Adds the present time to a `catalog` that has just been captured from `source`."""
+    times = [catalog.driver.now_us()]
+    if not events(catalog) and is_unwritten_copy(source, catalog):  # version 0.5.0 did not record when it made one
+        times.append(max((topic.created_at for topic in catalog.topics()), default=0))
+    record(catalog, (Event(COPIED, time) for time in times))
+
+
+def record_rebuild(catalog: Catalog, older: Catalog | None, *, is_current: bool) -> None:
+    """Whatever a rebuilt catalog lacks counts as lost, unless the `older` one shows that it was deleted."""
+    now, added, starts = catalog.driver.now_us(), set[Event](), {}
+    if older is not None:
+        added = events(older)
+        starts = {(row.topic_id, row.partition): row.start_offset for _, row in older.partitions_by_topic()}
+        if ends := older.meta(ENDS):
+            catalog.set_meta(ENDS, ends)
+    topic_ids = {topic.id for topic in catalog.topics()}
+    if not is_current or any(topic_id not in topic_ids for topic_id, _ in starts):
+        added.add(Event(REBUILT, now, " ".join(sorted(topic_ids))))
+    starts |= {(base.topic_id, base.partition): base.start for base in (older.snapshots.bases() if older else ())}
+    bases = {(base.topic_id, base.partition): base.start for base in catalog.snapshots.bases()}
+    for _, row in catalog.partitions_by_topic():
+        key = row.topic_id, row.partition
+        if (start := starts.get(key, 0)) < (end := bases.get(key, row.start_offset)):
+            added.add(Event(LOST, now, layout.partition_key(*key), start, end))
+    record(catalog, added)
+
+
+def copied_ends(catalog: Catalog) -> dict[str, int]:
+    """By partition key."""
+    return dict(json.loads(catalog.meta(ENDS) or "{}"))
+
+
+def written_topic(root: Path, catalog: Catalog) -> str | None:
+    """The name of a topic that has gained records since the store was copied to `root`."""
+    copied = copied_ends(catalog)
+    for name, row in catalog.partitions_by_topic():
+        if end_of(root, catalog, row, recover=False) > copied.get(layout.partition_key(row.topic_id, row.partition), 0):
+            return name
+    return None
+
+
+def is_unwritten_copy(root: Path, catalog: Catalog) -> bool:
+    return catalog.meta(ENDS) is not None and written_topic(root, catalog) is None

@@ -26,6 +26,7 @@ from jjq.api.tables.planning import (
 from jjq.api.tables.reading import read_latest, read_parts
 from jjq.api.tables.scan import Part, Scan
 from jjq.api.tables.source import LogAccess
+from jjq.api.writes.corrections import Correction
 from jjq.api.writes.plan import ALL_ROWS, Append, ChangeRows, Swap, WritePlan, WriterBatch, plan_overwrite
 from jjq.api.writes.preconditions import Precondition
 from jjq.api.writes.target import DATABASE_BYTES, Owner
@@ -83,6 +84,7 @@ __all__ = [
     "ChangeRows",
     "Column",
     "Compare",
+    "Correction",
     "Decoding",
     "DetachedTopic",
     "Divided",

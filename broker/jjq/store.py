@@ -12,6 +12,7 @@ import pyarrow as pa
 from jjq.api import notebook
 from jjq.api.backend import Backend
 from jjq.api.channel import MAX_IN_FLIGHT, NOT_GIVEN, Channel
+from jjq.api.correction_methods import CorrectionMethods
 from jjq.api.data_loss import check_on_data_loss
 from jjq.api.group_methods import GroupMethods
 from jjq.api.handle import HidesInternals
@@ -131,7 +132,7 @@ def connect(
 
 
 @suggest_keywords("create_subscriber", "channel", "stage", "commit", "verify")
-class Store(HidesInternals, GroupMethods, TopicMethods, PipeMethods):
+class Store(HidesInternals, GroupMethods, TopicMethods, CorrectionMethods, PipeMethods):
     """An open store. Close it, or use a `with` block.
 
     It is thread-safe. An embedded store also works in forked children; a remote one does not. `location` is its

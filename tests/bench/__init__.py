@@ -34,6 +34,7 @@ MODULES = (
     "keyed",
     "tables",
     "filters",
+    "delta_rs",
     "files",
     "decoding",
     "contention",

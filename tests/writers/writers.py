@@ -4,14 +4,17 @@ import pickle
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import NamedTuple
+from unittest import mock
 
 import pyarrow as pa
 from pyspark.sql.pandas.types import from_arrow_schema
 
 import jjq
+from jjq.base.clock import to_us
 from tests.connector.test_catalog import Adapter, call, literal
+from tests.readers.model import moment
 from tests.support.writers import LATE_TASK, run_task, run_tasks, sink, start_save
-from tests.writers.model import KINDS, Model, Row
+from tests.writers.model import KINDS, METADATA, Model, Row
 
 NEW = (Row(1, 20, "Bob"), Row(20, 20, "Bob"))  # the first has the key of an earlier Bob
 ALL = frozenset(KINDS)
@@ -41,6 +44,10 @@ class Write:
     @property
     def sink(self):
         return sink(self.location, keyColumn=self.key)
+
+    @property
+    def where(self):
+        return "value = 'Bob'" if self.model.is_raw else "name = 'Bob'"
 
     @property
     def bobs(self):
@@ -110,6 +117,61 @@ def draft(write):
     topic = write.store.draft_topic("t", mode="overwrite")
     topic.push_table(write.rows, key=write.key)
     write.store.swap_topic(topic)
+
+
+@writer(is_bob, (), IN_USE)
+def delete_rows(write):
+    with before_commit(write):
+        count = sum(map(is_bob, write.model.rows))
+        assert write.store.delete_rows("t", write.where) == count
+
+
+@writer(everything, refusals=IN_USE)
+def overwrite_topic(write):
+    point = jjq.ReadPoint.of(write.store.topic("t"))
+    write.meanwhile()
+    rows = (
+        write.rows.append_column("city", pa.nulls(2))
+        if "city" in write.store.topic("t").select(None).names
+        else write.rows
+    )
+    write.store.overwrite_topic("t", rows, key=write.key, read_at=point)
+
+
+@writer(is_bob, refusals=IN_USE)
+def overwrite_where(write):
+    with before_commit(write):
+        write.store.overwrite_topic("t", write.rows, write.where, key=write.key)
+
+
+@writer(adds=(), refusals=IN_USE, kinds=ALL - KEYED - {"compacted_base"}, races=False)
+def overwrite_from_itself(write):
+    write.store.overwrite_topic("t", write.store.topic("t").read(metadata=METADATA))
+
+
+@writer(adds=(), kinds=ALL - {"piped"}, races=False)
+def restore_after_load(write):
+    topic, model = write.store.topic("t"), write.model
+    before = jjq.ReadPoint.of(topic) if topic.config.timestamps == "producer" else moment()
+    topic.push_table(write.rows, key=write.key)
+    write.store.restore_topic("t", before)
+    if model.kind in ("keyed", "base"):  # the earlier row is appended again, with its headers
+        model.add([row for row in model.rows if row.id == NEW[0].id], to_us(before))
+
+
+@writer(adds=(), kinds=ALL - {"piped", "keyed_piped"}, races=False)
+def restore_after_replacement(write):
+    before = moment()
+    write.store.swap_topic(write.store.draft_topic("t", mode="overwrite", partitions=1))
+    write.store.restore_topic("t", before)
+
+
+def before_commit(write):
+    def commit(*arguments, original=write.store.commit, **options):
+        write.meanwhile()
+        return original(*arguments, **options)
+
+    return mock.patch.object(write.store, "commit", commit)
 
 
 def finish(write, commit):

@@ -29,13 +29,14 @@ def prepare(
     keys: Any = None,
     headers: Any = None,
     timestamps: Any = None,
+    is_copy: bool = False,
 ) -> pa.Table:
     """Converts data to the topic's physical columns. Missing timestamps become the current time.
 
     A topic without a schema takes the column `value` and, optionally, `key`, `headers` and `timestamp`. `schema`
-    replaces the topic's own in a write that changes it.
+    replaces the topic's own in a write that changes it. A copy may bring `timestamps` to a topic that assigns its own.
     """
-    table = to_table(data)
+    table, keeps_times = to_table(data), is_copy and timestamps is not None
     if topic.schema is None:
         extra = [name for name in table.schema.names if name not in ("key", "value", "headers", "timestamp")]
         if extra or "value" not in table.schema.names:
@@ -69,7 +70,8 @@ def prepare(
     rows = len(table)
     user = conform(user, RAW) if topic.schema is None else user
     if timestamps is not None:
-        topic.check_producer_timestamps()
+        if not keeps_times:
+            topic.check_producer_timestamps()
         if pa.types.is_integer(timestamps.type):
             stamps = cast(timestamps, pa.int64(), "timestamp").cast(TIMESTAMP)
         else:

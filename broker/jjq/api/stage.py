@@ -67,7 +67,7 @@ class Stage(metaclass=_BackendDispatch):
 
         Rows go to `partition` if given, otherwise by key, otherwise to `default_partition` or the stage's default.
         `key` names a column of keys. SchemaMismatch, RecordTooLarge and InvalidArgument add nothing. A failure during
-        the write itself, such as a disk error, ends the stage.
+        the write itself, such as a disk error, ends the stage. `timestamps` needs producer timestamps or a draft.
 
         With `merge_schema`, the commit also adds the columns and nested fields of these rows, and widens types.
         """

@@ -12,7 +12,7 @@ Report = Callable[[int, int | None, str], None]  # bytes done, total bytes if kn
 
 
 @contextlib.contextmanager
-def progress_bar(title: str, *, quiet: bool) -> Iterator[Report]:
+def progress_bar(title: str, *, quiet: bool, in_bytes: bool = True) -> Iterator[Report]:
     """Yield a function that updates the bar. The bar is erased at the end."""
     if quiet or not sys.stderr.isatty():
         yield lambda *_: None
@@ -23,8 +23,7 @@ def progress_bar(title: str, *, quiet: bool) -> Iterator[Report]:
         progress.TextColumn("{task.description}", markup=False),
         progress.BarColumn(20),
         progress.TaskProgressColumn(),
-        progress.DownloadColumn(binary_units=True),
-        progress.TransferSpeedColumn(),
+        *([progress.DownloadColumn(binary_units=True), progress.TransferSpeedColumn()] if in_bytes else []),
         progress.TimeRemainingColumn(),
         console=console.Console(stderr=True, markup=False, emoji=False, highlight=False),
         transient=True,

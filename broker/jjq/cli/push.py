@@ -136,7 +136,7 @@ def push(
             # The bar would overwrite input that is being typed.
             typed = os.isatty(0) and any(each.origin.path is None for each in sources)
             with progress_bar(f"push {target.name}", quiet=cli.json or typed) as report:
-                load = _Load(target, sources, conventions, report, **metadata)
+                load = Load(target, sources, conventions, report, **metadata)
                 result = load.commit(store, writer, batch) if atomic or writer is not None else load.stream()
             if unused := unused_names(sources):
                 notify(unused)
@@ -199,7 +199,7 @@ def _find_topic(store: jjq.Store, name: str, files: Sequence[Path], *, create: b
 
 
 @dataclass
-class _Load:
+class Load:
     """Writes the inputs to a topic and counts the records."""
 
     topic: jjq.Topic
@@ -231,7 +231,7 @@ class _Load:
         sizes = [each.size for each in self.sources if each.size is not None]
         return sum(sizes) if len(sizes) == len(self.sources) else None
 
-    def _tables(self) -> Iterator[tuple[pa.Table, str | None]]:
+    def tables(self) -> Iterator[tuple[pa.Table, str | None]]:
         """Yield each batch with the name of its key column."""
         from jjq.loading.reader import read_tables
 
@@ -303,7 +303,7 @@ class _Load:
         in_flight = 0
         written: list[PositionRange] = []
         try:
-            for table, key in self._tables():
+            for table, key in self.tables():
                 in_flight = len(table)
                 if self.headers:
                     table = table.append_column("headers", self._header_column(table))
@@ -313,7 +313,7 @@ class _Load:
                 outcomes.extend(written, pushed.ranges)
                 for each in pushed.ranges:
                     self._add_range(each.partition, each.start, each.end)
-                self._advance(len(table))
+                self.advance(len(table))
                 in_flight = 0
         except KeyboardInterrupt:
             uncertain = f", perhaps {in_flight:,} more" if in_flight else ""
@@ -334,7 +334,7 @@ class _Load:
         outcome, staged = "nothing written", None
         try:
             with store.stage(owner=None if writer is None or batch is None else (writer, batch)) as stage:
-                for table, key in self._tables():
+                for table, key in self.tables():
                     if self.timestamp is not None and self.timestamp not in table.schema.names:
                         raise UsageError(f"--timestamp {self.timestamp} is not a column of {self.source.name}")
                     stage.write(
@@ -345,7 +345,7 @@ class _Load:
                         headers=self._header_column(table) if self.headers else None,
                         timestamps=None if self.timestamp is None else table.column(self.timestamp),
                     )
-                    self._advance(len(table))
+                    self.advance(len(table))
                 staged = stage.finish()
                 outcome = f"either all {output.count(self.records, 'record')} written or none"
                 committed = store.commit(staged, writer_id=writer, batch_id=batch)
@@ -372,7 +372,7 @@ class _Load:
             raise UsageError(f"{self.source.name} has a column of headers; omit --header")
         return headers_array([list(self.headers)]).take(pa.repeat(0, len(table)))
 
-    def _advance(self, records: int) -> None:
+    def advance(self, records: int) -> None:
         self.records += records
         self.files[-1]["records"] += records
         self.report(self.finished_bytes + self.source.consumed, self.total_bytes, output.count(self.records, "row"))

@@ -11,7 +11,7 @@ import pyarrow as pa
 
 import jjq
 from jjq.base.checks import size
-from jjq.cli import arguments, output
+from jjq.cli import arguments, corrections, output
 from jjq.cli.arguments import integer, or_none, positive
 from jjq.cli.file_options import file_options, notifier, open_sources, schema_for
 from jjq.cli.invocation import Invocation, confirm
@@ -281,6 +281,10 @@ def trim(cli: Invocation, topic: str, before: Any, yes: bool) -> None:
         starts = handle.trim(offsets)
     document = {"topic": handle.name, "records": records, "starts": {str(each): at for each, at in starts.items()}}
     cli.show(document, f"topic {handle.name} trimmed by {output.count(records, 'record')}")
+
+
+for _command in corrections.COMMANDS:
+    group.add_command(_command)
 
 
 @group.command(examples=["jjq topic delete greetings --yes"])

@@ -111,7 +111,7 @@ def swap(
 
     names = [visible_name(each.name) for each in drafts]
     for each, name in zip(drafts, names, strict=True):
-        if (old := context.catalog.topic(name)) is not None:
+        for old in filter(None, map(context.catalog.topic, (name, replaced_name(name)))):  # a restore copies either
             objects.share(context, old.id, each.id)
     _move(context, [*(each.name for each in drafts), *names, *map(replaced_name, names)], plan, pipes)
 

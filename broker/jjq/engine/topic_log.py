@@ -34,6 +34,7 @@ from jjq.model import (
     TableSnapshot,
     TopicRow,
     is_hidden,
+    is_replaced,
 )
 from jjq.start import At, Edge, offset_of, parse_for
 from jjq.storage.context import Context
@@ -183,7 +184,8 @@ class EngineTopicLog(TopicLog):
         return reading.outlines(self._context, topic, snapshots, columns)
 
     def segments(self, topic: TopicState, partition: int | None) -> list[SegmentInfo]:
-        topic.catch_up()
+        if not is_replaced(topic.name):  # a restore opens such a topic by its ID
+            topic.catch_up()
         chosen = range(topic.partitions) if partition is None else [partition]
         return self.reader.segment_infos(chosen)
 

@@ -19,7 +19,7 @@ def parse_where(
         from jjq.filters.parser import parse
     except ModuleNotFoundError as error:
         raise InvalidArgument(
-            "where needs the `filters` extra in the process that opens the store, or on Spark's driver: in a jjq "
+            "where needs the `filters` extra in the process that opens the store or corrects rows, or on Spark's driver: in a jjq "
             "checkout, run pip install '.[filters]'"
         ) from error
     return parse(sql, fields, limited, doubled_quotes, strict)

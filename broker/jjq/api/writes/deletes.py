@@ -11,6 +11,7 @@ from jjq.api.topic import Topic
 from jjq.api.writes.preconditions import Precondition
 from jjq.columns import compute as pc
 from jjq.columns.declared_key import DELETED
+from jjq.columns.schema import METADATA_TYPES
 from jjq.filters.predicates import Predicate, paths
 from jjq.model import PartitionOffsets
 
@@ -35,7 +36,9 @@ def find_deletes(topic: Topic, point: ReadPoint, where: Predicate, kept: Sequenc
 def _matching_keys(topic: Topic, point: ReadPoint, where: Predicate) -> pa.Table:
     """A delete carries its row's sequence value, and wins the tie."""
     names = list(filter(None, (*(topic.key or ()), topic.config.sequence_by)))
-    columns = list(dict.fromkeys((*names, *sorted(path[0] for path in paths(where)))))
+    used = dict.fromkeys((*names, "_key", *sorted(path[0] for path in paths(where))))
+    columns = [name for name in used if name not in METADATA_TYPES]
+    metadata = [name for name in used if name in METADATA_TYPES]
     offsets = topic.offsets()
     if any(each.start > point.places[each.partition][0] for each in offsets):
         was_emptied = last_emptied(topic.row) != point.emptied_at
@@ -43,7 +46,7 @@ def _matching_keys(topic: Topic, point: ReadPoint, where: Predicate) -> pa.Table
     snapshots = topic.table_snapshots() if any(each.start for each in offsets) else []
     bases = {each.partition for each in snapshots if each.is_base}
     starts = {each.partition: _first_current(point, each, each.partition in bases) for each in offsets}
-    with topic.read(starts, point.ends, columns, ["_key"], latest_by_key=True) as rows:
+    with topic.read(starts, point.ends, columns, metadata, latest_by_key=True) as rows:
         schema = pa.schema(map(rows.schema.field, (*names, "_key")))
         return pa.Table.from_batches([batch.select(schema.names).filter(where.mask(batch)) for batch in rows], schema)
 

@@ -18,7 +18,7 @@ from jjq.columns.frames import check_arrays
 from jjq.engine import topics
 from jjq.engine.write.repeats import find_repeat, skip_repeat
 from jjq.errors import JjqError
-from jjq.model import Commit, MergingFile, StagedFile, TopicRow
+from jjq.model import DRAFT, Commit, MergingFile, StagedFile, TopicRow
 from jjq.storage.context import Context
 from jjq.storage.contracts import CommitBatch
 from jjq.storage.stage_writer import PartitionWriter
@@ -59,6 +59,7 @@ class EngineStage(Stage):
         if partition is not None:
             topic.check_partition(partition)  # first, because finding a new partition also refreshes the schema
         check_arrays([*table.schema.names, *extra], [*table.columns, *extra.values()])
+        extra = extra | {"is_copy": topic.name.startswith(DRAFT)}
         if merge_schema:
             row = self._merge(topic, table.schema)
             prepared = prepare(topic, table, schema=row.schema, key=key, **extra)

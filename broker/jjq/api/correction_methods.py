@@ -1,0 +1,66 @@
+"""The methods of `Store` that correct the rows of a topic."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from typing import Any, cast
+
+from jjq.api.backend import Backend
+from jjq.api.read_point import ReadPoint
+from jjq.api.topic import Topic
+from jjq.api.writes.corrections import EVERY_ROW, Correction, tables_of
+from jjq.api.writes.restoring import Restore
+from jjq.api.writes.target import WriteStore
+from jjq.base.checks import short_repr
+from jjq.errors import InvalidArgument
+from jjq.model import check_name
+
+
+class CorrectionMethods(ABC):
+    @abstractmethod
+    def _open(self, write: bool = False) -> Backend: ...
+
+    def _correction(self, name: str, read_at: ReadPoint | None = None) -> Correction:
+        if not isinstance(read_at, ReadPoint | None):
+            raise InvalidArgument(f"read_at must be a point from ReadPoint.of, not {short_repr(read_at)}")
+        return Correction(cast(WriteStore, self), self._open(write=True).topic(check_name(name, "topic")), read_at)
+
+    def delete_rows(self, name: str, where: str) -> int:
+        """Deletes the rows for which a SQL condition is true, in one transaction, and returns their number.
+
+        `where` is as in `Topic.read`. A keyed topic gets a delete for each row. Any other topic is replaced, as by
+        `swap_topic`, with a copy of its remaining records and their metadata, unless nothing matches.
+        Raises CommitConflict or TopicInUse.
+        """
+        correction = self._correction(name)
+        return correction.delete(correction.parse(where))
+
+    def overwrite_topic(
+        self,
+        name: str,
+        rows: Any,
+        where: str | None = None,
+        *,
+        key: str | None = None,
+        read_at: ReadPoint | None = None,
+    ) -> Topic:
+        """Replaces all rows, or those that match `where`, in the manner of `delete_rows`. Returns a new handle.
+
+        `rows` is a list of rows or anything that `push_table` takes, and `key` names a column of record keys. The rows
+        need every column, and must match `where`. They may have the metadata columns of `Topic.read`.
+        If they come from the topic itself, pass a `read_at` from before reading, so that no later write is undone.
+        """
+        correction = self._correction(name, read_at)
+        chosen = EVERY_ROW if where is None else correction.parse(where, for_new_rows=True)
+        correction.overwrite(tables_of(correction.topic, rows), chosen, key)
+        return self._open().topic(name)
+
+    def restore_topic(self, name: str, time: Any) -> Topic:
+        """Undoes every write after a time, in the manner of `delete_rows`. Returns a new handle.
+
+        `time` is an aware datetime, text such as `-10 minutes`, an earlier `ReadPoint`, or end offsets by partition. A
+        time or point may be before the last replacement, while the replaced topic is kept. Such a restore always
+        replaces the topic, as does one with `sequence_by`. Raises DataLoss if the history does not reach back that far.
+        """
+        Restore(self._correction(name), time).run()
+        return self._open().topic(name)

@@ -1,0 +1,132 @@
+"""The commands of `jjq topic` that correct rows."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Any
+
+import click
+import pyarrow as pa
+
+import jjq
+from jjq.api.writes.corrections import EVERY_ROW, Correction
+from jjq.api.writes.restoring import Restore
+from jjq.cli import arguments, output
+from jjq.cli.exits import interrupt_on_sigterm
+from jjq.cli.file_options import file_options, notifier, open_sources
+from jjq.cli.invocation import Invocation, confirm
+from jjq.cli.parsing import Command, Parsed, option
+from jjq.cli.progress import progress_bar
+from jjq.cli.push import Load
+from jjq.cli.usage import UsageError
+from jjq.filters.pruning import Filter
+from jjq.loading.conventions import Conventions
+from jjq.loading.options import ReadOptions
+from jjq.model import check_name
+
+_name = click.argument("topic")
+
+
+@contextlib.contextmanager
+def _correcting(cli: Invocation, topic: str) -> Iterator[Correction]:
+    """The topic is read as it is now, so that rows written during the question are never removed."""
+    with interrupt_on_sigterm(), cli.open() as store:
+        yield Correction(store, store.topic(check_name(topic, "topic")))
+
+
+def _count(cli: Invocation, correction: Correction, where: Filter) -> int:
+    with progress_bar("count", quiet=cli.json, in_bytes=False) as report:
+        return correction.count(where, report)
+
+
+def _ask(topic: jjq.Topic, action: str, *, replaces: bool) -> None:
+    if replaces:
+        action += " The topic is replaced, so its streams must start again."
+        if "replaced" in topic.describe():
+            action += " Its previous replacement can then no longer be reverted."
+    confirm(False, action)
+
+
+@click.command("delete-rows", cls=Command, examples=["jjq topic delete-rows flights --where 'delay < 0' --yes"])
+@_name
+@option("--where SQL", "The condition, such as \"name = 'Bob'\". Rows for which it is null stay.", required=True)
+@arguments.yes_option
+def delete_rows(cli: Invocation, topic: str, where: str, yes: bool) -> None:
+    """Delete the rows that match a condition.
+
+    A keyed topic gets deletes. Any other topic is replaced by a copy of its remaining records.
+    """
+    with _correcting(cli, topic) as correction:
+        chosen, handle = correction.parse(where), correction.topic
+        if not yes and (rows := _count(cli, correction, chosen)):
+            _ask(handle, f"This deletes {output.count(rows, 'row')} of topic {topic}.", replaces=not handle.key)
+        with progress_bar(f"delete-rows {topic}", quiet=cli.json, in_bytes=False) as report:
+            rows = correction.delete(chosen, report)
+    cli.show({"topic": topic, "deleted": rows}, f"{output.count(rows, 'row')} deleted from {topic}")
+
+
+@click.command(cls=Command, examples=["jjq topic overwrite flights flights.csv --null NA --yes"])
+@_name
+@click.argument("files", nargs=-1, required=True, type=arguments.FILE, metavar="FILE...")
+@option("--where SQL", "Replace only the rows that match this condition. The new rows must match it too.")
+@option("--key COLUMN", "Column or JSON field that holds the record key.")
+@arguments.yes_option
+@file_options
+def overwrite(
+    cli: Invocation,
+    topic: str,
+    files: Sequence[Path],
+    where: str | None,
+    key: str | None,
+    yes: bool,
+    reading: ReadOptions,
+) -> None:
+    """Replace rows with those of files, read as by `jjq push`.
+
+    A keyed topic gets changes. Any other topic is replaced.
+    """
+
+    def tables() -> Iterator[pa.Table]:
+        for table, column in load.tables():
+            yield table.append_column("_key", table[column]) if column and handle.schema is None else table
+            load.advance(len(table))
+        if not load.records:  # probably the output of a failed export
+            raise UsageError("the input has no rows, so nothing was changed; `jjq topic delete-rows` only deletes")
+
+    with _correcting(cli, topic) as correction, open_sources(files, reading, notifier(as_json=cli.json)) as sources:
+        chosen, handle = EVERY_ROW if where is None else correction.parse(where, for_new_rows=True), correction.topic
+        if not yes:
+            rows = output.count(_count(cli, correction, chosen), "row")
+            _ask(handle, f"This overwrites {rows} of topic {topic}.", replaces=not handle.key)
+        with progress_bar(f"overwrite {topic}", quiet=cli.json, in_bytes=False) as report:
+            load = Load(handle, sources, Conventions(sources), report, key, None, None, (), False)
+            correction.overwrite(tables(), chosen, None if handle.schema is None else key, report)
+    cli.show(
+        {"topic": topic, "written": load.records}, f"topic {topic} overwritten with {output.count(load.records, 'row')}"
+    )
+
+
+@click.command(cls=Command, examples=["jjq topic restore flights '-10 minutes'"])
+@_name
+@click.argument("time", type=Parsed(arguments.position))
+@arguments.yes_option
+def restore(cli: Invocation, topic: str, time: Any, yes: bool) -> None:
+    """Undo every write after a time.
+
+    TIME is an ISO-8601 time with a zone, a time such as '-10 minutes', or end offsets such as 0=17,1=20.
+    """
+    with _correcting(cli, topic) as correction:
+        plan, handle = Restore(correction, time), correction.topic
+        if not (yes or plan.changes_nothing):
+            later = output.count(sum(correction.point.ends.values()) - sum(plan.ends.values()), "record")
+            undone = f"the last {later}" if plan.source is handle else "every later write and the last replacement"
+            _ask(handle, f"This undoes {undone} of topic {topic}.", replaces=plan.replaces_topic)
+        with progress_bar(f"restore {topic}", quiet=cli.json, in_bytes=False) as report:
+            plan.run(report)
+    outcome = "has not changed since then" if plan.changes_nothing else "restored"
+    cli.show({"topic": topic, "restored": not plan.changes_nothing}, f"topic {topic} {outcome}")
+
+
+COMMANDS = (delete_rows, overwrite, restore)

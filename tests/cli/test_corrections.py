@@ -1,0 +1,40 @@
+"""`jjq topic delete-rows`, `overwrite` and `restore`."""
+
+import pytest
+
+from tests.readers.model import moment
+
+
+def stored(cli):
+    with cli.open() as store:
+        topic = store.topic("t")
+        return sorted(topic.read(latest_by_key=bool(topic.key)).read_all()["name"].to_pylist())
+
+
+@pytest.mark.parametrize("key", [(), ("--key", "id")])
+def test_each_correction_needs_confirmation(cli, key):
+    def confirmed(*arguments):
+        before = stored(cli)
+        cli.error("topic", *arguments, code=2)
+        assert stored(cli) == before
+        return cli.json("topic", *arguments, "--yes")
+
+    cli.run("topic", "create", "t", "--column", "id:int64", "--column", "name:string", *key)
+    cli.run("push", "t", "--format", "csv", stdin="id,name\n1,Ann\n2,Bob\n3,Cy\n")
+    assert cli.json("topic", "delete-rows", "t", "--where", "id = 9") == {"topic": "t", "deleted": 0}
+    assert confirmed("delete-rows", "t", "--where", "name = 'Bob'") == {"topic": "t", "deleted": 1}
+    time = moment().isoformat()
+    (cli.directory / "new.csv").write_text("id,name\n4,Di\n")
+    assert confirmed("overwrite", "t", "new.csv", "--where", "id > 1") == {"topic": "t", "written": 1}
+    assert stored(cli) == ["Ann", "Di"]
+    assert confirmed("restore", "t", time) == {"topic": "t", "restored": True}
+    (cli.directory / "new.csv").write_text("id,name\n")
+    cli.error("topic", "overwrite", "t", "new.csv", "--yes", code=2)
+    assert stored(cli) == ["Ann", "Cy"]
+
+
+def test_an_overwrite_without_a_schema_takes_keys_from_json(cli):
+    cli.run("topic", "create", "t")
+    cli.run("topic", "overwrite", "t", "-", "--format", "json", "--key", "id", "--yes", stdin='{"id":7}\n')
+    with cli.open() as store:
+        assert store.topic("t").get("7") == b'{"id":7}'

@@ -1,0 +1,190 @@
+"""`delete_rows`, `overwrite_topic` and `restore_topic`. tests/writers runs them on every kind of topic."""
+
+import re
+from datetime import timedelta
+
+import pyarrow as pa
+import pytest
+
+import jjq
+from jjq.api.tables import source
+from jjq.api.writes import copies
+from tests.readers.model import moment
+from tests.support.tables import eager_snapshots, pass_history  # noqa: F401
+
+PEOPLE = pa.table({"id": [1, 2, 3], "name": ["Ann", "Bob", None]})
+OLD = {1: "Ann", 2: "Bob", 3: None}
+with_and_without_key = pytest.mark.parametrize("key", ["id", None])
+
+
+def create(store, **settings):
+    topic = store.create_topic("t", schema=PEOPLE.schema, partitions=2, sync="none", **settings)
+    topic.push_table(PEOPLE, key="id")
+    return topic
+
+
+def names(store):
+    topic = store.topic("t")
+    rows = topic.read(latest_by_key=bool(topic.key)).read_all().to_pylist()
+    assert len({row["id"] for row in rows}) == len(rows)
+    return {row["id"]: row["name"] for row in rows}
+
+
+@with_and_without_key
+def test_a_delete_keeps_the_rows_for_which_its_condition_is_null(store, key):
+    create(store, key=key)
+    assert (store.delete_rows("t", "NOT name = 'Ann'"), names(store)) == (1, {1: "Ann", 3: None})
+    assert (store.delete_rows("t", "_key = '3' AND _offset >= 0"), names(store)) == (1, {1: "Ann"})
+    assert (store.delete_rows("t", "true"), names(store)) == (1, {})
+
+
+@with_and_without_key
+def test_a_correction_with_nothing_to_do_changes_nothing(store, key):
+    topic = create(store, key=key)
+    store.create_subscriber("t", "s")
+    before = topic.offsets()
+    assert store.delete_rows("t", "name = 'Avi'") == store.delete_rows("t", "false") == 0
+    assert store.restore_topic("t", moment()).id == topic.id
+    assert topic.offsets() == before
+
+
+@with_and_without_key
+def test_invalid_corrections_change_nothing(store, key):
+    too_early = moment()
+    topic = create(store, key=key)
+    for error, call in [
+        (jjq.InvalidArgument, lambda: store.delete_rows("t", None)),
+        (jjq.InvalidArgument, lambda: store.delete_rows("t", "")),
+        (jjq.InvalidArgument, lambda: store.delete_rows("t", 'name != "id"')),
+        (jjq.InvalidArgument, lambda: store.overwrite_topic("t", None)),
+        (jjq.InvalidArgument, lambda: store.overwrite_topic("t", PEOPLE, "")),
+        (jjq.InvalidArgument, lambda: store.overwrite_topic("t", PEOPLE, "name >= 'A'")),
+        (jjq.InvalidArgument, lambda: store.overwrite_topic("t", PEOPLE, "_offset >= 0")),
+        (jjq.SchemaMismatch, lambda: store.overwrite_topic("t", PEOPLE.select(["id"]))),
+        (jjq.SchemaMismatch, lambda: store.overwrite_topic("t", [{"id": 1}])),
+        (jjq.SchemaMismatch, lambda: store.overwrite_topic("t", [{"id": "one", "name": ""}])),
+        (jjq.InvalidArgument, lambda: store.restore_topic("t", 0)),
+        (jjq.InvalidArgument, lambda: store.restore_topic("t", "earliest")),
+        (jjq.InvalidArgument, lambda: store.restore_topic("t", too_early + timedelta(days=1))),
+        (jjq.DataLoss, lambda: store.restore_topic("t", too_early)),
+    ]:
+        with pytest.raises(error):
+            call()
+    assert topic.describe()["records"] == 3
+
+
+def test_an_overwrite_takes_lists_frames_and_readers(store, topic):
+    assert store.overwrite_topic("letters", ["x", None]).read().read_all()["value"].to_pylist() == [b"x", None]
+    create(store)
+    for rows in (PEOPLE.to_pandas(), PEOPLE.to_reader(1), [*PEOPLE[:2].to_pylist(), {"id": 3}]):
+        assert store.overwrite_topic("t", []).describe()["records"] == 0
+        assert store.overwrite_topic("t", rows).read().read_all() == PEOPLE
+
+
+def test_copied_records_can_still_be_read_and_trimmed_by_time(store, caplog):
+    topic = create(store, retention="7 days")
+    between = moment()
+    topic.push({"id": 4, "name": "Di"})
+    store.delete_rows("t", "id = 2")
+    assert [record.levelname for record in caplog.records if record.name == "jjq.topic"] == ["WARNING"]
+    assert sorted(store.topic("t").read(end=between).read_all()["id"].to_pylist()) == [1, 3]
+    store.topic("t").trim(between)
+    assert names(store) == {4: "Di"}
+
+
+def test_a_delete_never_brings_back_an_older_value_of_a_compacted_key(store):
+    create(store, cleanup_policy="compact").push({"id": 2, "name": "Rob"}, key="2")
+    with pytest.raises(jjq.InvalidArgument):
+        store.overwrite_topic("t", PEOPLE)  # without record keys
+    store.overwrite_topic("t", [{"id": 2, "name": "Rod"}], "name > 'R'", key="id")
+    with pytest.raises(jjq.InvalidArgument) as raised:
+        store.delete_rows("t", "name = 'Rod'")
+    assert store.delete_rows("t", re.search("_key = .*", str(raised.value))[0]) == 2
+    assert names(store) == {1: "Ann", 3: None}
+
+
+def test_a_keyed_restore_appends_only_the_keys_that_changed(store):
+    topic = create(store, key="id")
+    before = moment()
+    topic.push_many([{"id": 1, "name": "wrong"}, {"id": 8}, {"id": 9}])
+    topic.delete_many([2, 9])
+    ends = topic.resolve("latest")
+    store.restore_topic("t", before)
+    changes = topic.read(ends).read_all().sort_by("id").to_pydict()
+    assert changes == {"id": [1, 2, 8], "name": ["Ann", "Bob", None], "_deleted": [False, False, True]}
+
+
+def test_a_restore_brings_back_the_definition_of_a_replaced_topic(store):
+    old = create(store, key="id", history="36 hours", properties={"team": "shop"})
+    before = moment()
+    store.swap_topic(store.draft_topic("t"))
+    new = store.restore_topic("t", before)
+    assert (names(store), new.config, new.schema, new.partitions) == (OLD, old.config, old.schema, 2)
+
+
+def test_a_restore_reaches_back_one_replacement_or_revert(store):
+    create(store)
+    first = moment()
+    store.delete_rows("t", "id = 1")
+    second = moment()
+    store.delete_rows("t", "id = 2")
+    third = moment()
+    with pytest.raises(jjq.DataLoss):
+        store.restore_topic("t", first)
+    assert store.revert_topic("t").id == store.restore_topic("t", second).id
+    store.restore_topic("t", third)
+    assert names(store) == {3: None}
+
+
+@pytest.mark.usefixtures("eager_snapshots")
+@pytest.mark.parametrize("removal", ["empty", "trim", "history"])
+def test_a_restore_is_refused_if_the_earlier_rows_are_gone(store, removal):
+    topic = create(store, key="id" if removal == "history" else None)
+    earlier = [moment(), jjq.ReadPoint.of(topic)]
+    topic.push({"id": 1, "name": "new"}, key="1")
+    {"empty": topic.empty, "trim": lambda: topic.trim("latest"), "history": lambda: pass_history(store)}[removal]()
+    for time in earlier:
+        with pytest.raises(jjq.DataLoss):
+            store.restore_topic("t", time)
+
+
+def test_producer_timestamps_need_offsets_for_a_restore(store):
+    topic = create(store, timestamps="producer")
+    before, ends = moment(), topic.resolve("latest")
+    topic.push({"id": 4}, timestamp=0)
+    with pytest.raises(jjq.InvalidArgument):
+        store.restore_topic("t", before)
+    store.restore_topic("t", ends)
+    assert names(store) == OLD
+
+
+@pytest.mark.embedded
+def test_the_memory_of_a_copy_does_not_grow_with_the_partitions(store, monkeypatch):
+    topic, rows = store.create_topic("t", schema={"n": int}, partitions=20, sync="none"), pa.table({"n": range(50_000)})
+    for partition in range(20):
+        topic.push_table(rows, partition=partition)
+    used, write = [pa.total_allocated_bytes()], jjq.Stage.write
+
+    def measured(*arguments, **options):
+        used.append(pa.total_allocated_bytes())
+        write(*arguments, **options)
+
+    monkeypatch.setattr(jjq.Stage, "write", measured)
+    monkeypatch.setattr(copies, "_STAGE_BYTES", 1 << 20)
+    monkeypatch.setattr(source, "SEALED_BATCH_BYTES", 1 << 20)
+    assert store.delete_rows("t", "n = 7") == 20
+    assert max(used) - used[0] < 8 << 20  # the records take 24 MB
+    assert store.topic("t").read().read_all() == pa.concat_tables([rows[:7], rows[8:]] * 20)
+
+
+@with_and_without_key
+def test_an_append_only_topic_takes_no_correction(store, key):
+    topic = create(store, key=key, properties={"delta.appendOnly": "true"})
+    for method, argument in [
+        (store.delete_rows, "id = 1"),
+        (store.overwrite_topic, []),
+        (store.restore_topic, {0: 0, 1: 0}),
+    ]:
+        with pytest.raises(jjq.InvalidArgument):
+            method("t", argument)
+    assert topic.describe()["records"] == 3

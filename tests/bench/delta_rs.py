@@ -52,7 +52,8 @@ def delete_rows(run: Run) -> list[Row]:
             return seconds(lambda: deleted[side].append(calls[side](f"bucket = {len(deleted[side])}")))
 
         times = run.interleave({side: functools.partial(measure, side) for side in calls}, rounds=3)
-    assert deleted["keyed"] == deleted["plain"] == deleted["delta"]
+    expected = np.bincount(rows["bucket"]).tolist()
+    assert all(counts == expected[: len(counts)] for counts in deleted.values())
     what, peer = f"delete_rows of a scattered 1% of {count:,} rows", f"deltalake {DELTALAKE}"
     return [
         Row(f"{what}, with a key", peer, "s", times["keyed"], times["delta"], at_most(0.5)),

@@ -188,3 +188,17 @@ def test_an_append_only_topic_takes_no_correction(store, key):
         with pytest.raises(jjq.InvalidArgument):
             method("t", argument)
     assert topic.describe()["records"] == 3
+
+
+@with_and_without_key
+def test_an_overwrite_with_a_read_point_undoes_no_later_change(store, key):
+    topic = create(store, key=key)
+    for change in (
+        lambda: topic.push({"id": 1}),
+        topic.empty,
+        lambda: store.swap_topic(store.draft_topic("t", mode="overwrite")),
+    ):
+        point = jjq.ReadPoint.of(topic)
+        change()
+        with pytest.raises(jjq.CommitConflict):
+            store.overwrite_topic("t", PEOPLE, read_at=point)

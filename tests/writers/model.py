@@ -67,6 +67,7 @@ class Model:
             topic.delete({"id": 7, "n": 11})
             self.remove(lambda row: row.id == 7)
         self.definition = self.stored_definition()
+        self._columns = pa.schema(field for field in store.topic("t").schema or () if field.name != "_deleted")
 
     def _pipe(self, row):
         source = self.store.create_topic("source", partitions=PARTITIONS, sync="none")
@@ -84,7 +85,7 @@ class Model:
         if self.is_raw:
             columns = [[str(row.id) for row in rows], [row.name for row in rows]]
             return pa.record_batch(columns, pa.schema({"key": pa.string(), "value": pa.string()}))
-        return pa.RecordBatch.from_pylist(list(map(self.value, rows)), SCHEMA)
+        return pa.RecordBatch.from_pylist(list(map(self.value, rows)), self._columns)
 
     def push(self, row, *, with_object=False):
         """Writes a record with every kind of metadata, if possible outside the partition of its key."""

@@ -128,14 +128,8 @@ def delete_rows(write):
 
 @writer(everything, refusals=IN_USE)
 def overwrite_topic(write):
-    point = jjq.ReadPoint.of(write.store.topic("t"))
-    write.meanwhile()
-    rows = (
-        write.rows.append_column("city", pa.nulls(2))
-        if "city" in write.store.topic("t").select(None).names
-        else write.rows
-    )
-    write.store.overwrite_topic("t", rows, key=write.key, read_at=point)
+    with before_commit(write):
+        write.store.overwrite_topic("t", write.rows, key=write.key)
 
 
 @writer(is_bob, refusals=IN_USE)

@@ -9,7 +9,7 @@ from typing import Any
 import pyarrow as pa
 
 from jjq.api.partitioning import prepare
-from jjq.api.read_point import ReadPoint
+from jjq.api.read_point import ReadPoint, last_emptied
 from jjq.api.topic import Topic
 from jjq.api.writes.copies import Records, matches, stage_records
 from jjq.api.writes.plan import ALL_ROWS, Append, ChangeRows, Swap, WriterBatch, plan_overwrite
@@ -41,6 +41,8 @@ class Correction:
         self.store, self.topic, self.point = store, topic, read_at or ReadPoint.of(topic)
         if self.point.topic_id != topic.id:
             raise Precondition.SAME_TOPIC.failed(topic.name)
+        if self.point.emptied_at != last_emptied(topic.row):
+            raise Precondition.NOT_EMPTIED.failed(topic.name)
         self._is_compacted = not topic.key and topic.config.cleanup_policy == "compact"
 
     def parse(self, where: object, *, for_new_rows: bool = False) -> Filter:

@@ -1,7 +1,10 @@
 """Drafts and replaced topics in maintenance, cold stores, migrations and the broker's protocols."""
 
+import contextlib
 import json
+import random
 
+import pyarrow as pa
 import pytest
 
 import jjq
@@ -16,18 +19,9 @@ from tests.support.brokers import serving
 from tests.support.cold import evict_everything, maintain, values
 from tests.support.http import http_serving
 from tests.support.kafka import batch, kafka_serving, until
-from tests.support.shared import local_shared
+from tests.support.locations import location as location
+from tests.support.locations import store as store
 from tests.support.stores import assert_intact
-
-
-@pytest.fixture(params=["directory", pytest.param("shared", marks=pytest.mark.slow)])
-def store(request, tmp_path):
-    if request.param == "directory":
-        with jjq.open(tmp_path / "store", maintenance=False) as opened:
-            yield opened
-    else:
-        with local_shared(request.getfixturevalue("database"), tmp_path / "data") as shared:
-            yield shared.open()
 
 
 def replace(store, value):
@@ -201,3 +195,64 @@ def test_commands_revert_rename_and_erase(tmp_path):
         assert values(store.topic("u")) == [b"old"]
         assert run("erase-replaced", "u", "--yes").code == 0
         assert "replaced" not in store.topic("u").describe()
+
+
+def test_reports_show_drafts_with_their_uncommitted_files(store):
+    old, new = replace(store, b"old"), replace(store, b"new")
+    pushed, staged, other = store.draft_topic("t"), store.draft_topic("t"), store.draft_topic("a:t")
+    value = random.Random(0).randbytes(100_000)
+    pushed.push(value)
+    with store.stage() as stage:
+        stage.write(staged, pa.table({"value": [value]}))
+        stage.finish()
+    hidden = store.stats()["hidden"]
+    assert [(row["topic"], row["kind"], row["id"], row["bytes"] > len(value)) for row in hidden] == [
+        ("t", "replaced", old.id, False),
+        ("t", "draft", pushed.id, True),
+        ("t", "draft", staged.id, True),
+        ("a:t", "draft", other.id, False),
+    ]
+    assert (store.stats("t")["hidden"], new.describe()["drafts"]) == (hidden[:3], hidden[1:3])
+
+
+@pytest.mark.parametrize(
+    "call", [["delete_topic"], ["erase_replaced"], ["rename_topic", "u"]], ids=lambda call: call[0]
+)
+def test_no_draft_outlives_its_topic_or_an_erasure(store, call):
+    store.create_topic("t_")
+    draft, others = store.draft_topic("t_"), [store.draft_topic(name).id for name in ("a:t_", "T_", "tx")]
+    draft.push(b"private")
+    getattr(store, call[0])("t_", *call[1:])
+    assert [row.id for row in store.context.catalog.topics() if row.name == draft.name] == []
+    assert [row["id"] for row in store.stats()["hidden"]] == others
+    with pytest.raises(jjq.TopicNotFound):
+        store.swap_topic(draft)
+
+
+def test_a_rebuild_that_loses_its_drafts_to_an_erasure_can_be_repeated(store):
+    store.create_topic("raw").push(b'{"n": 1}')
+    store.create_pipe("raw", "t")
+    store.run_pipes()
+    store.backend.pipes.rebuild("t", {}, False)
+    assert store.erase_replaced("t.dead")
+    with contextlib.suppress(jjq.JjqError):
+        store.run_pipes()
+    store.rebuild_pipe("t")
+    assert store.topic("t").read().read_all()["n"].to_pylist() == [1]
+    assert [row["kind"] for row in store.stats()["hidden"]] == ["replaced"]
+
+
+def test_commands_show_and_delete_drafts(tmp_path):
+    def run(*arguments):
+        result = run_cli([*arguments, "--store", str(tmp_path)])
+        assert result.code == 0, result.stderr
+        return result.stdout
+
+    with jjq.open(tmp_path, maintenance=False) as store:
+        store.create_topic("t")
+        draft, orphan = store.draft_topic("t"), store.draft_topic("never")
+    assert draft.name in run("topic", "describe", "t")
+    assert orphan.name in run("stats")
+    run("topic", "delete", draft.name, "--yes")
+    run("topic", "erase-replaced", "never", "--yes")
+    assert json.loads(run("stats", "--json"))["hidden"] == []

@@ -45,7 +45,7 @@ class TopicMethods(ABC):
         )
 
     def delete_topic(self, name: str) -> None:
-        """Deletes a topic with its records, consumers and replaced topic. Calls that use it raise TopicDeleted."""
+        """Deletes a topic with its records, consumers, drafts and replaced topic. Its users get TopicDeleted."""
         self._open(write=True).delete_topic(check_topic(name))
 
     def draft_topic(
@@ -100,11 +100,14 @@ class TopicMethods(ABC):
         return self._open(write=True).revert_topic(check_name(name, "topic"), flag(force, "force"))
 
     def erase_replaced(self, name: str) -> bool:
-        """Deletes the topic that this one replaced, without waiting a day. Returns False if none is kept."""
+        """Deletes the topic that this one replaced, and all its drafts. Returns False if there are none.
+
+        An overwrite or rebuild that is still running fails, because its draft may hold the rows that are being erased.
+        """
         return self._open(write=True).erase_replaced(check_name(name, "topic"))
 
     def rename_topic(self, name: str, new_name: str) -> Topic:
-        """Renames a topic, and returns a new handle. Raises TopicNotFound, TopicExists or TopicInUse."""
+        """Renames a topic and discards its drafts. Returns a new handle, or raises TopicExists or TopicInUse."""
         return self._open(write=True).rename_topic(check_name(name, "topic"), check_name(new_name, "topic"))
 
     def namespaces(self) -> list[str]:

@@ -48,7 +48,6 @@ from jjq.model import (
     WriterInfo,
     check_named,
     is_hidden,
-    visible_name,
 )
 
 _MAX_NAMES = 10_000
@@ -138,11 +137,6 @@ class Catalog:
             raise deleted(topic_id, name or self.name_of(topic_id))
         check_named(topic_id, row[1], name)
         return int(row[0])
-
-    def replaced_topics(self, name: str) -> list[TopicRow]:
-        """The replaced topics that had this name."""
-        ids = [topic_id for topic_id, hidden in self.driver.rows("replaced_topics") if visible_name(hidden) == name]
-        return [row for row in map(self.topic_by_id, ids) if row is not None and is_hidden(row.name)]
 
     def namespaces(self) -> list[str]:
         return [name for (name,) in self.driver.rows("namespaces")]

@@ -8,9 +8,6 @@ SELECT 'subscriber', name FROM subscribers WHERE topic_id = :topic_id
 UNION SELECT 'channel', name FROM channels WHERE topic_id = :topic_id OR dead_letter = :name
 UNION SELECT 'group', group_name FROM group_offsets WHERE topic_id = :topic_id ORDER BY 1, 2
 
--- name: replaced_topics
-SELECT id, name FROM topics WHERE name > '#replaced' AND name < '#replaced;'
-
 -- name: objects_of_topic
 SELECT DISTINCT hash FROM object_references WHERE topic_id = :topic_id
 
@@ -22,3 +19,11 @@ INSERT INTO meta (key, value) VALUES ('namespace ' || :name, :name) ON CONFLICT 
 
 -- name: drop_namespace
 DELETE FROM meta WHERE key = 'namespace ' || :name
+
+-- name: hidden_topics
+SELECT t.id, t.name, t.partitions, t.config, t.schema_version, t.created_at, s.schema,
+(SELECT COALESCE(SUM(end_offset - start_offset), 0) FROM partitions WHERE topic_id = t.id)
+- (SELECT COALESCE(SUM(end_offset - base), 0) FROM segments WHERE topic_id = t.id AND kind = 'lost'),
+(SELECT COALESCE(SUM(length), 0) FROM segments WHERE topic_id = t.id)
+FROM topics t JOIN topic_schemas s ON s.topic_id = t.id AND s.version = t.schema_version
+WHERE t.name > '#' AND t.name < '#s' AND t.name LIKE :pattern ORDER BY t.created_at, t.id

@@ -64,6 +64,7 @@ def blocks(stats: Stats, *, busiest_first: bool = False) -> list[output.Block]:
     return [
         "\n".join(_head(stats)),
         output.Table([_topic_row(each) for each in topics]),
+        output.Table([_hidden_row(hidden) for hidden in stats.get("hidden", [])]),
         output.Table([_subscriber_row(each) for each in subscribers]),
         output.Table([_channel_row(each) for each in channels]),
         output.Table([_group_row(each) for each in groups]),
@@ -119,6 +120,15 @@ def per_second(value: float | None) -> str:
     if value is None:
         return "-"
     return f"{value:,.0f}" if value >= 10 or value == 0 else f"{value:.1f}"
+
+
+def _hidden_row(topic: Stats) -> dict[str, object]:
+    return {
+        "HIDDEN TOPIC": topic["name"],
+        "KIND": topic["kind"],
+        "SIZE": output.size(topic["bytes"]),
+        "SINCE": output.ago(topic["at"]),
+    }
 
 
 def _topic_row(topic: Stats) -> dict[str, object]:

@@ -25,7 +25,7 @@ def stats(cli: Invocation, topic: str | None) -> int:
     """Print statistics for topics, consumers and maintenance."""
     with cli.open() as store:
         snapshot = store.stats(topic)
-    cli.show(output.with_instants(snapshot, "at"), *blocks(snapshot))
+    cli.show(_document(snapshot), *blocks(snapshot))
     return output.report_damage(snapshot["damaged"], as_json=cli.json)
 
 
@@ -45,12 +45,17 @@ def top(cli: Invocation, topic: str | None, interval: float, once: bool) -> int:
             time.sleep(interval)
             snapshot = next(snapshots)
             if cli.json:
-                print(output.to_json(output.with_instants(snapshot, "at")), flush=True)
+                print(output.to_json(_document(snapshot)), flush=True)
             else:
                 print(output.render(blocks(snapshot, busiest_first=True)), end="\n" if once else "\n\n", flush=True)
             code = output.report_damage(snapshot["damaged"], as_json=cli.json)
             if once:
                 return code
+
+
+def _document(snapshot: Stats) -> Stats:
+    hidden = [output.with_instants(topic, "at") for topic in snapshot.get("hidden", [])]
+    return output.with_instants(snapshot, "at") | {"hidden": hidden}
 
 
 def _snapshots(store: jjq.Store, topic: str | None) -> Iterator[Stats]:

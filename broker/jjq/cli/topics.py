@@ -19,6 +19,7 @@ from jjq.cli.parsing import Group, Parsed, Setting, option, settings
 from jjq.cli.usage import UsageError
 from jjq.engine.stats import Damaged, describe_existing
 from jjq.loading.options import ReadOptions
+from jjq.model import is_hidden
 
 group = Group("topic", "Create, inspect, change and delete topics.")
 _name = click.argument("topic")
@@ -219,7 +220,11 @@ def describe(cli: Invocation, topic: str) -> None:
         }
         for each in info["partitions"]
     ]
-    cli.show(info, output.pairs(summary), output.Table(rows))
+    drafts = [
+        {"DRAFT": draft["name"], "SIZE": output.size(draft["bytes"]), "CREATED": draft["at"]}
+        for draft in info.get("drafts", ())
+    ]
+    cli.show(info, output.pairs(summary), output.Table(rows), output.Table(drafts))
 
 
 @group.command(
@@ -333,11 +338,14 @@ def revert(cli: Invocation, topic: str, force: bool) -> None:
 @_name
 @arguments.yes_option
 def erase_replaced(cli: Invocation, topic: str, yes: bool) -> None:
-    """Delete the topic that this one replaced, without waiting a day."""
+    """Delete the topic that this one replaced, and all its drafts.
+
+    An overwrite or rebuild that is still running fails. To delete one draft, pass its name to `jjq topic delete`.
+    """
     with cli.open() as store:
-        confirm(yes, f"This deletes the earlier topic {output.plain(topic)}, so that it cannot be reverted to.")
+        confirm(yes, f"This deletes the earlier topic {output.plain(topic)} and all drafts. It cannot be reverted.")
         erased = store.erase_replaced(topic)
-    text = f"the earlier topic {topic} was erased" if erased else f"no earlier topic {topic} is kept"
+    text = f"the earlier topic {topic} and any drafts were erased" if erased else f"no earlier topic {topic} is kept"
     cli.show({"topic": topic, "erased": erased}, text)
 
 
@@ -365,6 +373,8 @@ def _document(topic: jjq.Topic) -> dict[str, Any]:
     info = output.with_instants(topic.describe(), "created_at")
     if "replaced" in info:
         info["replaced"] = output.with_instants(info["replaced"], "at", "kept_until")
+    if "drafts" in info:
+        info["drafts"] = [output.with_instants(draft, "at") for draft in info["drafts"]]
     return info
 
 
@@ -373,6 +383,8 @@ def _replaced(kept: dict[str, Any]) -> str:
 
 
 def _consumers(store: jjq.Store, topic: str) -> dict[str, Any]:
+    if is_hidden(topic):
+        return {"groups": [], "subscribers": [], "channels": []}
     try:
         groups = [each.name for each in store.groups(topic)]
     except jjq.InvalidArgument:  # the broker is of version 0.3.0 or older

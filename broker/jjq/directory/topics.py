@@ -99,6 +99,15 @@ class DirectoryTopics:
                     raise DamagedSegment(f"topic {name!r} is damaged: {error.message}", **error.details) from error
         return found
 
+    def used_bytes(self, topic_ids: Sequence[str]) -> dict[str, int]:
+        used = dict.fromkeys(topic_ids, 0)
+        for topic_id in topic_ids:
+            with contextlib.suppress(OSError):  # the topic was deleted
+                for path in (self._topics / topic_id).glob("[0-9]*/*"):
+                    with contextlib.suppress(OSError):
+                        used[topic_id] += path.stat().st_size
+        return used
+
     def modified_us(self, topic_id: str) -> int:
         """When any partition of the topic was last written. Raises OSError."""
         return max(map(layout.modified_us, (self._topics / topic_id).glob("[0-9]*/*")), default=0)

@@ -22,7 +22,7 @@ from jjq.api.topic_log import TopicReader
 from jjq.api.topic_state import Timestamp
 from jjq.base.patterns import glob
 from jjq.catalog.groups import GroupCatalog
-from jjq.engine import conditions, swap, topics
+from jjq.engine import conditions, hidden_topics, swap, topics
 from jjq.engine.consume import channel_admin, feed, groups, subscriber_admin, warming
 from jjq.engine.consume.channel import EngineChannel, all_channels
 from jjq.engine.consume.pubsub import EnginePubSub
@@ -114,8 +114,7 @@ class Engine(Backend):
         return topic
 
     def delete_topic(self, name: str) -> None:
-        topics.delete(self.context, topics.find(self.context, name))
-        topics.erase_replaced(self.context, name)
+        hidden_topics.delete_with_topic(self.context, topics.find(self.context, name))
 
     def draft_topic(
         self, name: str, mode: str, partitions: int | None, schema: pa.Schema | None, settings: dict[str, Any]
@@ -129,7 +128,7 @@ class Engine(Backend):
         return open_topic(self.context, swap.revert(self.context, name, force))
 
     def erase_replaced(self, name: str) -> bool:
-        if not (erased := topics.erase_replaced(self.context, name)):
+        if not (erased := hidden_topics.erase(self.context, name)):
             topics.find(self.context, name)  # reports a mistyped name
         return erased
 

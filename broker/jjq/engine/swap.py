@@ -16,12 +16,13 @@ from typing import Any
 import pyarrow as pa
 
 from jjq.api.stage import CommitRequest
-from jjq.catalog.pipes import PipeCatalog, PipeRow
+from jjq.catalog.pipes import PipeRow
 from jjq.catalog.rows import Driver, PartitionRow, Statements, topic_row, update_topic
 from jjq.catalog.writers import add_batch, known_batch
 from jjq.columns.declared_key import without_deleted
-from jjq.config import DAY_US, TopicConfig
+from jjq.config import TopicConfig
 from jjq.engine import topics
+from jjq.engine.hidden_topics import erase_after_rename, spare_name
 from jjq.engine.write import objects
 from jjq.engine.write.repeats import check_swap_in_effect, find_repeat
 from jjq.engine.write.swap_state import SwapState, check_state
@@ -43,14 +44,11 @@ from jjq.model import (
     TopicOffsets,
     TopicRow,
     is_hidden,
-    is_replaced,
     replaced_name,
     visible_name,
 )
 from jjq.storage.context import Context
-from jjq.storage.upkeep import STAGED_US
 
-KEPT_US = DAY_US  # how long a replaced topic is kept
 _log = logging.getLogger("jjq.topic")
 
 Plan = Callable[[Statements, Mapping[str, TopicRow]], Mapping[str, str]]
@@ -205,7 +203,12 @@ def rename(context: Context, name: str, new_name: str) -> TopicRow:
             raise _exists(new_name)
         return moves
 
-    return _move(context, [*moves, *moves.values()], plan)[new_name]
+    renamed = _move(context, [*moves, *moves.values()], plan)[new_name]
+    try:
+        erase_after_rename(context, name, renamed)
+    except JjqError as error:  # the rename has succeeded
+        _log.warning("maintenance will delete the drafts of topic %r: %s", name, error)
+    return renamed
 
 
 class _Stale(Exception):
@@ -238,7 +241,7 @@ def _move(context: Context, names: Sequence[str], plan: Plan, pipes: Collection[
                 moves = {old: new for old, new in plan(tx, found).items() if old in found}
                 for name in moves:
                     _check_unused(tx, found[name], pipes)
-                moves |= {name: _spare_name(found[name]) for name in found.keys() & moves.values() - moves.keys()}
+                moves |= {name: spare_name(found[name]) for name in found.keys() & moves.values() - moves.keys()}
                 return _rename(tx, [(found[old], new) for old, new in moves.items()], context.now_us())
 
     context.check_open(write=True)
@@ -249,15 +252,11 @@ def _move(context: Context, names: Sequence[str], plan: Plan, pipes: Collection[
     context.coordinator.notify_topic_list()
     for row in moved:
         try:
-            if row.name == _spare_name(row):
+            if row.name == spare_name(row):
                 topics.delete(context, row)
         except JjqError as error:  # the swap has succeeded
             _log.warning("maintenance will delete an earlier topic %r: %s", visible_name(row.name), error)
     return {row.name: row for row in moved}
-
-
-def _spare_name(row: TopicRow) -> str:
-    return replaced_name(visible_name(row.name), row.id)
 
 
 def _rename(tx: Statements, moves: Sequence[tuple[TopicRow, str]], now: int) -> list[TopicRow]:
@@ -312,33 +311,3 @@ def _check_lasting(name: str, *settings: Mapping[str, Any]) -> None:
 
 def _exists(name: str) -> TopicExists:
     return TopicExists(f"topic {name!r} already exists")
-
-
-def describe_replaced(context: Context, name: str) -> dict[str, Any]:
-    """The entry `replaced` of `Topic.describe`, or nothing."""
-    with contextlib.suppress(TopicDeleted):
-        if (row := context.catalog.topic(replaced_name(name))) is not None:
-            counts = context.catalog.segment_counts(row.id).values()
-            offsets = sum(each.end_offset - each.start_offset for each in context.catalog.partitions(row.id))
-            sizes = {"records": offsets - sum(each[3] for each in counts), "bytes": sum(each[1] for each in counts)}
-            at = _replaced_at(row)
-            return {"replaced": {"id": row.id, "at": at, "kept_until": at + KEPT_US, **sizes}}
-    return {}
-
-
-def _replaced_at(row: TopicRow) -> int:
-    return int(row.config[SWAP].get("swapped_at", row.named_at))
-
-
-def reap(context: Context, row: TopicRow, now: int) -> None:
-    """Deletes a hidden topic if it was replaced, or abandoned as a draft, long enough ago."""
-    if is_replaced(row.name):
-        is_due = row.name == _spare_name(row) or now - _replaced_at(row) >= KEPT_US
-    else:
-        is_due = (
-            now - row.created_at > STAGED_US
-            and now - context.storage.topics.modified_us(row.id) > STAGED_US
-            and not any(each.id in row.config[SWAP]["pipes"] for each in PipeCatalog(context.catalog.driver).all())
-        )
-    if is_due:
-        topics.delete(context, row)

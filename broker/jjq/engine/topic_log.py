@@ -17,7 +17,7 @@ from jjq.api.topic_log import TopicLog
 from jjq.api.topic_state import TopicState
 from jjq.catalog.commit_times import seeks_by_commit
 from jjq.config import has_snapshots
-from jjq.engine import past, swap, topics
+from jjq.engine import hidden_topics, past, topics
 from jjq.engine.snapshots import reading
 from jjq.engine.write import ephemeral, objects, staging, trimming
 from jjq.errors import JjqError
@@ -218,7 +218,7 @@ class EngineTopicLog(TopicLog):
             "partitions": partitions,
             "records": sum(each["records"] for each in partitions),
             "bytes": sum(each["bytes"] for each in partitions),
-            **swap.describe_replaced(self._context, topic.name),
+            **hidden_topics.describe(self._context, topic.name),
             **(
                 {"snapshot_bytes": sum(each.length for each in self.snapshots())}
                 if has_snapshots(topic.row.config)

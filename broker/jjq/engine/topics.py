@@ -41,7 +41,10 @@ def find(context: Context, name: str) -> TopicRow:
     context.check_open()
     row = context.catalog.topic(name)
     if row is None and is_hidden(name):
-        raise TopicNotFound(f"this draft of topic {visible_name(name)!r} was swapped in, was discarded or has expired")
+        raise TopicNotFound(
+            f"this draft of topic {visible_name(name)!r} was swapped in, was discarded or has expired; deleting or "
+            "renaming a topic, or erasing its replaced one, discards its drafts"
+        )
     if row is None:
         hint = which(name, context.catalog.topic_names())
         raise TopicNotFound(f"there is no topic {name!r} in {context.location}{hint and f'; {hint}'}")
@@ -197,15 +200,6 @@ def delete(context: Context, row: TopicRow) -> None:
     context.coordinator.notify_topic_list()
     for channel in channels:
         context.coordinator.forget_channel(channel)
-
-
-def erase_replaced(context: Context, name: str) -> bool:
-    """See `Store.erase_replaced`."""
-    rows = context.catalog.replaced_topics(name)
-    for row in rows:
-        with contextlib.suppress(TopicDeleted):
-            delete(context, row)
-    return bool(rows)
 
 
 def empty(context: Context, topic: TopicState) -> None:

@@ -107,3 +107,10 @@ SELECT k.channel_id, k.id, k.host, k.pid, k.started_at, (SELECT COALESCE(sum(l.p
 FROM channel_consumers k JOIN channels ch ON ch.id = k.channel_id WHERE :topic_id IN ('', ch.topic_id)
 AND EXISTS (SELECT FROM heartbeats h WHERE h.scope = 'consumer ' || k.id AND h.expires_at >= now_us())
 ORDER BY k.started_at, k.id
+
+-- name: used_bytes
+-- The key of a staged file has its topic's ID, unless it is a small part of a pack.
+SELECT n.id, ((SELECT COALESCE(sum(length), 0) FROM segments WHERE topic_id = n.id)
++ (SELECT COALESCE(sum(t.length), 0) FROM partitions p JOIN tails t ON t.uuid = p.active WHERE p.topic_id = n.id)
++ (SELECT COALESCE(sum(bytes), 0) FROM uploads WHERE state = 'pending' AND strpos(key, n.id) > 0))::bigint
+FROM unnest(:topic_ids::text[]) n(id)

@@ -48,6 +48,9 @@ class PostgresTopics:
                 found[name] = TopicOffsets(topic_id, name, tuple(PartitionOffsets(*row[2:]) for row in group))
         return found
 
+    def used_bytes(self, topic_ids: Sequence[str]) -> dict[str, int]:
+        return dict(self._driver.rows("used_bytes", topic_ids=list(topic_ids)))
+
     def modified_us(self, topic_id: str) -> int:
         return int(self._driver.rows("last_append", topic_id=topic_id)[0][0])
 

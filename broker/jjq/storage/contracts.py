@@ -98,6 +98,9 @@ class Topics(Protocol):
     def offsets(self, names: Sequence[str] | None, matching: Callable[[str], bool] | None) -> dict[str, TopicOffsets]:
         """See `Store.offsets`."""
 
+    def used_bytes(self, topic_ids: Sequence[str]) -> dict[str, int]:
+        """The space that each topic takes outside a cold store, including files that are staged but not committed."""
+
     def modified_us(self, topic_id: str) -> int:
         """When any partition was last written."""
 

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from jjq.base.checks import check_int
 from jjq.catalog.rows import PartitionRow
 from jjq.config import GRACE_US, TopicConfig
-from jjq.engine import swap
+from jjq.engine import hidden_topics
 from jjq.engine.consume import ephemeral_channels
 from jjq.engine.maintenance import retention, time_travel
 from jjq.engine.maintenance.compactor import STEP_ERRORS, Compactor
@@ -97,7 +97,7 @@ class Maintenance:
         topics = self._catalog.topics()
         if hidden := [topic for topic in topics if is_hidden(topic.name)]:
             for topic in hidden:
-                self._try(topic.name, swap.reap, self._context, topic, self._now())
+                self._try(topic.name, hidden_topics.reap, self._context, topic, self._now())
             topics = self._catalog.topics()
         valid = [topic for topic in topics if self._try(topic.name, TopicConfig.from_dict, topic.config)]
         self._try("rolling", self._roll, valid)

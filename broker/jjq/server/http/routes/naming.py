@@ -66,7 +66,7 @@ async def revert_topic(request: Request) -> dict[str, Any]:
     "DELETE",
     "/api/topics/{topic}/replaced",
     "topic.erase",
-    "Delete the topic that this one replaced, if it is kept.",
+    "Delete the topic that this one replaced, and all its drafts.",
     parameters=[TOPIC],
 )
 async def erase_replaced(request: Request) -> None:

@@ -96,6 +96,8 @@ def described(topic: Topic) -> dict[str, Any]:
     found = topic.describe()
     if kept := found.get("replaced"):
         kept |= {name: instant(kept[name]) for name in ("at", "kept_until")}
+    for draft in found.get("drafts", ()):
+        draft["at"] = instant(draft["at"])
     # `schema` is an object, and JavaScript reorders keys that look like numbers.
     columns = [{"name": each.name, "type": str(each.type), "nullable": each.nullable} for each in topic.schema or ()]
     return {**found, "created_at": instant(found["created_at"]), "paused": topic.paused, "columns": columns or None}

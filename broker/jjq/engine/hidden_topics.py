@@ -1,0 +1,107 @@
+"""Reports, erases and expires drafts and replaced topics."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable
+from typing import Any
+
+from jjq.catalog.pipes import PipeCatalog
+from jjq.catalog.rows import topic_row
+from jjq.config import DAY_US
+from jjq.engine import topics
+from jjq.errors import TopicDeleted
+from jjq.model import SWAP, TopicRow, is_replaced, replaced_name, visible_name
+from jjq.storage.context import Context
+from jjq.storage.upkeep import STAGED_US
+
+KEPT_US = DAY_US  # how long a replaced topic is kept
+
+
+def spare_name(row: TopicRow) -> str:
+    """The name of a replaced topic that awaits deletion."""
+    return replaced_name(visible_name(row.name), row.id)
+
+
+def _find(context: Context, name: str | None) -> list[tuple[TopicRow, int, int]]:
+    """The hidden topics of one name or of all, oldest first, with the records and bytes of their closed segments."""
+    rows = context.catalog.driver.rows("hidden_topics", pattern="#%" if name is None else f"#%:{name}")
+    return [(topic_row(row), int(row[-2]), int(row[-1])) for row in rows if name in (None, visible_name(row[1]))]
+
+
+def statistics(context: Context, name: str | None) -> list[dict[str, Any]]:
+    """The entry `hidden` of `Store.stats`."""
+    return _reports(context, _find(context, name))
+
+
+def _reports(context: Context, found: list[tuple[TopicRow, int, int]]) -> list[dict[str, Any]]:
+    drafts = [row.id for row, _, _ in found if not is_replaced(row.name)]
+    used = context.storage.topics.used_bytes(drafts) if drafts else {}
+    return [
+        {
+            "topic": visible_name(row.name),
+            "kind": "replaced" if is_replaced(row.name) else "draft",
+            "name": row.name,
+            "id": row.id,
+            "at": _hidden_at(row),
+            "bytes": max(size, used.get(row.id, 0)),
+        }
+        for row, _, size in found
+    ]
+
+
+def describe(context: Context, name: str) -> dict[str, Any]:
+    """The entries `replaced` and `drafts` of `Topic.describe`, if it has them."""
+    found = _find(context, name)
+    drafts = [report for report in _reports(context, found) if report["kind"] == "draft"]
+    entries: dict[str, Any] = {"drafts": drafts} if drafts else {}
+    for row, records, size in found:
+        if row.name == replaced_name(name):
+            at = _hidden_at(row)
+            entries["replaced"] = {
+                "id": row.id,
+                "at": at,
+                "kept_until": at + KEPT_US,
+                "records": records,
+                "bytes": size,
+            }
+    return entries
+
+
+def _hidden_at(row: TopicRow) -> int:
+    return int(row.config.get(SWAP, {}).get("swapped_at", row.named_at))
+
+
+def erase(context: Context, name: str, only: Callable[[TopicRow], object] = bool) -> bool:
+    """Deletes the drafts and replaced topics of a name, and returns whether there were any."""
+    rows = [row for row, _, _ in _find(context, name) if only(row)]
+    for row in rows:
+        with contextlib.suppress(TopicDeleted):  # also if it has been swapped in meanwhile
+            topics.delete(context, row)
+    return bool(rows)
+
+
+def delete_with_topic(context: Context, row: TopicRow) -> None:
+    """Deletes a topic and its hidden ones. Drafts go first too, so that an interrupted call can be repeated."""
+    erase(context, row.name, lambda hidden: not is_replaced(hidden.name))
+    topics.delete(context, row)
+    erase(context, row.name)
+
+
+def erase_after_rename(context: Context, old_name: str, renamed: TopicRow) -> None:
+    """Deletes the drafts that were to replace a topic. They cannot be swapped in, and its erasure would miss them."""
+    erase(context, old_name, lambda row: row.config[SWAP].get("replaces") and row.created_at <= renamed.named_at)
+
+
+def reap(context: Context, row: TopicRow, now: int) -> None:
+    """Deletes a hidden topic if it was replaced, or abandoned as a draft, long enough ago."""
+    if is_replaced(row.name):
+        is_due = row.name == spare_name(row) or now - _hidden_at(row) >= KEPT_US
+    else:
+        is_due = (
+            now - row.created_at > STAGED_US
+            and now - context.storage.topics.modified_us(row.id) > STAGED_US
+            and not any(pipe.id in row.config[SWAP]["pipes"] for pipe in PipeCatalog(context.catalog.driver).all())
+        )
+    if is_due:
+        topics.delete(context, row)

@@ -27,3 +27,13 @@ SELECT t.id, t.name, t.partitions, t.config, t.schema_version, t.created_at, s.s
 (SELECT COALESCE(SUM(length), 0) FROM segments WHERE topic_id = t.id)
 FROM topics t JOIN topic_schemas s ON s.topic_id = t.id AND s.version = t.schema_version
 WHERE t.name > '#' AND t.name < '#s' AND t.name LIKE :pattern ORDER BY t.created_at, t.id
+
+-- name: highest_lineage
+SELECT MAX(lineage) FROM partitions WHERE topic_id = :topic_id
+
+-- name: add_topic_lineage
+INSERT INTO lineages (topic_id, partition, number, start_offset)
+SELECT topic_id, partition, :number, end_offset FROM partitions WHERE topic_id = :topic_id
+
+-- name: set_topic_lineage
+UPDATE partitions SET lineage = :number WHERE topic_id = :topic_id

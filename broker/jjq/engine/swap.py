@@ -21,7 +21,7 @@ from jjq.catalog.rows import Driver, PartitionRow, Statements, topic_row, update
 from jjq.catalog.writers import add_batch, known_batch
 from jjq.columns.declared_key import without_deleted
 from jjq.config import TopicConfig
-from jjq.engine import topics
+from jjq.engine import succession, topics
 from jjq.engine.hidden_topics import erase_after_rename, spare_name
 from jjq.engine.write import objects
 from jjq.engine.write.repeats import check_swap_in_effect, find_repeat
@@ -275,6 +275,7 @@ def _rename(tx: Statements, moves: Sequence[tuple[TopicRow, str]], now: int) -> 
     values = [{"id": row.id, "name": row.name, "created_at": row.created_at} for row in renamed]
     # Names must be unique after every statement.
     tx.run_many("rename_topic", [*(each | {"name": f"#{each['id']}"} for each in values), *values])
+    succession.begin(tx, [row for row, _ in moves], renamed)
     for row in renamed:
         update_topic(tx, row)
     return renamed

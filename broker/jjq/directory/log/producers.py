@@ -22,6 +22,7 @@ from jjq.format.flatbuffers import NotAMessage
 from jjq.format.requests import Append, Request
 from jjq.format.sequences import LIFETIME_US, REMEMBERED, OutOfSequence, ProducerBatch, find_duplicate, from_mark
 from jjq.format.stream import StreamReader
+from jjq.model import SWAP
 
 Recent = dict[int, list[ProducerBatch]]  # by producer
 
@@ -134,6 +135,11 @@ class Producers:
             for producer in (self._unsaved if lineage == self._lineage else ())
             if all(each.base < self._recent[producer][-1].base for each in self._stored(producer))
         }
+        if self._unsaved and (topic := self._catalog.topic_by_id(self._topic_id)) and SWAP in topic.config:
+            # A revert or rename has dropped the earlier batches on purpose.
+            self._unsaved = {
+                producer for producer in self._unsaved if self._recent[producer][-1].appended_at >= topic.named_at
+            }
         self._save(active.appended_at)
         self._recent = {}
         self._file, self._lineage, self._scanned_to = active.uuid, lineage, active.base

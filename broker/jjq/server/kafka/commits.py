@@ -11,7 +11,7 @@ from jjq.errors import JjqError
 from jjq.model import GroupOffset
 from jjq.server.auth.guard import NEEDS
 from jjq.server.kafka.codes import Code, KafkaError
-from jjq.server.kafka.epochs import NO_EPOCH, epoch_of, is_own, lineage_of
+from jjq.server.kafka.epochs import NO_EPOCH, epoch_of, is_own
 from jjq.server.kafka.messages import Reply
 from jjq.server.kafka.offsets import Partitions
 from jjq.server.kafka.state import Client
@@ -58,10 +58,10 @@ def commit(client: Client, body: Any, generation: int | None) -> Codes | None:
         try:
             with client.translated():
                 topic, current = partitions.find(name, each.partition_index)
+                lineage = partitions.lineage_of(topic, current, each.committed_leader_epoch)
             metadata = (each.committed_metadata or "").encode()
             if len(metadata) > _MAX_METADATA:
                 raise KafkaError(Code.OFFSET_METADATA_TOO_LARGE)
-            lineage = lineage_of(topic, current.lineage, each.committed_leader_epoch)
             if lineage is None and generation is None:  # it may as well have been copied from another jjq store
                 message = f"refused a commit of the group {body.group_id!r}: its leader epoch is older than {name!r}"
                 client.state.refusals.warn((body.group_id, name), f"{message}; commit without an epoch")

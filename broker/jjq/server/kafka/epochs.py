@@ -1,27 +1,25 @@
 """Leader epochs, by which Kafka's clients notice that offsets were reused.
 
 An epoch must grow when a topic is created again, and when a partition starts a new lineage. It is therefore a time in
-seconds: the topic's creation plus the lineage, or the lineage itself if a failover or backup took it from the clock.
+seconds: the topic's creation plus the lineage, or the lineage itself if that was taken from the clock.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterable
+
 from jjq.api.topic import Topic
-from jjq.model import PartitionOffsets
+from jjq.base.epochs import ORIGIN_S, epoch_s
+from jjq.model import SWAP, PartitionOffsets
 from jjq.server.kafka.codes import Code, KafkaError
 
 NO_EPOCH = -1
-_ORIGIN_S = 1_600_000_000  # epochs have 31 bits, which last until 2088
 _OWN_FROM = 1 << 26  # a time in 2022. Kafka counts its epochs from 0, and Go clients send 0 for none
 MAX_HOLD_S = 2.0  # a topic that is further in the future was created under a wrong clock
 
 
 def epoch_of(created_at: int, lineage: int) -> int:
-    return _first_epoch(created_at) + lineage if lineage < _ORIGIN_S else lineage - _ORIGIN_S + 1
-
-
-def _first_epoch(created_at: int) -> int:
-    return max(created_at // 1_000_000 - _ORIGIN_S, 0)
+    return epoch_s(created_at, lineage) - ORIGIN_S  # epochs have 31 bits, which last until 2088
 
 
 def hold_s(created_at: int, now: int) -> float:
@@ -41,20 +39,17 @@ def check_epoch(claimed: int, current: int) -> None:
         raise KafkaError(Code.FENCED_LEADER_EPOCH if claimed < current else Code.UNKNOWN_LEADER_EPOCH)
 
 
-def lineage_of(topic: Topic, current: int, epoch: int) -> int | None:
-    """The lineage that had this epoch, or None if the epoch belongs to an earlier topic with the same name."""
-    first = _first_epoch(topic.created_at)
+def lineage_of(topic: Topic, current: int, epoch: int, known: Callable[[], Iterable[int]]) -> int | None:
+    """The latest of the `known` lineages up to an epoch, or None if that is from before the topic got its name."""
     if not is_own(epoch) or epoch >= epoch_of(topic.created_at, current):
         return current
-    if epoch < first:
+    if epoch + ORIGIN_S < max(epoch_s(topic.created_at, 0), topic.row.config.get(SWAP, {}).get("first_epoch_s", 0)):
         return None
-    # A shared store's lineages are 0 and then times. A directory's are counted, until a backup makes them times too.
-    return epoch - first if current < _ORIGIN_S or epoch == first else epoch + _ORIGIN_S - 1
+    return max((number for number in known() if epoch_of(topic.created_at, number) <= epoch), default=0)
 
 
-def end_of_epoch(topic: Topic, offsets: PartitionOffsets, epoch: int) -> int:
-    """The offset up to which records that were read in `epoch` are still those of the log."""
-    lineage = lineage_of(topic, offsets.lineage, epoch)
+def end_of_lineage(topic: Topic, offsets: PartitionOffsets, lineage: int | None) -> int:
+    """The offset up to which records that were read in a lineage are still those of the log."""
     if lineage is None:
         return 0
     reused = None if lineage == offsets.lineage else topic.reader.check_lineage(offsets.partition, offsets.end, lineage)

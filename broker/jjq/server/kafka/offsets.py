@@ -12,11 +12,18 @@ from jjq.base.checks import MAX_INT
 from jjq.errors import DamagedSegment, DataLoss
 from jjq.model import PartitionOffsets, TopicOffsets
 from jjq.server.kafka.codes import Code, KafkaError
-from jjq.server.kafka.epochs import check_epoch, end_of_epoch, epoch_of, hold_s
+from jjq.server.kafka.epochs import check_epoch, end_of_lineage, epoch_of, hold_s, lineage_of
 from jjq.server.kafka.messages import Reply, Request
 from jjq.server.kafka.records import NO_TIMESTAMP
 from jjq.server.kafka.state import Client, check_partition
-from jjq.server.operations.internals import bases_of, first_records, highest_times, may_have_bases, store_time_us
+from jjq.server.operations.internals import (
+    bases_of,
+    first_records,
+    highest_times,
+    lineage_numbers,
+    may_have_bases,
+    store_time_us,
+)
 
 _LATEST, _EARLIEST, _HIGHEST_TIMESTAMP = -1, -2, -3
 
@@ -28,6 +35,7 @@ class Partitions:
         self._client = client
         self._errors: dict[str, KafkaError] = {}
         self._offsets: dict[str, TopicOffsets] = {}
+        self._lineages = functools.cache(functools.partial(lineage_numbers, client.state.store))
         self._now = store_time_us(client.state.store)  # before the offsets are read
         allowed = [
             name for name in dict.fromkeys(names) if self._attempt(name, client.caller.authorize, operation, name)
@@ -60,6 +68,9 @@ class Partitions:
         topic, offsets = self._client.state.topic(name, found.id), found.partitions[partition]
         check_epoch(epoch, epoch_of(topic.created_at, offsets.lineage))
         return topic, offsets
+
+    def lineage_of(self, topic: Topic, offsets: PartitionOffsets, epoch: int) -> int | None:
+        return lineage_of(topic, offsets.lineage, epoch, lambda: self._lineages(topic.id).get(offsets.partition, ()))
 
     def hold_s(self, topic: Topic, offsets: PartitionOffsets) -> float:
         return hold_s(topic.created_at, self._now) if offsets.end else 0.0
@@ -143,7 +154,9 @@ def offset_for_leader_epoch(client: Client, request: Request) -> Reply:
         try:
             with client.translated():
                 topic, offsets = partitions.find(name, asked.partition, asked.current_leader_epoch)
-                reply["end_offset"] = end_of_epoch(topic, offsets, asked.leader_epoch)
+                reply["end_offset"] = end_of_lineage(
+                    topic, offsets, partitions.lineage_of(topic, offsets, asked.leader_epoch)
+                )
                 reply["leader_epoch"] = min(asked.leader_epoch, epoch_of(topic.created_at, offsets.lineage))
         except KafkaError as error:
             reply["error_code"] = error.code

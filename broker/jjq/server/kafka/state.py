@@ -116,9 +116,9 @@ class State:
         """Recent handles for those of the topics that exist."""
         return self._topics.get_all(names, internals(self.store).topics_named)
 
-    def note_topic(self, name: str, topic_id: str) -> None:
+    def note_topic(self, name: str, topic_id: str, created_at: int) -> None:
         """Drop the handle of an earlier topic with this name, which can still be read if it was replaced."""
-        if (topic := self._topics.get(name)) is not None and topic.id != topic_id:
+        if (topic := self._topics.get(name)) is not None and (topic.id, topic.created_at) != (topic_id, created_at):
             self._topics.forget(name)
 
     def topic(self, name: str, topic_id: str | None = None) -> Topic:

@@ -43,7 +43,7 @@ def metadata(client: Client, request: Request) -> Reply:
             if name not in found:
                 raise KafkaError(Code.UNKNOWN_TOPIC_OR_PARTITION)
             topic_id, created_at, lineages = found[name]
-            client.state.note_topic(name, topic_id)
+            client.state.note_topic(name, topic_id, created_at)
             reply["partitions"] = [
                 _partition(nodes, topic_id, created_at, factors.get(topic_id, 1), *each) for each in enumerate(lineages)
             ]

@@ -184,6 +184,14 @@ def store_time_us(store: Store) -> int:
     return store.context.now_us()
 
 
+def lineage_numbers(store: Store, topic_id: str) -> dict[int, list[int]]:
+    """The lineages after the first, by partition."""
+    found: dict[int, list[int]] = {}
+    for partition, number, _ in store.context.catalog.driver.rows("topic_lineage_starts", topic_id=topic_id):
+        found.setdefault(partition, []).append(number)
+    return found
+
+
 def new_shared_reads(store: Store) -> SharedReads:
     return SharedReads(store.context)
 

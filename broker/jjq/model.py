@@ -504,6 +504,15 @@ class TopicRow:
         """The ID of the first topic in a series of replacements. It identifies a table across corrections."""
         return str(self.config.get(SWAP, {}).get("origin", self.id))
 
+    @property
+    def last_visible_as(self) -> str | None:
+        """The name that a replaced topic had when it was replaced. None if version 0.5.0 renamed it, or repair lost that."""
+        state = self.config.get(SWAP, {})
+        if state.get("swapped_at") == self.named_at:
+            return visible_name(self.name)
+        name: str | None = state.get("last_visible_as")
+        return name
+
 
 @dataclass(frozen=True, slots=True)
 class SubscriberRow:

@@ -256,3 +256,14 @@ def test_commands_show_and_delete_drafts(tmp_path):
     run("topic", "delete", draft.name, "--yes")
     run("topic", "erase-replaced", "never", "--yes")
     assert json.loads(run("stats", "--json"))["hidden"] == []
+
+
+def test_a_follower_gets_no_record_from_after_a_rename(store):
+    topic = store.create_topic("t")
+    with contextlib.closing(store.backend.follow(topic, {0: (0, 0)}, None, False)) as batches:
+        for _ in range(3):
+            topic.push(b"public")
+            assert [record.value for record in next(batches)] == [b"public"]
+        store.rename_topic("t", "u").push(b"private")
+        with pytest.raises(jjq.TopicDeleted):
+            next(batches)

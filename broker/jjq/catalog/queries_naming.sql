@@ -37,3 +37,7 @@ SELECT topic_id, partition, :number, end_offset FROM partitions WHERE topic_id =
 
 -- name: set_topic_lineage
 UPDATE partitions SET lineage = :number WHERE topic_id = :topic_id
+
+-- name: channel_letter_topics
+SELECT dead_letter FROM channels
+UNION SELECT t.name FROM topics t JOIN meta m ON m.key IN ('dead letters ' || t.id, 'channel letters ' || t.id)

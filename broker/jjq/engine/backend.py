@@ -44,6 +44,7 @@ from jjq.model import (
     StagedFile,
     TopicLineages,
     TopicOffsets,
+    TopicRow,
     WriterInfo,
     check_named,
     is_hidden,
@@ -124,8 +125,8 @@ class Engine(Backend):
     def swap_topic(self, name: str, expected: TopicOffsets | None, batch: CommitRequest) -> Topic:
         return open_topic(self.context, swap.swap_once(self.context, name, expected, batch))
 
-    def revert_topic(self, name: str, force: bool) -> Topic:
-        return open_topic(self.context, swap.revert(self.context, name, force))
+    def revert_topic(self, name: str, force: bool, authorize: Callable[[TopicRow], object] = bool) -> Topic:
+        return open_topic(self.context, swap.revert(self.context, name, force, authorize))
 
     def erase_replaced(self, name: str) -> bool:
         if not (erased := hidden_topics.erase(self.context, name)):

@@ -22,10 +22,10 @@ from jjq.base.background import overlapped
 from jjq.base.checks import MAX_INT
 from jjq.columns.records import METADATA
 from jjq.engine.bases import BaseReplaced, bases_of, rows_of
-from jjq.engine.topic_log import log_reader
+from jjq.engine.topic_log import context_of, log_reader
 from jjq.errors import DamagedSegment, DataLoss, JjqError, TopicDeleted
 from jjq.format.sealed import BATCH_BYTES, rebatch
-from jjq.model import PartitionOffsets, Slice, TableSnapshot
+from jjq.model import PartitionOffsets, Slice, TableSnapshot, is_replaced
 from jjq.storage.cache import SegmentPins
 from jjq.storage.context import Context
 from jjq.storage.contracts import OffsetRange
@@ -69,13 +69,14 @@ class Loss(NamedTuple):
 class Part:
     """The result for one position. Its members raise TopicDeleted, DamagedSegment or StoreError for it alone."""
 
-    __slots__ = ("_bases", "_offsets", "_slices", "max_bytes", "position", "reader", "wanted")
+    __slots__ = ("_bases", "_name", "_offsets", "_slices", "max_bytes", "position", "reader", "wanted")
 
     def __init__(self, wanted: Wanted, pinned: LogReader | None = None) -> None:
         self.wanted, self.max_bytes = wanted, wanted.max_bytes
         self.reader = pinned or log_reader(wanted.topic)
         self._offsets = None if pinned is None else pinned.offsets(wanted.partition)
         self._slices: list[Slice] | None = None
+        self._name = self.reader.pinned_name
         self._bases: dict[str, dict[int, TableSnapshot]] = {}  # by topic ID; the parts of a read share it
         self.position = wanted.offset  # after the batches that have been taken
 
@@ -110,6 +111,13 @@ class Part:
         except (TopicDeleted, DamagedSegment):
             return True
 
+    def check_name(self) -> None:
+        """Raises TopicDeleted if there is news, but the topic has lost the name by which the reader was authorized."""
+        topic = self.wanted.topic
+        if self.offsets.end != self.wanted.offset and self._name != topic.name and not is_replaced(topic.name):
+            context_of(topic).catalog.check_current(topic.id, topic.name)  # only after the offsets have been read
+            self._name = topic.name
+
     def check(self) -> Loss | None:
         """The loss, if the position has expired or its offset was reused. Only `read` finds missing records."""
         topic, partition, offset, lineage, *_ = self.wanted
@@ -127,6 +135,7 @@ class Part:
 
     def _renew(self) -> None:
         self.reader, self._offsets, self._slices, self._bases = self.reader.origin, None, None, {}
+        self._name = None
 
     @property
     def slices(self) -> list[Slice]:
@@ -202,6 +211,7 @@ class Part:
     def or_loss(self, read: Callable[[list[Slice]], Result]) -> Result | Loss:
         """Calls `read` with the plan, unless the position is lost. In a base, the plan is empty."""
         while (loss := self.check()) is None:
+            self.check_name()
             lineage = self.offsets.lineage
             try:
                 return read([] if self.base else self.slices)

@@ -44,6 +44,7 @@ from jjq.model import (
     TopicOffsets,
     TopicRow,
     is_hidden,
+    is_replaced,
     replaced_name,
     visible_name,
 )
@@ -166,13 +167,14 @@ def swap_once(context: Context, name: str, expected: TopicOffsets | None, batch:
     return context.topic_row(new.id)
 
 
-def revert(context: Context, name: str, force: bool) -> TopicRow:
-    """See `Store.revert_topic`."""
+def revert(context: Context, name: str, force: bool, authorize: Callable[[TopicRow], object] = bool) -> TopicRow:
+    """See `Store.revert_topic`. `authorize` gets the replaced topic while it is locked, and may raise."""
     kept = replaced_name(name)
 
     def plan(tx: Statements, found: Mapping[str, TopicRow]) -> dict[str, str]:
         if kept not in found:
             raise TopicNotFound(f"there is no earlier topic {name!r} to revert to; a replaced topic is kept for a day")
+        authorize(found[kept])
         current = found.get(name)
         if current and not force and _written(tx, current) > current.config.get(SWAP, {}).get("written", 0):
             raise CommitConflict(
@@ -270,6 +272,9 @@ def _rename(tx: Statements, moves: Sequence[tuple[TopicRow, str]], now: int) -> 
         state = state | {"at": now, "names": names}
         if is_hidden(row.name) != is_hidden(name):
             state |= {"swapped_at": now, "written": _written(tx, row)}
+            state.pop("last_visible_as", None)
+        elif is_replaced(name):
+            state["last_visible_as"] = row.last_visible_as
         created_at = row.created_at if is_hidden(name) else now  # Kafka's clients detect a new topic by this
         renamed.append(replace(row, name=name, config=row.config | {SWAP: state}, created_at=created_at))
     values = [{"id": row.id, "name": row.name, "created_at": row.created_at} for row in renamed]

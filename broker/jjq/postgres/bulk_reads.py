@@ -21,14 +21,16 @@ class PostgresBulkReads:
     def __init__(self, driver: PostgresDriver, tails: Tails, metadata: TopicCache, idle: IdleEnds) -> None:
         self._driver, self._tails, self._metadata, self._idle = driver, tails, metadata, idle
 
-    def cover(self, ranges: Sequence[tuple[str, OffsetRange]], since: float | None) -> list[Coverage | None]:
+    def cover(
+        self, ranges: Sequence[tuple[str, OffsetRange]], since: float | None
+    ) -> tuple[list[Coverage | None], dict[str, str]]:
         if since is not None and (ends := self._idle.unchanged(ranges, since)) is not None:
-            return [Coverage(each, []) for each in ends]
+            return [Coverage(each, []) for each in ends], {}
         began, rows = time.monotonic(), self._tails.cover_all(ranges)
         found = [row and coverage(each, *row) for (_, each), row in zip(ranges, rows, strict=True)]
         if since is not None:
             self._idle.note([(t, each.offsets) for (t, _), each in zip(ranges, found, strict=True) if each], began)
-        return found
+        return found, {topic_id: str(row[0].name) for (topic_id, _), row in zip(ranges, rows, strict=True) if row}
 
     def reader(self, topic_id: str, segment: Segment) -> InlineReader:
         return InlineReader(self._driver, segment.uuid, self._metadata.of(topic_id).physical(segment.schema_version))

@@ -52,6 +52,7 @@ WHERE p.topic_id = :topic_id AND p.partition = ANY(:partitions::bigint[])
 -- name: covering_segments
 SELECT p.partition, p.start_offset, p.end_offset, p.lineage, p.prefix_max_ts, p.active, p.active_schema,
 t.end_offset, t.length, t.min_ts, t.max_ts, t.prefix_max_ts, t.appended_at, r.number,
+(SELECT name FROM topics WHERE id = p.topic_id),
 s.uuid, s.kind, s.base, s.end_offset, s.length, s.crc, s.meta_crc, s.schema_version, s.min_ts, s.max_ts, s.prefix_max_ts,
 s.appended_at, s.level, (SELECT u.key FROM uploads u WHERE u.subject = s.uuid AND u.state = 'live')
 FROM unnest(:topic_ids::text[], :partitions::bigint[], :starts::bigint[], :ends::bigint[])

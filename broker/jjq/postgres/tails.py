@@ -21,6 +21,7 @@ class End(NamedTuple):
     offsets: PartitionOffsets
     prefix_max_ts: int
     active: Segment | None
+    name: str | None = None  # the topic's, from `cover`
 
 
 class Tails:
@@ -60,9 +61,9 @@ class Tails:
         for row in self._driver.rows(
             "covering_segments", topic_ids=topic_ids, partitions=partitions, starts=starts, ends=ends
         ):
-            number, *segment = row[_END_COLUMNS:]
+            number, name, *segment = row[_END_COLUMNS:]
             if number not in found:
-                found[number] = self._end(row), []
+                found[number] = self._end(row)._replace(name=name), []
             if segment[0] is not None:
                 found[number][1].append(Segment(*segment))
         return [found.get(number) for number in range(1, len(ranges) + 1)]

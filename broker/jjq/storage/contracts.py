@@ -163,11 +163,15 @@ class LiveSegments(Protocol):
 class BulkReads(Protocol):
     """Answers for any number of topics and partitions in one round trip. Ranges come with their topics' IDs."""
 
-    def cover(self, ranges: Sequence[tuple[str, OffsetRange]], since: float | None) -> list[Coverage | None]:
+    def cover(
+        self, ranges: Sequence[tuple[str, OffsetRange]], since: float | None
+    ) -> tuple[list[Coverage | None], dict[str, str]]:
         """Like `SegmentSource.cover`, at one moment and with exact ends. A deleted topic gives None.
 
         If all ranges start at their partitions' ends, the result may be that of a recent check that began after the
         monotonic time `since`.
+
+        Also returns the current names by topic ID, unless an earlier check answers.
         """
 
     def scan(self, ranges: Sequence[tuple[str, StreamRange]]) -> list[Batches]:

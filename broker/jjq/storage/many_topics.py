@@ -16,7 +16,7 @@ def pin_readers(ranges: Sequence[tuple[LogReader, OffsetRange]], since: float | 
     """
     if not ranges or (bulk := ranges[0][0].source.bulk) is None:
         return [None] * len(ranges)
-    covered = bulk.cover([(reader.topic_id, each) for reader, each in ranges], since)
+    covered, names = bulk.cover([(reader.topic_id, each) for reader, each in ranges], since)
     by_reader: dict[LogReader, list[tuple[OffsetRange, Coverage]]] = {}
     for (reader, each), found in zip(ranges, covered, strict=True):
         if found is not None:
@@ -24,6 +24,7 @@ def pin_readers(ranges: Sequence[tuple[LogReader, OffsetRange]], since: float | 
     taken = {reader: reader._pinned_to(*zip(*pairs, strict=True)) for reader, pairs in by_reader.items()}
     for pinned in taken.values():  # they share one lookup of the bucket's address
         pinned._cold = next(iter(taken.values()))._cold
+        pinned.pinned_name = names.get(pinned.topic_id)
     return [None if found is None else taken[reader] for (reader, _), found in zip(ranges, covered, strict=True)]
 
 

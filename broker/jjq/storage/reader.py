@@ -60,6 +60,7 @@ class LogReader:
         # Sealed files are immutable, so repeated filters can reuse their statistics without opening them.
         self._whole_bounds = functools.lru_cache(maxsize=_CACHED_BOUNDS)(self._read_whole_bounds)
         self._pinned: PinnedState | None = None
+        self.pinned_name: str | None = None  # the topic's name when `pin_readers` took this reader, if it read that
         self._origin: LogReader | None = None  # the reader that `_pinned` was taken from
 
     @property

@@ -70,3 +70,13 @@ def test_truncation_between_a_counted_and_a_restored_lineage_is_reported(broker)
         begin_lineage(broker.store, number, offset)
     assert [end_of_epoch(wire, epoch) for epoch in [*epochs, epochs[-1] + 1]] == [2, 4, 6, 6]
     assert (wire.commit("g", "t", 5, epoch=epochs[1]), wire.committed("g", "t")) == (0, 4)
+
+
+def test_fetch_follows_the_name_at_once(each_broker, monkeypatch):
+    monkeypatch.setattr("jjq.server.operations.topics._FRESH_S", 600)
+    store, wire = each_broker.store, each_broker.wire()
+    store.create_topic("t").push(b"public")
+    assert len(records_in(wire.fetch("t", 0).records)) == 1
+    store.rename_topic("t", "u").push(b"private")
+    reply = wire.fetch("t", 1)
+    assert (reply.error_code, reply.high_watermark) == (Code.UNKNOWN_TOPIC_OR_PARTITION, -1)

@@ -16,6 +16,7 @@ import pyarrow as pa
 
 from jjq.api.channel import dead_letter_name
 from jjq.api.topic import Topic
+from jjq.catalog.pipes import PipeCatalog
 from jjq.columns.casting import conform
 from jjq.columns.evolution import merge_schemas
 from jjq.columns.schema import RAW
@@ -67,10 +68,20 @@ def is_default(name: str, topic: str, channel: str) -> bool:
     return re.fullmatch(rf"{re.escape(first)}(-\d+)?", name) is not None
 
 
+def named_by_pipes(context: Context) -> set[str]:
+    return {str(pipe.settings.dead_letter) for pipe in PipeCatalog(context.catalog.driver).all()}
+
+
+def used_by_channels(context: Context) -> set[str]:
+    """The topics that a channel names for its dead letters, or to which one has sent any."""
+    return {name for (name,) in context.catalog.driver.rows("channel_letter_topics")}
+
+
 def default_name(context: Context, topic: str, channel: str, *, unused: bool = False) -> str:
-    """`<topic>.<channel>.dead`, with `-2`, `-3` and so on if another channel has that name or, with `unused`, a topic."""
+    """`<topic>.<channel>.dead`, with `-2`, `-3` and so on if a pipe or channel has it or, with `unused`, a topic."""
     first = dead_letter_name(topic, channel, None)
     taken = {each.dead_letter for each in context.catalog.channels() if (each.topic, each.name) != (topic, channel)}
+    taken |= named_by_pipes(context)
 
     def is_free(name: str) -> bool:
         if name in taken:
@@ -126,7 +137,10 @@ def find_or_create(context: Context, topic: Topic, channel: ChannelRow) -> Topic
             context, channel.dead_letter, None, topic.schema, False, settings | {"sync": topic.config.sync}
         )
     except TopicExists:
-        return find_topic(context, channel.dead_letter)
+        dead = find_topic(context, channel.dead_letter)
+        if context.catalog.meta(key := f"channel letters {dead.id}") is None:
+            context.catalog.set_meta(key, "")
+        return dead
     context.catalog.driver.run(
         "set_meta", durable=True, key=f"dead letters {row.id}", value=f"{topic.name} {channel.name}"
     )

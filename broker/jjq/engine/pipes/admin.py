@@ -17,6 +17,7 @@ from jjq.api.topic import Topic
 from jjq.catalog.pipes import BLOCKED, Overtaken, PipeCatalog, PipeRow, Progress
 from jjq.columns.evolution import schema_from_text
 from jjq.engine import topics
+from jjq.engine.consume.dead_letter_topics import used_by_channels
 from jjq.engine.pipes.source import source_offsets, start_positions
 from jjq.engine.topic_log import open_topic
 from jjq.errors import Hint, InvalidArgument, PipeExists
@@ -54,7 +55,8 @@ class EnginePipes:
             if not each.rebuild and (each.settings.dead_letter, each.settings.target) == (source.name, settings.target):
                 settings = inherited(context, settings, each)
         dead = settings.dead_letter or check_name(f"{name}.dead", "topic")
-        check_dead_letter(dead, dead == f"{default_name(known, settings)}.dead" and not context.catalog.topic(dead))
+        is_free = not context.catalog.topic(dead) and dead not in used_by_channels(context)
+        check_dead_letter(dead, dead == f"{default_name(known, settings)}.dead" and is_free)
         settings = replace(settings, dead_letter=dead)
         _check_no_loop(known, settings)
         target = check_settings(context, settings)
@@ -186,7 +188,7 @@ class EnginePipes:
             is_default = re.fullmatch(rf"{re.escape(default_name([], settings))}(-\d+)?\.dead", dead)
             if is_default and dead == f"{pipe.name}.dead" and created.get(dead, pipe.created_at) >= pipe.created_at:
                 own.add(dead)
-        return {name: routes[name] for name in own}
+        return {name: routes[name] for name in own - used_by_channels(self._context)} if own else {}
 
     def run(self, names: list[str] | None, follow: bool) -> None:
         from jjq.engine.pipes.runner import Runner

@@ -24,6 +24,7 @@ from jjq.server.flight.sessions import SILENCE_S, Session, Sessions, trim
 from jjq.server.operations.internals import cluster_of, new_shared_reads, store_time_us
 from jjq.server.operations.pipes import visible_pipes
 from jjq.server.operations.reports import hide_location
+from jjq.server.operations.rights import check_former_name
 from jjq.server.settings import ServerSettings
 from jjq.store import Store
 
@@ -102,6 +103,7 @@ class Call:
     caller: Caller
     session: Session | None = None
     resent: bool = False
+    _refreshed: set[str] = dataclasses.field(default_factory=set)
 
     @property
     def store(self) -> Store:
@@ -110,21 +112,27 @@ class Call:
     def can(self, operation: str, topic: str | None) -> bool:
         return self.caller.can(NEEDS[operation], topic)
 
-    def topic(self, operation: str, topic_id: object) -> Topic:
-        """Return a topic by ID after authorizing the operation."""
+    def topic(self, operation: str, topic_id: object, *, refresh: bool = False) -> Topic:
+        """Return a topic by ID after authorizing the operation.
+
+        A cached handle may have an outdated name, so it is refreshed once a request if the caller's permissions depend
+        on that. Writes check the name themselves.
+        """
         found = self._by_id(topic_id)
+        if refresh or not (NEEDS[operation] == "write" or found.id in self._refreshed or self.can(operation, None)):
+            self._refreshed.add(found.id)
+            try:
+                found.refresh()
+            except TopicDeleted:
+                self.state.forget(found.id)
+                found = self._by_id(topic_id)
         self.caller.authorize(operation, found.name, named=False)
+        check_former_name(self.caller, operation, found.row)
         return found
 
     def refreshed(self, operation: str, topic_id: object) -> Topic:
         """Like `topic`, with the current definition and name."""
-        found = self.topic(operation, topic_id)
-        try:
-            found.refresh()
-        except TopicDeleted:
-            self.state.forget(found.id)
-            return self.topic(operation, topic_id)
-        return found
+        return self.topic(operation, topic_id, refresh=True)
 
     def pushed_to(self, topic_id: object, records: int, bytes_: int, name: object = None) -> Topic:
         """Authorize and charge one push. Permissions and limits can change during a stream."""

@@ -10,7 +10,7 @@ from jjq.base.checks import check_int, flag
 from jjq.errors import InvalidArgument
 from jjq.model import PartitionOffsets, TopicOffsets, check_name
 from jjq.server.flight.actions import Call, action, listed, named_values, pack_topic
-from jjq.server.operations.rights import check_may_write_as
+from jjq.server.operations import rights
 
 
 def _renamed(call: Call, topic: Topic) -> dict[str, Any]:
@@ -42,7 +42,7 @@ def swap_topic(
 ) -> dict[str, Any]:
     """Give a draft its name. `expected` has the old topic's `partition, start, end, lineage`."""
     call.caller.authorize("topic.replace", name)
-    check_may_write_as(call.store, call.caller, writer_id)
+    rights.check_may_write_as(call.store, call.caller, writer_id)
     seen = None
     if expected is not None:
         rows = [[check_int(n, "an offset") for n in listed(each, "offsets")] for each in listed(expected, "expected")]
@@ -56,7 +56,7 @@ def swap_topic(
 @action
 def revert_topic(call: Call, name: Any, force: Any = False) -> dict[str, Any]:
     call.caller.authorize("topic.revert", name)
-    return _renamed(call, call.store.revert_topic(name, force=force))
+    return _renamed(call, rights.revert_topic(call.store, call.caller, name, force))
 
 
 @action
@@ -67,9 +67,7 @@ def erase_replaced(call: Call, name: Any) -> bool:
 
 @action
 def rename_topic(call: Call, name: Any, new_name: Any) -> dict[str, Any]:
-    call.caller.authorize("topic.rename", name)
-    call.caller.authorize("topic.create", new_name)
-    return _renamed(call, call.store.rename_topic(name, new_name))
+    return _renamed(call, rights.rename_topic(call.store, call.caller, name, new_name))
 
 
 @action

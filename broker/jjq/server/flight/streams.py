@@ -85,7 +85,8 @@ def read(call: Call, ticket: Ticket) -> tuple[pa.Schema, Iterator[pa.RecordBatch
 
 def streamed(call: Call, topic: Topic, batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
     for batch in batches:
-        call.caller.may("read", topic.name)  # permission can be revoked during a long read
+        if not call.can("read", None):  # during a long read, the token can be revoked or the topic renamed
+            call.refreshed("read", topic.id)
         if call.state.stopping:
             raise flight.FlightUnavailableError("the broker is stopping")
         yield batch

@@ -258,7 +258,7 @@ def _is_local(part: Part) -> bool:
 
 def _is_deleted(part: Part) -> bool:
     try:
-        part.offsets  # noqa: B018
+        part.check_name()
     except JjqError as error:
         return isinstance(error, TopicDeleted)
     return False

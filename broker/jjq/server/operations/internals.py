@@ -29,7 +29,7 @@ from jjq.engine.topic_log import log_reader
 from jjq.engine.write.ephemeral import Holder
 from jjq.format.requests import Append
 from jjq.format.statistics import Bounds
-from jjq.model import Position, Slice, StagedFile, TopicLineages
+from jjq.model import Position, Slice, StagedFile, TopicLineages, TopicRow
 from jjq.storage.bucket.range_cache import CACHE
 from jjq.storage.cluster import Cluster, owner_of
 from jjq.storage.contracts import InconclusiveSearch
@@ -93,6 +93,9 @@ class Internals(Protocol):
 
     def topics_named(self, names: Collection[str]) -> list[Topic]:
         """Those of the topics that exist, in one query."""
+
+    def revert_topic(self, name: str, force: bool, authorize: Callable[[TopicRow], object]) -> Topic:
+        """`Store.revert_topic`, unless `authorize` raises for the replaced topic."""
 
     def waiting_read(self, seconds: float) -> WaitingRead:
         """A `read` that can wait this long for records."""
@@ -204,7 +207,7 @@ def find_resent(topic: Topic, partition: int, producer: bytes, sequence: int, si
 class DeadLetterUse(NamedTuple):
     topic: str
     is_default: bool  # it has a default name for the channel
-    is_own: Callable[[], bool]  # no other channel names it, and it is missing, unused or was created for the channel
+    is_own: Callable[[], bool]  # no pipe or other channel names it, and it is missing, unused or created for this one
 
 
 def dead_letter_use(
@@ -222,6 +225,8 @@ def dead_letter_use(
 
     def is_own() -> bool:
         if any(each.dead_letter == dead and each != known for each in context.catalog.channels()):
+            return False
+        if dead in dead_letter_topics.named_by_pipes(context):
             return False
         existing = context.catalog.topic(dead)
         is_used = settings.get("max_attempts", 1 if known is None else known.max_attempts) is not None

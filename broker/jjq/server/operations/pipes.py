@@ -38,7 +38,7 @@ def create_pipe(
             caller.may(NEEDS["push"], topic)
 
     created = internals(store).pipes.create(settings, name, start, exist_ok, check_dead_letter)
-    _letter_routes.cache_clear()
+    forget_letter_routes()
     return hide_location(store, created.to_dict())
 
 
@@ -54,7 +54,7 @@ def alter_pipe(store: Store, caller: Caller, name: Any, changes: dict[str, Any])
     """Needs the same permissions as creating the pipe."""
     _to_change(store, caller, name, changes, "pipe.alter")
     altered = internals(store).pipes.alter(name, changes, lambda topic, _: caller.may(NEEDS["push"], topic))
-    _letter_routes.cache_clear()
+    forget_letter_routes()
     return hide_location(store, altered.to_dict())
 
 
@@ -75,6 +75,9 @@ def letter_routes(store: Store, topic: str) -> list[tuple[str, str]]:
 def _letter_routes(store: Store, _second: int) -> dict[str, list[tuple[str, str]]]:
     """Permissions are checked for every request and listed topic, so the catalog is asked at most once a second."""
     return internals(store).pipes.letter_routes()
+
+
+forget_letter_routes = _letter_routes.cache_clear
 
 
 def visible_pipes(store: Store, caller: Caller, pipes: Iterable[Mapping[str, Any]]) -> list[dict[str, Any]]:

@@ -6,10 +6,13 @@ from collections.abc import Mapping
 from typing import Any
 
 from jjq.api.channel import Channel
+from jjq.api.topic import Topic
+from jjq.base.checks import flag
 from jjq.errors import Forbidden
-from jjq.model import check_name
+from jjq.model import TopicRow, check_name, is_replaced
 from jjq.server.auth.guard import NEEDS, Caller
 from jjq.server.operations.internals import AppendOnly, dead_letter_use, internals
+from jjq.server.operations.pipes import forget_letter_routes
 from jjq.store import Store
 
 
@@ -25,7 +28,10 @@ def get_channel(
     settings = _with_dead_letter(
         store, caller, check_name(topic, "topic"), check_name(name, "channel"), create, settings
     )
-    return store.channel(topic, name, create=create, **settings)
+    channel = store.channel(topic, name, create=create, **settings)
+    if "dead_letter" in settings:
+        forget_letter_routes()
+    return channel
 
 
 def _with_dead_letter(
@@ -50,3 +56,28 @@ def check_may_write_as(store: Store, caller: Caller, writer_id: Any) -> None:
         raise Forbidden(
             f"token {caller.name!r} lacks write permission for topics of writer {writer_id!r}; use another writer_id"
         )
+
+
+def check_former_name(caller: Caller, operation: str, topic: TopicRow) -> None:
+    """A replaced topic also needs the permissions of the name that it had, so that a rename does not publish it."""
+    if is_replaced(topic.name):
+        try:
+            caller.may(NEEDS[operation], topic.last_visible_as, named=False)
+        except Forbidden as error:
+            raise Forbidden(f"the replaced topic keeps the permissions of its former name: {error.message}") from None
+
+
+def revert_topic(store: Store, caller: Caller, name: Any, force: Any) -> Topic:
+    """Call `Store.revert_topic`, for a caller that has been authorized on the current name."""
+    return internals(store).revert_topic(
+        check_name(name, "topic"), flag(force, "force"), lambda kept: check_former_name(caller, "topic.revert", kept)
+    )
+
+
+def rename_topic(store: Store, caller: Caller, name: Any, new_name: Any) -> Topic:
+    """Call `Store.rename_topic` with admin on both names."""
+    for given in (name, new_name):
+        caller.may(NEEDS["topic.rename"], given if isinstance(given, str) else None)
+    caller.audit("topic.rename", check_name(name, "topic"), new_name=check_name(new_name, "topic"))
+    caller.audit("topic.create", new_name)
+    return store.rename_topic(name, new_name)

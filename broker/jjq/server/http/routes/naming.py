@@ -7,13 +7,14 @@ from typing import Any
 from starlette.responses import Response
 
 from jjq.model import check_name
-from jjq.server.auth.guard import ANY
+from jjq.server.auth.guard import ANY, NEEDS
 from jjq.server.http.bodies import TOPIC_NAME, NewDraft, Rename
 from jjq.server.http.parameters import TOPIC
 from jjq.server.http.requests import Json, Request
 from jjq.server.http.responses import TOPIC_INFO, shape
 from jjq.server.http.routes.topics import columns_of, described
 from jjq.server.http.routing import Table, path, query
+from jjq.server.operations import rights
 
 table = Table("Replacing topics")
 _NAMESPACE = path("name", "A prefix of topic names.", pattern=TOPIC_NAME)
@@ -59,7 +60,8 @@ async def swap_topic(request: Request) -> dict[str, Any]:
 )
 async def revert_topic(request: Request) -> dict[str, Any]:
     given = request.arguments
-    return await request.run(lambda: described(request.store.revert_topic(given["topic"], force=bool(given["force"]))))
+    topic = await request.run(rights.revert_topic, request.store, request.caller, given["topic"], bool(given["force"]))
+    return await request.run(described, topic)
 
 
 @table.operation(
@@ -80,12 +82,14 @@ async def erase_replaced(request: Request) -> None:
     "Rename a topic.",
     parameters=[TOPIC],
     body=Rename,
+    scope="body",
     returns=TOPIC_INFO,
 )
 async def rename_topic(request: Request) -> dict[str, Any]:
+    request.caller.may(NEEDS["topic.rename"], request.arguments["topic"])
     name = (await request.document())["name"]
-    request.allow("topic.create", name)
-    return await request.run(lambda: described(request.store.rename_topic(request.arguments["topic"], name)))
+    topic = await request.run(rights.rename_topic, request.store, request.caller, request.arguments["topic"], name)
+    return await request.run(described, topic)
 
 
 @table.operation(

@@ -1,0 +1,100 @@
+"""A token gets no records through a name that has moved, or that a pipe and a channel have in common."""
+
+import contextlib
+from types import SimpleNamespace
+
+import httpx
+import pytest
+
+import jjq
+from jjq.server.auth.tokens import TokenFile
+from jjq.server.run import Broker
+from jjq.server.settings import ServerSettings, tokens_in
+
+
+@pytest.fixture
+def served(tmp_path):
+    with contextlib.ExitStack() as stack:
+        store = stack.enter_context(jjq.open(tmp_path, maintenance=False))
+        tokens = TokenFile(tokens_in(tmp_path))
+        public = tokens.create("public", admin=("public.*", "orders.billing"))[0]
+        both = tokens.create("both", admin=("public.*", "hr.*"))[0]
+        broker = Broker(ServerSettings(store=tmp_path, flight_port=0, http_port=0))
+        stack.callback(broker.stop)
+        urls = broker.start()
+        yield SimpleNamespace(
+            store=store,
+            public=stack.enter_context(jjq.connect(urls.flight, token=public)),
+            both=stack.enter_context(jjq.connect(urls.flight, token=both)),
+            http=stack.enter_context(
+                httpx.Client(base_url=urls.http, headers={"Authorization": f"Bearer {public}"}, timeout=60)
+            ),
+        )
+
+
+def test_a_replaced_topic_needs_the_rights_of_its_former_name(served):
+    store, old = served.store, served.store.create_topic("hr.people")
+    old.push(b"salary")
+    slices = old.plan(0, 0, 1)
+    store.swap_topic(store.draft_topic("hr.people"))
+    assert served.http.get("/api/stats").json()["hidden"] == []
+    store.rename_topic("hr.people", "public.first")
+    served.public.rename_topic("public.first", "public.people")
+    for call in (
+        lambda: served.public.topic_by_id(old.id),
+        lambda: list(served.public.read_slices(slices)),
+        lambda: served.public.revert_topic("public.people"),
+    ):
+        with pytest.raises(jjq.Forbidden):
+            call()
+    assert served.http.post("/api/topics/public.people/revert").status_code == 403
+    assert next(served.both.read_slices(slices))["value"].to_pylist() == [b"salary"]
+    served.both.revert_topic("public.people")
+    assert [served.public.revert_topic("public.people").describe()["records"] for _ in range(2)] == [0, 1]
+
+
+def test_a_read_by_id_needs_the_rights_of_the_current_name(served, monkeypatch):
+    monkeypatch.setattr("jjq.server.flight.actions._FRESH_S", 600)
+    topic = served.public.create_topic("public.t")
+    topic.push(b"public")
+    served.store.rename_topic("public.t", "hr.t").push(b"private")
+    with pytest.raises(jjq.Forbidden):
+        list(topic.records(topic.plan(0, 1, 2)))
+
+
+def test_the_audit_line_of_a_rename_has_both_names(served, caplog):
+    served.store.create_topic("public.a")
+    with caplog.at_level("INFO", "jjq.audit"):
+        served.public.rename_topic("public.a", "public.b")
+        for name, status in [("hr.c", 403), ("public.c", 200)]:
+            assert served.http.post("/api/topics/public.b/rename", json={"name": name}).status_code == status
+    lines = [record.fields for record in caplog.records if record.message == "topic.rename"]
+    assert [(line["topic"], line["new_name"]) for line in lines] == [("public.a", "public.b"), ("public.b", "public.c")]
+
+
+def test_a_pipe_and_a_channel_do_not_share_default_dead_letters(served):
+    store = served.store
+    store.create_topic("public.raw")
+    store.channel("orders", "billing", create=True)
+    with pytest.raises(jjq.Forbidden):
+        served.public.create_pipe("public.raw", "orders.billing")
+    store.delete_channel("orders", "billing")
+    assert served.public.create_pipe("public.raw", "orders.billing").dead_letter == "orders.billing.dead"
+    assert store.channel("orders", "billing", create=True).dead_letter == "orders.billing.dead-2"
+
+
+@pytest.mark.parametrize("exists", [False, True])
+def test_a_pipe_gives_no_right_to_the_dead_letters_of_a_deleted_channel(served, exists):
+    store = served.store
+    store.create_topic("public.raw")
+    letters = served.public.create_pipe("public.raw", "orders.billing").dead_letter
+    if exists:
+        store.create_topic(letters)
+    store.create_topic("orders").push(b"private")
+    with store.channel("orders", "c", create=True, max_attempts=1, dead_letter=letters) as channel:
+        channel.receive(timeout=30)[0].requeue(delay=0)
+        channel.receive(timeout=0)
+    store.delete_channel("orders", "c")
+    assert store.topic(letters).describe()["records"] == 1
+    with pytest.raises(jjq.Forbidden):
+        served.public.topic(letters).read().read_all()

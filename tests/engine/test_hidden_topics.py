@@ -1,6 +1,7 @@
 """Drafts and replaced topics in maintenance, cold stores, migrations and the broker's protocols."""
 
 import contextlib
+import gc
 import json
 import random
 
@@ -13,7 +14,9 @@ from jjq.config import DAY_US
 from jjq.engine import swap
 from jjq.engine.maintenance.run import Maintenance
 from jjq.server.auth.tokens import TokenFile
-from jjq.server.settings import tokens_in
+from jjq.server.run import Broker
+from jjq.server.settings import ServerSettings, tokens_in
+from jjq.storage.topic_cache import TopicMetadata
 from tests.compat.harness import run_cli
 from tests.support.brokers import serving
 from tests.support.cold import evict_everything, maintain, values
@@ -267,3 +270,21 @@ def test_a_follower_gets_no_record_from_after_a_rename(store):
         store.rename_topic("t", "u").push(b"private")
         with pytest.raises(jjq.TopicDeleted):
             next(batches)
+
+
+@pytest.mark.slow
+def test_a_broker_releases_topics_that_another_process_has_overwritten(location, store, monkeypatch):
+    monkeypatch.setattr("jjq.storage.topic_cache._SPARE_TOPICS", 0)
+    monkeypatch.setattr("jjq.server.operations.topics._FRESH_S", 0)
+    broker, ids = Broker(ServerSettings(store=location, flight_port=0, http=False)), []
+    with contextlib.ExitStack() as stack:
+        stack.callback(broker.stop)
+        client = stack.enter_context(jjq.connect(broker.start().flight))
+        for _ in range(20):
+            ids.append(replace(store, b"a").id)
+            client.topic("t").push(b"b")
+            assert values(client.topic("t")) == [b"a", b"b"]
+        gc.collect()
+        # Handles, readers and partition logs all refer to their topic's metadata.
+        held = {found._topic_id for found in gc.get_objects() if type(found) is TopicMetadata}
+        assert (ids[-1] in held, held & set(ids[:10])) == (True, set())

@@ -54,7 +54,7 @@ def test_a_replaced_topic_needs_the_rights_of_its_former_name(served):
 
 
 def test_a_read_by_id_needs_the_rights_of_the_current_name(served, monkeypatch):
-    monkeypatch.setattr("jjq.server.flight.actions._FRESH_S", 600)
+    monkeypatch.setattr("jjq.server.operations.topics._FRESH_S", 600)
     topic = served.public.create_topic("public.t")
     topic.push(b"public")
     served.store.rename_topic("public.t", "hr.t").push(b"private")

@@ -41,3 +41,6 @@ UPDATE partitions SET lineage = :number WHERE topic_id = :topic_id
 -- name: channel_letter_topics
 SELECT dead_letter FROM channels
 UNION SELECT t.name FROM topics t JOIN meta m ON m.key IN ('dead letters ' || t.id, 'channel letters ' || t.id)
+
+-- name: all_topic_ids
+SELECT id FROM topics

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import threading
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from pathlib import Path
 
 from jjq.catalog.base import Catalog
@@ -71,9 +71,9 @@ class DirectoryAppender:
     def roll(self, topic: TopicRow, now: int) -> int:
         return sum(self.partitions[topic.id, partition].roll_if_old(now) for partition in range(topic.partitions))
 
-    def forget(self, topic: TopicRow) -> None:
-        for partition in range(topic.partitions):
-            if (log := self.partitions.pop((topic.id, partition), None)) is not None:
+    def forget(self, topic_ids: Collection[str]) -> None:
+        for key in self.partitions.copy():
+            if key[0] in topic_ids and (log := self.partitions.pop(key, None)) is not None:
                 log.close()
 
     def _unsynced(self, log: PartitionLog, within_s: float) -> None:

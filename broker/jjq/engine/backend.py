@@ -82,11 +82,13 @@ class Engine(Backend):
         return open_topic(self.context, topics.create(self.context, name, partitions, schema, exist_ok, settings))
 
     def topic(self, name: str) -> Topic:
+        self.context.release_deleted()
         return find_topic(self.context, name)
 
     def topic_by_id(self, topic_id: str, name: str | None = None) -> Topic:
         if name is not None:
             self.context.catalog.remember(topic_id, name)  # for the message, if it was deleted
+        self.context.release_deleted()
         return open_topic(self.context, self.context.topic_row(topic_id))
 
     def topics(self) -> list[Topic]:
@@ -120,6 +122,7 @@ class Engine(Backend):
     def draft_topic(
         self, name: str, mode: str, partitions: int | None, schema: pa.Schema | None, settings: dict[str, Any]
     ) -> Topic:
+        self.context.release_deleted()
         return open_topic(self.context, swap.draft(self.context, name, mode, partitions, schema, settings))
 
     def swap_topic(self, name: str, expected: TopicOffsets | None, batch: CommitRequest) -> Topic:
@@ -328,6 +331,7 @@ class Engine(Backend):
     def topics_named(self, names: Collection[str]) -> list[Topic]:
         """Those of the topics that exist, in one query."""
         self.context.check_open()
+        self.context.release_deleted()
         rows = [row for row in self.context.catalog.topics(names) if not is_hidden(row.name)]
         for row in rows:
             self.context.metadata(row.id).note(row)

@@ -196,7 +196,7 @@ def delete(context: Context, row: TopicRow) -> None:
         lock.drop(context.now_us() + GRACE_US)
 
     _change(context, topic, drop, deleting=True)
-    context.storage.appender.forget(topic.row)
+    context.storage.appender.forget([topic.id])
     context.coordinator.notify_topic_list()
     for channel in channels:
         context.coordinator.forget_channel(channel)

@@ -11,7 +11,7 @@ import itertools
 import json
 import os
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import asdict, dataclass
 
 import pyarrow as pa
@@ -83,11 +83,13 @@ class PostgresAppender:
         self._lifecycle.check_open(write=True)
         return self.partitions.setdefault(key, _PartitionAppender(self, *key))
 
-    def forget(self, topic: TopicRow) -> None:
-        self._groups.pop(topic.id, None)
-        self._definitions.forget(topic.id)
-        for partition in range(topic.partitions):
-            self.partitions.pop((topic.id, partition), None)
+    def forget(self, topic_ids: Collection[str]) -> None:
+        for topic_id in topic_ids:
+            self._groups.pop(topic_id, None)
+            self._definitions.forget(topic_id)
+        for key in self.partitions.copy():
+            if key[0] in topic_ids:
+                self.partitions.pop(key, None)
 
     def roll(self, topic: TopicRow, now: int) -> int:
         if not self._driver.row("has_old_tail", topic_id=topic.id, now=now):

@@ -110,6 +110,14 @@ class Context:
                 reader = self._readers.setdefault((topic_id, name), new)
         return reader
 
+    def release_deleted(self) -> None:
+        """Now and then, frees what this process holds for deleted topics. Call it without any lock."""
+        if deleted := self.storage.metadata.drop_deleted():
+            self.storage.appender.forget(deleted)
+            for key in self._readers.copy():
+                if key[0] in deleted and (reader := self._readers.pop(key, None)) is not None:
+                    reader.close()
+
     def listen(
         self, topics: Callable[[], Iterable[WatchedTopic]], *, channel: int | None = None, topic_list: bool = False
     ) -> Listener:

@@ -7,7 +7,7 @@ and raises StoreError if the store cannot be reached.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import IO, NamedTuple, Protocol
@@ -63,8 +63,8 @@ class Appender(Protocol):
     def roll(self, topic: TopicRow, now: int) -> int:
         """Closes the active segments that are past their age. Returns their number."""
 
-    def forget(self, topic: TopicRow) -> None:
-        """Frees what this process holds for a deleted topic."""
+    def forget(self, topic_ids: Collection[str]) -> None:
+        """Frees what this process holds for deleted topics."""
 
 
 class TopicLock(Protocol):

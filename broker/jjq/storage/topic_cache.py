@@ -14,6 +14,8 @@ from jjq.format.row_template import SingleRowTemplate, row_template
 from jjq.format.template import RowsTemplate
 from jjq.model import MergingFile, StagedFile, TopicRow, check_named
 
+_SPARE_TOPICS = 16
+
 
 class TopicMetadata:
     """One topic's metadata. Schema versions are immutable, so they are cached."""
@@ -108,9 +110,24 @@ class TopicCache:
     def __init__(self, catalog: Catalog) -> None:
         self._catalog = catalog
         self._topics: dict[str, TopicMetadata] = {}
+        self._limit = _SPARE_TOPICS
 
     def of(self, topic_id: str) -> TopicMetadata:
         return self._topics.get(topic_id) or self._topics.setdefault(topic_id, TopicMetadata(self._catalog, topic_id))
+
+    def drop_deleted(self) -> set[str]:
+        """Drops the topics that any process has deleted, and returns their IDs.
+
+        It asks the catalog only when the cache has doubled since the last time, so it is cheap to call often.
+        """
+        if len(self._topics) < self._limit:
+            return set()
+        known = set(self._topics.copy())  # first, so that a new topic is not taken for a deleted one
+        deleted = known - {topic_id for (topic_id,) in self._catalog.driver.rows("all_topic_ids")}
+        for topic_id in deleted:
+            self._topics.pop(topic_id, None)
+        self._limit = 2 * len(self._topics) + _SPARE_TOPICS
+        return deleted
 
     def forget(self) -> None:
         """Drops the cached schemas."""

@@ -215,6 +215,8 @@ class Maintenance:
 
     def _compact_changed(self, topics: list[TopicRow], seen: dict[tuple[str, int], object]) -> None:
         by_id = {topic.id: topic for topic in topics}
+        for key in [key for key in seen if key[0] not in by_id]:
+            del seen[key]
         changed = [
             row
             for _, row in self._catalog.partitions_by_topic()

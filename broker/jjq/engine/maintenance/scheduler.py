@@ -50,6 +50,7 @@ class MaintenanceScheduler:
             if context is None:
                 return
             try:
+                context.release_deleted()
                 self.turn(context)
             except (JjqError, OSError) as error:
                 log.debug("maintenance of %s was postponed: %s", context.location, error)

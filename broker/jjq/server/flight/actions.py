@@ -7,7 +7,6 @@ import functools
 import inspect
 import logging
 import threading
-import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
@@ -25,11 +24,10 @@ from jjq.server.operations.internals import cluster_of, new_shared_reads, store_
 from jjq.server.operations.pipes import visible_pipes
 from jjq.server.operations.reports import hide_location
 from jjq.server.operations.rights import check_former_name
+from jjq.server.operations.topics import RecentHandles
 from jjq.server.settings import ServerSettings
 from jjq.store import Store
 
-_TOPICS = 4096  # cached topic handles
-_FRESH_S = 2.0  # handles expire because other processes may alter a topic's limits
 _STAGED = 100_000
 MAX_RANGES = 100_000  # per request or ticket
 Action = Callable[..., Any]
@@ -55,7 +53,7 @@ class FlightState:
         self.shared_reads = new_shared_reads(store)
         self.stopping = False
         self._uploads = Slots(settings.max_connections, "max_connections", retry_after=5.0)
-        self._topics: dict[str, tuple[Topic, float]] = {}  # with the time each was opened
+        self._topics = RecentHandles()
         self.staged: dict[str, StagedFile] = {}
         self._mutex = threading.Lock()
 
@@ -71,12 +69,10 @@ class FlightState:
         """Return a cached handle, or raise TopicDeleted. It is opened again if it lacks the expected `name`."""
         if not isinstance(topic_id, str):
             raise InvalidArgument(f"topic_id must be a string, not {short_repr(topic_id)}")
-        found, opened_at = self._topics.get(topic_id, (None, 0.0))
-        if found is None or time.monotonic() - opened_at > _FRESH_S or name not in (None, found.name):
-            if len(self._topics) >= _TOPICS:
-                self._topics.clear()
+        found = self._topics.get(topic_id)
+        if found is None or name not in (None, found.name):
             found = self.store.topic_by_id(topic_id)
-            self._topics[topic_id] = found, time.monotonic()
+            self._topics.add(topic_id, found)
         return found
 
     def remember(self, files: Sequence[StagedFile]) -> None:
@@ -85,14 +81,18 @@ class FlightState:
             self.staged |= {each.uuid: each for each in files}
             trim(self.staged, _STAGED)
 
+    def forget_staged(self, topic_id: str) -> None:
+        with self._mutex:
+            self.staged = {uuid: file for uuid, file in self.staged.items() if file.topic_id != topic_id}
+
     def note_name(self, topic_id: str, name: str) -> None:
         """Drop a cached handle that has another name, before a client starts to use the topic by its ID."""
-        if (cached := self._topics.get(topic_id)) is not None and cached[0].name != name:
+        if (cached := self._topics.get(topic_id)) is not None and cached.name != name:
             self.forget(topic_id)
 
     def forget(self, topic_id: str) -> None:
         """Drop the cached handle of an altered or deleted topic."""
-        self._topics.pop(topic_id, None)
+        self._topics.forget(topic_id)
 
 
 @dataclasses.dataclass(slots=True)

@@ -15,6 +15,7 @@ from jjq.server.operations import rights
 
 def _renamed(call: Call, topic: Topic) -> dict[str, Any]:
     call.state.forget(topic.id)
+    call.state.forget_staged(topic.id)
     return pack_topic(topic.row)
 
 

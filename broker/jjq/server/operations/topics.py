@@ -10,10 +10,32 @@ from typing import TypeVar
 from jjq.api.topic import Topic
 from jjq.errors import TopicDeleted
 
-_MAX_TOPICS = 10_000
 _FRESH_S = 2.0  # handles expire because other processes may alter a topic's limits
 _PATIENCE_S = 1.0
 Result = TypeVar("Result")
+
+
+class RecentHandles:
+    """The handles that were opened in the last two seconds, by name or by ID. Thread-safe."""
+
+    def __init__(self) -> None:
+        self._topics: dict[str, tuple[Topic, float]] = {}  # with the time each was opened
+        self._pruned_at = 0.0
+
+    def get(self, key: str) -> Topic | None:
+        topic, opened_at = self._topics.get(key, (None, 0.0))
+        return topic if time.monotonic() - opened_at < _FRESH_S else None
+
+    def add(self, key: str, topic: Topic) -> None:
+        if (now := time.monotonic()) - self._pruned_at >= _FRESH_S:
+            self._pruned_at = now
+            for other in self._topics.copy():
+                if self.get(other) is None:
+                    self.forget(other)
+        self._topics[key] = topic, now
+
+    def forget(self, key: str) -> None:
+        self._topics.pop(key, None)
 
 
 class TopicHandles:
@@ -21,13 +43,10 @@ class TopicHandles:
 
     def __init__(self, open_topic: Callable[[str, Callable[[Topic], object]], Topic]) -> None:
         self._open = open_topic
-        self._topics: dict[str, tuple[Topic, float]] = {}  # with the time each was opened
+        self._topics = RecentHandles()
+        self.get, self.forget = self._topics.get, self._topics.forget
         self._asked: set[str] = set()  # of `get_all`, since it last opened topics
         self._renewing = threading.Lock()
-
-    def get(self, name: str) -> Topic | None:
-        topic, opened_at = self._topics.get(name, (None, 0.0))
-        return topic if time.monotonic() - opened_at < _FRESH_S else None
 
     def get_all(self, names: Iterable[str], open_all: Callable[[Collection[str]], list[Topic]]) -> dict[str, Topic]:
         """Those of the topics that exist. The handles of all recent callers are renewed together."""
@@ -48,13 +67,8 @@ class TopicHandles:
         return {name: topic for name, topic in found.items() if topic is not None}
 
     def add(self, topic: Topic) -> Topic:
-        if len(self._topics) >= _MAX_TOPICS:
-            self._topics.clear()
-        self._topics[topic.name] = topic, time.monotonic()
+        self._topics.add(topic.name, topic)
         return topic
-
-    def forget(self, name: str) -> None:
-        self._topics.pop(name, None)
 
     def push(self, name: str, push: Callable[[Topic], Result]) -> Result:
         """Call `push` with a topic, creating it on first use. Retry once if the topic has been recreated."""

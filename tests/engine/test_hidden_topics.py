@@ -228,8 +228,9 @@ def test_no_draft_outlives_its_topic_or_an_erasure(store, call):
     getattr(store, call[0])("t_", *call[1:])
     assert [row.id for row in store.context.catalog.topics() if row.name == draft.name] == []
     assert [row["id"] for row in store.stats()["hidden"]] == others
-    with pytest.raises(jjq.TopicNotFound):
+    with pytest.raises(jjq.CommitConflict):
         store.swap_topic(draft)
+    store.delete_topic(draft.name)  # as a job does after a conflict
 
 
 def test_a_rebuild_that_loses_its_drafts_to_an_erasure_can_be_repeated(store):

@@ -117,7 +117,7 @@ class Engine(Backend):
         return topic
 
     def delete_topic(self, name: str) -> None:
-        hidden_topics.delete_with_topic(self.context, topics.find(self.context, name))
+        hidden_topics.delete_with_topic(self.context, name)
 
     def draft_topic(
         self, name: str, mode: str, partitions: int | None, schema: pa.Schema | None, settings: dict[str, Any]

@@ -6,16 +6,18 @@ import contextlib
 from collections.abc import Callable
 from typing import Any
 
+from jjq.api.writes.preconditions import Precondition
 from jjq.catalog.pipes import PipeCatalog
 from jjq.catalog.rows import topic_row
 from jjq.config import DAY_US
 from jjq.engine import topics
-from jjq.errors import TopicDeleted
-from jjq.model import SWAP, TopicRow, is_replaced, replaced_name, visible_name
+from jjq.errors import Hint, TopicDeleted, TopicNotFound
+from jjq.model import DRAFT, SWAP, TopicRow, is_replaced, replaced_name, visible_name
 from jjq.storage.context import Context
 from jjq.storage.upkeep import STAGED_US
 
 KEPT_US = DAY_US  # how long a replaced topic is kept
+_DISCARDED, _MAX_DISCARDED = "discarded drafts", 200  # a key in the catalog's meta table, and the IDs that it holds
 
 
 def spare_name(row: TopicRow) -> str:
@@ -75,14 +77,36 @@ def _hidden_at(row: TopicRow) -> int:
 def erase(context: Context, name: str, only: Callable[[TopicRow], object] = bool) -> bool:
     """Deletes the drafts and replaced topics of a name, and returns whether there were any."""
     rows = [row for row, _, _ in _find(context, name) if only(row)]
+    if drafts := [row.name.split(":")[1] for row in rows if row.name.startswith(DRAFT)]:
+        earlier = (context.catalog.meta(_DISCARDED) or "").split()
+        context.catalog.set_meta(_DISCARDED, " ".join([*earlier, *drafts][-_MAX_DISCARDED:]))
     for row in rows:
         with contextlib.suppress(TopicDeleted):  # also if it has been swapped in meanwhile
             topics.delete(context, row)
     return bool(rows)
 
 
-def delete_with_topic(context: Context, row: TopicRow) -> None:
+def find_unless_discarded(context: Context, name: str) -> TopicRow | None:
+    """Like `topics.find`, but gives None for a draft that `erase` took from a job that may still be running."""
+    try:
+        return topics.find(context, name)
+    except TopicNotFound:
+        if name.startswith(DRAFT) and name.split(":")[1] in (context.catalog.meta(_DISCARDED) or ""):
+            return None
+        raise
+
+
+def draft_to_swap(context: Context, name: str) -> TopicRow:
+    if (row := find_unless_discarded(context, name)) is None:
+        hint = Hint("a deletion, rename or erasure has discarded the draft; write the replacement again")
+        raise Precondition.SAME_TOPIC.failed(visible_name(name), hint)
+    return row
+
+
+def delete_with_topic(context: Context, name: str) -> None:
     """Deletes a topic and its hidden ones. Drafts go first too, so that an interrupted call can be repeated."""
+    if (row := find_unless_discarded(context, name)) is None:
+        return
     erase(context, row.name, lambda hidden: not is_replaced(hidden.name))
     topics.delete(context, row)
     erase(context, row.name)

@@ -22,7 +22,7 @@ from jjq.catalog.writers import add_batch, known_batch
 from jjq.columns.declared_key import without_deleted
 from jjq.config import TopicConfig
 from jjq.engine import succession, topics
-from jjq.engine.hidden_topics import erase_after_rename, spare_name
+from jjq.engine.hidden_topics import draft_to_swap, erase_after_rename, spare_name
 from jjq.engine.write import objects
 from jjq.engine.write.repeats import check_swap_in_effect, find_repeat
 from jjq.engine.write.swap_state import SwapState, check_state
@@ -145,7 +145,7 @@ class _Repeated(Exception):
 
 def swap_once(context: Context, name: str, expected: TopicOffsets | None, batch: CommitRequest) -> TopicRow:
     """See `Store.swap_topic`."""
-    new, writer = topics.find(context, name), batch.writer
+    new, writer = draft_to_swap(context, name), batch.writer
 
     def record(tx: Statements) -> None:
         if writer is not None:
@@ -256,6 +256,8 @@ def _move(context: Context, names: Sequence[str], plan: Plan, pipes: Collection[
         try:
             if row.name == spare_name(row):
                 topics.delete(context, row)
+        except TopicDeleted:  # maintenance was faster
+            continue
         except JjqError as error:  # the swap has succeeded
             _log.warning("maintenance will delete an earlier topic %r: %s", visible_name(row.name), error)
     return {row.name: row for row in moved}

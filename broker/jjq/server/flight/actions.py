@@ -16,7 +16,7 @@ from jjq.api.topic import Topic
 from jjq.base.checks import check_int, flag, short_repr
 from jjq.config import stored_settings
 from jjq.errors import DamagedSegment, InvalidArgument, JjqError, StoreError, StoreFormat, TopicDeleted, TopicNotFound
-from jjq.model import StagedFile, TopicRow, check_named
+from jjq.model import StagedFile, TopicRow, check_named, is_hidden
 from jjq.server.auth.guard import NEEDS, Caller, Guard
 from jjq.server.counters import Requests, Slots
 from jjq.server.flight.sessions import SILENCE_S, Session, Sessions, trim
@@ -320,9 +320,14 @@ def alter_topic(
 
 @action
 def delete_topic(call: Call, name: Any) -> None:
-    gone = call.named("topic.delete", name)
+    try:
+        topic_id = call.named("topic.delete", name).id
+    except TopicNotFound:
+        if not is_hidden(name):  # a job may delete a draft that was discarded meanwhile
+            raise
+        topic_id = ""
     call.store.delete_topic(name)
-    call.state.forget(gone.id)
+    call.state.forget(topic_id)
 
 
 @action

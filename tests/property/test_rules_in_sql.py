@@ -1,7 +1,10 @@
 """The rules that exist in both Python and SQL give the same results on random histories."""
 
+import itertools
 import random
 import uuid
+from dataclasses import replace
+from functools import partial
 
 import pytest
 
@@ -40,7 +43,7 @@ def random_segments(chance):
         level, version = chance.randrange(3) if kind == "arrow" else 0, version + (chance.random() < 0.15)
         sizes = chance.sample([1, 100, 100, 500, 1024, 2047, 2048, 5000], chance.randint(1, 3))
         for _ in range(chance.choice([1, 1, 2, 3, 7, 8, 9]) if kind != "lost" else 1):
-            base, end, stamp = end, end + chance.randint(1, 3), chance.randrange(1000)
+            base, end, stamp = end, end + chance.randint(1, 3), NOW + chance.randrange(-40, 40) * SECOND
             highest, length = max(highest, stamp), 0 if kind == "lost" else chance.choice(sizes)
             at = NOW + (len(segments) - 20 + chance.choice([0, 0, 0, -10, 10])) * SECOND
             segments.append(
@@ -96,14 +99,17 @@ def test_choice_of_segments_to_compact(shared, seed):
     store = shared.open()
     topic, histories = random_topic(store, random.Random(seed))
     rows = store.context.catalog.partitions(topic.id)
-    for size in (4096, 4097, 10_000, 1 << 20):
-        wanted = [(row, TopicConfig(segment_bytes=size)) for row in rows]
+    for size, age, timestamps in itertools.product((4096, 4097, 10_000, 1 << 20), (None, 3, 25), (None, "producer")):
+        config = TopicConfig(segment_bytes=size, retention_us=age and 7 * age * SECOND)
+        config = replace(config, timestamps=timestamps or config.timestamps)
+        plan = partial(compaction.plan_partition, config=config, skip=frozenset(), fewest_files=True)
+        wanted = [(row, config) for row in rows]
         selected = {
             each[0].partition: each[1] for each in housekeeping(store).compactable(wanted, bucket_is_down=False)
         }
         for number, (segments, _) in enumerate(histories):
-            expected = compaction.plan_fewest_files(segments, size, frozenset())
-            assert compaction.plan_fewest_files(selected.get(number, []), size, frozenset()) == expected
+            expected = plan(segments)
+            assert plan(selected.get(number, [])) == expected
             assert (number in selected) == bool(expected)
 
 

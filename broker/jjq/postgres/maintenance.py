@@ -17,7 +17,7 @@ from jjq.postgres.statistics import survey
 from jjq.postgres.unpacking import Unpacker
 from jjq.reports import VerifyReport
 from jjq.storage.bucket.cold import GRACE_US, ColdStore
-from jjq.storage.upkeep import FAN_IN, STAGED_US, Compactable, Expired, MaintenanceRun
+from jjq.storage.upkeep import FAN_IN, STAGED_US, Compactable, Expired, MaintenanceRun, merge_period_us
 from jjq.system import scratch
 
 RECEIPT_US = 3_600_000_000  # how long a resent append is recognised
@@ -65,7 +65,8 @@ class PostgresHousekeeping:
             if not (config.ephemeral or bucket_is_down or row.start_offset == row.end_offset):
                 rows[row.topic_id, row.partition] = row
                 place = {"topic_id": row.topic_id, "partition": row.partition, "end_offset": row.end_offset}
-                wanted.append(place | {"half": config.segment_bytes // 2})
+                periods = {"period_us": merge_period_us(config), "producer_times": config.timestamps == "producer"}
+                wanted.append(place | periods | {"half": config.segment_bytes // 2})
         if not wanted:
             return []
         found = self._rows("segments_to_compact", wanted=json.dumps(wanted), recent=_RECENT_SEGMENTS, fan_in=FAN_IN)

@@ -31,29 +31,41 @@ SELECT topic_id, partition, count(*), min(end_offset), max(end_offset) FROM walk
 
 -- name: segments_to_compact
 -- The segments of the partitions that have a rolled one, or enough small sealed neighbours; see compaction.py.
--- They start early enough for a merge of the first such segment with those before it.
+-- A stretch is a series of small neighbours that may be merged. The result starts one segment before the first due one.
 WITH wanted AS (
     SELECT w.*, LEAST(
         (SELECT MIN(base) FROM segments WHERE kind = 'arrows' AND topic_id = c.topic_id AND partition = c.partition),
         COALESCE((SELECT base FROM segments WHERE topic_id = c.topic_id AND partition = c.partition
             ORDER BY base DESC OFFSET :recent LIMIT 1), 0)) AS low
-    FROM json_to_recordset(:wanted::json) AS w(topic_id text, partition bigint, end_offset bigint, half numeric)
+    FROM json_to_recordset(:wanted::json)
+        AS w(topic_id text, partition bigint, end_offset bigint, half numeric, period_us bigint, producer_times boolean)
     JOIN segment_totals c ON c.topic_id = w.topic_id AND c.partition = w.partition WHERE c.rolled > 0 OR c.sealed > 1)
 SELECT w.topic_id, w.partition, s.*
 FROM wanted w, LATERAL (
+    WITH dated AS (
+        SELECT base, kind, level, length, schema_version, min_ts, COALESCE(appended_at / w.period_us, 0) AS period
+        FROM segments WHERE topic_id = w.topic_id AND partition = w.partition AND base >= w.low AND base < w.end_offset
+    ), classified AS (
+        SELECT *, row_number() OVER newest AS number, period <> first_value(period) OVER newest AS ended,
+            kind <> 'lost' AND length < w.half AND NOT (
+                w.period_us IS NOT NULL AND period IS DISTINCT FROM lead(period) OVER newest
+                AND (w.producer_times OR min_ts < period * w.period_us)) AS small
+        FROM dated WINDOW newest AS (ORDER BY base DESC)
+    ), stretches AS (
+        SELECT *, number - row_number() OVER (PARTITION BY small, period, schema_version ORDER BY base DESC) AS stretch
+        FROM classified WHERE small OR kind = 'arrows'
+    ), tiers AS (
+        SELECT *, MIN(base) OVER own AS first, CASE WHEN NOT ended THEN MAX(level) OVER (own ORDER BY base DESC) END AS tier
+        FROM stretches WINDOW own AS (PARTITION BY small, period, schema_version, stretch))
     SELECT MIN(first) AS first FROM (
-        SELECT MIN(base) AS first FROM (
-            SELECT *, row_number() OVER (ORDER BY base)
-                - row_number() OVER (PARTITION BY kind, level, schema_version, length < w.half ORDER BY base) AS run
-            FROM segments WHERE topic_id = w.topic_id AND partition = w.partition AND base >= w.low AND base < w.end_offset
-        ) numbered WHERE kind = 'arrows' OR (kind = 'arrow' AND length < w.half) GROUP BY kind, level, schema_version, run
-        HAVING kind = 'arrows' OR count(*) >= :fan_in OR (count(*) > 1 AND sum(length) >= w.half)) runs
+        SELECT first FROM tiers GROUP BY first, tier, ended
+        HAVING bool_or(kind = 'arrows') OR count(*) >= :fan_in OR (count(*) > 1 AND (ended OR sum(length) >= w.half))) runs
 ) due, LATERAL (
     SELECT uuid, kind, base, end_offset, length, crc, meta_crc, schema_version, min_ts, max_ts, prefix_max_ts, appended_at,
         level, (SELECT u.key FROM uploads u WHERE u.subject = segments.uuid AND u.state = 'live')
     FROM segments WHERE topic_id = w.topic_id AND partition = w.partition AND due.first IS NOT NULL AND base < w.end_offset
     AND base >= COALESCE((SELECT base FROM segments WHERE topic_id = w.topic_id AND partition = w.partition
-        AND base < due.first ORDER BY base DESC OFFSET :fan_in LIMIT 1), 0) OFFSET 0) s
+        AND base < due.first ORDER BY base DESC LIMIT 1), 0) OFFSET 0) s
 ORDER BY 1, 2, s.base
 
 -- name: unused_ephemeral_topics

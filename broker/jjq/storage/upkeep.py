@@ -10,14 +10,25 @@ from typing import NamedTuple, Protocol
 import pyarrow as pa
 
 from jjq.catalog.rows import PartitionRow
-from jjq.config import TopicConfig
+from jjq.config import DAY_US, TopicConfig
 from jjq.format.sealed import SealedReader
 from jjq.model import ChannelRow, Segment, TopicRow
 from jjq.reports import MaintenanceReport, Progress
 
 FAN_IN = 8  # how many small sealed neighbours are worth merging
+_MOST_PERIODS = 1000
 STAGED_US = 7 * 86_400_000_000  # how long a staged file waits for its commit
 Batches = Iterator[tuple[int, pa.RecordBatch]]  # verified batches with their base offsets
+
+
+def merge_period_us(config: TopicConfig) -> int | None:
+    """The length of the periods whose records compaction keeps apart, if the topic's records expire with age."""
+    if config.history_us is not None:
+        return config.history_step_us
+    if config.retention_us is None:
+        return None
+    # A segment age of a minute, chosen to archive records soon, must not leave a file for each minute of a year.
+    return max(config.roll_age_us, min(DAY_US, config.retention_us // _MOST_PERIODS))
 
 
 @dataclass(frozen=True, slots=True)

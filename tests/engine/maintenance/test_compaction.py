@@ -1,13 +1,16 @@
 """Compaction planning: which segments are merged."""
 
 import math
+import random
 from collections import Counter
 from dataclasses import replace
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from jjq.engine.maintenance.compaction import FAN_IN, MAX_INPUTS, Run, plan
+from jjq.config import DAY_US, TopicConfig
+from jjq.engine.maintenance.compaction import FAN_IN, MAX_INPUTS, Run, plan, plan_partition
 from jjq.format.codec import NO_TS
 from jjq.model import Segment
 from jjq.storage.reader import LOST
@@ -54,8 +57,9 @@ def test_a_run_ends_at_full_size() -> None:
 
 def test_files_of_different_levels_versions_and_kinds_stay_apart() -> None:
     small = [segment(i) for i in range(7)]
-    for other in (segment(7, level=1), segment(7, version=2), segment(7, FULL), segment(7, kind=LOST)):
+    for other in (segment(7, version=2), segment(7, FULL), segment(7, kind=LOST)):
         assert plan([*small, other], FULL) == []
+    assert plan([segment(-1, level=1), *small], FULL) == []
     assert len(plan([*small, segment(7)], FULL)) == 1
 
 
@@ -83,6 +87,7 @@ def merged(segments: list[Segment], run: Run) -> list[Segment]:
     output = replace(
         run.inputs[0], kind="arrow", end=last.end, length=run.bytes, level=run.level, uuid=f"{last.end:x}-{run.level}"
     )
+    output = replace(output, appended_at=last.appended_at)
     return [*segments[:first], output, *segments[first + len(run.inputs) :]]
 
 
@@ -107,3 +112,51 @@ def test_rewrites_per_record_grow_logarithmically_with_the_file_count(files: lis
     # Once to seal it, once for each level, and once to make it part of a file of full size.
     levels = math.ceil(math.log(max(2, len(files)), FAN_IN))
     assert max(written.values(), default=0) <= levels + 2
+
+
+def settled(segments: list[Segment], config: TopicConfig, fewest_files: bool = False) -> list[Segment]:
+    while runs := plan_partition(segments, config, frozenset(), fewest_files=fewest_files):
+        for run in runs:
+            segments = merged(segments, run)
+    return segments
+
+
+@pytest.mark.parametrize("fewest_files", [False, True])
+def test_occasional_pushes_leave_as_few_files_as_commits_alone(fewest_files: bool) -> None:
+    def count(share: float) -> int:
+        chance, segments, config = random.Random(0), [], TopicConfig()
+        for number in range(5000):
+            segments.append(segment(number, kind="arrows" if chance.random() < share else "arrow"))
+            if number % 12 == 11:
+                segments = settled(segments, config, fewest_files)
+        return len(segments)
+
+    assert count(0.01) == count(0) < 20
+
+
+def test_files_stranded_between_higher_levels_are_merged() -> None:
+    levels = [2, 1, 1, 0, 0, 0, 1, 0, 1, 1] * 85
+    assert len(settled([segment(i, level=level) for i, level in enumerate(levels)], TopicConfig())) < FAN_IN
+    (run,) = plan([*map(segment, range(7)), segment(7, level=3)], FULL)
+    assert (len(run.inputs), run.level) == (8, 3)
+
+
+@pytest.mark.parametrize("fewest_files", [False, True])
+@pytest.mark.parametrize("settings", [{}, {"timestamps": "producer"}])
+def test_no_file_spans_more_than_the_segment_age(settings: dict[str, str], fewest_files: bool) -> None:
+    config, chance = TopicConfig(retention_us=90 * DAY_US, **settings), random.Random(0)
+    segments, begun, now = [], [], 0
+    while now < 20 * DAY_US:
+        begun.append(now := now + DAY_US // 30)
+        kind = "arrows" if chance.random() < 0.05 else "arrow"
+        now += chance.randrange(DAY_US) if kind == "arrows" else 0
+        added = segment(len(begun) - 1, kind=kind, min_ts=1 << 60 if settings else begun[-1], appended_at=now)
+        segments = settled([*segments, added], config, fewest_files)
+    assert max(each.appended_at - begun[each.base] for each in segments) <= DAY_US
+    assert max(Counter(each.appended_at // DAY_US for each in segments).values()) == 2
+
+
+def test_short_segment_age_does_not_prevent_merging_under_a_long_retention() -> None:
+    minute = DAY_US // 1440
+    segments = [segment(i, min_ts=i * minute, appended_at=i * minute) for i in range(1440)]
+    assert len(settled(segments, TopicConfig(retention_us=365 * DAY_US, segment_age_us=minute))) == 3

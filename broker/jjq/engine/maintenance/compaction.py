@@ -1,18 +1,20 @@
 """Plans which closed segments to rewrite together. This module does no I/O.
 
-Each rolled stream file is sealed once. Small sealed neighbours of one level are merged into the next level, at least
-eight at a time unless the result reaches half the segment size. A record is therefore rewritten at most once for
-each eightfold growth in the number of files.
+Each rolled stream file is sealed once. Small sealed neighbours of one tier are then merged, at least eight at a time
+unless the result reaches half the segment size. A record is therefore rewritten about once for each eightfold growth
+in the number of files. The query `segments_to_compact` has the same rules.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import itertools
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 
+from jjq.config import TopicConfig
 from jjq.format.codec import NO_TS
 from jjq.model import Segment
-from jjq.storage.upkeep import FAN_IN
+from jjq.storage.upkeep import FAN_IN, merge_period_us
 
 MAX_INPUTS = 512  # limits the swap transaction, which blocks other catalog writers
 
@@ -33,38 +35,67 @@ class Run:
         return sum(each.length for each in self.inputs)
 
 
-def plan(segments: Sequence[Segment], segment_bytes: int, skip: frozenset[str] = frozenset()) -> list[Run]:
-    """Returns the runs to rewrite, in order. Segments whose IDs are in `skip` are left alone."""
-    runs: list[Run] = []
-    group: list[Segment] = []
-    group_bytes = 0
-    before = NO_TS  # maximum timestamp before the current group
-    previous: Segment | None = None
-
-    def flush() -> None:
-        nonlocal group, group_bytes
-        if group and _is_worth_it(group, group_bytes, segment_bytes):
-            rolled = group[0].kind == "arrows"
-            runs.append(Run(tuple(group), 0 if rolled else group[0].level + 1, before))
-        group, group_bytes = [], 0
-
-    for segment in segments:
-        eligible = segment.uuid not in skip and (
-            segment.kind == "arrows" or (segment.kind == "arrow" and segment.length < segment_bytes // 2)
-        )
-        if group and not (eligible and _fits(group, group_bytes, segment, segment_bytes)):
-            flush()
-        if eligible:
-            if not group:
-                before = _before(previous, segment)
-            group.append(segment)
-            group_bytes += segment.length
-        previous = segment
-    flush()
-    return runs
+def plan_partition(
+    segments: Sequence[Segment], config: TopicConfig, skip: frozenset[str], *, fewest_files: bool
+) -> list[Run]:
+    """Plans each period separately, because a segment expires only with its last record."""
+    planner = plan_fewest_files if fewest_files else plan
+    by_end = {segment.end: segment for segment in segments}
+    return [
+        replace(run, prefix_max_ts=_before(by_end.get(run.inputs[0].base), run.inputs[0]))
+        for own, ended in _periods(segments, config)
+        for run in planner(own, config.segment_bytes, skip, ended=ended)
+    ]
 
 
-def plan_fewest_files(segments: Sequence[Segment], segment_bytes: int, skip: frozenset[str]) -> list[Run]:
+def _periods(segments: Sequence[Segment], config: TopicConfig) -> Iterator[tuple[Sequence[Segment], bool]]:
+    """Yields the segments of each period, and whether the partition has moved on to another period."""
+    if (length := merge_period_us(config)) is None:
+        yield segments, False
+        return
+    for period, group in itertools.groupby(segments, lambda segment: segment.appended_at // length):
+        own, ended = list(group), period != segments[-1].appended_at // length
+        if config.timestamps == "producer" or own[0].min_ts < period * length:
+            yield [own.pop(0)], ended  # it may have begun in an earlier period
+        yield own, ended
+
+
+def plan(
+    segments: Sequence[Segment], segment_bytes: int, skip: frozenset[str] = frozenset(), *, ended: bool = False
+) -> list[Run]:
+    """Returns the next runs to rewrite, in order. Plan again after them.
+
+    Segments whose IDs are in `skip` are left alone. `ended` means that no more will join, so even two are merged.
+    """
+    rolled: list[Sequence[Segment]] = []
+    merges: list[Sequence[Segment]] = []
+
+    def category(segment: Segment) -> tuple[str | None, int]:
+        is_full = segment.kind == "arrow" and segment.length >= segment_bytes // 2
+        return None if is_full or segment.uuid in skip else segment.kind, segment.schema_version
+
+    for (kind, _), group in itertools.groupby(segments, category):
+        stretch = list(group)
+        if kind == "arrows":  # their sealed size is unknown, so `SegmentWriter.write` decides where to stop
+            rolled += [stretch[start : start + MAX_INPUTS] for start in range(0, len(stretch), MAX_INPUTS)]
+        elif kind == "arrow":
+            for tier in [stretch] if ended else _tiers(stretch):
+                merges += [
+                    inputs
+                    for inputs, size in _fill(tier, segment_bytes)
+                    if len(inputs) >= (2 if ended or size >= segment_bytes // 2 else FAN_IN)
+                ]
+    by_end = {segment.end: segment for segment in segments}
+    # Sealing comes first, so that a rolled file does not divide the neighbours that it can then be merged with.
+    return [
+        Run(tuple(inputs), 0 if rolled else _level(inputs), _before(by_end.get(inputs[0].base), inputs[0]))
+        for inputs in rolled or merges
+    ]
+
+
+def plan_fewest_files(
+    segments: Sequence[Segment], segment_bytes: int, skip: frozenset[str], *, ended: bool = False
+) -> list[Run]:
     """Like `plan`, but merges rolled segments directly with their small sealed neighbours where there are enough.
 
     Every committed file closes the active segment, so a mix of files and pushes leaves many tiny rolled ones.
@@ -73,25 +104,43 @@ def plan_fewest_files(segments: Sequence[Segment], segment_bytes: int, skip: fro
     as_sealed = [replace(each, kind="arrow") if each.kind == "arrows" else each for each in segments]
     merges = [
         replace(run, inputs=tuple(originals[each.uuid] for each in run.inputs))
-        for run in plan(as_sealed, segment_bytes, skip)
+        for run in plan(as_sealed, segment_bytes, skip, ended=ended)
     ]
     mixed = [run for run in merges if len({each.kind for each in run.inputs}) > 1]
-    return mixed + plan(segments, segment_bytes, skip.union(each.uuid for run in mixed for each in run.inputs))
+    skip = skip.union(each.uuid for run in mixed for each in run.inputs)
+    return mixed + plan(segments, segment_bytes, skip, ended=ended)
 
 
-def _fits(group: Sequence[Segment], group_bytes: int, segment: Segment, segment_bytes: int) -> bool:
-    first = group[0]
-    if (segment.kind, segment.schema_version) != (first.kind, first.schema_version) or len(group) >= MAX_INPUTS:
-        return False
-    if segment.kind == "arrows":  # their sealed size is unknown, so `SegmentWriter.write` decides where to stop
-        return True
-    return segment.level == first.level and group_bytes + segment.length <= segment_bytes
+def _tiers(stretch: Sequence[Segment]) -> list[list[Segment]]:
+    """Groups files by the highest level among themselves and the later ones.
+
+    A file that precedes a higher level can gain no more neighbours of its own level, so it joins the higher one.
+    """
+    tiers: list[list[Segment]] = []
+    for segment in reversed(stretch):
+        if not tiers or segment.level > tiers[-1][0].level:
+            tiers.append([])
+        tiers[-1].append(segment)
+    return [tier[::-1] for tier in reversed(tiers)]
 
 
-def _is_worth_it(group: Sequence[Segment], group_bytes: int, segment_bytes: int) -> bool:
-    if group[0].kind == "arrows":
-        return True
-    return len(group) >= FAN_IN or (len(group) > 1 and group_bytes >= segment_bytes // 2)
+def _fill(tier: Sequence[Segment], segment_bytes: int) -> Iterator[tuple[list[Segment], int]]:
+    """Divides files into groups that fit in one segment, and yields each with its size."""
+    group: list[Segment] = []
+    size = 0
+    for segment in tier:
+        if len(group) == MAX_INPUTS or size + segment.length > segment_bytes:
+            yield group, size
+            group, size = [], 0
+        group.append(segment)
+        size += segment.length
+    yield group, size
+
+
+def _level(inputs: Sequence[Segment]) -> int:
+    """A file that only absorbs lower levels keeps its own."""
+    *_, second, highest = sorted(segment.level for segment in inputs)
+    return max(highest, second + 1)
 
 
 def _before(previous: Segment | None, segment: Segment) -> int:

@@ -7,7 +7,6 @@ both across partitions.
 from __future__ import annotations
 
 import contextlib
-import itertools
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import NamedTuple
@@ -71,11 +70,11 @@ class Compactor:
 
     def _plan(self, topics: Mapping[str, TopicRow], rows: Sequence[PartitionRow]) -> list[_Job]:
         configs = {each: TopicConfig.from_dict(topics[each].config) for each in {row.topic_id for row in rows}}
-        plan = compaction.plan_fewest_files if self._housekeeping.writes_to_bucket else compaction.plan
+        fewest_files = self._housekeeping.writes_to_bucket
         partitions, jobs = [(row, configs[row.topic_id]) for row in rows], []
         for row, segments, skipped in self._housekeeping.compactable(partitions, bucket_is_down=self._bucket_is_down):
             config, skip = configs[row.topic_id], frozenset(self._skipped | skipped)
-            if runs := [run for each in _periods(segments, config) for run in plan(each, config.segment_bytes, skip)]:
+            if runs := compaction.plan_partition(segments, config, skip, fewest_files=fewest_files):
                 files = self._context.storage.segments(topics[row.topic_id], row.partition)
                 jobs += [_Job(row, files, run) for run in runs]
         return jobs
@@ -181,15 +180,6 @@ class Compactor:
         self._report.bytes_read += sum(each.length for each in inputs)
         self._report.bytes_written += sum(each.length for each in outputs)
         return True
-
-
-def _periods(segments: Sequence[Segment], config: TopicConfig) -> list[Sequence[Segment]]:
-    """With a history, merge only segments of the same period, because a segment expires with its last record."""
-    if config.history_us is None:
-        return [segments]
-    return [
-        list(own) for _, own in itertools.groupby(segments, lambda each: each.appended_at // config.history_step_us)
-    ]
 
 
 _Opener = tuple[Segment, Callable[[], SealedReader]]

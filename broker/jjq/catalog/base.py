@@ -37,7 +37,7 @@ from jjq.catalog.rows import (
 from jjq.catalog.snapshot_rows import drop_snapshots
 from jjq.catalog.snapshots import SnapshotCatalog
 from jjq.catalog.uploads import UploadCatalog
-from jjq.catalog.writers import known_batch
+from jjq.catalog.writers import LAST_RESET, known_batch
 from jjq.errors import SubscriberBusy, TopicDeleted
 from jjq.model import (
     ChannelRow,
@@ -311,6 +311,7 @@ class Catalog:
     def drop_writer(self, writer_id: str) -> bool:
         with self.driver.write(durable=True) as tx:
             tx.run("drop_writer_batches", writer_id=writer_id)
+            tx.run("set_meta", key=LAST_RESET, value=str(self.driver.now_us()))
             return tx.run("drop_writer", id=writer_id) > 0
 
     # Changes and deletion

@@ -11,6 +11,7 @@ from jjq.catalog.rows import Driver, Positions, Statements, unpack_positions
 from jjq.errors import Hint, WriterConflict
 
 KEPT_BATCHES = 100  # batches remembered per writer
+LAST_RESET = "writer_reset"  # key in the meta table: when a writer was last reset
 
 
 class BatchRecord(NamedTuple):
@@ -28,6 +29,11 @@ class BatchRecord(NamedTuple):
     def targets(self) -> set[str]:
         """The IDs of the topics that the batch went to, and the origin of a micro-batch's target."""
         return {self.run.topic_id, *self.topic_ids.values()} - {""}
+
+
+def last_batch(reads: Driver, writer_id: str) -> int | None:
+    row = reads.row("writer", id=writer_id)
+    return None if row is None else int(row[2])
 
 
 def known_batch(reads: Statements | Driver, writer_id: str, batch_id: int, query_id: str | None) -> Positions | None:

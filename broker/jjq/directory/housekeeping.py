@@ -14,21 +14,21 @@ from typing import Any
 from jjq.base.clock import now_us
 from jjq.catalog.base import Catalog
 from jjq.catalog.rows import PartitionRow
-from jjq.catalog.writers import KEPT_BATCHES
+from jjq.catalog.writers import last_batch
 from jjq.config import GRACE_US, TopicConfig
-from jjq.directory import layout, sidecars, topic_file
+from jjq.directory import catalog_backup, layout, sidecars, topic_file
 from jjq.directory.archive.archiver import Archiver
 from jjq.directory.inventory import in_use, knows_topic
 from jjq.directory.log.check import has_no_records
+from jjq.directory.manifests import ManifestSweep
 from jjq.directory.outdated import is_newer, newer_definition
 from jjq.directory.partitions import Logs
 from jjq.errors import StoreError, TopicDeleted
-from jjq.model import EPHEMERAL, ChannelRow, TopicRow, is_id
+from jjq.model import EPHEMERAL, ChannelRow, TopicRow
 from jjq.storage.retention import expired
 from jjq.storage.upkeep import STAGED_US, Compactable, Expired, MaintenanceRun
 from jjq.system import files
 
-_BACKUP_INTERVAL_US = 3_600_000_000
 _TOPIC_FILES = (layout.TOPIC_FILE, layout.TOPIC_FILE + layout.UNFINISHED)
 
 
@@ -78,7 +78,7 @@ class DirectoryHousekeeping:
             yield from ((topic.name, partial(self._remove_leftovers, topic)) for topic in topics)
             yield "deleted topics", self._mark_deleted_topics
             yield "incomplete topics", self._remove_incomplete_topics
-            yield "manifests", self._remove_manifests
+            yield "manifests", ManifestSweep(self._root, self._catalog, self._logs, self._report).run
 
     # Files that repair relies on
 
@@ -104,19 +104,7 @@ class DirectoryHousekeeping:
                     self._report.topic_files += 1
 
     def _back_up_catalog(self) -> None:
-        """Copies the catalog at most once an hour, because consumer positions cannot be rebuilt from files."""
-        target = self._root / layout.BACKUP
-        with contextlib.suppress(FileNotFoundError):
-            if 0 <= now_us() - layout.modified_us(target) < _BACKUP_INTERVAL_US:
-                return
-        unfinished = target.with_name(target.name + layout.UNFINISHED)
-        with files.translated("back up the catalog to", target):
-            files.unlink(unfinished)
-            self._catalog.backup(unfinished)
-            layout.sync_file(unfinished)
-            files.replace(unfinished, target)
-            files.sync_dir(target.parent)
-        self._report.backup = True
+        self._report.backup |= catalog_backup.refresh(self._root, self._catalog)
 
     # Garbage
 
@@ -164,7 +152,6 @@ class DirectoryHousekeeping:
 
     def _remove_leftovers(self, topic: TopicRow) -> None:
         """Removes interrupted compaction outputs, abandoned staged files and empty, unused stream files."""
-        last_batches = self._last_batches()
         for partition in range(topic.partitions):
             for path in sorted((self._root / layout.partition_key(topic.id, partition)).iterdir()):
                 if not layout.is_segment_file(path.name):
@@ -172,7 +159,7 @@ class DirectoryHousekeeping:
                 if path.suffix == layout.UNFINISHED:
                     files.unlink(path)  # only the holder of the maintenance lock writes these
                 elif path.suffix == layout.NOTE:
-                    self._check_note(topic, partition, path, last_batches)
+                    self._check_note(topic, partition, path)
                 elif path.suffix != layout.SEALED and self._is_old(path) and self._is_unused_stream(path):
                     # A writer creates a stream file and makes it active under this lock.
                     with self._logs[topic.id, partition].exclusive():
@@ -187,7 +174,7 @@ class DirectoryHousekeeping:
             and has_no_records(path.parent, path.stem)
         )
 
-    def _check_note(self, topic: TopicRow, partition: int, path: Path, last_batches: dict[str, int]) -> None:
+    def _check_note(self, topic: TopicRow, partition: int, path: Path) -> None:
         note = layout.read_json(path)
         if self._catalog.segment(path.stem) is not None:
             if sidecars.is_staged(note):  # the process died after its commit
@@ -204,7 +191,7 @@ class DirectoryHousekeeping:
         elif sidecars.is_torn_note(path, note) and self._is_old(path):
             self._remove(path)
             self._report.leftovers += 1
-        elif note is not None and sidecars.is_staged(note) and self._is_abandoned(path, note, last_batches):
+        elif note is not None and sidecars.is_staged(note) and self._is_abandoned(path, note):
             with self._logs[topic.id, partition].exclusive():  # excludes a concurrent commit
                 if self._catalog.segment(path.stem) is None:
                     self._remove(path.with_suffix(layout.SEALED), path)
@@ -217,11 +204,13 @@ class DirectoryHousekeeping:
         names += [row.active + layout.STREAM] if row.active else []
         return not all((directory / name).exists() for name in names)
 
-    def _is_abandoned(self, path: Path, note: dict[str, Any], last_batches: dict[str, int]) -> bool:
+    def _is_abandoned(self, path: Path, note: dict[str, Any]) -> bool:
         """Whether a staged file has expired, or its writer has already committed that batch."""
         owner = note.get("owner")
-        if isinstance(owner, list) and len(owner) == 2 and last_batches.get(owner[0], -1) >= int(owner[1]):
-            return True
+        if isinstance(owner, list) and len(owner) == 2:
+            last = last_batch(self._catalog.driver, str(owner[0]))
+            if last is not None and last >= int(owner[1]):
+                return True
         newest = 0
         for each in (path, path.with_suffix(layout.SEALED)):
             with contextlib.suppress(FileNotFoundError):
@@ -242,49 +231,6 @@ class DirectoryHousekeeping:
                 names = {path.name for path in paths if not path.is_dir()}
                 if names.issubset(_TOPIC_FILES) and now_us() - max(map(layout.modified_us, paths)) >= GRACE_US:
                     self._report.leftovers += self._remove_topic(directory) and bool(names)
-
-    # Manifests
-
-    def _remove_manifests(self) -> None:
-        """Removes manifests whose files are no longer live and whose batches the writer no longer remembers."""
-        last_batches = self._last_batches()
-        for path, manifest in sidecars.manifests(self._root):
-            if not is_id(path.stem) or self._is_needed(manifest, path, last_batches):
-                continue
-            # A commit holds its partition locks from before the manifest until after the catalog transaction, so
-            # taking each lock waits for it.
-            for topic_id, partition in sorted({(each.topic_id, each.partition) for each in manifest.segments}):
-                if self._catalog.topic_by_id(topic_id) is not None:
-                    with self._logs[topic_id, partition].exclusive():
-                        pass
-            if not self._is_needed(manifest, path, last_batches):
-                files.unlink(path)
-                self._report.manifests += 1
-
-    def _is_needed(self, manifest: sidecars.Manifest, path: Path, last_batches: dict[str, int]) -> bool:
-        if manifest.writer is not None:
-            writer, batch, _ = manifest.writer
-            if writer in last_batches and batch > last_batches[writer] - KEPT_BATCHES:
-                return True
-        if not manifest.segments:  # an empty batch takes no lock, so a recent one may still be committing
-            return now_us() - layout.modified_us(path) < GRACE_US
-        return any(
-            self._catalog.segment(each.segment.uuid) is not None or self._is_uncatalogued(each)
-            for each in manifest.segments
-        )
-
-    def _is_uncatalogued(self, linked: sidecars.CommittedSegment) -> bool:
-        """Whether a committed file without a row still exists and is not garbage.
-
-        The catalog has then been replaced, and only the manifest can tell repair where the records belong.
-        """
-        path = self._root / layout.partition_key(linked.topic_id, linked.partition) / layout.data_name(linked.segment)
-        if not path.exists() or path.with_suffix(layout.NOTE).exists():
-            return False
-        return not self._is_garbage(path) and not self._catalog.is_garbage(layout.topic_key(linked.topic_id))
-
-    def _last_batches(self) -> dict[str, int]:
-        return {each.id: each.last_batch for each in self._catalog.writers()}
 
     def _key(self, path: Path) -> str:
         return str(path.relative_to(self._root))

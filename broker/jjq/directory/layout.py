@@ -26,6 +26,7 @@ from jjq.system import files
 
 UNFINISHED = ".new"  # temporary file of an atomic write
 MANIFESTS, QUARANTINE = "links", "quarantine"
+WRITER_MANIFESTS = f"{MANIFESTS}/writers"
 DIRECTORIES = (TOPICS, MANIFESTS, QUARANTINE)
 OBJECTS, HOLDERS = "objects", "holders"
 LOST_AND_FOUND = "lost+found"  # belongs to the file system, and only root may list it
@@ -35,6 +36,7 @@ PARTITION_FILES = ("lock", "waiting")
 CATALOG = "catalog.db"
 CATALOG_FILES = (CATALOG, f"{CATALOG}-wal", f"{CATALOG}-shm")
 BACKUP = "catalog.backup.db"
+JOURNAL = "-journal"  # beside a database in which a transaction is open or was interrupted
 BACKUP_MARKER, BACKUP_PART = "backup.json", "backup.part"  # in a directory that `jjq backup` writes
 REBUILT = "catalog.rebuilt.db"
 STORE_LOCK, CATALOG_LOCK = "store.lock", "catalog.lock"
@@ -79,7 +81,7 @@ def is_presence(key: str) -> bool:
 def is_store_file(key: str) -> bool:
     """Whether a file belongs to the store by its name alone, whatever the catalog contains."""
     names = _one_of(*_ROOT_FILES, REBUILT, BACKUP_MARKER, BACKUP_PART)
-    pattern = f"{_OBJECT}|({names}(-[^/]*)?|{MANIFESTS}/{_ID}{_one_of(NOTE)}?){_NEW}?"
+    pattern = f"{_OBJECT}|({names}(-[^/]*)?|({MANIFESTS}|{WRITER_MANIFESTS}/{_ID})/{_ID}{_one_of(NOTE)}?){_NEW}?"
     return re.fullmatch(pattern, key) is not None or is_presence(key) or is_subscriber_lock(key)
 
 

@@ -6,6 +6,7 @@ in progress) or a sidecar (it has finished). A manifest, `links/<transaction>.js
 
 from __future__ import annotations
 
+import contextlib
 import json
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict, fields
@@ -121,12 +122,20 @@ class Manifest(NamedTuple):
 
 def manifests(root: Path) -> Iterator[tuple[Path, Manifest]]:
     """Yields every readable manifest of a store with its path."""
-    for path in layout.entries(root / layout.MANIFESTS):
-        if manifest := _parse_manifest(layout.read_json(path) or {}):
-            yield path, manifest
+    yield from manifests_in(root / layout.MANIFESTS)
+    for folder in layout.entries(root / layout.WRITER_MANIFESTS):
+        yield from manifests_in(folder)
 
 
-def _parse_manifest(body: dict[str, Any]) -> Manifest | None:
+def manifests_in(folder: Path) -> Iterator[tuple[Path, Manifest]]:
+    with contextlib.suppress(FileNotFoundError):  # maintenance removes empty folders
+        for path in layout.entries(folder):
+            if manifest := read_manifest(path):
+                yield path, manifest
+
+
+def read_manifest(path: Path) -> Manifest | None:
+    body = layout.read_json(path) or {}
     try:
         writer = body["writer"]
         return Manifest(

@@ -87,6 +87,8 @@ def open_backup(root: Path) -> Catalog | None:
         return None
     copy = root / f"{layout.REBUILT}-backup"
     shutil.copyfile(path, copy)
+    if (journal := Path(f"{path}{layout.JOURNAL}")).is_file():  # SQLite then rolls an interrupted update back
+        shutil.copyfile(journal, f"{copy}{layout.JOURNAL}")
     driver = SqliteDriver(copy, root / layout.CATALOG_LOCK)
     catalog = Catalog(driver)
     try:

@@ -1,0 +1,80 @@
+"""Keeps the spare copy of the catalog, from which repair takes what no other file records, such as consumer positions."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import sqlite3
+from pathlib import Path
+
+from jjq.base.clock import now_us
+from jjq.catalog.base import Catalog
+from jjq.config import DAY_US
+from jjq.directory import layout
+from jjq.directory.sqlite import SqliteDriver
+from jjq.system import files
+
+_INTERVAL_US = 3_600_000_000
+
+
+def refresh(root: Path, catalog: Catalog) -> bool:
+    """Brings the copy up to date if it is an hour old, and returns whether it was. Needs the maintenance lock."""
+    target, now, saved_at = root / layout.BACKUP, now_us(), None
+    with contextlib.suppress(FileNotFoundError):
+        if 0 <= now - (saved_at := layout.modified_us(target)) < _INTERVAL_US:
+            return False
+    with files.translated("back up the catalog to", target):
+        if saved_at is None or not _update(root, check=saved_at // DAY_US != now // DAY_US):
+            unfinished = target.with_name(target.name + layout.UNFINISHED)
+            files.unlink(unfinished)
+            catalog.backup(unfinished)
+            layout.sync_file(unfinished)
+            files.unlink(root / (layout.BACKUP + layout.JOURNAL))  # SQLite would apply it to the new file
+            files.replace(unfinished, target)
+            files.sync_dir(root)
+    return True
+
+
+def _update(root: Path, *, check: bool) -> bool:
+    """Writes only the rows that differ, in one transaction. Returns False if the copy must be replaced instead."""
+    source = SqliteDriver(root / layout.CATALOG, root / layout.CATALOG_LOCK, read_only=True)
+    uri = (root / layout.BACKUP).as_uri()
+    with (
+        contextlib.closing(source),
+        source.snapshot() as live,  # forks wait for this driver, while the store's own stays available
+        contextlib.suppress(sqlite3.Error, UnicodeError, PermissionError),
+        contextlib.closing(sqlite3.connect(uri, uri=True, isolation_level=None)) as copy,
+    ):
+        if _definition(copy) != _definition(live.connection):
+            return False
+        if check and copy.execute("PRAGMA integrity_check(1)").fetchall() != [("ok",)]:
+            return False
+        copy.executescript("PRAGMA journal_mode = DELETE; PRAGMA synchronous = EXTRA; PRAGMA fullfsync = ON")
+        copy.execute("ATTACH ? AS live", [f"{source.path.as_uri()}?mode=ro"])
+        copy.execute("BEGIN")
+        # Inserts change the table of sequences, so it comes last.
+        tables = copy.execute("SELECT name FROM sqlite_master WHERE type = 'table' ORDER BY name = 'sqlite_sequence'")
+        for (table,) in tables.fetchall():
+            _update_table(copy, f'"{table}"')
+        copy.execute("COMMIT")
+        os.utime(root / layout.BACKUP)  # also if nothing has changed
+        return True
+    return False
+
+
+def _definition(connection: sqlite3.Connection) -> list[object]:
+    queries = "PRAGMA user_version", "SELECT name, sql FROM sqlite_master ORDER BY name"
+    return [connection.execute(query).fetchall() for query in queries]
+
+
+def _update_table(copy: sqlite3.Connection, table: str) -> None:
+    columns = [f'"{row[1]}"' for row in copy.execute(f"PRAGMA main.table_info({table})")]
+    same, names = " AND ".join(f"new.{name} IS {table}.{name}" for name in columns), ", ".join(columns)
+    copy.execute(
+        f"DELETE FROM main.{table} WHERE NOT EXISTS "  # noqa: S608 - the catalog's own names
+        f"(SELECT 1 FROM live.{table} new WHERE new.rowid = {table}.rowid AND {same})"
+    )
+    copy.execute(
+        f"INSERT INTO main.{table} (rowid, {names}) SELECT rowid, {names} FROM live.{table} "  # noqa: S608 - as above
+        f"WHERE rowid NOT IN (SELECT rowid FROM main.{table})"
+    )

@@ -1,0 +1,120 @@
+"""Removes the commit manifests that repair no longer needs, at a cost that does not grow with idle writers.
+
+A manifest is needed while its files are live, and while its writer remembers the batch. Those with only the second
+reason move to a folder for their writer, which is read again only after that writer has committed or was reset.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import hashlib
+from pathlib import Path
+
+from jjq.base.clock import now_us
+from jjq.catalog.base import Catalog
+from jjq.catalog.writers import KEPT_BATCHES, LAST_RESET, last_batch
+from jjq.config import GRACE_US
+from jjq.directory import layout, sidecars
+from jjq.directory.partitions import Logs
+from jjq.model import is_id
+from jjq.reports import MaintenanceReport
+from jjq.system import files
+
+_SWEPT_RESET = "swept_writer_reset"  # key in the catalog's meta table
+
+
+class ManifestSweep:
+    """One pass over the manifests. The caller holds the maintenance lock."""
+
+    def __init__(self, root: Path, catalog: Catalog, logs: Logs, report: MaintenanceReport) -> None:
+        self._root, self._catalog, self._logs, self._report = root, catalog, logs, report
+        self._last_batch = functools.cache(functools.partial(last_batch, catalog.driver))
+
+    def run(self) -> None:
+        reset, folders = self._catalog.meta(LAST_RESET), set[Path]()
+        remembered: dict[Path, Path] = {}  # with their writers' folders
+        for path, manifest in sidecars.manifests_in(self._root / layout.MANIFESTS):
+            if not is_id(path.stem):
+                continue
+            if manifest.writer is not None:
+                folders.add(folder := self._folder(manifest.writer[0]))
+                if self._is_remembered(manifest):
+                    remembered[path] = folder
+                    continue
+            # An empty batch takes no lock, so a recent one may still be committing.
+            if self._is_spent(manifest) and (manifest.segments or now_us() - layout.modified_us(path) >= GRACE_US):
+                self._remove(path)
+        if was_reset := reset != self._catalog.meta(_SWEPT_RESET):
+            known = {self._folder(writer.id) for writer in self._catalog.writers()}
+            folders |= set(layout.entries(self._root / layout.WRITER_MANIFESTS)) - known
+        for folder in sorted(folders):
+            self._sweep_folder(folder)
+        if was_reset and reset is not None:
+            self._catalog.set_meta(_SWEPT_RESET, reset, durable=False)
+        if len(remembered) > KEPT_BATCHES:  # fewer cost less to read than to move
+            self._set_aside({path: to for path, to in remembered.items() if self._can_move(path)})
+
+    def _folder(self, writer_id: str) -> Path:
+        return self._root / layout.WRITER_MANIFESTS / hashlib.sha256(writer_id.encode()).hexdigest()[:32]
+
+    def _sweep_folder(self, folder: Path) -> None:
+        for path, manifest in sidecars.manifests_in(folder):
+            if is_id(path.stem) and not self._is_remembered(manifest) and not self._has_files(manifest):
+                self._remove(path)
+        if folder.is_dir() and not layout.entries(folder):
+            with contextlib.suppress(OSError):
+                files.remove_dir(folder)
+
+    def _can_move(self, path: Path) -> bool:
+        return (manifest := sidecars.read_manifest(path)) is not None and self._is_spent(manifest)
+
+    def _set_aside(self, folders: dict[Path, Path]) -> None:
+        if not (targets := sorted(set(folders.values()))):
+            return
+        for folder in targets:
+            files.make_dirs(folder, within=self._root)
+        for name in (layout.WRITER_MANIFESTS, layout.MANIFESTS):
+            files.sync_dir(self._root / name)
+        for path, folder in folders.items():
+            files.replace(path, folder / path.name)
+        for folder in targets:
+            files.sync_dir(folder)
+
+    def _remove(self, path: Path) -> None:
+        files.unlink(path)
+        self._report.manifests += 1
+
+    def _is_remembered(self, manifest: sidecars.Manifest) -> bool:
+        if manifest.writer is None:
+            return False
+        last = self._last_batch(manifest.writer[0])
+        return last is not None and manifest.writer[1] > last - KEPT_BATCHES
+
+    def _is_spent(self, manifest: sidecars.Manifest) -> bool:
+        """Whether a commit has ended and none of its files is live."""
+        if self._has_files(manifest):
+            return False
+        # A commit holds its partition locks from before the manifest until after the catalog transaction, so taking
+        # each lock waits for it.
+        for topic_id, partition in sorted({(each.topic_id, each.partition) for each in manifest.segments}):
+            if self._catalog.topic_by_id(topic_id) is not None:
+                with self._logs[topic_id, partition].exclusive():
+                    pass
+        return not self._has_files(manifest)
+
+    def _has_files(self, manifest: sidecars.Manifest) -> bool:
+        return any(
+            self._catalog.segment(each.segment.uuid) is not None or self._is_uncatalogued(each)
+            for each in manifest.segments
+        )
+
+    def _is_uncatalogued(self, linked: sidecars.CommittedSegment) -> bool:
+        """Whether a committed file without a row still exists and is not garbage.
+
+        The catalog has then been replaced, and only the manifest can tell repair where the records belong.
+        """
+        key = f"{layout.partition_key(linked.topic_id, linked.partition)}/{layout.data_name(linked.segment)}"
+        if not (path := self._root / key).exists() or path.with_suffix(layout.NOTE).exists():
+            return False
+        return not self._catalog.is_garbage(key) and not self._catalog.is_garbage(layout.topic_key(linked.topic_id))

@@ -531,6 +531,14 @@ class Store(HidesInternals, GroupMethods, TopicMethods, CorrectionMethods, PipeM
         """
         self._open().set_cold_store(url, flag(adopt, "adopt"))
 
+    def set_cold_grace(self, period: Duration) -> None:
+        """Sets how long obsolete objects stay in the bucket of a shared or cold store. The default is a day.
+
+        Choose more than the age of the oldest backup that you may restore. Not available through a broker.
+        """
+        self.context.check_open(write=True)
+        self.context.cold.set_grace(period)
+
     def cold_status(self) -> dict[str, Any]:
         """The `cold` part of `stats`, with the bytes of each topic. An embedded store also checks the bucket now."""
         stats, names = self.stats(), ("name", "local_bytes", "cold_bytes", "backlog_bytes", "backlog_files")

@@ -48,6 +48,8 @@ def test_command_line(cli, url, tmp_path):
     )
     assert "jjq cold set" in cli.text("cold", "status")
     assert cli.json("cold", "set", url)["url"] == url
+    assert cli.json("cold", "grace", "8d")["grace_us"] == 8 * 86_400_000_000
+    assert "8 days" in cli.text("cold", "status")
     cli.run("push", "t", stdin="a\nb\n")
     assert "1 file evicted" in cli.text("maintain")
     assert cli.json("cold", "status")["cold_bytes"] == cli.json("segment", "list", "t")[0]["bytes"]

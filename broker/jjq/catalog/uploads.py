@@ -102,6 +102,10 @@ class UploadCatalog:
         """Returns the large objects that have not been evicted, oldest first, once for each of their topics."""
         return [LocalObject(*row) for row in self._driver.rows("local_objects")]
 
+    def objects_of(self, topic_ids: Iterable[str]) -> list[LocalObject]:
+        """Like `local_objects`, for some topics and including the evicted ones."""
+        return [LocalObject(*row) for key in topic_ids for row in self._driver.rows("topic_objects", topic_id=key)]
+
     def tiers(self, topic_id: str | None) -> Tiers:
         """Sums up a topic's closed segments, or with None the large objects."""
         rows = self._driver.rows("object_tiers" if topic_id is None else "segment_tiers", topic_id=topic_id)

@@ -6,6 +6,7 @@ from typing import Any
 
 import click
 
+from jjq.base.clock import format_duration
 from jjq.cli import output
 from jjq.cli.exits import DAMAGE, ERROR, OK
 from jjq.cli.invocation import Invocation
@@ -39,6 +40,19 @@ def set_url(cli: Invocation, url: str, adopt: bool) -> int:
 def status(cli: Invocation) -> int:
     """Show local and cold bytes and the upload backlog."""
     with cli.open() as store:
+        return _show(cli, store.cold_status())
+
+
+@group.command(local_only=True, examples=["jjq cold grace 8d"])
+@click.argument("period")
+def grace(cli: Invocation, period: str) -> int:
+    """Set how long obsolete objects stay in the bucket.
+
+    The default is a day. Backups of a shared store's database, and of a directory with a cold store, refer to these
+    objects. Choose more than the age of the oldest backup that you may restore.
+    """
+    with cli.open() as store:
+        store.set_cold_grace(period)
         return _show(cli, store.cold_status())
 
 
@@ -86,6 +100,8 @@ def _show(cli: Invocation, found: dict[str, Any]) -> int:
         "backlog": f"{output.size(found['backlog_bytes'])} in {output.count(found['backlog_files'], 'file')}",
         "awaiting deletion": output.size(found["dead_bytes"]),
     }
+    if "grace_us" in found:  # older brokers do not report it
+        summary["grace period"] = format_duration(found["grace_us"])
     rows = [
         {
             "TOPIC": each["name"],

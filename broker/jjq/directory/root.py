@@ -198,6 +198,8 @@ def record_cold_store(path: Path, catalog: Catalog) -> None:
     if (settings := catalog.meta(cold.SETTINGS)) is not None:
         identity = {key: value for key, value in read_identity(path).items() if key != "crc32c"}
         wanted = identity | {"format": COLD_FORMAT, cold.SETTINGS: json.loads(settings)}
+        if grace_us := catalog.meta(cold.GRACE):
+            wanted[cold.GRACE] = int(grace_us)
         if wanted != identity:
             layout.write_json(path / layout.IDENTITY, wanted)
 

@@ -85,6 +85,7 @@ def _cold(
         "url": None if settings is None else settings.url,
         **{name: sum(each[name] for each in parts) for name in Tiers._fields},
         "dead_bytes": uploads.dead_bytes(),
+        "grace_us": context.cold.grace_us(),
         "warning": context.cold.warning(),
     }
 

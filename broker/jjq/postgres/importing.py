@@ -15,7 +15,7 @@ from jjq.postgres.driver import BULK_REPLY_S, PostgresDriver, Transaction
 from jjq.postgres.ownership import CloneDetector
 from jjq.postgres.storage import IMPORTING
 from jjq.postgres.url import DatabaseUrl
-from jjq.storage.bucket.cold import ColdStore
+from jjq.storage.bucket.cold import GRACE, ColdStore
 
 _RECEIPT = "migration"  # a key in the meta table
 _NOT_COPIED = ("meta", "garbage", "uploads")  # they describe the directory and its cold store
@@ -95,6 +95,8 @@ class Import:
             self._execute(tx, _ADJUSTMENTS)
             for (namespace,) in source.execute(QUERIES["namespaces"]):
                 self._catalog.set_namespace(namespace, True)
+            for (grace_us,) in source.execute(QUERIES["meta"], {"key": GRACE}):
+                self._catalog.set_meta(GRACE, grace_us)
             if tokens is not None:
                 self._catalog.set_meta("tokens", tokens)
             self._catalog.set_meta(_RECEIPT, receipt)

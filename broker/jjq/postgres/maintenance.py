@@ -16,7 +16,7 @@ from jjq.postgres.driver import PostgresDriver, Row
 from jjq.postgres.statistics import survey
 from jjq.postgres.unpacking import Unpacker
 from jjq.reports import VerifyReport
-from jjq.storage.bucket.cold import GRACE_US, ColdStore
+from jjq.storage.bucket.cold import ColdStore
 from jjq.storage.upkeep import FAN_IN, STAGED_US, Compactable, Expired, MaintenanceRun, merge_period_us
 from jjq.system import scratch
 
@@ -33,7 +33,7 @@ class PostgresHousekeeping:
     def __init__(self, driver: PostgresDriver, catalog: Catalog, cold: ColdStore, run: MaintenanceRun) -> None:
         self._driver, self._catalog, self._cold = driver, catalog, cold
         self._report, self._now, self._stop = run.report, run.now, run.stop
-        self._grace_us = GRACE_US if run.grace_us is None else run.grace_us
+        self._grace_us = run.grace_us
         self._unpacker = Unpacker(driver, catalog, cold, run)
 
     def _rows(self, query: str, **values: object) -> list[Row]:
@@ -114,8 +114,9 @@ class PostgresHousekeeping:
         self._cold.set_warning(self._cold.problem(renew=True) or failover_warning(self._driver))
 
     def _collect(self) -> None:
+        grace_us = self._cold.grace_us() if self._grace_us is None else self._grace_us
         for _ in range(_COLLECT_ROUNDS):
-            if (self._stop and self._stop.is_set()) or not (count := self._cold.collect(self._now() - self._grace_us)):
+            if (self._stop and self._stop.is_set()) or not (count := self._cold.collect(self._now() - grace_us)):
                 return
             self._report.removed += count
 

@@ -10,7 +10,6 @@ for the bucket. Each step is taken for a batch of files at once, and the process
 from __future__ import annotations
 
 import contextlib
-import json
 import time
 import uuid
 from collections.abc import Callable, Iterator, Sequence
@@ -23,12 +22,12 @@ from jjq.base.clock import now_us
 from jjq.catalog.base import Catalog
 from jjq.catalog.uploads import LocalObject
 from jjq.config import TopicConfig
-from jjq.directory import layout, sidecars, topic_file
+from jjq.directory import layout, sidecars
 from jjq.directory import root as directory
-from jjq.directory.archive import policy, safeguards
+from jjq.directory.archive import policy
+from jjq.directory.archive.topic_files import TopicFiles
 from jjq.directory.objects import ObjectFiles
 from jjq.errors import DamagedSegment, JjqError, ObjectStoreUnavailable, StoreClosed, TopicDeleted
-from jjq.format.codec import crc32c
 from jjq.format.sealed import file_crc
 from jjq.format.stream import damaged
 from jjq.model import Segment, TableSnapshot, TopicRow, segment_to_json
@@ -39,7 +38,6 @@ from jjq.storage.bucket.reader import check_object
 from jjq.storage.upkeep import MaintenanceRun
 from jjq.system import files
 
-SAVED_TOPICS = "cold_topics"  # key in the catalog's meta table: the checksum of each uploaded topic file, by topic ID
 _SETTLE_US = 300_000_000  # how long background runs let small segments wait for compaction
 _RECENT_US = 3_600_000_000  # thorough runs have seen the references to large objects that are older than this
 _PHASE_S = 30.0  # limits each phase of a background run, so that a large backlog cannot starve other maintenance
@@ -88,7 +86,6 @@ class Archiver:
         if settings is None:
             return
         self._objects = settings.objects()
-        self._seed = crc32c(f"{settings.url} {settings.token}".encode())  # a new bucket or owner saves all topics again
         with directory.settings_lock(self._root):  # completes an interrupted `set_cold_store`
             directory.record_cold_store(self._root, self._catalog)
         errors, earlier = self._report.errors, len(self._report.errors)
@@ -96,19 +93,23 @@ class Archiver:
             if problem := self._cold.ownership_problem():
                 errors.append(problem)
             else:
-                self._run_as_owner(now, cold.GRACE_US if grace_us is None else grace_us, thorough)
+                self._run_as_owner(settings, now, self._cold.grace_us() if grace_us is None else grace_us, thorough)
         except ObjectStoreUnavailable as error:
             errors.append(str(error))
         self._cold.set_warning(next(iter(errors[earlier:]), None))
 
-    def _run_as_owner(self, now: int, grace_us: int, thorough: bool) -> None:
+    def _run_as_owner(self, settings: cold.Settings, now: int, grace_us: int, thorough: bool) -> None:
         self._uploads.expire(now_us())  # uploads hold the maintenance lock, so pending ones were interrupted
         # Both are fixed before the topic files are saved, which must cover every schema and every deletion.
         uploads, dead_before = self._uploads_due(now, thorough), max(now, now_us()) - grace_us
         # A topic file says where the log starts, so a restore needs the base that ends there.
         self._run_phase("archive", [self._bases_due()], self._archive)
-        self._save_topics(thorough)
-        if self._bases_due():
+        topics = [topic for topic, _ in self._topics().values()]
+        topic_files = TopicFiles(self._root, self._catalog, settings, topics)
+        self._archived_topics = set(topic_files.saved)
+        is_complete = self._archive_swapped([topic for topic in topics if topic.id in topic_files.incoming])
+        topic_files.save(thorough=thorough, with_swaps=is_complete)
+        if not is_complete or self._bases_due():
             dead_before = 0
         self._run_phase("archive", uploads, self._archive)
         self._run_phase("evict", [list(self._evictions_due(now))], self._evict)
@@ -119,6 +120,31 @@ class Archiver:
         started = time.monotonic()
         while self._may_continue(started) and (deleted := self._cold.collect(dead_before, sidecars=True)):
             self._report.cold_deleted += deleted
+
+    def _archive_swapped(self, topics: Sequence[TopicRow]) -> bool:
+        """Uploads the topics that have a new name, without waiting for merges. Returns whether they are complete."""
+        ids = {topic.id for topic in topics}
+        if not ids:
+            return True
+        objects = self._uploads.objects_of(ids)
+        segments = [
+            (topic, partition, segment)
+            for topic in topics
+            for partition in range(topic.partitions)
+            for segment in self._uploads.local_segments(topic.id, partition)
+            if segment.key is None and (segment.kind == "arrow" or segment.appended_at <= topic.named_at)
+        ]
+        jobs = [
+            [self._object_job(each) for each in {each.digest: each for each in objects}.values()],
+            [self._segment_job(topic, partition, each) for topic, partition, each in segments if each.kind == "arrow"],
+        ]
+        self._run_phase("archive", jobs, self._archive)
+        return (
+            all(self._uploads.live(segment.uuid) for _, _, segment in segments)
+            and all(self._uploads.live(each.digest) and each.topic_id in self._noted_topics(each) for each in objects)
+            and not any(base.key is None and base.topic_id in ids for base in self._catalog.snapshots.bases())
+            and ids <= self._topics().keys()  # a topic that was deleted meanwhile only seems complete
+        )
 
     def _may_continue(self, started: float) -> bool:
         return self._stop is None or not (self._stop.is_set() or time.monotonic() - started > _PHASE_S)
@@ -152,19 +178,27 @@ class Archiver:
 
     def _uploads_due(self, now: int, thorough: bool) -> list[list[_Archiving]]:
         topics, settled = self._topics(), None if self._stop is None else now - _SETTLE_US
-        objects: list[_Archiving] = []
-        for each in {each.digest: each for each in self._uploads.local_objects() if each.topic_id in topics}.values():
-            if each.key is None:
-                objects.append(_Archiving("objects", each.length, partial(self._prepare_object, each)))
-            elif thorough or each.appended_at > now - _RECENT_US:
-                objects.append(_Archiving("objects", 0, partial(self._note_object, each)))
+        local = {each.digest: each for each in self._uploads.local_objects() if each.topic_id in topics}
+        objects = [
+            self._object_job(each)
+            for each in local.values()
+            if each.key is None or thorough or each.appended_at > now - _RECENT_US
+        ]
         segments = [
-            _Archiving(topic.name, segment.length, partial(self._prepare_segment, topic.id, partition, segment))
+            self._segment_job(topic, partition, segment)
             for topic, config in topics.values()
             for partition in range(topic.partitions)
             for segment in policy.to_upload(self._uploads.local_segments(topic.id, partition), config, settled)
         ]
         return [objects, segments]  # in this order, so that a restore finds the large objects of its records
+
+    def _object_job(self, file: LocalObject) -> _Archiving:
+        if file.key is None:
+            return _Archiving("objects", file.length, partial(self._prepare_object, file))
+        return _Archiving("objects", 0, partial(self._note_object, file))
+
+    def _segment_job(self, topic: TopicRow, partition: int, segment: Segment) -> _Archiving:
+        return _Archiving(topic.name, segment.length, partial(self._prepare_segment, topic.id, partition, segment))
 
     def _bases_due(self) -> list[_Archiving]:
         bases = (each for each in self._catalog.snapshots.bases() if each.key is None)
@@ -193,34 +227,6 @@ class Archiver:
 
     # Metadata for restore and repair
 
-    def _save_topics(self, thorough: bool) -> None:
-        """Uploads the topic files that have changed or are missing, and deletes those of deleted topics."""
-        saved: dict[str, int | None] = json.loads(self._catalog.meta(SAVED_TOPICS) or "{}")
-        topics = [topic for topic, _ in self._topics().values()]
-        extra = safeguards.describe(self._root, self._catalog, topics)
-        texts = {topic.id: topic_file.for_archive(self._catalog, topic, extra[topic.id]) for topic in topics}
-        wanted = {key: crc32c(text, self._seed) for key, text in texts.items()}
-        held = {each.topic_id for each in self._catalog.snapshots.bases() if each.key is None}
-        if thorough:
-            present = {Path(key).stem for key in self._objects.list(cold.TOPICS)}
-            saved |= dict.fromkeys(saved.keys() - present)
-        changed = sorted(
-            key for key in (saved | wanted).keys() - held if key not in wanted or saved.get(key) != wanted[key]
-        )
-        if not changed:
-            return
-        self._catalog.set_meta(SAVED_TOPICS, json.dumps(saved | dict.fromkeys(changed)))  # unknown until finished
-
-        def save(topic_id: str) -> None:
-            key = f"{cold.TOPICS}/{topic_id}{cold.SIDECAR}"
-            if topic_id in texts:
-                self._objects.put(key, texts[topic_id])
-            else:
-                self._objects.delete(key)
-
-        list(self._objects.map(save, changed))
-        self._catalog.set_meta(SAVED_TOPICS, json.dumps(wanted | {key: saved.get(key) for key in held}))
-
     def _note_segment(self, topic_id: str, partition: int, segment: Segment) -> None:
         """Adds the key to the local sidecar, from which repair rebuilds a lost catalog."""
         path = self._path(topic_id, partition, segment).with_suffix(layout.NOTE)
@@ -229,8 +235,14 @@ class Archiver:
             outputs, replaces = ([segment], []) if known is None else (known.outputs, known.replaces)
             sidecars.write_sidecar(path, topic_id, partition, segment, outputs, replaces)
 
+    def _noted_topics(self, file: LocalObject) -> set[str]:
+        return set((layout.read_json(self._large_objects.sidecar(file.digest)) or {}).get("topics", ()))
+
     def _object_sidecar(self, file: LocalObject) -> dict[str, Any]:
-        topics = sorted(self._catalog.objects.topic_ids(file.digest))
+        """A topic stays listed for as long as a restore could bring it back."""
+        topics = sorted(
+            {*self._catalog.objects.topic_ids(file.digest), *self._noted_topics(file) & self._archived_topics}
+        )
         return {"object": file.digest, "key": file.key, "bytes": file.length, "topics": topics}
 
     def _note_object(self, file: LocalObject) -> None:
@@ -245,7 +257,9 @@ class Archiver:
     def _path(self, topic_id: str, partition: int, segment: Segment) -> Path:
         return self._root / layout.partition_key(topic_id, partition) / layout.data_name(segment)
 
-    def _prepare_segment(self, topic_id: str, partition: int, segment: Segment) -> _Upload:
+    def _prepare_segment(self, topic_id: str, partition: int, segment: Segment) -> _Upload | None:
+        if self._uploads.live(segment.uuid):  # it went first, as part of a swap
+            return None
         path, key = self._path(topic_id, partition, segment), cold.segment_key(topic_id, partition, uuid.uuid4().hex)
         segment, lineage = replace(segment, key=key), self._catalog.partition(topic_id, partition).lineage
         if file_crc(path) != (segment.length, segment.crc):
@@ -262,7 +276,9 @@ class Archiver:
             str(base.key), base.uuid, path, {"base": asdict(base)}, partial(sidecars.write_base, path.parent, base)
         )
 
-    def _prepare_object(self, file: LocalObject) -> _Upload:
+    def _prepare_object(self, file: LocalObject) -> _Upload | None:
+        if self._uploads.live(file.digest):
+            return None
         objects, key = self._large_objects, cold.object_key(file.digest, uuid.uuid4().hex)
         objects.open(file.digest).close()  # verifies it
         sidecar = self._object_sidecar(file._replace(key=key))

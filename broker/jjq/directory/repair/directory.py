@@ -147,6 +147,9 @@ class DirectoryRepair:
         known = [copy and json.dumps(copy), *(each.meta(cold.SETTINGS) for each in older)]
         if settings := next(filter(None, known), None):
             catalog.set_meta(cold.SETTINGS, settings)
+        periods = [read_identity(self.root).get(cold.GRACE), *(each.meta(cold.GRACE) for each in older)]
+        if any(periods):  # any of them may be outdated, and the longest deletes the least
+            catalog.set_meta(cold.GRACE, str(max(int(each) for each in periods if each)))
         local = [path.stem for path in map(Path, layout.walk(self.root)) if path.suffix in (layout.SEALED, "")]
         restore_archive(catalog, ObjectFiles(self.root).sidecars(), local)
         for each in older[:1]:

@@ -12,7 +12,7 @@ from typing import Any
 from jjq.directory import layout, sidecars
 from jjq.directory import root as directory
 from jjq.directory.archive import safeguards
-from jjq.directory.archive.archiver import SAVED_TOPICS
+from jjq.directory.archive.topic_files import SAVED_TOPICS
 from jjq.directory.objects import ObjectFiles
 from jjq.directory.repair.candidates import Candidate, build_chain
 from jjq.directory.repair.directory import DirectoryRepair
@@ -55,6 +55,8 @@ def restore(url: object, root: Path, progress: Progress | None, adopt: bool) -> 
             layout.write_json(path, body)
     files.make_dirs(root / layout.TOPICS)
     identity = {"format": directory.COLD_FORMAT, "id": settings.store_id, cold.SETTINGS: settings._asdict()}
+    if periods := [body[cold.GRACE] for body in topics.values() if cold.GRACE in body]:
+        identity[cold.GRACE] = max(periods)
     layout.write_json(root / layout.IDENTITY, directory.new_identity() | identity)
     repair = DirectoryRepair(root, stand_ins=False)
     with DirectoryStorage(root, create=False, lock_fd=repair.prepare()) as store:
@@ -157,6 +159,8 @@ def _write_topic(root: Path, topic: Body, uploads: list[Body]) -> None:
     by_partition: dict[int, dict[str, Segment]] = {partition: {} for partition in range(topic["partitions"])}
     for body in uploads:  # a later upload of a segment replaces an earlier one
         segment, lineages = segment_from_json(body["segment"]), topic["lineages"].get(str(body["partition"]), [])
+        if body["partition"] not in by_partition or str(segment.schema_version) not in topic["schemas"]:
+            continue  # it is newer than the topic file, which was waiting for other uploads
         # After an earlier restore, its offsets may have been given to other records.
         if not any(number > body["lineage"] and start < segment.end for number, start in lineages):
             by_partition[body["partition"]][segment.uuid] = segment

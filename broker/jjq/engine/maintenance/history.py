@@ -126,7 +126,7 @@ class History:
         """Whether the base is too new to be rewritten for a small change.
 
         Background maintenance waits for `history_step_us`. A bucket keeps each replaced base for the grace period, so
-        a large base there must also be older than half of that period.
+        a large base there must also be older than half of the default one. A longer one must not prolong the history.
         """
         least_age = 0 if self._run.stop is None else config.history_step_us
         if base.key is not None and base.length > _SMALL_BASE_BYTES:

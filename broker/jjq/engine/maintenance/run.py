@@ -38,7 +38,7 @@ def maintain(
 ) -> MaintenanceReport:
     """Runs all due maintenance. Failed steps are listed in the report. Raises StoreReadOnly and StoreClosed.
 
-    `grace_us` is how long files outlive their catalog rows (default ten minutes, and a day in object storage).
+    `grace_us` is how long files outlive their catalog rows (default ten minutes, and the stored period in a bucket).
     With 0 they are removed at once, and concurrent readers plan again.
     """
     context.check_open(write=True)

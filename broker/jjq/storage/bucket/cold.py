@@ -11,14 +11,17 @@ import uuid
 from collections.abc import Callable
 from typing import NamedTuple, Protocol
 
+from jjq.base.clock import MINUTE_US, parse_duration
 from jjq.catalog.base import Catalog
+from jjq.config import Duration
 from jjq.errors import Hint, InvalidArgument, ObjectStoreUnavailable, StoreFormat
 from jjq.format.metadata_json import to_json
 from jjq.model import StagedFile
 from jjq.storage.bucket import object_url, packs
 from jjq.storage.bucket.object_store import OWNER, ObjectStore
 
-GRACE_US = 86_400_000_000  # how long an object outlives its records, so that catalog backups and copies stay readable
+GRACE_US = 86_400_000_000  # the default of `ColdStore.grace_us`
+GRACE = "cold_grace_us"  # key in the catalog's meta table, in jjq.json and in archived topic files
 DATA, OBJECTS, TOPICS = "data", "objects", "topics"
 SIDECAR = ".json"  # appended to an object's key
 ABANDONED = "abandoned.json"  # lists the segments that the owner did not know when it took over
@@ -80,6 +83,20 @@ class ColdStore:
     def save(self, settings: Settings) -> None:
         self._catalog.set_meta(SETTINGS, json.dumps(settings._asdict()))
         self._recent = settings
+
+    def grace_us(self) -> int:
+        """How long an object outlives its records, so that backups of the catalog stay readable."""
+        return int(self._catalog.meta(GRACE) or GRACE_US)
+
+    def set_grace(self, period: Duration) -> None:
+        """See `Store.set_cold_grace`."""
+        grace_us = parse_duration(period, "the grace period") or GRACE_US
+        if grace_us < MINUTE_US:  # probably a number of days
+            raise InvalidArgument(f"the grace period must be at least a minute, such as '8 days', not {period!r}")
+        if not self.is_set():
+            hint = Hint("call store.set_cold_store(url) first", cli="run `jjq cold set URL` first")
+            raise InvalidArgument("no cold store is set", hint=hint)
+        self._catalog.set_meta(GRACE, str(grace_us))
 
     def _required(self) -> Settings:
         if (settings := self.settings()) is None:

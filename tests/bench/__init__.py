@@ -39,6 +39,7 @@ MODULES = (
     "decoding",
     "contention",
     "segments",
+    "ageing",
     "consume",
     "channels",
     "memory",

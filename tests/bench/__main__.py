@@ -61,7 +61,7 @@ def main(arguments: list[str] | None = None) -> int:
     parser.add_argument("--list", action="store_true", help="list the benchmark names and exit")
     parser.add_argument("--quick", action="store_true", help="smoke test with tiny inputs; timings are not meaningful")
     parser.add_argument(
-        "--scale", type=float, default=1.0, help="multiply the rows of the Delta Lake and table benchmarks"
+        "--scale", type=float, default=1.0, help="multiply the sizes of the Delta Lake, table and ageing benchmarks"
     )
     parser.add_argument("--json", type=Path, metavar="FILE", help="write the results of every round to FILE")
     parser.add_argument("--markdown", action="store_true", help="print the table as Markdown")

@@ -59,12 +59,12 @@ def first_version(store):
 @pytest.mark.slow
 @pytest.mark.parametrize("overwrites", [1, 2])
 def test_restore_is_complete_after_every_request(store, restored, tmp_path, monkeypatch, overwrites):
-    copies = []
+    copies, lock = [], threading.RLock()
 
     def copying(request):
-        def send(objects, keys):
-            for key in keys:
-                request(objects, {key: keys[key]} if isinstance(keys, dict) else [key])
+        def send(*arguments):
+            with lock:
+                request(*arguments)
                 copies.append(shutil.copytree(tmp_path / "bucket", tmp_path / f"bucket-{len(copies)}"))
 
         return send
@@ -72,7 +72,7 @@ def test_restore_is_complete_after_every_request(store, restored, tmp_path, monk
     for version in range(overwrites):
         overwrite(store, version + 1)
     with monkeypatch.context() as patch:
-        for name in ("put_many", "delete_many"):
+        for name in ("put", "put_new", "_put_file", "delete"):
             patch.setattr(ObjectStore, name, copying(getattr(ObjectStore, name)))
         report = background_run(store)
     seen = [restored(copy.as_uri())["t"] for copy in copies]

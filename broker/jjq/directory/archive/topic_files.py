@@ -63,7 +63,7 @@ class TopicFiles:
             # A name's new holder goes first, so that an interruption never leaves the name without a topic.
             first = {key for key in changed & self.incoming if not is_hidden(topics[key].name)}
             for keys in (first, changed & texts.keys() - first):
-                self._objects.put_many({_key(key): texts[key] for key in sorted(keys)})
+                list(self._objects.map(lambda key: self._objects.put(_key(key), texts[key]), sorted(keys)))
             self._objects.delete_many(map(_key, sorted(changed - texts.keys())))
             self._catalog.set_meta(SAVED_TOPICS, json.dumps(wanted | {key: saved.get(key) for key in held}))
         names = {key: topic.name for key, topic in topics.items() if key not in held}

@@ -6,12 +6,13 @@ from dataclasses import asdict, dataclass, fields
 from typing import Any, Self
 from urllib.parse import urlsplit
 
-from jjq.base.checks import check_int, short_repr
+from jjq.base.checks import check_int, flag, short_repr
 from jjq.base.suggestions import did_you_mean
 from jjq.errors import InvalidArgument
 from jjq.model import EPHEMERAL, check_name
 
-FORMATS = ("json", "avro")
+DEBEZIUM = "debezium"
+FORMATS = ("json", "avro", DEBEZIUM)
 EPOCH_UNITS = ("s", "ms", "us", "ns")
 ON_ERROR = ("dead_letter", "stop", "rescue")
 REGISTRY_USER_INFO, REGISTRY_TOKEN = "JJQ_REGISTRY_USER_INFO", "JJQ_REGISTRY_TOKEN"
@@ -28,7 +29,7 @@ class Decoding:
     max_columns: int = 500
 
     def __post_init__(self) -> None:
-        _one_of("format", self.format, FORMATS)
+        _one_of("format", self.format, FORMATS if isinstance(self, PipeSettings) else FORMATS[:-1])
         check_int(self.max_columns, "max_columns", 0, 4000)
         if self.epoch_unit is not None:
             _one_of("epoch_unit", self.epoch_unit, EPOCH_UNITS)
@@ -62,6 +63,8 @@ class PipeSettings(Decoding):
     schema: str | None = None
     on_error: str | None = None
     dead_letter: str | None = None
+    placeholder: str | None = None
+    allow_new_columns: bool | None = None
 
     def __post_init__(self) -> None:
         Decoding.__post_init__(self)
@@ -70,11 +73,19 @@ class PipeSettings(Decoding):
         if not isinstance(key, (list, tuple)) or not all(isinstance(each, str) and each for each in key):
             raise InvalidArgument(f"key must be a column name or a list of them, not {short_repr(key)}")
         object.__setattr__(self, "key", tuple(key))
-        for name in ("sequence_by", "history", "schema"):
+        for name in ("sequence_by", "history", "schema", "placeholder"):
             if not isinstance(getattr(self, name), str | None):
                 raise InvalidArgument(f"{name} must be text, not {short_repr(getattr(self, name))}")
         if self.on_error is not None:
             _one_of("on_error", self.on_error, ON_ERROR)
+        if (
+            self.allow_new_columns is not None
+            and flag(self.allow_new_columns, "allow_new_columns")
+            and not self.mirrors
+        ):
+            raise InvalidArgument("allow_new_columns needs the format debezium; other pipes always add columns")
+        if self.mirrors and self.sequence_by:
+            raise InvalidArgument("Debezium's events are in order, and its deletes have no sequence; omit sequence_by")
         names = [self.source, self.target, *([] if self.dead_letter is None else [self.dead_letter])]
         if any(check_name(each, "topic").endswith(EPHEMERAL) for each in names):
             raise InvalidArgument("a pipe cannot use an ephemeral topic, which may drop records")
@@ -85,17 +96,23 @@ class PipeSettings(Decoding):
     def from_dict(cls, stored: dict[str, Any]) -> PipeSettings:
         """Ignores the settings of later versions."""
         stored = stored | {"on_error": "rescue"} if stored.get("rescue") else stored
+        stored = stored | {"format": DEBEZIUM} if stored.get(DEBEZIUM) else stored
         return cls(**{each.name: stored[each.name] for each in fields(cls) if each.name in stored})
 
     def to_dict(self) -> dict[str, Any]:
-        """Version 0.4.0 runs no pipes at all if one has an unknown `on_error`, so `rescue` is a setting of its own."""
-        return asdict(self) | ({"on_error": None, "rescue": True} if self.on_error == "rescue" else {})
+        """Older versions run no pipes at all if one has an unknown `on_error` or `format`, so those are stored apart."""
+        stored = asdict(self) | ({"on_error": None, "rescue": True} if self.on_error == "rescue" else {})
+        return stored | ({"format": "json", DEBEZIUM: True} if self.mirrors else {})
+
+    @property
+    def mirrors(self) -> bool:
+        return self.format == DEBEZIUM
 
     @property
     def on_rejection(self) -> str:
         """What a record that cannot become a row does."""
         if self.on_error is None or self.on_error == "rescue":
-            return "stop" if self.key else "dead_letter"
+            return "stop" if self.key or self.mirrors else "dead_letter"
         return self.on_error
 
 

@@ -1,9 +1,10 @@
-"""Version 0.4.0 keeps working beside pipes that rescue values, replace types or are being rebuilt."""
+"""Older versions keep working beside pipes that rescue values, replace types, read Debezium's events or are being rebuilt."""
 
 import pytest
 
 import jjq
-from tests.compat.harness import V0_4, broker
+from tests.compat.harness import V0_4, V0_5, broker
+from tests.support.debezium import table_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.exhaustive]
 
@@ -36,3 +37,16 @@ def test_released_table_keeps_its_types_until_it_is_rebuilt(tmp_path):
         assert rows[1] == {"x": 0.5, "l": [1], "o": {"n": 2}}
     with broker(path, "--no-http") as addresses:
         assert V0_4.python("-c", READ, addresses["flight"]).strip() == f"4 {rows}"
+
+
+@pytest.mark.parametrize("release", [V0_4, V0_5], ids=str)
+def test_release_leaves_debezium_pipes_alone(tmp_path, release):
+    with jjq.open(tmp_path / "store", maintenance=False) as store:
+        table = table_of(store)
+        store.create_pipe("events", "mirror", format="debezium")
+        for number, change in enumerate((store.pipe, store.resume_pipe, store.rebuild_pipe)):
+            change("mirror")
+            table.insert(id=number, n=0, note="a")
+            release.python("-c", RUN, tmp_path / "store")
+            assert [(each.state, each.rows) for each in store.pipes()] == [("running", number), ("running", number + 1)]
+            store.run_pipes()

@@ -27,9 +27,12 @@ def unscaled(number):
 class Table:
     """Pushes the events of one table to a topic. `sent` has each record as (key, value)."""
 
-    def __init__(self, topic, columns, key=("id",), *, name="orders", value_schema=True, key_schema=True):
+    def __init__(
+        self, topic, columns, key=("id",), *, name="orders", value_schema=True, key_schema=True, flattened=False
+    ):
         self.topic, self.columns, self.key, self.name = topic, dict(columns), key, name
         self.value_schema, self.key_schema = value_schema, key_schema
+        self.flattened, self.headers = flattened, None
         self.lsn, self.sent, self.source, self._transaction = 1000, [], {"db": "shop"}, None
 
     @contextlib.contextmanager
@@ -51,7 +54,9 @@ class Table:
     def change_key(self, old, **row):
         self.delete(**old)
         self.lsn -= 8  # both events come from one record of the log
+        self.headers = {"__debezium.oldkey": json.dumps(old)}
         self.insert(**row)
+        self.headers = None
 
     def truncate(self):
         self.emit("t", None)
@@ -64,14 +69,21 @@ class Table:
         source = {"schema": "public", "table": self.name, "lsn": self.lsn, "txId": self._transaction or self.lsn}
         source |= self.source
         value = {"before": before, "after": after, "source": source, "op": op, "ts_ms": 1}
-        if self.value_schema:
+        if self.flattened:
+            value, schema = (after or before) | {"__deleted": json.dumps(op == "d")}, self._struct(self.columns)
+            schema["fields"].append(TEXT | {"field": "__deleted"})
+            if self.flattened == "with positions":
+                value |= {"__op": op, "__lsn": self.lsn}
+                schema["fields"] += [TEXT | {"field": "__op"}, INT | {"field": "__lsn"}]
+            value = {"schema": schema, "payload": value} if self.value_schema else value
+        elif self.value_schema:
             fields = [self._struct(self.columns) | {"field": side} for side in ("before", "after")]
             value = {"schema": {"type": "struct", "fields": [*fields, TEXT | {"field": "op"}]}, "payload": value}
         self.send(None if op == "t" else self._key(after or before), json.dumps(value).encode())
 
     def send(self, key, value):
         self.sent.append((key, value))
-        self.topic.push(value, key=key)
+        self.topic.push(value, key=key, headers=self.headers)
 
     def repeat(self, count):
         """Send the last records again, as Debezium does after a crash. It never starts at a tombstone."""

@@ -73,6 +73,10 @@ class PipeMethods(ABC):
         (`<name>.dead`). With `stop`, the default for a keyed target, it stops the pipe. With `rescue`, a value that
         does not fit an inferred column goes to the column `_rescued`, and its row is kept.
 
+        The format `debezium` mirrors a database table, and takes the key from the records. Events without schemas need
+        all columns in `schema`. `placeholder` is the connector's `unavailable.value.placeholder`, and
+        `allow_new_columns` continues past a column whose values in earlier rows are unknown.
+
         `name` defaults to the target's. After a deleted pipe between the same topics, `earliest` is where that ended.
 
         Raises PipeExists unless `exist_ok` is set and the settings match, and TopicNotFound or InvalidArgument.

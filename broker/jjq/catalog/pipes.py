@@ -12,7 +12,8 @@ from jjq.pipe_settings import PipeSettings
 
 BLOCKED, MAY_SKIP = 1, 2
 REBUILD = "#rebuild:"  # the hidden pipe that rebuilds NAME is called `#rebuild:NAME`
-_REBUILDING = "rebuilding"  # a hidden pipe's state instead of `running`, so that version 0.4.0 does not run it
+# Stored instead of `running`, so that version 0.4.0 runs no hidden pipe, and 0.5.0 no Debezium pipe.
+_REBUILDING, _MIRRORING = "rebuilding", "mirroring"
 
 
 class Rebuild(NamedTuple):
@@ -54,6 +55,9 @@ class PipeRow(NamedTuple):
         """What the pipe remembers beside its settings, such as the report of its last rebuild."""
         return dict(json.loads(self.stored_settings).get("notes", {}))
 
+    def with_notes(self, notes: Mapping[str, Any]) -> PipeRow:
+        return self._replace(stored_settings=_stored(self.settings, notes, self.rebuild), revision=self.revision + 1)
+
     @property
     def visible_name(self) -> str:
         return self.name.removeprefix(REBUILD)
@@ -89,6 +93,7 @@ class Move:
     problem: str | None = None
     target_id: str | None = None
     rescued: int = 0
+    notes: Mapping[str, Any] | None = None  # if they change
 
     def apply(self, tx: Statements) -> None:
         """Runs in a transaction of the pipe's scope. Raises Overtaken."""
@@ -99,6 +104,8 @@ class Move:
             raise Overtaken
         _check_revision(tx, pipe)
         _save(tx, pipe.id, self.after)
+        if self.notes is not None:
+            tx.run("set_pipe_settings", id=pipe.id, settings=pipe.with_notes(self.notes).stored_settings)
         if self.rescued:
             tx.run("add_pipe_rescues", id=pipe.id, rows=self.rescued)
         if self.target_id != pipe.target_id and self.target_id is not None:
@@ -116,7 +123,7 @@ class PipeCatalog:
     def all(self) -> list[PipeRow]:
         """Sorted by name, including the hidden pipes of rebuilds."""
         pipes = (PipeRow(*row) for row in self._driver.rows("pipes"))
-        return [each._replace(state="running") if each.state == _REBUILDING else each for each in pipes]
+        return [each._replace(state="running") if each.state in (_REBUILDING, _MIRRORING) else each for each in pipes]
 
     def rescued(self) -> dict[str, int]:
         """By pipe ID."""
@@ -148,14 +155,19 @@ class PipeCatalog:
             if _earliest(tx, row["source_id"]) != earliest:
                 raise Overtaken
             stored = _stored(settings, {}, rebuild)
-            if added := bool(tx.run("add_pipe", **row, settings=stored, state=_REBUILDING if rebuild else "running")):
+            if added := bool(tx.run("add_pipe", **row, settings=stored, state=_running(settings, rebuild))):
                 _save(tx, row["id"], starts)
             return added
 
     @transaction
     def set_paused(self, pipe: PipeRow, paused: bool, skip: bool) -> None:
         with self._driver.scoped(pipe.scope).write(durable=True) as tx:
-            tx.run("set_pipe_state", id=pipe.id, state="paused" if paused else "running", problem=None)
+            tx.run(
+                "set_pipe_state",
+                id=pipe.id,
+                state="paused" if paused else _running(pipe.settings, pipe.rebuild),
+                problem=None,
+            )
             tx.run("unblock_pipe", id=pipe.id, blocked=MAY_SKIP if skip else BLOCKED if paused else 0)
 
     @transaction
@@ -164,6 +176,7 @@ class PipeCatalog:
         with self._driver.scoped(pipe.scope).write(durable=True) as tx:
             _check_revision(tx, pipe)
             tx.run("set_pipe_settings", id=pipe.id, settings=_stored(settings, pipe.notes, pipe.rebuild))
+            tx.run("set_running_state", id=pipe.id, state=_running(settings, pipe.rebuild))
 
     @transaction
     def set_target(self, pipe: PipeRow, target_id: str) -> bool:
@@ -192,6 +205,10 @@ class PipeCatalog:
             tx.run("drop_lost_routes")
 
 
+def _running(settings: PipeSettings, rebuild: Rebuild | None) -> str:
+    return _MIRRORING if settings.mirrors else _REBUILDING if rebuild else "running"
+
+
 def _stored(settings: PipeSettings, notes: Mapping[str, Any], rebuild: Rebuild | None) -> str:
     return json.dumps(settings.to_dict() | {"notes": notes} | ({"rebuild": rebuild} if rebuild else {}))
 
@@ -218,6 +235,7 @@ def take_over(tx: Statements, hidden: PipeRow, report: Mapping[str, Any]) -> Non
     _leave_positions(tx, pipe_id)  # in case the replaced table is brought back
     if not tx.run("take_over_pipe", **ids, settings=settings, created_at=hidden.created_at):
         raise Overtaken
+    tx.run("set_running_state", id=pipe_id, state=_running(hidden.settings, None))
     for table in ("positions", "rescues"):
         _hand_over(tx, table, hidden.id, pipe_id)
     tx.run("drop_pipe", id=hidden.id)

@@ -44,6 +44,8 @@ _OPTIONS = [
         "[default: dead-letter; stop for a keyed target]",
         ("dead-letter", "stop", "rescue"),
     ),
+    option("--placeholder TEXT", "Debezium's unavailable.value.placeholder, if the connector sets one."),
+    option("--allow-new-columns", "For Debezium: continue if a column was renamed, replaced or added with a default."),
 ]
 _dead_letter = option("--dead-letter TOPIC", "Topic for the records that do not fit.  [default: NAME.dead]")
 _unset = option("--unset SETTING", "Restore a setting's default, as in --unset epoch-unit; repeatable.", multiple=True)
@@ -58,6 +60,7 @@ def _given(
 ) -> dict[str, Any]:
     """The settings that the options name, as the library takes them."""
     others |= {"schema": pa.schema(column) if column else None, "on_error": on_error and on_error.replace("-", "_")}
+    others["allow_new_columns"] = others["allow_new_columns"] or None
     defaults = dict.fromkeys("schema" if name == "column" else name.replace("-", "_") for name in unset)
     return defaults | {name: value for name, value in others.items() if value is not None}
 
@@ -75,6 +78,7 @@ def _show_all(cli: Invocation, pipes: Sequence[jjq.PipeInfo]) -> None:
     examples=[
         "jjq pipe create orders orders-table --key id --on-error rescue",
         'jjq pipe create clicks clicks-table --format avro --registry "$SCHEMA_REGISTRY_URL"',
+        "jjq pipe create shop.public.orders orders --format debezium",
         "jjq pipe create events events-table --column at:timestamp --epoch-unit ms",
     ]
 )

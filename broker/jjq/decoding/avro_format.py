@@ -13,6 +13,7 @@ from jjq.columns.coercion import CONVERSION_ERRORS
 from jjq.columns.schema import check_schema
 from jjq.decoding.avro_schemas import translate
 from jjq.decoding.declared import AS_IS, top_level
+from jjq.decoding.names import NO_COLUMNS
 from jjq.decoding.registry import PREFIX_BYTES, Registry, SchemaName
 from jjq.decoding.rows import RECORD_ERRORS, Rows
 from jjq.errors import InvalidArgument
@@ -49,7 +50,7 @@ class _Reader:
             raise ValueError(f"unusable Avro schema: {error}") from None
         self._read: Callable[[io.BytesIO, Any], Any] = fastavro.schemaless_reader
 
-    def read(self, data: bytes) -> Any:
+    def read(self, data: bytes, is_plain: bool = False) -> Any:
         source = io.BytesIO(data)
         source.seek(PREFIX_BYTES)
         try:
@@ -58,7 +59,7 @@ class _Reader:
             raise ValueError(f"invalid Avro: {str(error) or 'the value is incomplete'}") from None
         if extra := len(data) - source.tell():  # fastavro ignores them
             raise ValueError(f"invalid Avro: {extra:,} bytes follow the value")
-        return value if self._fix is AS_IS else self._fix(value)
+        return value if is_plain or self._fix is AS_IS else self._fix(value)
 
     def typed(self, values: list[Any]) -> pa.Array:
         array = pa.array(values, self.type)
@@ -106,6 +107,10 @@ class AvroFormat:
 
     def columns(self, prefix: bytes, subject: str | None, table: pa.Schema) -> pa.Schema:
         return self._reader(_schema_name(prefix, subject), table).columns
+
+    def plain(self, data: bytes, subject: str | None) -> Any:
+        """A value without its logical types. Raises ValueError."""
+        return self._reader(_schema_name(data, subject), NO_COLUMNS).read(data, True)
 
     def key(self, data: bytes, subject: str | None, columns: Sequence[pa.Field]) -> Any:
         """The value of a key that has this format. Raises ValueError."""

@@ -15,9 +15,8 @@ from typing import Any
 import pyarrow as pa
 
 from jjq.columns.schema import MAX_COLUMNS, MAX_DIGITS, TIME, TIMESTAMP
-from jjq.decoding.connect import named_time
-from jjq.decoding.declared import AS_IS, AS_JSON, Declared, list_of, map_of, struct_of, unscaled
-from jjq.decoding.names import column_name
+from jjq.decoding.connect_types import VARIABLE_DECIMAL, named_time, variable_decimal
+from jjq.decoding.declared import AS_IS, AS_JSON, NEW, Declared, field_type, list_of, map_of, struct_of, unscaled
 
 _PRIMITIVES = {
     "null": pa.string(),
@@ -47,7 +46,6 @@ _LOGICAL = {
 }
 _NUMERIC_UNIONS = {frozenset(("int", "long")): pa.int64(), frozenset(("float", "double")): pa.float64()}
 _RECORD = b"jjq.avro_record"  # metadata of the first field of a nested record, with the record's name
-_NEW = pa.null()  # the type of a column that the table does not have yet
 
 
 def translate(
@@ -59,10 +57,10 @@ def translate(
     """
     translator, last = _Translator(has_epoch_unit), schemas[-1]
     for each in schemas[:-1]:
-        translator.walk(each, "", _NEW)
+        translator.walk(each, "", NEW)
     if translator.record_fields(last, ""):
         return *translator.walk(last, "", table, is_nested=False), translator.unions
-    plain, declared = translator.walk(last, "", _field_type(table, "value"))
+    plain, declared = translator.walk(last, "", field_type(table, "value"))
     return translator.record({"value": plain}), struct_of({"value": declared}), translator.unions
 
 
@@ -134,13 +132,15 @@ class _Translator:
         """A column that already takes the plain numbers or text keeps getting those."""
         time = named_time(schema.get("connect.name"))
         is_time = pa.types.is_timestamp(column) and not self._has_epoch_unit
-        return time if time and (is_time or column in (_NEW, time.type)) else None
+        return time if time and (is_time or column in (NEW, time.type)) else None
 
     def _nested_record(self, schema: dict[str, Any], namespace: str, column: pa.DataType) -> tuple[Any, Declared]:
         """If the column was created for a union with this record, the record goes to its branch."""
         name = _branch_name(schema)
         is_branch = _has_branch(column, name) and name not in self.record_fields(schema, namespace)
-        plain, (kind, fix) = self._define(schema, namespace, _field_type(column, name) if is_branch else column)
+        plain, (kind, fix) = self._define(schema, namespace, field_type(column, name) if is_branch else column)
+        if schema.get("connect.name") == VARIABLE_DECIMAL and (number := variable_decimal(column)):
+            return plain, number
         first, *others = kind
         declared = Declared(pa.struct([first.with_metadata({_RECORD: name}), *others]), fix)
         return (self.record({name: plain}), struct_of({name: declared})) if is_branch else (plain, declared)
@@ -156,7 +156,7 @@ class _Translator:
             return plain | {"size": schema["size"]}, Declared(pa.binary(), AS_IS)
         self._open[name] = plain["name"]
         fields = {
-            each["name"]: self.walk(each["type"], name.rpartition(".")[0], _field_type(column, each["name"]))
+            each["name"]: self.walk(each["type"], name.rpartition(".")[0], field_type(column, each["name"]))
             for each in schema["fields"]
         }
         if len(fields) != len(schema["fields"]):
@@ -180,9 +180,7 @@ class _Translator:
         for index, each in present.items():
             name = _branch_name(each)
             name = f"{name}_{index}" if name in fields or name.lower() in taken else name
-            branch, fields[name] = self.walk(
-                each, namespace, column if index == original else _field_type(column, name)
-            )
+            branch, fields[name] = self.walk(each, namespace, column if index == original else field_type(column, name))
             plain[index], own = self.record({name: branch}), name if index == original else own
         union = struct_of(fields)
         if own is None:
@@ -214,18 +212,6 @@ def _branch_name(schema: Any) -> str:
 
 def _has_branch(column: pa.DataType, name: str) -> bool:
     return bool(pa.types.is_struct(column) and name in column.names and pa.types.is_struct(column[name].type))
-
-
-def _field_type(column: pa.DataType, name: str) -> pa.DataType:
-    """A column that is not a struct holds the whole value, so its type also applies to the parts."""
-    if not pa.types.is_struct(column):
-        return column
-    wanted = name.lower(), column_name(name).lower()
-    return (
-        column[name].type
-        if column.get_field_index(name) >= 0
-        else next((each.type for each in column if each.name.lower() in wanted), _NEW)
-    )
 
 
 def _is_empty(plain: Any) -> bool:

@@ -18,6 +18,9 @@ class Declared(NamedTuple):
     type: pa.DataType
     fix: Convert
 
+    def decode(self, value: Any) -> Any:
+        return None if value is None else self.fix(value)
+
 
 def _unchanged(value: Any) -> Any:
     return value
@@ -25,6 +28,7 @@ def _unchanged(value: Any) -> Any:
 
 AS_IS: Convert = _unchanged  # nested types skip the parts that have this function
 AS_JSON = Declared(pa.string(), json_text)
+NEW = pa.null()  # the type of a column that the table does not have yet
 
 
 def struct_of(fields: dict[str, Declared]) -> Declared:
@@ -54,6 +58,18 @@ def map_of(key: Declared, item: Declared) -> Declared:
         return value if pairs is None else [(key.fix(k), None if v is None else item.fix(v)) for k, v in pairs]
 
     return Declared(pa.map_(key.type, item.type), AS_IS if key.fix is item.fix is AS_IS else fix)
+
+
+def field_type(column: pa.DataType, name: str) -> pa.DataType:
+    """A column that is not a struct holds the whole value, so its type also applies to the parts."""
+    if not pa.types.is_struct(column):
+        return column
+    wanted = name.lower(), column_name(name).lower()
+    return (
+        column[name].type
+        if column.get_field_index(name) >= 0
+        else next((each.type for each in column if each.name.lower() in wanted), NEW)
+    )
 
 
 def unscaled(data: bytes, scale: int) -> Decimal:

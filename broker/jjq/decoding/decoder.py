@@ -213,7 +213,7 @@ def _only(fields: Iterable[pa.Field], paths: set[Path], parent: Path = ()) -> It
 def _with_keys(decoded: Decoded, key: list[str]) -> Decoded:
     """Rejects the rows whose key is null or has a null field."""
     is_envelope = {"op", "source"} <= set(decoded.schema.names) and {"before", "after"} & set(decoded.schema.names)
-    advice = "; a pipe does not unwrap Debezium's envelope, so use the Spark job `cdc`" if is_envelope else ""
+    advice = "; for Debezium's envelope, use a pipe with the format debezium" if is_envelope else ""
     for name in key:
         index = decoded.schema.get_field_index(name)
         present = _is_complete(decoded.columns[index] if index >= 0 else pa.nulls(len(decoded.indices)))

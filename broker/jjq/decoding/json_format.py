@@ -48,6 +48,7 @@ class JsonFormat:
         return self._connect.unwrap(value)[1] if is_envelope(value) else value
 
     def read(self, values: pa.Array, indices: pa.Array, rows: Rows) -> None:
+        self._connect.use_table(rows.schema)
         if self._read_in_bulk(values, indices, rows):
             return
         start = 0

@@ -5,15 +5,14 @@ from __future__ import annotations
 import contextlib
 import json
 import logging
-from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from typing import Any
 
 import pyarrow as pa
 
 import jjq
+from jjq.debezium import notes
 from jjq.integration import compute
-from pyspark_jjq.debezium.events import Event
 
 log = logging.getLogger("jjq.spark")
 
@@ -34,28 +33,12 @@ _SCHEMA = pa.schema(
 )
 
 
-class Notes:
+class Notes(notes.Notes):
     """The notes of one micro-batch. Their topic is created with the first one."""
 
     def __init__(self, store: jjq.Store, output: str) -> None:
         self._store, self._name = store, "cdc-notes." + output.replace("#", ".")[:239]
-        self._rows: list[dict[str, Any]] = []
-
-    def add(
-        self,
-        kind: str,
-        event: Event,
-        message: str,
-        column: str | None = None,
-        value: Any = None,
-        columns: Sequence[str] | None = None,
-    ) -> None:
-        key = json.dumps({name: event.row[name] for name in event.key_names}, default=str) if event.row else None
-        text = None if value is None else json.dumps(value, default=str)
-        self._rows.append(
-            {"kind": kind, "message": message, "partition": event.partition, "offset": event.offset}
-            | {"table": event.table, "key": key, "column": column, "value": text, "columns": columns, "lsn": event.lsn}
-        )
+        super().__init__()
 
     def stored_columns(self, output: jjq.Topic) -> Iterator[tuple[str, list[str], int | None]]:
         """Yield the table, its columns and the log position of each change that an earlier micro-batch noted."""
@@ -65,15 +48,20 @@ class Notes:
                 yield from ((row["table"], row["columns"], row["lsn"]) for row in batch.filter(own).to_pylist())
 
     def stage(self, stage: jjq.Stage, output: jjq.Topic | None) -> None:
-        if self._rows:
+        if self.all:
             topic = self._store.create_topic(self._name, schema=_SCHEMA, exist_ok=True)
-            rows = [row | {"output_id": None if output is None else output.id} for row in self._rows]
+            rows = [_row(note) | {"output_id": None if output is None else output.id} for note in self.all]
             stage.write(topic, pa.Table.from_pylist(rows, _SCHEMA))
 
     def warn(self) -> None:
         """Log the first note of each kind and column."""
-        counts = Counter((row["kind"], row["column"]) for row in self._rows)
-        for row in self._rows:
-            if count := counts.pop((row["kind"], row["column"]), 0):
-                more = f" and {count - 1:,} more" if count > 1 else ""
-                log.warning("%s (offset %d%s; see topic %r)", row["message"], row["offset"], more, self._name)
+        for message, events in self.summary():
+            log.warning("%s (%s; see topic %r)", message, events, self._name)
+
+
+def _row(note: notes.Note) -> dict[str, Any]:
+    event = note.event
+    key = json.dumps({name: event.row.get(name) for name in event.key_names}, default=str) if event.row else None
+    value = None if note.value is None else json.dumps(note.value, default=str)
+    position = {"partition": event.partition, "offset": event.offset, "table": event.table, "lsn": event.lsn}
+    return note._asdict() | position | {"key": key, "value": value}

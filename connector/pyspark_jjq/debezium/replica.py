@@ -7,22 +7,20 @@ import hashlib
 import itertools
 import uuid
 from collections import deque
-from collections.abc import Sequence
-from dataclasses import replace
 
 import pyarrow as pa
 
 import jjq
+from jjq.debezium.alterations import Alterations, Columns
+from jjq.debezium.changes import check_key, key_schema, plan, table_of, unordered
+from jjq.debezium.columns import parse_columns
+from jjq.debezium.events import TRUNCATE, UNREADABLE, Decoder, Event, Key, layout_of
+from jjq.debezium.history import headers_of
+from jjq.debezium.placeholder import DEFAULT
 from jjq.integration import DELETED, RunId
-from pyspark_jjq.debezium.alterations import Alterations, Columns
-from pyspark_jjq.debezium.columns import parse_columns
-from pyspark_jjq.debezium.events import DELETE, TOMBSTONE, TRUNCATE, UNREADABLE, Decoder, Event, Key, Layout, layout_of
-from pyspark_jjq.debezium.history import TABLE_HEADER, History, header, headers_of
 from pyspark_jjq.debezium.notes import Notes
 
 _HEADERS = pa.list_(pa.struct([("key", pa.string()), ("value", pa.binary())]))
-_FIRST_OF_SNAPSHOT = ("first", "first_in_data_collection")
-_NEW_SNAPSHOT = "a new snapshot does not remove rows whose delete was missed; if changes were lost, use a new topic"
 
 
 class Replica:
@@ -31,7 +29,7 @@ class Replica:
     The arguments have the meaning of the `cdc` job's flags. Raises JjqError if the topics are unsuitable.
     """
 
-    PLACEHOLDER = "__debezium_unavailable_value"
+    PLACEHOLDER = DEFAULT
 
     def __init__(
         self,
@@ -56,9 +54,7 @@ class Replica:
             raise jjq.InvalidArgument(f"topic {output!r} has no declared key; choose another --output")
         if topic is not None and topic.config.sequence_by:
             raise jjq.InvalidArgument(f"topic {output!r} has sequence_by, which deletes lack; choose another --output")
-        self._decoder = Decoder(
-            parse_columns(columns) if columns else {}, placeholder, _key_schema(topic), skip_invalid
-        )
+        self._decoder = Decoder(parse_columns(columns) if columns else {}, placeholder, key_schema(topic), skip_invalid)
         if events.partitions > 1:  # raises KeyMoved if a key is in two partitions, where its order is unknown
             events.read(columns=[], latest_by_key=True, on_data_loss="skip").close()
 
@@ -76,7 +72,7 @@ class Replica:
         queues = self._decode(records, batch_id, notes)
         self._check_key(topic, queues)
         alterations = self._check_columns(topic, queues, notes)
-        changes = self._changes(topic, queues, notes)
+        changes = plan(topic, queues, notes, skip_invalid=self._skip_invalid, allow_new_columns=self._allow_new_columns)
         if topic is None:
             changes = list(itertools.dropwhile(lambda event: event.is_delete, changes))  # there is nothing to delete
         if topic is None and changes:
@@ -89,7 +85,7 @@ class Replica:
                 events = list(group)
                 try:
                     headers = pa.array([headers_of(event) for event in events], _HEADERS)
-                    stage.write(self._output, _table(layout, events), headers=headers, merge_schema=True)
+                    stage.write(self._output, table_of(layout, events), headers=headers, merge_schema=True)
                 except (jjq.SchemaMismatch, pa.ArrowException, UnicodeError) as error:
                     raise events[0].error(
                         f"the rows from here on do not fit topic {self._output!r}: {error}; if a column changed its "
@@ -151,22 +147,14 @@ class Replica:
             if len(offsets) > 1 and (
                 event.op == TRUNCATE or event.old_key or partition_of.setdefault(event.key, partition) != partition
             ):
-                raise event.error(
-                    f"{'a truncate' if event.op == TRUNCATE else 'a key that changes partition'} cannot be ordered "
-                    "with the events of other partitions; take a new snapshot into a topic with one partition"
-                )
+                raise unordered(event)
             queues.setdefault(partition, deque()).append(event)
         return list(queues.values())
 
     def _check_key(self, topic: jjq.Topic | None, queues: list[deque[Event]]) -> None:
         events = [event for queue in queues for event in queue if event.op != TRUNCATE]
         key_names = topic.key if topic is not None else events[0].key_names if events else ()
-        for event in events:
-            if set(event.key_names) != set(key_names or ()):
-                raise event.error(
-                    f"the key is {', '.join(event.key_names)}, but topic {self._output!r} is keyed by "
-                    f"{', '.join(key_names or ())}; take a new snapshot into a new topic"
-                )
+        check_key(self._output, key_names or (), events)
 
     def _check_columns(self, topic: jjq.Topic | None, queues: list[deque[Event]], notes: Notes) -> Alterations:
         tables = dict(self._tables or {})
@@ -190,25 +178,6 @@ class Replica:
                     found[earlier.table] = Columns(earlier.sent_columns)
         return found
 
-    def _changes(self, topic: jjq.Topic | None, queues: list[deque[Event]], notes: Notes) -> list[Event]:
-        """Return complete rows and deletes. A partition waits if a row's old key is deleted in another one."""
-        history = History(
-            topic, queues, notes, skip_invalid=self._skip_invalid, allow_new_columns=self._allow_new_columns
-        )
-        changes: list[Event] = []
-        while waiting := [queue for queue in queues if queue]:
-            queue = next((each for each in waiting if history.is_ready(each[0])), waiting[0])
-            while True:
-                event = queue.popleft()
-                if event.source.get("snapshot") in _FIRST_OF_SNAPSHOT and (topic is not None or changes):
-                    notes.add("snapshot", event, _NEW_SNAPSHOT)
-                for each in _truncation(event, topic, changes, notes) if event.op == TRUNCATE else [event]:
-                    if change := history.apply(each):
-                        changes += _expand(change, changes)
-                if not (queue and history.is_ready(queue[0])):
-                    break
-        return changes
-
 
 def _digest(records: pa.Table) -> str:
     """Identifies a micro-batch by the last offset of each partition."""
@@ -220,56 +189,3 @@ def _digest(records: pa.Table) -> str:
 def _writer(topic: jjq.Topic | None, query_id: str) -> str:
     """The name includes the topic's ID, so that a recreated topic does not inherit the batches of the old one."""
     return f"cdc-{query_id}" if topic is None else f"cdc-{query_id}-{topic.id}"
-
-
-def _key_schema(topic: jjq.Topic | None) -> pa.Schema:
-    return pa.schema([] if topic is None else [pa.schema(topic.schema).field(name) for name in topic.key or ()])
-
-
-def _expand(event: Event, earlier: Sequence[Event]) -> list[Event]:
-    """Return the records to write for an event."""
-    if event.op == TOMBSTONE and earlier and earlier[-1].is_delete and earlier[-1].key == event.key:
-        return []
-    if event.old_key:
-        return [replace(event, op=DELETE, row=event.old_key), event]
-    return [event]
-
-
-def _truncation(event: Event, topic: jjq.Topic | None, earlier: Sequence[Event], notes: Notes) -> list[Event]:
-    """Return a delete for each row of the truncated table. Several tables can be routed to one topic."""
-    latest: dict[Key, Event] = {}
-    blank = Event(DELETE, event.topic, event.partition, event.offset, table=event.table)
-    if topic is not None:
-        names = tuple(topic.key or ())
-        layout = Layout({})
-        layout.schema = _key_schema(topic)
-        for batch in topic.read(columns=names, metadata=["_headers"], latest_by_key=True):
-            for row in batch.to_pylist():
-                table = (header(row, TABLE_HEADER) or b"").decode() or event.table
-                stored = replace(blank, op="", layout=layout, row=row, key_names=names, table=table)
-                latest[stored.key] = stored
-    latest.update((each.key, each) for each in earlier)
-    rows = [each for each in latest.values() if not each.is_delete]
-    # The name that Debezium gives a table's own topic has no database, so it outlasts a change of that.
-    name = "." + ".".join(event.table.split(".")[-2:])
-    is_own_topic = event.topic == f"{event.source.get('name')}{name}"
-    tables = {event.table, *(each.table for each in rows if is_own_topic and each.table.endswith(name))}
-    for table in sorted({each.table for each in rows} - tables):
-        notes.add(
-            "truncate",
-            event,
-            f"the truncate of {event.table!r} leaves the rows of {table!r}; if that is its former name, take a new "
-            "snapshot into a new topic",
-        )
-    return [
-        replace(
-            blank, layout=each.layout, row={name: each.row[name] for name in each.key_names}, key_names=each.key_names
-        )
-        for each in rows
-        if each.table in tables
-    ]
-
-
-def _table(layout: Layout, events: Sequence[Event]) -> pa.Table:
-    rows = pa.Table.from_pylist([event.row for event in events], layout.schema)
-    return rows.append_column(DELETED, pa.array([event.is_delete for event in events]))

@@ -77,7 +77,7 @@ class Shop:
         return self.sql("SELECT * FROM orders ORDER BY id").fetchall()
 
 
-def register(rest, database):
+def register(rest, database, name="shop", settings=()):
     config = {
         "connector.class": "io.debezium.connector.postgresql.PostgresConnector",
         "database.hostname": services.HOST,
@@ -85,13 +85,14 @@ def register(rest, database):
         "database.dbname": database.name,
         "database.user": "postgres",
         "plugin.name": "pgoutput",
-        "topic.prefix": "shop",
+        "topic.prefix": name,
+        "slot.name": name,
         "skipped.operations": "none",
         "topic.creation.default.partitions": 1,
         "topic.creation.default.replication.factor": 1,
-    }
+    } | dict(settings)
     try:
-        reply = httpx.put(f"http://127.0.0.1:{rest}/connectors/shop/config", json=config, trust_env=False, timeout=60)
+        reply = httpx.put(f"http://127.0.0.1:{rest}/connectors/{name}/config", json=config, trust_env=False, timeout=60)
     except httpx.TransportError:
         return False
     assert reply.status_code != 400, reply.text

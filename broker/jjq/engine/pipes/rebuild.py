@@ -47,7 +47,7 @@ def begin(context: Context, pipe: PipeRow, changes: dict[str, Any], accept_loss:
     for name in (settings.target, dead):
         swap.check_unused(context, name, pipes=[pipe.id])
     if not accept_loss:
-        _check_only_writer(context, pipe.name, settings)
+        _check_only_writer(context, pipe.name, pipe.settings)
     given = {} if context.catalog.topic(dead) else targets.dead_letter_settings(source.row)
     letters = swap.draft(context, dead, "overwrite", None, None, given, pipes=[pipe.id, identity])
     row = {"id": identity, "name": REBUILD + pipe.name, "source_id": source.id, "target_id": None}
@@ -75,9 +75,7 @@ def _new_settings(context: Context, pipe: PipeRow, changes: dict[str, Any]) -> P
         raise InvalidArgument("a rebuild replaces the pipe's dead letters; to use another topic, alter the pipe first")
     settings = pipe.settings
     if (target := context.catalog.topic(settings.target)) is not None:
-        widened = {field.name: field for field in target.schema or () if not field.type.num_fields}
-        fields = targets.declared_in(context, settings, target.id)
-        declared = pa.schema(field.with_type(widened.get(field.name, field).type) for field in fields)
+        declared = targets.declared_in(context, settings, target.id)
         settings = targets.as_stored(settings, target)
         settings = replace(settings, schema=schema_to_text(declared) if len(declared) else None)
     if "key" in changes and not changes["key"]:
@@ -108,7 +106,7 @@ def _has_moved_back(context: Context, pipe: PipeRow, source: Topic) -> bool:
     """Whether the end of the source has fallen below records that the pipe had decoded."""
     offsets, reader = source.offsets(), context.reader(source.id, source.name)
     return any(
-        at.rows + at.dead > at.offset  # the pipe was told to skip such a loss
+        (at.rows + at.dead > at.offset and not pipe.settings.mirrors)  # the pipe was told to skip such a loss
         or (at.lineage != offsets[p].lineage and reader.check_lineage(p, at.offset, at.lineage) is not None)
         for p, at in PipeCatalog(context.catalog.driver).progress().get(pipe.id, {}).items()
     )
@@ -127,7 +125,9 @@ def _check_only_writer(context: Context, name: str, settings: PipeSettings) -> N
         else:
             origins = (pa.nulls(len(each), pa.string()) for each in stored_rows(context, topic, []))
         others = sum(len(each) - pc.equal(each, settings.source).true_count for each in origins)
-        if others := others or updated_rows(context, topic):
+        if not (others or settings.mirrors):  # one of Debezium's events can give several records
+            others = updated_rows(context, topic)
+        if others:
             raise InvalidArgument(
                 f"{counted(others, 'record')} of {row.name!r} did not come from {settings.source!r}, so rebuilding pipe {name!r} "
                 "would undo those writes",
@@ -143,7 +143,7 @@ def were_skipped(context: Context, hidden: PipeRow, records: pa.RecordBatch) -> 
     assert hidden.rebuild is not None
     pipe = next((each for each in PipeCatalog(context.catalog.driver).all() if each.id == hidden.rebuild.pipe_id), None)
     dead, target = map(context.catalog.topic, (str(hidden.settings.dead_letter), hidden.settings.target))
-    if pipe is None or pipe.settings.on_rejection != "stop" or dead is None:
+    if pipe is None or not (pipe.settings.on_rejection == "stop" or pipe.settings.mirrors) or dead is None:
         return [False] * len(records)
     offset, identity = SOURCE.names[2], [*SOURCE.names, "value"]
 
@@ -241,7 +241,7 @@ def _compare(context: Context, hidden: PipeRow, letters: Topic) -> Callable[[Sta
         take_over(tx, hidden, report)
 
     if not rebuild.accepts_loss:
-        _check_only_writer(context, pipe.name, settings)
+        _check_only_writer(context, pipe.name, pipe.settings)
     return hand_over
 
 

@@ -20,6 +20,7 @@ from jjq.columns.evolution import holds, schema_from_text, schema_to_text
 from jjq.columns.headers import headers_array
 from jjq.columns.schema import match_names
 from jjq.config import MAX_RECORD_BYTES, TopicConfig, check_partitions, normalise
+from jjq.debezium.placeholder import Placeholder
 from jjq.decoding.avro_format import require_fastavro
 from jjq.decoding.names import DECLARED, RESCUED, SOURCE, as_declared
 from jjq.decoding.rows import Decoded
@@ -61,7 +62,9 @@ def declared_in(context: Context, settings: PipeSettings, target_id: str) -> pa.
     own = [each for each in (versions[-1] if versions else None) or () if each.name not in (DELETED, RESCUED.name)]
     # The oldest version comes last, since later ones may have inferred fields inside a declared column.
     own += [each for schema in reversed(schemas) for each in schema or () if DECLARED in (each.metadata or ())]
-    return _overridden(pa.schema(own), declared_columns(settings))
+    fields = _overridden(pa.schema(own), declared_columns(settings))
+    widened = {field.name: field for field in schemas[-1] or () if not field.type.num_fields}
+    return pa.schema(field.with_type(widened.get(field.name, field).type) for field in fields)
 
 
 def changed(settings: PipeSettings, changes: Mapping[str, Any]) -> PipeSettings:
@@ -76,7 +79,10 @@ def changed(settings: PipeSettings, changes: Mapping[str, Any]) -> PipeSettings:
 
 def inherited(context: Context, retry: PipeSettings, original: PipeRow) -> PipeSettings:
     """A pipe that retries dead letters reads times and rescues as the original does, and would create the same table."""
-    names, parent = ["epoch_unit", "timezone"], original.settings
+    names, parent = ["epoch_unit", "timezone", "placeholder"], original.settings
+    if parent.mirrors:
+        retry = replace(retry, format=parent.format)
+        names += ["registry", "allow_new_columns"]
     if parent.on_error == "rescue":
         names.append("on_error")
     if context.catalog.topic(retry.target) is None:
@@ -129,6 +135,7 @@ def check_settings(context: Context, settings: PipeSettings, *, replacing: bool 
     """Returns the target, if it exists. Raises InvalidArgument if a new pipe could not write its topics."""
     if settings.registry is not None:
         require_fastavro()
+    Placeholder(settings.placeholder)
     if settings.partitions is not None:
         check_partitions(settings.partitions)
     if (dead := context.catalog.topic(str(settings.dead_letter))) is not None:
@@ -137,7 +144,8 @@ def check_settings(context: Context, settings: PipeSettings, *, replacing: bool 
     if not replacing and (target := context.catalog.topic(settings.target)) is not None:
         check_target(context, settings, target)
         return target
-    TopicConfig().changed(_table_settings(settings))
+    later = {"key": "unknown"} if settings.mirrors else {}  # the first event gives the key
+    TopicConfig().changed(later | _table_settings(settings))
     declared = declared_columns(settings)
     if not (settings.max_columns or len(declared)):
         raise InvalidArgument("with max_columns 0 nothing is inferred; declare the columns, or create the target first")
@@ -154,6 +162,8 @@ def check_target(context: Context, settings: PipeSettings, target: TopicRow) -> 
             f"topic {target.name!r} {'has no schema' if target.schema is None else 'is ephemeral'}, so it cannot be a "
             "pipe's target; choose a new name, or a topic with columns"
         )
+    if settings.mirrors and (not target.config.get("key") or target.config.get("sequence_by")):
+        raise SchemaMismatch(f"a Debezium pipe needs a target with a key and no sequence_by, unlike {target.name!r}")
     _check_rescued(settings, target.schema)
     wanted = _table_settings(settings)
     wanted["key"] = match_names(settings.key, target.schema.names) or target.config.get("key")

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import functools
+import logging
 from collections.abc import Callable, Mapping
 from dataclasses import replace
-from typing import Any
+from typing import Any, NamedTuple
 
 import pyarrow as pa
 
@@ -17,6 +18,8 @@ from jjq.catalog.rows import Positions, Statements
 from jjq.columns import compute as pc
 from jjq.columns.evolution import holds_fields
 from jjq.columns.provisional import replacements
+from jjq.debezium.placeholder import Placeholder
+from jjq.debezium.records import SOFT_DELETE
 from jjq.decoding.decoder import Decoder
 from jjq.decoding.names import RESCUED, SOURCE, Rules
 from jjq.decoding.rows import Decoded
@@ -24,6 +27,7 @@ from jjq.decoding.sizes import TooLarge
 from jjq.decoding.values import reason_of
 from jjq.engine.pipes import rebuild
 from jjq.engine.pipes import target as targets
+from jjq.engine.pipes.mirror import Blocked, Mirror, without_placeholders
 from jjq.engine.pipes.order import Batch, counts
 from jjq.engine.pipes.retries import LetterKeys, without_superseded
 from jjq.engine.pipes.stored import replace_types
@@ -33,10 +37,21 @@ from jjq.errors import InvalidArgument, RecordTooLarge, SchemaMismatch
 from jjq.model import TopicRow
 from jjq.storage.context import Context
 
+log = logging.getLogger("jjq.pipes")
+
 METADATA = ("_partition", "_offset", "_timestamp", "_key", "_headers")
 _IS_OBJECT = "the record refers to a large object, which a pipe does not decode"
+_KEEPS_DELETED = f"rows with {SOFT_DELETE} stay in the table; to delete them, rebuild the pipe with the format debezium"
 _SCHEMA_ATTEMPTS = 3  # other writers may add conflicting columns
 _DECODED_BYTES = 32 << 20  # the size limit of a decoded batch, not counting its text
+
+
+class _Result(NamedTuple):
+    """A decoded batch, what it adds to the pipe's notes, and what to log once it is committed."""
+
+    decoded: Decoded
+    notes: dict[str, Any]
+    warnings: list[str]
 
 
 class Worker:
@@ -47,6 +62,8 @@ class Worker:
         self.progress: dict[int, Progress] = {}
         self._decoder = Decoder(self._settings, rescue=self._settings.on_error == "rescue", wait_s=registry_wait_s)
         self._declared: tuple[int, pa.Schema] | None = None  # with the version of the target's schema
+        self._mirror = Mirror(self._settings, registry_wait_s) if self._settings.mirrors else None
+        self._placeholder = Placeholder(self._settings.placeholder)
         self._letter_keys = LetterKeys()
 
     def at(self, partition: int) -> Progress:
@@ -61,20 +78,22 @@ class Worker:
     def _moved(self, move: Move) -> None:
         self.progress |= move.after
         self.pipe = self.pipe._replace(target_id=move.target_id or self.pipe.target_id)
+        if move.notes is not None:
+            self.pipe = self.pipe.with_notes(move.notes)
         if move.problem is not None:
             self.pipe = self.pipe._replace(state="stopped", problem=move.problem)
 
     def write(self, batch: Batch) -> None:
         """Commits the records, which have a value and `METADATA`, up to the first that stops the pipe."""
         records = targets.with_origins(batch.records, self._settings.source)
-        too_large = {_position(records, index): _IS_OBJECT for index in targets.large_objects(records)}
+        refused = {_position(records, index): _IS_OBJECT for index in targets.large_objects(records)}
         conflicts, count = 0, len(records)
         while True:
             try:
-                if self._attempt(Batch(records, batch.ends).first(count), too_large):
+                if self._attempt(Batch(records, batch.ends).first(count), refused):
                     records, conflicts = records.slice(min(count, len(records))), 0
                     if not len(records) or self.pipe.state != "running":
-                        self._decoder.end_batch()
+                        (self._mirror or self._decoder).end_batch()
                         return
             except TooLarge as error:
                 count = error.count
@@ -97,29 +116,30 @@ class Worker:
             )
         return open_topic(context, row)
 
-    def _attempt(self, batch: Batch, too_large: dict[tuple[int, int], str]) -> bool:
-        """Returns False if it must be repeated, having created the target or added to `too_large`."""
-        target, stop = self._target(), None
-        stops = self._settings.on_rejection == "stop"
-        while True:
-            records = batch.records
-            decoded = self._decode(records, target, too_large)
-            if not stops or (index := self._first_misfit(records, decoded.rejected)) is None:
-                break
-            stop = *_position(records, index), decoded.rejected[index]
-            batch = batch.first(index)  # decodes again, so that the later records add no columns
-        kept = records if len(decoded.indices) == len(records) else records.take(decoded.indices)
+    def _attempt(self, batch: Batch, refused: dict[tuple[int, int], str]) -> bool:
+        """Returns False if it must be repeated, having created the target or added to `refused`."""
+        target = self._target()
+        batch, stop, (decoded, notes, warnings) = self._decode_until_stop(batch, target, refused)
+        records = batch.records
+        if self._mirror:
+            kept = records.drop_columns(["value", "_headers"]).take(decoded.indices)
+            kept = kept.append_column("_headers", decoded.columns[-1])
+            decoded = decoded._replace(schema=pa.schema(list(decoded.schema)[:-1]), columns=decoded.columns[:-1])
+        else:
+            kept = records if len(decoded.indices) == len(records) else records.take(decoded.indices)
         if len(kept) and not self._prepare_target(target, decoded, kept):
             return False
-        if len(kept) + len(decoded.rejected) < len(records):
+        if len(kept) + len(decoded.rejected) < len(records) and not (self._mirror and target):
             decoded.rejected.update(self._deletes_to_keep(records, decoded))
         move = self._move(batch, stop, kept, records.take(pa.array(decoded.rejected, pa.int64())), target)
+        if notes and (notes := self.pipe.notes | notes) != self.pipe.notes:
+            move = replace(move, notes=notes)
         if self._settings.on_error == "rescue":
             move = replace(
                 move, rescued=len(kept) - decoded.columns[decoded.schema.names.index(RESCUED.name)].null_count
             )
         with staging.EngineStage(self._context, inline_bytes=staging.INLINE_BYTES) as stage:
-            if target is not None and len(kept) and not _stage_rows(stage, target, decoded, kept, too_large):
+            if target is not None and len(kept) and not _stage_rows(stage, target, decoded, kept, refused):
                 return False
             keep_objects = self._stage_letters(stage, records, decoded.rejected) if decoded.rejected else None
 
@@ -133,7 +153,32 @@ class Worker:
             else:
                 PipeCatalog(self._context.catalog.driver).move(move)
         self._moved(move)
+        for warning in warnings:
+            log.warning("pipe %r: %s", self.pipe.visible_name, warning)
         return True
+
+    def _decode_until_stop(
+        self, batch: Batch, target: Topic | None, refused: dict[tuple[int, int], str]
+    ) -> tuple[Batch, tuple[int, int, str] | None, _Result]:
+        """Ends the batch before a record that stops the pipe, and also returns that one's position and reason."""
+        stop = None
+        while True:
+            records = batch.records
+            try:
+                result = (self._decode_events if self._mirror else self._decode)(
+                    records, target, _by_index(records, refused)
+                )
+            except Blocked as error:
+                misfits = {error.index: error.reason}
+                if (index := self._first_misfit(records, misfits)) is None:
+                    refused[_position(records, error.index)] = error.reason
+                    continue
+            else:
+                misfits = result.decoded.rejected if self._settings.on_rejection == "stop" else {}
+                if (index := self._first_misfit(records, misfits)) is None:
+                    return batch, stop, result
+            stop = *_position(records, index), misfits[index]
+            batch = batch.first(index)  # decodes again, so that the later records add no columns
 
     def _prepare_target(self, target: Topic | None, decoded: Decoded, kept: pa.RecordBatch) -> bool:
         """Returns False after creating the target. Raises Overtaken after replacing a provisional type."""
@@ -148,7 +193,7 @@ class Worker:
             replace_types(context, target, wanted)
             raise Overtaken
         is_first = not any(each.rows for each in self.progress.values())
-        if is_first or not holds_fields(target.schema or (), decoded.schema):
+        if not self._mirror and (is_first or not holds_fields(target.schema or (), decoded.schema)):
             targets.compress_if_sparse(context, target, decoded.schema, kept["value"])
         return True
 
@@ -176,9 +221,25 @@ class Worker:
     def _source(self) -> TopicRow:
         return self._context.topic_row(self.pipe.source_id)
 
-    def _decode(
-        self, records: pa.RecordBatch, target: Topic | None, too_large: Mapping[tuple[int, int], str]
-    ) -> Decoded:
+    def _decode_events(self, records: pa.RecordBatch, target: Topic | None, rejected: Mapping[int, str]) -> _Result:
+        """Raises Overtaken after giving the pipe the key of its first event."""
+        assert self._mirror is not None
+        rows, key, state, warnings = self._mirror.decode(
+            records,
+            rejected,
+            target,
+            self._declared_columns(target),
+            self.pipe.notes,
+            is_ordered=self.pipe.partitions == 1,
+        )
+        if key and not self._settings.key:
+            PipeCatalog(self._context.catalog.driver).set_settings(self.pipe, replace(self._settings, key=key))
+            raise Overtaken
+        if target is not None:
+            rows = without_superseded(self._context, target, rows, records, self._settings.source)
+        return _Result(rows, state, warnings)
+
+    def _decode(self, records: pa.RecordBatch, target: Topic | None, rejected: Mapping[int, str]) -> _Result:
         settings = self._settings
         key = settings.key if target is None else target.key or ()
         sequence_by = settings.sequence_by if target is None else target.config.sequence_by
@@ -188,18 +249,20 @@ class Worker:
         decoded = decode(own, rules, records["_key"])
         if target is None and sequence_by and (numeric := targets.with_numeric_sequence(decoded, sequence_by, own)):
             decoded = decode(numeric, rules, records["_key"])
+        if key:
+            decoded = without_placeholders(decoded, self._placeholder)
         origins = [records[name].take(decoded.indices) for name in SOURCE.names]
         decoded = decoded._replace(schema=pa.schema([*decoded.schema, *SOURCE]), columns=decoded.columns + origins)
         if target is not None:
             decoded = without_superseded(self._context, target, decoded, records, settings.source)
         if sequence_by is not None and len(decoded.indices):
             decoded = targets.sequenced(decoded, key, sequence_by, target)
-        if too_large:
-            positions = zip(records["_partition"].to_pylist(), records["_offset"].to_pylist(), strict=True)
-            refused = {index: too_large[each] for index, each in enumerate(positions) if each in too_large}
-            decoded = decoded.only(pc.invert(pc.is_in(decoded.indices, pa.array(refused, pa.int64()))), None)
-            decoded = decoded._replace(rejected=decoded.rejected | refused)
-        return decoded
+        if rejected:
+            decoded = decoded.only(pc.invert(pc.is_in(decoded.indices, pa.array(rejected, pa.int64()))), None)
+            decoded = decoded._replace(rejected={**decoded.rejected, **rejected})
+        if key and SOFT_DELETE in decoded.schema.names and "warned" not in self.pipe.notes:
+            return _Result(decoded, {"warned": True}, [_KEEPS_DELETED])
+        return _Result(decoded, {}, [])
 
     def _first_misfit(self, records: pa.RecordBatch, rejected: Mapping[int, str]) -> int | None:
         """The index of the first rejected record that may not be skipped."""
@@ -252,7 +315,7 @@ def _stage_rows(
     target: Topic,
     decoded: Decoded,
     records: pa.RecordBatch,
-    too_large: dict[tuple[int, int], str],
+    refused: dict[tuple[int, int], str],
 ) -> bool:
     """Without a declared key, rows keep their record's key and partition, and so their order."""
     table = pa.Table.from_arrays(decoded.columns, schema=decoded.schema)
@@ -278,10 +341,15 @@ def _stage_rows(
                 **{name: column.slice(start, count) for name, column in extra.items()},
             )
         except RecordTooLarge as error:
-            too_large[_position(records, start + error.details.get("record", 0))] = reason_of(error)
+            refused[_position(records, start + error.details.get("record", 0))] = reason_of(error)
             return False
         start += count
     return True
+
+
+def _by_index(records: pa.RecordBatch, reasons: Mapping[tuple[int, int], str]) -> dict[int, str]:
+    positions = zip(records["_partition"].to_pylist(), records["_offset"].to_pylist(), strict=True) if reasons else ()
+    return {index: reasons[each] for index, each in enumerate(positions) if each in reasons}
 
 
 def _position(records: pa.RecordBatch, index: int) -> tuple[int, int]:

@@ -35,6 +35,7 @@ _PIPE_INFO = shape(
     dead=int,
     rescued=int,
     rebuild=dict | None,
+    rebuilt=dict | None,
     problem=str | None,
     positions=dict,
 )
@@ -43,7 +44,7 @@ _PIPE_INFO = shape(
 class PipeChanges(Body):
     """Needs read on the source and admin on the target. Null restores a default, and `schema` adds declared columns."""
 
-    format: Literal["json", "avro"] | None = None
+    format: Literal["json", "avro", "debezium"] | None = None
     registry: str | None = None
     key: str | list[str] | None = None
     sequence_by: str | None = None
@@ -55,10 +56,12 @@ class PipeChanges(Body):
     max_columns: int | None = None
     on_error: Literal["dead_letter", "stop", "rescue"] | None = None
     dead_letter: TopicName | None = None
+    placeholder: str | None = None
+    allow_new_columns: bool | None = None
 
 
 class PipeRebuild(PipeChanges):
-    """With `accept_loss`, rows that the source cannot give again are removed."""
+    """With `accept_loss`, the new table may lose or undo what the present one has."""
 
     accept_loss: bool = False
 

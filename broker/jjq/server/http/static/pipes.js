@@ -39,7 +39,7 @@ function pipeCard(pipe, change) {
   controls.hidden = true;
   get(apiPath("session"), { topic: pipe.target }).then(({ can }) => { controls.hidden = !can.includes("admin"); }, () => {});
   const deadLetters = hint("Dead letters are kept in ", topicLink(pipe.dead_letter), ".");
-  const route = hint(`Decodes the ${pipe.format === "json" ? "JSON" : "Avro"} in `, topicLink(pipe.source), " into ", topicLink(pipe.target), ".");
+  const route = hint(`Decodes the ${{ json: "JSON", avro: "Avro", debezium: "Debezium events" }[pipe.format]} in `, topicLink(pipe.source), " into ", topicLink(pipe.target), ".");
 
   function update(current) {
     pipe = current;

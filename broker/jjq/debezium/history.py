@@ -9,15 +9,16 @@ from __future__ import annotations
 
 import contextlib
 import itertools
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
 
 import pyarrow as pa
 
-import jjq
-from jjq.integration import DELETED, compute
-from pyspark_jjq.debezium.events import (
+from jjq.api.topic import Topic
+from jjq.columns import compute
+from jjq.columns.declared_key import DELETED
+from jjq.debezium.events import (
     CREATE,
     DELETE,
     SNAPSHOT,
@@ -29,7 +30,8 @@ from pyspark_jjq.debezium.events import (
     key_of,
     layout_of,
 )
-from pyspark_jjq.debezium.notes import Notes
+from jjq.debezium.notes import Notes
+from jjq.errors import SchemaMismatch
 
 TABLE_HEADER, EVENT_HEADER, TRANSACTION_HEADER = "cdc.table", "cdc.event", "cdc.transaction"
 
@@ -52,7 +54,7 @@ def header(row: Row, name: str) -> bytes | None:
     return next((each["value"] for each in row["_headers"] or () if each["key"] == name), None)
 
 
-class _Origin(NamedTuple):
+class Origin(NamedTuple):
     """What the headers of a record say about its event."""
 
     op: str = ""
@@ -60,7 +62,7 @@ class _Origin(NamedTuple):
     transaction: str = ""
 
     @classmethod
-    def of(cls, row: Row) -> _Origin:
+    def of(cls, row: Row) -> Origin:
         op, _, lsn = (header(row, EVENT_HEADER) or b"").decode().partition(":")
         return cls(op, int(lsn) if lsn else None, (header(row, TRANSACTION_HEADER) or b"").decode())
 
@@ -76,17 +78,19 @@ class _State(NamedTuple):
 
 
 class History:
-    """The earlier rows that the events of one micro-batch need. `queues` has the events of each partition."""
+    """The earlier rows that the events of one batch need. `queues` has the events of each partition."""
 
     def __init__(
         self,
-        topic: jjq.Topic | None,
+        topic: Topic | None,
         queues: Sequence[Sequence[Event]],
         notes: Notes,
         *,
         skip_invalid: bool,
         allow_new_columns: bool,
+        truncates: Collection[int] = (),
     ) -> None:
+        self._truncates = truncates
         self._notes, self._skip_invalid, self._allow_new_columns = notes, skip_invalid, allow_new_columns
         events = [event for queue in queues for event in queue if event.op != TRUNCATE]
         self._positions = {event.lsn for event in events}
@@ -97,8 +101,9 @@ class History:
         self._states: dict[Key, _State] = {}
         self._first: dict[tuple[Key, int | None, bool], _State] = {}  # the first result of an event
         self._moved: dict[int | None, Row | None] = {}  # the row that a delete removed
+        self._last_rows: dict[Key, Row] = {}  # also of deleted keys, for events without a log position
         needy = [event for queue in queues for event in self._needy(queue)]
-        keyed = [row for event in needy for row in (event.row, event.old_key) if row]
+        keyed = [row for event in needy for row in (event.row, event.old_key, event.moved_from) if row]
         names = needy[0].key_names if needy else ()
         self._keys = {key_of(row, names) for row in keyed}
         if needy and topic is not None and not self._look_up(topic, names, keyed, events):
@@ -111,7 +116,7 @@ class History:
         """The columns in which Debezium may have sent null for an unchanged value."""
         if event.op == CREATE and event.lsn in self._departures:
             before = self._departures[event.lsn].before or {}
-        elif event.op == UPDATE and event.lsn is not None and not event.before:
+        elif event.op == UPDATE and (event.lsn is not None or event.is_flattened) and not event.before:
             before = {}
         else:
             return []
@@ -143,16 +148,18 @@ class History:
             ):
                 yield event
 
-    def _look_up(self, topic: jjq.Topic, names: Sequence[str], keyed: Sequence[Row], events: Sequence[Event]) -> bool:
+    def _look_up(self, topic: Topic, names: Sequence[str], keyed: Sequence[Row], events: Sequence[Event]) -> bool:
         """Load the current rows. Returns False if they do not suffice, as when events are repeated."""
         if not self._moves <= self._departures.keys():
             return False
         stored = None
-        with contextlib.suppress(jjq.SchemaMismatch):  # a key can be wider than the topic's so far
+        with contextlib.suppress(SchemaMismatch):  # a key can be wider than the topic's so far
             stored = topic.get_many([{name: row[name] for name in names} for row in keyed], metadata=["_headers"])
         if stored is None:
             return False
         rows, seen = {key_of(row, names): row for row in stored.to_pylist()}, set()
+        if not _has_earlier_rows(events, rows):
+            return False
         for event in events:
             if (key := event.key) not in self._keys or key in seen or (event.lsn is None and event.op != TOMBSTONE):
                 continue
@@ -164,19 +171,19 @@ class History:
                 ):
                     return False
                 continue
-            _, lsn, transaction = _Origin.of(rows[key])
+            _, lsn, transaction = Origin.of(rows[key])
             is_repeated = lsn is not None and event.lsn is not None and lsn >= event.lsn
             if is_repeated or (transaction and transaction == event.transaction):
                 return False
         for key, row in rows.items():
-            self._add(key, _Origin.of(row), row)
+            self._add(key, Origin.of(row), row)
         return True
 
-    def _scan(self, topic: jjq.Topic, names: Sequence[str], keyed: list[Row]) -> None:
+    def _scan(self, topic: Topic, names: Sequence[str], keyed: list[Row]) -> None:
         """Load all records of the events' keys, and of the keys that their rows had before."""
         for batch in topic.read(columns=names, metadata=["_headers"]) if self._moves else ():
             deletes = batch.filter(batch[DELETED]).to_pylist()
-            keyed += [row for row in deletes if _Origin.of(row).lsn in self._moves]
+            keyed += [row for row in deletes if Origin.of(row).lsn in self._moves]
         wanted = {key_of(row, names) for row in keyed}
         candidates = pa.array([row[names[0]] for row in keyed])
         starts = {each.partition: each.start for each in topic.offsets()}
@@ -185,14 +192,15 @@ class History:
         for batch in itertools.chain(base, topic.read(starts, metadata=["_headers"])):
             for row in batch.filter(compute.is_in(batch[names[0]], candidates)).to_pylist():
                 if (key := key_of(row, names)) in wanted:
-                    self._add(key, _Origin.of(row), None if row.get(DELETED) else row)
+                    self._add(key, Origin.of(row), None if row.get(DELETED) else row)
 
-    def _add(self, key: Key, origin: _Origin, row: Row | None) -> None:
+    def _add(self, key: Key, origin: Origin, row: Row | None) -> None:
         (op, lsn, transaction), last = origin, self._states.get(key, _State())
         if op == DELETE and lsn in self._moves:
             self._moved.setdefault(lsn, last.row)
         if op == CREATE and transaction and lsn is not None and (last.lsn or 0) < lsn:
-            state = _State(row, lsn, last.row, transaction)
+            is_truncated = any((last.lsn or 0) <= each < lsn for each in self._truncates)
+            state = _State(row, lsn, None if is_truncated else last.row, transaction)
         elif op == UPDATE:
             state = last._replace(row=row, lsn=lsn, has_survived=False)
         else:
@@ -204,6 +212,8 @@ class History:
             elif lsn in self._positions or state.hidden:
                 self._first[event] = state
         self._states[key] = state
+        if row is not None:
+            self._last_rows[key] = row
 
     def is_ready(self, event: Event) -> bool:
         """Return False for a changed key whose delete has not been applied, as it is in another partition."""
@@ -228,6 +238,8 @@ class History:
         if self._is_incomplete(event):
             updated = self._states.get(old_key or key, _State()).row if event.op == UPDATE else None
             earlier = self._moved.get(event.lsn) if event.op == CREATE else updated
+            if event.moved_from and earlier is None and state.row is None:  # a row means that the event is repeated
+                earlier = self._last_rows.get(key_of(event.moved_from, event.key_names))
             self._complete(event, repeated.row if repeated else earlier)
         if repeated:
             event = _survivor(event, repeated.row) if repeated.has_survived else event
@@ -237,7 +249,7 @@ class History:
             event = self._check_identity(event, values, state.row)
         if old_key:
             self._states[old_key] = _State()
-        self._add(key, _Origin(event.op, event.lsn, event.transaction), None if event.is_delete else event.row)
+        self._add(key, Origin(event.op, event.lsn, event.transaction), None if event.is_delete else event.row)
         return event
 
     def _complete(self, event: Event, earlier: Row | None) -> None:
@@ -256,7 +268,11 @@ class History:
 
     def _skip_value(self, event: Event, name: str, problem: str, *, is_accepted: bool) -> None:
         if not (is_accepted or self._skip_invalid):
-            raise event.error(f"{problem}; {_FULL_IDENTITY}, or pass --skip-invalid to store null")
+            raise event.error(
+                f"{problem}; {_FULL_IDENTITY}, or to store null, ",
+                job="pass --skip-invalid",
+                pipe="set on_error to rescue",
+            )
         self._notes.add("value", event, f"{problem}, so null is stored; {_FULL_IDENTITY}", name)
 
     def _check_identity(self, event: Event, values: Row, row: Row | None) -> Event:
@@ -267,9 +283,19 @@ class History:
             f"USING INDEX; {_FULL_IDENTITY}"
         )
         if not self._skip_invalid:
-            raise event.error(f"{problem}, or pass --skip-invalid to leave the deleted row in the output")
+            raise event.error(problem, job=", or pass --skip-invalid to leave the deleted row in the output")
         self._notes.add("event", event, problem, value=event.before)
         return _survivor(event, row)
+
+
+def _has_earlier_rows(events: Sequence[Event], stored: Iterable[Key]) -> bool:
+    """Whether each row that a flattened event moves is stored, or is in an earlier event."""
+    known = set(stored)
+    for event in (event for event in events if event.is_flattened and not event.is_delete):
+        if event.moved_from and key_of(event.moved_from, event.key_names) not in known:
+            return False
+        known.add(event.key)
+    return True
 
 
 def _one_of_two(event: Event, state: _State) -> Event:

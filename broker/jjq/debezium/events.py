@@ -2,22 +2,23 @@
 
 from __future__ import annotations
 
-import base64
 import contextlib
-import hashlib
 import json
 import re
-import uuid
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from decimal import Decimal
 from typing import Any
 
 import pyarrow as pa
 
-from jjq import InvalidArgument, SchemaMismatch
-from jjq.integration import DELETED, short_repr
-from pyspark_jjq.debezium.columns import DECODING_ERRORS, ConnectSchema, column_of, contradicts
+from jjq.base.checks import short_repr
+from jjq.columns.declared_key import DELETED
+from jjq.debezium.columns import contradicts
+from jjq.debezium.placeholder import Placeholder
+from jjq.decoding.connect_types import DECODING_ERRORS, ConnectSchema, column_of
+from jjq.decoding.declared import Declared
+from jjq.errors import SchemaMismatch
 
 SNAPSHOT, CREATE, UPDATE, DELETE, TRUNCATE = "rcudt"  # the values of an event's `op`
 TOMBSTONE, UNREADABLE = "tombstone", "unreadable"
@@ -41,9 +42,14 @@ _WITH_PLACEHOLDER = (
 class Layout:
     """The columns of one version of a table."""
 
-    def __init__(self, fields: Mapping[str, ConnectSchema], is_declared: bool = False) -> None:
-        self.is_declared = is_declared  # by --columns, in any order
-        self.columns = {name: column_of(schema) for name, schema in fields.items()}
+    def __init__(
+        self,
+        fields: Mapping[str, ConnectSchema],
+        is_declared: bool = False,
+        column: Callable[[str, ConnectSchema], Declared] = lambda _, schema: column_of(schema),
+    ) -> None:
+        self.is_declared = is_declared  # by the user, in any order
+        self.columns = {name: column(name, schema) for name, schema in fields.items()}
         self.schema = pa.schema([(name, column.type) for name, column in self.columns.items()])
         # Adding one of these to a table gives its existing rows a value, without any event.
         self.with_default = {name for name, each in fields.items() if "default" in each or not each.get("optional")}
@@ -87,6 +93,9 @@ class Event:
     sent_columns: tuple[str, ...] = ()  # the table's columns; none for a tombstone or a truncate
     skipped: list[tuple[str | None, Any, str]] = field(default_factory=list)  # columns, values and reasons
     is_spared: bool = False  # a delete of another row with this key; `row` is the one that stays
+    is_flattened: bool = False
+    moved_from: dict[str, Any] | None = None  # the former key of a flattened event's row
+    index: int = 0  # of the record in a pipe's batch
 
     @property
     def key(self) -> Key:
@@ -96,8 +105,10 @@ class Event:
     def is_delete(self) -> bool:
         return self.op in (DELETE, TOMBSTONE) and not self.is_spared
 
-    def error(self, problem: str) -> SchemaMismatch:
-        return SchemaMismatch(f"offset {self.offset} of partition {self.partition} of {self.topic!r}: {problem}")
+    def error(self, problem: str, job: str = "", pipe: str = "") -> SchemaMismatch:
+        """`job` and `pipe` continue the message with the remedy for each."""
+        where = f"offset {self.offset} of partition {self.partition} of {self.topic!r}"
+        return SchemaMismatch(f"{where}: {problem}{job}", index=self.index, pipe_reason=problem + pipe)
 
     def forget(self, column: str) -> None:
         """Set a column to null."""
@@ -154,7 +165,7 @@ class Decoder:
     """
 
     def __init__(
-        self, declared: Mapping[str, ConnectSchema], placeholder: str, stored_key: pa.Schema, skip_invalid: bool
+        self, declared: Mapping[str, ConnectSchema], placeholder: str | None, stored_key: pa.Schema, skip_invalid: bool
     ) -> None:
         self._skip_invalid = skip_invalid
         self._absent: set[str] = set()  # declared columns that an event has lacked, as it does generated ones
@@ -164,40 +175,44 @@ class Decoder:
         # A tombstone's key may lack a schema although values have one. It then takes the types of the last event.
         is_plain = all(pa.types.is_integer(kind) or pa.types.is_string(kind) for kind in stored_key.types)
         self._last = Layout({each.name: {"type": str(each.type)} for each in stored_key}) if is_plain else Layout({})
-        try:
-            data = bytes.fromhex(placeholder[4:]) if placeholder.startswith("hex:") else placeholder.encode()
-        except ValueError:
-            raise InvalidArgument(f"--placeholder: {placeholder!r} needs pairs of hexadecimal digits") from None
-        if not data:
-            raise InvalidArgument("--placeholder cannot be empty")
-        placeholder = data.decode(errors="replace")
-        texts = [placeholder, base64.b64encode(data).decode(), base64.urlsafe_b64encode(data).decode(), data.hex()]
-        texts.append(json.dumps({placeholder: placeholder}, separators=(",", ":")))  # hstore
-        name_uuid = str(uuid.UUID(bytes=hashlib.md5(data, usedforsecurity=False).digest(), version=3))
-        self._texts = frozenset(texts)
-        self._numbers = list(memoryview(data).cast("b"))  # a numeric array has one element for each byte
-        self._containers = [*([each] for each in (*texts, name_uuid)), self._numbers, {placeholder: placeholder}]
+        self._is_placeholder = Placeholder(placeholder).matches
 
     def decode(self, key: bytes | None, value: bytes | None, topic: str, partition: int, offset: int) -> Event:
         """Raises SchemaMismatch for a record that cannot be applied exactly."""
         event = Event(TOMBSTONE, topic, partition, offset)
         try:
-            self._fill(event, _unwrap(key), _unwrap(value))
+            self._fill(event, self._unwrap(key, f"{topic}-key"), self._unwrap(value, f"{topic}-value"))
         except SchemaMismatch:
             raise
         except _Unreadable as error:
-            problem = str(error)
+            return self._unreadable(event, value, str(error), "")
         except (*DECODING_ERRORS, AttributeError, RecursionError) as error:
-            problem = (
-                f"this is not a Debezium event in JSON ({type(error).__name__}: {error}); use Kafka Connect's "
-                "JsonConverter for keys and values, without a transformation that flattens events"
+            advice = (
+                "; use Kafka Connect's JsonConverter for keys and values, without a transformation that flattens events"
             )
-        else:
-            return event
+            return self._unreadable(
+                event, value, f"this is not a Debezium event ({type(error).__name__}: {error})", advice
+            )
+        return event
+
+    def _unwrap(self, data: bytes | None, subject: str) -> tuple[Any, Any]:
+        return unwrap_json(data)
+
+    def _column(self, name: str, schema: ConnectSchema) -> Declared:
+        return column_of(schema)
+
+    def _unreadable(self, event: Event, value: bytes | None, problem: str, advice: str) -> Event:
+        problem += advice
         if not self._skip_invalid:
             raise event.error(f"{problem}. To leave the record out, pass --skip-invalid")
         text = value and value.decode(errors="backslashreplace")
-        return Event(UNREADABLE, topic, partition, offset, skipped=[(None, text, f"a record is left out: {problem}")])
+        return Event(
+            UNREADABLE,
+            event.topic,
+            event.partition,
+            event.offset,
+            skipped=[(None, text, f"a record is left out: {problem}")],
+        )
 
     def _fill(self, event: Event, key: tuple[Any, Any], value: tuple[Any, Any]) -> None:
         (key_schema, key_fields), (schema, payload) = key, value
@@ -248,8 +263,10 @@ class Decoder:
         if not fields:
             if self._bare is None:
                 raise event.error(
-                    "the event has no schema, so decimals and times cannot be decoded; pass --columns, or set the "
-                    "converters' schemas.enable to true"
+                    "the event has no schema, so decimals and times cannot be decoded; set the converters' "
+                    "schemas.enable to true, or ",
+                    job="pass --columns",
+                    pipe="declare all columns in the pipe's schema (--column)",
                 )
             return self._bare
         for known in self._layouts[::-1]:
@@ -264,15 +281,18 @@ class Decoder:
             schemas[name] = {part: sent[part] for part in ("optional", "default") if part in sent} | dict(declared)
         if DELETED in map(str.lower, schemas):
             raise event.error(f"a keyed topic reserves the column {DELETED}; add it to column.exclude.list")
-        self._layouts.append((fields, Layout(schemas)))
+        self._layouts.append((fields, Layout(schemas, column=self._column)))
         return self._layouts[-1][1]
 
     def _row(self, event: Event, layout: Layout, values: Mapping[str, Any]) -> dict[str, Any]:
         row = {}
         for name, value in values.items():
             if (column := layout.columns.get(name)) is None:
-                advice = "add it to --columns" if layout is self._bare else "remove it from the record's key"
-                raise event.error(f"the field {name!r} is not a known column; {advice}")
+                problem = f"the field {name!r} is not a known column; "
+                if layout is not self._bare:
+                    raise event.error(f"{problem}remove it from the record's key")
+                advice = "declare it in the pipe's schema (--column), and take a new snapshot if it has a default"
+                raise event.error(problem, job="add it to --columns", pipe=advice)
             try:
                 row[name] = column.decode(value)
             except DECODING_ERRORS as error:
@@ -281,22 +301,18 @@ class Decoder:
                 problem = f"column {name!r} takes {column.type}, but {short_repr(value)} does not fit: {error}"
                 if not self._skip_invalid:
                     raise event.error(
-                        f"{problem}; pass --skip-invalid to store null and record the value. To keep it, choose the "
-                        "type with --columns, and use a new --output and --checkpoint if that changes the type"
+                        problem,
+                        job="; pass --skip-invalid to store null and record the value. To keep it, choose the "
+                        "type with --columns, and use a new --output and --checkpoint if that changes the type",
+                        pipe="; set on_error to rescue to store null, or rebuild the pipe with another declared type",
                     ) from None
                 if name in event.key_names:
                     raise _Unreadable(problem) from None
                 event.skipped.append((name, value, f"{problem}, so null is stored"))
         return row
 
-    def _is_placeholder(self, value: Any, decoded: Any = None) -> bool:
-        """Return whether Debezium sent this instead of a large value that an update did not change."""
-        if type(value) is str:
-            return value in self._texts
-        return type(value) in (list, dict) and (value in self._containers or decoded == self._numbers)
 
-
-def _unwrap(data: bytes | None) -> tuple[Any, Any]:
+def unwrap_json(data: bytes | None) -> tuple[Any, Any]:
     """Return the schema, if there is one, and the payload."""
     document = None if data is None else _JSON.decode(data.decode())
     if type(document) is dict and document.keys() == {"schema", "payload"} and type(document["schema"]) is not str:

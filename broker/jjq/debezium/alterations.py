@@ -8,11 +8,12 @@ from typing import NamedTuple
 
 import pyarrow as pa
 
-import jjq
-from jjq.integration import DELETED, compute
-from pyspark_jjq.debezium.events import SNAPSHOT, Event, layout_of
-from pyspark_jjq.debezium.history import TABLE_HEADER, header
-from pyspark_jjq.debezium.notes import Notes
+from jjq.api.topic import Topic
+from jjq.columns import compute
+from jjq.columns.declared_key import DELETED
+from jjq.debezium.events import SNAPSHOT, Event, layout_of
+from jjq.debezium.history import TABLE_HEADER, header
+from jjq.debezium.notes import Notes
 
 
 class Columns(NamedTuple):
@@ -23,11 +24,19 @@ class Columns(NamedTuple):
 
 
 class Alterations:
-    """Checks one micro-batch. `tables` has the last columns of each source table, and is updated."""
+    """Checks one batch. `tables` has the last columns of each source table, and is updated."""
 
-    def __init__(self, topic: jjq.Topic | None, tables: dict[str, Columns], notes: Notes, *, allowed: bool) -> None:
+    def __init__(
+        self,
+        topic: Topic | None,
+        tables: dict[str, Columns],
+        notes: Notes,
+        *,
+        allowed: bool,
+        ignored: Sequence[str] = (DELETED,),
+    ) -> None:
         self._topic, self._notes, self._allowed, self.tables = topic, notes, allowed, tables
-        self._stored = [] if topic is None else [name for name in pa.schema(topic.schema).names if name != DELETED]
+        self._stored = [] if topic is None else [name for name in pa.schema(topic.schema).names if name not in ignored]
         self._known = list(self._stored)
         self._outdated: dict[str, set[str]] = {}  # by table, the columns whose stored values are those of a dropped one
 
@@ -99,7 +108,9 @@ class Alterations:
     def _require_consent(self, event: Event, problem: str) -> None:
         if not self._allowed:
             raise event.error(
-                f"{problem}; pass --allow-new-columns to continue, and take a new snapshot to correct them"
+                f"{problem}; take a new snapshot to correct them, and to continue, ",
+                job="pass --allow-new-columns",
+                pipe="alter the pipe with allow_new_columns (--allow-new-columns)",
             )
 
     def corrections(self) -> Iterator[tuple[pa.RecordBatch, pa.Array]]:

@@ -1,0 +1,49 @@
+"""Column types as the `cdc` job's flag --columns declares them."""
+
+from __future__ import annotations
+
+import re
+
+from jjq.columns.schema import MAX_DIGITS
+from jjq.decoding.connect_types import DECIMAL, PRIMITIVES, TEMPORALS, VARIABLE_DECIMAL, ConnectSchema, temporal_name
+from jjq.errors import InvalidArgument
+
+
+def contradicts(declared: ConnectSchema, sent: ConnectSchema) -> bool:
+    """Return whether a declared type would read the values of a field with another unit or scale."""
+    if declared["type"] == sent["type"] == "array":
+        return contradicts(declared["items"], sent["items"])
+    if declared.get("name") == sent.get("name") == DECIMAL:
+        return int(declared["parameters"]["scale"]) != int(sent["parameters"]["scale"])
+    if declared.get("name") == DECIMAL:
+        return sent.get("name") != VARIABLE_DECIMAL
+    unit = temporal_name(declared.get("name"))
+    return unit is not None and temporal_name(sent.get("name")) not in (None, unit)
+
+
+def parse_columns(text: str) -> dict[str, ConnectSchema]:
+    """Parse a list such as `id int32, price Decimal(10,2)`. Raises InvalidArgument."""
+    columns = {}
+    for part in re.split(r",(?![^()]{0,99}\))", text):
+        found = re.fullmatch(r"\s*(\S.*?)(?<=\S)\s++([a-zA-Z][\w<>]*(?:\s*\([\d\s,]*\)>*)?)\s*", part)
+        if not found or found[1] in columns:
+            raise InvalidArgument(f"--columns: {part.strip()!r} is not a new name and a type, such as 'id int32'")
+        columns[found[1]] = _parse_type(found[2].replace(" ", "").lower())
+    return columns
+
+
+def _parse_type(text: str) -> ConnectSchema:
+    if found := re.fullmatch(r"array<(.+)>", text):
+        return {"type": "array", "items": _parse_type(found[1])}
+    if (found := re.fullmatch(r"decimal\((\d+),(\d+)\)", text)) and 0 < int(found[1]) <= MAX_DIGITS:
+        parameters = {"connect.decimal.precision": found[1], "scale": found[2]}
+        return {"type": "bytes", "name": DECIMAL, "parameters": parameters}
+    # Debezium's `Timestamp` and `Time` count milliseconds. Someone who means SQL's types would get wrong values.
+    temporals = {f"Milli{name}" if name.startswith("Time") else name: name for name in TEMPORALS}
+    for spelling, name in temporals.items():
+        if spelling.lower() == text:
+            return {"type": "temporal", "name": f"io.debezium.time.{name}"}
+    if text in PRIMITIVES:
+        return {"type": text}
+    known = ", ".join([*PRIMITIVES, "Decimal(P,S)", *temporals, "array<TYPE>"])
+    raise InvalidArgument(f"--columns: there is no type {text!r}; the types are {known}")

@@ -1,0 +1,65 @@
+"""The placeholder that Debezium sends for a large value that an update did not change, in the form of each type."""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+import json
+import uuid
+from typing import Any
+
+import pyarrow as pa
+
+from jjq.columns import compute as pc
+from jjq.errors import InvalidArgument
+
+DEFAULT = "__debezium_unavailable_value"
+
+
+class Placeholder:
+    """`setting` is the connector's `unavailable.value.placeholder`. Raises InvalidArgument."""
+
+    def __init__(self, setting: str | None) -> None:
+        setting = DEFAULT if setting is None else setting
+        try:
+            data = bytes.fromhex(setting[4:]) if setting.startswith("hex:") else setting.encode()
+        except ValueError:
+            raise InvalidArgument(f"--placeholder: {setting!r} needs pairs of hexadecimal digits") from None
+        if not data:
+            raise InvalidArgument("--placeholder cannot be empty")
+        self.text = text = data.decode(errors="replace")
+        texts = [text, base64.b64encode(data).decode(), base64.urlsafe_b64encode(data).decode(), data.hex()]
+        texts.append(json.dumps({text: text}, separators=(",", ":")))  # hstore
+        name_uuid = str(uuid.UUID(bytes=hashlib.md5(data, usedforsecurity=False).digest(), version=3))
+        self._texts, self._bytes = frozenset(texts), [data, *(each.encode() for each in (*texts, name_uuid))]
+        self._numbers = list(memoryview(data).cast("b"))  # a numeric array has one element for each byte
+        self._containers = [*([each] for each in (*texts, name_uuid)), self._numbers, {text: text}]
+
+    def matches(self, value: Any, decoded: Any = None) -> bool:
+        """`value` is in its JSON form."""
+        if type(value) is str:
+            return value in self._texts
+        return type(value) in (list, dict) and (value in self._containers or decoded == self._numbers)
+
+    def rows_in(self, column: pa.Array) -> list[int]:
+        """The indices of the placeholders in a decoded column."""
+        kind, is_ = column.type, pa.types
+        if kind in (pa.string(), pa.binary()):
+            return _indices(pc.is_in(column.cast(pa.binary()), pa.array(self._bytes, pa.binary())))
+        if is_.is_struct(kind) and self.text in kind.names:  # an hstore without a schema
+            return self.rows_in(column.flatten()[kind.names.index(self.text)])
+        if is_.is_map(kind) and kind.key_type == pa.string():
+            return _indices(pc.map_lookup(column, self.text, "first").is_valid())
+        if not is_.is_list(kind):
+            return []
+        has_text = kind.value_type in (pa.string(), pa.binary())
+        rows = pc.indices_nonzero(pc.equal(pc.list_value_length(column), 1 if has_text else len(self._numbers)))
+        lists = column.take(rows)
+        if has_text:
+            return [rows[index].as_py() for index in self.rows_in(lists.flatten())]
+        values = (lists.cast(pa.list_(pa.int32())) if is_.is_date(kind.value_type) else lists).to_pylist()
+        return [row for row, value in zip(rows.to_pylist(), values, strict=True) if value == self._numbers]
+
+
+def _indices(mask: pa.Array) -> list[int]:
+    return list(pc.indices_nonzero(mask).to_pylist())

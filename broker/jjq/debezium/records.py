@@ -1,0 +1,109 @@
+"""The decoder of Debezium pipes. Beyond JSON envelopes, it takes Avro, flattened events and columns declared in Arrow."""
+
+from __future__ import annotations
+
+import contextlib
+from datetime import timedelta
+from typing import Any
+
+import pyarrow as pa
+
+from jjq.debezium.avro import AvroRecords
+from jjq.debezium.events import DELETE, UPDATE, Decoder, Event, Layout, layout_of, unwrap_json
+from jjq.decoding.connect_types import DEBEZIUM, DECIMAL, DECODING_ERRORS, UNTYPED, ConnectSchema, column_of
+from jjq.decoding.declared import Declared
+from jjq.decoding.values import Converters
+from jjq.pipe_settings import PipeSettings
+
+SOFT_DELETE = "__deleted"
+OLD_KEY_HEADER = "__debezium.oldkey"
+_MARKERS = (SOFT_DELETE, "__op")  # fields of a flattened event that are no columns
+_UNITS = {"ms": "", "us": "Micro", "ns": "Nano"}
+
+
+class RecordDecoder(Decoder):
+    """The `declared` columns keep their types. Events without a schema can have no others."""
+
+    def __init__(self, settings: PipeSettings, declared: pa.Schema, key: pa.Schema, avro: AvroRecords | None) -> None:
+        super().__init__({}, settings.placeholder, key, settings.on_error == "rescue")
+        self._types, self._key, self._avro = {each.name: each.type for each in declared}, settings.key, avro
+        self._converters = Converters(settings.epoch_unit, settings.timezone, False, False)
+        own = {name: kind for name, kind in self._types.items() if name not in _MARKERS}
+        if fields := {name: _encoding(kind, settings.epoch_unit) for name, kind in own.items()}:
+            self._bare = Layout(fields, True, self._column)
+            self._bare.with_default.clear()  # the pipe has already stopped, until the new column was declared
+
+    def _column(self, name: str, schema: ConnectSchema) -> Declared:
+        if (kind := self._types.get(name)) is None:
+            return column_of(schema)
+        if schema["type"] == str(kind):  # such as text for times that can be `infinity`
+            return column_of({"type": schema["type"]})
+        if (sent := column_of(schema, kind)).type == kind:
+            return sent
+        fit = self._converters.of(kind)
+
+        def convert(value: Any) -> Any:
+            if isinstance(found := sent.fix(value), timedelta):
+                raise TypeError("it is an interval")
+            # Times become Python's own values, since they are compared with those of stored rows.
+            return pa.scalar(fit(found), kind).as_py() if pa.types.is_temporal(kind) else fit(found)
+
+        return Declared(kind, convert)
+
+    def _unwrap(self, data: bytes | None, subject: str) -> tuple[Any, Any]:
+        if data is None or data[:1] != b"\0":
+            return unwrap_json(data)
+        if self._avro is None:
+            raise ValueError("it looks like Avro, but the pipe has no registry")
+        return self._avro.unwrap(data, subject)
+
+    def _unreadable(self, event: Event, value: bytes | None, problem: str, advice: str) -> Event:
+        raise event.error(problem)
+
+    def _fill(self, event: Event, key: tuple[Any, Any], value: tuple[Any, Any]) -> None:
+        if len(self._key) == 1 and key[1] is not None and type(key[1]) is not dict:  # from Connect's ExtractField
+            key = key[0] and {"fields": [key[0] | {"field": self._key[0]}]}, {self._key[0]: key[1]}
+        schema, payload = value
+        event.is_flattened = payload is not None and not (
+            "op" in payload and any(type(payload.get(part)) is dict for part in ("source", "after", "before"))
+        )
+        super()._fill(event, key, _envelope(schema, payload) if event.is_flattened else value)
+        if event.is_flattened:
+            event.transaction = ""
+
+    def note_old_key(self, event: Event, header: bytes) -> None:
+        """Without a log position, only this header links the two halves of a changed key."""
+        with contextlib.suppress(*DECODING_ERRORS):
+            old, columns = unwrap_json(header)[1], layout_of(event).columns
+            event.moved_from = {name: columns[name].fix(old[name]) for name in event.key_names}
+
+
+def _envelope(schema: Any, payload: dict[str, Any]) -> tuple[Any, Any]:
+    """Undoes Debezium's transformation ExtractNewRecordState."""
+    is_deleted, op = (payload.pop(name, None) for name in _MARKERS)
+    if schema:
+        fields = [each for each in schema["fields"] if each["field"] not in _MARKERS]
+        schema = {"fields": [{"field": "after", "fields": fields}]}
+    source = {"lsn": op and (payload.get("__lsn") or payload.get("__source_lsn"))}
+    return schema, {"source": source, "op": DELETE if is_deleted in ("true", True) else op or UPDATE, "after": payload}
+
+
+def _encoding(kind: pa.DataType, epoch_unit: str | None) -> ConnectSchema:
+    """How Debezium, with its default settings, sends a column of this type."""
+    is_ = pa.types
+    if is_.is_decimal(kind):
+        parameters = {"connect.decimal.precision": kind.precision, "scale": kind.scale}
+        return {"type": "bytes", "name": DECIMAL, "parameters": parameters}
+    if is_.is_date(kind):
+        return {"type": "int32", "name": f"{DEBEZIUM}Date"}
+    if is_.is_time(kind) and epoch_unit in _UNITS:
+        return {"type": "int64", "name": f"{DEBEZIUM}{_UNITS[epoch_unit]}Time"}
+    if is_.is_duration(kind):
+        return {"type": "int64", "name": f"{DEBEZIUM}MicroDuration"}
+    if is_.is_struct(kind):
+        return {"type": "struct", "fields": [{"field": each.name, **_encoding(each.type, epoch_unit)} for each in kind]}
+    if is_.is_list(kind):
+        return {"type": "array", "items": _encoding(kind.value_type, epoch_unit)}
+    if is_.is_temporal(kind) or is_.is_map(kind):
+        return {"type": UNTYPED}  # read as a plain pipe reads it
+    return {"type": {"bool": "boolean", "binary": "bytes"}.get(str(kind), str(kind))}

@@ -1,0 +1,208 @@
+"""Maps Kafka Connect's schemas to Arrow types, and decodes the JSON form of their values.
+
+Change capture reads values *exactly*: one that would change is an error. Other pipes cut nanoseconds, and leave the
+checks to `Rows`, which may widen a column or rescue the value.
+"""
+
+from __future__ import annotations
+
+import base64
+import decimal
+import re
+from collections.abc import Callable, Mapping
+from datetime import UTC, date, datetime, time, timedelta
+from decimal import Decimal
+from typing import Any
+
+import pyarrow as pa
+
+from jjq.columns.provisional import innermost
+from jjq.columns.schema import MAX_DIGITS, TIMESTAMP
+from jjq.decoding.declared import AS_IS, NEW, Declared, field_type, list_of, map_of, struct_of, unscaled
+from jjq.decoding.values import parse_time
+
+ConnectSchema = Mapping[str, Any]
+
+CONNECT, DEBEZIUM = "org.apache.kafka.connect.data.", "io.debezium.time."
+DECIMAL, VARIABLE_DECIMAL = CONNECT + "Decimal", "io.debezium.data.VariableScaleDecimal"
+UNTYPED = "untyped"  # a type for values that stay in their JSON form
+_VARIABLE_SCALE = 18
+_EXACT = decimal.Context(prec=decimal.MAX_PREC, traps=[decimal.Inexact, decimal.InvalidOperation])
+_EPOCH = datetime(1970, 1, 1)  # noqa: DTZ001 - for timestamps without a zone
+DECODING_ERRORS = (ValueError, TypeError, LookupError, ArithmeticError)
+
+
+def _expect(value: Any, *kinds: type) -> Any:
+    if type(value) not in kinds:
+        raise TypeError("it has another JSON type")
+    return value
+
+
+def _integer(bits: int) -> Callable[[Any], int]:
+    def convert(value: Any) -> int:
+        if not -(1 << bits - 1) <= _expect(value, int) < 1 << bits - 1:
+            raise ValueError("it is out of range")
+        return int(value)
+
+    return convert
+
+
+def _float(value: Any) -> float:
+    return float(value if value in ("NaN", "Infinity", "-Infinity") else _expect(value, Decimal, int, float))
+
+
+def _text(value: Any) -> str:
+    if not _expect(value, str).isascii():
+        value.encode()  # fails for a lone surrogate
+    return str(value)
+
+
+def _bytes(value: Any) -> bytes:
+    return base64.b64decode(_expect(value, str), validate=True)
+
+
+def _duration(value: Any, unit_ns: int) -> timedelta:
+    micros, rest = divmod(_expect(value, int) * unit_ns, 1000)
+    if rest:
+        raise ValueError("it is more precise than a microsecond")
+    return timedelta(microseconds=micros)
+
+
+def _time(value: Any, unit_ns: int) -> time:
+    if (since_midnight := _duration(value, unit_ns)).days:
+        raise ValueError("it is not a time of day")
+    return (_EPOCH + since_midnight).time()
+
+
+def _instant(value: Any) -> datetime:
+    if re.search(r"\.\d{6}0*[1-9]", _expect(value, str)):
+        raise ValueError("it is more precise than a microsecond")
+    if (parsed := datetime.fromisoformat(value)).tzinfo is None:
+        raise ValueError("it has no time zone")
+    return parsed.astimezone(UTC)
+
+
+def _temporal_types(prefix: str, unit_ns: int) -> dict[str, Declared]:
+    return {
+        f"{prefix}Timestamp": Declared(pa.timestamp("us"), lambda value: _EPOCH + _duration(value, unit_ns)),
+        f"{prefix}Time": Declared(pa.time64("us"), lambda value: _time(value, unit_ns)),
+    }
+
+
+PRIMITIVES = {
+    **{f"int{bits}": Declared(pa.type_for_alias(f"int{bits}"), _integer(bits)) for bits in (8, 16, 32, 64)},
+    "float": Declared(pa.float32(), _float),
+    "double": Declared(pa.float64(), _float),
+    "boolean": Declared(pa.bool_(), lambda value: _expect(value, bool)),
+    "string": Declared(pa.string(), _text),
+    "bytes": Declared(pa.binary(), _bytes),
+}
+TEMPORALS = {
+    "Date": Declared(pa.date32(), lambda value: date(1970, 1, 1) + timedelta(days=_expect(value, int))),
+    **_temporal_types("", 1_000_000),
+    **_temporal_types("Micro", 1000),
+    **_temporal_types("Nano", 1),
+    "ZonedTimestamp": Declared(pa.timestamp("us", "UTC"), _instant),
+    "MicroDuration": Declared(pa.duration("us"), lambda value: _duration(value, 1000)),
+    "NanoDuration": Declared(pa.duration("us"), lambda value: _duration(value, 1)),
+}
+
+
+def _number(value: Any, scale: int) -> Decimal:
+    """A decimal is a two's complement integer in bytes or base64, a JSON number, or a struct with its own scale."""
+    if type(value) is dict:
+        value, scale = value["value"], _expect(value["scale"], int)
+    if type(value) in (int, Decimal):
+        return Decimal(value)
+    return unscaled(value if type(value) is bytes else _bytes(value), scale)
+
+
+def _decimal(precision: int, scale: int) -> Declared:
+    places = min(max(scale, 0), MAX_DIGITS)  # PostgreSQL allows a negative scale, and one above the precision
+    digits = min(max(precision - scale, 0) + places, MAX_DIGITS)
+    unit = Decimal(1).scaleb(-places)
+
+    def convert(value: Any) -> Decimal:
+        number = _number(value, scale)
+        if number and (number.adjusted() >= digits - places or -number.normalize(_EXACT).as_tuple().exponent > places):  # type: ignore[operator]
+            raise ValueError("it has too many digits")
+        return number.quantize(unit, context=_EXACT)
+
+    return Declared(pa.decimal128(digits, places), convert)
+
+
+def temporal_name(name: str | None) -> str | None:
+    """The key in `TEMPORALS` of a logical name."""
+    package, dot, short = (name or "").rpartition(".")
+    return short if package + dot in (CONNECT, DEBEZIUM) and short in TEMPORALS else None
+
+
+def named_time(name: object) -> Declared | None:
+    """The date or time that a logical name stands for, when it is not read exactly. Durations stay numbers."""
+    if not isinstance(name, str) or (short := temporal_name(name)) is None or short.endswith("Duration"):
+        return None
+    kind, convert = TEMPORALS[short]
+    if name == CONNECT + "Timestamp":  # an instant, except from Debezium
+        return Declared(TIMESTAMP, lambda value: convert(value).replace(tzinfo=UTC))
+    if kind == TIMESTAMP:
+        return Declared(kind, lambda value: (type(value) is str and parse_time(value)) or value)
+    return Declared(kind, (lambda value: convert(_expect(value, int) // 1000 * 1000)) if "Nano" in short else convert)
+
+
+def variable_decimal(column: pa.DataType, *, exact: bool = False) -> Declared | None:
+    """A number with its own scale, for a column of this type. One that was created as a struct keeps the two parts."""
+    if pa.types.is_struct(column):
+        return None
+    kind = pa.decimal128(MAX_DIGITS, _VARIABLE_SCALE) if column == NEW else column
+    if not pa.types.is_decimal(kind):
+        return Declared(pa.string(), lambda value: str(_number(value, 0)))
+    return _decimal(kind.precision, kind.scale) if exact else Declared(kind, lambda value: _number(value, 0))
+
+
+def column_of(schema: ConnectSchema, column: pa.DataType = NEW, *, exact: bool = True) -> Declared:
+    """The type of a field, for which the table has `column`. Logical types such as UUIDs and JSON keep their plain type.
+
+    Its function raises one of `DECODING_ERRORS`.
+    """
+    kind = schema["type"]
+    if logical := _logical(schema, column, exact):
+        return logical
+    if kind == "array":
+        item = column_of(schema["items"], innermost(column), exact=exact)
+        return _checked(list_of(item), list) if exact else list_of(item)
+    if kind == "map":
+        found = map_of(
+            column_of(schema["keys"], exact=exact), column_of(schema["values"], innermost(column), exact=exact)
+        )
+        return _checked(found, dict, list) if exact else found
+    if kind == "struct":
+        fields = {f["field"]: column_of(f, field_type(column, f["field"]), exact=exact) for f in schema["fields"]}
+        if not (exact and fields):
+            return struct_of(fields)
+        return struct_of(fields)._replace(
+            fix=lambda row: {k: fields[k].decode(v) for k, v in _expect(row, dict).items()}
+        )
+    if exact and kind == UNTYPED:
+        return Declared(NEW, AS_IS)
+    return PRIMITIVES[kind] if exact or kind == "bytes" else PRIMITIVES[kind]._replace(fix=AS_IS)
+
+
+def _checked(declared: Declared, *kinds: type) -> Declared:
+    return declared._replace(fix=lambda value: declared.fix(_expect(value, *kinds)))
+
+
+def _logical(schema: ConnectSchema, column: pa.DataType, exact: bool) -> Declared | None:
+    name = schema.get("name")
+    if name == VARIABLE_DECIMAL:
+        return variable_decimal(column, exact=exact)
+    if name != DECIMAL:
+        return TEMPORALS.get(temporal_name(name) or "") if exact else named_time(name)
+    scale = int(schema["parameters"]["scale"])
+    digits = int(schema["parameters"].get("connect.decimal.precision", MAX_DIGITS))
+    if exact:
+        is_text = column == pa.string()  # which holds any number of digits
+        return Declared(column, lambda value: str(_number(value, scale))) if is_text else _decimal(digits, scale)
+    digits = min(digits, MAX_DIGITS)
+    return Declared(
+        pa.decimal128(digits, scale) if 0 <= scale <= digits else pa.string(), lambda value: _number(value, scale)
+    )

@@ -1,0 +1,271 @@
+"""The format `debezium`: turns a batch of change events into the rows and deletes that a pipe commits."""
+
+from __future__ import annotations
+
+import itertools
+from collections import deque
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
+
+import pyarrow as pa
+
+from jjq.api.topic import Topic
+from jjq.columns import compute as pc
+from jjq.columns.casting import conform
+from jjq.columns.declared_key import DELETED
+from jjq.columns.evolution import holds, merge_schemas
+from jjq.columns.schema import HEADERS
+from jjq.debezium import changes
+from jjq.debezium.alterations import Alterations, Columns
+from jjq.debezium.avro import AvroRecords
+from jjq.debezium.events import TRUNCATE, Event, Key, layout_of
+from jjq.debezium.history import header, headers_of
+from jjq.debezium.notes import Notes
+from jjq.debezium.placeholder import Placeholder
+from jjq.debezium.records import OLD_KEY_HEADER, SOFT_DELETE, RecordDecoder
+from jjq.decoding.avro_format import require_fastavro
+from jjq.decoding.inference import width
+from jjq.decoding.names import RESCUED, SOURCE, column_name
+from jjq.decoding.registry import Registry
+from jjq.decoding.rows import Decoded
+from jjq.decoding.values import json_text, reason_of
+from jjq.errors import InvalidArgument, SchemaMismatch
+from jjq.pipe_settings import PipeSettings
+
+_OWN_COLUMNS = (DELETED, RESCUED.name, *SOURCE.names)
+
+
+class Blocked(Exception):
+    """An event is valid, but the table would be wrong after it. This stops a pipe, whatever its `on_error`."""
+
+    def __init__(self, index: int, reason: str) -> None:
+        self.index, self.reason = index, reason
+
+
+class Mirrored(NamedTuple):
+    """A record can give any number of `rows`, whose last column is `_headers`. The next batch needs the `state`."""
+
+    rows: Decoded
+    key: tuple[str, ...]
+    state: dict[str, Any]
+    warnings: list[str]
+
+
+class Mirror:
+    def __init__(self, settings: PipeSettings, registry_wait_s: float | None) -> None:
+        self._settings, self._rescues = settings, settings.on_error == "rescue"
+        self._avro = None if settings.registry is None else AvroRecords(Registry(settings.registry, registry_wait_s))
+        self._decoder: tuple[pa.Schema, RecordDecoder] | None = None  # with the columns that it was given
+
+    def end_batch(self) -> None:
+        if self._avro is not None:
+            self._avro.registry.forget_missing()
+
+    def decode(
+        self,
+        records: pa.RecordBatch,
+        refused: Mapping[int, str],
+        target: Topic | None,
+        declared: pa.Schema,
+        state: Mapping[str, Any],
+        *,
+        is_ordered: bool,
+    ) -> Mirrored:
+        """`records` have the `SOURCE` columns, and are ordered if their topic has one partition. Raises Blocked."""
+        if self._decoder is None or self._decoder[0] != declared:
+            self._decoder = declared, RecordDecoder(self._settings, declared, changes.key_schema(target), self._avro)
+        tables, truncates = state.get("tables", {}), dict(state.get("truncates", {}))
+        rejected, notes = dict(refused), Notes()
+        events = list(self._events(self._decoder[1], records, rejected))
+        key = (target.key if target else self._settings.key) or next((e.key_names for e in events if e.key_names), ())
+        stored = target if tables or (target and any(each.end for each in target.offsets())) else None
+        allowed, described = bool(self._settings.allow_new_columns), [each for each in events if each.sent_columns]
+        known = _last_columns(tables, described, stored, declared)
+        alterations = Alterations(stored, known, notes, allowed=allowed, ignored=_OWN_COLUMNS)
+        try:
+            changes.check_key(self._settings.target, key, events)
+            schema = self._schema(declared if target is None else target.schema, events)
+            alterations.check(described, is_ordered=is_ordered)
+            queues = [deque(events)] if is_ordered else _queues(events, truncates)
+            found = changes.plan(
+                stored,
+                queues,
+                notes,
+                skip_invalid=self._rescues,
+                allow_new_columns=allowed,
+                truncates=[lsn for lsn, _ in truncates.values()],
+            )
+            if target is None and all(each.is_delete for each in found):
+                found = []
+            rows = _rows(schema, found, records, self._rescued(events, notes), alterations)
+        except SchemaMismatch as error:
+            if "pipe_reason" not in error.details:
+                raise
+            raise Blocked(error.details["index"], _reason(error)) from None
+        state = {
+            "tables": {table: [list(each.names), each.lsn] for table, each in known.items()},
+            "truncates": truncates,
+        }
+        return Mirrored(
+            rows._replace(rejected=rejected), key, state, [f"{text} ({at})" for text, at in notes.summary()]
+        )
+
+    def _events(self, decoder: RecordDecoder, records: pa.RecordBatch, rejected: dict[int, str]) -> Iterator[Event]:
+        rows = list(zip(*records.select(["_key", "value", *SOURCE.names]).to_pydict().values(), strict=True))
+        if self._avro is not None:
+            require_fastavro()
+            for column, part in enumerate(("key", "value")):
+                self._avro.format.expect((row[column], f"{row[2]}-{part}") for row in rows if row[column])
+        for index, row in enumerate(rows):
+            if index in rejected:
+                continue
+            try:
+                event = decoder.decode(*row)
+            except SchemaMismatch as error:
+                rejected[index] = _reason(error)
+                continue
+            event.index = index
+            headers = records["_headers"][index].as_py() if event.is_flattened and event.unchanged else None
+            if headers and (old := header({"_headers": headers}, OLD_KEY_HEADER)):
+                decoder.note_old_key(event, old)
+            yield event
+
+    def _schema(self, present: pa.Schema, events: Sequence[Event]) -> pa.Schema:
+        """The target's columns, with those that the events add or widen."""
+        schema = pa.schema(field for field in present if field.name not in _OWN_COLUMNS)
+        limit, seen = max(self._settings.max_columns, width(schema)), set()
+        for event in events:
+            if event.layout is None or event.layout in seen:
+                continue
+            seen.add(event.layout)
+            try:
+                if reserved := [
+                    name for name in event.layout.names if name != column_name(name) or name == RESCUED.name
+                ]:
+                    raise SchemaMismatch(f"the name {reserved[0]!r} is reserved")
+                schema = merge_schemas(schema, event.layout.schema)
+            except InvalidArgument as error:
+                raise event.error(f"{error.message}; add the column to the connector's column.exclude.list") from None
+            types = {field.name.lower(): field.type for field in schema}
+            for field in event.layout.schema:
+                if not holds(kind := types[field.name.lower()], field.type):
+                    raise event.error(
+                        f"column {field.name!r} is {field.type} in the event, but {kind} in the table; rebuild the pipe "
+                        "with a declared type that takes both"
+                    )
+            if width(schema) > limit:
+                raise event.error(f"its new fields would exceed the limit of {limit:,} columns; raise max_columns")
+        return pa.schema([*schema, (DELETED, pa.bool_()), *[RESCUED] * self._rescues, *SOURCE])
+
+    def _rescued(self, events: Sequence[Event], notes: Notes) -> dict[int, str] | None:
+        """The values that became null, as JSON, by the index of their record."""
+        found: dict[int, dict[str | None, Any]] = {}
+        for note in notes.all:
+            if note.kind == "event":  # a delete that matches no row
+                raise note.event.error(note.message)
+            if note.kind == "value":
+                found.setdefault(note.event.index, {})[note.column] = None
+        for event in events:
+            for column, value, problem in event.skipped:
+                notes.add("value", event, problem, column)
+                if value is not None:
+                    found.setdefault(event.index, {})[column] = value
+        return {index: json_text(values) for index, values in found.items()} if self._rescues else None
+
+
+def without_placeholders(decoded: Decoded, placeholder: Placeholder) -> Decoded:
+    """For a keyed pipe of another format, rejects the rows that would store Debezium's placeholder over a value."""
+    for index, name in enumerate(decoded.schema.names):
+        column = decoded.columns[index]
+        if name == RESCUED.name and column.type == RESCUED.type:
+            rows = pc.indices_nonzero(pc.match_substring(column, json_text(placeholder.text))).to_pylist()
+        else:
+            rows = placeholder.rows_in(column)
+        if rows:
+            decoded = decoded.only(
+                pc.invert(pc.is_in(pc.arange(0, len(column)), pa.array(rows, pa.int64()))),
+                f"column {name!r} has Debezium's placeholder for an unchanged value; to keep the stored value, alter "
+                "the pipe to the format debezium",
+            )
+    return decoded
+
+
+def _reason(error: SchemaMismatch) -> str:
+    return reason_of(ValueError(error.details.get("pipe_reason", error.message)))
+
+
+def _last_columns(
+    tables: Mapping[str, Any], events: Sequence[Event], stored: Topic | None, declared: pa.Schema
+) -> dict[str, Columns]:
+    """For a source table that is new to the pipe, the target shows which columns it had, but not their order."""
+    known = {table: Columns(*each) for table, each in tables.items()}
+    for event in (event for event in events if event.table not in known):
+        sent = event.sent_columns
+        had = sent if stored is None else pa.schema(stored.schema).names
+        others = [name for name in had if name not in (*sent, *declared.names, *_OWN_COLUMNS, SOFT_DELETE)]
+        known[event.table] = Columns([*(name for name in sent if name in had), *others])
+    return known
+
+
+def _queues(events: Sequence[Event], truncates: dict[str, list[int]]) -> list[deque[Event]]:
+    """The truncates, and then the events of each of several partitions that no truncate has removed.
+
+    `truncates` has the log position and time of each table's last one, and is updated. The time tells an earlier event
+    from one of a new server, whose log starts again. A key that is in several partitions stays in one queue.
+    """
+    queues = {-1: deque(event for event in events if event.op == TRUNCATE)}
+    for event in queues[-1]:
+        lsn, time = truncates.get(event.table, (0, 0))
+        if event.lsn is None or (event.lsn < lsn and _time(event) > time):
+            raise changes.unordered(event)
+        truncates[event.table] = max([lsn, time], [event.lsn, _time(event)])
+    partitions: dict[Key, int] = {}
+    for event in (event for event in events if event.op != TRUNCATE):
+        lsn, time = truncates.get(event.table, (0, -1))
+        if event.old_key or (event.lsn is None and _time(event) <= time):
+            raise changes.unordered(event)
+        event.moved_from = None  # the old key's partition may be ahead or behind
+        if (event.lsn or 0) > lsn or _time(event) > time:
+            queues.setdefault(partitions.setdefault(event.key, event.partition), deque()).append(event)
+    return list(queues.values())
+
+
+def _time(event: Event) -> int:
+    return time if type(time := event.source.get("ts_ms")) is int else 0
+
+
+def _rows(
+    schema: pa.Schema,
+    events: Sequence[Event],
+    records: pa.RecordBatch,
+    rescued: Mapping[int, str] | None,
+    alterations: Alterations,
+) -> Decoded:
+    tables, headers, indices = [schema.empty_table()], [pa.array([], HEADERS)], []
+    for stored, own in alterations.corrections():  # these keep their source position
+        if RESCUED.name in stored.schema.names and RESCUED.name not in schema.names:
+            schema = schema.append(RESCUED)
+        tables.append(pa.table(stored))
+        headers.append(own)
+        indices += [0] * len(stored)
+    for layout, group in itertools.groupby(events, layout_of):
+        run = list(group)
+        sources = records.select([*SOURCE.names, "_headers"]).take([event.index for event in run])
+        table = changes.table_of(layout, run)
+        for name in SOURCE.names:
+            table = table.append_column(name, sources[name])
+        if rescued is not None:
+            table = table.append_column(RESCUED, pa.array([rescued.get(event.index) for event in run], RESCUED.type))
+        tables.append(table)
+        headers.append(_joined(pa.array(map(headers_of, run), HEADERS), sources["_headers"]))
+        indices += [event.index for event in run]
+    table = pa.concat_tables(conform(each, schema) for each in tables)
+    columns = [*(column.combine_chunks() for column in table.columns), pa.concat_arrays(headers)]
+    return Decoded(schema.append(pa.field("_headers", HEADERS)), columns, pa.array(indices, pa.int64()), {})
+
+
+def _joined(first: pa.Array, second: pa.Array) -> pa.Array:
+    """Concatenates two lists in each row. Both arrays start at offset 0, and have no items under a null."""
+    order = pc.sort_indices(pa.concat_arrays([pc.list_parent_indices(each) for each in (first, second)]))
+    items = pa.concat_arrays([first.flatten(), second.flatten()]).take(order)
+    return pa.ListArray.from_arrays(pc.add(first.offsets, second.offsets), items, first.type)

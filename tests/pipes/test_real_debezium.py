@@ -60,7 +60,6 @@ def test_tables_equal_the_source_table(tmp_path):
         database = opened.enter_context(required(services.Postgres, wal_level="logical")).new_database()
         shop = Shop(opened.enter_context(psycopg.connect(database.url, autocommit=True, row_factory=dict_row)))
         shop.sql("ALTER TABLE orders ALTER name DROP DEFAULT")  # this Avro converter would write it in place of null
-        shop.sql("CREATE PUBLICATION dbz_publication FOR ALL TABLES")
         store = opened.enter_context(jjq.open(path, maintenance=False))
         pipes = forms(required(opened.enter_context, apicurio(tmp_path)))
 
@@ -101,8 +100,8 @@ def test_tables_equal_the_source_table(tmp_path):
             wait_for(lambda count: end_of(store, "envelope") > count, before)
             broker.kill()
             shop.sql(f"ALTER TABLE orders ADD {added}")
+            shop.change(20)  # a first value for `numeric` would need allow_new_columns, since it may be a default
             shop.sql(f"UPDATE orders SET {added.split()[0]} = {value} WHERE id % 2 = 0")
-            shop.change(20)
             broker = start_broker()
             compare(pipes)
         for name in pipes:

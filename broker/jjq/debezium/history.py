@@ -238,8 +238,9 @@ class History:
         if self._is_incomplete(event):
             updated = self._states.get(old_key or key, _State()).row if event.op == UPDATE else None
             earlier = self._moved.get(event.lsn) if event.op == CREATE else updated
-            if event.moved_from and earlier is None and state.row is None:  # a row means that the event is repeated
-                earlier = self._last_rows.get(key_of(event.moved_from, event.key_names))
+            if event.moved_from and event.lsn not in self._moved:
+                # If the new key has a row, the event is repeated, and the old key may have another row by now.
+                earlier = None if state.row else self._last_rows.get(key_of(event.moved_from, event.key_names))
             self._complete(event, repeated.row if repeated else earlier)
         if repeated:
             event = _survivor(event, repeated.row) if repeated.has_survived else event

@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
 from typing import Any, NamedTuple
 
 import pyarrow as pa
@@ -18,7 +19,7 @@ from jjq.columns.schema import HEADERS
 from jjq.debezium import changes
 from jjq.debezium.alterations import Alterations, Columns
 from jjq.debezium.avro import AvroRecords
-from jjq.debezium.events import TRUNCATE, Event, Key, layout_of
+from jjq.debezium.events import DELETE, TRUNCATE, Event, Key, layout_of
 from jjq.debezium.history import header, headers_of
 from jjq.debezium.notes import Notes
 from jjq.debezium.placeholder import Placeholder
@@ -96,7 +97,8 @@ class Mirror:
                 truncates=[lsn for lsn, _ in truncates.values()],
             )
             if target is None and all(each.is_delete for each in found):
-                found = []
+                # Deletes alone create no table, but rows that a truncate has removed do.
+                found = [replace(each, op=DELETE) for each in described if not each.is_delete][:1]
             rows = _rows(schema, found, records, self._rescued(events, notes), alterations)
         except SchemaMismatch as error:
             if "pipe_reason" not in error.details:

@@ -104,9 +104,9 @@ class Cluster:
     def owns(self, segment_id: str) -> bool:
         return self.own_url is None or self.owner(segment_id) == self.own_url
 
-    def runs_pipe(self, partition: str) -> bool:
-        """Whether this broker decodes a source partition. Brokers of versions without pipes get none."""
-        return owner_of(partition, self._pipe_runners) in (None, self.own_id)
+    def runs_pipe(self, source: str) -> bool:
+        """Whether this broker runs the pipes of a source. Brokers of versions without pipes get none."""
+        return owner_of(source, self._pipe_runners) in (None, self.own_id)
 
     def retire(self, session_id: str) -> None:
         """Tells the other brokers that a session's client has moved here."""

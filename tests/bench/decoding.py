@@ -4,19 +4,23 @@ from __future__ import annotations
 
 import io
 import json
+import tempfile
 import time
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
+from types import SimpleNamespace
 from typing import Any
 
 import fastavro
 import pyarrow as pa
 from pyarrow import json as arrow_json
 
+import jjq
 from jjq.decoding.decoder import Decoder
 from jjq.pipe_settings import Decoding
 from tests.bench.run import Run
 from tests.bench.table import Row, at_least
+from tests.support import debezium
 from tests.support.registry import record, serving
 
 START = datetime(2026, 1, 1, tzinfo=UTC)
@@ -105,4 +109,33 @@ def decode_avro(run: Run) -> list[Row]:
     return [Row("Avro to columns per CPU second", "fastavro alone", "/s", *found, at_least(0.6))]
 
 
-BENCHMARKS = {"pipe-json": decode_json, "pipe-avro": decode_avro}
+def mirror_debezium(run: Run) -> list[Row]:
+    """Both read the events, which have schemas, and commit the table. A third of them leave a large value unchanged."""
+    table = debezium.Table(SimpleNamespace(push=lambda *_, **__: None), debezium.COLUMNS)
+    table.columns |= {f"c{number}": debezium.TEXT for number in range(8)}
+    count, others = run.amount(15_000, 100), {f"c{number}": "text" for number in range(8)}
+    for op, note in (("c", "first"), ("u", "second"), ("u", debezium.UNCHANGED)):
+        for number in range(count):
+            table.emit(op, {"id": number, "n": number, "note": note, **others})
+
+    def pipe(store: jjq.Store) -> None:
+        store.create_pipe("events", "orders", format="debezium", partitions=2)
+        store.run_pipes()
+
+    def rate(apply: Callable[[jjq.Store], None]) -> float:
+        with tempfile.TemporaryDirectory() as path, jjq.open(path, maintenance=False) as store:
+            source = store.create_topic("events", sync="none")
+            for start in range(0, len(table.sent), 500):
+                keys, values = zip(*table.sent[start : start + 500], strict=True)
+                source.push_many(values, keys=keys)
+            before = time.process_time()
+            apply(store)
+            seconds = time.process_time() - before
+            assert store.topic("orders").table()["note"].to_pylist() == ["second"] * count
+        return len(table.sent) / seconds
+
+    found = run.interleave({"jjq": lambda: rate(pipe), "peer": lambda: rate(lambda store: debezium.Query(store).run())})
+    return [Row("Debezium's events to a table per CPU second", "Replica", "/s", *found.values(), at_least(0.8))]
+
+
+BENCHMARKS = {"pipe-json": decode_json, "pipe-avro": decode_avro, "pipe-debezium": mirror_debezium}

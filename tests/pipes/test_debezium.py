@@ -9,6 +9,7 @@ import pyarrow as pa
 import pytest
 
 import jjq
+from jjq.engine.pipes import runner
 from tests.jobs.test_cdc import NOON, NOON_US, TYPES, VARIABLE
 from tests.pipes.decoding import decode
 from tests.pipes.test_pipes import headers, records
@@ -93,6 +94,7 @@ def test_random_changes_match_the_table(store, seed, partitions, has_schema, fla
 
 
 @pytest.mark.embedded
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("position", range(6))
 def test_truncate_can_arrive_before_or_after_other_partitions(store, position):
     table = Table(store.create_topic("sent"), COLUMNS)
@@ -122,6 +124,36 @@ def test_flattened_key_change_stops_if_its_earlier_row_is_uncertain(store, parti
         table.change_key({"id": 1}, id=2, n=0, note=UNCHANGED)
     mirror(store)
     assert "REPLICA IDENTITY FULL" in store.run_pipes()[0].problem
+
+
+@pytest.mark.embedded
+@pytest.mark.parametrize("count", [1, 4, 7])
+def test_flattened_events_can_be_repeated(store, count):
+    table = table_of(store, flattened=True)
+    for number in (1, 2):
+        table.insert(id=number, n=0, note=f"long {number}")
+    table.update(id=2, n=1, note=UNCHANGED)
+    table.delete(id=2)
+    table.update(id=1, n=1, note=UNCHANGED)
+    table.change_key({"id": 1}, id=3, n=1, note=UNCHANGED)
+    mirror(store)
+    store.run_pipes()
+    for each in records(store, "events")[-count:]:
+        table.topic.push(each["value"], key=each["_key"], headers=each["_headers"] and headers(each))
+    assert rows(store) == [(3, 1, "long 1")]
+
+
+@pytest.mark.embedded
+def test_batch_can_end_between_the_halves_of_a_changed_key(store, monkeypatch):
+    table, source = Table(store.create_topic("sent"), COLUMNS), store.create_topic("events", partitions=2)
+    table.insert(id=1, n=0, note="long")
+    table.change_key({"id": 1}, id=2, n=0, note=UNCHANGED)
+    for index in (0, 3, 1):
+        source.push(table.sent[index][1], key=table.sent[index][0], partition=int(index == 3))
+    merged = runner.merged
+    monkeypatch.setattr(runner, "merged", lambda *given: merged(*given).first(2))
+    mirror(store)
+    assert rows(store) == [(2, 0, "long")]
 
 
 @pytest.mark.embedded
@@ -214,6 +246,7 @@ def test_changed_type_needs_a_rebuild(store):
 
 
 @pytest.mark.embedded
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("fault", ["junk", "object", "placeholder", "surrogate", "key", "reserved"])
 def test_unusable_record_stops_the_pipe_and_can_be_skipped(store, fault):
     table = table_of(store)

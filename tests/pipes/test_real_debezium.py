@@ -31,14 +31,17 @@ def converters(kind, settings):
     return {f"{part}.converter{name}": value for part in ("key", "value") for name, value in named.items()}
 
 
-def forms(registry):
-    """The settings of the connector and of the pipe, by name."""
+def avro(registry):
     url = registry.replace("ccompat/v6", "registry/v2")
     options = {"url": url, "auto-register": True, "as-confluent": True, "use-id": "contentId", "headers.enabled": False}
-    avro = converters(
+    return converters(
         "io.apicurio.registry.utils.converter.AvroConverter",
         {f"apicurio.registry.{name}": value for name, value in options.items()},
     )
+
+
+def forms(first, second):
+    """The settings of the connector and of the pipe, by name. One registry would fail at concurrent registrations."""
     bare = converters(
         "org.apache.kafka.connect.json.JsonConverter", {"schemas.enable": False, "replace.null.with.default": False}
     )
@@ -46,10 +49,10 @@ def forms(registry):
         "envelope": ({}, {}),
         "spread": (SPREAD, {}),
         "bare": (bare, {"schema": COLUMNS, "epoch_unit": "us"}),
-        "avro": (avro, {"registry": registry}),
+        "avro": (avro(first), {"registry": first}),
         "flat": (FLAT | REWRITE, {}),
         "flat_spread": (FLAT | REWRITE | SPREAD | {"transforms.flat.add.fields": "op,lsn"}, {}),
-        "flat_avro": (FLAT | avro, {"registry": registry}),
+        "flat_avro": (FLAT | avro(second), {"registry": second}),
     }
 
 
@@ -61,7 +64,7 @@ def test_tables_equal_the_source_table(tmp_path):
         shop = Shop(opened.enter_context(psycopg.connect(database.url, autocommit=True, row_factory=dict_row)))
         shop.sql("ALTER TABLE orders ALTER name DROP DEFAULT")  # this Avro converter would write it in place of null
         store = opened.enter_context(jjq.open(path, maintenance=False))
-        pipes = forms(required(opened.enter_context, apicurio(tmp_path)))
+        pipes = forms(*(required(opened.enter_context, apicurio(tmp_path)) for _ in range(2)))
 
         def start_broker():
             return opened.enter_context(serving(path, "--no-flight", "--no-http", "--kafka-port", str(port)))

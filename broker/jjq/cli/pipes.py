@@ -34,7 +34,9 @@ _OPTIONS = [
         "--column NAME:TYPE", "Declare a column instead of inferring it; repeatable.", arguments.column, multiple=True
     ),
     option("--epoch-unit", "Unit of the numbers in timestamp columns. Without it, they do not fit.", EPOCH_UNITS),
-    option("--timezone ZONE", "Zone of the times that have none, such as Europe/Paris.  [default: UTC in declared columns]"),
+    option(
+        "--timezone ZONE", "Zone of the times that have none, such as Europe/Paris.  [default: UTC in declared columns]"
+    ),
     option(
         "--max-columns N", "Limit for inferred columns; 0 fixes the schema.  [default: 500]", arguments.non_negative
     ),

@@ -238,9 +238,8 @@ class History:
         if self._is_incomplete(event):
             updated = self._states.get(old_key or key, _State()).row if event.op == UPDATE else None
             earlier = self._moved.get(event.lsn) if event.op == CREATE else updated
-            if event.moved_from and event.lsn not in self._moved:
-                # If the new key has a row, the event is repeated, and the old key may have another row by now.
-                earlier = None if state.row else self._last_rows.get(key_of(event.moved_from, event.key_names))
+            if event.is_flattened and (event.lsn is None or (event.moved_from and event.lsn not in self._moved)):
+                earlier = self._earlier_without_position(event, state.row)
             self._complete(event, repeated.row if repeated else earlier)
         if repeated:
             event = _survivor(event, repeated.row) if repeated.has_survived else event
@@ -252,6 +251,16 @@ class History:
             self._states[old_key] = _State()
         self._add(key, Origin(event.op, event.lsn, event.transaction), None if event.is_delete else event.row)
         return event
+
+    def _earlier_without_position(self, event: Event, current: Row | None) -> Row | None:
+        """Only a repeated event updates a deleted row, or moves a row to a key that has one.
+
+        The old key may have had another row since, so a repeated move must agree with the row that it replaces.
+        """
+        if event.op == CREATE and not event.moved_from:
+            return None
+        row = self._last_rows.get(key_of(event.moved_from or event.row, event.key_names))
+        return None if row and current and any(row.get(name) != current.get(name) for name in event.unchanged) else row
 
     def _complete(self, event: Event, earlier: Row | None) -> None:
         for name in event.unchanged:
@@ -290,10 +299,10 @@ class History:
 
 
 def _has_earlier_rows(events: Sequence[Event], stored: Iterable[Key]) -> bool:
-    """Whether each row that a flattened event moves is stored, or is in an earlier event."""
+    """Whether each row that a flattened event needs is stored, or is in an earlier event."""
     known = set(stored)
     for event in (event for event in events if event.is_flattened and not event.is_delete):
-        if event.moved_from and key_of(event.moved_from, event.key_names) not in known:
+        if event.unchanged and key_of(event.moved_from or event.row, event.key_names) not in known:
             return False
         known.add(event.key)
     return True

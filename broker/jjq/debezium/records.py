@@ -9,7 +9,7 @@ from typing import Any
 import pyarrow as pa
 
 from jjq.debezium.avro import AvroRecords
-from jjq.debezium.events import DELETE, UPDATE, Decoder, Event, Layout, layout_of, unwrap_json
+from jjq.debezium.events import CREATE, DELETE, UPDATE, Decoder, Event, Layout, layout_of, unwrap_json
 from jjq.decoding.connect_types import DEBEZIUM, DECIMAL, DECODING_ERRORS, UNTYPED, ConnectSchema, column_of
 from jjq.decoding.declared import Declared
 from jjq.decoding.values import Converters
@@ -73,6 +73,7 @@ class RecordDecoder(Decoder):
 
     def note_old_key(self, event: Event, header: bytes) -> None:
         """Without a log position, only this header links the two halves of a changed key."""
+        event.op = CREATE
         with contextlib.suppress(*DECODING_ERRORS):
             old, columns = unwrap_json(header)[1], layout_of(event).columns
             event.moved_from = {name: columns[name].fix(old[name]) for name in event.key_names}

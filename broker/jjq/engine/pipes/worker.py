@@ -42,6 +42,7 @@ log = logging.getLogger("jjq.pipes")
 METADATA = ("_partition", "_offset", "_timestamp", "_key", "_headers")
 _IS_OBJECT = "the record refers to a large object, which a pipe does not decode"
 _KEEPS_DELETED = f"rows with {SOFT_DELETE} stay in the table; to delete them, rebuild the pipe with the format debezium"
+_FIRST_EVENTS = 500  # these are decoded three times: for the key, for the new table, and for its rows
 _SCHEMA_ATTEMPTS = 3  # other writers may add conflicting columns
 _DECODED_BYTES = 32 << 20  # the size limit of a decoded batch, not counting its text
 
@@ -90,8 +91,10 @@ class Worker:
         conflicts, count = 0, len(records)
         while True:
             try:
-                if self._attempt(Batch(records, batch.ends).first(count), refused):
-                    records, conflicts = records.slice(min(count, len(records))), 0
+                is_first = self._mirror and self.pipe.target_id is None and self.pipe.partitions == 1
+                size = min(_FIRST_EVENTS if is_first else count, len(records))
+                if self._attempt(Batch(records, batch.ends).first(size), refused):
+                    records, conflicts = records.slice(size), 0
                     if not len(records) or self.pipe.state != "running":
                         (self._mirror or self._decoder).end_batch()
                         return
@@ -121,6 +124,9 @@ class Worker:
         target = self._target()
         batch, stop, (decoded, notes, warnings) = self._decode_until_stop(batch, target, refused)
         records = batch.records
+        # The other half of a changed key may be in the next batch, so only the first record of a batch stops the pipe.
+        if rereads := bool(stop and self._mirror and self.pipe.partitions != 1 and len(records)):
+            stop = None
         if self._mirror:
             kept = records.drop_columns(["value", "_headers"]).take(decoded.indices)
             kept = kept.append_column("_headers", decoded.columns[-1])
@@ -155,6 +161,8 @@ class Worker:
         self._moved(move)
         for warning in warnings:
             log.warning("pipe %r: %s", self.pipe.visible_name, warning)
+        if rereads:
+            raise Overtaken
         return True
 
     def _decode_until_stop(

@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 from typing import TYPE_CHECKING, Any
 
+from jjq.api.objects import digests_in
 from jjq.api.read_point import last_emptied
 from jjq.api.row_keys import record_keys
 from jjq.api.tables.as_of import ends_as_of
@@ -27,14 +28,14 @@ from jjq.api.tables.reading import read_latest, read_parts
 from jjq.api.tables.scan import Part, Scan
 from jjq.api.tables.source import LogAccess
 from jjq.api.writes.corrections import Correction
-from jjq.api.writes.plan import ALL_ROWS, Append, ChangeRows, Swap, WritePlan, WriterBatch, plan_overwrite
-from jjq.api.writes.preconditions import Precondition
+from jjq.api.writes.plan import ALL_ROWS, Append, ChangeRows, Swap, WritePlan, WriterBatch, plan_append, plan_overwrite
+from jjq.api.writes.preconditions import APPEND_ONLY, Precondition, check_may_change
 from jjq.api.writes.target import DATABASE_BYTES, Owner
 from jjq.base.backoff import Backoff
 from jjq.base.checks import counted, reject_tilde, short_repr, unique
 from jjq.base.clock import format_duration, host, parse_instant, to_us
 from jjq.base.names import is_hidden
-from jjq.base.run_ids import RunId, run_with_call
+from jjq.base.run_ids import PER_TABLE, RunId, run_with_call
 from jjq.base.suggestions import did_you_mean
 from jjq.base.urls import is_connection_string, is_database_url, without_password
 from jjq.client.detached import DetachedTopic
@@ -46,6 +47,7 @@ from jjq.columns.schema import check_schema, describe_unknown_columns, is_reserv
 from jjq.config import MAX_PARTITIONS, has_bases
 from jjq.decoding.inference import common_schema
 from jjq.decoding.names import RESCUED, Rules
+from jjq.errors import Hint
 from jjq.filters import columns as filter_columns
 from jjq.filters.language import parse_where
 from jjq.filters.predicates import (
@@ -62,7 +64,7 @@ from jjq.filters.predicates import (
 from jjq.filters.pruning import Filter, intersect
 from jjq.format.sealed import SEALED_BATCH_BYTES
 from jjq.format.statistics import Bounds
-from jjq.model import TablePart, TableRead, TableSnapshot, behind, check_name
+from jjq.model import TablePart, TableRead, TableSnapshot, behind, check_name, visible_name
 from jjq.pipe_settings import Decoding
 from jjq.store import Store
 from jjq.system.platform import boot_id
@@ -72,10 +74,12 @@ if TYPE_CHECKING:
 
 __all__ = [
     "ALL_ROWS",
+    "APPEND_ONLY",
     "DATABASE_BYTES",
     "DELETED",
     "MAX_PARTITIONS",
     "NEVER",
+    "PER_TABLE",
     "RESCUED",
     "SEALED_BATCH_BYTES",
     "Append",
@@ -89,6 +93,7 @@ __all__ = [
     "DetachedTopic",
     "Divided",
     "Filter",
+    "Hint",
     "IsNull",
     "Junction",
     "KeyFormat",
@@ -113,6 +118,7 @@ __all__ = [
     "cast",
     "check_history",
     "check_keys_stay",
+    "check_may_change",
     "check_name",
     "check_parts",
     "check_placement",
@@ -127,6 +133,7 @@ __all__ = [
     "decoder",
     "describe_unknown_columns",
     "did_you_mean",
+    "digests_in",
     "divide",
     "emptied_at",
     "ends_as_of",
@@ -149,6 +156,7 @@ __all__ = [
     "parse_instant",
     "parse_where",
     "paths",
+    "plan_append",
     "plan_first_batch",
     "plan_overwrite",
     "plan_pieces",
@@ -164,6 +172,7 @@ __all__ = [
     "stream_starts",
     "to_us",
     "unique",
+    "visible_name",
     "warn_of_omitted_base",
     "warn_of_ordinary_marker",
     "without_password",

@@ -6,6 +6,7 @@ from unittest import mock
 from pyspark.sql.pandas.types import from_arrow_schema
 
 from pyspark_jjq import DefaultSource
+from pyspark_jjq.write.planning import Statement
 from pyspark_jjq.write.writer import BatchWriter
 from tests.support.readers import location_option
 
@@ -35,9 +36,11 @@ def run_tasks(source, tasks, batch_id=0, *, complete=False, query="query"):
     return lambda: source.streamWriter(schema, complete).commit(messages, batch_id)  # Spark plans it again
 
 
-def start_save(source, rows, *, overwrite=False, task=0, properties=None, **hooks):
+def start_save(source, rows, /, *, overwrite=False, task=0, properties=None, **hooks):
     """Runs the only task of a batch write. Returns its commit, which aborts the write if it fails."""
-    writer = pickle.loads(pickle.dumps(BatchWriter(source.options, from_arrow_schema(rows.schema), overwrite, **hooks)))
+    writer = pickle.loads(
+        pickle.dumps(BatchWriter(source.options, from_arrow_schema(rows.schema), overwrite, Statement(**hooks)))
+    )
     messages = [run_task(writer, [rows], task, properties)]
 
     def commit():
@@ -50,7 +53,7 @@ def start_save(source, rows, *, overwrite=False, task=0, properties=None, **hook
     return commit
 
 
-def save(source, rows, **options):
+def save(source, rows, /, **options):
     start_save(source, rows, **options)()
 
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+PER_TABLE = ":table:"  # in a writer's name; see engine/write/table_writers.py
 _FIRST, _MICRO_BATCH, _CALL = " jjq.first", " jjq.batch=", " jjq.call="
 
 

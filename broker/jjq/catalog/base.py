@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pyarrow as pa
 
+from jjq.base.run_ids import PER_TABLE
 from jjq.catalog.channels import ChannelState, channel_row, set_append_only
 from jjq.catalog.groups import GroupCatalog
 from jjq.catalog.history import HistoryCatalog
@@ -296,7 +297,9 @@ class Catalog:
     def writer_topics(self, writer_id: str) -> set[str]:
         """Returns the names of the topics that a writer's remembered batches were written to."""
         rows = self.driver.rows("writer_batches", writer_id=writer_id)
-        return {name for _, positions in rows for name in unpack_positions(positions)}
+        table = writer_id.partition(PER_TABLE)[2]  # its batches are stored under another name
+        named = {table} if table and self.topic(table) else set()
+        return named | {name for _, positions in rows for name in unpack_positions(positions)}
 
     def claim_batch(self, writer_id: str, batch_id: int, run_id: str) -> bool:
         """Assigns a committed batch to a query run. Returns False if that run has already submitted it."""

@@ -30,7 +30,7 @@ from jjq.engine.maintenance.scheduler import MaintenanceScheduler
 from jjq.engine.pipes.admin import EnginePipes
 from jjq.engine.read import WaitingRead
 from jjq.engine.topic_log import all_topics, find_topic, log_reader, open_topic
-from jjq.engine.write import ephemeral, objects, staging
+from jjq.engine.write import ephemeral, objects, staging, table_writers
 from jjq.errors import TopicDeleted
 from jjq.format.requests import Append
 from jjq.format.statistics import Bounds
@@ -126,6 +126,7 @@ class Engine(Backend):
         return open_topic(self.context, swap.draft(self.context, name, mode, partitions, schema, settings))
 
     def swap_topic(self, name: str, expected: TopicOffsets | None, batch: CommitRequest) -> Topic:
+        batch = table_writers.resolve(self.context, batch, name)
         return open_topic(self.context, swap.swap_once(self.context, name, expected, batch))
 
     def revert_topic(self, name: str, force: bool, authorize: Callable[[TopicRow], object] = bool) -> Topic:
@@ -189,7 +190,7 @@ class Engine(Backend):
         return staging.EngineStage(self.context, default_partition, owner, inline_bytes=inline_bytes)
 
     def commit(self, request: CommitRequest) -> Commit:
-        return conditions.commit(self.context, request)
+        return conditions.commit(self.context, table_writers.resolve(self.context, request))
 
     def discard(self, staged: list[StagedFile]) -> None:
         self.context.sink.discard(staged)
@@ -201,7 +202,7 @@ class Engine(Backend):
         return self.context.catalog.writers()
 
     def reset_writer(self, writer_id: str) -> bool:
-        return self.context.catalog.drop_writer(writer_id)
+        return table_writers.reset(self.context, writer_id)
 
     def open_object(self, digest: str) -> IO[bytes]:
         return objects.open_object(self.context, digest)

@@ -53,8 +53,10 @@ def prepare(request: Request) -> dict[str, Any]:
     """Describe the table that AS SELECT fills, with further arguments for that write."""
     arguments, old = _arguments(request), topic_of(request)
     mode = "replace" if request.get("replace") else "create"
-    if mode == "replace" and old is not None and _is_save_as_table(request):
-        if _has_definition(old, request, arguments):
+    options = {name.lower(): value.strip().lower() for name, value in request["options"].items()}
+    keeps_columns = "replacewhere" in options or options.get("overwriteschema") == "false"
+    if mode == "replace" and old is not None and ("replacewhere" in options or _is_save_as_table(request)):
+        if keeps_columns or _has_definition(old, request, arguments):
             return describe(request, old) | {"write": {"overwrite": True}}
         mode = "overwrite"
     name = name_of(request) if old is None else old.name

@@ -15,6 +15,7 @@ from pyspark_jjq.catalog.options import merges_schema
 from pyspark_jjq.catalog.properties import properties_of
 from pyspark_jjq.catalog.scan import is_counted
 from pyspark_jjq.catalog.table import Table
+from pyspark_jjq.write.destination import CHANGE_COLUMNS
 
 
 def load(request: Request) -> dict[str, Any] | None:
@@ -49,9 +50,10 @@ def describe(request: Request, topic: Topic, future_name: str | None = None) -> 
 
 def _row_changes(table: Table, topic: Topic) -> dict[str, Any]:
     """How DELETE, UPDATE and MERGE become records. A delete carries its row's sequence value, so that it wins."""
-    key = topic.key or ()
+    key, (headers, inserted) = topic.key or (), CHANGE_COLUMNS
+    added = StructField(DELETED, BooleanType()), table.metadata[headers], StructField(inserted, BooleanType())
     return {
-        "schema": StructType([*table.schema, StructField(DELETED, BooleanType())]).jsonValue(),
+        "schema": StructType([*table.schema, *added]).jsonValue(),
         "row_id": [table.schema.names.index(name) for name in (*key, topic.config.sequence_by) if name is not None],
         "key_length": len(key),
         "changed_key_error": f"an update cannot change the key ({', '.join(key)}) of table {table.topic!r}; "

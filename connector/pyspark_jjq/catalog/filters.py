@@ -15,7 +15,7 @@ from typing import Any
 import pyarrow as pa
 
 from jjq.integration import NEVER, Column, Compare, IsNull, Junction, Matches, OneOf, Predicate
-from pyspark_jjq.read.where.columns import Fields, comparable, resolve
+from pyspark_jjq.predicate_columns import Fields, comparable, resolve
 
 Node = Mapping[str, Any]
 

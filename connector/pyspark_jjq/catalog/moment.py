@@ -7,7 +7,7 @@ from typing import Any
 from jjq import ReadPoint, Topic
 from jjq.integration import last_emptied
 from pyspark_jjq.catalog.names import Request
-from pyspark_jjq.catalog.scan import current_ends
+from pyspark_jjq.catalog.scan import current_offsets
 from pyspark_jjq.catalog.table import Table
 from pyspark_jjq.options.parse import SourceOptions
 
@@ -15,10 +15,21 @@ from pyspark_jjq.options.parse import SourceOptions
 def point_in(request: Request, table: Table, topic: Topic, options: SourceOptions) -> tuple[ReadPoint, dict[str, Any]]:
     """Return where the statement reads the table, and the request's moment with that in it. Raises TopicDeleted."""
     # A past time has its own ends, as it waits for the commits that it includes.
-    moment, key = dict(request["moment"]), f"{table.topic} {table.as_of_us} {options.path}"
+    moment, key = dict(request["moment"]), _key(table, options)
     if key not in moment:
-        places = tuple((end, lineage) for end, lineage in current_ends(table, options))
+        offsets = current_offsets(table, options)
+        places = tuple((each.end, each.lineage) for each in offsets)
+        moment[f"#removed {key}"] = sum(each.start for each in offsets)
         moment[key] = ReadPoint(topic.id, topic.name, places, last_emptied(topic.row)).to_json()
     point = ReadPoint.from_json(moment[key])
     table.check_same(point.topic_id)
     return point, moment
+
+
+def removed_in(moment: dict[str, Any], table: Table, options: SourceOptions) -> int:
+    """Return the sum of the table's start offsets in a moment that `point_in` has returned."""
+    return int(moment[f"#removed {_key(table, options)}"])
+
+
+def _key(table: Table, options: SourceOptions) -> str:
+    return f"{table.topic} {table.as_of_us} {options.path}"

@@ -7,7 +7,7 @@ from dataclasses import fields
 from typing import Any
 
 from jjq import InvalidArgument, Topic, TopicConfig
-from jjq.integration import did_you_mean, format_duration
+from jjq.integration import APPEND_ONLY, did_you_mean, format_duration
 from pyspark_jjq.catalog.options import CONNECTION
 from pyspark_jjq.options.values import number, suggest_name
 
@@ -42,6 +42,8 @@ def settings_of(properties: Mapping[str, str | None]) -> dict[str, Any]:
         if (name := setting_name(given.removeprefix("option."))) is None:
             if text is not None:
                 _check_own_name(given)
+                if given.lower() == APPEND_ONLY.lower() and text.lower() not in ("true", "false"):
+                    raise InvalidArgument(f"{APPEND_ONLY} must be true or false, not {text!r}")
             settings.setdefault("properties", {})[given] = text
         elif text is None:
             settings[name] = 1 if name == "partitions" else getattr(TopicConfig(), name, None)

@@ -27,8 +27,6 @@ _REFUSALS = {
     "write the rows to keep, as in INSERT OVERWRITE t SELECT * FROM t WHERE (condition) IS NOT TRUE; that starts a new "
     "history, which stops the table's streams",
     "metadata": "MERGE cannot use the metadata columns of its target; select them from that table in the USING query",
-    "dynamic": "a table has no partition columns to overwrite; use INSERT INTO … REPLACE WHERE for some rows, or INSERT "
-    "OVERWRITE to replace all of them",
     "constraint": "a table has no constraints or clustering; ALTER TABLE changes columns and properties",
     "namespace": "a schema is only a prefix of topic names, and has no properties; set them on its tables",
 }

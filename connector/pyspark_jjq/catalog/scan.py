@@ -8,17 +8,17 @@ from datetime import UTC, datetime, timedelta
 
 import pyarrow as pa
 
-from jjq import InvalidArgument, Topic
+from jjq import InvalidArgument, PartitionOffsets, Topic
 from jjq.integration import Compare, ends_as_of, has_bases
 from pyspark_jjq.catalog.filters import ALWAYS, Node, all_of, translate
 from pyspark_jjq.catalog.table import Table
 from pyspark_jjq.errors import message_first
 from pyspark_jjq.options.boundaries import Instant
 from pyspark_jjq.options.parse import SourceOptions
+from pyspark_jjq.predicate_columns import comparable
 from pyspark_jjq.read.reader import BatchReader
 from pyspark_jjq.read.rows import Rows
 from pyspark_jjq.read.scans import await_ending
-from pyspark_jjq.read.where.columns import comparable
 from pyspark_jjq.stores import TopicView, open_store, snapshot, with_retries
 
 Ends = Sequence[Sequence[int]]  # the end offset and lineage of each partition
@@ -30,14 +30,14 @@ _GUESSED_BYTES = 20  # of a value whose length varies
 _VALUE_BYTES = 8  # what Spark's rows take for each value, beside the contents of a variable-length one
 
 
-def current_ends(table: Table, options: SourceOptions) -> Ends:
+def current_offsets(table: Table, options: SourceOptions) -> list[PartitionOffsets]:
     if table.as_of_us is not None and table.latest:
         ending = Instant(_end_time(table.as_of_us).isoformat())
         with_retries(lambda: await_ending(replace(options, ending=ending)))
     elif (time := table.as_of_us) is not None:  # waits for the writes that were running then
         with_retries(lambda: open_store(options.path).topic_by_id(table.id).past_state(time + 1))
     view = with_retries(lambda: snapshot(options.path, options.selection, must_exist=True))[table.topic]
-    return [(each.end, each.lineage) for each in view.offsets.values()]
+    return list(view.offsets.values())
 
 
 def is_counted(table: Table, topic: Topic) -> bool:

@@ -8,39 +8,38 @@ from typing import Any
 
 from pyspark.sql.types import StructType
 
-from jjq import CommitConflict, InvalidArgument, ReadPoint, Topic
-from jjq.integration import Predicate, plan_overwrite
+from jjq import InvalidArgument, ReadPoint, Topic
+from jjq.integration import Predicate, WriterBatch, check_may_change, plan_overwrite
+from pyspark_jjq.catalog import rewrites
 from pyspark_jjq.catalog.filters import ALWAYS, Node, translate
-from pyspark_jjq.catalog.moment import point_in
+from pyspark_jjq.catalog.moment import point_in, removed_in
 from pyspark_jjq.catalog.names import CHANGES, Request, store_of
 from pyspark_jjq.catalog.options import Connection, merges_schema
 from pyspark_jjq.catalog.table import Table
-from pyspark_jjq.options.parse import parse_source
+from pyspark_jjq.options.parse import parse_sink, parse_source
+from pyspark_jjq.stores import find_topic
 from pyspark_jjq.write import writer
 from pyspark_jjq.write.checkpoints import digest
-from pyspark_jjq.write.identity import SOURCE_OPTION
+from pyspark_jjq.write.identity import QUERY_ID, RUN_ID, SOURCE_OPTION, run_id_of
+from pyspark_jjq.write.losses import warn_of_unknown_read
+from pyspark_jjq.write.planning import Statement
+from pyspark_jjq.write.transactions import batch_owner
 
 
 def begin(request: Request) -> dict[str, Any]:
     """Fix the positions after which other writers' records conflict with a statement, before it runs."""
     table = Table.from_json(request["table"])
+    rewrites.check_evolution(request, table)
     if "draft" in request or not (table.latest or request.get("overwrite")):
         return {"moment": request["moment"], "read_at": None}
     topic = _target(request, table)
     _replaced_rows(request)  # refuses a condition before the query runs
-    point, moment = point_in(request, table, topic, parse_source(Connection(request["store"]).batch(table.topic, {})))
-    _check_columns(table, _target(request, table))  # loaded again, so that it has every column up to the point
-    return {"moment": moment, "read_at": point.to_json()}
-
-
-def _check_columns(table: Table, topic: Topic) -> None:
-    """A statement writes whole rows, so it would erase the values of a column or field that it does not know."""
-    if Table.of(topic, changes=table.changes).schema.simpleString() != table.schema.simpleString():
-        raise CommitConflict(
-            f"the columns of table {table.topic!r} changed after Spark loaded it, so nothing was written; run the "
-            "statement again, on the table itself or a new view of it",
-            topic=table.topic,
-        )
+    if "changes_rows" in request:
+        check_may_change(topic)
+    options = parse_source(Connection(request["store"]).batch(table.topic, {}))
+    point, moment = point_in(request, table, topic, options)
+    rewrites.check_columns(table, _target(request, table))  # loaded again, so that it has every column up to the point
+    return {"moment": moment, "read_at": point.to_json(), "removed": removed_in(moment, table, options)}
 
 
 def batch_writer(text: str, schema: StructType) -> writer.BatchWriter:
@@ -50,16 +49,26 @@ def batch_writer(text: str, schema: StructType) -> writer.BatchWriter:
             f"table {request['table']['topic']!r} cannot be overwritten from a cached copy of itself, which may lack "
             "newer rows; run UNCACHE TABLE or unpersist() first"
         )
-    if "draft" in request:
-        return writer.BatchWriter(_options(request), schema, False, draft=request["draft"])
-    if request.get("narrows") and merges_schema(request["options"]):
+    if "draft" not in request and request.get("narrows") and merges_schema(request["options"]):
         raise InvalidArgument(
             "mergeSchema cannot widen a column here, because Spark first casts the values to the table's types; use "
             'ALTER TABLE … ALTER COLUMN … TYPE, or write with format("jjq").save()'
         )
-    read_at = ReadPoint.from_json(request["read_at"]) if request.get("read_at") else None
-    overwrite = request.get("overwrite", False)
-    return writer.BatchWriter(_options(request), schema, overwrite, read_at=read_at, where=_replaced_rows(request))
+    overwrite, own_reads = request.get("overwrite", False), request.get("own_reads", ())
+    statement = Statement(
+        read_at=ReadPoint.from_json(request["read_at"]) if request.get("read_at") else None,
+        where=None if "draft" in request else _replaced_rows(request),
+        draft=request.get("draft"),
+        command=request.get("changes_rows"),
+        source="itself" if own_reads else "elsewhere",
+    )
+    found, store = writer.BatchWriter(_options(request), schema, overwrite, statement), store_of(request)
+    with found.target.plan.aborting(store):
+        if (overwrite or statement.draft) and (topic := find_topic(store, request["table"]["topic"])):
+            rewrites.check_unchanged(request, topic)
+            if None in own_reads:
+                warn_of_unknown_read(found.options.path, topic.name)
+    return found
 
 
 def stream_writer(text: str, schema: StructType, complete: bool) -> writer.StreamWriter:
@@ -78,7 +87,16 @@ def truncate(request: Request) -> None:
     store = store_of(request)
     plan = plan_overwrite(store, _target(request, Table.from_json(request["table"])))
     with plan.aborting(store):
-        plan.commit(store, [])
+        plan.commit(store, [], _batch(request))
+
+
+def _batch(request: Request) -> WriterBatch | None:
+    """Identify a statement that runs no tasks."""
+    setting = request.get("session", {}).get
+    if (owner := batch_owner(parse_sink(_options(request)), setting)) is None:
+        return None
+    query_id = setting(QUERY_ID)
+    return WriterBatch(*owner, query_id, query_id and run_id_of(setting(RUN_ID)), rows_may_differ=True)
 
 
 def _options(request: Request) -> dict[str, str]:

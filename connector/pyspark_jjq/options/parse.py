@@ -120,6 +120,8 @@ SINK_OPTIONS = (
     Option("createTopic", "true", "create a missing topic with the DataFrame's schema"),
     Option("partitions", "1", "the partition count of a new topic; an existing topic must match it"),
     Option("mergeSchema", "false", "add the DataFrame's extra columns and fields to the topic, and widen types"),
+    Option("overwriteSchema", "false", "an overwrite replaces the topic's columns with the DataFrame's"),
+    Option("replaceWhere", "-", "a SQL predicate: an overwrite replaces only the rows that match it"),
     Option("key", "-", "the key columns of a new keyed topic, separated by commas; an existing topic must match"),
     Option("sequenceBy", "-", "the column whose highest value wins among the records of a key, in a new keyed topic"),
     Option("deleteColumn", "-", "the boolean column that marks a row as the delete of its key"),
@@ -130,15 +132,17 @@ SINK_OPTIONS = (
     Option("compression", "none", "the compression of a new topic: none, lz4 or zstd (the default in a shared store)"),
     Option("writerId", "-", "the name under which batches are deduplicated, across checkpoints"),
     Option("batchId", "-", "batch writes: the number of this batch of writerId"),
-    Option("txnAppId", "-", "Delta Lake's name for writerId"),
+    Option("txnAppId", "-", "like writerId, but batch writes are counted separately for each topic"),
     Option("txnVersion", "-", "Delta Lake's name for batchId"),
 )
 
 COLUMN_OPTIONS = ("columns", "metadata", "includeHeaders")  # the options that choose a read's columns
 TOPIC_SETTINGS = {"retention": "retention", "retentionBytes": "retention_bytes", "compression": "compression"}
 
-# Options that Spark itself adds, or that Kafka's sink accepts and ignores.
-_SPARK_OPTIONS = frozenset({"checkpointlocation", "queryname", "outputmode", "includeheaders"})
+# Options that Spark itself adds, that Kafka's sink accepts and ignores, or that concern partition columns.
+_SPARK_OPTIONS = frozenset(
+    {"checkpointlocation", "queryname", "outputmode", "includeheaders", "partitionoverwritemode"}
+)
 _KAFKA_PREFIXES = ("kafka.", "kafkaconsumer.", "fetchoffset.", "groupidprefix")
 
 
@@ -223,6 +227,8 @@ class SinkOptions:
     topic: str | None = None
     create_topic: bool = True
     merge_schema: bool = False
+    overwrite_schema: bool = False
+    replace_where: str | None = None
     partitions: int | None = None
     key: tuple[str, ...] | None = None
     delete_column: str | None = None
@@ -232,6 +238,7 @@ class SinkOptions:
     settings: Mapping[str, Any] = field(default_factory=dict)  # of a new topic
     writer_id: str | None = None
     batch_id: int | None = None
+    is_per_table: bool = False  # `writer_id` is a txnAppId
     checkpoint: str = field(default="", compare=False)
     ignored: tuple[str, ...] = ()
 
@@ -278,6 +285,7 @@ def parse_source(options: Mapping[str, str]) -> SourceOptions:
 def parse_sink(options: Mapping[str, str]) -> SinkOptions:
     """Parse write options. Raises InvalidArgument."""
     given, ignored = _known(options, SINK_OPTIONS, SOURCE_OPTIONS, "write")
+    is_per_table = "txnappid" in given and "writerid" not in given
     for alias, name in (("txnAppId", "writerId"), ("txnVersion", "batchId")):
         if (value := given.get(alias.lower())) is not None and given.setdefault(name.lower(), value) != value:
             raise InvalidArgument(f"{alias} is another name for {name}, but their values differ; remove one of them")
@@ -295,6 +303,8 @@ def parse_sink(options: Mapping[str, str]) -> SinkOptions:
         topic=given.get("topic"),
         create_topic=_bool(given, "createTopic", True),
         merge_schema=_bool(given, "mergeSchema", False),
+        overwrite_schema=_bool(given, "overwriteSchema", False),
+        replace_where=given.get("replacewhere"),
         partitions=_positive(given, "partitions", MAX_PARTITIONS),
         key=names_in(given, "key"),
         delete_column=given.get("deletecolumn"),
@@ -304,6 +314,7 @@ def parse_sink(options: Mapping[str, str]) -> SinkOptions:
         settings=_topic_settings(given),
         writer_id=given.get("writerid"),
         batch_id=batch_id,
+        is_per_table=is_per_table,
         checkpoint=checkpoint,
         ignored=ignored,
     )

@@ -31,7 +31,7 @@ from jjq.integration import DELETED, Filter, Predicate, holds, merge_schemas, pa
 from pyspark_jjq import versions
 from pyspark_jjq.options.parse import COLUMN_OPTIONS, SourceOptions
 from pyspark_jjq.options.values import suggest_name
-from pyspark_jjq.read.where.columns import ArrowFields
+from pyspark_jjq.predicate_columns import ArrowFields
 from pyspark_jjq.schemas import check_details, spark_field, topic_schema
 from pyspark_jjq.session_tables import is_table, widening_advice
 

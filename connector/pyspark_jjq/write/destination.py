@@ -27,6 +27,7 @@ from jjq.integration import (
     describe_unknown_columns,
     match_names,
     merge_schemas,
+    plan_append,
 )
 from jjq.integration import compute as pc
 from pyspark_jjq.options.parse import TOPIC_SETTINGS, SinkOptions, warn_ignored
@@ -45,6 +46,9 @@ from pyspark_jjq.write.columns import (
 )
 
 log = logging.getLogger("jjq.spark")
+
+# The last columns of a DELETE, UPDATE or MERGE: an updated row's headers, and whether the row is an insert.
+CHANGE_COLUMNS = ("_headers", "jjq.inserted")
 
 
 def destination(options: SinkOptions, schema: StructType, *, streaming: bool, overwrite: bool = False) -> Destination:
@@ -67,6 +71,9 @@ def destination(options: SinkOptions, schema: StructType, *, streaming: bool, ov
             schema = _without(schema, options.timestamp_column)
     if options.delete_column is not None:
         options = replace(options, delete_column=delete_column(options.delete_column, schema))
+    if streaming and options.replace_where is not None:
+        raise InvalidArgument("replaceWhere is for batch writes; use it in foreachBatch")
+    options = replace(options, overwrite_schema=options.overwrite_schema and overwrite and not streaming)
     target = _destination(options, schema, streaming)
     if streaming and overwrite and target.options.sequence_by is not None:
         raise InvalidArgument(
@@ -102,7 +109,9 @@ def _destination(options: SinkOptions, schema: StructType, streaming: bool) -> D
     check_declared_key(options, topic.key or (), schema.names)
     check_sequence(options, topic.config.sequence_by, schema.names)
     options = replace(options, sequence_by=topic.config.sequence_by)
-    if topic.schema is None:
+    if options.overwrite_schema and (other := _with_other_columns(options, schema, topic)) is not None:
+        target = other
+    elif topic.schema is None:
         ignored = "timestamp" in schema.fieldNames() and topic.config.timestamps == "broker"
         target = replace(_kafka_rows(options, schema, f"topic {topic.name!r}"), ignores_timestamps=ignored)
     else:
@@ -114,7 +123,21 @@ def _destination(options: SinkOptions, schema: StructType, streaming: bool) -> D
         for option, name in TOPIC_SETTINGS.items()
         if name in options.settings and topic.config.changed({name: options.settings[name]}) != topic.config
     ]
-    return replace(target, topic_id=topic.id, origin=topic.row.origin, ignored_settings=", ".join(differing))
+    return replace(
+        target,
+        plan=plan_append(topic),
+        topic_id=topic.id,
+        origin=topic.row.origin,
+        ignored_settings=", ".join(differing),
+    )
+
+
+def _with_other_columns(options: SinkOptions, schema: StructType, topic: Topic) -> Destination | None:
+    """The target of overwriteSchema, or None if the topic already has the frame's columns, and can keep its history."""
+    if topic.schema is None and looks_like_kafka(_without(schema, options.delete_column)):
+        return None
+    target = _new_rows(replace(options, key=topic.key or None), schema)
+    return None if target.wanted == topic.schema else replace(target, new=False, replaces_schema=True)
 
 
 def _check_holds_deletes(options: SinkOptions, is_keyed: bool) -> None:
@@ -173,6 +196,10 @@ def _new_topic(options: SinkOptions, schema: StructType, name: str) -> Destinati
         raise InvalidArgument('sequenceBy orders the changes of a key; also set .option("key", "id")')
     if options.key is None and looks_like_kafka(_without(schema, options.delete_column)):
         return _kafka_rows(options, schema, f"topic {name!r}, created from Kafka's columns,", new=True)
+    return _new_rows(options, schema)
+
+
+def _new_rows(options: SinkOptions, schema: StructType) -> Destination:
     check_names(schema.fieldNames())
     _check_holds_deletes(options, options.key is not None)
     check_declared_key(options, options.key or (), schema.names)
@@ -259,6 +286,8 @@ class Destination(abc.ABC):
     new: bool = False  # the topic (or the store, if rows name their topics) does not exist yet
     key: tuple[str, ...] = ()  # the topic's declared key
     plan: WritePlan = field(default_factory=Append)
+    replaces_schema: bool = False  # `wanted` need not hold the topic's rows
+    has_change_columns: bool = False  # batches go on with CHANGE_COLUMNS after those of `schema`
     topic_id: str = ""  # if the topic existed
     origin: str = ""  # see `TopicRow.origin`
     driver_path: DriverPath | None = None
@@ -283,7 +312,7 @@ class Destination(abc.ABC):
             return False
         in_deletes = list(filter(None, (*self.key, self.options.sequence_by, self.options.timestamp_column)))
         ignored = match_names(in_deletes, self.schema.names)
-        values = [batch.column(each.name) for each in self.schema if each.nullable and each.name not in ignored]
+        values = [batch.column(each.name) for each in self.schema if each.name not in ignored]
         if not values or not all(each.null_count for each in values):
             return False
         return bool(reduce(pc.and_, (each.is_null() for each in values)).true_count)
@@ -317,7 +346,7 @@ class Destination(abc.ABC):
 
     def definition(self) -> dict[str, Any]:
         """The arguments that create a missing topic."""
-        settings: dict[str, Any] = {"timestamps": "producer"} if self._time_column else {}
+        settings: dict[str, Any] = {"timestamps": "producer"} if self.time_column else {}
         if self.key:
             settings["key"] = self.key
         if self.options.sequence_by is not None:
@@ -332,19 +361,19 @@ class Destination(abc.ABC):
                 store.alter_topic(self.options.topic, add_columns=pa.schema(added))
 
     @property
-    def _time_column(self) -> str | None:
+    def time_column(self) -> str | None:
         return self.options.timestamp_column
 
     def _timestamps(self, topic: Topic, batch: pa.RecordBatch) -> pa.Array | None:
         """The record times, or None if the topic assigns them. A null means now, as in `push`."""
-        if self._time_column is None:
+        if self.time_column is None:
             return None
         if topic.config.timestamps == "broker":
             _check_producer_time(topic, self.options)
             if not self.ignores_timestamps:  # the driver cannot warn about topics that rows name
                 _warn_timestamps_ignored(self.options.path, topic.name)
             return None
-        times = batch.column(self._time_column)
+        times = batch.column(self.time_column)
         return times.cast(pa.timestamp("us", "UTC")).fill_null(datetime.now(UTC)) if times.null_count else times
 
     def all_have_keys(self, batch: pa.RecordBatch) -> bool:
@@ -383,8 +412,9 @@ class SchemaRows(Destination):
         key = self.options.key_column and match_names([self.options.key_column], rows.schema.names)[0]
         merge = self.options.merge_schema and rows.schema != topic.schema
         times, route = self._timestamps(topic, batch), self._route(topic, batch, task)
-        staging.stage.write(topic, rows, key=key, timestamps=times, merge_schema=merge, **route)
-        staging.keys.extend(self.plan.admit(rows, self.key))
+        headers, inserted = map(batch.column, CHANGE_COLUMNS) if self.has_change_columns else (None, None)
+        staging.keys.extend(self.plan.admit(rows, self.key, inserted))
+        staging.stage.write(topic, rows, key=key, headers=headers, timestamps=times, merge_schema=merge, **route)
 
 
 @dataclass(frozen=True)
@@ -452,7 +482,7 @@ class KafkaRows(Destination):
         return pc.if_else(deleted, None, values)
 
     @property
-    def _time_column(self) -> str | None:
+    def time_column(self) -> str | None:
         return self.options.timestamp_column or ("timestamp" if "timestamp" in self._names else None)
 
     @cached_property

@@ -2,29 +2,90 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
+from dataclasses import dataclass, replace
+from typing import Literal
 
-from jjq import InvalidArgument, ReadPoint
-from jjq.integration import Predicate, Swap, WritePlan, plan_overwrite
-from pyspark_jjq.stores import open_store
-from pyspark_jjq.write.destination import Destination
+from pyspark.sql.types import StructType
+
+from jjq import InvalidArgument, ReadPoint, Topic
+from jjq.integration import ChangeRows, Predicate, Swap, WritePlan, parse_where, plan_overwrite
+from pyspark_jjq import versions
+from pyspark_jjq.options.parse import SinkOptions
+from pyspark_jjq.predicate_columns import ArrowFields
+from pyspark_jjq.schemas import spark_field
+from pyspark_jjq.stores import find_topic, open_store
+from pyspark_jjq.write import losses
+from pyspark_jjq.write.destination import CHANGE_COLUMNS, Destination, destination
 
 
-def overwriting(target: Destination, where: Predicate | None, read_at: ReadPoint | None) -> Destination:
-    """Return the target of an overwrite, which is a draft unless the topic exists and has a key."""
-    if (name := target.options.topic) is None:
+@dataclass(frozen=True)
+class Statement:
+    """What the catalog knows about a batch write. The defaults describe one of `format("jjq")`."""
+
+    read_at: ReadPoint | None = None
+    where: Predicate | None = None  # the rows that an overwrite replaces
+    draft: str | None = None  # the hidden topic that AS SELECT fills
+    command: str | None = None  # DELETE, UPDATE or MERGE, whose rows end with CHANGE_COLUMNS
+    source: Literal["itself", "elsewhere", "unknown"] = "unknown"  # of an overwrite's rows
+
+
+def plan_batch(options: SinkOptions, schema: StructType, overwrite: bool, statement: Statement) -> Destination:
+    """Validate a batch write, and return its target with a plan."""
+    if statement.draft is not None:
+        target = destination(replace(options, topic=statement.draft), schema, streaming=False)
+        if statement.source == "itself" and (old := find_topic(open_store(options.path), str(options.topic))):
+            _check_losses(old, target, None, statement)
+        return with_plan(target, Swap(statement.draft, statement.read_at, _condition(target, None)))
+    if overwrite:
+        return _overwrite(options, schema, statement)
+    if options.replace_where is not None:
+        raise InvalidArgument('replaceWhere chooses the rows that an overwrite replaces; add .mode("overwrite")')
+    if statement.command is not None:
+        schema = StructType(schema.fields[: -len(CHANGE_COLUMNS)])
+    target = destination(options, schema, streaming=False)
+    if statement.read_at is None:
+        return target
+    # Spark turns a MERGE that only inserts into an append, which has no command.
+    plan = ChangeRows(statement.read_at, checks_inserts=statement.command in ("MERGE", None))
+    return replace(target, plan=plan, has_change_columns=statement.command is not None)
+
+
+def _overwrite(options: SinkOptions, schema: StructType, statement: Statement) -> Destination:
+    if (name := options.topic) is None:
         raise InvalidArgument('an overwrite replaces one topic; name it with .option("topic", "flights")')
-    store = open_store(target.options.path, create=target.new)
+    target = destination(options, schema, streaming=False, overwrite=True)
+    where, store = _condition(target, statement.where), open_store(options.path, create=target.new)
     if target.new:
-        return with_plan(target, Swap.begin(store, name, "create", **target.definition()))
-    topic = store.topic_by_id(target.topic_id)
-    is_compacted = topic.config.cleanup_policy == "compact" and not topic.key
-    if is_compacted and topic.schema is not None and target.options.key_column is None:
-        raise InvalidArgument(
-            f"topic {name!r} is compacted by its record keys, which this overwrite would drop; name the column that "
-            "has them with the option keyColumn, or correct the topic by writing new records"
-        )
-    return with_plan(target, plan_overwrite(store, topic, where, read_at))
+        return with_plan(target, replace(Swap.begin(store, name, "create", **target.definition()), replaces=where))
+    old = store.topic_by_id(target.topic_id)
+    if not target.replaces_schema:
+        _check_losses(old, target, where, statement)
+        return with_plan(target, plan_overwrite(store, old, where, statement.read_at))
+    if where is not None:
+        raise InvalidArgument("overwriteSchema replaces all rows, so it takes no condition; use mergeSchema instead")
+    _check_losses(old, target, None, statement)
+    return with_plan(target, Swap.begin(store, name, "overwrite", statement.read_at, schema=target.wanted))
+
+
+def _condition(target: Destination, given: Predicate | None) -> Predicate | None:
+    if (sql := target.options.replace_where) is None:
+        return given
+    if given is not None:
+        raise InvalidArgument("this overwrite already has a condition; remove the option replaceWhere")
+    if target.wanted is None:
+        raise InvalidArgument("replaceWhere is for topics with a schema; overwrite all records, or use DELETE")
+    fields = ArrowFields({each.name: spark_field(each) for each in target.wanted})
+    return parse_where(sql, fields, limited=False, doubled_quotes=versions.SPARK >= (4, 1))
+
+
+def _check_losses(old: Topic, target: Destination, where: Predicate | None, statement: Statement) -> None:
+    losses.check_keeps_keys(old, target)
+    if statement.source != "elsewhere":
+        losses.check_keeps_objects(old, target, where)
+    if statement.source == "itself":
+        losses.warn_of_lost_metadata(old, target, where)
+    elif statement.source == "unknown":
+        losses.warn_of_unknown_read(target.options.path, old.name)
 
 
 def with_plan(target: Destination, plan: WritePlan) -> Destination:

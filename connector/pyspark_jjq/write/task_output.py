@@ -31,6 +31,7 @@ class Staged(WriterCommitMessage):
     query_id: str | None = None
     run_id: str | None = None
     task: int = 0
+    owner: Owner = None  # of a batch write, which may take it from the session
     rows: bytes = field(default=b"", repr=False)  # an Arrow IPC stream in the frame's schema
     keys: tuple[pa.Array, ...] = field(default=(), repr=False)  # of the files, if they are part of a complete result
     checkpoint: str = ""  # by the session's setting

@@ -17,15 +17,15 @@ from pyspark import TaskContext
 from pyspark.sql.datasource import DataSourceArrowWriter, WriterCommitMessage
 from pyspark.sql.types import StructType
 
-from jjq import Commit, Forbidden, InvalidArgument, JjqError, ReadPoint, StagedFile, Store, StoreNotFound, TopicNotFound
+from jjq import Commit, Forbidden, InvalidArgument, JjqError, StagedFile, Store, StoreNotFound, TopicNotFound
 from jjq.integration import (
     ALL_ROWS,
     Append,
     ChangeRows,
-    Predicate,
     RunId,
     Swap,
     WriterBatch,
+    check_may_change,
     check_name,
     counted,
 )
@@ -37,8 +37,9 @@ from pyspark_jjq.versions import DataSourceStreamArrowWriter
 from pyspark_jjq.write.checkpoints import default_checkpoint, source_digest
 from pyspark_jjq.write.destination import Destination, destination
 from pyspark_jjq.write.identity import BATCH_ID, QUERY_ID, RUN_ID, RUN_OPTION, SOURCE_OPTION, Run, run_id_of
-from pyspark_jjq.write.planning import overwriting, with_plan
+from pyspark_jjq.write.planning import Statement, plan_batch, with_plan
 from pyspark_jjq.write.task_output import Staged, files_of, stage_messages, write_task
+from pyspark_jjq.write.transactions import batch_owner
 
 log = logging.getLogger("jjq.spark")
 
@@ -52,13 +53,13 @@ def run_task(target: Destination, batches: Iterator[pa.RecordBatch], streaming: 
     assert context is not None
     # A batch write inside foreachBatch also sees the query's properties. It must not count as the micro-batch itself,
     # but with a writerId it is attributed to the query.
-    named = target.options.writer_id is not None
+    named = None if streaming else batch_owner(target.options, context.getLocalProperty)
     query_id = context.getLocalProperty(QUERY_ID) if streaming or named else None
     number = context.getLocalProperty(BATCH_ID)
     micro_batch = None if number is None else int(number)
     batch = micro_batch if streaming else target.options.batch_id
     writer = writer_of(target.options, query_id)
-    owner = (writer, batch) if writer is not None and batch is not None else None
+    owner = (writer, batch) if streaming and writer is not None and batch is not None else named
 
     def store() -> Store:
         if streaming:
@@ -78,6 +79,7 @@ def run_task(target: Destination, batches: Iterator[pa.RecordBatch], streaming: 
     run_id = None if query_id is None else run_id_of(context.getLocalProperty(RUN_ID))
     return replace(
         output,
+        owner=named,
         query_id=query_id,
         run_id=run_id,
         micro_batch=micro_batch,
@@ -161,7 +163,7 @@ def abort_messages(target: Destination, messages: Sequence[WriterCommitMessage |
 
 def _options(given: Mapping[str, str], schema: StructType) -> SinkOptions:
     options = parse_sink(to_write({k: v for k, v in given.items() if k not in (RUN_OPTION, SOURCE_OPTION)}, schema))
-    if options.writer_id is not None:
+    if options.writer_id is not None and not (options.is_per_table and options.batch_id is not None):
         check_name(options.writer_id, "writer")
     return options
 
@@ -185,9 +187,6 @@ class BatchWriter(DataSourceArrowWriter):
 
     Deduplication requires writerId and batchId. Spark's own IDs are the same for two writes in one foreachBatch, so
     using them would drop the second write.
-
-    The commit is conditional on `read_at`. An overwrite replaces all rows, or those that match `where`. With
-    `draft`, the rows go to that hidden topic, which the commit swaps in.
     """
 
     def __init__(
@@ -195,10 +194,7 @@ class BatchWriter(DataSourceArrowWriter):
         given: Mapping[str, str],
         schema: StructType,
         overwrite: bool,
-        *,
-        read_at: ReadPoint | None = None,
-        where: Predicate | None = None,
-        draft: str | None = None,
+        statement: Statement | None = None,
     ) -> None:
         # `write_batches` names the run, which the tasks of Spark Connect do not know.
         self.run = Run(*given[RUN_OPTION].split(maxsplit=1)) if RUN_OPTION in given else None
@@ -208,21 +204,12 @@ class BatchWriter(DataSourceArrowWriter):
             raise InvalidArgument(
                 "writerId and batchId must be set together in a batch write, as must txnAppId and txnVersion; set both (foreachBatch supplies a batch ID) or neither"
             )
-        target = destination(
-            replace(options, topic=draft or options.topic), schema, streaming=False, overwrite=overwrite
-        )
+        self.target = target = plan_batch(options, schema, overwrite, statement or Statement())
         if target.new and not overwrite:
             if self.run is not None and _has_committed(options.path, options.writer_id, self.run.query_id):
                 _store_with_topic(target, options.batch_id or 0)
             target.create()
-        target.warn()
-        if draft is not None:
-            target = with_plan(target, Swap(draft, read_at))
-        elif overwrite:
-            target = overwriting(target, where, read_at)
-        elif read_at is not None:
-            target = with_plan(target, ChangeRows(read_at))
-        self.target = target
+        replace(target, options=replace(target.options, topic=options.topic)).warn()  # not under a draft's name
 
     @message_first()
     def write(self, iterator: Iterator[pa.RecordBatch]) -> Staged:
@@ -236,9 +223,10 @@ class BatchWriter(DataSourceArrowWriter):
         commit_messages(self.target, store, messages, self._batch(messages))
 
     def _batch(self, messages: Sequence[WriterCommitMessage | None]) -> WriterBatch | None:
-        writer, batch = self.options.writer_id, self.options.batch_id
-        if writer is None or batch is None:
+        reported = next((each.owner for each in messages if isinstance(each, Staged)), None)
+        if (owner := reported or batch_owner(self.options, lambda _: None)) is None:
             return None
+        writer, batch = owner
         query, run = self.run or query_of(messages)
         may_differ = self.run is not None
         if query and (self.run or any(isinstance(each, Staged) and each.micro_batch == batch for each in messages)):
@@ -273,6 +261,8 @@ class StreamWriter(DataSourceStreamArrowWriter):
             raise InvalidArgument("batchId is for batch writes: in a stream Spark numbers the batches; remove it")
         self.target = destination(options, schema, streaming=True, overwrite=overwrite)
         if overwrite and self.target.key:
+            if not isinstance(self.target.plan, Append):  # see `plan_append`
+                check_may_change(open_store(options.path).topic_by_id(self.target.topic_id))
             self.target = with_plan(self.target, ChangeRows(None, ALL_ROWS, topic=str(options.topic)))
         elif overwrite and is_table:
             raise InvalidArgument(

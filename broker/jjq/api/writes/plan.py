@@ -19,7 +19,7 @@ import pyarrow as pa
 from jjq.api.read_point import ReadPoint
 from jjq.api.topic import Topic
 from jjq.api.writes.deletes import find_deletes, note_superseded
-from jjq.api.writes.inserts import find_collision, inserts_and_deletes
+from jjq.api.writes.inserts import find_collision, inserts_and_deletes, new_keys
 from jjq.api.writes.overlaps import commit_overwrite
 from jjq.api.writes.preconditions import APPEND_ONLY, check_may_change, is_append_only
 from jjq.api.writes.target import DATABASE_BYTES, Owner, WriteStore
@@ -122,7 +122,7 @@ class ChangeRows(WritePlan):
             return []
         keys, _ = KeyFormat(rows.schema, tuple(key)).apply(rows.columns)
         if self.replaces is not None:
-            _check_within(rows, self.replaces)
+            check_within(rows, self.replaces)
             return list(keys.chunks)
         deleted = rows[DELETED].fill_null(False)
         if not self.may_delete and pc.any(deleted).as_py():
@@ -140,10 +140,10 @@ class ChangeRows(WritePlan):
             return _commit(store, files, batch, self.read_at)
         topic = store.topic(self.topic) if self.read_at is None else store.topic_by_id(self.read_at.topic_id)
         point = self.read_at or ReadPoint.of(topic)
+        if (error := self._collision(topic, point, keys)) is not None:
+            return _skip_if_repeated(store, files, batch, point, error)
         if self.replaces is None:
-            if (key := find_collision(topic, point, keys)) is None:
-                return _commit(store, files, batch, point)
-            return _skip_if_repeated(store, files, batch, point, self._collision(topic.name, key))
+            return _commit(store, files, batch, point)
         deletes = _stage(store, topic, find_deletes(topic, point, self.replaces, keys), batch)
         commit = functools.partial(_commit, store, [*files, *deletes], batch)
         with self.aborting(store, deletes):
@@ -153,12 +153,21 @@ class ChangeRows(WritePlan):
             note_superseded(point)
         return done
 
-    def _collision(self, topic: str, key: str) -> InvalidArgument:
-        advice = "match that row and update it" if self.may_delete else f"set the property {APPEND_ONLY} to false"
+    def _collision(self, topic: Topic, point: ReadPoint, keys: Sequence[pa.Array]) -> InvalidArgument | None:
+        if self.replaces == ALL_ROWS:
+            return None
+        if self.replaces is None:
+            key = find_collision(topic, point, new_keys(keys))
+            advice = "match that row and update it" if self.may_delete else f"set the property {APPEND_ONLY} to false"
+        else:
+            written = pa.chunked_array(keys, pa.binary()).cast(pa.large_binary())
+            key, advice = find_collision(topic, point, written, self.replaces), "include that row in the condition"
+        if key is None:
+            return None
         return InvalidArgument(
-            f"an inserted row has the key {short_repr(key)}, which a row of topic {topic!r} already has, so nothing was "
+            f"a new row has the key {short_repr(key)} of a row that stays in topic {topic.name!r}, so nothing was "
             f"written; give the new row another key, or {advice}",
-            topic=topic,
+            topic=topic.name,
         )
 
 
@@ -168,6 +177,11 @@ class Swap(WritePlan):
 
     draft: str
     read_at: ReadPoint | None = None
+    replaces: Predicate | None = None  # the condition that new rows must meet
+
+    def admit(self, rows: pa.Table, key: Sequence[str], inserted: pa.Array | None = None) -> list[pa.Array]:
+        check_within(rows, self.replaces or ALL_ROWS)
+        return []
 
     @classmethod
     def begin(
@@ -228,7 +242,7 @@ def plan_overwrite(
     return Swap.begin(store, topic.name, "overwrite", point)
 
 
-def _check_within(rows: pa.Table, where: Predicate) -> None:
+def check_within(rows: pa.Table, where: Predicate) -> None:
     """A new row outside the condition would replace a row that the write does not name, or be added by each repeat."""
     for batch in rows.to_batches() if where != ALL_ROWS else ():
         if (i := pc.index(where.mask(batch).fill_null(False), False).as_py()) >= 0:

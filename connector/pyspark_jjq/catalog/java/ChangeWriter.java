@@ -5,9 +5,11 @@ import java.io.IOException;
 import java.io.Serializable;
 import java.util.ArrayList;
 import java.util.List;
+import org.apache.spark.TaskContext;
 import org.apache.spark.sql.catalyst.InternalRow;
 import org.apache.spark.sql.catalyst.expressions.BoundReference;
 import org.apache.spark.sql.catalyst.expressions.GenericInternalRow;
+import org.apache.spark.sql.catalyst.expressions.JoinedRow;
 import org.apache.spark.sql.catalyst.expressions.Literal;
 import org.apache.spark.sql.catalyst.expressions.UnsafeProjection;
 import org.apache.spark.sql.catalyst.expressions.UnsafeRow;
@@ -16,6 +18,7 @@ import org.apache.spark.sql.connector.write.DataWriterFactory;
 import org.apache.spark.sql.connector.write.DeltaWriter;
 import org.apache.spark.sql.connector.write.DeltaWriterFactory;
 import org.apache.spark.sql.connector.write.WriterCommitMessage;
+import org.apache.spark.sql.types.DataType;
 import org.apache.spark.sql.types.StructField;
 import org.apache.spark.sql.types.StructType;
 import scala.jdk.javaapi.CollectionConverters;
@@ -28,6 +31,7 @@ import scala.jdk.javaapi.CollectionConverters;
 final class ChangeWriter implements DeltaWriter {
   private static final long BUFFER_BYTES = 32L << 20;
   private static final int ROW_OVERHEAD_BYTES = 64;
+  private static final int ADDED_COLUMNS = 3; // _deleted, _headers, and whether the row is an insert
 
   private final Factory factory;
   private final int partition;
@@ -35,7 +39,9 @@ final class ChangeWriter implements DeltaWriter {
   private final StructField[] fields;
   private final int[] rowId;
   private final UnsafeProjection toDelete;
-  private final UnsafeProjection toUpsert;
+  private final UnsafeProjection toUpdate;
+  private final UnsafeProjection toInsert;
+  private final JoinedRow withHeaders = new JoinedRow();
   private final UnsafeProjection oldKey;
   private final UnsafeProjection newKey;
   private final Output output = new Output();
@@ -47,12 +53,8 @@ final class ChangeWriter implements DeltaWriter {
     StructType schema = Call.schema(factory.rules.get("schema"));
     fields = schema.fields();
     toDelete = UnsafeProjection.create(schema);
-    List columns = new ArrayList(); // Spark's rows go on with metadata columns if the statement names one
-    for (int i = 0; i < fields.length - 1; i++) {
-      columns.add(new BoundReference(i, fields[i].dataType(), true));
-    }
-    columns.add(Literal.FalseLiteral());
-    toUpsert = projection(columns);
+    toUpdate = toUpsert(false);
+    toInsert = toUpsert(true);
     rowId = rowId(factory.rules);
     List inId = new ArrayList();
     List inRow = new ArrayList();
@@ -62,6 +64,19 @@ final class ChangeWriter implements DeltaWriter {
     }
     oldKey = projection(inId);
     newKey = projection(inRow);
+  }
+
+  /** An update's row comes after its headers. Spark's rows go on with metadata columns if the statement names one. */
+  private UnsafeProjection toUpsert(boolean isInsert) {
+    List columns = new ArrayList();
+    for (int i = 0; i < fields.length - ADDED_COLUMNS; i++) {
+      columns.add(new BoundReference(isInsert ? i : i + 1, fields[i].dataType(), true));
+    }
+    DataType headers = fields[fields.length - 2].dataType();
+    columns.add(Literal.FalseLiteral());
+    columns.add(isInsert ? (Object) new Literal(null, headers) : (Object) new BoundReference(0, headers, true));
+    columns.add(isInsert ? Literal.TrueLiteral() : Literal.FalseLiteral());
+    return projection(columns);
   }
 
   private static UnsafeProjection projection(List columns) {
@@ -90,7 +105,8 @@ final class ChangeWriter implements DeltaWriter {
     for (int i = 0; i < rowId.length; i++) {
       values[rowId[i]] = ((InternalRow) id).get(i, fields[rowId[i]].dataType());
     }
-    values[fields.length - 1] = Boolean.TRUE;
+    values[fields.length - ADDED_COLUMNS] = Boolean.TRUE;
+    values[fields.length - 1] = Boolean.FALSE;
     add(output.deletes, toDelete.apply((InternalRow) new GenericInternalRow(values)));
   }
 
@@ -99,12 +115,12 @@ final class ChangeWriter implements DeltaWriter {
     if (!oldKey.apply((InternalRow) id).equals(newKey.apply((InternalRow) row))) {
       throw new IllegalArgumentException(factory.rules.get("changed_key_error").asText());
     }
-    insert(row);
+    add(output.upserts, toUpdate.apply((InternalRow) withHeaders.apply((InternalRow) metadata, (InternalRow) row)));
   }
 
   @Override
   public void insert(Object row) throws IOException {
-    add(output.upserts, toUpsert.apply((InternalRow) row));
+    add(output.upserts, toInsert.apply((InternalRow) row));
   }
 
   @Override
@@ -121,9 +137,6 @@ final class ChangeWriter implements DeltaWriter {
   }
 
   private void flush(Chunks chunks) throws IOException {
-    if (chunks.rows.isEmpty()) {
-      return;
-    }
     DataWriter python = factory.python.createWriter(partition, task);
     try {
       python.writeAll(chunks.rows.iterator());
@@ -137,8 +150,15 @@ final class ChangeWriter implements DeltaWriter {
 
   @Override
   public WriterCommitMessage commit() throws IOException {
-    flush(output.deletes);
-    flush(output.upserts);
+    if (!output.deletes.rows.isEmpty()) {
+      flush(output.deletes);
+    }
+    // Only a task's message tells Python the transaction and the query, which a statement without changes needs too.
+    TaskContext context = TaskContext.get();
+    boolean isNamed = context.getLocalProperty(Session.APP_ID) != null || context.getLocalProperty(Session.QUERY_ID) != null;
+    if (!output.upserts.rows.isEmpty() || (partition == 0 && isNamed && output.deletes.messages.isEmpty())) {
+      flush(output.upserts);
+    }
     return output;
   }
 

@@ -1,5 +1,6 @@
 package jjq.spark;
 
+import com.fasterxml.jackson.databind.node.ArrayNode;
 import com.fasterxml.jackson.databind.node.ObjectNode;
 import java.lang.reflect.InvocationTargetException;
 import java.lang.reflect.Method;
@@ -8,6 +9,7 @@ import java.util.List;
 import org.apache.spark.sql.catalyst.expressions.Attribute;
 import org.apache.spark.sql.catalyst.expressions.Cast;
 import org.apache.spark.sql.catalyst.expressions.Expression;
+import org.apache.spark.sql.catalyst.plans.logical.Join;
 import org.apache.spark.sql.catalyst.plans.logical.LogicalPlan;
 import org.apache.spark.sql.catalyst.plans.logical.V2WriteCommand;
 import org.apache.spark.sql.catalyst.trees.TreeNode;
@@ -28,7 +30,8 @@ final class Plans {
   private Plans() {}
 
   /** Adds how the running statement produces its rows to the arguments of its write. */
-  static void describeWrite(ObjectNode arguments, String topic) {
+  static void describeWrite(ObjectNode arguments, TopicTable table) {
+    String topic = table.topic();
     String execution = SparkSession.active().sparkContext().getLocalProperty(SQLExecution.EXECUTION_ID_KEY());
     QueryExecution query = SQLExecution.getQueryExecution(Long.parseLong(execution));
     arguments.put("reads_cache", countReads(query.withCachedData(), topic) < countReads(query.normalized(), topic));
@@ -36,6 +39,42 @@ final class Plans {
       if (node instanceof V2WriteCommand) {
         V2WriteCommand write = (V2WriteCommand) node;
         arguments.put("by_name", write.isByName()).put("narrows", narrows(write)).put("merges", readsTarget(write));
+        describeOwnReads(arguments.putArray("own_reads"), write, table);
+        if (readsTarget(write) && arguments.path("changes_rows").asText("MERGE").equals("MERGE")) {
+          describeMerge(arguments, write);
+        }
+      }
+    }
+  }
+
+  /** Adds the columns of each read of the written table, or null for a read with format("jjq"). */
+  private static void describeOwnReads(ArrayNode reads, V2WriteCommand write, TopicTable target) {
+    for (Object node : nodes(write.query())) {
+      if (node instanceof DataSourceV2Relation) {
+        DataSourceV2Relation read = (DataSourceV2Relation) node;
+        if (read.table() instanceof TopicTable) {
+          if (target.hasTopicOf((TopicTable) read.table())) {
+            reads.add(((LogicalPlan) node).schema().json());
+          }
+        } else if (read.table().name().equals("jjq") && read.options().containsValue(target.topic())) {
+          reads.addNull();
+        }
+      }
+    }
+  }
+
+  /** Adds the text of a MERGE, and the columns of its source, which Spark has joined with the table. */
+  private static void describeMerge(ObjectNode arguments, V2WriteCommand write) {
+    scala.Option<String> sql = ((TreeNode<?>) write.query()).origin().sqlText();
+    ArrayNode columns = arguments.put("sql", sql.isDefined() ? (String) sql.get() : null).putArray("merged_columns");
+    for (Object node : nodes(write.query())) {
+      if (node instanceof Join) {
+        for (String name : ((LogicalPlan) node).schema().fieldNames()) {
+          if (!name.startsWith("__row_")) {
+            columns.add(name);
+          }
+        }
+        return;
       }
     }
   }

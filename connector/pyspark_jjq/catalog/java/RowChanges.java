@@ -18,7 +18,7 @@ import org.apache.spark.sql.connector.write.SupportsDelta;
 import org.apache.spark.sql.connector.write.WriterCommitMessage;
 import org.apache.spark.sql.util.CaseInsensitiveStringMap;
 
-/** DELETE, UPDATE or MERGE, as one write of the table's columns and _deleted. */
+/** DELETE, UPDATE or MERGE, as one write of the table's columns and those that ChangeWriter adds. */
 final class RowChanges implements SupportsDelta, RowLevelOperationBuilder {
   private final TopicTable table;
   private final RowLevelOperation.Command command;
@@ -53,6 +53,12 @@ final class RowChanges implements SupportsDelta, RowLevelOperationBuilder {
   }
 
   @Override
+  public NamedReference[] requiredMetadataAttributes() {
+    boolean updates = command != RowLevelOperation.Command.DELETE;
+    return updates ? new NamedReference[] {Expressions.column("_headers")} : new NamedReference[0];
+  }
+
+  @Override
   public ScanBuilder newScanBuilder(CaseInsensitiveStringMap options) {
     return table.newScanBuilder(options);
   }
@@ -62,7 +68,7 @@ final class RowChanges implements SupportsDelta, RowLevelOperationBuilder {
     if (command == RowLevelOperation.Command.MERGE && info.schema().length() > table.schema().length()) {
       throw Call.refuse("metadata"); // Spark would fail with an internal error
     }
-    ObjectNode arguments = table.arguments(info.options()).put("changes_rows", true);
+    ObjectNode arguments = table.arguments(info.options()).put("changes_rows", command.name());
     return new Builder(new TopicWrite(table, arguments, info.queryId(), Call.schema(rules.get("schema"))), rules);
   }
 

@@ -90,7 +90,7 @@ final class TopicTable implements SupportsRead, SupportsWrite, SupportsMetadataC
     capabilities.add(TableCapability.STREAMING_WRITE);
     capabilities.add(TableCapability.TRUNCATE);
     capabilities.add(TableCapability.OVERWRITE_BY_FILTER);
-    capabilities.add(TableCapability.OVERWRITE_DYNAMIC); // so that the refusal has advice
+    capabilities.add(TableCapability.OVERWRITE_DYNAMIC);
     // since Spark 4.3
     capabilities.add(TableCapability.AUTOMATIC_SCHEMA_EVOLUTION);
     // end
@@ -120,7 +120,8 @@ final class TopicTable implements SupportsRead, SupportsWrite, SupportsMetadataC
 
   @Override
   public boolean truncateTable() {
-    new Call("truncate", arguments(CaseInsensitiveStringMap.empty())).answer();
+    new Call("truncate", Session.describe(arguments(CaseInsensitiveStringMap.empty()))).answer();
+    Session.committed();
     Plans.refreshCaches(topic());
     return true;
   }
@@ -160,6 +161,12 @@ final class TopicTable implements SupportsRead, SupportsWrite, SupportsMetadataC
   /** Whether a write to a topic can change this table. Stores are not compared, because one has several addresses. */
   boolean follows(String topic) {
     return topic().equals(topic) && description.get("table").get("as_of_us").isNull();
+  }
+
+  /** Whether two tables have one topic, or one name in one store. */
+  boolean hasTopicOf(TopicTable other) {
+    return description.get("table").get("id").equals(other.description.get("table").get("id"))
+        || (topic().equals(other.topic()) && store.equals(other.store));
   }
 
   /** A column or a metadata column. */

@@ -1,6 +1,7 @@
 package jjq.spark;
 
 import com.fasterxml.jackson.databind.node.ObjectNode;
+import java.util.Arrays;
 import org.apache.spark.sql.connector.expressions.filter.Predicate;
 import org.apache.spark.sql.connector.metric.CustomMetric;
 import org.apache.spark.sql.connector.write.BatchWrite;
@@ -45,7 +46,7 @@ final class TopicWrite implements SupportsOverwriteV2, SupportsDynamicOverwrite,
 
   @Override
   public WriteBuilder overwriteDynamicPartitions() {
-    throw Call.refuse("dynamic");
+    return truncate(); // a table has no partition columns
   }
 
   @Override
@@ -61,12 +62,13 @@ final class TopicWrite implements SupportsOverwriteV2, SupportsDynamicOverwrite,
   @Override
   public BatchWrite toBatch() {
     RunningQuery.describe(arguments);
-    Plans.describeWrite(arguments, table.topic());
+    Plans.describeWrite(Session.describe(arguments), table);
     if (arguments.has("overwrite") || arguments.has("changes_rows") || arguments.get("merges").asBoolean()) {
       synchronized (moment) {
-        arguments.set("read_at", moment.keep(new Call("begin", moment.addTo(arguments)).answer()).get("read_at"));
+        arguments.setAll((ObjectNode) moment.keep(new Call("begin", moment.addTo(arguments)).answer()));
       }
     }
+    arguments.remove(Arrays.asList("moment", "sql")); // every task gets the request
     StructType named = arguments.get("by_name").asBoolean() ? schema : table.nameByPosition(schema);
     final BatchWrite python = new Call("write", arguments).write(queryId, named).toBatch();
     final String changed = table.topic();
@@ -79,6 +81,7 @@ final class TopicWrite implements SupportsOverwriteV2, SupportsDynamicOverwrite,
       @Override
       public void commit(WriterCommitMessage[] messages) {
         python.commit(messages);
+        Session.committed();
         Plans.refreshCaches(changed);
       }
 

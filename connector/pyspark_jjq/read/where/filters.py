@@ -10,7 +10,7 @@ import pyarrow as pa
 from pyspark.sql import datasource as spark
 
 from jjq.integration import NEVER, Column, Compare, IsNull, Junction, Matches, OneOf, Predicate
-from pyspark_jjq.read.where.columns import Fields, comparable, resolve
+from pyspark_jjq.predicate_columns import Fields, comparable, resolve
 
 # Each filter's Arrow function, and that of its negation.
 _ORDERINGS = {

@@ -1,0 +1,34 @@
+package jjq.spark;
+
+import com.fasterxml.jackson.databind.node.ObjectNode;
+import org.apache.spark.sql.classic.SparkSession;
+import org.apache.spark.sql.internal.SQLConf;
+
+/** Delta Lake's settings for a write, and the streaming query on whose behalf it runs. */
+final class Session {
+  static final String APP_ID = "spark.databricks.delta.write.txnAppId";
+  static final String QUERY_ID = "sql.streaming.queryId";
+  private static final String VERSION = "spark.databricks.delta.write.txnVersion";
+
+  private Session() {}
+
+  static ObjectNode describe(ObjectNode arguments) {
+    ObjectNode session = arguments.putObject("session");
+    for (String name : new String[] {APP_ID, VERSION, "spark.databricks.delta.schema.autoMerge.enabled"}) {
+      if (SQLConf.get().contains(name)) {
+        session.put(name, SQLConf.get().getConfString(name));
+      }
+    }
+    for (String name : new String[] {QUERY_ID, "spark.jobGroup.id"}) {
+      session.put(name, SparkSession.active().sparkContext().getLocalProperty(name));
+    }
+    return arguments;
+  }
+
+  /** With this setting, a write that forgets its own version fails instead of being skipped. */
+  static void committed() {
+    if (SQLConf.get().getConfString(VERSION + ".autoReset.enabled", "false").trim().equalsIgnoreCase("true")) {
+      SQLConf.get().unsetConf(VERSION);
+    }
+  }
+}

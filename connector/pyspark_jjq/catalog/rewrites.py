@@ -1,0 +1,60 @@
+"""Checks that a statement which writes whole rows neither undoes a change nor drops a column silently."""
+
+from __future__ import annotations
+
+import json
+import logging
+import re
+
+from pyspark.sql.types import StructType
+
+from jjq import InvalidArgument, Topic
+from jjq.integration import Hint, Precondition
+from pyspark_jjq import versions
+from pyspark_jjq.catalog.names import Request
+from pyspark_jjq.catalog.table import Table
+
+log = logging.getLogger("jjq.spark")
+
+AUTO_MERGE = "spark.databricks.delta.schema.autoMerge.enabled"
+_LOAD_AGAIN = Hint("run the statement again, on the table itself or a new DataFrame or view of it")
+_STAR = re.compile(r"(\bSET|\bINSERT|\*/|\n)[ \t]*\*(?!/)", re.IGNORECASE)  # a comment may come first
+_EVOLUTION = re.compile(r"\bWITH\s+SCHEMA\s+EVOLUTION\b", re.IGNORECASE)
+
+
+def check_columns(table: Table, topic: Topic) -> None:
+    """A statement would erase the values of a column or field that it does not know."""
+    if Table.of(topic, changes=table.changes).schema.simpleString() != table.schema.simpleString():
+        raise Precondition.SAME_DEFINITION.failed(topic.name, _LOAD_AGAIN)
+
+
+def check_unchanged(request: Request, topic: Topic) -> None:
+    """Compare a table with what its overwrite has read. The plan detects the changes from its own creation on."""
+    if "draft" not in request:
+        check_columns(Table.from_json(request["table"]), topic)
+    current = _columns(Table.of(topic, changes=False).schema)
+    for read in request.get("own_reads", ()):
+        if read is not None and not current <= _columns(StructType.fromJson(json.loads(read))):
+            raise Precondition.SAME_DEFINITION.failed(topic.name, _LOAD_AGAIN)
+    if not topic.key and request.get("removed") not in (None, sum(each.start for each in topic.offsets())):
+        raise Precondition.NOT_TRIMMED.failed(topic.name)
+
+
+def _columns(schema: StructType) -> set[str]:
+    return {each.simpleString() for each in schema}
+
+
+def check_evolution(request: Request, table: Table) -> None:
+    """Spark ignores Delta Lake's setting, and before 4.3 also the clause. It has applied any change by now."""
+    known, sql = {name.lower() for name in (*table.schema.names, *table.metadata.names)}, request.get("sql")
+    extra = [name for name in request.get("merged_columns", ()) if name.lower() not in known]
+    if not extra or (sql is not None and not _STAR.search(sql)):
+        return
+    problem = f"this MERGE does not add the source's columns {', '.join(extra)} to table {table.topic!r}"
+    advice = "add them with ALTER TABLE first" if versions.SPARK < (4, 3) else "use MERGE WITH SCHEMA EVOLUTION"
+    if request["session"].get(AUTO_MERGE, "").strip().lower() == "true":
+        raise InvalidArgument(f"{problem}, although {AUTO_MERGE} is set; {advice}, or unset that to leave them out")
+    if versions.SPARK < (4, 3) and sql is None:  # mergeInto leaves no trace of its clauses
+        log.warning("%s, even with withSchemaEvolution; to keep them, %s", problem, advice)
+    elif versions.SPARK < (4, 3) and _EVOLUTION.search(str(sql)):
+        raise InvalidArgument(f"{problem}, because WITH SCHEMA EVOLUTION needs Spark 4.3; {advice}")

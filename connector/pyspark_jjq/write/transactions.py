@@ -1,0 +1,40 @@
+"""Delta Lake's `txnAppId` and `txnVersion`, as options of a batch write or as settings of its session."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable
+
+from jjq import InvalidArgument
+from jjq.integration import PER_TABLE, Owner, check_name, short_repr, visible_name
+from pyspark_jjq.options.parse import SinkOptions
+from pyspark_jjq.options.values import number
+
+APP_ID = "spark.databricks.delta.write.txnAppId"
+VERSION = "spark.databricks.delta.write.txnVersion"
+_NAME_LENGTH, _ID_LENGTH = 249, 32
+
+
+def batch_owner(options: SinkOptions, setting: Callable[[str], str | None]) -> Owner:
+    """Return the writer and number of a batch write. Spark gives tasks the session's settings as local properties."""
+    if options.writer_id is not None and options.batch_id is not None:
+        writer = _table_writer(options.writer_id, options.topic) if options.is_per_table else options.writer_id
+        return writer, options.batch_id
+    app, text = setting(APP_ID), setting(VERSION)
+    if app is None and text is None:
+        return None
+    if app is None or text is None:
+        raise InvalidArgument(f"the session has only one of {APP_ID} and {VERSION}; set both, or unset both")
+    if (version := number(text.strip())) is None:
+        raise InvalidArgument(f"{VERSION} must be a whole number from 0, not {short_repr(text)}")
+    return _table_writer(app, options.topic), version
+
+
+def _table_writer(app: str, topic: str | None) -> str:
+    try:
+        check_name(app, "writer")
+    except InvalidArgument:  # Delta Lake takes any text
+        app = hashlib.sha256(app.encode()).hexdigest()[:_ID_LENGTH]
+    name = visible_name(topic or "")
+    is_valid = "#" not in name and len(app + PER_TABLE) + max(len(name), _ID_LENGTH) <= _NAME_LENGTH
+    return f"{app}{PER_TABLE}{name}" if name and is_valid else app

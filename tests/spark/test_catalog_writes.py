@@ -1,0 +1,184 @@
+"""A statement changes only what it names, and Delta Lake's settings for writes take effect or are refused."""
+
+import pytest
+
+from pyspark_jjq.catalog.rewrites import AUTO_MERGE
+from pyspark_jjq.versions import SPARK
+from pyspark_jjq.write.transactions import APP_ID, VERSION
+from tests.spark.test_catalog_changes import ANN, BOB, CY, store, stored  # noqa: F401
+
+# ruff: noqa: F811
+pytestmark = pytest.mark.spark
+
+UPSERT = "WHEN MATCHED THEN UPDATE SET * WHEN NOT MATCHED THEN INSERT *"
+
+
+@pytest.fixture
+def setting(spark):
+    names = []
+    yield lambda name, value: (names.append(name), spark.conf.set(name, value))
+    for name in names:
+        spark.conf.unset(name)
+
+
+def refused(spark, statement, error="InvalidArgument"):
+    with pytest.raises(Exception, match=error):
+        spark.sql(statement)
+
+
+def test_updates_keep_headers_and_objects(spark, store):
+    topic = store.topic("users")
+    topic.push_file(b"photo", {"id": 1, "name": "Ann"}, headers={"by": "camera"})
+
+    def headers():
+        return topic.get_many([1, 2, 4], metadata=["_headers"])["_headers"].to_pylist()
+
+    own, none = headers()
+    spark.sql("UPDATE jjq.users SET name = upper(name)")
+    spark.sql(f"MERGE INTO jjq.users u USING (VALUES (1, 'A'), (4, 'Di') s(id, name)) s ON u.id = s.id {UPSERT}")
+    assert (stored(store), headers()) == ([(1, "A"), (2, "BOB"), (3, "CY"), (4, "Di")], [own, none, none])
+    assert [each.references for each in store.list_objects()] == [3]
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("name", ["users", "log"])
+def test_a_rewrite_that_would_detach_objects_is_refused(spark, store, name):
+    store.topic(name).push_file(b"photo", {"id": 4, "name": "Di"})
+    refused(spark, f"INSERT OVERWRITE jjq.{name} SELECT * FROM jjq.{name} WHERE id > 1")
+    refused(spark, f"REPLACE TABLE jjq.{name} AS SELECT id FROM jjq.{name}")
+    spark.read.format("jjq").option("topic", name).load(str(store.path)).createOrReplaceTempView("own")
+    refused(spark, f"INSERT OVERWRITE jjq.{name} SELECT id, name FROM own")
+    assert len(stored(store, name)) == 4
+    spark.sql(f"INSERT OVERWRITE jjq.{name} VALUES (1, 'Ann')")
+    assert stored(store, name) == [ANN]
+
+
+@pytest.mark.exhaustive
+def test_a_rewrite_keeps_a_column_that_its_frame_does_not_know(spark, store):
+    frame = spark.table("jjq.log")
+    store.alter_topic("log", add_columns={"age": int}).push({"id": 4, "age": 30})
+    with pytest.raises(Exception, match="CommitConflict"):
+        frame.where("id > 3").write.mode("overwrite").saveAsTable("jjq.log")
+    spark.table("jjq.log").where("id > 3").write.mode("overwrite").saveAsTable("jjq.log")
+    assert stored(store, "log") == [(4, None, 30)]
+
+
+@pytest.mark.exhaustive
+def test_a_rewrite_does_not_undo_a_trim_in_an_early_stage(spark, store):
+    path = store.path
+
+    def trim(value):
+        import jjq
+
+        with jjq.open(path, maintenance=False) as other:
+            other.topic("log").trim(2)
+        return value
+
+    spark.udf.register("trimming", trim)
+    refused(spark, "INSERT OVERWRITE jjq.log SELECT id, max(trimming(name)) FROM jjq.log GROUP BY id", "CommitConflict")
+    assert stored(store, "log") == [CY]
+
+
+@pytest.mark.exhaustive
+def test_a_merge_never_inserts_over_a_row(spark, store):
+    merge = "MERGE INTO jjq.users u USING (VALUES {} s(id, name)) s ON u.name = s.name "
+    refused(spark, merge.format("(1, 'Di')") + "WHEN NOT MATCHED THEN INSERT *")
+    refused(spark, merge.format("(1, 'Ann'), (1, 'Di')") + UPSERT)
+    spark.sql(merge.format("(1, 'Ann'), (4, 'Di'), (4, 'Di')") + UPSERT)
+    assert stored(store) == [ANN, BOB, CY, (4, "Di")]
+
+
+@pytest.mark.exhaustive
+def test_session_settings_guard_every_statement(spark, store, setting):
+    setting(APP_ID, "nightly load")
+    for version, statement in enumerate(
+        ["UPDATE jjq.{} SET name = name || '!'", "DELETE FROM jjq.{} WHERE id = 9", "TRUNCATE TABLE jjq.{}"]
+    ):
+        setting(VERSION, version)
+        for name in ("users", "log") if version else ("users",):
+            spark.sql(statement.format(name))
+            store.topic(name).push({"id": 9, "name": "new"})
+            before = stored(store, name)
+            spark.sql(statement.format(name))
+            assert stored(store, name) == before
+    setting(VERSION, 3)
+    for _ in range(2):
+        spark.sql("SELECT 1L id, 'Ann' name").write.format("jjq").mode("append").save(str(store.path), topic="log")
+    setting(f"{VERSION}.autoReset.enabled", True)
+    spark.sql("INSERT INTO jjq.users VALUES (1, 'Ann')")
+    refused(spark, "INSERT INTO jjq.users VALUES (2, 'Bob')")
+    assert stored(store) == stored(store, "log") == [ANN, (9, "new")]
+
+
+@pytest.mark.exhaustive
+def test_a_replayed_micro_batch_merges_once(spark, store, tmp_path):
+    crashes = [RuntimeError("crash")]
+
+    def apply(batch, number):
+        session = batch.sparkSession
+        batch.createOrReplaceTempView("news")
+        session.conf.set(VERSION, number)
+        for app, action in {"a": "THEN UPDATE SET name = u.name || '!'", "b": "AND u.id > 1 THEN DELETE"}.items():
+            session.conf.set(APP_ID, app)
+            session.sql(f"MERGE INTO jjq.users u USING news s ON u.id = s.id WHEN MATCHED {action}")
+        if crashes:
+            raise crashes.pop()
+
+    writer = spark.readStream.table("jjq.log").writeStream.foreachBatch(apply).trigger(availableNow=True)
+    with pytest.raises(Exception, match="crash"):
+        writer.start(checkpointLocation=str(tmp_path / "c")).awaitTermination()
+    writer.start(checkpointLocation=str(tmp_path / "c")).awaitTermination()
+    assert stored(store) == [(1, "Ann!")]
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("name", ["users", "log"])
+def test_an_append_only_table_takes_only_new_rows(spark, store, name):
+    alter = f"ALTER TABLE jjq.{name} SET TBLPROPERTIES ('delta.appendOnly' = '{{}}')"
+    refused(spark, alter.format("yes"))
+    spark.sql(alter.format("true"))
+    for statement in (
+        "DELETE FROM {} WHERE id = 1",
+        "UPDATE {} SET name = ''",
+        "TRUNCATE TABLE {}",
+        "REPLACE TABLE {} (a INT)",
+    ):
+        refused(spark, statement.format(f"jjq.{name}"))
+    spark.sql(f"MERGE INTO jjq.{name} u USING (SELECT 4 id, 'Di' name) s ON u.id = s.id WHEN NOT MATCHED THEN INSERT *")
+    assert stored(store, name) == [ANN, BOB, CY, (4, "Di")]
+    spark.sql(alter.format("false"))
+    spark.sql(f"TRUNCATE TABLE jjq.{name}")
+    assert stored(store, name) == []
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("actions", [UPSERT, "WHEN NOT MATCHED THEN INSERT *"], ids=["upsert", "insert"])
+def test_a_merge_that_asks_for_evolution_drops_no_column(spark, store, setting, actions):
+    rest = "INTO jjq.users u USING (SELECT 4L id, 'Di' name, 30 age) s ON u.id = s.id"
+    if SPARK < (4, 3):
+        refused(spark, f"MERGE WITH SCHEMA EVOLUTION {rest} {actions}")
+    setting(AUTO_MERGE, True)
+    refused(spark, f"MERGE {rest} {actions}")
+    spark.sql(f"MERGE {rest} WHEN MATCHED THEN UPDATE SET name = s.name")
+    if SPARK < (4, 3):
+        spark.sql("ALTER TABLE jjq.users ADD COLUMN age INT")
+    spark.sql(f"MERGE WITH SCHEMA EVOLUTION {rest} {actions}")
+    assert stored(store)[-1] == (4, "Di", 30)
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("name", ["users", "log"])
+def test_overwrites_take_delta_lakes_options_and_dynamic_mode(spark, store, setting, name):
+    def save(columns, **options):
+        spark.sql(f"SELECT {columns}").write.mode("overwrite").saveAsTable(f"jjq.{name}", **options)
+        return stored(store, name)
+
+    assert save("4 id", replaceWhere="id > 2") == [ANN, BOB, (4, None)]
+    refused(spark, f"INSERT INTO jjq.{name} REPLACE WHERE id > 1 VALUES (1, 'x')")
+    spark.sql(f"INSERT INTO jjq.{name} REPLACE WHERE id > 1 VALUES (3, 'Cy')")
+    assert stored(store, name) == [ANN, CY]
+    setting("spark.sql.sources.partitionOverwriteMode", "dynamic")
+    spark.sql(f"INSERT OVERWRITE jjq.{name} VALUES (2, 'Bob')")
+    assert stored(store, name) == [BOB]
+    assert save("5L id", overwriteSchema=False) == [(5, None)]
+    assert save("6L id", overwriteSchema=True) == [(6,)]

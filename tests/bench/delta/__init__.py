@@ -42,7 +42,7 @@ MEASURED = {
 }
 
 
-def _environment(cache: Path, with_kafka: bool, small_heap: bool) -> dict[str, str]:
+def delta_environment(cache: Path, with_kafka: bool = False, small_heap: bool = False) -> dict[str, str]:
     # Delta Lake's other dependencies would shadow the newer versions that Spark has.
     own = [jar for jar in sorted(jars(cache, *DELTA, IN_SPARK).iterdir()) if jar.name.startswith(("delta", "unity"))]
     own += sorted(jars(cache, *CONNECTOR, SPARK, IN_SPARK).iterdir()) if with_kafka else []
@@ -58,7 +58,7 @@ def _environment(cache: Path, with_kafka: bool, small_heap: bool) -> dict[str, s
 def _apart(name: str, run: Run) -> list[Row]:
     module = "tests.bench.delta.pipes" if name == "delta-pipe" else "tests.bench.delta"
     try:
-        environment = _environment(run.cache, with_kafka=name == "delta-pipe", small_heap=name == "delta-update")
+        environment = delta_environment(run.cache, with_kafka=name == "delta-pipe", small_heap=name == "delta-update")
     except Missing as why:
         return [Row(MEASURED[name], PEER, "s", skipped=str(why))]
     with run.place() as place:

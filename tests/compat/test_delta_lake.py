@@ -1,0 +1,59 @@
+"""Random statements give Delta Lake's rows, are refused, or differ as the reference says. The first run downloads it."""
+
+import json
+import re
+import subprocess
+import sys
+
+import pytest
+
+from tests.bench.delta import ROOT, delta_environment
+from tests.bench.run import CACHE
+
+pytestmark = [pytest.mark.exhaustive, pytest.mark.spark, pytest.mark.timeout(1800)]
+
+# The statements that jjq may refuse although Delta Lake runs them, without and with a key.
+REFUSALS = {
+    False: {"update", "update key", "merge", "merge by value", "delete by expression", "auto merge"},
+    True: {"update key", "auto merge"},
+}
+
+
+def documented():
+    page = (ROOT / "docs/reference/spark-sql.md").read_text()
+    section = page.partition("## Differences from Delta Lake")[2].partition("\n## ")[0]
+    return set(re.findall(r"^\| (.+?) \|", section, re.MULTILINE))
+
+
+def has_duplicates(table):
+    return len({row[0] for row in table["rows"]}) < len(table["rows"])
+
+
+def difference(step, is_keyed):
+    """The row of the reference's table that explains why two results differ, or None."""
+    ours, theirs = step["jjq"], step["delta"]
+    if is_keyed and has_duplicates(theirs) and not step["kind"].startswith(("merge", "replace where")):
+        same_keys = [row[0] for row in ours["rows"]] == sorted({row[0] for row in theirs["rows"]})
+        return "Two rows with one key" if same_keys and all(row in theirs["rows"] for row in ours["rows"]) else None
+    if step["kind"] == "save fewer columns" and ours["rows"] == [row[:1] for row in theirs["rows"]]:
+        return "`saveAsTable` in overwrite mode, with other columns"
+    return None
+
+
+@pytest.mark.parametrize("half", [0, 1])
+@pytest.mark.parametrize("is_keyed", [True, False], ids=["keyed", "plain"])
+def test_random_statements(request, tmp_path, is_keyed, half):
+    settings = json.dumps([is_keyed, half, request.config.option.sample_seed])
+    environment = delta_environment(CACHE) | {"PYSPARK_PYTHON": sys.executable, "SPARK_LOCAL_IP": "127.0.0.1"}
+    command = [sys.executable, "-m", "tests.compat.delta_statements", settings]
+    subprocess.run(command, check=True, cwd=tmp_path, env=environment)
+    steps = json.loads((tmp_path / "steps.json").read_text())
+    assert len(steps) >= 10
+    for step in steps:
+        if "jjq" in step["errors"]:
+            assert step["jjq"] == step["before"], step
+            assert re.search("InvalidArgument|SchemaMismatch|IllegalArgument", step["errors"]["jjq"]), step
+            collides = is_keyed and has_duplicates(step["delta"])
+            assert "delta" in step["errors"] or collides or step["kind"] in REFUSALS[is_keyed], step
+        elif step["jjq"] != step["delta"] or step["errors"]:
+            assert difference(step, is_keyed) in documented(), step

@@ -28,6 +28,7 @@ from jjq.api.tables.reading import read_latest, read_parts
 from jjq.api.tables.scan import Part, Scan
 from jjq.api.tables.source import LogAccess
 from jjq.api.writes.corrections import Correction
+from jjq.api.writes.partial_swap import PartialSwap
 from jjq.api.writes.plan import ALL_ROWS, Append, ChangeRows, Swap, WritePlan, WriterBatch, plan_append, plan_overwrite
 from jjq.api.writes.preconditions import APPEND_ONLY, Precondition, check_may_change
 from jjq.api.writes.target import DATABASE_BYTES, Owner
@@ -102,6 +103,7 @@ __all__ = [
     "OneOf",
     "Owner",
     "Part",
+    "PartialSwap",
     "Precondition",
     "Predicate",
     "Rules",

@@ -170,7 +170,5 @@ def test_replacements_that_need_a_key_or_a_topic_are_refused(store):
     with pytest.raises(jjq.InvalidArgument):
         StreamWriter(sink(store).options, from_arrow_schema(rows({}).schema), True, is_table=True)
     with pytest.raises(jjq.InvalidArgument):
-        save(sink(store), rows({}), overwrite=True, where=IS_LARGE)
-    with pytest.raises(jjq.InvalidArgument):
         save(sink(store, topic=None), pa.record_batch({"topic": ["u"], "value": ["x"]}), overwrite=True)
     assert table(store) == OLD

@@ -24,7 +24,7 @@ def test_an_updated_rows_object_outlives_its_first_record(store, task):
     topic.push_file(b"photo", {"id": 1})
     [headers] = topic.table(metadata=["_headers"]).combine_chunks()["_headers"].chunks
     columns = {"id": [0, 1], "n": [2, 2], "_deleted": [False] * 2, "_headers": headers, "jjq.inserted": [False] * 2}
-    save(sink(store), pa.record_batch(columns), task=task, command="UPDATE", read_at=jjq.ReadPoint.of(topic))
+    save(sink(store), pa.record_batch(columns), task=task, has_change_columns=True, read_at=jjq.ReadPoint.of(topic))
     pass_history(store)
     store.maintain(grace_us=0)
     assert topic.offsets()[0].start == 4

@@ -198,7 +198,7 @@ def statement(write, rows, **arguments):
     catalog = write.catalog
     arguments = {"table": catalog.table("t"), "options": {"keyColumn": write.key} if write.key else {}} | arguments
     if arguments.keys() & {"overwrite", "changes_rows"}:
-        arguments["read_at"] = catalog.ask("begin", moment={}, **arguments)["read_at"]
+        arguments |= catalog.ask("begin", moment={}, **arguments)
     write.meanwhile()
     job = pickle.loads(pickle.dumps(catalog.source("write", **arguments).writer(from_arrow_schema(rows.schema), False)))
     messages = []

@@ -53,7 +53,8 @@ def _row_changes(table: Table, topic: Topic) -> dict[str, Any]:
     key, (headers, inserted) = topic.key or (), CHANGE_COLUMNS
     added = StructField(DELETED, BooleanType()), table.metadata[headers], StructField(inserted, BooleanType())
     return {
-        "schema": StructType([*table.schema, *added]).jsonValue(),
+        "columns": StructType([*table.schema, *added]).jsonValue(),
+        "schema": StructType([*table.schema, added[0]]).jsonValue(),  # for the jar of 0.5.0
         "row_id": [table.schema.names.index(name) for name in (*key, topic.config.sequence_by) if name is not None],
         "key_length": len(key),
         "changed_key_error": f"an update cannot change the key ({', '.join(key)}) of table {table.topic!r}; "

@@ -59,7 +59,9 @@ def batch_writer(text: str, schema: StructType) -> writer.BatchWriter:
         read_at=ReadPoint.from_json(request["read_at"]) if request.get("read_at") else None,
         where=None if "draft" in request else _replaced_rows(request),
         draft=request.get("draft"),
-        command=request.get("changes_rows"),
+        has_change_columns="command" in request,
+        # Spark turns a MERGE that only inserts into an append.
+        is_merge=request.get("command") == "MERGE" if "changes_rows" in request else request.get("merges", False),
         source="itself" if own_reads else "elsewhere",
     )
     found, store = writer.BatchWriter(_options(request), schema, overwrite, statement), store_of(request)
@@ -118,9 +120,9 @@ def _replaced_rows(request: Request) -> Predicate | None:
         return None
     table = Table.from_json(request["table"])
     fields = {each.name: each for each in table.schema}
-    if not table.latest or any(translate([each], fields) == ALWAYS for each in _comparisons(request["where"])):
+    if not table.typed or any(translate([each], fields) == ALWAYS for each in _comparisons(request["where"])):
         raise InvalidArgument(
-            "an overwrite by condition needs a table with a key, and comparisons of columns with constants; otherwise "
+            "an overwrite by condition needs a table with a schema, and comparisons of columns with constants; otherwise "
             "use INSERT OVERWRITE t SELECT * FROM t WHERE (condition) IS NOT TRUE UNION ALL SELECT * FROM new_rows"
         )
     return translate(request["where"], fields)

@@ -8,7 +8,7 @@ from typing import Literal
 from pyspark.sql.types import StructType
 
 from jjq import InvalidArgument, ReadPoint, Topic
-from jjq.integration import ChangeRows, Predicate, Swap, WritePlan, parse_where, plan_overwrite
+from jjq.integration import ChangeRows, PartialSwap, Predicate, Swap, WritePlan, parse_where, paths, plan_overwrite
 from pyspark_jjq import versions
 from pyspark_jjq.options.parse import SinkOptions
 from pyspark_jjq.predicate_columns import ArrowFields
@@ -25,7 +25,8 @@ class Statement:
     read_at: ReadPoint | None = None
     where: Predicate | None = None  # the rows that an overwrite replaces
     draft: str | None = None  # the hidden topic that AS SELECT fills
-    command: str | None = None  # DELETE, UPDATE or MERGE, whose rows end with CHANGE_COLUMNS
+    has_change_columns: bool = False  # the rows end with CHANGE_COLUMNS
+    is_merge: bool = False
     source: Literal["itself", "elsewhere", "unknown"] = "unknown"  # of an overwrite's rows
 
 
@@ -35,19 +36,18 @@ def plan_batch(options: SinkOptions, schema: StructType, overwrite: bool, statem
         target = destination(replace(options, topic=statement.draft), schema, streaming=False)
         if statement.source == "itself" and (old := find_topic(open_store(options.path), str(options.topic))):
             _check_losses(old, target, None, statement)
-        return with_plan(target, Swap(statement.draft, statement.read_at, _condition(target, None)))
+        return with_plan(target, Swap(statement.draft, statement.read_at), _condition(target, None))
     if overwrite:
         return _overwrite(options, schema, statement)
     if options.replace_where is not None:
         raise InvalidArgument('replaceWhere chooses the rows that an overwrite replaces; add .mode("overwrite")')
-    if statement.command is not None:
+    if statement.has_change_columns:
         schema = StructType(schema.fields[: -len(CHANGE_COLUMNS)])
     target = destination(options, schema, streaming=False)
     if statement.read_at is None:
         return target
-    # Spark turns a MERGE that only inserts into an append, which has no command.
-    plan = ChangeRows(statement.read_at, checks_inserts=statement.command in ("MERGE", None))
-    return replace(target, plan=plan, has_change_columns=statement.command is not None)
+    plan = ChangeRows(statement.read_at, checks_inserts=statement.is_merge)
+    return replace(target, plan=plan, has_change_columns=statement.has_change_columns)
 
 
 def _overwrite(options: SinkOptions, schema: StructType, statement: Statement) -> Destination:
@@ -56,11 +56,13 @@ def _overwrite(options: SinkOptions, schema: StructType, statement: Statement) -
     target = destination(options, schema, streaming=False, overwrite=True)
     where, store = _condition(target, statement.where), open_store(options.path, create=target.new)
     if target.new:
-        return with_plan(target, replace(Swap.begin(store, name, "create", **target.definition()), replaces=where))
+        return with_plan(target, Swap.begin(store, name, "create", **target.definition()), where)
     old = store.topic_by_id(target.topic_id)
+    if where is not None:
+        _check_comparable(old, target, where)
     if not target.replaces_schema:
         _check_losses(old, target, where, statement)
-        return with_plan(target, plan_overwrite(store, old, where, statement.read_at))
+        return with_plan(target, plan_overwrite(store, old, where if old.key else None, statement.read_at), where)
     if where is not None:
         raise InvalidArgument("overwriteSchema replaces all rows, so it takes no condition; use mergeSchema instead")
     _check_losses(old, target, None, statement)
@@ -75,7 +77,18 @@ def _condition(target: Destination, given: Predicate | None) -> Predicate | None
     if target.wanted is None:
         raise InvalidArgument("replaceWhere is for topics with a schema; overwrite all records, or use DELETE")
     fields = ArrowFields({each.name: spark_field(each) for each in target.wanted})
-    return parse_where(sql, fields, limited=False, doubled_quotes=versions.SPARK >= (4, 1))
+    return parse_where(sql, fields, limited=False, strict=True, doubled_quotes=versions.SPARK >= (4, 1))
+
+
+def _check_comparable(old: Topic, target: Destination, where: Predicate) -> None:
+    """One condition is applied to the old rows and the new ones."""
+    before, after = ({each.name: each.type for each in schema or ()} for schema in (old.schema, target.wanted))
+    for name, *_ in paths(where):
+        if before.get(name) != after.get(name):
+            raise InvalidArgument(
+                f"the condition of this overwrite uses the column {name!r}, which the write adds or changes; alter "
+                "the topic first"
+            )
 
 
 def _check_losses(old: Topic, target: Destination, where: Predicate | None, statement: Statement) -> None:
@@ -88,6 +101,8 @@ def _check_losses(old: Topic, target: Destination, where: Predicate | None, stat
         losses.warn_of_unknown_read(target.options.path, old.name)
 
 
-def with_plan(target: Destination, plan: WritePlan) -> Destination:
+def with_plan(target: Destination, plan: WritePlan, where: Predicate | None = None) -> Destination:
+    if isinstance(plan, Swap) and where is not None:
+        plan = PartialSwap(plan.draft, plan.read_at, where)
     options = replace(target.options, topic=plan.draft) if isinstance(plan, Swap) else target.options
     return replace(target, options=options, plan=plan)

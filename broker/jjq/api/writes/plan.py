@@ -177,11 +177,6 @@ class Swap(WritePlan):
 
     draft: str
     read_at: ReadPoint | None = None
-    replaces: Predicate | None = None  # the condition that new rows must meet
-
-    def admit(self, rows: pa.Table, key: Sequence[str], inserted: pa.Array | None = None) -> list[pa.Array]:
-        check_within(rows, self.replaces or ALL_ROWS)
-        return []
 
     @classmethod
     def begin(

@@ -50,7 +50,7 @@ final class ChangeWriter implements DeltaWriter {
     this.factory = factory;
     this.partition = partition;
     this.task = task;
-    StructType schema = Call.schema(factory.rules.get("schema"));
+    StructType schema = Call.schema(factory.rules.get("columns"));
     fields = schema.fields();
     toDelete = UnsafeProjection.create(schema);
     toUpdate = toUpsert(false);

@@ -40,7 +40,7 @@ final class Plans {
         V2WriteCommand write = (V2WriteCommand) node;
         arguments.put("by_name", write.isByName()).put("narrows", narrows(write)).put("merges", readsTarget(write));
         describeOwnReads(arguments.putArray("own_reads"), write, table);
-        if (readsTarget(write) && arguments.path("changes_rows").asText("MERGE").equals("MERGE")) {
+        if (readsTarget(write) && arguments.path("command").asText("MERGE").equals("MERGE")) {
           describeMerge(arguments, write);
         }
       }

@@ -68,8 +68,8 @@ final class RowChanges implements SupportsDelta, RowLevelOperationBuilder {
     if (command == RowLevelOperation.Command.MERGE && info.schema().length() > table.schema().length()) {
       throw Call.refuse("metadata"); // Spark would fail with an internal error
     }
-    ObjectNode arguments = table.arguments(info.options()).put("changes_rows", command.name());
-    return new Builder(new TopicWrite(table, arguments, info.queryId(), Call.schema(rules.get("schema"))), rules);
+    ObjectNode arguments = table.arguments(info.options()).put("changes_rows", true).put("command", command.name());
+    return new Builder(new TopicWrite(table, arguments, info.queryId(), Call.schema(rules.get("columns"))), rules);
   }
 
   private static final class Builder implements DeltaWriteBuilder, DeltaWrite {

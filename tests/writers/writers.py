@@ -11,6 +11,7 @@ from pyspark.sql.pandas.types import from_arrow_schema
 
 import jjq
 from jjq.base.clock import to_us
+from jjq.columns.schema import METADATA_TYPES
 from tests.connector.test_catalog import Adapter, call, literal
 from tests.readers.model import moment
 from tests.support.writers import LATE_TASK, run_task, run_tasks, sink, start_save
@@ -20,7 +21,7 @@ NEW = (Row(1, 20, "Bob"), Row(20, 20, "Bob"))  # the first has the key of an ear
 ALL = frozenset(KINDS)
 KEYED = frozenset(kind for kind in KINDS if "key" in KINDS[kind])
 IN_USE = {"piped": "topic_in_use"}
-NEEDS_KEY = dict.fromkeys(ALL - KEYED, "invalid_argument")
+NEEDS_SCHEMA = {kind: "invalid_argument" for kind in KINDS if "schema" not in KINDS[kind]}
 
 
 @dataclass
@@ -180,7 +181,12 @@ def spark_append(write):
 
 @writer(everything, refusals=IN_USE)
 def spark_overwrite(write):
-    finish(write, start_save(write.sink, write.rows, overwrite=True, task=LATE_TASK))
+    finish(write, start_save(write.sink, write.rows, overwrite=True, task=LATE_TASK, source="elsewhere"))
+
+
+@writer(everything, refusals=dict.fromkeys(ALL, "invalid_argument"), races=False)
+def spark_overwrite_of_objects(write):
+    start_save(write.sink, write.rows, overwrite=True)()
 
 
 @writer()
@@ -220,7 +226,7 @@ def sql_overwrite(write):
     statement(write, write.rows, overwrite=True)
 
 
-@writer(is_bob, refusals=NEEDS_KEY)
+@writer(is_bob, refusals=IN_USE | NEEDS_SCHEMA)
 def sql_replace_where(write):
     statement(write, write.rows, overwrite=True, where=write.bobs)
 
@@ -229,7 +235,9 @@ def sql_replace_where(write):
 def sql_merge(write):
     gone = list(filter(is_bob, write.model.rows))
     rows = write.model.table([*gone, NEW[1]]).append_column("_deleted", pa.array([True] * len(gone) + [False]))
-    statement(write, rows, changes_rows=True)
+    rows = rows.append_column("_headers", pa.nulls(len(rows), METADATA_TYPES["_headers"]))
+    rows = rows.append_column("jjq.inserted", pa.array([False] * len(gone) + [True]))
+    statement(write, rows, changes_rows=True, command="MERGE")
 
 
 @writer(everything, (Row(1, 0, "Ann"),), IN_USE, races=False)

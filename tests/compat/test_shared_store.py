@@ -8,7 +8,7 @@ import pytest
 import jjq
 from tests.compat.harness import V0_2, broker, run_python, since
 from tests.compat.recordings import assert_compatible
-from tests.support.shared import LARGE, values
+from tests.support.shared import LARGE, values, wait_until
 
 pytestmark = pytest.mark.slow
 
@@ -116,8 +116,10 @@ def test_released_broker_and_program_work_beside_current_ones(release, database,
             assert {each.flight for each in store.brokers()} == {old_broker["flight"], new_broker["flight"]}
             assert store.verify().problems == []
         for first, limit in ((old, 2), (new, 1)):  # the totals follow the changes of either version
+            start = first.topic("t").offsets()[0].start
             first.alter_topic("t", retention_segments=limit)
-            assert first.maintain().expired > 0
+            wait_until(lambda store=first: not store.maintain().busy)  # both brokers also run it in the background
+            assert first.topic("t").offsets()[0].start > start
             for part in ("records", "bytes", "segments"):
                 assert [each[part] for each in new.stats()["topics"]] == [each[part] for each in old.stats()["topics"]]
         program = "import jjq, sys\nwith jjq.connect(sys.argv[1]) as store: print(len(store.brokers()))"

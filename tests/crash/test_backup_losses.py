@@ -155,3 +155,13 @@ def test_loss_of_records_that_the_backup_never_had_does_not_stop_it(path, copy):
     assert repair(path).lost
     load(path)
     assert backup(path, copy).copied == 1
+
+
+def test_damaged_provenance_stops_neither_repair_nor_backup(path, copy, place):
+    backup(path, copy)
+    spare = copy / "catalog.backup.db"
+    spare.write_bytes(spare.read_bytes().replace(b'[["copied"', b'[?"copied"').replace(b'{"topics/', b'?"topics/'))
+    (copy / "catalog.db").unlink()
+    assert repair(copy).rebuilt
+    backup(copy, place / "next")
+    assert records(place / "next") == records(path)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 from collections.abc import Iterable
 from pathlib import Path
@@ -27,7 +28,9 @@ class Event(NamedTuple):
 
 
 def events(catalog: Catalog) -> set[Event]:
-    return {Event(*fields) for fields in json.loads(catalog.meta(_EVENTS) or "[]")}
+    with contextlib.suppress(ValueError, TypeError):  # SQLite has no checksums, and damage here must not stop a repair
+        return {Event(*fields) for fields in json.loads(catalog.meta(_EVENTS) or "[]")}
+    return set()
 
 
 def record(catalog: Catalog, added: Iterable[Event]) -> None:
@@ -65,8 +68,10 @@ def record_rebuild(catalog: Catalog, older: Catalog | None, *, is_current: bool)
 
 
 def copied_ends(catalog: Catalog) -> dict[str, int]:
-    """By partition key."""
-    return dict(json.loads(catalog.meta(ENDS) or "{}"))
+    """By partition key. If they are damaged, all records count as the copy's own."""
+    with contextlib.suppress(ValueError, TypeError):
+        return dict(json.loads(catalog.meta(ENDS) or "{}"))
+    return {}
 
 
 def written_topic(root: Path, catalog: Catalog) -> str | None:

@@ -195,6 +195,7 @@ def test_an_overwrite_with_a_read_point_undoes_no_later_change(store, key):
     topic = create(store, key=key)
     for change in (
         lambda: topic.push({"id": 1}),
+        *([] if key else [lambda: topic.trim("latest")]),
         topic.empty,
         lambda: store.swap_topic(store.draft_topic("t", mode="overwrite")),
     ):

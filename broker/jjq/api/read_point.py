@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import json
-from dataclasses import astuple, dataclass
+from dataclasses import dataclass, field, fields
 from typing import Protocol
 
 from jjq.base.checks import check_int, short_repr
+from jjq.base.pickling import loads_older_pickles
 from jjq.config import EMPTIED
 from jjq.errors import InvalidArgument
 from jjq.model import PartitionOffsets, Place, TopicRow, is_id
@@ -19,6 +20,7 @@ class _Topic(Protocol):
     def offsets(self) -> list[PartitionOffsets]: ...
 
 
+@loads_older_pickles
 @dataclass(frozen=True, slots=True)
 class ReadPoint:
     """Where a topic ended when a writer read it, for the `read_at` of `Store.commit`.
@@ -30,6 +32,8 @@ class ReadPoint:
     topic: str
     places: tuple[Place, ...]
     emptied_at: int
+    # The sum of the start offsets, which shows a later trim. It is not in the JSON, whose form is fixed.
+    removed: int | None = field(default=None, kw_only=True, compare=False, repr=False)
 
     @classmethod
     def of(cls, topic: _Topic) -> ReadPoint:
@@ -37,8 +41,9 @@ class ReadPoint:
         if not hasattr(topic, "row"):
             raise InvalidArgument(f"ReadPoint.of takes a topic from store.topic, not {short_repr(topic)}")
         topic.refresh()
-        row = topic.row
-        return cls(row.id, row.name, tuple((each.end, each.lineage) for each in topic.offsets()), last_emptied(row))
+        row, offsets = topic.row, topic.offsets()
+        places = tuple((each.end, each.lineage) for each in offsets)
+        return cls(row.id, row.name, places, last_emptied(row), removed=sum(each.start for each in offsets))
 
     @property
     def ends(self) -> dict[int, int]:
@@ -46,7 +51,7 @@ class ReadPoint:
         return {partition: end for partition, (end, _) in enumerate(self.places)}
 
     def to_json(self) -> str:
-        return json.dumps(astuple(self))
+        return json.dumps([getattr(self, each.name) for each in fields(self) if each.compare])
 
     @classmethod
     def from_json(cls, text: str) -> ReadPoint:

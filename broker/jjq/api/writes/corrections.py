@@ -22,6 +22,7 @@ from jjq.columns.declared_key import DELETED
 from jjq.columns.frames import check_arrays, to_table
 from jjq.columns.rows import rows_to_table
 from jjq.columns.schema import METADATA_TYPES, SYSTEM_FIELDS, match_names
+from jjq.config import has_bases
 from jjq.errors import Hint, InvalidArgument, SchemaMismatch
 from jjq.filters.language import parse_where
 from jjq.filters.predicates import paths
@@ -84,6 +85,8 @@ class Correction:
         store, topic, plan = self.store, self.topic, self._plan(where)
         files, keys = list[StagedFile](), list[pa.Array]()
         with plan.aborting(store, files):
+            if was_trimmed(topic, self.point):  # the plan notices only later trims
+                raise Precondition.NOT_TRIMMED.failed(topic.name)
             rows = (
                 batch for table in _with_all_columns(topic, tables) for batch in self._as_records(table, where, key)
             )
@@ -197,6 +200,13 @@ def noting_keys(batches: Iterable[pa.RecordBatch], keys: list[pa.Array]) -> Iter
     for batch in batches:
         keys.append(batch["_key"])
         yield batch
+
+
+def was_trimmed(topic: Topic, point: ReadPoint) -> bool:
+    """Whether a topic without a key has lost records since a point. Those that moved to a base are not lost."""
+    if topic.key or point.removed is None or has_bases(topic.row.config):
+        return False
+    return point.removed < sum(bounds.start for bounds in topic.offsets())
 
 
 def warn_of_retention(topic: Topic) -> None:

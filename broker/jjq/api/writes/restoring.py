@@ -12,7 +12,7 @@ from jjq.api.tables import history
 from jjq.api.tables.as_of import ends_as_of
 from jjq.api.topic import Topic
 from jjq.api.writes.copies import Records, stage_records
-from jjq.api.writes.corrections import Correction, noting_keys, warn_of_retention
+from jjq.api.writes.corrections import Correction, noting_keys, warn_of_retention, was_trimmed
 from jjq.api.writes.plan import ChangeRows, Swap
 from jjq.api.writes.preconditions import check_may_change
 from jjq.base.checks import short_repr
@@ -87,8 +87,8 @@ class Restore:
                     f"the read point is neither of topic {topic.name!r} nor of the one that it replaced"
                 )
             topic = _Replaced(self._store.topic_by_id(point.topic_id))
-        if point.emptied_at != last_emptied(topic.row):
-            raise _too_early(topic, "it was emptied")
+        if point.emptied_at != last_emptied(topic.row) or was_trimmed(topic, point):
+            raise _too_early(topic, "records were removed from it")
         for bounds, (end, lineage) in zip(topic.offsets(), point.places, strict=False):
             if lineage != bounds.lineage and topic.reader.check_lineage(bounds.partition, end, lineage) is not None:
                 raise _too_early(topic, "it lost records in a failover, restore or power cut", bounds.partition)

@@ -8,7 +8,7 @@ import jjq
 from jjq.integration import Column, Compare, plan_overwrite
 from pyspark_jjq.write.writer import StreamWriter
 from tests.support.shared import wait_until
-from tests.support.writers import LATE_TASK, micro_batch, save, sink, start_save
+from tests.support.writers import micro_batch, save, sink
 
 OLD = {1: 1, 2: 2, 3: 3}
 IS_LARGE = Compare(Column(("n",), pa.int64()), "greater", 1)
@@ -38,19 +38,6 @@ def truncate(store):
 with_and_without_key = pytest.mark.parametrize("key", ["id", None])
 
 
-@with_and_without_key
-@pytest.mark.parametrize("task", [0, LATE_TASK])
-def test_an_overwrite_and_a_truncate_keep_the_definition(store, key, task):
-    before = create(store, key=key, compression="lz4")
-    commit = start_save(sink(store), rows({2: 20, 4: 40}), overwrite=True, task=task)
-    assert table(store) == OLD
-    commit()
-    assert table(store) == {2: 20, 4: 40}
-    truncate(store)
-    after = store.topic("t")
-    assert (table(store), after.config, after.schema, after.partitions) == ({}, before.config, before.schema, 2)
-
-
 def test_an_overwrite_of_a_compacted_topic_needs_its_record_keys(store):
     topic = store.create_topic("t", schema={"id": int, "n": int}, cleanup_policy="compact")
     topic.push({"id": 1, "n": 1}, key="1")
@@ -63,30 +50,6 @@ def test_an_overwrite_of_a_compacted_topic_needs_its_record_keys(store):
     assert records() == [{"id": 1, "n": 1, "_key": b"1"}]
     save(sink(store, keyColumn="id"), rows({1: 10}), overwrite=True)
     assert records() == [{"id": 1, "n": 10, "_key": b"1"}]
-
-
-@with_and_without_key
-def test_an_overwrite_never_undoes_a_concurrent_change(store, key):
-    topic = create(store, key=key)
-    point = jjq.ReadPoint.of(topic)
-    commit = start_save(sink(store), rows({4: 0}), overwrite=True)
-    topic.push({"id": 4, "n": 4})
-    for late in (commit, start_save(sink(store), rows({4: 0}), overwrite=True, read_at=point)):
-        with pytest.raises(jjq.CommitConflict):
-            late()
-    assert table(store) == OLD | {4: 4}
-    assert [each.name for each in store.backend.context.catalog.topics()] == ["t"]  # no draft remains
-
-
-@with_and_without_key
-def test_an_overwrite_of_a_topic_that_was_emptied_meanwhile_fails(store, key):
-    topic = create(store, key=key)
-    commit = start_save(sink(store), rows(OLD), overwrite=True)
-    topic.push({"id": 4, "n": 4})
-    topic.empty()
-    with pytest.raises(jjq.CommitConflict):
-        commit()
-    assert table(store) == {}
 
 
 @with_and_without_key
@@ -133,15 +96,6 @@ def test_a_batch_is_still_a_repeat_after_its_topic_was_renamed(store):
     store.rename_topic("old", "t")
     save(sink(store, writerId="w", batchId=1), rows(OLD))
     assert table(store) == OLD
-
-
-def test_an_overwrite_by_condition_leaves_other_keys_to_other_writers(store):
-    topic = create(store, key="id")
-    topic.push({"id": 5, "n": None})
-    commit = start_save(sink(store), rows({2: 20}), overwrite=True, where=IS_LARGE)
-    topic.push({"id": 1, "n": 0})
-    commit()
-    assert table(store) == {1: 0, 2: 20, 5: None}
 
 
 def test_with_a_sequence_column_an_overwrite_takes_effect_or_fails(store):

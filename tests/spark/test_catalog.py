@@ -228,7 +228,7 @@ def test_types_keep_their_comparisons(spark: SparkSession, store: jjq.Store) -> 
         ("ALTER TABLE jjq.flights DROP COLUMN delay", "SchemaMismatch"),
         ("ALTER TABLE jjq.flights RENAME TO users", "TopicExists"),
         ("TRUNCATE TABLE jjq.changes.users", "InvalidArgument"),
-        ("DELETE FROM jjq.flights WHERE month = 7", "InvalidArgument"),
+        ("DELETE FROM jjq.flights WHERE month % 7 = 0", "InvalidArgument"),
         ("UPDATE jjq.changes.users SET name = 'x'", "InvalidArgument"),
         ("INSERT INTO jjq.flights REPLACE WHERE month = 7 VALUES ('AA', 1, 7)", "InvalidArgument"),
         ("DROP NAMESPACE jjq.changes CASCADE", "InvalidArgument"),

@@ -48,6 +48,30 @@ def test_delete_update_and_merge(spark, store):
     assert len(store.topic("users").read().read_all()) == 8
 
 
+def test_a_delete_without_a_key_keeps_the_other_records(spark, store):
+    store.topic("log").push({"id": 4}, key="k", headers={"trace": "1"})
+    metadata = ["_key", "_headers", "_timestamp"]
+    before = store.topic("log").read(metadata=metadata).read_all()
+    spark.sql("DELETE FROM jjq.log WHERE name NOT LIKE 'B%' AND (id < 2 OR _offset >= 2)")
+    assert store.topic("log").read(metadata=metadata).read_all() == before.take([1, 3])
+
+
+@pytest.mark.exhaustive
+def test_a_delete_without_a_key_needs_an_exact_condition(spark, store):
+    topic = store.topic("log")
+    for condition in ("id > 0 AND lower(name) = 'bob'", "id > 0 AND hash(id) = 0", "id IN (SELECT id FROM jjq.users)"):
+        with pytest.raises(Exception, match="InvalidArgument"):
+            spark.sql(f"DELETE FROM jjq.log WHERE {condition}")
+    spark.sql("DELETE FROM jjq.log WHERE name = NULL")
+    assert topic.read().read_all() == PEOPLE
+    store.create_topic("raw").push_many(["x", "y"], keys=["a", "b"])
+    spark.sql("DELETE FROM jjq.raw WHERE key = X'61'")
+    assert store.topic("raw").read().read_all()["value"].to_pylist() == [b"y"]
+    for name in ("log", "users"):
+        spark.sql(f"DELETE FROM jjq.{name}")
+        assert stored(store, name) == []
+
+
 @pytest.mark.exhaustive
 def test_a_merge_may_delete_and_insert_one_key(spark, store):
     spark.sql(

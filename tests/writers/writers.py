@@ -240,6 +240,11 @@ def sql_merge(write):
     statement(write, rows, changes_rows=True, command="MERGE")
 
 
+@writer(is_bob, (), IN_USE, kinds=ALL - KEYED, races=False)
+def sql_delete(write):
+    write.catalog.ask("delete", table=write.catalog.table("t"), where=write.bobs)
+
+
 @writer(everything, (Row(1, 0, "Ann"),), IN_USE, races=False)
 def sql_truncate_and_insert(write):
     """The new row has a lower sequence value than its key had."""

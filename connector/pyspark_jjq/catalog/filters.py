@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import base64
 import json
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from decimal import Decimal
 from typing import Any
 
@@ -33,6 +33,20 @@ _MATCHES = {"STARTS_WITH": "starts_with", "ENDS_WITH": "ends_with", "CONTAINS": 
 def translate(filters: Sequence[Node], fields: Fields) -> Predicate:
     """Return a predicate that is true at least wherever all the filters are."""
     return all_of(_predicate(each, False, fields) for each in filters)
+
+
+def translate_exactly(filters: Sequence[Node], fields: Fields) -> Predicate | None:
+    """Return a predicate that is true exactly where all the filters are, if there is one."""
+    if len(filters) == 1 and filters[0].get("type") == '"boolean"':
+        return ALWAYS if filters[0]["value"] == "true" else NEVER
+    if any(translate([each], fields) == ALWAYS for each in _comparisons(filters)):
+        return None
+    return translate(filters, fields)
+
+
+def _comparisons(nodes: Sequence[Node]) -> Iterator[Node]:
+    for each in nodes:
+        yield from _comparisons(each["children"]) if each.get("name") in ("AND", "OR", "NOT") else [each]
 
 
 def all_of(predicates: Iterable[Predicate]) -> Predicate:

@@ -10,7 +10,7 @@ from typing import Any
 from pyspark.sql.types import StringType, StructField, StructType
 
 from jjq import InvalidArgument, TopicDeleted
-from pyspark_jjq.catalog import ddl, description, namespaces, writes
+from pyspark_jjq.catalog import ddl, deletes, description, namespaces, writes
 from pyspark_jjq.catalog.moment import point_in
 from pyspark_jjq.catalog.names import CHANGES, Request
 from pyspark_jjq.catalog.options import Connection
@@ -23,9 +23,10 @@ from pyspark_jjq.stores import open_store
 _OLD_JAR = "the catalog's jar is from another version of jjq; write it again with `jjq spark-jar`"
 _REFUSALS = {
     "version": "topics have no versions; use TIMESTAMP AS OF, or filter by _offset",
-    "row_changes": "updating or deleting rows needs a table with a key, outside the schema changes. Without a key, "
+    "row_changes": "UPDATE and MERGE need a table with a key, outside the schema changes. Without a key, "
     "write the rows to keep, as in INSERT OVERWRITE t SELECT * FROM t WHERE (condition) IS NOT TRUE; that starts a new "
     "history, which stops the table's streams",
+    "delete": deletes.NOT_EXACT,
     "metadata": "MERGE cannot use the metadata columns of its target; select them from that table in the USING query",
     "constraint": "a table has no constraints or clustering; ALTER TABLE changes columns and properties",
     "namespace": "a schema is only a prefix of topic names, and has no properties; set them on its tables",
@@ -126,6 +127,7 @@ _STATEMENTS: dict[str, Callable[[Request], Any]] = {
     "rename": ddl.rename,
     "drop": ddl.drop,
     "begin": writes.begin,
-    "truncate": writes.truncate,
+    "truncate": deletes.truncate,
+    "delete": deletes.delete,
     "refuse": _refuse,
 }

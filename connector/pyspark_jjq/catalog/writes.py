@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator, Sequence
 from typing import Any
 
 from pyspark.sql.types import StructType
 
 from jjq import InvalidArgument, ReadPoint, Topic
-from jjq.integration import Predicate, WriterBatch, check_may_change, plan_overwrite
+from jjq.integration import Predicate, WriterBatch, check_may_change
 from pyspark_jjq.catalog import rewrites
-from pyspark_jjq.catalog.filters import ALWAYS, Node, translate
+from pyspark_jjq.catalog.filters import translate_exactly
 from pyspark_jjq.catalog.moment import point_in, removed_in
 from pyspark_jjq.catalog.names import CHANGES, Request, store_of
 from pyspark_jjq.catalog.options import Connection, merges_schema
@@ -32,13 +31,15 @@ def begin(request: Request) -> dict[str, Any]:
     rewrites.check_evolution(request, table)
     if "draft" in request or not (table.latest or request.get("overwrite")):
         return {"moment": request["moment"], "read_at": None}
-    topic = _target(request, table)
+    topic = target_of(request, table)
     _replaced_rows(request)  # refuses a condition before the query runs
     if "changes_rows" in request:
         check_may_change(topic)
     options = parse_source(Connection(request["store"]).batch(table.topic, {}))
     point, moment = point_in(request, table, topic, options)
-    rewrites.check_columns(table, _target(request, table))  # loaded again, so that it has every column up to the point
+    rewrites.check_columns(
+        table, target_of(request, table)
+    )  # loaded again, so that it has every column up to the point
     return {"moment": moment, "read_at": point.to_json(), "removed": removed_in(moment, table, options)}
 
 
@@ -85,14 +86,7 @@ def stream_writer(text: str, schema: StructType, complete: bool) -> writer.Strea
     return found
 
 
-def truncate(request: Request) -> None:
-    store = store_of(request)
-    plan = plan_overwrite(store, _target(request, Table.from_json(request["table"])))
-    with plan.aborting(store):
-        plan.commit(store, [], _batch(request))
-
-
-def _batch(request: Request) -> WriterBatch | None:
+def batch_of(request: Request) -> WriterBatch | None:
     """Identify a statement that runs no tasks."""
     setting = request.get("session", {}).get
     if (owner := batch_owner(parse_sink(_options(request)), setting)) is None:
@@ -106,7 +100,7 @@ def _options(request: Request) -> dict[str, str]:
     return Connection(request["store"]).write(request["table"]["topic"], request["options"]) | source
 
 
-def _target(request: Request, table: Table) -> Topic:
+def target_of(request: Request, table: Table) -> Topic:
     topic = store_of(request).topic(table.topic)
     table.check_same(topic.id)
     if topic.key and not table.latest:
@@ -120,14 +114,9 @@ def _replaced_rows(request: Request) -> Predicate | None:
         return None
     table = Table.from_json(request["table"])
     fields = {each.name: each for each in table.schema}
-    if not table.typed or any(translate([each], fields) == ALWAYS for each in _comparisons(request["where"])):
+    if not table.typed or (condition := translate_exactly(request["where"], fields)) is None:
         raise InvalidArgument(
             "an overwrite by condition needs a table with a schema, and comparisons of columns with constants; otherwise "
             "use INSERT OVERWRITE t SELECT * FROM t WHERE (condition) IS NOT TRUE UNION ALL SELECT * FROM new_rows"
         )
-    return translate(request["where"], fields)
-
-
-def _comparisons(nodes: Sequence[Node]) -> Iterator[Node]:
-    for each in nodes:
-        yield from _comparisons(each["children"]) if each.get("name") in ("AND", "OR", "NOT") else [each]
+    return condition

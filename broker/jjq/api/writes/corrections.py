@@ -12,7 +12,7 @@ from jjq.api.partitioning import prepare
 from jjq.api.read_point import ReadPoint, last_emptied
 from jjq.api.topic import Topic
 from jjq.api.writes.copies import Records, matches, stage_records
-from jjq.api.writes.plan import ALL_ROWS, Append, ChangeRows, Swap, WriterBatch, plan_overwrite
+from jjq.api.writes.plan import ALL_ROWS, Append, ChangeRows, Swap, WriterBatch, check_within, plan_overwrite
 from jjq.api.writes.preconditions import Precondition
 from jjq.api.writes.target import WriteStore
 from jjq.base.checks import short_repr
@@ -74,7 +74,10 @@ class Correction:
         with plan.aborting(self.store, files):
             if isinstance(plan, ChangeRows):
                 return plan.commit(self.store, files, batch).rows
-            removed = self.copy_remaining(plan, where, files, progress=progress)
+            if where.predicate == ALL_ROWS:
+                removed = self.count(where, progress)
+            else:
+                removed = self.copy_remaining(plan, where, files, progress=progress)
             plan.commit(self.store, files, batch)
             return removed
 
@@ -138,14 +141,8 @@ class Correction:
             )
         if "_partition" in given:
             records = records.append_column("_partition", given["_partition"])
-        for batch in records.to_batches():
-            if (at := pc.index(matches(where, batch), False).as_py()) >= 0:
-                shown = short_repr({name: batch[name][at].as_py() for name in where.stored.values()})
-                raise InvalidArgument(
-                    f"a new row with {shown} does not match the condition of the overwrite, so nothing was written; "
-                    "leave out such rows"
-                )
-            yield batch
+        check_within(records, where.predicate)
+        yield from records.to_batches()
 
     def _check_nothing_returns(self, where: Filter, written: Sequence[pa.Array]) -> None:
         """In a compacted topic, removing only the last records of a key would make an older value current again."""

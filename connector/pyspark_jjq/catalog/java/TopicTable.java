@@ -10,15 +10,18 @@ import java.util.TreeMap;
 import org.apache.spark.sql.catalyst.expressions.Cast;
 import org.apache.spark.sql.connector.catalog.CatalogV2Util;
 import org.apache.spark.sql.connector.catalog.MetadataColumn;
+import org.apache.spark.sql.connector.catalog.SupportsDeleteV2;
 import org.apache.spark.sql.connector.catalog.SupportsMetadataColumns;
 import org.apache.spark.sql.connector.catalog.SupportsRead;
 import org.apache.spark.sql.connector.catalog.SupportsRowLevelOperations;
 import org.apache.spark.sql.connector.catalog.SupportsWrite;
 import org.apache.spark.sql.connector.catalog.TableCapability;
 import org.apache.spark.sql.connector.catalog.TableChange;
-import org.apache.spark.sql.connector.catalog.TruncatableTable;
+import org.apache.spark.sql.connector.expressions.filter.AlwaysTrue;
+import org.apache.spark.sql.connector.expressions.filter.Predicate;
 import org.apache.spark.sql.connector.read.ScanBuilder;
 import org.apache.spark.sql.connector.write.LogicalWriteInfo;
+import org.apache.spark.sql.connector.write.RowLevelOperation;
 import org.apache.spark.sql.connector.write.RowLevelOperationBuilder;
 import org.apache.spark.sql.connector.write.RowLevelOperationInfo;
 import org.apache.spark.sql.connector.write.WriteBuilder;
@@ -30,7 +33,7 @@ import scala.Option;
 import scala.jdk.javaapi.CollectionConverters;
 
 /** A table as Python has described it. Only requests include the store's options, so plans never show a token. */
-final class TopicTable implements SupportsRead, SupportsWrite, SupportsMetadataColumns, TruncatableTable,
+final class TopicTable implements SupportsRead, SupportsWrite, SupportsMetadataColumns, SupportsDeleteV2,
     // since Spark 4.3
     org.apache.spark.sql.connector.catalog.SupportsSchemaEvolution,
     // end
@@ -113,17 +116,37 @@ final class TopicTable implements SupportsRead, SupportsWrite, SupportsMetadataC
   @Override
   public RowLevelOperationBuilder newRowLevelOperationBuilder(RowLevelOperationInfo info) {
     if (description.get("row_changes").isNull()) {
+      if (info.command() == RowLevelOperation.Command.DELETE) {
+        return new DeleteWithoutKey();
+      }
       throw Call.refuse("row_changes");
     }
     return new RowChanges(this, info.command(), description.get("row_changes"));
   }
 
+  /** With a key, a condition is left to a Spark job. */
+  @Override
+  public boolean canDeleteWhere(Predicate[] predicates) {
+    return description.get("row_changes").isNull() || (predicates.length == 1 && predicates[0] instanceof AlwaysTrue);
+  }
+
+  @Override
+  public void deleteWhere(Predicate[] predicates) {
+    ObjectNode arguments = arguments(CaseInsensitiveStringMap.empty());
+    TopicScanBuilder.encode(predicates, arguments.putArray("where"));
+    change("delete", arguments);
+  }
+
   @Override
   public boolean truncateTable() {
-    new Call("truncate", Session.describe(arguments(CaseInsensitiveStringMap.empty()))).answer();
+    change("truncate", arguments(CaseInsensitiveStringMap.empty()));
+    return true;
+  }
+
+  private void change(String operation, ObjectNode arguments) {
+    new Call(operation, Session.describe(arguments)).answer();
     Session.committed();
     Plans.refreshCaches(topic());
-    return true;
   }
 
   // since Spark 4.3

@@ -1,0 +1,37 @@
+"""TRUNCATE, and the DELETE statements that need no Spark job. They run on the driver."""
+
+from __future__ import annotations
+
+from jjq import InvalidArgument
+from jjq.integration import Correction, Filter, Swap, paths, plan_overwrite
+from pyspark_jjq.catalog.filters import translate_exactly
+from pyspark_jjq.catalog.names import Request, store_of
+from pyspark_jjq.catalog.rewrites import check_columns
+from pyspark_jjq.catalog.table import Table
+from pyspark_jjq.catalog.writes import batch_of, target_of
+from pyspark_jjq.read.rows import METADATA_TYPES
+
+NOT_EXACT = (
+    "without a key, DELETE takes only comparisons of columns with constants; for other conditions, write the rows to "
+    "keep, as in INSERT OVERWRITE t SELECT * FROM t WHERE (condition) IS NOT TRUE"
+)
+
+
+def truncate(request: Request) -> None:
+    """With `sequence_by`, deletes would hide later rows with lower values, so the topic is replaced."""
+    store, topic = store_of(request), target_of(request, Table.from_json(request["table"]))
+    plan = Swap.begin(store, topic.name, "overwrite") if topic.config.sequence_by else plan_overwrite(store, topic)
+    with plan.aborting(store):
+        plan.commit(store, [], batch_of(request))
+
+
+def delete(request: Request) -> None:
+    table = Table.from_json(request["table"])
+    correction = Correction(store_of(request), target_of(request, table))
+    check_columns(table, correction.topic)
+    predicate = translate_exactly(request["where"], {field.name: field for field in (*table.schema, *table.metadata)})
+    stored = {name: name for name in correction.topic.select(None).names}
+    stored |= {table.metadata_name(name): name for name in METADATA_TYPES}
+    if predicate is None or not (used := {path[0] for path in paths(predicate)}) <= stored.keys():
+        raise InvalidArgument(NOT_EXACT)
+    correction.delete(Filter(predicate, {name: stored[name] for name in used}), batch=batch_of(request))

@@ -12,6 +12,7 @@ from jjq.api.objects import digests_in
 from jjq.api.read_point import last_emptied
 from jjq.api.row_keys import record_keys
 from jjq.api.tables.as_of import ends_as_of
+from jjq.api.tables.change_feed import CHANGE_TYPE, INSERT, check_feed, read_feed
 from jjq.api.tables.dividing import Divided, divide, plan_pieces
 from jjq.api.tables.history import check_history, emptied_at
 from jjq.api.tables.latest import check_placement, read_before, warn_of_ordinary_marker
@@ -76,8 +77,10 @@ if TYPE_CHECKING:
 __all__ = [
     "ALL_ROWS",
     "APPEND_ONLY",
+    "CHANGE_TYPE",
     "DATABASE_BYTES",
     "DELETED",
+    "INSERT",
     "MAX_PARTITIONS",
     "NEVER",
     "PER_TABLE",
@@ -118,6 +121,7 @@ __all__ = [
     "as_version",
     "behind",
     "cast",
+    "check_feed",
     "check_history",
     "check_keys_stay",
     "check_may_change",
@@ -163,6 +167,7 @@ __all__ = [
     "plan_overwrite",
     "plan_pieces",
     "read_before",
+    "read_feed",
     "read_latest",
     "read_parts",
     "record_keys",

@@ -323,7 +323,8 @@ class TableRead(NamedTuple):
     """A read of distinct partitions. `skip` is the policy for data loss. `unfiltered` keeps deletes and keyless records.
 
     `deletes` keeps every delete that the log still has. `where` filters the rows. With it, `records` asks for all
-    records in the spans instead of the current ones.
+    records in the spans instead of the current ones. `changes` asks for the change feed of a keyed topic's records in
+    each part's only span.
     """
 
     parts: Sequence[TablePart]
@@ -335,6 +336,7 @@ class TableRead(NamedTuple):
     deletes: bool = False
     where: str | None = None
     records: bool = False
+    changes: bool = False
 
 
 class Ranged(Protocol):

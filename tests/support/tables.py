@@ -65,3 +65,19 @@ def pass_history(store, name="t", *, grace_us=0):
 
 def files_with(directory, text):
     return [path for path in directory.rglob("*") if path.is_file() and text in path.read_bytes()]
+
+
+def feed_of(records, sequence_by=None):
+    """The change feed of a keyed topic's records, which are dictionaries with the key `id`."""
+    winners, feed = {}, []
+    for new in records:
+        old = winners.get(new["id"])
+        if old and sequence_by and new[sequence_by] < old[sequence_by]:
+            continue
+        winners[new["id"]] = new
+        had_row, metadata = old and not old["_deleted"], {name: new[name] for name in new if name.startswith("_")}
+        if had_row:
+            feed.append(old | metadata | {"_change_type": "delete" if new["_deleted"] else "update_preimage"})
+        if not new["_deleted"]:
+            feed.append(new | {"_change_type": "update_postimage" if had_row else "insert"})
+    return [{name: value for name, value in row.items() if name != "_deleted"} for row in feed]

@@ -20,6 +20,7 @@ from jjq.api.data_loss import (
 )
 from jjq.api.handle import HidesInternals
 from jjq.api.objects import ObjectRecord, Source, record_of
+from jjq.api.tables.change_feed import open_feed
 from jjq.api.tables.compatibility import ReleasedTableReads
 from jjq.api.tables.planning import warn_of_omitted_base
 from jjq.api.tables.reading import lookup, open_scan
@@ -54,7 +55,18 @@ from jjq.model import (
 from jjq.start import check_order
 
 
-@suggest_keywords("get", "get_many", "push_file", "push_many", "push_table", "read")
+def _selection(
+    columns: Any, metadata: Any, partitions: Any, where: object
+) -> tuple[list[str] | None, list[str] | None, list[int] | None, str | None]:
+    columns = None if columns is None else list_of(columns, str, "columns must be a list of names")
+    metadata = None if metadata is None else list_of(metadata, str, "metadata must be a list of names")
+    partitions = None if partitions is None else list_of(partitions, int, "partitions must be a list of numbers")
+    if where is not None and not isinstance(where, str):
+        raise InvalidArgument(f"where must be SQL text, such as 'total > 100', not {type(where).__name__}")
+    return columns, metadata, partitions, where
+
+
+@suggest_keywords("change_feed", "get", "get_many", "push_file", "push_many", "push_table", "read")
 class Topic(HidesInternals, ReleasedTableReads):
     """A thread-safe handle for one topic. It is bound to the topic's `id`, not to a name that may be reused."""
 
@@ -334,11 +346,7 @@ class Topic(HidesInternals, ReleasedTableReads):
         `where` is a SQL predicate on columns and metadata, such as `"country = 'NO' AND total > 100"`. Files and batches
         that cannot match are not read. With `latest_by_key`, it selects among the current rows.
         """
-        columns = None if columns is None else list_of(columns, str, "columns must be a list of names")
-        metadata = None if metadata is None else list_of(metadata, str, "metadata must be a list of names")
-        partitions = None if partitions is None else list_of(partitions, int, "partitions must be a list of numbers")
-        if where is not None and not isinstance(where, str):
-            raise InvalidArgument(f"where must be SQL text, such as 'total > 100', not {type(where).__name__}")
+        columns, metadata, partitions, where = _selection(columns, metadata, partitions, where)
         current, skip = flag(latest_by_key, "latest_by_key"), skips_loss(on_data_loss)
         if current or where is not None:
             parts, rows = open_scan(Scan(self, start, end, columns, metadata, partitions, where, current, skip=skip))
@@ -357,6 +365,28 @@ class Topic(HidesInternals, ReleasedTableReads):
         if not current and any(starts.get(each) != 0 for each in partitions or range(self.partitions)):
             warn_of_omitted_base(self, start, partitions)
         return rows
+
+    def change_feed(
+        self,
+        start: Any = "earliest",
+        end: Any = "latest",
+        columns: Sequence[str] | None = None,
+        metadata: Sequence[str] | None = None,
+        partitions: Sequence[int] | None = None,
+        on_data_loss: str = "error",
+        *,
+        where: str | None = None,
+    ) -> pa.RecordBatchReader:
+        """Reads how the records from `start` up to `end` changed the table. The arguments are as in `read`.
+
+        The added column `_change_type` is `insert`, `update_preimage`, `update_postimage` or `delete`. A preimage and a
+        delete have the row's earlier values, and the metadata of the change. `where` tests each of these rows.
+
+        A record that loses by `sequence_by` or deletes nothing gives no row. The rows of a base, and all records of a
+        topic without a declared key, are inserts. Raises DataLoss if earlier values are gone.
+        """
+        chosen, skip = _selection(columns, metadata, partitions, where), skips_loss(on_data_loss)
+        return open_feed(Scan(self, start, end, *chosen, with_base=True, skip=skip, changes=True))
 
     def table(self, end: Any = "latest", **options: Any) -> pa.Table:
         """The current rows, or those as of `end`, in memory. It takes the options of a latest-by-key `read`.

@@ -138,6 +138,10 @@ class TopicLog(TopicSource, Protocol):
         """Whether `read_table` knows the fields of a request from `deletes` on. Older brokers would ignore them."""
         return True
 
+    def reads_change_feeds(self) -> bool:
+        """Whether `read_table` knows the field `changes`."""
+        return True
+
     def snapshots(self) -> list[TableSnapshot]:
         """The current snapshots."""
 

@@ -36,6 +36,7 @@ class Session:
         self.swaps = bool(hello.get("swaps"))
         self.reads_tables = bool(hello.get("tables"))
         self.extends_tables = bool(hello.get("table_filters"))
+        self.reads_change_feeds = bool(hello.get("change_feeds"))
         self.direct = DirectReader()
         self.cold_fields = {"cold": True} if hello.get("cold") else {}  # an argument that older brokers reject
         self.handle_numbers = itertools.count(1)

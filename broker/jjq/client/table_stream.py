@@ -9,10 +9,12 @@ import pyarrow as pa
 from pyarrow import flight
 
 from jjq import wire
+from jjq.api.tables.change_feed import CHANGE_TYPE, feed_schema
 from jjq.client.address import known_error
 from jjq.client.brokers import Link
 from jjq.client.connection import Connection
 from jjq.client.reading import next_batch
+from jjq.errors import InvalidArgument
 from jjq.format.projection import output_schema
 from jjq.model import TablePart, TableRead
 
@@ -57,12 +59,15 @@ class _Read:
         def begin(client: Link, _: bool) -> tuple[Any, Link]:
             stream = client.do_get(ticket, self._connection.options())
             next_batch(stream)  # errors surface only with the first batch
+            if self._request.changes and CHANGE_TYPE not in stream.schema.names:  # after a failover
+                raise InvalidArgument("this broker is too old for a change feed; upgrade it")
             return stream, client
 
         self._stream, self._client = self._connection.persist(begin)
 
     def batches(self) -> Iterator[pa.RecordBatch]:
-        schema, parts = output_schema(self._request.user, self._request.metadata), self._request.parts
+        schema_of = feed_schema if self._request.changes else output_schema
+        schema, parts = schema_of(self._request.user, self._request.metadata), self._request.parts
         is_lookup = any(each.keys is not None for each in parts)
         held: list[pa.RecordBatch] = []  # a lookup starts again, since the table may have changed
         while True:

@@ -176,6 +176,9 @@ class RemoteTopicLog(TopicLog):
     def extends_tables(self) -> bool:
         return self._session.extends_tables
 
+    def reads_change_feeds(self) -> bool:
+        return self._session.reads_change_feeds
+
     def snapshots(self) -> list[TableSnapshot]:
         known = [each.name for each in fields(TableSnapshot)]
         return [TableSnapshot(*map(each.get, known)) for each in self._ask("table_snapshots")]

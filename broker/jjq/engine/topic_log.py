@@ -18,6 +18,7 @@ from jjq.api.topic_state import TopicState
 from jjq.catalog.commit_times import seeks_by_commit
 from jjq.config import has_snapshots
 from jjq.engine import hidden_topics, past, topics
+from jjq.engine.change_feed.steps import FeedRead
 from jjq.engine.snapshots import reading
 from jjq.engine.write import ephemeral, objects, staging, trimming
 from jjq.errors import JjqError
@@ -176,6 +177,8 @@ class EngineTopicLog(TopicLog):
         return self._context.catalog.snapshots.current(self._id)
 
     def read_table(self, topic: Topic, request: TableRead) -> Iterator[pa.RecordBatch]:
+        if request.changes:
+            return FeedRead(self._context, topic, request).batches()
         if request.where is not None:
             return read_filtered(topic, request, request.where)
         return reading.read(self._context, topic, request)

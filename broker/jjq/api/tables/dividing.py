@@ -17,6 +17,7 @@ from jjq.api import row_keys
 from jjq.api.tables import planning
 from jjq.api.tables.scan import Part, Scan
 from jjq.api.tables.source import LogAccess, TableSource
+from jjq.columns.schema import METADATA_TYPES
 from jjq.errors import DamagedSegment, DataLoss, InvalidArgument
 from jjq.filters.predicates import Junction, OneOf, Predicate, paths
 from jjq.filters.pruning import Filter, intersect, spans_of
@@ -67,6 +68,9 @@ def divide(topic: TableSource, parts: Sequence[Part], where: Filter | None, spli
         and (keys := _wanted_keys(topic, where)) is not None
     ):
         return _lookups(topic, parts, keys)
+    if where is not None and any(each.changes for each in parts):  # an earlier image has other values than its record
+        shared = (*(topic.key or ()), *METADATA_TYPES)
+        where = where._replace(stored={name: own for name, own in where.stored.items() if own in shared})
     snapshots = _guiding_snapshots(topic, [each for each in parts if each.needs_store])
     filtered = () if where is None else {where.stored.get(path[0]) for path in paths(where.predicate)}
     columns = [name for name in topic.select(None).names if name in filtered]

@@ -37,7 +37,7 @@ class _Tail:
 
     def __init__(self, topic: TopicState, changes: latest.Changes) -> None:
         self._sequence_by, self._changes = topic.config.sequence_by, changes
-        self._key = "_key" if (column := _integer_key(topic)) is None else column.name
+        self._key = "_key" if (column := integer_key(topic)) is None else column.name
         self._beaten: list[pa.Array] = []
 
     def __len__(self) -> int:
@@ -54,7 +54,7 @@ class _Tail:
         if not len(self):
             yield from batches
             return
-        for rows in _chunks(batches, max(_CHUNK_BYTES, _CHUNK_TAILS * self._changes[0].nbytes)):
+        for rows in chunks(batches, max(_CHUNK_BYTES, _CHUNK_TAILS * self._changes[0].nbytes)):
             has_deletes = self._sequence_by is not None and pc.any(rows[DELETED]).as_py()
             keys, offsets, *sequence = self._with_erased if has_deletes else self._changes
             rivals = pc.index_in(rows[self._key].cast(keys.type), keys)
@@ -73,12 +73,12 @@ class _Tail:
         return offsets
 
 
-def _integer_key(topic: TopicState) -> pa.Field | None:
+def integer_key(topic: TopicState) -> pa.Field | None:
     """With `sequence_by`, a snapshot's deletes have no key columns."""
     return None if topic.config.sequence_by else latest.integer_key(topic)
 
 
-def _chunks(batches: Iterable[pa.RecordBatch], most_bytes: int) -> Iterator[pa.Table]:
+def chunks(batches: Iterable[pa.RecordBatch], most_bytes: int) -> Iterator[pa.Table]:
     held, room = [], most_bytes
     for batch in batches:
         held.append(batch)
@@ -109,7 +109,7 @@ def merged(
     if not spans:
         return
     keyless: list[pa.Array] = []
-    changes = _Tail(topic, latest.winners(topic, tail, read, keyless, _integer_key(topic)))
+    changes = _Tail(topic, latest.winners(topic, tail, read, keyless, integer_key(topic)))
     if keyless and on_keyless is not None:
         on_keyless(pa.concat_arrays(keyless))
         keyless = []
@@ -129,7 +129,7 @@ def merged(
 def working_columns(topic: TopicState, user: pa.Schema, metadata: Sequence[str]) -> tuple[pa.Schema, tuple[str, ...]]:
     """Adds the columns that decide which record of a key wins, and whether it is a delete."""
     user = latest.with_marker(topic, user)
-    if (field := latest.sequence_field(topic) or _integer_key(topic)) is not None and field.name not in user.names:
+    if (field := latest.sequence_field(topic) or integer_key(topic)) is not None and field.name not in user.names:
         user = user.append(field)
     return user, tuple(dict.fromkeys((*metadata, "_key", "_offset")))
 

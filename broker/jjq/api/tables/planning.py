@@ -19,8 +19,9 @@ from jjq.api.tables.scan import Part, Scan
 from jjq.api.tables.source import LogAccess, TableSource
 from jjq.api.topic_state import TopicState, partition_of
 from jjq.base.checks import counted
+from jjq.base.clock import iso
 from jjq.columns import compute as pc
-from jjq.config import has_bases
+from jjq.config import EMPTIED, has_bases
 from jjq.errors import DamagedSegment, DataLoss, InvalidArgument
 from jjq.filters.predicates import Column, IsNull, OneOf
 from jjq.filters.pruning import Filter
@@ -52,7 +53,8 @@ def plan(scan: Scan, log: LogAccess, *, use_caches: bool = True) -> list[Part]:
     if scan.where is not None and not scan.current:
         return [Part(topic.id, each, False) for each in ranges.values()]
     if not scan.current:
-        return _of_records(log, list(ranges.values()), bases if scan.with_base else None)
+        records = _of_records(log, list(ranges.values()), bases if scan.with_base else None)
+        return [replace(each, changes=True) for each in records] if scan.changes and topic.key else records
     latest.warn_of_ordinary_marker(topic)
     is_useful = has_bases(topic.row.config) or (use_caches and not scan.deletes)
     in_store = is_useful and topic.uses_snapshots(skip=scan.skip) and (not scan.deletes or topic._log.extends_tables())
@@ -92,6 +94,14 @@ def _ranges(scan: Scan, log: LogAccess, chosen: Sequence[int]) -> tuple[dict[int
             history.check_history(topic, tables, scan.start, scan.end, lambda: firsts)
         except DataLoss as error:
             log.lost(error)
+    if scan.changes:
+        try:
+            history.check_bases(topic, [each for p, each in bases.items() if p in own], scan.start, scan.end)
+            _check_feed(
+                scan, [replace(each, start=starts[each.partition]) for each in offsets if each.partition in own]
+            )
+        except DataLoss as error:
+            log.lost(error)
     ranges = {}
     for p in needed:
         end, lineage = scan.ends.get(p) or (lasts.get(p, ends[p]), lineages.get(p))
@@ -100,6 +110,30 @@ def _ranges(scan: Scan, log: LogAccess, chosen: Sequence[int]) -> tuple[dict[int
         start = min(first, starts[p]) if scan.current and topic.config.sequence_by else first
         ranges[p] = TablePart(p, start, end, lineage, ((first, end),) if first < end else (), times.get(p))
     return ranges, bases
+
+
+def _check_feed(scan: Scan, tables: Sequence[PartitionOffsets]) -> None:
+    """Raises DataLoss if earlier values have expired, or rows were removed without deletes since a time in the scan."""
+    if not scan.topic.key:
+        return
+    topic, now = scan.topic, scan.topic._source.now_us()
+    starts = parse_for(scan.start, topic.partitions, "start", now)
+    history.check_replaced(topic, [*starts.values(), *parse_for(scan.end, topic.partitions, "end", now).values()])
+    history.check_history(topic, tables, "earliest", scan.end, dict)
+    emptied = {each.partition: at for each in tables if (at := history.emptied_at(topic.row, each.partition))}
+    for p, offset in emptied.items():
+        if isinstance(start := starts.get(p), At) and start.us < (time := topic.row.config[EMPTIED]["at"]):
+            raise DataLoss(
+                f"topic {topic.name!r} was emptied at {iso(time)}, and its change feed lacks the removed rows; start "
+                "at a later time, or at 'earliest'",
+                topic=topic.name,
+                partition=p,
+                asked=0,
+                earliest=offset,
+                lost=offset,
+            )
+    if emptied and emptied.items() <= starts.items():  # the caller may have noted these offsets before or after that
+        _log.warning("topic %r was emptied where this change feed starts; the removed rows have no deletes", topic.name)
 
 
 def _of_records(log: LogAccess, ranges: Sequence[TablePart], bases: Mapping[int, TableSnapshot] | None) -> list[Part]:

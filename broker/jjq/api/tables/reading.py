@@ -81,7 +81,7 @@ def _records(log: LogAccess, parts: Sequence[Part], request: TableRead) -> Itera
     """The rows of the bases, and then the records after them. A read that a base overtakes continues in that base."""
     names, access, has_failed = [*request.user.names, *request.metadata], log.strict(), False
     request = request._replace(metadata=tuple(dict.fromkeys((*request.metadata, "_partition", "_offset"))))
-    left, ends = {each.rows.partition: each for each in parts}, _base_ends(log.topic, parts)
+    left, ends = {each.rows.partition: each for each in parts}, base_ends(log.topic, parts)
     while True:
         left |= {p: _with_base(log, left[p], end, is_forced=has_failed) for p, end in ends.items()}
         try:
@@ -91,14 +91,14 @@ def _records(log: LogAccess, parts: Sequence[Part], request: TableRead) -> Itera
                     left[p] = replace(left[p], rows=left[p].rows.after(own["_offset"][-1].as_py()), is_first=False)
             return
         except (DataLoss, DamagedSegment):
-            seen, ends, has_failed = ends, _base_ends(log.topic, parts), True
+            seen, ends, has_failed = ends, base_ends(log.topic, parts), True
             if ends == seen and all(left[p].base_end == end for p, end in ends.items()):
                 if access is log or not log.skip:
                     raise
                 access = log  # no base has the missing records, so they may be skipped
 
 
-def _base_ends(topic: TableSource, parts: Sequence[Part]) -> dict[int, int]:
+def base_ends(topic: TableSource, parts: Sequence[Part]) -> dict[int, int]:
     """Where the parts' bases end now, unless that is beyond their ranges."""
     limits = {each.rows.partition: each.rows.end for each in parts if each.base_end is not None}
     return {p: base.end for p, base in topic._bases().items() if base.end <= limits.get(p, -1)} if limits else {}

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import pyarrow as pa
@@ -30,11 +30,12 @@ class Scan:
     with_base: bool = False  # without `current`, the records follow the rows of the base
     skip: bool = False  # the policy for data loss
     ends: Mapping[int, Place] = field(default_factory=dict)  # from an earlier moment; later records are ignored
+    changes: bool = False  # with `with_base`, the change feed of those rows
 
     def selection(self) -> tuple[pa.Schema, tuple[str, ...]]:
         """The columns and metadata of the result."""
         topic, metadata = self.topic, self.topic._metadata_of(self.metadata)
-        if self.current and not self.deletes:
+        if self.changes or (self.current and not self.deletes):
             return latest.table_columns(topic, self.columns), metadata
         return topic.select(topic._with_deleted(self.columns)), metadata
 
@@ -51,16 +52,21 @@ class Part:
     base_end: int | None = None  # without `current`, the rows below this offset come from the base
     is_first: bool = True  # no other part has earlier rows of the partition
     deletes_from: int = 0  # `log` is known to have no deletes below this offset
+    changes: bool = False  # for the change feed of a keyed topic
+
+    @classmethod
+    def of_records(cls, log: Sequence[Slice]) -> Part:
+        rows = TablePart(log[0].partition, log[0].start, log[-1].end, log[0].lineage, spans_of(log))
+        return cls(log[0].topic_id, rows, current=False, log=log)
 
     @classmethod
     def last_changes(cls, log: Sequence[Slice]) -> Part:
         """The last change of each key among some records."""
-        rows = TablePart(log[0].partition, log[0].start, log[-1].end, log[0].lineage, spans_of(log))
-        return cls(log[0].topic_id, rows, current=True, deletes=True, log=log)
+        return replace(cls.of_records(log), current=True, deletes=True)
 
     @property
     def needs_store(self) -> bool:
-        return self.log is None or self.base_end is not None
+        return self.changes or self.log is None or self.base_end is not None
 
     @property
     def first(self) -> int:

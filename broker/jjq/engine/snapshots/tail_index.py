@@ -31,22 +31,29 @@ class TailIndex(NamedTuple):
     runs: tuple[latest.Changes, ...] = ()  # oldest first
     size: int = 0  # in bytes
 
-    def extended(self, changes: latest.Changes, end: int) -> TailIndex:
+    def extended(self, changes: latest.Changes, end: int, ratio: int = _RUN_RATIO) -> TailIndex:
         """Adds the winners among the records from this index's end to a later one."""
         if not len(changes[0]):
             return self._replace(end=end)
         runs, merged = list(self.runs), [changes]
-        while runs and len(runs[-1][0]) <= _RUN_RATIO * sum(len(each[0]) for each in merged):
+        while runs and len(runs[-1][0]) <= ratio * sum(len(each[0]) for each in merged):
             merged.insert(0, runs.pop())
-        run = changes if len(merged) == 1 else latest.deduplicated(merged)
-        order = pc.array_sort_indices(run[0])
-        runs.append(tuple(each.take(order) for each in run))
+        runs.append(_sorted(merged))
         return TailIndex(self.basis, end, tuple(runs), sum(map(_size, runs)))
 
     def find(self, keys: Sequence[bytes], later: latest.Changes | None = None) -> dict[bytes, Change]:
         """The winning change of each key that has one, in the index or among `later` changes in any order."""
         found = [each for run in self.runs for each in _search(run, keys)]
         return dict(sorted([*found, *(_scan(later, keys) if later else ())]))
+
+
+def _sorted(merged: Sequence[latest.Changes]) -> latest.Changes:
+    keys = pa.chunked_array([each[0] for each in merged])
+    if pc.all(pc.less(keys[:-1], keys[1:])).as_py():  # new keys are often in order
+        return tuple(map(pa.concat_arrays, zip(*merged, strict=True)))
+    run = merged[0] if len(merged) == 1 else latest.deduplicated(merged)
+    order = pc.array_sort_indices(run[0])
+    return tuple(each.take(order) for each in run)
 
 
 def _size(changes: latest.Changes) -> int:

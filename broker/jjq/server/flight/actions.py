@@ -229,6 +229,7 @@ def hello(call: Call) -> dict[str, Any]:
         "cold": True,
         "tables": True,
         "table_filters": True,
+        "change_feeds": True,
         "swaps": True,
         "parts": call.state.cluster is not None,
         "now_us": store_time_us(call.store),

@@ -10,6 +10,7 @@ from typing import Any
 import pyarrow as pa
 
 from jjq import wire
+from jjq.api.tables.change_feed import check_feed, feed_schema
 from jjq.api.topic import Topic
 from jjq.base.checks import MAX_INT, check_int, flag, short_repr
 from jjq.columns.schema import MAX_COLUMNS
@@ -46,16 +47,21 @@ def read(call: Call, ticket: Mapping[str, Any]) -> tuple[pa.Schema, Iterator[pa.
     if any(each.end == NOW for each in parts):  # only a planned read may finish on a replaced topic
         check_named(topic.id, topic.name)
     metadata = topic.check_metadata(texts(ticket.get("metadata"), "metadata"))
-    skip, unfiltered, deletes, records = (
-        flag(ticket.get(name, False), name) for name in ("skip", "unfiltered", "deletes", "records")
+    skip, unfiltered, deletes, records, changes = (
+        flag(ticket.get(name, False), name) for name in ("skip", "unfiltered", "deletes", "records", "changes")
     )
     target = min(check_int(ticket.get("target_bytes", MAX_TARGET), "target_bytes", 1), MAX_TARGET)
-    if (where := ticket.get("where")) is not None or records:
-        is_range = all(each.keys is None and [end for _, end in each.spans] in ([], [each.end]) for each in parts)
-        if not isinstance(where, str) or not is_range:
-            raise InvalidArgument("a filtered ticket needs `where` as text, and parts with one span up to their end")
-    rows = topic.read_table(TableRead(parts, user, metadata, skip, unfiltered, target, deletes, where, records))
-    schema = output_schema(user, metadata)
+    is_range = all(each.keys is None and [end for _, end in each.spans] in ([], [each.end]) for each in parts)
+    if ((where := ticket.get("where")) is not None or records) and not (isinstance(where, str) and is_range):
+        raise InvalidArgument("a filtered ticket needs `where` as text, and parts with one span up to their end")
+    if changes:
+        check_feed(topic)
+        if not (topic.key and is_range and where is None and all(each.before is None for each in parts)):
+            raise InvalidArgument("`changes` needs a keyed topic, no filter, and parts with one span up to their end")
+    rows = topic.read_table(
+        TableRead(parts, user, metadata, skip, unfiltered, target, deletes, where, records, changes)
+    )
+    schema = (feed_schema if changes else output_schema)(user, metadata)
     return schema, itertools.chain([pa.RecordBatch.from_pylist([], schema)], streamed(call, topic, rows))
 
 

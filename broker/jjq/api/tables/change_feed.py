@@ -1,0 +1,97 @@
+"""Reads a scan as a change feed. The store works out the images of a keyed topic's records; all other rows are inserts."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
+
+import pyarrow as pa
+
+from jjq.api.tables import planning
+from jjq.api.tables.dividing import divide
+from jjq.api.tables.reading import base_ends, read_parts
+from jjq.api.tables.scan import Part, Scan
+from jjq.api.tables.source import LogAccess, TableSource
+from jjq.columns.schema import METADATA_TYPES
+from jjq.errors import InvalidArgument
+from jjq.filters.language import parse_where
+from jjq.filters.predicates import paths
+from jjq.filters.pruning import Filter
+from jjq.format.projection import output_schema
+from jjq.format.sealed import BATCH_BYTES
+from jjq.model import TableRead
+
+CHANGE_TYPE, INSERT = "_change_type", "insert"
+
+
+def feed_schema(user: pa.Schema, metadata: Sequence[str]) -> pa.Schema:
+    return output_schema(user.append(pa.field(CHANGE_TYPE, pa.string())), metadata)
+
+
+def check_feed(topic: TableSource) -> None:
+    """Raises InvalidArgument if the topic's feed cannot be read."""
+    if any(each.name.lower() == CHANGE_TYPE for each in topic.schema or ()):
+        raise InvalidArgument(
+            f"topic {topic.name!r} has its own column {CHANGE_TYPE}, which a change feed adds; read its records "
+            "instead, or replace the topic with one in which that column has another name",
+            topic=topic.name,
+        )
+    if topic.key and not topic._log.reads_change_feeds():
+        raise InvalidArgument("this broker is too old for a change feed; upgrade it")
+
+
+def open_feed(scan: Scan) -> pa.RecordBatchReader:
+    """Plans a scan that has `changes`, and returns its rows."""
+    topic, log = scan.topic, LogAccess(scan.topic, scan.skip)
+    topic.refresh()
+    check_feed(topic)
+    if scan.columns is not None:
+        scan = replace(scan, columns=[name for name in scan.columns if name != CHANGE_TYPE])
+    scan.selection()  # reports unknown columns before any planning error
+    parts = planning.following_bases(topic, lambda: planning.plan(replace(scan, where=None), log))
+    schema = feed_schema(*scan.selection())
+    if scan.where is None:
+        return pa.RecordBatchReader.from_batches(schema, read_feed(log, parts, *scan.selection(), BATCH_BYTES))
+    fields = {each.name: each for each in feed_schema(topic.select(None), tuple(METADATA_TYPES))}
+    predicate = parse_where(scan.where, fields)
+    used = [*schema.names, *(path[0] for path in paths(predicate))]
+    stored = {name: name for name in used if name != CHANGE_TYPE}
+    parts = [each.only(each.pieces) for each in divide(topic, parts, Filter(predicate, stored), math.inf)]
+    user = pa.schema([fields[name] for name in stored if name not in METADATA_TYPES])
+    rows = read_feed(log, parts, user, [name for name in stored if name in METADATA_TYPES], BATCH_BYTES)
+    matching = (each.select(schema.names).filter(predicate.mask(each)) for each in rows)
+    return pa.RecordBatchReader.from_batches(schema, filter(len, matching))
+
+
+def read_feed(
+    log: LogAccess, parts: Sequence[Part], user: pa.Schema, metadata: Sequence[str], target_bytes: int
+) -> Iterator[pa.RecordBatch]:
+    """The rows of parts of distinct partitions, in `feed_schema`. Changes between a part's spans may be included."""
+    topic, schema = log.topic, feed_schema(user, metadata)
+    request = TableRead((), user, tuple(metadata) or ("_offset",), log.skip, target_bytes=target_bytes)
+    parts = [each for each in parts if each.rows.spans]
+    if not topic.key:
+        yield from _inserts(read_parts(log, parts, user, request.metadata, target_bytes), schema)
+        return
+    moved, bases, changes = base_ends(topic, parts), [], []
+    for part in parts:
+        rows, edge, last = part.rows, part.base_end or 0, part.rows.spans[-1][1]
+        if part.first == rows.start and moved.get(rows.partition, math.inf) <= last:
+            edge = moved[rows.partition]  # no other part has rows that the newer base replaces
+        if part.first < edge:
+            bases.append(rows._replace(end=edge, spans=((part.first, min(edge, last)),)))
+        if (first := max(edge, part.first)) < last:
+            changes.append(rows._replace(end=last, spans=((first, last),)))
+    if bases:
+        yield from _inserts(topic.read_table(request._replace(parts=bases)), schema)
+    if changes:
+        yield from filter(
+            len, topic.read_table(request._replace(parts=changes, metadata=tuple(metadata), changes=True))
+        )
+
+
+def _inserts(batches: Iterable[pa.RecordBatch], schema: pa.Schema) -> Iterator[pa.RecordBatch]:
+    for rows in batches:
+        columns = [pa.repeat(INSERT, len(rows)) if name == CHANGE_TYPE else rows[name] for name in schema.names]
+        yield pa.RecordBatch.from_arrays(columns, schema=schema)

@@ -1,0 +1,49 @@
+"""Follows each key through consecutive records, and gives the images of its row before and after each change."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pyarrow as pa
+
+from jjq.api.tables.change_feed import CHANGE_TYPE, INSERT
+from jjq.columns import compute as pc
+from jjq.columns.declared_key import DELETED
+from jjq.columns.schema import METADATA_TYPES
+
+_PREIMAGE = "update_preimage"
+
+
+def images(rows: pa.RecordBatch, first: int, key: str, sequence_by: str | None, schema: pa.Schema) -> pa.RecordBatch:
+    """The feed of `rows[first:]`. The rows before those are earlier records of their keys, oldest first."""
+    slots = rows[key].dictionary_encode().indices.cast(pa.int64())
+    order = pc.array_sort_indices(slots).cast(pa.int64())  # stable, so each key's records stay in order
+    if sequence_by is not None:
+        # Every score of a key exceeds those of the keys before it, so one running maximum serves all keys.
+        ranks = pc.rank(rows[sequence_by], tiebreaker="dense").cast(pa.int64())
+        scores = pc.add(pc.multiply(slots, len(rows)), ranks).take(order)
+        order = order.filter(pc.equal(scores, pc.cumulative_max(scores)))
+    previous = pa.concat_arrays([pa.nulls(1, pa.int64()), order[:-1]])
+    is_change, is_row = pc.greater_equal(order, first), pc.invert(rows[DELETED])
+    order, previous = order.filter(is_change), previous.filter(is_change)
+    had_row = pc.and_(pc.equal(slots.take(order), slots.take(previous)), is_row.take(previous)).fill_null(False)
+    has_row = is_row.take(order)
+    names = ["change", "values", "type"]
+    before = pa.record_batch([order, previous, pc.if_else(has_row, _PREIMAGE, "delete")], names).filter(had_row)
+    after = pa.record_batch([order, order, pc.if_else(had_row, "update_postimage", INSERT)], names).filter(has_row)
+    change, values, types = pa.concat_batches([before, after]).sort_by("change").columns
+    columns = [
+        types if name == CHANGE_TYPE else rows[name].take(change if name in (*METADATA_TYPES, DELETED) else values)
+        for name in schema.names
+    ]
+    return pa.RecordBatch.from_arrays(columns, schema=schema)
+
+
+def in_batches(feed: pa.RecordBatch, target_bytes: int) -> Iterator[pa.RecordBatch]:
+    """Never separates the two images of an update, so that a read can resume after the last offset of a batch."""
+    step = max(1, len(feed) * target_bytes // max(1, feed.nbytes))
+    while len(feed) > step:
+        count = step + (feed[CHANGE_TYPE][step - 1].as_py() == _PREIMAGE)
+        yield feed[:count]
+        feed = feed[count:]
+    yield feed

@@ -1,0 +1,92 @@
+"""The indexes of tails that a process keeps between the steps of feeds, so that no step reads all earlier keys again.
+
+Unlike lookups, feeds need a tail as of a past offset, so a partition can have an index for each of several readers.
+"""
+
+from __future__ import annotations
+
+import threading
+import weakref
+from collections.abc import Iterator, Sequence
+
+import pyarrow as pa
+
+from jjq.api.tables.latest import Changes
+from jjq.columns import compute as pc
+from jjq.engine.snapshots import tail_index
+from jjq.engine.snapshots.tail_index import TailIndex
+from jjq.storage.context import Context
+from jjq.system.posix import register_at_fork
+
+_PER_PARTITION = 4
+_SEARCH_ROWS = 10  # a binary search for a key takes about as long as scanning this many
+_SEARCH_FROM = 50_000  # a shorter run is scanned
+
+Name = tuple[str, int]  # topic ID and partition
+
+
+class Indexes:
+    """Thread-safe. As in `TailIndexes`, the partitions of one topic do not displace each other."""
+
+    def __init__(self) -> None:
+        self._indexes: dict[Name, list[TailIndex]] = {}  # least recently used first, at both levels
+        self._mutex = threading.Lock()
+
+    def nearest(self, name: Name, basis: object, end: int) -> TailIndex | None:
+        """The longest index that does not pass `end`."""
+        with self._mutex:
+            usable = [each for each in self._indexes.get(name, ()) if each.basis == basis and each.end <= end]
+        return max(usable, key=lambda each: each.end, default=None)
+
+    def room(self, name: Name) -> int:
+        """The size of the largest index that `keep` accepts."""
+        with self._mutex:
+            used = sum(own[-1].size for other, own in self._indexes.items() if other[0] == name[0] and other != name)
+        return tail_index.MAX_BYTES - used
+
+    def keep(self, name: Name, index: TailIndex, replaced: TailIndex | None) -> None:
+        if index.size > self.room(name):
+            return
+        with self._mutex:
+            others = [each for each in self._indexes.pop(name, ()) if each is not replaced]
+            self._indexes[name] = [*others, index][-_PER_PARTITION:]
+            excess = sum(each.size for own in self._indexes.values() for each in own) - tail_index.MAX_BYTES
+            for other, own in list(self._indexes.items()):
+                while excess > 0 and len(own) > (1 if other[0] == name[0] else 0):
+                    excess -= own.pop(0).size
+                if not own:
+                    del self._indexes[other]
+
+
+_by_store: weakref.WeakKeyDictionary[Context, Indexes] = weakref.WeakKeyDictionary()
+register_at_fork(after_in_child=_by_store.clear)
+
+
+def indexes_of(context: Context) -> Indexes:
+    return _by_store.setdefault(context, Indexes())
+
+
+def scan(changes: Changes, keys: pa.Array) -> Changes:
+    """The changes that have one of the keys."""
+    chosen = pc.is_in(changes[0], keys)
+    return tuple(each.filter(chosen) for each in changes)
+
+
+def search(runs: Sequence[Changes], keys: pa.Array) -> Iterator[Changes]:
+    """`scan` for the runs of an index. Short runs come last, and are scanned together so that keys are hashed once."""
+    low, high = (each.as_py() for each in pc.min_max(keys).values())
+    runs = [run for run in runs if run[0][0].as_py() <= high and low <= run[0][-1].as_py()]
+    long = [run for run in runs if len(run[0]) >= _SEARCH_FROM + _SEARCH_ROWS * len(keys)]
+    yield from (_binary_search(run, keys) for run in long)
+    if short := runs[len(long) :]:
+        yield scan(tuple(map(pa.concat_arrays, zip(*short, strict=True))), keys)
+
+
+def _binary_search(run: Changes, keys: pa.Array) -> Changes:
+    size, low = len(run[0]), pa.repeat(pa.scalar(0, pa.int64()), len(keys))
+    while size > 1:
+        middle = pc.add(low, pa.scalar(size // 2, pa.int64()))
+        low = pc.if_else(pc.less_equal(run[0].take(middle), keys), middle, low)
+        size -= size // 2
+    found = low.filter(pc.equal(run[0].take(low), keys))
+    return tuple(each.take(found) for each in run)

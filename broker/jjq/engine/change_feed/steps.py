@@ -1,0 +1,98 @@
+"""Reads a feed in steps of bounded size. A step can span partitions, because a key is in only one."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Iterator
+
+import pyarrow as pa
+
+from jjq.api.tables import history, latest, merging
+from jjq.api.tables.change_feed import feed_schema
+from jjq.api.tables.source import LogAccess
+from jjq.api.topic import Topic
+from jjq.columns import compute as pc
+from jjq.engine.change_feed.earlier import EarlierRecords
+from jjq.engine.change_feed.images import images, in_batches
+from jjq.engine.snapshots.files import Unusable
+from jjq.engine.snapshots.locator import Locator
+from jjq.errors import DataLoss, Hint
+from jjq.format.sealed import rebatch
+from jjq.model import TablePart, TableRead
+from jjq.storage.context import Context
+
+STEP_BYTES = 16 << 20  # of the records
+EARLIER_BYTES = 48 << 20  # of the rows that they replace, which can be far larger
+
+
+class FeedRead:
+    """`TopicLog.read_table` with `changes`. Batches may be empty, so that a broker notices a cancelled read."""
+
+    def __init__(self, context: Context, topic: Topic, request: TableRead) -> None:
+        self._topic = topic = copy.copy(topic)  # another thread may refresh the caller's handle
+        self._request, self._locator = request, Locator(context, topic, request.skip)
+        self._parts = {each.partition: each for each in request.parts if each.spans}
+        self._columns = merging.working_columns(topic, request.user, (*request.metadata, "_partition"))
+        self._earlier = EarlierRecords(self._locator, *self._columns)
+
+    def batches(self) -> Iterator[pa.RecordBatch]:
+        log = LogAccess(self._topic, self._request.skip)
+        planned = log.slices([(each, each.spans[0][0], each.end) for each in self._parts.values()])
+        steps = rebatch(log.read([each for own in planned for each in own], *self._columns), STEP_BYTES)
+        return (batch for records in steps for batch in self._step(records))
+
+    def _step(self, records: pa.RecordBatch) -> Iterator[pa.RecordBatch]:
+        try:
+            rows = self._after_earlier(records)
+        except DataLoss as error:
+            self._locator.lost(_earlier_values_lost(error))
+            # A base has passed these records since they were planned.
+            runs = latest.partition_runs(records)
+            kept = [own if p != error.partition else _from(own, error.earliest) for p, own in runs]
+            if sum(map(len, kept)) == len(records):
+                raise
+            smaller = [pa.concat_batches(kept)]
+        else:
+            if rows is not None:
+                schema, first = feed_schema(self._request.user, self._request.metadata), len(rows) - len(records)
+                rows = images(rows, first, self._earlier.key, self._topic.config.sequence_by, schema)
+                yield from in_batches(rows, self._request.target_bytes)
+                return
+            smaller = [records[: len(records) // 2], records[len(records) // 2 :]]
+        for each in filter(len, smaller):
+            yield from self._step(each)
+
+    def _after_earlier(self, records: pa.RecordBatch) -> pa.RecordBatch | None:
+        """The earlier records of the keys followed by `records`, or None if those are too large."""
+        by_partition = dict(latest.partition_runs(records))
+        parts = [self._table_before(p, own["_offset"][0].as_py()) for p, own in by_partition.items()]
+        while True:
+            found, room = [], EARLIER_BYTES
+            try:
+                for rows in self._earlier.find(parts, by_partition):
+                    found.append(pa.concat_batches([rows]))  # a copy, because a slice would hold its whole batch
+                    if (room := room - found[-1].get_total_buffer_size()) < 0 and len(records) > 1:
+                        return None
+                return pa.concat_batches([*found, records])
+            except (Unusable, DataLoss) as error:
+                self._locator.recover(error, parts)
+
+    def _table_before(self, partition: int, offset: int) -> TablePart:
+        emptied = history.emptied_at(self._topic.row, partition)
+        return self._parts[partition]._replace(start=emptied if emptied <= offset else 0, end=offset)
+
+
+def _from(records: pa.RecordBatch, offset: int) -> pa.RecordBatch:
+    return records.filter(pc.greater_equal(records["_offset"], offset))
+
+
+def _earlier_values_lost(error: DataLoss) -> DataLoss:
+    hint = Hint(
+        "to treat keys without an earlier value as new, pass on_data_loss='skip'",
+        spark="to treat keys without an earlier value as new, set failOnDataLoss to false",
+    )
+    message = (
+        f"the change feed needs earlier values, but partition {error.partition} of topic {error.topic!r} has lost "
+        f"records before offset {error.earliest}"
+    )
+    return DataLoss(message, **error.details | {"hint": hint})

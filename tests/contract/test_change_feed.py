@@ -1,0 +1,160 @@
+"""`Topic.change_feed` gives the rows before and after each change."""
+
+import random
+from datetime import date
+from decimal import Decimal
+
+import pyarrow as pa
+import pytest
+
+import jjq
+from jjq.engine.change_feed import earlier, indexes, steps
+from jjq.engine.snapshots import tail_index
+from tests.readers.model import moment
+from tests.support.tables import eager_snapshots, feed_of, pass_history, snapshot_paths  # noqa: F401
+
+pytestmark = pytest.mark.usefixtures("eager_snapshots")
+METADATA = ["_topic", "_partition", "_offset", "_timestamp", "_key", "_headers"]
+PRE, POST = "update_preimage", "update_postimage"
+
+
+def create(store, *rows, **settings):
+    topic = store.create_topic("t", **{"schema": {"id": int, "n": int}, "key": "id", "sync": "none"} | settings)
+    for key, n in rows:
+        topic.push({"id": key, "n": n, "_deleted": n is None})
+    return topic
+
+
+def feed(topic, *arguments, **options):
+    return [tuple(row.values()) for row in topic.change_feed(*arguments, **options).read_all().to_pylist()]
+
+
+def test_each_kind_of_change_has_its_images(store):
+    topic = create(store, (1, 10), (1, 11), (2, None), (1, None), (1, None), (1, 12))
+    expected = [(1, 10, "insert", 0), (1, 10, PRE, 1), (1, 11, POST, 1), (1, 11, "delete", 3), (1, 12, "insert", 5)]
+    assert feed(topic, metadata=["_offset"]) == expected
+    assert feed(topic, 3, 5, ["n"]) == [(11, "delete")]
+    assert feed(topic, -1, columns=["_change_type"]) == [("insert",)]
+    assert feed(topic, 2, 3) == feed(topic, "latest") == []
+
+
+def test_where_tests_each_image(store):
+    topic = create(store)
+    for n in range(3):  # sealed files, whose statistics rule out the earlier values
+        topic.push_table(pa.table({"id": [1, 2], "n": [n, n]}), writer_id="w", batch_id=n)
+    assert feed(topic, columns=["id"], where="n = 1") == [(1, POST), (2, POST), (1, PRE), (2, PRE)]
+    assert feed(topic, where=f"_offset IN (1, 5) AND _change_type != '{POST}'") == [(2, 0, "insert"), (2, 1, PRE)]
+    assert feed(topic, where="id = 3") == []
+
+
+@pytest.mark.sampled(4)
+@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("sequence_by", [None, "n"])
+@pytest.mark.parametrize("key_type", [int, str])
+def test_rows_do_not_depend_on_ranges_steps_indexes_or_snapshots(reopen, monkeypatch, key_type, sequence_by, seed):
+    store, chance, records = reopen(maintenance=False), random.Random(seed), []
+    schema = {"id": key_type, "n": int, "tags": pa.list_(pa.float64())}
+    topic = create(store, schema=schema, sequence_by=sequence_by, partitions=2, history="1d")
+    monkeypatch.setattr(indexes, "_SEARCH_ROWS", 0)
+    for turn in range(8):
+        start = topic.resolve("latest")
+        rows = [
+            {"id": key_type(chance.randrange(16)), "n": turn + chance.randrange(5), "tags": [chance.random()]}
+            | {"_deleted": chance.random() < 0.3}
+            for _ in range(30)
+        ]
+        topic.push_many(rows, headers=[{"turn": str(turn)}] * len(rows))
+        records += topic.read(start, metadata=METADATA).read_all().to_pylist()
+        whole = sorted(feed_of(records, sequence_by), key=lambda row: row["_partition"])
+        for is_latest in (True, False, False):
+            for module, name, small in (
+                (steps, "STEP_BYTES", 1000),
+                (steps, "EARLIER_BYTES", 700),
+                (earlier, "_LOOKUP_ROWS", 0),
+                (earlier, "_SCAN_BYTES", 1),
+                (earlier, "_GAP_BYTES", 0),
+                (indexes, "_SEARCH_FROM", 0),
+                (tail_index, "MAX_BYTES", 500),
+            ):
+                monkeypatch.setattr(module, name, chance.choice([small, 1 << 20]))
+            first = start if is_latest else {at.partition: chance.randint(at.start, at.end) for at in topic.offsets()}
+            found = topic.change_feed(first, metadata=METADATA).read_all().to_pylist()
+            assert found == [row for row in whole if row["_offset"] >= first[row["_partition"]]]
+        if turn in (2, 4):
+            assert (store.maintain() if turn == 2 else pass_history(store)).snapshots
+
+
+@pytest.mark.embedded
+@pytest.mark.parametrize(
+    "values", ["abc", [-1.5, 0.0, 2.0], [*map(Decimal, "123")], [date(2026, 1, n) for n in (1, 2, 3)]]
+)
+def test_late_change_gives_no_row(store, values):
+    schema = {"id": pa.int8(), "part": str, "n": pa.array(values).type}
+    topic = create(store, schema=schema, key=["id", "part"], sequence_by="n")
+    topic.push_many([{"id": 1, "part": "a", "n": values[at]} for at in (1, 0, 2)])
+    assert feed(topic, 1, columns=["n"]) == [(values[1], PRE), (values[2], POST)]
+
+
+def test_earlier_values_have_the_current_columns(store):
+    topic = create(store, (1, 10), (2, 20), schema={"id": pa.int16(), "n": pa.int32()})
+    store.maintain()
+    topic.push_table(pa.table({"id": [1, 1 << 40], "n": [1 << 40, 0], "note": ["a", "b"]}), merge_schema=True)
+    assert feed(topic, 2) == [(1, 10, None, PRE), (1, 1 << 40, "a", POST), (1 << 40, 0, "b", "insert")]
+
+
+def test_base_gives_inserts_and_has_no_earlier_changes(store):
+    time, topic = moment(), create(store, (1, 10), (1, 11), (2, 20), (2, None), history="1d")
+    pass_history(store)
+    topic.delete(1)
+    assert feed(topic) == [(1, 11, "insert"), (1, 11, "delete")]
+    assert feed(topic, 4) == feed(topic, 2, on_data_loss="skip") == [(1, 11, "delete")]
+    for asked in ({"start": 2}, {"start": time}, {"end": 2}, {"end": time}):
+        with pytest.raises(jjq.DataLoss):
+            feed(topic, **asked)
+
+
+def test_expired_earlier_values_are_a_loss(store):
+    topic = create(store, (1, 10), retention="1 ms")
+    moment()
+    store.maintain()
+    store.alter_topic("t", retention=None)
+    topic.push({"id": 1, "n": 11})
+    for start in ("earliest", 1):
+        with pytest.raises(jjq.DataLoss):
+            topic.change_feed(start)
+        assert feed(topic, start, on_data_loss="skip") == [(1, 11, "insert")]
+
+
+def test_emptied_topic_starts_a_new_feed(store, caplog):
+    topic, time = create(store, (1, 10)), moment()
+    topic.empty()
+    topic.push({"id": 1, "n": 11})
+    assert (feed(topic), len(caplog.records)) == ([(1, 11, "insert")], 0)
+    assert (feed(topic, 1), len(caplog.records)) == ([(1, 11, "insert")], 1)
+    for start in (0, time):
+        with pytest.raises(jjq.DataLoss):
+            topic.change_feed(start)
+
+
+@pytest.mark.embedded
+def test_missing_snapshot_is_replaced_by_the_log(store):
+    topic = create(store, (1, 10), (2, 20))
+    store.maintain()
+    snapshot_paths(store)[0].unlink()
+    topic.delete(1)
+    assert feed(topic, 2) == [(1, 10, "delete")]
+
+
+def test_records_without_a_declared_key_are_inserts(topic):
+    assert feed(topic, 2, metadata=[], where="value != 'c'") == [(b"d", "insert")]
+
+
+def test_own_change_type_column_is_refused(store):
+    with pytest.raises(jjq.InvalidArgument):
+        create(store, schema={"id": int, "_Change_Type": str}).change_feed()
+
+
+@pytest.mark.parametrize("options", [{"columns": ["m"]}, {"where": "m = 1"}, {"where": 1}, {"start": 1, "end": 0}])
+def test_invalid_arguments_are_refused(store, options):
+    with pytest.raises(jjq.InvalidArgument):
+        create(store, (1, 10)).change_feed(**options)

@@ -13,7 +13,7 @@ import pyarrow as pa
 
 from tests.support.cold import evict_everything, maintain
 from tests.support.stores import roll
-from tests.support.tables import pass_history
+from tests.support.tables import feed_of, pass_history
 
 KEYS = 30
 PARTITIONS = 2
@@ -73,6 +73,18 @@ class Change(NamedTuple):
         return self.id, None if self.deleted else self.n
 
 
+class Image(NamedTuple):
+    """A row of a change feed."""
+
+    id: int
+    n: int | None
+    change_type: str
+
+    @property
+    def pair(self):
+        return tuple(self)
+
+
 class Model:
     """The topic `t`. `log` has its remaining changes, and `in_base` those that a base has replaced."""
 
@@ -110,6 +122,15 @@ class Model:
 
     def base_and_records(self):
         return self.rows_after(self.in_base) + self.records()
+
+    def feed(self):
+        if self.kind not in KEYED:
+            return [Image(*each.pair, "insert") for each in self.base_and_records()]
+        records = [
+            {"id": key, "n": n, "_deleted": deleted} for key, n, deleted in self.winners(self.in_base) + self.log
+        ]
+        rows = feed_of(records, "n" if self.kind == "sequenced" else None)
+        return DATA_LOSS if self.has_expired else [Image(*row.values()) for row in rows]
 
     def _new_changes(self):
         delete_share = 0 if self.kind == "plain" else 0.2

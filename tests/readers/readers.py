@@ -84,6 +84,9 @@ def reader(name, expected, kinds=tuple(KINDS), *, changes_store=False, filters=F
 
 
 def pair(row):
+    """A row of a change feed also has its type."""
+    if change_type := row.pop("_change_type", None):
+        return *pair(row), change_type
     if "value" in row:
         return int(row.get("_key") or row["key"]), row["value"] and json.loads(row["value"])["n"]
     return row["id"], None if row.get("_deleted") else row["n"]
@@ -120,6 +123,14 @@ def filtered(read, **options):
     column, limit = ("_key", "'2'") if read.model.kind == "compacted" else ("n", 500) if options else ("id", 9)
     first = library(replace(read, meanwhile=lambda: None), where=f"{column} < {limit}", **options)
     return first + library(read, where=f"{column} >= {limit} OR {column} IS NULL", **options)
+
+
+@reader("python_feed", Model.feed, filters=True)
+@reader("flight_feed", Model.feed, remote=True, filters=True)
+def change_feed(read, remote=False, **options):
+    with (read.flight if remote else read.store).topic("t").change_feed(**options) as batches:
+        read.meanwhile()
+        return pairs(batches.read_all())
 
 
 @reader("polars", Model.table, KEYED, filters=True)
@@ -258,6 +269,8 @@ def run_tasks(read, source, tasks):
 @reader("spark_past", Model.past_table, TABLES, latestByKey=True, past=True)
 @reader("spark_skip", Model.remaining_table, TABLES, latestByKey=True, failOnDataLoss=False)
 @reader("spark_flight", Model.table, TABLES, latestByKey=True, remote=True)
+@reader("spark_feed", Model.feed, readChangeFeed=True, filters=True)
+@reader("spark_flight_feed", Model.feed, readChangeFeed=True, remote=True)
 def spark_batch(read, remote=False, past=False, **options):
     ending = {"endingTimestamp": read.model.noted_time.isoformat()} if past else {}
     location = {"broker": read.flight.location} if remote else spark.location_option(read.store)
@@ -276,6 +289,7 @@ def spark_deletes(read):
 
 
 @reader("stream", Model.base_and_records)
+@reader("stream_feed", Model.feed, readChangeFeed=True, filters=True)
 def spark_stream(read, **options):
     source = spark.stream(read.store, startingOffsets="earliest", **options)
     start = source.initialOffset()
@@ -283,6 +297,13 @@ def spark_stream(read, **options):
     tasks = pickle.loads(pickle.dumps(source.partitions(start, end)))
     read.meanwhile()
     return pairs(spark.rows(source, tasks)) + pairs(row for each in spark.drain(source, end)[1] for row in each)
+
+
+@reader("stream_limited_feed", Model.feed, maxOffsetsPerTrigger=11)
+@reader("stream_split_feed", Model.feed, minPartitions=7, filters=True)
+def divided_feed(read, **options):
+    """A base that moves past the end of a task is a loss, so nothing happens meanwhile."""
+    return spark_stream(replace(read, meanwhile=lambda: None), readChangeFeed=True, **options)
 
 
 @reader("stream_latest", Model.remaining_table, TABLES)
@@ -301,11 +322,12 @@ def catalog_request(read, operation, **arguments):
 @reader("catalog_past", Model.past_table, (*KEYED, "plain"), past=True)
 @reader("catalog_changes", Model.records, KEYED, namespace=["changes"])
 @reader("catalog_compacted", Model.base_and_records, ("compacted",))
-def catalog(read, namespace=(), past=False):
+@reader("catalog_feed", Model.feed, readChangeFeed="true")
+def catalog(read, namespace=(), past=False, **options):
     time = {"timestamp": to_us(read.model.noted_time)} if past else {}
-    loaded, _ = catalog_request(read, "load", namespace=namespace, name="t", **time)
+    loaded, _ = catalog_request(read, "load", namespace=namespace, name="t", options=options, **time)
     counted = loaded["counted"] and catalog_request(read, "count", table=loaded["table"], moment={})[0]
-    answer, source = catalog_request(read, "scan", table=loaded["table"], moment={})
+    answer, source = catalog_request(read, "scan", table=loaded["table"], options=options, moment={})
     scan = source.reader(StructType.fromJson(answer["schema"]))
     found = run_tasks(read, scan, scan.partitions())
     assert not counted or counted["count"] == len(found)

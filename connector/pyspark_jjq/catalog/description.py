@@ -11,7 +11,7 @@ from pyspark.sql.types import BooleanType, StructField, StructType
 from jjq import Topic
 from jjq.integration import DELETED
 from pyspark_jjq.catalog.names import CHANGES, Request, is_changes, topic_of
-from pyspark_jjq.catalog.options import merges_schema
+from pyspark_jjq.catalog.options import merges_schema, reads_change_feed
 from pyspark_jjq.catalog.properties import properties_of
 from pyspark_jjq.catalog.scan import is_counted
 from pyspark_jjq.catalog.table import Table
@@ -24,7 +24,8 @@ def load(request: Request) -> dict[str, Any] | None:
 
 
 def describe(request: Request, topic: Topic, future_name: str | None = None) -> dict[str, Any]:
-    table = Table.of(topic, changes=is_changes(request["namespace"]), as_of_us=request.get("timestamp"))
+    feed = not request.get("privileges") and reads_change_feed(request.get("options", {}))
+    table = Table.of(topic, changes=is_changes(request["namespace"]), as_of_us=request.get("timestamp"), feed=feed)
     table = replace(table, topic=future_name or topic.name)
     name = table.topic if table.topic.isidentifier() else f"`{table.topic}`"
     privileges, columns = set(request.get("privileges", ())), copy.deepcopy(table.schema)

@@ -79,6 +79,11 @@ def merges_schema(given: Mapping[str, str]) -> bool:
     return bool(own) and parse_sink(own | {"path": "any"}).merge_schema
 
 
+def reads_change_feed(given: Mapping[str, str]) -> bool:
+    own = {name.lower(): value for name, value in given.items() if name.lower() == "readchangefeed"}
+    return bool(own) and parse_source(own | {"path": "any", "topic": "any"}).change_feed
+
+
 def _checked(given: Mapping[str, str], decided: Mapping[str, str], ignored: Collection[str] = ()) -> dict[str, str]:
     own = {name.lower(): value for name, value in given.items() if name.lower() not in ignored}
     for name, instead in decided.items():

@@ -42,7 +42,7 @@ def current_offsets(table: Table, options: SourceOptions) -> list[PartitionOffse
 
 def is_counted(table: Table, topic: Topic) -> bool:
     """Return whether a table has one row for each offset in its range."""
-    return not (table.latest or _is_compacted(topic)) and (
+    return not (table.latest or table.feed or _is_compacted(topic)) and (
         table.as_of_us is None or topic.config.timestamps == "broker"
     )
 
@@ -59,6 +59,7 @@ class TableReader(BatchReader):
     ) -> None:
         topic = open_store(options.path).topic(table.topic)
         table.check_same(topic.id)
+        table.check_feed(options)
         self._table, self._ends = table, ends
         options, timely = replace(options, latest_by_key=table.latest), ALWAYS
         if table.as_of_us is not None:
@@ -110,7 +111,8 @@ class TableReader(BatchReader):
 
     def size(self) -> int:
         """The size that Spark compares with its broadcast threshold."""
-        return -(-self._row_bytes() // _PARQUET_RATIO)
+        images = 2 if self._table.feed else 1
+        return -(-images * self._row_bytes() // _PARQUET_RATIO)
 
     def _row_bytes(self) -> int:
         """Estimate the bytes of the rows in Spark, erring on the high side."""

@@ -13,7 +13,7 @@ from typing import Any
 
 from pyspark.sql.types import NumericType, StructField, StructType
 
-from jjq import SchemaMismatch, Topic, TopicDeleted
+from jjq import InvalidArgument, SchemaMismatch, Topic, TopicDeleted
 from jjq.integration import DELETED
 from pyspark_jjq.catalog.properties import INHERITED, INHERITED_KEY, properties_of
 from pyspark_jjq.options.parse import SourceOptions
@@ -32,17 +32,20 @@ class Table:
     latest: bool  # the rows are the latest of each key
     as_of_us: int | None
     changes: bool  # it was named within the namespace `changes`
+    feed: bool = False  # it was loaded with readChangeFeed
 
     @classmethod
-    def of(cls, topic: Topic, *, changes: bool, as_of_us: int | None = None) -> Table:
-        typed, latest = topic.schema is not None, bool(topic.key) and not changes
+    def of(cls, topic: Topic, *, changes: bool, as_of_us: int | None = None, feed: bool = False) -> Table:
+        typed, latest = topic.schema is not None, bool(topic.key) and not (changes or feed)
         selection = Selection(names=(topic.name,))
-        options = SourceOptions(path="", selection=selection, latest_by_key=latest, include_headers=not typed)
+        options = SourceOptions(
+            path="", selection=selection, latest_by_key=latest, change_feed=feed, include_headers=not typed
+        )
         schema = spark_schema([topic], options)
-        if topic.key and changes:  # toTable passes nothing but the columns to the creation of a copy
+        if topic.key and changes and not feed:  # toTable passes nothing but the columns to the creation of a copy
             inherited = json.dumps({name: text for name, text in properties_of(topic).items() if name in INHERITED})
             schema[DELETED].metadata = {**schema[DELETED].metadata, INHERITED_KEY: inherited}
-        return cls(topic.name, topic.id, schema, typed, latest, as_of_us, changes)
+        return cls(topic.name, topic.id, schema, typed, latest, as_of_us, changes, feed)
 
     @classmethod
     def from_json(cls, values: Mapping[str, Any]) -> Table:
@@ -70,7 +73,7 @@ class Table:
         """This table's columns, read from the topic that now has its name. Raises SchemaMismatch if that lacks one."""
         if topic.id == self.id:
             return self
-        new = Table.of(topic, changes=self.changes, as_of_us=self.as_of_us)
+        new = Table.of(topic, changes=self.changes, as_of_us=self.as_of_us, feed=self.feed)
         types = {each.name: each.dataType for each in (*new.schema, *new.metadata)}
         for each in self.select(columns):
             both = each.dataType, types.get(each.name)  # a read converts numbers, and fails if one does not fit
@@ -81,6 +84,16 @@ class Table:
                 )
         kept = {each.name: each for each in self.select(columns)}
         return replace(new, schema=StructType([kept.get(each.name, each) for each in new.schema]))
+
+    def check_feed(self, options: SourceOptions) -> None:
+        """Raise InvalidArgument if Spark loaded the table without the read's readChangeFeed."""
+        if options.change_feed != self.feed:
+            raise InvalidArgument(
+                'readChangeFeed on a table needs Spark 4.3; use format("jjq") with that option'
+                if self.as_of_us is None
+                else "readChangeFeed cannot be combined with TIMESTAMP AS OF; use the option endingTimestamp",
+                option="readChangeFeed",
+            )
 
     def check_same(self, topic_id: str) -> None:
         if topic_id != self.id:

@@ -25,7 +25,7 @@ from jjq.integration import (
     short_repr,
     without_password,
 )
-from pyspark_jjq.options.boundaries import Boundary, parse_boundary
+from pyspark_jjq.options.boundaries import EARLIEST, Boundary, parse_boundary
 from pyspark_jjq.options.selection import Selection, parse_selection
 from pyspark_jjq.options.values import LONG_MAX, names_in, number, suggest_name
 
@@ -99,6 +99,7 @@ SOURCE_OPTIONS = (
     Option("where", "-", "a SQL predicate that skips files and filters rows before they reach Spark"),
     Option("latestByKey", "false", "only the latest record of each key; in a stream, of each micro-batch"),
     Option("includeDeletes", "false", "with latestByKey: also return a key's latest record if it is a delete"),
+    Option("readChangeFeed", "false", "the rows before and after each change, with the column _change_type"),
     Option("liveRead", "false", "batch reads: every use of the DataFrame, as in a stream's join, sees current records"),
     Option("failOnNewColumns", "false", "streams: stop, rather than warn, if a topic has a column that is not read"),
     Option(
@@ -213,6 +214,7 @@ class SourceOptions:
     where: str | None = None
     latest_by_key: bool = False
     include_deletes: bool = False
+    change_feed: bool = False
     live_read: bool = False
     fail_on_new_columns: bool = False
     push_down_predicate: bool = False
@@ -253,10 +255,16 @@ def parse_source(options: Mapping[str, str]) -> SourceOptions:
             f"minOffsetsPerTrigger {least} is more than maxOffsetsPerTrigger {most}; lower the minimum or raise "
             "the maximum"
         )
+    change_feed = _bool(given, "readChangeFeed", False)
+    if change_feed and _bool(given, "latestByKey", False):
+        raise InvalidArgument(
+            "readChangeFeed gives every change, and latestByKey only the last of each key; remove one of them",
+            option="readChangeFeed",
+        )
     return SourceOptions(
         path=_path(given, options, reads=True),
         selection=selection,
-        starting=parse_boundary(given, "starting", selection),
+        starting=parse_boundary(given, "starting", selection) or (EARLIEST if change_feed else None),
         starting_without_match=_one_of(given, "startingOffsetsByTimestampStrategy", ("error", "latest"), "error"),
         ending=parse_boundary(given, "ending", selection),
         fail_on_data_loss=_bool(given, "failOnDataLoss", True),
@@ -273,6 +281,7 @@ def parse_source(options: Mapping[str, str]) -> SourceOptions:
         where=given.get("where"),
         latest_by_key=_bool(given, "latestByKey", False),
         include_deletes=_bool(given, "includeDeletes", False),
+        change_feed=change_feed,
         live_read=_bool(given, "liveRead", False),
         fail_on_new_columns=_bool(given, "failOnNewColumns", False),
         push_down_predicate=_bool(given, "pushDownPredicate", False),

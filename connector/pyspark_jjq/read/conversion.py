@@ -5,7 +5,7 @@ from __future__ import annotations
 import pyarrow as pa
 
 from jjq import SchemaMismatch, Topic
-from jjq.integration import as_version
+from jjq.integration import CHANGE_TYPE, INSERT, as_version
 from pyspark_jjq.read.rows import METADATA_TYPES, Rows
 from pyspark_jjq.schemas import spark_field
 from pyspark_jjq.session_tables import is_table, widening_advice
@@ -19,7 +19,7 @@ class Converter:
 
     def __init__(self, rows: Rows, topic: Topic) -> None:
         rows.check_types(topic)  # the topic may have gained a column since the query started
-        self._rows = rows
+        self._rows, self._is_keyed = rows, bool(topic.key)
         self._stored = rows.stored_names(topic)
         self._timestamp_type = _TIMESTAMP_TYPES[topic.config.timestamps]
         self._constants: dict[str, pa.Array] = {}
@@ -36,6 +36,8 @@ class Converter:
         return result.select(rows.schema.names).filter(rows.where.mask(result))
 
     def _column(self, batch: pa.RecordBatch, field: pa.Field) -> pa.Array:
+        if self._rows.change_feed and field.name == CHANGE_TYPE:
+            return batch[CHANGE_TYPE] if self._is_keyed else pa.repeat(INSERT, len(batch))
         if field.name in self._stored:
             column = batch.column(self._stored[field.name])
             try:

@@ -21,7 +21,7 @@ from jjq.integration import (
 )
 from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.read import ranges, scans, table_tasks
-from pyspark_jjq.read.emptied import warn_if_emptied
+from pyspark_jjq.read.emptied import report_if_emptied
 from pyspark_jjq.read.event_time.column import LAST_TIME, NULL_TIME, TimeRange
 from pyspark_jjq.read.event_time.replay import Replay
 from pyspark_jjq.read.new_columns import NewColumns
@@ -115,7 +115,7 @@ class MicroBatches:
             first = start.topics.get(name)
             begin = first.partitions if first is not None and first.id == last.id else {}
             if name not in end.since and start.backlog is None:
-                warn_if_emptied(self.options.path, view, begin)
+                report_if_emptied(self.options, view, begin, self.policy)
             begin = {**begin, **(end.since[name].partitions if name in end.since else {})}
             earliest = ranges.positions(view, end=False).partitions
             # Checkpoints from earlier versions have no `since` entry for new partitions.
@@ -137,14 +137,14 @@ class MicroBatches:
         return Position(now.end, now.lineage)
 
     def _plan_topic(self, view: TopicView, wanted: Wanted) -> tuple[list[list[Slice]], list[Divided]]:
-        """Return the records that are read as they are, and the parts for latestByKey and for bases."""
+        """Return the records that are read as they are, and the parts for latestByKey, change feeds and bases."""
         current = self.options.latest_by_key
         early = [
             TablePart(p, start.offset, end.offset, end.lineage, ((start.offset, end.offset),))
             for p, (start, end) in wanted.items()
             if start.offset < min(end.offset, view.offsets[p].start or 1)
         ]
-        if not (early or current):
+        if not (early or current or self.options.change_feed):
             return list(ranges.plan_all(view, wanted, self.policy).values()), []
         log = scans.SparkLog.of(self.options, view, self.policy)
         parts = following_bases(log.topic, lambda: plan_first_batch(log, early, current=current)) if early else []
@@ -153,4 +153,7 @@ class MicroBatches:
         if current:
             records, parts = [], parts + [Part.last_changes(each) for each in records if each]
             check_keys_stay(log, parts)
+        elif self.options.change_feed and log.topic.key:
+            parts += [Part.of_records(each) for each in records if each]
+            records, parts = [], [replace(each, changes=True) for each in parts]
         return records, divide(log.topic, parts, self.rows.filter(log.topic), table_tasks.split_bytes(self.options))

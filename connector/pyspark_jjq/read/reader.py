@@ -26,6 +26,7 @@ from jjq.integration import (
     Part,
     Scan,
     plan_pieces,
+    read_feed,
     read_parts,
     warn_of_omitted_base,
 )
@@ -146,7 +147,8 @@ def _read_topic(
     converter = Converter(rows, topic)
     log, columns = scans.SparkLog(store, topic, policy), topic.select(converter.columns)
     if parts:
-        found = read_parts(log, parts, columns, converter.metadata, SEALED_BATCH_BYTES)
+        read = read_feed if parts[0].changes else read_parts
+        found = read(log, parts, columns, converter.metadata, SEALED_BATCH_BYTES)
     elif task.times is not None:
         found = _read_times(log, slices, converter, task.times)
     else:
@@ -186,7 +188,7 @@ class BatchReader(DataSourceReader):
             )
         self.options = options
         self.rows = rows
-        self._with_base = with_base
+        self._with_base = with_base or options.change_feed
 
     @message_first()
     def partitions(self) -> Sequence[InputPartition]:
@@ -253,6 +255,7 @@ class BatchReader(DataSourceReader):
             current=options.latest_by_key,
             deletes=options.include_deletes,
             with_base=self._with_base,
+            changes=options.change_feed,
             skip=log.skip,
             ends={p: (each.end, each.lineage) for p, each in view.offsets.items()},
         )

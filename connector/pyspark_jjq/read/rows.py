@@ -2,7 +2,7 @@
 
 A topic without a schema has the columns of Kafka's source. A topic with a schema has its own columns, plus any
 requested metadata columns. Several topics have the union of their columns. A read of a keyed topic's changes always
-has `_deleted`, so that a delete never looks like a row.
+has `_deleted`, so that a delete never looks like a row. A change feed has `_change_type` instead.
 """
 
 from __future__ import annotations
@@ -27,7 +27,17 @@ from pyspark.sql.types import (
 )
 
 from jjq import InvalidArgument, Topic
-from jjq.integration import DELETED, Filter, Predicate, holds, merge_schemas, parse_where, paths
+from jjq.integration import (
+    CHANGE_TYPE,
+    DELETED,
+    Filter,
+    Predicate,
+    check_feed,
+    holds,
+    merge_schemas,
+    parse_where,
+    paths,
+)
 from pyspark_jjq import versions
 from pyspark_jjq.options.parse import COLUMN_OPTIONS, SourceOptions
 from pyspark_jjq.options.values import suggest_name
@@ -50,6 +60,7 @@ KAFKA_TYPES: dict[str, DataType] = {
 }
 _KAFKA_TO_ENGINE = {name: f"_{name}" for name in ("topic", "partition", "offset", "timestamp", "key", "headers")}
 METADATA_TYPES = {column: KAFKA_TYPES[name] for name, column in _KAFKA_TO_ENGINE.items()}
+_FEED_TYPES: dict[str, DataType] = {CHANGE_TYPE: StringType()}
 
 
 def spark_schema(topics: Sequence[Topic], options: SourceOptions) -> StructType:
@@ -57,7 +68,7 @@ def spark_schema(topics: Sequence[Topic], options: SourceOptions) -> StructType:
 
     Raises InvalidArgument if the topics have incompatible schemas or an option names an unknown column.
     """
-    available = _Columns(topics)
+    available = _Columns(topics, options.change_feed)
     subject = _name(topics)
     if not topics or topics[0].schema is None:
         if options.metadata:
@@ -76,6 +87,8 @@ def spark_schema(topics: Sequence[Topic], options: SourceOptions) -> StructType:
         elif not options.columns and not any(DELETED in _data_columns(topic) for topic in topics):
             names = tuple(name for name in names if name != DELETED)
         added = tuple(name for name in dict.fromkeys(wanted) if name not in names)
+    if options.change_feed and CHANGE_TYPE not in names:
+        names = (*names, CHANGE_TYPE)
     for name in names:
         if name not in available:
             raise InvalidArgument(f"columns: {subject} has no column {name!r}; {suggest_name(name, list(available))}")
@@ -85,7 +98,7 @@ def spark_schema(topics: Sequence[Topic], options: SourceOptions) -> StructType:
 
 
 def _has_deletes(options: SourceOptions) -> bool:
-    return options.include_deletes or not options.latest_by_key
+    return not options.change_feed and (options.include_deletes or not options.latest_by_key)
 
 
 def _data_columns(topic: Topic) -> set[str]:
@@ -96,7 +109,7 @@ def _data_columns(topic: Topic) -> set[str]:
 class _Columns(Mapping[str, StructField]):
     """All readable columns of some topics. Types are resolved on access, so unread columns cannot fail a query."""
 
-    def __init__(self, topics: Sequence[Topic]) -> None:
+    def __init__(self, topics: Sequence[Topic], change_feed: bool) -> None:
         typed = [topic.name for topic in topics if topic.schema is not None]
         plain = [topic.name for topic in topics if topic.schema is None]
         if typed and plain:
@@ -104,6 +117,10 @@ class _Columns(Mapping[str, StructField]):
                 f"topic {typed[0]!r} has a schema and {plain[0]!r} has none, so their rows differ; read them as two DataFrames"
             )
         self._fixed = METADATA_TYPES if typed else KAFKA_TYPES
+        if change_feed:
+            self._fixed = self._fixed | _FEED_TYPES
+            for topic in topics:
+                check_feed(topic)
         self._stored: dict[str, list[tuple[str, pa.Field]]] = {}
         spellings: dict[str, str] = {}
         for topic in topics:
@@ -162,9 +179,10 @@ class Rows:
     arrow_schema: pa.Schema  # `schema` in the types that Spark requires, then the columns that only `where` reads
     where: Predicate | None
     kafka: bool  # the rows of topics without a schema
-    latest: bool = False  # only the current row of each key, and no deletes
+    latest: bool = False  # every row has values, so `_deleted` is not needed
     inferred: bool = False  # the schema came from the topics, not from the user or a table
     as_messages: bool = False  # for the catalog's columnar reads
+    change_feed: bool = False
 
     @classmethod
     def of(
@@ -194,22 +212,31 @@ class Rows:
                     f"column {field.name!r} is declared NOT NULL, but all topic columns are nullable; remove NOT NULL or "
                     "leave the schema out"
                 )
-        available: Mapping[str, StructField] = _Columns(topics)
+        available: Mapping[str, StructField] = _Columns(topics, options.change_feed)
         if topics:
             kafka = topics[0].schema is None
             _check(schema, available, _name(topics), table=pruned or is_table(schema))
         else:
-            kafka = all(field.dataType == KAFKA_TYPES.get(field.name) for field in schema.fields)
+            kafka = all(
+                field.name in available and field.dataType == available[field.name].dataType for field in schema.fields
+            )
             if not kafka:
                 available = {name: StructField(name, kind) for name, kind in METADATA_TYPES.items()}
         marked = any(topic.key for topic in topics) and _has_deletes(options)
         implied = [name for name in names if marked and name.lower() == DELETED]
+        implied += [name for name in names if options.change_feed and name == CHANGE_TYPE]
         _check_options(names, options, "headers" if kafka else "_headers", implied)
         available = ChainMap({field.name: field for field in schema}, available)  # type: ignore[arg-type]
         where = _where(options, available)
         hidden = sorted({path[0] for path in paths(where)} - set(names)) if where else []
         arrow = pa.schema([(name, versions.arrow_type(available[name].dataType)) for name in (*names, *hidden)])
-        rows = cls(schema, arrow, where, kafka, not _has_deletes(options), inferred)
+        rows = cls(schema, arrow, where, kafka, not _has_deletes(options), inferred, change_feed=options.change_feed)
+        if options.change_feed and not pruned and CHANGE_TYPE not in arrow.names:
+            raise InvalidArgument(
+                f"the earlier values in a change feed would look like new rows without the column {CHANGE_TYPE}; add "
+                f"{CHANGE_TYPE} STRING to the schema of the read, or leave the schema out",
+                option="readChangeFeed",
+            )
         for topic in () if pruned else topics:
             rows._check_deletes(topic)
         return rows
@@ -232,6 +259,9 @@ class Rows:
                 "subscription and read it with another query"
             )
         ignored = (*METADATA_TYPES, DELETED) if topic.key else METADATA_TYPES
+        if self.change_feed:
+            check_feed(topic)
+            ignored = (*ignored, CHANGE_TYPE)
         columns = [name for name in self.arrow_schema.names if name not in ignored]
         if not self.kafka and columns and not self.stored_names(topic).keys() & columns:
             raise InvalidArgument(

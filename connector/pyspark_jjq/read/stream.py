@@ -20,6 +20,7 @@ from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.read import limits, ranges, scans, sizes
 from pyspark_jjq.read.event_time.column import NULL_TIME, check_topics
 from pyspark_jjq.read.event_time.disorder import Disorder, Planned
+from pyspark_jjq.read.hidden_deletes import hides_deletes, warn_of_hidden_deletes
 from pyspark_jjq.read.idle_wait import IdleWait
 from pyspark_jjq.read.micro_batches import MicroBatches
 from pyspark_jjq.read.offsets import INITIAL, Backlog, Offsets, Position, TopicPositions
@@ -52,6 +53,7 @@ class BaseStreamReader(DataSourceStreamReader):
         self._checked_ids = {topic.id for topic in topics}
         self._batches = MicroBatches(options, rows, topics, self.policy)
         self._disorder = Disorder()
+        self._to_warn_of = [topic.name for topic in topics if hides_deletes(rows, topic)]
         self._follower: Follower | None = None
         self._checkpoint = CheckpointTracker(asynchronous=options.async_progress)
         self._initial: Offsets | None = None
@@ -227,6 +229,9 @@ class BaseStreamReader(DataSourceStreamReader):
                     self.rows.check(topic)
                     self._check_order([topic])
                     self._checked_ids.add(view.id)
+                    self._to_warn_of += [name] if hides_deletes(self.rows, topic) else []
+        warn_of_hidden_deletes(self._to_warn_of)  # not on creation, which Spark repeats in other processes
+        self._to_warn_of = []
 
     def _deleted_topics(self, start: Offsets, views: Mapping[str, TopicView]) -> dict[str, TopicPositions]:
         """Report newly deleted topics and return their positions, marked as gone."""
@@ -282,6 +287,8 @@ class BaseStreamReader(DataSourceStreamReader):
         """Return the starting positions that the checkpoint lacks."""
         known = start.topics.get(view.name)
         had = {} if known is None or known.id != view.id or start == self._initial else known.partitions
+        if self.options.change_feed and start.since.get(view.name) == known:
+            had = {}  # shows that nothing has been read, so that an earlier emptying is not a loss
         return TopicPositions(view.id, {p: begin[p] for p in view.offsets if p not in had})
 
     def _resume_position(self, view: TopicView, now: PartitionOffsets, at: Position) -> Position:
@@ -320,6 +327,8 @@ class BaseStreamReader(DataSourceStreamReader):
         until = Offsets.from_json(end)
         if end.get(INITIAL) and (self._initial or self._initial_error):  # Spark asked for the start of a new query
             begin = Offsets.from_json(end[INITIAL])
+            ids = {name: topic.id for name, topic in until.topics.items()}
+            until = replace(until, since={name: at for name, at in begin.topics.items() if ids.get(name) == at.id})
         else:
             begin = Offsets.from_json(start) if until.since else self._parse_start(start)
         begin = self._renamed(begin, Offsets({name: topic for name, topic in until.topics.items() if not topic.gone}))

@@ -36,11 +36,14 @@ def group(options: SourceOptions, divided: Sequence[Divided]) -> Iterator[tuple[
 
 
 def _stays_whole(options: SourceOptions, part: Part) -> bool:
-    """Without a snapshot, each task would read all later keys. A base can move past deletes only if it is not split."""
+    """Without a snapshot, each task would read all later keys. A base can move past deletes only if it is not split.
+
+    Each task of a change feed would read all earlier keys.
+    """
     if part.current:
         return part.log is not None
     is_split = options.min_partitions or options.max_records_per_partition
-    return part.base_end is not None and bool(part.log) and not is_split
+    return (part.changes or part.base_end is not None) and bool(part.log) and not is_split
 
 
 def _limited(task: Sequence[Slice], divided: ByPartition, most: float) -> list[list[Slice]]:

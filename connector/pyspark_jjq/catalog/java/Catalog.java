@@ -4,8 +4,8 @@ import com.fasterxml.jackson.databind.JsonNode;
 import com.fasterxml.jackson.databind.node.ArrayNode;
 import com.fasterxml.jackson.databind.node.ObjectNode;
 import java.util.Arrays;
-import java.util.Collections;
 import java.util.HashMap;
+import java.util.HashSet;
 import java.util.Map;
 import java.util.Set;
 import org.apache.spark.sql.AnalysisException;
@@ -95,7 +95,7 @@ public final class Catalog implements StagingTableCatalog, SupportsNamespaces {
   // since Spark 4.3
   @Override
   public Set<String> tableStateOptionKeys() {
-    return Collections.singleton("mergeSchema");
+    return new HashSet<String>(Arrays.asList(new String[] {"mergeSchema", "readChangeFeed"}));
   }
 
   @Override
@@ -109,10 +109,11 @@ public final class Catalog implements StagingTableCatalog, SupportsNamespaces {
       }
       throw Call.refuse("version");
     }
+    ObjectNode arguments = about(id).putPOJO("options", options.asCaseSensitiveMap());
     if (context.writePrivileges().isEmpty()) {
-      return loadTable(id);
+      return loadToRead(id, arguments);
     }
-    return loadToWrite(id, about(id).putPOJO("options", options.asCaseSensitiveMap()), context.writePrivileges());
+    return loadToWrite(id, arguments, context.writePrivileges());
   }
   // end
 

@@ -1,0 +1,85 @@
+"""The option readChangeFeed. `tests/readers` compares its rows with a model."""
+
+import pytest
+from pyspark.sql.types import StructType
+
+import jjq
+from pyspark_jjq.read.legacy_stream import LegacyStreamReader
+from tests.support.readers import advance, batch, drain, rows, source, stream
+from tests.support.tables import pass_history
+
+
+@pytest.fixture
+def topic(store):
+    topic = store.create_topic("t", schema={"id": int, "n": int}, key="id", sync="none")
+    topic.push_many([{"id": 1, "n": 10}, {"id": 1, "n": 11}])
+    return topic
+
+
+def images(found):
+    return [(row["n"], row["_change_type"]) for row in found]
+
+
+def test_columns_and_metadata_surround_the_change_type(store, topic):
+    reader = batch(
+        store, readChangeFeed=True, columns="n", metadata="_offset", where="_change_type = 'update_preimage'"
+    )
+    assert [tuple(row.values()) for row in rows(reader, reader.partitions())] == [(10, "update_preimage", 1)]
+
+
+def test_repeated_micro_batch_has_the_same_rows(store, topic):
+    reader = stream(store, readChangeFeed=True, maxOffsetsPerTrigger=1)
+    start, _ = advance(reader, reader.initialOffset())
+    end, first = advance(reader, start)
+    topic.delete(1)
+    drain(reader, end)
+    again = stream(store, readChangeFeed=True)
+    assert rows(again, again.partitions(start, end)) == first
+    assert images(first) == [(10, "update_preimage"), (11, "update_postimage")]
+
+
+def test_stream_behind_the_base_stops(store, topic):
+    reader = stream(store, readChangeFeed=True, maxOffsetsPerTrigger=1)
+    at, _ = advance(reader, reader.initialOffset())
+    pass_history(store)
+    topic.delete(1)
+    with pytest.raises(jjq.DataLoss):
+        advance(reader, at)
+    assert images(advance(stream(store, readChangeFeed=True, failOnDataLoss=False), at)[1]) == [(11, "delete")]
+
+
+def test_emptying_stops_only_streams_that_have_read_the_rows(store, topic):
+    other = store.create_topic("u", schema={"id": int, "n": int})
+    old, new = (stream(store, readChangeFeed=True, subscribe="t,u") for _ in range(2))
+    before, _ = drain(old, old.initialOffset())
+    topic.empty()
+    after = new.initialOffset()
+    for each in (other, other, topic):
+        each.push({"id": 1, "n": 12})
+        after, found = advance(new, after)
+        assert images(found) == [(12, "insert")]
+    with pytest.raises(jjq.DataLoss):
+        advance(old, before)
+    legacy = LegacyStreamReader(new.options, new.rows, [topic, other])
+    end = legacy.latestOffset()
+    assert images(rows(legacy, legacy.partitions(legacy.initialOffset(), end))) == [(12, "insert")] * 3
+
+
+def test_reads_that_would_mix_up_the_images_are_refused(store, topic):
+    with pytest.raises(jjq.InvalidArgument):
+        batch(store, readChangeFeed=True, latestByKey=True)
+    feed, schema = source(store, readChangeFeed=True), StructType().add("n", "long")
+    with pytest.raises(jjq.InvalidArgument):
+        feed.reader(schema)
+    reader = feed.reader(schema.add("_change_type", "string"))
+    assert len(rows(reader, reader.partitions())) == 3
+
+
+@pytest.mark.parametrize(
+    ("where", "feed", "warnings"),
+    [("n > 1", False, 1), ("n > 1", True, 0), ("ID = 1", False, 0), ("n > 1 OR _deleted", False, 0)],
+)
+def test_filter_that_hides_deletes_warns_once(store, topic, caplog, where, feed, warnings):
+    reader = stream(store, where=where, readChangeFeed=feed, startingOffsets="earliest", maxOffsetsPerTrigger=1)
+    drain(reader, reader.initialOffset())
+    assert caplog.text.count("readChangeFeed") == warnings

@@ -33,6 +33,7 @@ MODULES = (
     "rows",
     "keyed",
     "tables",
+    "change_feed",
     "filters",
     "delta_rs",
     "files",

@@ -36,6 +36,7 @@ MEASURED = {
     "delta-columnar-stream": "a stream with and without columnar reads",
     "delta-queries": "SQL queries of a topic",
     "delta-keyed": "SQL queries and upserts of a keyed topic",
+    "delta-feed": "an upsert and a read of its change feed",
     "delta-update": "UPDATE of every row, with a 1 GB heap",
     "delta-streams": "streams from table to table",
     "delta-pipe": "JSON from a Kafka producer to a table",

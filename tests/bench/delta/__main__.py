@@ -14,6 +14,7 @@ MEASUREMENTS = {
     "delta-columnar-stream": workloads.columnar_stream,
     "delta-queries": workloads.queries,
     "delta-keyed": workloads.keyed,
+    "delta-feed": workloads.feed,
     "delta-update": workloads.update,
     "delta-streams": workloads.streams,
 }

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import itertools
+import json
 import statistics
 import tempfile
 import time
@@ -110,6 +111,34 @@ def _change(run: Run, tables: tuple[str, str], statements: list[str], rounds: in
     times = list(run.interleave(sides, rounds).values())
     assert len({session().sql(f"SELECT count(*), sum(hash(*)) FROM {each}").first() for each in tables}) == 1
     return times
+
+
+def feed(run: Run, here: Place) -> list[Row]:
+    """Both feeds must have the same images. On this Spark version, only format("jjq") reads a feed."""
+    keys, spark = run.scaled(1_000_000, 200), session()
+    topic = changes.build(here.store, "id", 10 * keys, keys)
+    here.store.maintain()
+    ours, theirs = _with_delta_copy(here, "id")
+    spark.sql(f"ALTER TABLE {theirs} SET TBLPROPERTIES (delta.enableChangeDataFeed = true)")
+    results: dict[str, list[object]] = {ours: [], theirs: []}
+
+    def upsert_and_read(table: str) -> None:
+        version, reader = 2 + len(results[table]), spark.read.option("readChangeFeed", True)
+        updates = f"SELECT id, 'new' AS name, 1D AS amount, {version}L AS version FROM range({version}, {keys}, 100, 1)"
+        if table == ours:
+            start = json.dumps({"id": topic.resolve("latest")})
+            spark.sql(f"INSERT INTO {table} {updates}")
+            frame = reader.format("jjq").load(topic="id", startingOffsets=start, **here.options)
+        else:
+            actions = "WHEN MATCHED THEN UPDATE SET * WHEN NOT MATCHED THEN INSERT *"
+            spark.sql(f"MERGE INTO {table} t USING ({updates}) u ON t.id = u.id {actions}")
+            frame = reader.format("delta").load(_delta_path(table), startingVersion=version)
+        results[table] += frame.selectExpr("count(*)", "sum(hash(id, name, amount, version, _change_type))").collect()
+
+    times = run.interleave({each: functools.partial(seconds, lambda t=each: upsert_and_read(t)) for each in results}, 5)
+    assert results[ours] == results[theirs]
+    what = f"upsert of 1% of {keys:,} keys, and a read of its change feed"
+    return [Row(what, f"{PEER}, MERGE", "s", *times.values(), at_most(0.5))]
 
 
 def update(run: Run, here: Place) -> list[Row]:

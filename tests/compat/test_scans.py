@@ -28,6 +28,8 @@ def test_an_older_broker_refuses_filters_and_its_cursors_stay_valid(tmp_path):
         for read in (store.topic("t").read, store.topic("t").table):
             with pytest.raises(jjq.InvalidArgument):
                 read(where="id = 1")
+        with pytest.raises(jjq.InvalidArgument):
+            store.topic("t").change_feed()
         found, start = [], "earliest"
         for each in (old, new, old):
             page = httpx.get(f"{each['http']}/api/topics/t/table", params={"start": start, "max": 3}).json()

@@ -171,3 +171,22 @@ def test_a_delete_without_its_marker_gets_one_warning(store, caplog, columns, wa
         micro_batch(sink(store, key="id"), {LATE_TASK: rows(1, 2, name=[None, "b"], **columns)}, batch)
     assert sum("_deleted" in each for each in caplog.messages) == warnings
     assert store.topic("t").table()["id"].to_pylist() == live
+
+
+def test_batch_with_a_topic_column_is_a_repeat_after_a_correction_but_not_a_recreation(store):
+    def write(batch):
+        micro_batch(sink(store, topic=None), [pa.record_batch({"topic": ["a", "b"], "value": [b"x", b"y"]})], batch)
+
+    for name in "ab":
+        store.create_topic(name)
+    for batch in range(2):
+        write(batch)
+        draft = store.draft_topic("a", mode="overwrite")
+        draft.push(b"corrected")
+        store.swap_topic(draft)
+        write(batch)
+        assert [store.topic(name).describe()["records"] for name in "ab"] == [1, batch + 1]
+    store.delete_topic("a")
+    store.create_topic("a")
+    with pytest.raises(jjq.WriterConflict):
+        write(1)

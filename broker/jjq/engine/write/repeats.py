@@ -9,7 +9,7 @@ from jjq.base.checks import counted
 from jjq.base.run_ids import RunId
 from jjq.catalog.rows import Positions
 from jjq.catalog.writers import BatchRecord, batch_record, last_batches, reset_advice, topic_ids_in
-from jjq.errors import Hint, WriterConflict
+from jjq.errors import Hint, TopicDeleted, WriterConflict
 from jjq.model import Commit
 from jjq.storage.context import Context
 
@@ -125,10 +125,21 @@ def _under_current_names(context: Context, request: CommitRequest, record: Batch
     for topic_id, name in names.items():
         if name not in known or topic_id in record.topic_ids.values():
             continue
+        if RunId.parse(request.run_id).is_micro_batch and _has_replaced(context, topic_id, record.topic_ids.get(name)):
+            continue
         # Older versions and a rebuilt catalog have no IDs.
         if name in record.topic_ids or context.topic_row(topic_id).created_at > record.updated_at:
             raise _not_in_topic(request, name)
     return {names.get(record.topic_ids.get(name, ""), name): spans for name, spans in known.items()}
+
+
+def _has_replaced(context: Context, topic_id: str, former: str | None) -> bool:
+    """Whether a topic is a correction of a former one. A batch with a `topic` column records no origins."""
+    origin = context.topic_row(topic_id).origin
+    try:
+        return former is not None and (former == origin or context.topic_row(former).origin == origin)
+    except TopicDeleted:
+        return False
 
 
 def _check_rows(request: CommitRequest, known: Positions) -> None:

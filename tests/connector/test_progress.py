@@ -5,7 +5,7 @@ import logging
 import pytest
 
 import jjq
-from tests.support.readers import ALL, advance, json_round_trip, number, stream
+from tests.support.readers import ALL, advance, drain, json_round_trip, number, stream
 
 
 def test_two_queries_with_one_subscriber_are_warned_once_each(
@@ -68,3 +68,14 @@ def test_asynchronous_progress_protects_new_topics_and_replayed_batches(store: j
     restarted.partitions(start, end)
     restarted.latestOffset(end, ALL)
     assert store.subscriber("q:t1").positions() == {0: 0}
+
+
+@pytest.mark.parametrize("kept", ["a", "b"])
+def test_subscriber_ignores_a_topic_that_the_query_no_longer_reads(store: jjq.Store, kept: str) -> None:
+    for name in "ab":
+        store.create_topic(name).push_many(number(2))
+    both = stream(store, subscribe="a,b", subscriber="q", startingOffsets="earliest")
+    at, _ = drain(both, both.initialOffset())
+    store.topic(kept).push(b"new")
+    drain(stream(store, subscribe=kept, subscriber="q"), at)
+    assert store.subscriber("q").positions() == {0: 3}

@@ -79,7 +79,7 @@ class Follower:
     """
 
     def __init__(self, path: str, name: str, selection: Selection) -> None:
-        self._path, self._name = path, name
+        self._path, self._name, self._selection = path, name, selection
         self._single_topic = selection.pattern is None and len(selection.names) == 1
         self._subscribers: dict[str, Subscriber] = {}  # by topic id
         self._at: dict[str, TopicPositions] = {}
@@ -92,7 +92,7 @@ class Follower:
         Raises StoreReadOnly, or InvalidArgument if a subscriber belongs to another topic.
         """
         for topic, positions in at.topics.items():
-            if positions.gone or self._at.get(topic) == positions:
+            if positions.gone or not self._selection.wants(topic) or self._at.get(topic) == positions:
                 continue
             try:
                 self._move(topic, positions)

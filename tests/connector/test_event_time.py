@@ -244,3 +244,35 @@ def test_plain_limit_warns_once_of_older_unread_records(store, caplog, order, se
     replay(ordered(store, eventTimeOrder=None))
     advised = [record.args[-1] for record in caplog.records if record.module == "disorder"]
     assert advised == ([] if order in ("sorted", "nulls") else ["at"])
+
+
+@pytest.mark.parametrize(("later", "expected"), [(0, []), (10_000 * MINUTE, ["at"])])
+def test_warning_samples_every_topic_of_a_large_backlog(store, caplog, monkeypatch, later, expected):
+    size = load(store, [START] * 1000, "a", sealed=0).describe()["bytes"]
+    load(store, [START + later] * 1000, "b", sealed=0)
+    monkeypatch.setattr("pyspark_jjq.read.event_time.disorder._BYTES", size * 3 // 4)
+    replay(ordered(store, subscribe="a,b", eventTimeOrder=None))
+    assert [record.args[-1] for record in caplog.records if record.module == "disorder"] == expected
+
+
+@pytest.mark.parametrize("fewer", [{"subscribe": "a"}, {"assign": '{"a":[0,1],"b":[0]}'}])
+def test_partitions_can_be_removed_only_after_their_backlog(store, fewer):
+    load(store, SORTED[:1000], "a")
+    load(store, SORTED[:1000], "b", first=1000)
+    reader = ordered(store, subscribe="a,b")
+    start, first = advance(reader, reader.initialOffset())
+    with pytest.raises(jjq.InvalidArgument):
+        advance(ordered(store, **fewer), start)
+    end, rest = drain(ordered(store, subscribe="a,b"), start)
+    store.topic("a").push({"id": 2000})
+    store.topic("b").push({"id": -1}, partition=1)
+    assert ids([first, *rest, *drain(ordered(store, **fewer), end)[1]]) == list(range(2001))
+
+
+def test_deleted_topic_can_be_removed_during_a_replay(store):
+    load(store, SORTED[:1000], "a")
+    load(store, SORTED[1000:2000], "b", first=1000)
+    reader = ordered(store, subscribe="a,b")
+    start, first = advance(reader, reader.initialOffset())
+    store.delete_topic("b")
+    assert ids([first, *drain(ordered(store, subscribe="a", failOnDataLoss=False), start)[1]]) == list(range(1000))

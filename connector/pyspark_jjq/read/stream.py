@@ -29,7 +29,7 @@ from pyspark_jjq.read.reader import (
     read_slices,
 )
 from pyspark_jjq.read.rows import Rows
-from pyspark_jjq.read.stream_losses import StreamLosses
+from pyspark_jjq.read.stream_losses import StreamLosses, current_name
 from pyspark_jjq.stores import (
     TopicView,
     find_topic,
@@ -141,9 +141,26 @@ class BaseStreamReader(DataSourceStreamReader):
         if start.backlog is None:
             return self._admit(start, views, limited)
         until = Offsets(start.backlog.until)
+        self._check_backlog_selected(start, until)
         if limited and self._limits.has_maximum:  # also if the option was removed
             return self._batches.replay(start, until, start.backlog).advance(start.backlog)
         return self._admit(until, views, limited=False)
+
+    def _check_backlog_selected(self, start: Offsets, until: Offsets) -> None:
+        """Refuse to remove a partition that is read up to a time, because no offset could record its position."""
+        selection = self.options.selection
+        for name, topic in until.topics.items():
+            at = start.topics[name].partitions
+            unread = {p for p, end in topic.partitions.items() if at.get(p) != end}
+            if selection.wants(name):
+                unread -= set(selection.assigned[name] if selection.assigned else unread)
+            if unread and current_name(self.options.path, topic.id) is not None:
+                raise InvalidArgument(
+                    f"eventTimeOrder has not finished the backlog of topic {name!r}, partition {min(unread)}, which "
+                    "this source no longer selects; select it until the query has caught up, or use a new checkpoint "
+                    "and a new target",
+                    option="eventTimeOrder",
+                )
 
     def _renamed(self, start: Offsets, current: Offsets) -> Offsets:
         """Follow topics by their IDs, and report those whose names another topic of the checkpoint has taken."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import logging
 import math
 import time
@@ -23,6 +24,7 @@ Planned = Iterable[tuple[Topic, Sequence[Sequence[Slice]]]]
 _HOUR_US = 3600 * 10**6  # what counts as far older; a source does not know the watermark's delay
 # The effort for one backlog: the files whose statistics are fetched, and the bytes that are read for finer blocks.
 _FILES, _BYTES, _PARTS = 256, 16 << 20, 64
+_SAMPLES = 32  # the most places to read in a backlog that exceeds those bytes
 _PAUSE_S = 60  # between two surveys, for a stream that is always a little behind
 
 
@@ -70,18 +72,26 @@ class Disorder:
         step = 1 + sum(len(own) for _, partitions in topics for own in partitions) // _FILES
         shared = set.intersection(*(_time_columns(topic) for topic, _ in topics)) if topics else set()
         for column in shared:
-            room, found = _BYTES, list[Block]()
-            for topic, partitions in topics:
-                times, small = TopicTimes(topic, column), []
-                for block in times.blocks([own[::step] for own in partitions]):
-                    if block.high - block.low > _HOUR_US and block.piece.bytes <= room:
-                        small.append(block)
-                        room -= block.piece.bytes
-                    else:
-                        found.append(block)
-                for block, values in times.read(small):
+            times = {topic.id: TopicTimes(topic, column) for topic, _ in topics}
+            found = [
+                block
+                for topic, partitions in topics
+                for block in times[topic.id].blocks([own[::step] for own in partitions])
+            ]
+            sample = _sample([block for block in found if block.high - block.low > _HOUR_US])
+            for topic_id, blocks in itertools.groupby(sample, key=lambda block: block.piece.topic_id):
+                for block, values in times[topic_id].read(list(blocks)):
                     found += () if values is None else block.split(values, -(-block.rows // _PARTS))
             self._blocks[column] = [block for block in found if block.low != NULL_TIME]
+
+
+def _sample(blocks: Sequence[Block]) -> Sequence[Block]:
+    """Spread the bytes to read over the whole backlog, as the first records of evenly spaced blocks."""
+    if sum(block.piece.bytes for block in blocks) <= _BYTES:
+        return blocks
+    pieces = [block.piece for block in blocks[:: 1 + len(blocks) // _SAMPLES]]
+    share = _BYTES / max(_BYTES, sum(piece.bytes for piece in pieces))
+    return [Block(each.part(each.start, each.start + math.ceil((each.end - each.start) * share))) for each in pieces]
 
 
 def _time_columns(topic: Topic) -> set[str]:

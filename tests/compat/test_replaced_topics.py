@@ -8,7 +8,7 @@ import sys
 import pytest
 
 import jjq
-from tests.compat.harness import RELEASES, V0_1, V0_3, V0_4, broker
+from tests.compat.harness import RELEASES, V0_1, V0_3, V0_4, V0_5, broker
 from tests.support.cold import values
 from tests.support.stores import assert_intact
 
@@ -102,3 +102,16 @@ def test_a_repair_by_a_release_keeps_both_topics(tmp_path):
     with jjq.open(tmp_path, maintenance=False) as store:
         assert values(store.topic("t")) == [b"new"]
         assert values(store.revert_topic("t", force=True)) == [b"old"]
+
+
+@pytest.mark.exhaustive
+def test_an_older_broker_refuses_the_copies_that_it_cannot_keep_intact(tmp_path):
+    with broker(tmp_path, release=V0_5) as served, jjq.connect(served["flight"]) as store:
+        for name in ("broker", "producer"):
+            store.create_topic(name, schema={"n": int}, timestamps=name).push_many([{"n": 1}, {"n": 2}])
+        point = jjq.ReadPoint.of(store.topic("producer"))
+        assert store.delete_rows("producer", "n = 1") == 1
+        for call in (lambda: store.delete_rows("broker", "n = 1"), lambda: store.restore_topic("producer", point)):
+            with pytest.raises(jjq.InvalidArgument):
+                call()
+        assert [topic.describe()["records"] for topic in store.topics()] == [2, 1]

@@ -122,3 +122,17 @@ def test_an_http_commit_cannot_undo_a_seek(broker, local):
     assert offsets == [0, 1]
     assert http(broker, "POST", f"{path}/commit", {"next": fresh})[0] == 200
     assert operator.positions() == {0: 2}
+
+
+def test_a_correction_needs_the_rights_of_its_reads_and_writes(local, remote):
+    for name, key in [("jobs-keyed", "n"), ("ledger-keyed", "n"), ("jobs-plain", None), ("ledger-plain", None)]:
+        topic = local.create_topic(name, schema=NARROW, key=key)
+        topic.push({"n": 1})
+        for call, argument in [
+            (remote.delete_rows, "n = 1"),
+            (remote.overwrite_topic, []),
+            (remote.restore_topic, {0: 0}),
+        ]:
+            with pytest.raises(jjq.Forbidden):
+                call(name, argument)
+        assert topic.describe()["records"] == 1

@@ -19,7 +19,7 @@ from jjq.base.checks import short_repr
 from jjq.base.clock import format_duration, iso
 from jjq.columns import compute as pc
 from jjq.columns.declared_key import DELETED, without_deleted
-from jjq.errors import DataLoss, InvalidArgument
+from jjq.errors import DataLoss, InvalidArgument, TopicDeleted
 from jjq.format.sealed import rebatch
 from jjq.model import SWAP, PartitionOffsets, StagedFile, visible_name
 from jjq.reports import Progress, no_progress
@@ -34,9 +34,16 @@ class _Replaced(Topic):
 
     def __init__(self, topic: Topic) -> None:
         super().__init__(topic._log, topic.row)
+        try:
+            self.segments(0)
+        except TopicDeleted:  # the swap of such a broker would not keep this topic's large objects
+            self.refresh()
+            raise InvalidArgument("this broker is too old to restore from a replaced topic; upgrade it") from None
         self._offsets = []
-        for partition, end in enumerate(self.past_state(self.row.named_at + 1).ends):
-            slices = self.plan(partition, 0, end, skip_lost=True)
+        ends = self.past_state(self.row.named_at + 1).ends
+        intact = self._log.plan_intact({partition: (0, end) for partition, end in enumerate(ends) if end})
+        for partition, end in enumerate(ends):
+            slices = intact.get(partition) or self.plan(partition, 0, end, skip_lost=True)
             start, lineage = (slices[0].start, slices[0].lineage) if slices else (end, 0)
             self._offsets.append(PartitionOffsets(partition, start, end, lineage))
 

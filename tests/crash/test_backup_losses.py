@@ -7,6 +7,7 @@ import pytest
 
 import jjq
 from jjq.recovery import backup, repair, restore_backup
+from jjq.recovery import restore as restore_cold
 from tests.crash.losing import lose_catalog
 from tests.support.cold import maintain
 from tests.support.stores import assert_intact, flip, paths, tables
@@ -118,6 +119,65 @@ def test_records_written_between_two_restores_of_one_backup_are_kept(path, copy,
     go_back(path, place / "older")
     load(path)
     assert refused_range(path, copy) == lost
+
+
+@pytest.mark.parametrize("accident", ["repair", "restore", "cold restore"])
+def test_correction_does_not_hide_an_earlier_loss(path, copy, place, accident):
+    if accident == "cold restore":
+        with jjq.open(path, maintenance=False) as store:
+            store.set_cold_store(place / "bucket")
+            maintain(store)
+    backup(path, place / "older")
+    saved = paths(path, "*.arrow")
+    load(path)
+    backup(path, copy)
+    if accident == "repair":
+        (new,) = set(paths(path, "*.arrow")) - set(saved)
+        new.write_bytes(bytes(100))
+        repair(path)
+    elif accident == "restore":
+        go_back(path, place / "older")
+    else:
+        go_back(path, place / "bucket", restore_cold)
+    with jjq.open(path, maintenance=False) as store:
+        store.overwrite_topic("t", store.topic("t").read(end={0: 1000}).read_all())
+        store.erase_replaced("t")
+    backup(path, place / "older")
+    assert refused_range(path, copy) == ("t", 1000, 2000)
+
+
+def test_topic_that_a_restore_turned_back_into_a_draft_is_kept(path, copy, place):
+    with jjq.open(path, maintenance=False) as store:
+        (draft := store.draft_topic("t", mode="overwrite")).push({"n": 1})
+        backup(store, place / "older")
+        store.swap_topic(draft)
+    backup(path, copy)
+    go_back(path, place / "older")
+    assert refused_range(path, copy) == ("t", 0, 1)
+
+
+def test_large_object_that_was_lost_with_the_catalog_is_kept(path, copy):
+    with jjq.open(path, maintenance=False) as store:
+        topic = store.create_topic("files")
+        for data in (b"trimmed", b"lost"):
+            topic.push_file(data)
+        backup(store, copy)
+    shutil.rmtree(path / "objects")
+    lose_catalog(path)
+    repair(path)
+    with jjq.open(path, maintenance=False) as store:
+        store.topic("files").trim(1)
+    assert refused_range(path, copy) == ("files", 1, 2)
+
+
+def test_cold_restore_accepts_the_root_of_a_new_disk(path, place):
+    with jjq.open(path, maintenance=False) as store:
+        store.set_cold_store(place / "bucket")
+        maintain(store)
+    (place / "disk" / "lost+found").mkdir(mode=0, parents=True)
+    restore_cold(place / "bucket", place / "disk")
+    (place / "disk" / "lost+found").rmdir()
+    assert records(place / "disk") == records(path)
 
 
 @pytest.mark.parametrize("earlier", ["nothing", "restore", "rebuild"])

@@ -34,6 +34,9 @@ SELECT 1 FROM object_references WHERE topic_id = :topic_id LIMIT 1
 -- name: topics_of_object
 SELECT DISTINCT topic_id FROM object_references WHERE hash = :hash
 
+-- name: records_of_object
+SELECT topic_id, partition, record_offset FROM object_references WHERE hash = :hash AND record_offset >= 0
+
 -- name: drop_passed_references
 DELETE FROM object_references WHERE record_offset >= 0 AND record_offset < COALESCE(
 (SELECT p.start_offset FROM partitions p WHERE p.topic_id = object_references.topic_id

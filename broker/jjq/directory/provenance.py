@@ -14,11 +14,14 @@ from jjq.directory.outdated import end_of
 
 ENDS = "backup"  # the key in a copy's `meta` of the end offsets that were copied
 _EVENTS = "provenance"
-COPIED, REBUILT, LOST = "copied", "rebuilt", "lost"
+COPIED, REBUILT, LOST, RESUMED = "copied", "rebuilt", "lost", "resumed"
 
 
 class Event(NamedTuple):
-    """`subject` is the key of the partition that LOST `[start, end)`, or the IDs of the topics in a REBUILT catalog."""
+    """`subject` is the key of the partition that LOST `[start, end)`, or the IDs of the topics in a REBUILT catalog.
+
+    After a rebuild, each partition RESUMED at `start`.
+    """
 
     kind: str
     at: int
@@ -47,7 +50,7 @@ def record_copy(source: Path, catalog: Catalog) -> None:
     record(catalog, (Event(COPIED, time) for time in times))
 
 
-def record_rebuild(catalog: Catalog, older: Catalog | None, *, is_current: bool) -> None:
+def record_rebuild(root: Path, catalog: Catalog, older: Catalog | None, *, is_current: bool) -> None:
     """Whatever a rebuilt catalog lacks counts as lost, unless the `older` one shows that it was deleted."""
     now, added, starts = catalog.driver.now_us(), set[Event](), {}
     if older is not None:
@@ -64,6 +67,7 @@ def record_rebuild(catalog: Catalog, older: Catalog | None, *, is_current: bool)
         key = row.topic_id, row.partition
         if (start := starts.get(key, 0)) < (end := bases.get(key, row.start_offset)):
             added.add(Event(LOST, now, layout.partition_key(*key), start, end))
+        added.add(Event(RESUMED, now, layout.partition_key(*key), end_of(root, catalog, row, recover=False)))
     record(catalog, added)
 
 

@@ -6,11 +6,12 @@ import shlex
 from collections.abc import Iterator
 from pathlib import Path
 
-from jjq.base.names import is_hidden, is_replaced, visible_name
+from jjq.base.names import DRAFT, visible_name
 from jjq.catalog.base import Catalog
 from jjq.catalog.rows import PartitionRow
+from jjq.catalog.snapshot_rows import KEPT
 from jjq.directory import layout, provenance
-from jjq.directory.provenance import COPIED, REBUILT, Event
+from jjq.directory.provenance import COPIED, REBUILT, RESUMED, Event
 from jjq.errors import DataLoss, Hint
 from jjq.model import TopicRow
 from jjq.storage.reader import LOST
@@ -40,24 +41,52 @@ def refuse_losses(path: Path, previous: Catalog, catalog: Catalog, ends: dict[st
 
 def _losses(previous: Catalog, catalog: Catalog, ends: dict[str, int]) -> Iterator[tuple[str, int, int, int]]:
     known, events, copied = provenance.events(previous), provenance.events(catalog), provenance.copied_ends(previous)
+    gaps: dict[str, list[_Range]] = {}
+    resumed: dict[str, int] = {}  # where the store continued after an accident
     if _was_restored(events - known):  # the store's later records are not those of the backup
-        restored = provenance.copied_ends(catalog)
-        ends = {key: min(end, restored.get(key, 0)) for key, end in ends.items()}
+        resumed = provenance.copied_ends(catalog)
+        ends = {key: min(end, resumed.get(key, 0)) for key, end in ends.items()}
+    for event in events - known:
+        if event.kind == provenance.LOST:
+            gaps.setdefault(event.subject, []).append((event.start, event.end))
+        elif event.kind == RESUMED:
+            resumed[event.subject] = min(event.start, resumed.get(event.subject, event.start))
+    if any(event.kind == REBUILT for event in events - known):
+        for key, offset in _without_objects(previous, catalog):
+            gaps.setdefault(key, []).append((offset, offset + 1))
+    origins = {topic.origin for topic in catalog.topics()}
     ephemeral = {name for name, _ in previous.ephemeral_topics()}
     for topic in previous.topics():
-        is_deleted = catalog.topic_by_id(topic.id) is None and not _is_forgotten(topic, known, events)
-        if is_deleted or (is_hidden(topic.name) and not is_replaced(topic.name)) or topic.name in ephemeral:
+        current = catalog.topic_by_id(topic.id)
+        is_deleted = current is None and not _is_forgotten(topic, known, events)
+        if (is_deleted and topic.origin not in origins) or topic.name.startswith(DRAFT) or topic.name in ephemeral:
             continue
         for row in previous.partitions(topic.id):
             key = layout.partition_key(topic.id, row.partition)
             end = copied.get(key, 0)
-            lost = [(event.start, event.end) for event in events - known if event.subject == key]
-            lost += _missing(previous, catalog, row, ends[key], end) if key in ends else [(0, end)]
+            lost = gaps.get(key, [])
+            if is_deleted:  # a correction has replaced it, and could not copy what was already lost
+                lost.append((resumed.get(key, end), end))
+            elif current is None or current.name.startswith(DRAFT) or key not in ends:
+                lost.append((0, end))
+            else:
+                lost += _missing(previous, catalog, row, ends[key], end)
             if lost:
                 for held_start, held_end in _held(previous, row, end):
                     overlaps = sorted((max(first, held_start), min(last, held_end)) for first, last in lost)
                     name = visible_name(topic.name)
                     yield from ((name, row.partition, first, last) for first, last in overlaps if first < last)
+
+
+def _without_objects(previous: Catalog, catalog: Catalog) -> Iterator[tuple[str, int]]:
+    """The partition keys and offsets of the store's records whose large objects only the backup has."""
+    starts = {(row.topic_id, row.partition): row.start_offset for _, row in catalog.partitions_by_topic()}
+    starts |= {(base.topic_id, base.partition): base.start for base in catalog.snapshots.bases()}
+    for digest, *_ in previous.objects.all():
+        if not catalog.objects.has(digest):
+            for topic_id, partition, offset in previous.driver.rows("records_of_object", hash=digest):
+                if offset % KEPT >= starts.get((topic_id, partition), 0):
+                    yield layout.partition_key(topic_id, partition), offset % KEPT
 
 
 def _is_forgotten(topic: TopicRow, known: set[Event], events: set[Event]) -> bool:

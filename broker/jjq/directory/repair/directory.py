@@ -115,7 +115,7 @@ class DirectoryRepair:
             # A topic known only to the backup may have been deleted since, unless all topics are missing.
             Rebuild(self.root, older, older if topics_lost else readable, self.report, boot_id()).into(Catalog(driver))
             self._restore_cold_store(Catalog(driver), older)
-            provenance.record_rebuild(Catalog(driver), next(iter(older), None), is_current=bool(readable))
+            provenance.record_rebuild(self.root, Catalog(driver), next(iter(older), None), is_current=bool(readable))
             if not readable:
                 self.report.notes.append(self._consumer_note(backup))
                 if self._stand_ins:

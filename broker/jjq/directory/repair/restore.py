@@ -29,7 +29,7 @@ Body = dict[str, Any]
 
 def restore(url: object, root: Path, progress: Progress | None, adopt: bool) -> RestoreReport:
     """See `jjq.recovery.restore`."""
-    if root.exists() and (not root.is_dir() or any(root.iterdir())):
+    if root.exists() and (not root.is_dir() or any(each.name != layout.LOST_AND_FOUND for each in root.iterdir())):
         raise InvalidArgument(f"{root} is not an empty directory; restore to a new one")
     settings = _find_store(object_url.check_url(url))
     report = RestoreReport(str(root), adopted=adopt)

@@ -30,6 +30,15 @@ def test_create_with_a_key(front, key, declared):
     assert front.code("POST", "/api/topics", json=body | {"name": "u", "key": "other"})[1] == "schema_mismatch"
 
 
+def test_change_feed_is_an_arrow_stream(front, users):
+    users.push({"id": 1, "name": "Ann"})
+    users.delete(1)
+    path = "/api/topics/t/records?change_feed=true&columns=name"
+    found = pa.ipc.open_stream(front.client.get(path, headers=ARROW).content).read_all()
+    assert found.to_pydict() == {"name": ["Ann", "Ann"], "_change_type": ["insert", "delete"]}
+    assert front.code("GET", path)[0] == front.code("GET", f"{path}&latest_by_key=true", headers=ARROW)[0] == 400
+
+
 def test_rows_and_deletes_in_every_body_format(front, users):
     path = "/api/topics/t/records"
     front.json("POST", path, json={"records": [{"value": {"id": n, "name": "old"}} for n in range(7)]})

@@ -55,6 +55,7 @@ START = query("start", _STARTS, default="earliest")
         query("metadata", "Arrow only: any of _topic, _partition, _offset, _timestamp, _key and _headers."),
         query("where", "Arrow only: a SQL predicate that the rows must match."),
         query("latest_by_key", "Arrow only: return the latest record of each key, without deleted keys.", bool),
+        query("change_feed", "Arrow only: return how the records changed the table, with `_change_type`.", bool),
     ],
     returns={JSON: PAGE, ARROW: BINARY},
 )
@@ -63,7 +64,11 @@ async def read_records(request: Request) -> Any:
     topic = await request.run(request.topic)
     if request.accepts(ARROW):
         return await _read_arrow(request, topic)
-    only_arrow = [name for name in ("end", "columns", "metadata", "on_data_loss", "where") if given[name] is not None]
+    only_arrow = [
+        name
+        for name in ("end", "columns", "metadata", "on_data_loss", "where", "change_feed")
+        if given[name] is not None
+    ]
     if only_arrow:
         raise RequestError(f"{only_arrow[0]} applies only to Arrow streams; send Accept: {ARROW}")
     if given["latest_by_key"]:
@@ -184,8 +189,13 @@ async def _read_arrow(request: Request, topic: Topic) -> StreamingResponse:
     given = request.arguments
     if given["max"] is not None or given["timeout"] is not None:
         raise RequestError("max and timeout do not apply to Arrow streams; use `start` and `end`")
+    if given["change_feed"] and given["latest_by_key"]:
+        raise RequestError("change_feed cannot be combined with latest_by_key; remove one of them")
+    method: Callable[..., pa.RecordBatchReader] = functools.partial(
+        topic.read, latest_by_key=bool(given["latest_by_key"])
+    )
     read = functools.partial(
-        topic.read,
+        topic.change_feed if given["change_feed"] else method,
         await request.run(checked_start, given["start"] or "earliest", lambda: topic),
         await request.run(checked_start, given["end"] or "latest", lambda: topic),
         columns=names_in(given["columns"]),
@@ -193,10 +203,9 @@ async def _read_arrow(request: Request, topic: Topic) -> StreamingResponse:
         partitions=None if given["partition"] is None else [given["partition"]],
         on_data_loss=given["on_data_loss"] or "error",
         where=given["where"],
-        latest_by_key=bool(given["latest_by_key"]),
     )
     reader = await request.run(read)
-    if not given["latest_by_key"]:
+    if not (given["latest_by_key"] or given["change_feed"]):
         await request.run(_note_omitted_base, request, topic, given["start"] or "earliest", given["partition"])
     # Permission can be revoked during a long read.
     check = functools.partial(request.allow, "read", topic.name)

@@ -134,3 +134,24 @@ def test_write_just_before_the_swap_is_not_lost(store, monkeypatch, writer):
     store.run_pipes()
     store.cancel_rebuild("table")
     assert (seen, drafts(store)) == ([[1, 2]] * (2 if writer == "pipe" else 1), [])
+
+
+@pytest.mark.embedded
+@pytest.mark.parametrize("retention", [None, "365 days"])
+def test_trimmed_rows_would_return(store, retention):
+    piped(store, {"id": 1}, {"id": 2})
+    store.alter_topic("table", retention=retention)
+    store.topic("table").trim({0: 1})
+    needs_consent(store)
+    assert column(store) == [1, 2]
+
+
+@pytest.mark.embedded
+@pytest.mark.parametrize("settings", [{"timezone": "Europe/Paris"}, {"schema": {"at": "timestamp_ntz"}}])
+def test_new_zone_or_type_moves_times_only_by_hours(store, settings):
+    piped(store, {"at": 1767261600}, {"at": "2026-01-01T09:00:00"}, schema=AT, epoch_unit="s")
+    store.rebuild_pipe("table", timezone="Asia/Tokyo")
+    assert [each.hour for each in column(store, "at")] == [10, 0]
+    store.alter_pipe("table", epoch_unit="ms")
+    needs_consent(store, **settings)
+    assert column(store, "at")[0].year == 1970

@@ -26,7 +26,7 @@ from jjq.storage.context import Context
 
 _PARTITION, _OFFSET = _POSITION = SOURCE.names[1:]
 _OFFSET_BITS = 48
-_RETENTION = ("retention_us", "retention_bytes", "retention_segments", "max_records", "history_us")
+_ZONE_DAYS = 2  # UTC offsets differ by up to 26 hours, which can move a date this far
 _PASS_BYTES = 64 << 20  # of each table in memory at a time
 
 
@@ -48,6 +48,22 @@ class Output(NamedTuple):
             for topic in (self.table, self.letters)
         )
         return {"rows": rows, "dead": dead, "columns": {name: str(kind) for name, kind in self.columns.items()}}
+
+
+class _Requested(NamedTuple):
+    """The settings of a column that the rebuild itself changes."""
+
+    retyped: bool
+    zone: bool
+    unit: bool
+
+    def explains(self, old: Any, new: Any) -> bool:
+        if self.unit and isinstance(old, date | timedelta):
+            return True
+        if isinstance(old, date) and isinstance(new, date):
+            return (self.retyped or self.zone) and abs(old.toordinal() - new.toordinal()) <= _ZONE_DAYS
+        # The parts of a struct or list are compared one by one.
+        return self.retyped and not (type(old) is type(new) and isinstance(old, dict | list | tuple))
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,10 +108,9 @@ class Comparison:
         return pc.or_(pc.greater_equal(rows[_OFFSET], ends), pc.is_in(_origins(rows), letters))
 
     def _may_have_removed_rows(self, old: Topic) -> bool:
-        """If not, further rows are from before the pipe's `start`, or have expired and will do so again."""
-        offsets, config = old.offsets(), old.config.to_dict()
-        expires = old.key or any(value for name, value in config.items() if name in _RETENTION)
-        is_trimmed = EMPTIED in old.row.config or (not expires and any(each.start for each in offsets))
+        """If not, further rows are from before the pipe's `start`. Expired rows would get a new lifetime."""
+        offsets = old.offsets()
+        is_trimmed = EMPTIED in old.row.config or (not old.key and any(each.start for each in offsets))
         return is_trimmed or sum(each.end for each in offsets) != sum(at.rows for at in self.progress.values())
 
     def _lost_rows(self, old: Topic, new: Topic, missing: pa.Table, letters: pa.Array) -> int:
@@ -112,7 +127,7 @@ class Comparison:
         """Counts the values that differ, by column, unless the rebuild's own settings ask for that."""
         old, new, found = self.old.settings, self.new.settings, Counter[str]()
         # Without an epoch unit no number became a time, so a first unit explains no change.
-        moves_times = old.timezone != new.timezone or old.epoch_unit not in (None, new.epoch_unit)
+        has_new_unit = old.epoch_unit not in (None, new.epoch_unit)
         declared = {field.name.lower(): field.type for field in declared_columns(new)}
         names = {name.lower(): name for name in after.column_names}
         rescued = before[RESCUED.name] if RESCUED.name in before.column_names else pa.nulls(len(before))
@@ -120,9 +135,9 @@ class Comparison:
             if name.lower() not in names or before[name].equals(values := after[names[name.lower()]]):
                 continue
             is_retyped = kind != values.type and declared.get(name.lower(), kind) != kind
-            free = (object,) if is_retyped else (date, timedelta) if moves_times else ()
+            requested = _Requested(is_retyped, old.timezone != new.timezone, has_new_unit)
             rows = zip(before[name].to_pylist(), values.to_pylist(), rescued.is_valid().to_pylist(), strict=True)
-            found[name] = sum(not _is_kept(*row, free) for row in rows)
+            found[name] = sum(not _is_kept(*row, requested) for row in rows)
         return found
 
     def _letters(self, topic: Topic | None) -> pa.Table:
@@ -178,20 +193,22 @@ def _ranges(*topics: Topic) -> list[str | None]:
     return [f"{_OFFSET} IS NULL OR {_OFFSET} < {cuts[0]}", *between, f"{_OFFSET} >= {cuts[-1]}"]
 
 
-def _is_kept(old: Any, new: Any, was_rescued: bool, free: tuple[type, ...]) -> bool:
-    """Values of the `free` types may change. A null may only be filled in a row that had rescued values."""
+def _is_kept(old: Any, new: Any, was_rescued: bool, requested: _Requested) -> bool:
+    """A null may only be filled in a row that had rescued values."""
     if old is None or new is None:
         return old is None and (new is None or was_rescued)
-    if isinstance(old, free) or old == new:
+    if old == new or requested.explains(old, new):
         return True
     if dict in (type(old), type(new)):  # an object can be a struct in one table and a map in the other
         try:
             old, new = ({name.lower(): value for name, value in dict(each).items()} for each in (old, new))
         except (TypeError, ValueError, AttributeError):
             return False
-        return all(_is_kept(old.get(name), new.get(name), was_rescued, free) for name in old | new)
+        return all(_is_kept(old.get(name), new.get(name), was_rescued, requested) for name in old | new)
     if isinstance(old, list | tuple) and isinstance(new, list | tuple):
-        return len(old) == len(new) and all(_is_kept(*pair, was_rescued, free) for pair in zip(old, new, strict=True))
+        return len(old) == len(new) and all(
+            _is_kept(*pair, was_rescued, requested) for pair in zip(old, new, strict=True)
+        )
     if {type(old), type(new)} <= {float, Decimal}:
         return str(old) == str(new) or Decimal(str(old)) == Decimal(str(new))  # NaN equals only as text
     return False

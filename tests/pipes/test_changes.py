@@ -7,6 +7,7 @@ import pyarrow as pa
 import pytest
 
 import jjq
+from jjq.decoding.names import SOURCE
 from jjq.engine import swap
 from jjq.engine.pipes.runner import running
 from jjq.recovery import repair
@@ -351,3 +352,15 @@ def test_declarations_and_positions_outlast_a_pipe_and_a_revert(store):
     store.revert_topic("table", force=True)
     store.create_pipe("orders", "table")
     assert (progress(store)[2], column(store)) == (1, ["1", "2", "3"])
+
+
+@pytest.mark.embedded
+def test_table_of_an_earlier_version_does_not_guess_a_time_zone(store):
+    zoned, local = "2026-01-01T10:00:00Z", "2026-01-01T11:00:00"
+    columns = {"seen": "timestamp", "inner": "struct<seen: timestamp>"}  # inferred, but not marked as such
+    store.create_topic("table", schema=AT | columns | dict(zip(SOURCE.names, SOURCE.types, strict=True)))
+    piped(store, {"at": local, "seen": zoned}, {"seen": local}, {"inner": {"seen": local}}, schema=AT)
+    assert ([each and each.hour for each in column(store, "at")], store.pipe("table").dead) == ([11], 2)
+    store.create_pipe("table.dead", "table", timezone="Europe/Paris")
+    store.run_pipes()
+    assert [each and each.hour for each in column(store, "seen")] == [10, 10, None]

@@ -18,7 +18,8 @@ from jjq.columns import compute as pc
 from jjq.columns.declared_key import DELETED, KeyFormat, declare, declare_sequence
 from jjq.columns.evolution import holds, schema_from_text, schema_to_text
 from jjq.columns.headers import headers_array
-from jjq.columns.schema import match_names
+from jjq.columns.provisional import innermost, is_inferred, leaves, marked, replaced
+from jjq.columns.schema import TIMESTAMP, match_names
 from jjq.config import MAX_RECORD_BYTES, TopicConfig, check_partitions, normalise
 from jjq.debezium.placeholder import Placeholder
 from jjq.decoding.avro_format import require_fastavro
@@ -129,6 +130,17 @@ def own_columns(settings: PipeSettings, target: Topic | None) -> pa.Schema:
     fields = declared.values() if target is None else target.schema or ()
     own = (field for field in fields if field.name not in SOURCE.names)
     return pa.schema([given if (given := declared.get(each.name, each)).type == each.type else each for each in own])
+
+
+def with_inferred_times(columns: pa.Schema, declared: pa.Schema) -> pa.Schema:
+    """Marks the timestamps that nobody declared, since versions up to 0.5.0 inferred them without a mark."""
+    chosen = {tuple(map(str.lower, path)) for path in leaves(declared)}
+    changes = {
+        path: marked(field, True)
+        for path, field in leaves(columns).items()
+        if innermost(field.type) == TIMESTAMP and not is_inferred(field) and tuple(map(str.lower, path)) not in chosen
+    }
+    return replaced(columns, changes) if changes else columns
 
 
 def check_settings(context: Context, settings: PipeSettings, *, replacing: bool = False) -> TopicRow | None:

@@ -251,8 +251,8 @@ class Worker:
         settings = self._settings
         key = settings.key if target is None else target.key or ()
         sequence_by = settings.sequence_by if target is None else target.config.sequence_by
-        own = targets.own_columns(settings, target)
         rules, topics = Rules(key, sequence_by, self._declared_columns(target)), records[SOURCE.names[0]]
+        own = targets.with_inferred_times(targets.own_columns(settings, target), rules.declared)
         decode = functools.partial(self._decoder.decode, records["value"], topics=topics, max_bytes=_DECODED_BYTES)
         decoded = decode(own, rules, records["_key"])
         if target is None and sequence_by and (numeric := targets.with_numeric_sequence(decoded, sequence_by, own)):

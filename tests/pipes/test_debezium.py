@@ -351,3 +351,16 @@ def test_plain_pipe_reads_numbers_with_their_own_scale(registry, encoding, colum
         values = serialized(registry.url, record("Row", x=["null", NUMERIC]), [{"x": {"scale": 1, "value": b"\x0f"}}])
     found = decode(values, {"x": column} if column else {}, format=encoding, registry=registry.url)
     assert found == ({"x": column or pa.decimal128(38, 18)}, [{"x": expected}], {})
+
+
+@pytest.mark.embedded
+@pytest.mark.parametrize(("flattened", "has_schema"), [(False, True), (True, True), (False, False)])
+def test_declared_names_match_fields_in_any_case(store, flattened, has_schema):
+    options = {"flattened": flattened, "value_schema": has_schema, "key_schema": has_schema}
+    table = table_of(store, {"ID": INT, "Note": TEXT}, key=("ID",), **options)
+    mirror(store, schema={"id": int, "note": str})
+    table.insert(ID=1, Note="long")
+    store.run_pipes()
+    table.update(ID=1, Note=UNCHANGED)
+    table.change_key({"ID": 1}, ID=2, Note=UNCHANGED)
+    assert rows(store) == [(2, "long")]

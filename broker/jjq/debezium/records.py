@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import contextlib
+from collections import Counter
+from collections.abc import Iterable
 from datetime import timedelta
 from typing import Any
 
@@ -18,6 +20,7 @@ from jjq.pipe_settings import PipeSettings
 SOFT_DELETE = "__deleted"
 OLD_KEY_HEADER = "__debezium.oldkey"
 _MARKERS = (SOFT_DELETE, "__op")  # fields of a flattened event that are no columns
+_SIDES = ("before", "after")
 _UNITS = {"ms": "", "us": "Micro", "ns": "Nano"}
 
 
@@ -28,6 +31,8 @@ class RecordDecoder(Decoder):
         super().__init__({}, settings.placeholder, key, settings.on_error == "rescue")
         self._types, self._key, self._avro = {each.name: each.type for each in declared}, settings.key, avro
         self._converters = Converters(settings.epoch_unit, settings.timezone, False, False)
+        self._spellings = {name.lower(): name for name in (*settings.key, *declared.names, *key.names)}
+        self._renamings: dict[tuple[str, ...], dict[str, str]] = {}
         own = {name: kind for name, kind in self._types.items() if name not in _MARKERS}
         if fields := {name: _encoding(kind, settings.epoch_unit) for name, kind in own.items()}:
             self._bare = Layout(fields, True, self._column)
@@ -67,15 +72,39 @@ class RecordDecoder(Decoder):
         event.is_flattened = payload is not None and not (
             "op" in payload and any(type(payload.get(part)) is dict for part in ("source", "after", "before"))
         )
-        super()._fill(event, key, _envelope(schema, payload) if event.is_flattened else value)
+        schema, payload = _envelope(schema, payload) if event.is_flattened else value
+        if type(key[1]) is dict and self._renaming(key[1]):
+            key = key[0] and self._renamed_struct(key[0]), self._renamed(key[1])
+        if payload and any(self._renaming(payload.get(side) or ()) for side in _SIDES):
+            payload |= {side: self._renamed(payload[side]) for side in _SIDES if payload.get(side)}
+        if after := schema and next((each for each in schema["fields"] if each["field"] == "after"), None):
+            schema = {"fields": [self._renamed_struct(after)]}
+        super()._fill(event, key, (schema, payload))
         if event.is_flattened:
             event.transaction = ""
+
+    def _renaming(self, fields: Iterable[str]) -> dict[str, str]:
+        """The declared names that differ from these only in case. Fields that would then collide keep their names."""
+        if (found := self._renamings.get(names := tuple(fields))) is None:
+            counts = Counter(map(str.lower, names))
+            pairs = ((name, self._spellings.get(name.lower(), name)) for name in names if counts[name.lower()] == 1)
+            found = self._renamings[names] = {old: new for old, new in pairs if old != new}
+        return found
+
+    def _renamed(self, row: dict[str, Any]) -> dict[str, Any]:
+        names = self._renaming(row)
+        return {names.get(name, name): value for name, value in row.items()}
+
+    def _renamed_struct(self, schema: dict[str, Any]) -> dict[str, Any]:
+        if not (names := self._renaming([each["field"] for each in schema["fields"]])):
+            return schema
+        return schema | {"fields": [f | {"field": names.get(f["field"], f["field"])} for f in schema["fields"]]}
 
     def note_old_key(self, event: Event, header: bytes) -> None:
         """Without a log position, only this header links the two halves of a changed key."""
         event.op = CREATE
-        with contextlib.suppress(*DECODING_ERRORS):
-            old, columns = unwrap_json(header)[1], layout_of(event).columns
+        with contextlib.suppress(*DECODING_ERRORS, AttributeError):
+            old, columns = self._renamed(unwrap_json(header)[1]), layout_of(event).columns
             event.moved_from = {name: columns[name].fix(old[name]) for name in event.key_names}
 
 

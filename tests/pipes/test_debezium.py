@@ -364,3 +364,23 @@ def test_declared_names_match_fields_in_any_case(store, flattened, has_schema):
     table.update(ID=1, Note=UNCHANGED)
     table.change_key({"ID": 1}, ID=2, Note=UNCHANGED)
     assert rows(store) == [(2, "long")]
+
+
+@pytest.mark.embedded
+@pytest.mark.parametrize("is_one_batch", [True, False])
+def test_unchanged_value_is_not_taken_from_before_a_dead_letter(store, is_one_batch):
+    table = table_of(store)
+    mirror(store, on_error="dead_letter")
+    for number in (1, 2):
+        table.insert(id=number, n=1, note="old")
+        table.update(id=number, n="odd", note="new")
+    table.update(id=2, n=2, note="newer")
+    if not is_one_batch:
+        store.run_pipes()
+    for number in (1, 2):
+        table.update(id=number, n=3, note=UNCHANGED)
+    assert rows(store) == [(1, 1, "old"), (2, 3, "newer")]
+    store.create_pipe("orders.dead", "orders", on_error="rescue")
+    assert rows(store) == [(1, 3, "new", None), (2, 3, "newer", None)]
+    table.update(id=1, n=4, note=UNCHANGED)
+    assert (rows(store)[0], store.pipe("orders").dead) == ((1, 4, "new", None), 3)

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 from collections import deque
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
 
@@ -19,7 +20,7 @@ from jjq.columns.schema import HEADERS
 from jjq.debezium import changes
 from jjq.debezium.alterations import Alterations, Columns
 from jjq.debezium.avro import AvroRecords
-from jjq.debezium.events import DELETE, TRUNCATE, Event, Key, layout_of
+from jjq.debezium.events import CREATE, DELETE, TRUNCATE, Event, Key, layout_of
 from jjq.debezium.history import header, headers_of
 from jjq.debezium.notes import Notes
 from jjq.debezium.placeholder import Placeholder
@@ -34,6 +35,8 @@ from jjq.errors import InvalidArgument, SchemaMismatch
 from jjq.pipe_settings import PipeSettings
 
 _OWN_COLUMNS = (DELETED, RESCUED.name, *SOURCE.names)
+_AFTER_LETTER = "an unchanged value may be that of an earlier dead letter of this key; retry the dead letters"
+_Letters = Mapping[bytes | None, tuple[int, int]]  # see `LetterKeys.latest`
 
 
 class Blocked(Exception):
@@ -71,6 +74,7 @@ class Mirror:
         state: Mapping[str, Any],
         *,
         is_ordered: bool,
+        letters: Callable[[], _Letters],
     ) -> Mirrored:
         """`records` have the `SOURCE` columns, and are ordered if their topic has one partition. Raises Blocked."""
         if self._decoder is None or self._decoder[0] != declared:
@@ -78,6 +82,9 @@ class Mirror:
         tables, truncates = state.get("tables", {}), dict(state.get("truncates", {}))
         rejected, notes = dict(refused), Notes()
         events = list(self._events(self._decoder[1], records, rejected))
+        if self._settings.on_rejection == "dead_letter" and any(each.unchanged for each in events):
+            rejected |= dict.fromkeys(_after_letters(records, events, target, letters()), _AFTER_LETTER)
+            events = [each for each in events if each.index not in rejected]
         key = (target.key if target else self._settings.key) or next((e.key_names for e in events if e.key_names), ())
         stored = target if tables or (target and any(each.end for each in target.offsets())) else None
         allowed, described = bool(self._settings.allow_new_columns), [each for each in events if each.sent_columns]
@@ -190,6 +197,29 @@ def without_placeholders(decoded: Decoded, placeholder: Placeholder) -> Decoded:
                 "the pipe to the format debezium",
             )
     return decoded
+
+
+def _after_letters(
+    records: pa.RecordBatch, events: Sequence[Event], target: Topic | None, letters: _Letters
+) -> Iterator[int]:
+    """The indices of the events with a placeholder whose key's previous change is a dead letter."""
+    by_index, is_behind = {each.index: each for each in events}, dict[bytes | None, bool]()
+    for index, key in enumerate(records["_key"].to_pylist()):
+        if (event := by_index.get(index)) is None or not event.unchanged or event.op == CREATE:
+            is_behind[key] = event is None
+            continue
+        if key not in is_behind:
+            is_behind[key] = key in letters and not _has_reached(target, event, *letters[key])
+        if is_behind[key]:
+            yield index
+
+
+def _has_reached(target: Topic | None, event: Event, partition: int, offset: int) -> bool:
+    """Whether the stored row of an event's key is from this source position, or a later one."""
+    row = None
+    with contextlib.suppress(SchemaMismatch):  # a key can be wider than the table's so far
+        row = target and target.get({name: event.row[name] for name in event.key_names})
+    return bool(row and (row.get(SOURCE.names[1]) != partition or (row.get(SOURCE.names[2]) or 0) >= offset))
 
 
 def _reason(error: SchemaMismatch) -> str:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from typing import Any
 
 import pyarrow as pa
@@ -14,6 +14,7 @@ from jjq.columns.declared_key import DELETED, KeyFormat
 from jjq.decoding.names import SOURCE
 from jjq.decoding.rows import Decoded
 from jjq.engine.pipes.stored import has_origins, stored_rows
+from jjq.engine.pipes.target import with_origins
 from jjq.storage.context import Context
 
 _FORGOTTEN = "the table's history no longer shows whether a later record deleted this key"
@@ -91,8 +92,18 @@ class LetterKeys:
     """The record keys in a dead-letter topic, which are read only once."""
 
     def __init__(self) -> None:
-        self._keys: set[bytes | None] = set()
+        self._keys: dict[bytes | None, tuple[int, int]] = {}
         self._ends: dict[tuple[str, int], int] = {}
+
+    def latest(self, dead: Topic) -> Mapping[bytes | None, tuple[int, int]]:
+        """The source partition and offset of each key's last letter."""
+        offsets = dead.offsets()
+        start = {p.partition: min(max(p.start, self._ends.get((dead.id, p.partition), 0)), p.end) for p in offsets}
+        for batch in dead.read(start, columns=[], metadata=["_key", "_partition", "_offset", "_headers"]):
+            keys, *positions = with_origins(batch, "").select(["_key", *SOURCE.names[1:]]).to_pydict().values()
+            self._keys.update(zip(keys, zip(*positions, strict=True), strict=True))
+        self._ends = {(dead.id, each.partition): each.end for each in offsets}
+        return self._keys
 
     def deletes_to_keep(
         self, dead: Topic, records: pa.RecordBatch, unused: Collection[int], rejected: Collection[int]
@@ -101,16 +112,11 @@ class LetterKeys:
 
         An `unused` delete leaves no trace in the table, so retrying an earlier letter of its key would revive the row.
         """
-        offsets = dead.offsets()
-        start = {p.partition: min(max(p.start, self._ends.get((dead.id, p.partition), 0)), p.end) for p in offsets}
-        for batch in dead.read(start, columns=[], metadata=["_key"]):
-            self._keys.update(batch["_key"].to_pylist())
-        self._ends = {(dead.id, each.partition): each.end for each in offsets}
-        kept, earlier = {}, set()
+        kept, earlier, stored = {}, set(), self.latest(dead)
         for index in sorted([*unused, *rejected]):
             key = records["_key"][index].as_py()
             if index in rejected:
                 earlier.add(key)
-            elif any(key in each or None in each for each in (earlier, self._keys)):
+            elif any(key in each or None in each for each in (earlier, stored)):
                 kept[index] = _FOLLOWS
         return kept

@@ -206,12 +206,15 @@ class Worker:
         return True
 
     def _deletes_to_keep(self, records: pa.RecordBatch, decoded: Decoded) -> dict[int, str]:
-        if not (decoded.rejected or self.pipe.rebuild or self._context.catalog.topic(str(self._settings.dead_letter))):
+        if not (decoded.rejected or self._may_have_letters()):
             return {}
         is_original = pc.equal(records[SOURCE.names[0]], self._settings.source)  # a retried row may be superseded
         candidates = pc.indices_nonzero(pc.or_(is_original, records["value"].is_null())).to_pylist()
         unused = set(candidates).difference(decoded.indices.to_pylist(), decoded.rejected)
         return self._letter_keys.deletes_to_keep(self._dead_letter_topic(), records, unused, decoded.rejected)
+
+    def _may_have_letters(self) -> bool:
+        return bool(self.pipe.rebuild or self._context.catalog.topic(str(self._settings.dead_letter)))
 
     def _dead_letter_topic(self) -> Topic:
         context = self._context
@@ -239,6 +242,7 @@ class Worker:
             self._declared_columns(target),
             self.pipe.notes,
             is_ordered=self.pipe.partitions == 1,
+            letters=lambda: self._letter_keys.latest(self._dead_letter_topic()) if self._may_have_letters() else {},
         )
         if key and not self._settings.key:
             PipeCatalog(self._context.catalog.driver).set_settings(self.pipe, replace(self._settings, key=key))

@@ -364,3 +364,18 @@ def test_table_of_an_earlier_version_does_not_guess_a_time_zone(store):
     store.create_pipe("table.dead", "table", timezone="Europe/Paris")
     store.run_pipes()
     assert [each and each.hour for each in column(store, "seen")] == [10, 10, None]
+
+
+@pytest.mark.embedded
+def test_new_pipe_is_not_advised_to_revive_the_last_rows(store):
+    source = piped(store, {"id": 1}, {"id": 2})
+    for end in (2, 3):
+        store.delete_pipe("table")
+        store.delete_rows("table", f"id = {end}")
+        store.erase_replaced("table")
+        with pytest.raises(jjq.InvalidArgument, match=f"start={{0: {end}}}"):
+            store.create_pipe("orders", "table")
+        store.create_pipe("orders", "table", start={0: end})
+        push(source, {"id": end + 1})
+        store.run_pipes()
+        assert column(store) == [1, end + 1]

@@ -21,7 +21,7 @@ from jjq.engine.consume.dead_letter_topics import used_by_channels
 from jjq.engine.pipes.source import source_offsets, start_positions
 from jjq.engine.topic_log import open_topic
 from jjq.errors import Hint, InvalidArgument, PipeExists
-from jjq.model import Place, TopicOffsets, TopicRow, check_name
+from jjq.model import SWAP, Place, TopicOffsets, TopicRow, check_name
 from jjq.pipe_settings import Decoding, PipeInfo, PipeSettings
 from jjq.start import Edge, parse_for
 from jjq.storage.context import Context
@@ -99,6 +99,11 @@ class EnginePipes:
         ends = {p: each.offset for p, each in left.items()}
         if not left and not others and is_earliest and source.row.created_at <= row.created_at:
             ends = source_ends(self._context, target, source.name)  # the pipe was lost, or deleted by version 0.4.0
+            # A correction replaces the table, and may have deleted the last rows.
+            for former in {row.origin, *row.config.get(SWAP, {}).get("names", ())} if ends else ():
+                ends |= {
+                    p: max(at.offset, ends.get(p, 0)) for p, at in self._catalog.left_at(source.id, former).items()
+                }
         if any(places[p][0] < end for p, end in ends.items() if p in places):
             after = {p: max(offset, ends.get(p, 0)) for p, (offset, _) in places.items()}
             listed = ",".join(f"{p}={offset}" for p, offset in after.items())

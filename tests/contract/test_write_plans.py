@@ -7,7 +7,7 @@ import pytest
 
 import jjq
 from jjq.api.writes import inserts
-from jjq.integration import Append, ChangeRows, Column, OneOf, WriterBatch, plan_append, plan_overwrite
+from jjq.integration import Append, ChangeRows, Column, Correction, OneOf, WriterBatch, plan_append, plan_overwrite
 
 
 def create(store, name="t", key="id", **settings):
@@ -144,3 +144,17 @@ def test_batches_that_were_counted_across_tables_still_count(store):
     writes = [("a", 0), ("b", 1), ("a", 1), ("a", 2), ("b", 2)]
     assert [is_skipped(store, *each, 1) for each in writes] == [True, True, False, False, False]
     assert all(is_skipped(store, *each, 1) for each in writes)
+
+
+def test_a_job_that_loads_and_corrects_a_table_can_be_repeated(store):
+    def delete(version, where):
+        correction = Correction(store, store.topic("t"))
+        correction.delete(correction.parse(where), batch=WriterBatch("app:table:t", version, rows_may_differ=True))
+
+    create(store, key=None)
+    for _ in range(2):
+        is_skipped(store, "t", 0, 1, 2)
+        delete(1, "id = 3")
+        delete(2, "id = 1")
+        is_skipped(store, "t", 3, 3)
+        assert table(store.topic("t")) == [(2, 0), (3, 3)]

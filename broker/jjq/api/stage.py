@@ -141,6 +141,7 @@ class CommitRequest(NamedTuple):
     run_id: str | None = None
     rows_may_differ: bool = False
     read_at: Sequence[ReadPoint] = ()
+    is_per_table: bool = False  # the engine has chosen the writer that belongs to the written table
 
 
 def check_commit(

@@ -37,9 +37,8 @@ def begin(request: Request) -> dict[str, Any]:
         check_may_change(topic)
     options = parse_source(Connection(request["store"]).batch(table.topic, {}))
     point, moment = point_in(request, table, topic, options)
-    rewrites.check_columns(
-        table, target_of(request, table)
-    )  # loaded again, so that it has every column up to the point
+    # The topic is loaded again, so that it has every column up to the point.
+    rewrites.check_columns(table, target_of(request, table))
     return {"moment": moment, "read_at": point.to_json(), "removed": removed_in(moment, table, options)}
 
 

@@ -74,12 +74,19 @@ def skip_repeat(context: Context, request: CommitRequest, known: Positions) -> C
 
 def check_swap_in_effect(context: Context, request: CommitRequest, repeated: Commit, name: str) -> None:
     """Raises WriterConflict unless the topic `name` is the result of a repeated batch, or of a later one of its writer."""
+    if request.is_per_table and not repeated.positions:  # as a DELETE that matched nothing
+        return
+    if name not in repeated.positions or not _has_written_current(context, request, name):
+        raise _not_in_topic(request, name)
+
+
+def _has_written_current(context: Context, request: CommitRequest, name: str) -> bool:
+    """Whether this batch or a later one of its writer went to the topic that now has the name."""
     assert request.writer is not None
     writer, batch, _ = request.writer
     batches, topic = context.catalog.driver.rows("writer_batches", writer_id=writer), context.catalog.topic(name)
     ids = {topic_ids_in(positions).get(name) for number, positions in batches if number >= batch}
-    if name not in repeated.positions or topic is None or topic.id not in ids:
-        raise _not_in_topic(request, name)
+    return topic is not None and topic.id in ids
 
 
 def _not_in_topic(request: CommitRequest, name: str) -> WriterConflict:
@@ -126,6 +133,9 @@ def _under_current_names(context: Context, request: CommitRequest, record: Batch
         if name not in known or topic_id in record.topic_ids.values():
             continue
         if RunId.parse(request.run_id).is_micro_batch and _has_replaced(context, topic_id, record.topic_ids.get(name)):
+            continue
+        is_corrected = request.is_per_table and context.topic_row(topic_id).origin != topic_id
+        if is_corrected and _has_written_current(context, request, name):
             continue
         # Older versions and a rebuilt catalog have no IDs.
         if name in record.topic_ids or context.topic_row(topic_id).created_at > record.updated_at:

@@ -37,7 +37,7 @@ def resolve(context: Context, request: CommitRequest, draft: str | None = None) 
     else:
         shows_table = has_rows or max(here) > batch - KEPT_BATCHES
         is_apps = batch <= max(batches) or (shows_table and not _exists(context, own))
-    return request._replace(writer=(app if is_apps else own, batch, query_id))
+    return request._replace(writer=(app if is_apps else own, batch, query_id), is_per_table=True)
 
 
 def _exists(context: Context, writer_id: str) -> bool:

@@ -398,7 +398,7 @@ def test_a_rewrite_does_not_erase_a_column_that_was_added_during_planning(adapte
 
 def test_an_overwrite_refuses_a_condition_that_is_not_exact(adapter, users):
     exact = call("=", "id", ONE)
-    for where in ([exact, UNKNOWN], [call("NOT", call("OR", exact, UNKNOWN))], [literal("boolean", "false")]):
+    for where in ([exact, UNKNOWN], [call("NOT", call("OR", exact, UNKNOWN))], [{}]):
         with pytest.raises(jjq.InvalidArgument):
             adapter.ask("begin", table=adapter.table("users"), moment={}, overwrite=True, where=where)
 

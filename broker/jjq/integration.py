@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 from typing import TYPE_CHECKING, Any
 
+from jjq.api.appending_stage import AppendingStage
 from jjq.api.objects import digests_in
 from jjq.api.read_point import last_emptied
 from jjq.api.row_keys import record_keys
@@ -87,6 +88,7 @@ __all__ = [
     "RESCUED",
     "SEALED_BATCH_BYTES",
     "Append",
+    "AppendingStage",
     "Backoff",
     "Bounds",
     "ChangeRows",
@@ -177,6 +179,7 @@ __all__ = [
     "store_identity",
     "store_time_us",
     "stream_starts",
+    "tail",
     "to_us",
     "unique",
     "visible_name",
@@ -191,6 +194,13 @@ def decoder(settings: Decoding, **options: Any) -> Decoder:
     from jjq.decoding.decoder import Decoder
 
     return Decoder(settings, **options)
+
+
+def tail(store: Store, *arguments: Any) -> Any:
+    """Call `engine.consume.tail`, which a broker's clients neither have nor import."""
+    from jjq.engine.consume.tail import tail
+
+    return tail(store.context, *arguments)
 
 
 def file_identity(path: str) -> tuple[str, int, int] | None:

@@ -191,9 +191,30 @@ def push_table(
 ) -> Positions:
     """See `Topic.push_table`."""
     table = prepared(topic, data, key, timestamp, merge_schema)
-    if merge_schema or writer_id is not None or batch_id is not None or table.nbytes > log.append_bytes:
+    return push_prepared(topic, log, table, partition, writer_id, batch_id, merge_schema=merge_schema)
+
+
+def push_prepared(
+    topic: TopicState,
+    log: TopicLog,
+    table: pa.Table,
+    partition: int | None,
+    writer_id: str | None = None,
+    batch_id: int | None = None,
+    *,
+    merge_schema: bool,
+    keyless: int | None = None,
+) -> Positions:
+    """Pushes the result of `prepare`. Rows without a key go to `keyless` modulo the partition count, if it is given."""
+
+    def route() -> tuple[int, int]:
+        chosen, count = topic.choose(partition, None)
+        return keyless % count if count and keyless is not None else chosen, count
+
+    is_large = table.nbytes > min(log.append_bytes, topic.config.max_batch_bytes)
+    if merge_schema or writer_id is not None or batch_id is not None or is_large:
         topic.catch_up()
-        default, partition_count = topic.choose(partition, None)
+        default, partition_count = route()
         with log.stage(default) as stage:
             user = table.select(list(range(len(SYSTEM_FIELDS), table.num_columns)))
             given = table.column(0) if topic.config.timestamps == "producer" else None
@@ -220,7 +241,7 @@ def push_table(
             )
         return _in_input_order(_committed_positions(topic, log, result, staged, None), table, partition_count, default)
     while True:
-        default, partition_count = topic.choose(partition, None)
+        default, partition_count = route()
         by_partition: dict[int, list[pa.RecordBatch]] = {}
         for chosen, batch in split(topic, table, partition, default):
             by_partition.setdefault(chosen, []).append(batch)

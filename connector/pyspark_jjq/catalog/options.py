@@ -64,7 +64,10 @@ class Connection:
 
     def write(self, topic: str, given: Mapping[str, str]) -> dict[str, str]:
         """The sink options of a write. Raises InvalidArgument."""
-        return _checked(given, _DECIDED) | self._sink(topic) | {"createtopic": "false"}
+        own = _checked(given, _DECIDED)
+        if own.pop("asyncprogresstrackingenabled", "false").lower() != "false":  # real-time mode needs it to be off
+            raise InvalidArgument("a write to a table needs asyncProgressTrackingEnabled to be false")
+        return own | self._sink(topic) | {"createtopic": "false"}
 
     def _source(self, topic: str) -> dict[str, str]:
         return {name: value for name, value in self._options.items() if name != "data"} | {"topic": topic}

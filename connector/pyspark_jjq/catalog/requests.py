@@ -10,7 +10,7 @@ from typing import Any
 from pyspark.sql.types import StringType, StructField, StructType
 
 from jjq import InvalidArgument, TopicDeleted
-from pyspark_jjq.catalog import ddl, deletes, description, namespaces, writes
+from pyspark_jjq.catalog import ddl, deletes, description, namespaces, real_time, writes
 from pyspark_jjq.catalog.moment import point_in
 from pyspark_jjq.catalog.names import CHANGES, Request
 from pyspark_jjq.catalog.options import Connection
@@ -131,5 +131,7 @@ _STATEMENTS: dict[str, Callable[[Request], Any]] = {
     "begin": writes.begin,
     "truncate": deletes.truncate,
     "delete": deletes.delete,
+    "real_time_source": real_time.source,
+    "real_time_sink": real_time.sink,
     "refuse": _refuse,
 }

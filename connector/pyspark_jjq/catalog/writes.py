@@ -19,6 +19,7 @@ from pyspark_jjq.options.parse import parse_sink, parse_source
 from pyspark_jjq.stores import find_topic
 from pyspark_jjq.write import writer
 from pyspark_jjq.write.checkpoints import digest
+from pyspark_jjq.write.destination import Destination
 from pyspark_jjq.write.identity import QUERY_ID, RUN_ID, SOURCE_OPTION, run_id_of
 from pyspark_jjq.write.losses import warn_of_unknown_read
 from pyspark_jjq.write.planning import Statement
@@ -77,12 +78,17 @@ def stream_writer(text: str, schema: StructType, complete: bool) -> writer.Strea
     request = json.loads(text)
     overwrite, is_first = request.get("overwrite", complete), request.get("is_first", False)
     found = writer.StreamWriter(_options(request), schema, overwrite, is_table=True, is_first=is_first)
-    if request.get("output_mode") == "Update" and not found.target.key:
+    if request.get("output_mode") == "Update":
+        check_update_mode(found.target)
+    return found
+
+
+def check_update_mode(target: Destination) -> None:
+    if not target.key:
         raise InvalidArgument(
-            f"update mode needs a key to replace the earlier results, but table {found.options.topic!r} has none; "
+            f"update mode needs a key to replace the earlier results, but table {target.options.topic!r} has none; "
             "write to a new table that is created with the grouping columns as its key"
         )
-    return found
 
 
 def batch_of(request: Request) -> WriterBatch | None:

@@ -141,7 +141,7 @@ def commit_messages(
     keys: list[pa.Array] = []
     staged = [each for each in messages if isinstance(each, Staged)]
     if any(each.has_null_rows for each in staged):
-        _warn_of_null_rows(target.options.path, target.options.topic)
+        warn_of_null_rows(target.options.path, target.options.topic)
     try:
         files.extend(stage_messages(target, store, staged, batch.owner if batch else None, keys))
         done = target.plan.commit(store, files, batch, keys)
@@ -313,7 +313,7 @@ def _log_duplicate(done: Commit, batch: WriterBatch, files: Sequence[StagedFile]
 
 
 @functools.cache
-def _warn_of_null_rows(path: str, topic: str | None) -> None:
+def warn_of_null_rows(path: str, topic: str | None) -> None:
     log.warning(
         "topic %r gets rows that have only a key and nulls. If they are the deletes of a keyed source, also select the "
         "column _deleted, or their keys stay in the table",

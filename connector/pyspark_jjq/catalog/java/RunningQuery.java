@@ -6,30 +6,57 @@ import java.io.InputStream;
 import java.nio.charset.StandardCharsets;
 import java.util.UUID;
 import org.apache.hadoop.fs.Path;
+import org.apache.spark.sql.catalyst.plans.logical.Aggregate;
+import org.apache.spark.sql.catalyst.plans.logical.LogicalPlan;
 import org.apache.spark.sql.classic.SparkSession;
+import scala.jdk.javaapi.CollectionConverters;
 
 /** What Spark does not tell a sink about the streaming query of this thread. Its class has moved between versions. */
 final class RunningQuery {
   private RunningQuery() {}
 
+  /** Returns null outside a streaming query. */
+  static Object current() {
+    SparkSession session = SparkSession.active();
+    String id = session.sparkContext().getLocalProperty("sql.streaming.queryId");
+    return id == null ? null : session.sharedState().activeStreamingQueries().get(UUID.fromString(id));
+  }
+
+  static boolean isRealTime() {
+    Object query = current();
+    return query != null && property(query, "trigger").getClass().getSimpleName().equals("RealTimeTrigger");
+  }
+
+  /** Whether later rows of the query replace earlier ones. */
+  static boolean aggregates() {
+    return aggregates((LogicalPlan) property(current(), "analyzedPlan"));
+  }
+
+  private static boolean aggregates(LogicalPlan plan) {
+    boolean found = plan instanceof Aggregate && plan.isStreaming();
+    for (Object child : CollectionConverters.asJava(plan.children())) {
+      found |= aggregates((LogicalPlan) child);
+    }
+    return found;
+  }
+
   /** Adds the output mode and the micro-batch's entry in the offset log, if a streaming query makes the write. */
   static void describe(ObjectNode arguments) {
     SparkSession session = SparkSession.active();
-    String id = session.sparkContext().getLocalProperty("sql.streaming.queryId");
     String batch = session.sparkContext().getLocalProperty("streaming.sql.batchId");
-    Object query = id == null ? null : session.sharedState().activeStreamingQueries().get(UUID.fromString(id));
+    Object query = current();
     if (query == null) {
       return;
     }
-    arguments.put("output_mode", property(query, "outputMode"));
+    arguments.put("output_mode", property(query, "outputMode").toString());
     try {
-      arguments.put("offset_log", read(session, new Path(property(query, "resolvedCheckpointRoot"), "offsets/" + batch)));
+      arguments.put("offset_log", read(session, new Path(property(query, "resolvedCheckpointRoot").toString(), "offsets/" + batch)));
     } catch (IOException notWrittenYet) {
       arguments.remove("offset_log");
     }
   }
 
-  private static String read(SparkSession session, Path file) throws IOException {
+  static String read(SparkSession session, Path file) throws IOException {
     InputStream stream = file.getFileSystem(session.sessionState().newHadoopConf()).open(file);
     try {
       return new String(stream.readAllBytes(), StandardCharsets.UTF_8);
@@ -38,9 +65,9 @@ final class RunningQuery {
     }
   }
 
-  private static String property(Object query, String name) {
+  private static Object property(Object query, String name) {
     try {
-      return query.getClass().getMethod(name).invoke(query).toString();
+      return query.getClass().getMethod(name).invoke(query);
     } catch (ReflectiveOperationException error) {
       throw new IllegalStateException("jjq's catalog does not work on this Spark; use format(\"jjq\")", error);
     }

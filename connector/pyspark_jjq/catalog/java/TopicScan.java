@@ -66,7 +66,12 @@ final class TopicScan implements SupportsReportStatistics, Batch {
     Call call = new Call("stream", withSetting(arguments));
     JsonNode answer = call.answer();
     MicroBatchStream python = call.scan(Call.schema(answer.get("schema"))).toMicroBatchStream(checkpoint);
-    return TopicStream.of(name, python, answer.has("columns") ? Call.schema(answer.get("columns")) : null);
+    StructType columns = answer.has("columns") ? Call.schema(answer.get("columns")) : null;
+    MicroBatchStream stream = TopicStream.of(name, python, columns);
+    // since Spark 4.2
+    stream = new RealTimeStream(name, python, columns, arguments, schema, checkpoint);
+    // end
+    return stream;
   }
 
   private static ObjectNode withSetting(ObjectNode request) {

@@ -51,8 +51,8 @@ class TopicStream implements MicroBatchStream, AcceptsLatestSeenOffset, ReportsS
       return metrics;
     }
     LongSummaryStatistics lag = new LongSummaryStatistics();
-    for (JsonNode ends : topics(latest)) {
-      for (JsonNode read : topics(consumed.get())) {
+    for (JsonNode ends : parse(latest).get("topics")) {
+      for (JsonNode read : parse(consumed.get()).get("topics")) {
         for (Iterator<String> keys = ends.fieldNames(); keys.hasNext(); ) {
           String partition = String.valueOf(keys.next());
           if (ends.get(partition).isArray() && ends.get("id").equals(read.get("id"))) {
@@ -73,9 +73,9 @@ class TopicStream implements MicroBatchStream, AcceptsLatestSeenOffset, ReportsS
     return topic.at("/" + partition + "/0").asLong();
   }
 
-  private static JsonNode topics(Object offset) {
+  static JsonNode parse(Object offset) {
     try {
-      return Call.JSON.readTree(((Offset) offset).json()).get("topics");
+      return Call.JSON.readTree(((Offset) offset).json());
     } catch (IOException error) {
       throw new IllegalStateException(error);
     }
@@ -102,7 +102,7 @@ class TopicStream implements MicroBatchStream, AcceptsLatestSeenOffset, ReportsS
   @Override public String toString() { return "jjq[" + name + "]"; }
 
   /** From Spark 4.2, a Python stream can limit its micro-batches. */
-  private static final class Limited extends TopicStream implements SupportsTriggerAvailableNow {
+  static class Limited extends TopicStream implements SupportsTriggerAvailableNow {
     private final SupportsTriggerAvailableNow limits;
 
     Limited(String name, MicroBatchStream python, StructType columns) {

@@ -94,6 +94,11 @@ final class TopicWrite implements SupportsOverwriteV2, SupportsDynamicOverwrite,
 
   @Override
   public StreamingWrite toStreaming() {
+    // since Spark 4.2
+    if (RunningQuery.isRealTime()) {
+      return RealTimeWrite.of(arguments, schema, table.topic());
+    }
+    // end
     RunningQuery.describe(arguments);
     arguments.put("is_first", !table.hasStreamed);
     final TopicTable target = table;

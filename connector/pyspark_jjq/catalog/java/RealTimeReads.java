@@ -1,0 +1,116 @@
+package jjq.spark;
+
+// since Spark 4.2
+import com.fasterxml.jackson.databind.JsonNode;
+import java.io.IOException;
+import java.io.UncheckedIOException;
+import java.nio.ByteBuffer;
+import java.util.concurrent.TimeUnit;
+import org.apache.spark.TaskContext;
+import org.apache.spark.sql.catalyst.InternalRow;
+import org.apache.spark.sql.connector.read.InputPartition;
+import org.apache.spark.sql.connector.read.PartitionReader;
+import org.apache.spark.sql.connector.read.PartitionReaderFactory;
+import org.apache.spark.sql.connector.read.streaming.PartitionOffset;
+import org.apache.spark.sql.connector.read.streaming.SupportsRealTimeRead;
+import org.apache.spark.sql.types.StructType;
+import org.apache.spark.sql.vectorized.ColumnarBatch;
+
+/** The tasks of a real-time source. Each asks real_time/source.py for one Arrow message at a time. */
+final class RealTimeReads implements PartitionReaderFactory {
+  private static final long serialVersionUID = 1L;
+  private static final long LONGEST_WAIT_MS = 500; // between checks of the sink
+
+  private final Child.Program program;
+  private final StructType schema;
+
+  RealTimeReads(Child.Program program, StructType schema) {
+    this.program = program;
+    this.schema = schema;
+  }
+
+  @Override
+  @SuppressWarnings("unchecked") // Janino has no generics, so Reader returns Object
+  public PartitionReader<InternalRow> createReader(InputPartition task) {
+    try {
+      JsonNode arguments = ((Share) task).json;
+      PartitionReader<?> reader = new Reader(Child.begin(program, arguments), ((Share) task).index, schema);
+      return (PartitionReader<InternalRow>) reader;
+    } catch (IOException error) {
+      throw new UncheckedIOException(error.getMessage(), error);
+    }
+  }
+
+  /** The arguments of one task, or the positions that it has reached. */
+  @SuppressWarnings("serial") // Jackson's nodes are serializable
+  static final class Share implements InputPartition, PartitionOffset {
+    final int index;
+    final JsonNode json;
+
+    Share(int index, JsonNode json) {
+      this.index = index;
+      this.json = json;
+    }
+  }
+
+  private static final class Reader implements SupportsRealTimeRead<Object> {
+    private final Child child;
+    private final int index;
+    private final StructType schema;
+    private ColumnarBatch batch;
+    private int taken;
+    private Share reached;
+
+    Reader(Child child, int index, StructType schema) {
+      this.child = child;
+      this.index = index;
+      this.schema = schema;
+    }
+
+    @Override
+    public SupportsRealTimeRead.RecordStatus nextWithTimeout(Long now, Long timeoutMs) throws IOException {
+      boolean found = reached == null && (batch != null && taken < batch.numRows() || fetch(timeoutMs.longValue()));
+      if (found) {
+        taken++;
+      }
+      return SupportsRealTimeRead.RecordStatus.newStatusWithoutArrivalTime(found);
+    }
+
+    private boolean fetch(long timeoutMs) throws IOException {
+      long began = System.nanoTime();
+      for (long left = timeoutMs; left > 0; left = timeoutMs - TimeUnit.NANOSECONDS.toMillis(System.nanoTime() - began)) {
+        byte[] message = child.ask('R', Long.toString(Math.min(left, LONGEST_WAIT_MS)));
+        TaskContext.get().killTaskIfInterrupted(); // a stopped query must not pass on a later row
+        RealTimeWriter.checkCurrent();
+        if (message == null) {
+          return false;
+        }
+        if (message.length > 0) {
+          batch = MessageVector.batch(ByteBuffer.wrap(message), schema);
+          taken = 0;
+          return true;
+        }
+      }
+      return false;
+    }
+
+    /** Spark calls this at the end of the batch, possibly more than once. */
+    @Override
+    public PartitionOffset getOffset() {
+      if (reached == null) {
+        try {
+          reached = new Share(index, Call.JSON.readTree(child.ask('E', Integer.toString(taken))));
+        } catch (IOException error) {
+          throw new UncheckedIOException(error.getMessage(), error);
+        }
+        child.release();
+      }
+      return reached;
+    }
+
+    @Override public Object get() { return batch.getRow(taken - 1); }
+    @Override public boolean next() { throw new UnsupportedOperationException("a real-time read needs a timeout"); }
+    @Override public void close() {}
+  }
+}
+// end

@@ -1,0 +1,61 @@
+package jjq.spark;
+
+// since Spark 4.2
+import com.fasterxml.jackson.databind.node.ObjectNode;
+import com.fasterxml.jackson.databind.util.RawValue;
+import java.io.IOException;
+import java.io.UncheckedIOException;
+import java.util.Collections;
+import java.util.Map;
+import java.util.WeakHashMap;
+import org.apache.spark.sql.catalyst.InternalRow;
+import org.apache.spark.sql.connector.write.DataWriter;
+import org.apache.spark.sql.connector.write.PhysicalWriteInfo;
+import org.apache.spark.sql.connector.write.WriterCommitMessage;
+import org.apache.spark.sql.connector.write.streaming.StreamingDataWriterFactory;
+import org.apache.spark.sql.connector.write.streaming.StreamingWrite;
+import org.apache.spark.sql.types.StructType;
+
+/** The sink of a real-time query. Its tasks append their rows, so the driver has nothing to commit. */
+@SuppressWarnings({"cast", "unchecked"}) // Janino has no generics
+final class RealTimeWrite implements StreamingWrite, StreamingDataWriterFactory {
+  private static final long serialVersionUID = 1L;
+  private static final Map<Object, RealTimeWrite> BY_RUN = Collections.synchronizedMap(new WeakHashMap<Object, RealTimeWrite>());
+
+  private final Child.Program program;
+  private final StructType schema;
+  private final String topic;
+
+  private RealTimeWrite(ObjectNode arguments, StructType schema, String topic) {
+    ObjectNode request = arguments.deepCopy();
+    request.put("aggregates", RunningQuery.aggregates()).putRawValue("schema", new RawValue(schema.json()));
+    program = new Child.Program(new Call("real_time_sink", request).answer());
+    this.schema = schema;
+    this.topic = topic;
+  }
+
+  /** Spark asks for every batch, but all batches of a run share their children. */
+  static StreamingWrite of(ObjectNode arguments, StructType schema, String topic) {
+    Object run = RunningQuery.current();
+    if (!BY_RUN.containsKey(run)) {
+      BY_RUN.put(run, new RealTimeWrite(arguments, schema, topic));
+    }
+    return (StreamingWrite) BY_RUN.get(run);
+  }
+
+  @Override
+  public DataWriter<InternalRow> createWriter(int partition, long task, long batch) {
+    try {
+      DataWriter<?> writer = new RealTimeWriter(Child.begin(program, Call.JSON.createObjectNode().put("index", partition)), schema);
+      return (DataWriter<InternalRow>) writer;
+    } catch (IOException error) {
+      throw new UncheckedIOException(error.getMessage(), error);
+    }
+  }
+
+  @Override public StreamingDataWriterFactory createStreamingWriterFactory(PhysicalWriteInfo info) { return this; }
+  @Override public boolean useCommitCoordinator() { return false; }
+  @Override public void commit(long batch, WriterCommitMessage[] messages) { Plans.refreshCaches(topic); }
+  @Override public void abort(long batch, WriterCommitMessage[] messages) { Plans.refreshCaches(topic); }
+}
+// end

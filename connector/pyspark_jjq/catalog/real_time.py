@@ -1,0 +1,72 @@
+"""Checks a real-time query on the driver, and prepares the source and sink that its tasks run."""
+
+from __future__ import annotations
+
+import base64
+import pickle
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+from pyspark.sql.types import StructType
+
+from jjq import InvalidArgument
+from pyspark_jjq.catalog.names import Request
+from pyspark_jjq.catalog.options import Connection
+from pyspark_jjq.catalog.table import Table
+from pyspark_jjq.catalog.writes import check_update_mode
+from pyspark_jjq.options.parse import parse_sink, parse_source
+from pyspark_jjq.read import columnar
+from pyspark_jjq.read.rows import Rows
+from pyspark_jjq.real_time.sink import Sink
+from pyspark_jjq.real_time.source import Source
+from pyspark_jjq.stores import open_store
+from pyspark_jjq.write.destination import destination
+
+_MICRO_BATCH_READS = (
+    *("eventTimeOrder", "latestByKey", "readChangeFeed", "maxRecordsPerPartition"),
+    *("maxOffsetsPerTrigger", "maxBytesPerTrigger", "minOffsetsPerTrigger", "maxTriggerDelay"),
+    *("endingOffsets", "endingTimestamp", "endingOffsetsByTimestamp"),
+)
+_MICRO_BATCH_WRITES = ("writerId", "batchId", "txnAppId", "txnVersion")
+
+
+def source(request: Request) -> dict[str, Any]:
+    table = Table.from_json(request["table"])
+    given = Connection(request["store"]).stream(table.topic, request["options"])
+    _refuse(given, _MICRO_BATCH_READS, "has no batches of a known size")
+    options = parse_source(given)
+    place = map(table.metadata_name, ("_partition", "_offset"))
+    schema = table.select([*request.get("columns", ()), *table.schema.names, *place])
+    for field in schema:
+        if not columnar.is_used("true", StructType([field])):
+            raise InvalidArgument(
+                f"real-time mode cannot read column {field.name!r} of type {field.dataType.simpleString()}; use "
+                "another trigger"
+            )
+    topic = open_store(options.path).topic(table.topic)
+    rows = Rows.of([topic], schema, options, inferred=True)
+    return {"role": _pickled(Source(options, rows, topic)), "tasks": options.min_partitions or 1}
+
+
+def sink(request: Request) -> dict[str, Any]:
+    given = Connection(request["store"]).write(request["table"]["topic"], request["options"])
+    _refuse(given, _MICRO_BATCH_WRITES, "writes at least once")
+    options, schema = parse_sink(given), StructType.fromJson(request["schema"])
+    target = destination(options, schema, streaming=True)
+    if request["aggregates"]:  # Spark requires update mode even of a query that only appends
+        check_update_mode(target)
+    target.warn()
+    return {"role": _pickled(Sink(options, schema))}
+
+
+def _refuse(given: Mapping[str, str], names: Iterable[str], reason: str) -> None:
+    for name in names:
+        if given.get(name.lower(), "false").strip().lower() != "false":
+            raise InvalidArgument(
+                f"{name} is not for real-time mode, which {reason}; remove the option or use another trigger",
+                option=name,
+            )
+
+
+def _pickled(role: Source | Sink) -> str:
+    return base64.b64encode(pickle.dumps(role)).decode()

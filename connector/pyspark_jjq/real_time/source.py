@@ -1,0 +1,214 @@
+"""The source of a real-time task, which follows its share of one topic's partitions.
+
+It reads in rounds. A round plans the new records of all its partitions together, and returns them one partition after
+another. Spark may end a batch after any row, and that row then determines the position in every partition.
+
+Without a broker, a task that has caught up spends the time between rounds in the engine's waiting read, which is faster.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import time
+from collections.abc import Iterator
+from typing import Any
+
+import pyarrow as pa
+
+from jjq import InvalidArgument, Topic, TopicDeleted
+from jjq.integration import SEALED_BATCH_BYTES, TablePart, following_bases, plan_first_batch, read_parts, tail
+from pyspark_jjq.options.parse import BrokerUrl, SourceOptions
+from pyspark_jjq.read import ranges
+from pyspark_jjq.read.conversion import Converter
+from pyspark_jjq.read.emptied import report_if_emptied
+from pyspark_jjq.read.new_columns import NewColumns
+from pyspark_jjq.read.offsets import Offsets, Position
+from pyspark_jjq.read.reader import prune_slices
+from pyspark_jjq.read.rows import Rows
+from pyspark_jjq.read.scans import SparkLog
+from pyspark_jjq.read.stream import BaseStreamReader
+from pyspark_jjq.stores import DriverPath, TopicView, polled_store, snapshot, with_retries
+
+log = logging.getLogger("jjq.spark")
+
+ROUND_ROWS = 1 << 18  # divided among the partitions, so that all advance through a backlog
+_PRUNED_ROWS = 1 << 12  # fewer records are read faster than their statistics
+_MAX_AWAITED = 256  # the partitions that a broker watches for one request
+_POLL_S = 0.02  # for the others
+
+
+class Source(BaseStreamReader):
+    """Created on the driver, and pickled for the children. `rows` must include the partition and the offset."""
+
+    def __init__(self, options: SourceOptions, rows: Rows, topic: Topic) -> None:
+        super().__init__(options, rows, [topic])
+        self._name, self._batch_count = topic.name, 0
+        self._driver_path = DriverPath.of(options.path)
+        self._new_columns = NewColumns(options, rows, [topic])
+
+    def begin(self, index: int, count: int, start: dict[str, Any], latest: dict[str, Any]) -> None:
+        """Start task `index` of `count`. `latest` is where a micro-batch would end, and has the topic to follow."""
+        if self._driver_path is not None:
+            self._driver_path.check_visible(self.options.path)
+        first, last = Offsets.from_json(start), Offsets.from_json(latest)
+        if first.backlog is not None:
+            raise InvalidArgument(
+                "the checkpoint is inside a backlog that eventTimeOrder reads; finish that with "
+                ".trigger(availableNow=True), and then start real-time mode",
+                option="eventTimeOrder",
+            )
+        self._index, self._count, self._has_read = index, count, False
+        self._at: dict[int, Position] = {}  # before the round
+        self._ends: dict[int, Position] = {}  # of the round, in the order of reading
+        self._base_ends: dict[int, int] = {}
+        self._round: Iterator[pa.RecordBatch] = iter(())
+        self._stored: pa.RecordBatch | None = None  # the round's last batch
+        self._sent: pa.RecordBatch | None = None  # its rows that passed `where`, until Spark has taken them all
+        self._log: SparkLog | None = None
+        self._needs_round = True
+        self._is_new = self._name in last.since  # nothing was read, so an earlier emptying does not matter
+        topic = last.topics.get(self._name)
+        self._id = None if topic is None or topic.gone else topic.id
+        if topic is not None and not topic.gone:
+            for known in (first.renamed({topic.id: self._name}).topics.get(self._name), last.since.get(self._name)):
+                if known is not None and known.id == topic.id:
+                    self._at |= {p: at for p, at in known.partitions.items() if self._owns(p) and p in topic.partitions}
+
+    def _owns(self, partition: int) -> bool:
+        return partition % self._count == self._index
+
+    def next_message(self, seconds: float) -> Any:
+        """Return an Arrow message, or no bytes after `seconds`. None ends the batch, because the topic has changed."""
+        self._has_read, self._sent = True, None
+        deadline = time.monotonic() + seconds
+        while True:
+            with self._unless_deleted():
+                for batch in self._round:
+                    self._stored = batch
+                    if len(rows := self._converter.convert(batch)):
+                        self._sent = rows
+                        return rows.serialize()
+                    if time.monotonic() >= deadline:
+                        return b""
+            self._at |= self._ends
+            self._ends, self._stored = {}, None
+            if (left := deadline - time.monotonic()) <= 0:
+                return b""
+            if self._log and self._at and not (self._needs_round or isinstance(self.options.path, BrokerUrl)):
+                self._round, self._needs_round = self._tail(self._log.topic, left), True
+                continue
+            view = with_retries(lambda: self._poll(left))
+            if (view and view.id) != self._id:
+                self._report_change(view)
+                return None
+            if view is not None:
+                self._round = self._read_round(view)
+
+    def finish(self, taken: int) -> dict[str, Any]:
+        """Return the topic's positions, given how many rows of the last message Spark has taken (at least one).
+
+        The driver raises any "error". If the task did, Spark would retry it after the batch's end, with success.
+        """
+        self._batch_count += 1
+        if not self._has_read and self._batch_count > 1:  # the first batch includes the start of Python
+            log.warning(
+                "a real-time task of topic %r started after its batch was over, and read nothing; every task needs a "
+                "free core, so lower minPartitions or add cores",
+                self._name,
+            )
+        reached = dict(self._at)
+        if self._stored is not None:
+            batch, row = (self._stored, -1) if self._sent is None else (self._sent, taken - 1)
+            prefix = "_" if "_offset" in batch.schema.names else ""
+            partition, offset = (batch[prefix + name][row].as_py() for name in ("partition", "offset"))
+            if offset + 1 < self._base_ends.get(partition, 0):
+                return {
+                    "error": f"a stream must read the base of topic {self._name!r} in one batch, but the batch ended "
+                    "first; catch up with .trigger(availableNow=True), and then start real-time mode"
+                }
+            for p, end in self._ends.items():
+                reached[p] = end if p != partition else Position(offset + 1, end.lineage)
+                if p == partition:
+                    break
+        self._round = iter(())
+        return {"partitions": {p: (at.offset, at.lineage) for p, at in reached.items()}}
+
+    def _tail(self, topic: Topic, seconds: float) -> Iterator[pa.RecordBatch]:
+        places = {p: (at.offset, at.lineage) for p, at in self._at.items()}
+        store, converter = polled_store(self.options.path), self._converter
+        for partition, end, slices, batch in tail(store, topic, places, converter.columns, converter.metadata, seconds):
+            self._new_columns.check(slices)
+            self._at |= self._ends
+            self._ends = {partition: Position(*end)}
+            yield batch
+
+    def _poll(self, seconds: float) -> TopicView | None:
+        """Wait for records, and return the state of the topic that has the name."""
+        if self._id is None or not self._at:
+            time.sleep(seconds)
+        elif not self._needs_round:
+            ends = [(self._id, p, at.offset) for p, at in self._at.items()]
+            if len(ends) > _MAX_AWAITED:
+                ends, seconds = ends[:_MAX_AWAITED], min(seconds, _POLL_S)
+            with contextlib.suppress(TopicDeleted):
+                polled_store(self.options.path).await_records(ends, seconds)
+        return snapshot(self.options.path, self.options.selection).get(self._name)
+
+    def _report_change(self, view: TopicView | None) -> None:
+        if view is None:
+            self.policy.deleted(self._name, self._id)
+        elif self._id is not None:
+            self.policy.recreated(self._name, self._id, view.id)
+
+    @contextlib.contextmanager
+    def _unless_deleted(self) -> Iterator[None]:
+        try:
+            yield
+        except TopicDeleted:
+            self.policy.deleted(self._name)
+
+    def _due(self, view: TopicView) -> dict[int, tuple[Position, Position]]:
+        """Return the ranges of a round. The longest backlog comes first, because a batch may end during the round."""
+        own = [each for p, each in view.offsets.items() if self._owns(p)]
+        for now in own:
+            self._at[now.partition] = self._resume_position(view, now, self._at.get(now.partition, Position(0, 0)))
+        lags = {now.partition: lag for now in own if (lag := now.end - self._at[now.partition].offset)}
+        due = {}
+        for p in sorted(lags, key=lambda p: -lags[p]):
+            at, now = self._at[p], view.offsets[p]
+            due[p] = at, Position(min(now.end, max(at.offset, now.start) + ROUND_ROWS // len(lags)), now.lineage)
+        self._needs_round = any(end.offset < view.offsets[p].end for p, (_, end) in due.items())
+        return due
+
+    def _read_round(self, view: TopicView) -> Iterator[pa.RecordBatch]:
+        if self._log is None:
+            self._log = SparkLog.of(self.options, view, self.policy)
+            self._converter = Converter(self.rows, self._log.topic)
+        if not (due := self._due(view)):
+            return
+        source, metadata = self._log, self._converter.metadata
+        if not self._is_new:
+            report_if_emptied(self.options, view, self._at, self.policy)
+        self._is_new = False
+        early = [
+            TablePart(p, start.offset, end.offset, end.lineage, ((start.offset, end.offset),))
+            for p, (start, end) in due.items()
+            if start.offset < (view.offsets[p].start or 1)
+        ]
+        parts = following_bases(source.topic, lambda: plan_first_batch(source, early, current=False)) if early else []
+        self._ends = {part.rows.partition: due[part.rows.partition][1] for part in parts}
+        self._base_ends = {part.rows.partition: part.base_end or 0 for part in parts}
+        rest = {p: between for p, between in due.items() if p not in self._ends}
+        self._ends |= {p: end for p, (_, end) in rest.items()}
+        planned = list(with_retries(lambda: ranges.plan_all(view, rest, self.policy)).values())
+        if sum(end.offset - start.offset for start, end in rest.values()) >= _PRUNED_ROWS:
+            planned = prune_slices(self.options, self.rows, view, planned)
+        slices = [piece for own in planned for piece in own]
+        self._new_columns.check([*slices, *(piece for part in parts for piece in part.log or ())])
+        if parts:
+            source.topic.refresh()  # a base may have a widened column
+        columns = source.topic.select(self._converter.columns)
+        for part in parts:
+            yield from filter(len, read_parts(source, [part], columns, metadata, SEALED_BATCH_BYTES))
+        yield from filter(len, source.read(slices, columns, metadata))

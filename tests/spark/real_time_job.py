@@ -7,6 +7,7 @@ from pyspark.sql import SparkSession
 from pyspark_jjq import register_catalog
 
 SETTINGS = {
+    "spark.sql.streaming.stateStore.checkpointFormatVersion": "2",
     "spark.sql.streaming.realTimeMode.allowlistCheck": "false",
     "spark.sql.streaming.realTimeMode.minBatchDuration": "100",
 }

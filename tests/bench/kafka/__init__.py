@@ -33,7 +33,8 @@ MEASURED = {
     "kafka-wide": "Spark stream from 24 partitions to 24",
     "kafka-sink": "Spark stream write, exactly once",
     "kafka-port-json": "CPU for JSON from confluent-kafka to a Spark aggregate",
-    "kafka-latency": "latency from push to streaming sink",
+    "kafka-latency": "latency through a stream at 200 rows/s",
+    "kafka-latency-busy": "latency through a stream at 20,000 rows/s",
 }
 
 

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import argparse
+import functools
 import pickle
 import sys
 from collections.abc import Callable
@@ -27,7 +28,8 @@ MEASUREMENTS: dict[str, Callable[[Run, Kafka], list[Row]]] = {
     "kafka-wide": wide.stream,
     "kafka-sink": throughput.sink,
     "kafka-port-json": port.json_to_aggregate,
-    "kafka-latency": latency.seen,
+    "kafka-latency": functools.partial(latency.end_to_end, 200),
+    "kafka-latency-busy": functools.partial(latency.end_to_end, 20_000),
 }
 
 

@@ -74,16 +74,6 @@ class Kafka:
         options = self.options(subscribe=topic, startingOffsets="earliest") | more
         return self.spark.readStream.format("kafka").options(**options).load()
 
-    def producer(self) -> Any:
-        """A client that sends each record immediately."""
-        byte_arrays = "org.apache.kafka.common.serialization.ByteArraySerializer"
-        settings = {"bootstrap.servers": self.address, "linger.ms": "0"}
-        settings |= {"key.serializer": byte_arrays, "value.serializer": byte_arrays}
-        return self._jvm.org.apache.kafka.clients.producer.KafkaProducer(self._properties(settings))
-
-    def record(self, topic: str, value: bytes) -> Any:
-        return self._jvm.org.apache.kafka.clients.producer.ProducerRecord(topic, value)
-
     def _properties(self, values: dict[str, str]) -> Any:
         made = self._jvm.java.util.Properties()
         for name, value in values.items():

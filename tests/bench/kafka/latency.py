@@ -1,103 +1,99 @@
-"""Latency from a push to the sink of a streaming query with the default trigger."""
+"""Latency from a producer, through a streaming filter and its sink, to a consumer."""
 
 from __future__ import annotations
 
-import mmap
-import random
-import shutil
-import socket
-import tempfile
 import time
-from collections.abc import Callable
-from pathlib import Path
+from typing import Any
 
-from pyspark.sql import DataFrame
+from pyspark.sql import functions as f
+from pyspark.sql.streaming import DataStreamWriter, StreamingQuery
 
-from tests.bench.kafka.broker import Kafka
-from tests.bench.kafka.queue import COUNTER, MemoryQueue, SeenSink
+import jjq
+from pyspark_jjq import register_catalog
+from tests.bench.kafka.broker import CONSUMER, Kafka
+from tests.bench.kafka.latency_clients import SENDS_PER_S, consuming, producing
 from tests.bench.run import Run, percentile
-from tests.bench.spark_session import place, session
-from tests.bench.table import Row
+from tests.bench.shared import needs_servers, shared_store
+from tests.bench.spark_session import session
+from tests.bench.table import Row, at_most
+from tests.support.brokers import serving
 
-ROUNDS = 4
-UNCOUNTED = 5  # warm-up pushes per query
-APART_S = 0.2  # maximum random delay before a push, so that pushes arrive at any point in the trigger cycle
-GIVE_UP_S = 60
-
-
-class Watch:
-    """Receives arrival times from the sink. All processes share the kernel's monotonic clock."""
-
-    def __init__(self, directory: Path) -> None:
-        self.address = str(directory / "seen")
-        self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
-        self._socket.bind(self.address)
-        self._socket.settimeout(GIVE_UP_S)
-
-    def latency(self, push: Callable[[bytes], object], number: int) -> float:
-        """Seconds from the start of the push until the sink receives the record."""
-        began = time.monotonic_ns()
-        push(number.to_bytes(8, "big"))
-        while True:
-            said = self._socket.recv(64)
-            if int.from_bytes(said[:8], "big") == number:
-                return (int.from_bytes(said[8:], "big") - began) / 1e9
+BATCH_S = 10  # also the measured time, which so includes one pause between real-time batches
+WARM_UP_S = 8
+MICRO, REAL = "micro-batches", "real-time"
 
 
-def seen(run: Run, kafka: Kafka) -> list[Row]:
-    times = run.amount(60, 3)
-    session().dataSource.register(MemoryQueue)
-    session().dataSource.register(SeenSink)
-    chance = random.Random(3)
-    with place(run) as here:
-        watch = Watch(here.directory)
-        topic = here.store.create_topic("pushed")
-        kafka.create(["pushed"], 1)
-        producer = kafka.producer()
-        counter = here.directory / "counter"
-        counter.write_bytes(bytes(COUNTER))
-        with counter.open("r+b") as file, mmap.mmap(file.fileno(), COUNTER) as mapped:
+class _Streams:
+    def __init__(self, run: Run, rate: int) -> None:
+        self._run, self._rate = run, rate
 
-            def count(value: bytes) -> None:
-                mapped[:COUNTER] = value
+    def through_catalog(self, store: jjq.Store, mode: str) -> list[float]:
+        for name in (mode, f"{mode}-out"):
+            store.create_topic(name, schema={"id": int, "sent": float})
+        register_catalog(session(), **{"url" if "://" in store.location else "path": store.location})
+        writer = session().readStream.table(f"jjq.`{mode}`").where("id >= 0").writeStream
+        writer.option("asyncProgressTrackingEnabled", False)
+        with self._run.place() as checkpoint:
+            query = _triggered(writer, mode, checkpoint).toTable(f"jjq.`{mode}-out`")
+            return self._measure(query, "jjq", store.location, mode)
 
-            numbers = iter(range(1, 1 << 30))
+    def through_kafka(self, kafka: Kafka, mode: str) -> list[float]:
+        kafka.create([mode, f"{mode}-out"], 1)
+        records = kafka.read_stream(mode, **CONSUMER, **{"kafka.fetch.max.wait.ms": 10})
+        rows = records.select(f.from_json(f.col("value").cast("string"), "id long, sent double").alias("row"))
+        writer = rows.where("row.id >= 0").select(f.to_json("row").alias("value")).writeStream.format("kafka")
+        writer.options(**kafka.options(topic=f"{mode}-out"), **{"kafka.linger.ms": 0})
+        with self._run.place() as checkpoint:
+            return self._measure(_triggered(writer, mode, checkpoint).start(), "kafka", kafka.address, mode)
 
-            def latencies(frame: Callable[[], DataFrame], push: Callable[[bytes], object]) -> list[float]:
-                checkpoint = tempfile.mkdtemp(prefix="checkpoint-", dir=here.directory)
-                options = {"checkpointLocation": checkpoint, "seen": watch.address}
-                query = frame().select("value").writeStream.format("seen").options(**options).start()
-                taken = []
-                try:
-                    while not query.recentProgress:  # wait until the query has started at the latest offset
-                        time.sleep(0.02)
-                    for _ in range(UNCOUNTED + times):
-                        time.sleep(chance.uniform(0, APART_S))
-                        taken.append(watch.latency(push, next(numbers)))
-                finally:
-                    query.stop()
-                shutil.rmtree(checkpoint)
-                return taken[UNCOUNTED:]
+    def _measure(self, query: StreamingQuery, kind: str, address: str, topic: str) -> list[float]:
+        """The latency of every row that was sent in the measured time."""
+        try:
+            with consuming(kind, address, f"{topic}-out") as receive, producing(kind, address, topic, self._rate):
+                while not receive():
+                    query.awaitTermination(0.01)
+                first = time.monotonic() + self._run.amount(WARM_UP_S, 0)
+                last, taken = first + self._run.amount(BATCH_S, 1), []
+                while True:
+                    times, now = receive(), time.monotonic()
+                    taken += [now - sent for sent in times if first <= sent < last]
+                    if not times:
+                        query.awaitTermination(0.001)
+                    elif times[-1] >= last:
+                        return taken
+        finally:
+            query.stop()
 
-            queue = {"counter": str(counter)}
-            figures = run.interleave(
-                {
-                    "ours": lambda: latencies(lambda: here.read_stream("pushed", startingOffsets="latest"), topic.push),
-                    "memory": lambda: latencies(
-                        lambda: session().readStream.format("memory_queue").options(**queue).load(), count
-                    ),
-                    "kafka": lambda: latencies(
-                        lambda: kafka.read_stream("pushed", startingOffsets="latest"),
-                        lambda value: producer.send(kafka.record("pushed", value)).get(),
-                    ),
-                },
-                ROUNDS,
-            )
-        producer.close()
-    rows = []
-    for percent in (50, 99):
-        ours, memory, theirs = ([percentile(each, percent) for each in figures[n]] for n in ("ours", "memory", "kafka"))
-        what, queue_name = f"latency from push to streaming sink, p{percent}", "a Python source and sink in memory"
-        rows.append(Row(what, f"{queue_name}, p{percent}", "s", ours, memory))
-        rows.append(Row(what, f"Spark's Kafka connector, p{percent}", "s", ours, theirs))
-    return rows
+
+def _triggered(writer: DataStreamWriter, mode: str, checkpoint: Any) -> DataStreamWriter:
+    writer.options(checkpointLocation=str(checkpoint))
+    return writer.outputMode("update").trigger(realTime=f"{BATCH_S} seconds") if mode == REAL else writer
+
+
+@needs_servers
+def end_to_end(rate: int, run: Run, kafka: Kafka) -> list[Row]:
+    session().conf.set("spark.sql.streaming.realTimeMode.allowlistCheck", "false")
+    streams = _Streams(run, rate)
+    theirs = {MICRO: streams.through_kafka(kafka, MICRO)}
+    with run.place() as directory:
+        with jjq.open(directory / "store", maintenance=False) as store:
+            ours = {(mode, "catalog"): streams.through_catalog(store, mode) for mode in (MICRO, REAL)}
+        with shared_store(maintenance=False) as (store, _):
+            ours[REAL, "shared store"] = streams.through_catalog(store, REAL)
+        with serving(directory / "served", "--kafka-port", "0") as served:
+            port = Kafka(session(), served.ready["kafka"].partition("://")[2])
+            ours[REAL, "Kafka port"] = streams.through_kafka(port, REAL)
+            theirs[REAL] = streams.through_kafka(kafka, REAL)  # last, when the JVMs are warmest
+    targets = {(REAL, "catalog", 50): at_most(4), (REAL, "Kafka port", 50): at_most(7)} if rate == SENDS_PER_S else {}
+    return [
+        Row(
+            f"{rate:,} rows/s, {mode}, {path}, p{percent}",
+            "Kafka, tuned",
+            "s",
+            [percentile(taken, percent)],
+            [percentile(theirs[mode], percent)],
+            targets.get((mode, path, percent)),
+        )
+        for (mode, path), taken in ours.items()
+        for percent in (50, 99)
+    ]

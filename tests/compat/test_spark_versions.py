@@ -29,6 +29,14 @@ def test_catalog(version: str) -> None:
     assert " passed" in output
 
 
+def test_real_time_mode_on_its_oldest_spark() -> None:
+    options = ["-qs", "--tb=short", "-Wignore", "--noconftest", "-p", "tests.compat.spark_plugin"]
+    options += ["-k", "alternates"]
+    output = python("-m", "pytest", *options, "tests/spark/test_catalog_real_time.py", path=(pyspark("4.2.0"),))
+    assert "Spark 4.2.0" in output
+    assert " passed" in output
+
+
 def test_random_statements_on_the_oldest_spark() -> None:
     plugins = ["tests.compat.spark_plugin", "tests.support.service_fixtures", "tests.support.shared"]
     options = ["-qs", "--all", "--tb=short", "-Wignore", "--noconftest", *(f"-p{each}" for each in plugins)]

@@ -23,6 +23,12 @@ CHILD = "pyspark_jjq.real_time"
 
 
 @pytest.fixture
+def store(tmp_path):
+    with jjq.open(tmp_path / "store", maintenance=False) as opened:
+        yield opened
+
+
+@pytest.fixture
 def session(spark, store):
     own = spark.newSession()
     for name, value in SETTINGS.items():
@@ -63,7 +69,7 @@ def processes():
 def descendants(root, command):
     found, own = processes(), [root]
     for pid in own:
-        own.extend(child for child, (parent, _) in found.items() if parent == pid)  # noqa: B909
+        own.extend(child for child, (parent, _) in found.items() if parent == pid)
     return sorted(pid for pid in own[1:] if command in found[pid][1])
 
 
@@ -125,7 +131,7 @@ def test_errors_stop_the_query_before_its_batch_ends(session, store, checkpoint)
     store.create_topic("out", schema={"id": int}, key="id")
     rows = session.readStream.table("jjq.t")
     topic.push_many([{"id": None}, {"id": 1}])
-    with pytest.raises(StreamingQueryException, match="InvalidArgument|SchemaMismatch"):
+    with pytest.raises(StreamingQueryException, match=r"InvalidArgument|SchemaMismatch"):
         writer_of(rows, checkpoint, "1 hour").toTable("jjq.out").awaitTermination(60)
     query = writer_of(rows.where("id > 0").selectExpr("_offset AS id"), checkpoint, "1 hour").toTable("jjq.out")
     await_rows(query, store, 1)

@@ -379,3 +379,39 @@ def test_new_pipe_is_not_advised_to_revive_the_last_rows(store):
         push(source, {"id": end + 1})
         store.run_pipes()
         assert column(store) == [1, end + 1]
+
+
+@pytest.mark.parametrize(
+    ("conditions", "kept"), [(["id = 4", "id = 3", "id = 2"], [1]), (["id > 0"], []), (["true"], [])]
+)
+def test_positions_outlast_any_number_of_corrections(store, conditions, kept):
+    source = piped(store, *({"id": n} for n in (1, 2, 3, 4)))
+    store.rebuild_pipe("table")
+    store.delete_pipe("table")
+    for condition in conditions:
+        store.delete_rows("table", condition)
+        store.erase_replaced("table")
+    store.delete_pipe(store.create_pipe("orders", "other").name)  # which drops the positions of erased tables
+    for _ in range(1 if kept else 2):
+        for pipe in store.pipes():
+            store.delete_pipe(pipe.name)
+        with pytest.raises(jjq.InvalidArgument, match=r"start=\{0: 4\}"):
+            store.create_pipe("orders", "table")
+        store.create_pipe("orders", "table", start={0: 4})
+    push(source, {"id": 5})
+    store.run_pipes()
+    assert column(store) == [*kept, 5]
+
+
+@pytest.mark.embedded
+@pytest.mark.parametrize("key", [None, "id"])
+def test_overwritten_table_is_filled_again_once_it_is_emptied(store, key):
+    piped(store, {"id": 1}, key=key)
+    store.delete_pipe("table")
+    store.swap_topic(store.draft_topic("table", mode="overwrite").name)
+    with pytest.raises(jjq.InvalidArgument, match="empty"):
+        store.create_pipe("orders", "table")
+    store.topic("table").empty()
+    store.create_pipe("orders", "table")
+    store.run_pipes()
+    assert column(store) == [1]

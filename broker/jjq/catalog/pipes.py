@@ -133,6 +133,10 @@ class PipeCatalog:
         """The positions of the last deleted pipe between two topics."""
         return _progress(self._driver, f"{source_id} {target_id}")
 
+    def inherited(self, source_id: str, target_id: str) -> dict[int, Progress]:
+        """The same for the topics that the target has replaced."""
+        return _progress(self._driver, f"{source_id}>{target_id}")
+
     def progress(self) -> dict[str, dict[int, Progress]]:
         """By pipe ID and partition."""
         return _by_pipe(self._driver.rows("all_pipe_positions"))
@@ -245,6 +249,11 @@ def _leave_positions(tx: Statements, pipe_id: str) -> None:
     """See `PipeCatalog.left_at`."""
     if route := tx.row("pipe_route", id=pipe_id):
         _hand_over(tx, "positions", pipe_id, route[0])
+
+
+def inherit_positions(tx: Statements, old_id: str, new_id: str) -> None:
+    """See `PipeCatalog.inherited`. A topic's own positions take precedence over those that it has inherited."""
+    tx.run_many("inherit_pipe_positions", [{"old": mark + old_id, "new": f">{new_id}"} for mark in " >"])
 
 
 def _hand_over(tx: Statements, table: str, old_id: str, new_id: str) -> None:

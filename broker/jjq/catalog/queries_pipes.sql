@@ -60,6 +60,12 @@ DELETE FROM pipe_positions WHERE pipe_id = :id
 -- name: move_pipe_positions
 UPDATE pipe_positions SET pipe_id = :new_id WHERE pipe_id = :id
 
+-- name: inherit_pipe_positions
+INSERT INTO pipe_positions
+SELECT substr(pipe_id, 1, 32) || :new, partition, next_offset, lineage, row_count, dead_count, blocked, delay
+FROM pipe_positions WHERE substr(pipe_id, 33) = :old
+ON CONFLICT DO NOTHING
+
 -- name: drop_lost_routes
 -- A deleted pipe's positions are kept under the IDs of its source and target, for as long as both exist.
 DELETE FROM pipe_positions WHERE length(pipe_id) = 65

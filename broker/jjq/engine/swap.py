@@ -16,7 +16,7 @@ from typing import Any
 import pyarrow as pa
 
 from jjq.api.stage import CommitRequest
-from jjq.catalog.pipes import PipeRow
+from jjq.catalog.pipes import PipeRow, inherit_positions
 from jjq.catalog.rows import Driver, PartitionRow, Statements, topic_row, update_topic
 from jjq.catalog.writers import add_batch, known_batch
 from jjq.columns.declared_key import without_deleted
@@ -105,6 +105,8 @@ def swap(
                 raise context.catalog.deleted(each.id)
             if check_unchanged:
                 _check_unchanged(tx, each, found.get(name), expected)
+            if name in found:
+                inherit_positions(tx, found[name].id, each.id)
             moves |= {each.name: name, name: replaced_name(name)}
         return moves
 

@@ -16,6 +16,7 @@ from jjq.api.pipes import not_found
 from jjq.api.topic import Topic
 from jjq.catalog.pipes import BLOCKED, Overtaken, PipeCatalog, PipeRow, Progress
 from jjq.columns.evolution import schema_from_text
+from jjq.config import EMPTIED
 from jjq.engine import topics
 from jjq.engine.consume.dead_letter_topics import used_by_channels
 from jjq.engine.pipes.source import source_offsets, start_positions
@@ -80,17 +81,27 @@ class EnginePipes:
 
     def _continued(self, source: Topic, row: TopicRow, start: Any, places: dict[int, Place]) -> dict[int, Place]:
         """The positions that replace `earliest` after a deleted pipe. Raises InvalidArgument if rows would repeat."""
-        from jjq.engine.pipes.stored import source_ends
+        from jjq.engine.pipes.stored import has_origins, source_ends
 
         target = open_topic(self._context, row)
         others = [
             each for each in self._catalog.all() if each.source_id == source.id and each.settings.target == row.name
         ]
-        if not any(each.end > each.start for each in target.offsets()) and not target.table_snapshots():
-            return {}
+        is_empty = not any(each.end > each.start for each in target.offsets()) and not target.table_snapshots()
         named = parse_for(start, source.partitions)
         is_earliest = all(named.get(each, Edge.EARLIEST) is Edge.EARLIEST for each in places)
         left = self._catalog.left_at(source.id, row.id)
+        may_revive = is_earliest and not others and has_origins(row.schema) and EMPTIED not in row.config
+        if may_revive and (is_empty or not left) and (inherited := self._catalog.inherited(source.id, row.id)):
+            ends = {p: each.offset for p, each in (left or inherited).items()}
+            _check_starts_after(
+                places,
+                ends,
+                f"topic {row.name!r} was corrected or replaced after it got rows from {source.name!r}, which this pipe "
+                "would add again, even deleted ones; to start over, empty the topic first",
+            )
+        if is_empty:
+            return {}
         if left and is_earliest:
             log.warning("%r has rows from %r, so the pipe continues where the deleted one ended", row.name, source.name)
             return {p: (each.offset, each.lineage) for p, each in left.items()}
@@ -99,19 +110,13 @@ class EnginePipes:
         ends = {p: each.offset for p, each in left.items()}
         if not left and not others and is_earliest and source.row.created_at <= row.created_at:
             ends = source_ends(self._context, target, source.name)  # the pipe was lost, or deleted by version 0.4.0
-            # A correction replaces the table, and may have deleted the last rows.
+            # A replacement by version 0.5.0 inherited no positions, and may have deleted the last rows.
             for former in {row.origin, *row.config.get(SWAP, {}).get("names", ())} if ends else ():
                 ends |= {
                     p: max(at.offset, ends.get(p, 0)) for p, at in self._catalog.left_at(source.id, former).items()
                 }
-        if any(places[p][0] < end for p, end in ends.items() if p in places):
-            after = {p: max(offset, ends.get(p, 0)) for p, (offset, _) in places.items()}
-            listed = ",".join(f"{p}={offset}" for p, offset in after.items())
-            ways = f"pass start={after}", f"add --start {listed}", f'set "start": {json.dumps(after)}'
-            raise InvalidArgument(
-                f"topic {row.name!r} already has rows from {source.name!r}, which this pipe would add again",
-                hint=Hint(*(f"to continue after them, {way}" for way in ways)),
-            )
+        problem = f"topic {row.name!r} already has rows from {source.name!r}, which this pipe would add again"
+        _check_starts_after(places, ends, problem)
         return {}
 
     def _existing(self, pipe: PipeRow, wanted: PipeSettings, exist_ok: bool) -> PipeInfo:
@@ -242,6 +247,14 @@ def default_name(known: list[PipeRow], settings: PipeSettings) -> str:
         ),
         "pipe",
     )
+
+
+def _check_starts_after(places: dict[int, Place], ends: dict[int, int], problem: str) -> None:
+    if any(places[p][0] < end for p, end in ends.items() if p in places):
+        after = {p: max(offset, ends.get(p, 0)) for p, (offset, _) in places.items()}
+        listed = ",".join(f"{p}={offset}" for p, offset in after.items())
+        ways = f"pass start={after}", f"add --start {listed}", f'set "start": {json.dumps(after)}'
+        raise InvalidArgument(problem, hint=Hint(*(f"to continue after them, {way}" for way in ways)))
 
 
 def _check_no_twin(known: list[PipeRow], source_id: str, settings: PipeSettings) -> None:

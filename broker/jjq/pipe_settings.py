@@ -14,6 +14,7 @@ from jjq.model import EPHEMERAL, check_name
 DEBEZIUM = "debezium"
 FORMATS = ("json", "avro", DEBEZIUM)
 EPOCH_UNITS = ("s", "ms", "us", "ns")
+DECIMALS = ("base64", "string")
 ON_ERROR = ("dead_letter", "stop", "rescue")
 REGISTRY_USER_INFO, REGISTRY_TOKEN = "JJQ_REGISTRY_USER_INFO", "JJQ_REGISTRY_TOKEN"
 
@@ -65,6 +66,7 @@ class PipeSettings(Decoding):
     dead_letter: str | None = None
     placeholder: str | None = None
     allow_new_columns: bool | None = None
+    decimals: str | None = None
 
     def __post_init__(self) -> None:
         Decoding.__post_init__(self)
@@ -84,6 +86,10 @@ class PipeSettings(Decoding):
             and not self.mirrors
         ):
             raise InvalidArgument("allow_new_columns needs the format debezium; other pipes always add columns")
+        if self.decimals is not None:
+            _one_of("decimals", self.decimals, DECIMALS)
+            if self.decimals == "base64" and not self.mirrors:
+                raise InvalidArgument("decimals in base64 need the format debezium")
         if self.mirrors and self.sequence_by:
             raise InvalidArgument("Debezium's events are in order, and its deletes have no sequence; omit sequence_by")
         names = [self.source, self.target, *([] if self.dead_letter is None else [self.dead_letter])]

@@ -384,3 +384,13 @@ def test_unchanged_value_is_not_taken_from_before_a_dead_letter(store, is_one_ba
     assert rows(store) == [(1, 3, "new", None), (2, 3, "newer", None)]
     table.update(id=1, n=4, note=UNCHANGED)
     assert (rows(store)[0], store.pipe("orders").dead) == ((1, 4, "new", None), 3)
+
+
+@pytest.mark.parametrize(("decimals", "expected"), [("string", "1234"), ("base64", "-26588.24")])
+def test_digits_that_are_also_base64_need_a_setting(store, through_broker, decimals, expected):
+    table = table_of(store, value_schema=False, key_schema=False)
+    table.insert(id=1, price="-1.50" if decimals == "string" else unscaled(-150), parts=[])
+    table.insert(id=2, price="1234", parts=["1234"])
+    mirror(store, schema={"id": int, "price": "decimal(10,2)", "parts": pa.list_(pa.decimal128(10, 2))})
+    follow(store, "decimals", decimals=decimals)
+    assert rows(store) == [(1, Decimal("-1.5"), []), (2, Decimal(expected), [Decimal(expected)])]

@@ -75,7 +75,8 @@ class PipeMethods(ABC):
 
         The format `debezium` mirrors a database table, and takes the key from the records. Events without schemas need
         all columns in `schema`. `placeholder` is the connector's `unavailable.value.placeholder`, and
-        `allow_new_columns` continues past a column whose values in earlier rows are unknown.
+        `allow_new_columns` continues past a column whose values in earlier rows are unknown. `decimals` (`base64` or
+        `string`) says how events without schemas write those.
 
         `name` defaults to the target's. After a deleted pipe between the same topics, `earliest` is where that ended.
 

@@ -15,7 +15,7 @@ from jjq.cli.exits import ERROR, OK, interrupt_on_sigterm
 from jjq.cli.invocation import Invocation, confirm
 from jjq.cli.overview import pipe_blocks
 from jjq.cli.parsing import Group, option
-from jjq.pipe_settings import EPOCH_UNITS, FORMATS, describe_rebuild
+from jjq.pipe_settings import DECIMALS, EPOCH_UNITS, FORMATS, describe_rebuild
 
 group = Group("pipe", "Manage pipes, which decode JSON or Avro records into a table.")
 _pipe = click.argument("pipe")
@@ -48,6 +48,7 @@ _OPTIONS = [
     ),
     option("--placeholder TEXT", "Debezium's unavailable.value.placeholder, if the connector sets one."),
     option("--allow-new-columns", "For Debezium: continue if a column was renamed, replaced or added with a default."),
+    option("--decimals", "For Debezium without schemas: how the connector writes decimals.", DECIMALS),
 ]
 _dead_letter = option("--dead-letter TOPIC", "Topic for the records that do not fit.  [default: NAME.dead]")
 _unset = option("--unset SETTING", "Restore a setting's default, as in --unset epoch-unit; repeatable.", multiple=True)

@@ -11,10 +11,11 @@ from typing import Any
 import pyarrow as pa
 
 from jjq.debezium.avro import AvroRecords
-from jjq.debezium.events import CREATE, DELETE, UPDATE, Decoder, Event, Layout, layout_of, unwrap_json
+from jjq.debezium.events import CREATE, DELETE, UPDATE, Decoder, Event, Key, Layout, layout_of, unwrap_json
 from jjq.decoding.connect_types import DEBEZIUM, DECIMAL, DECODING_ERRORS, UNTYPED, ConnectSchema, column_of
 from jjq.decoding.declared import Declared
 from jjq.decoding.values import Converters
+from jjq.errors import SchemaMismatch
 from jjq.pipe_settings import PipeSettings
 
 SOFT_DELETE = "__deleted"
@@ -33,8 +34,9 @@ class RecordDecoder(Decoder):
         self._converters = Converters(settings.epoch_unit, settings.timezone, False, False)
         self._spellings = {name.lower(): name for name in (*settings.key, *declared.names, *key.names)}
         self._renamings: dict[tuple[str, ...], dict[str, str]] = {}
+        self._keys: dict[bytes | None, Key | None] = {}
         own = {name: kind for name, kind in self._types.items() if name not in _MARKERS}
-        if fields := {name: _encoding(kind, settings.epoch_unit) for name, kind in own.items()}:
+        if fields := {name: _encoding(kind, settings) for name, kind in own.items()}:
             self._bare = Layout(fields, True, self._column)
             self._bare.with_default.clear()  # the pipe has already stopped, until the new column was declared
 
@@ -100,6 +102,15 @@ class RecordDecoder(Decoder):
             return schema
         return schema | {"fields": [f | {"field": names.get(f["field"], f["field"])} for f in schema["fields"]]}
 
+    def letter_key(self, data: bytes | None, topic: str) -> Key | None:
+        """The key of a rejected record, if it can be read. Its bytes change with the key's schema."""
+        if data not in self._keys:
+            try:
+                self._keys[data] = self.decode(data, None, topic, 0, 0).key
+            except SchemaMismatch:
+                self._keys[data] = None
+        return self._keys[data]
+
     def note_old_key(self, event: Event, header: bytes) -> None:
         """Without a log position, only this header links the two halves of a changed key."""
         event.op = CREATE
@@ -118,12 +129,12 @@ def _envelope(schema: Any, payload: dict[str, Any]) -> tuple[Any, Any]:
     return schema, {"source": source, "op": DELETE if is_deleted in ("true", True) else op or UPDATE, "after": payload}
 
 
-def _encoding(kind: pa.DataType, epoch_unit: str | None) -> ConnectSchema:
+def _encoding(kind: pa.DataType, settings: PipeSettings) -> ConnectSchema:
     """How Debezium, with its default settings, sends a column of this type."""
-    is_ = pa.types
+    is_, epoch_unit = pa.types, settings.epoch_unit
     if is_.is_decimal(kind):
         parameters = {"connect.decimal.precision": kind.precision, "scale": kind.scale}
-        return {"type": "bytes", "name": DECIMAL, "parameters": parameters}
+        return {"type": "bytes", "name": DECIMAL, "parameters": parameters, "decimals": settings.decimals}
     if is_.is_date(kind):
         return {"type": "int32", "name": f"{DEBEZIUM}Date"}
     if is_.is_time(kind) and epoch_unit in _UNITS:
@@ -131,9 +142,9 @@ def _encoding(kind: pa.DataType, epoch_unit: str | None) -> ConnectSchema:
     if is_.is_duration(kind):
         return {"type": "int64", "name": f"{DEBEZIUM}MicroDuration"}
     if is_.is_struct(kind):
-        return {"type": "struct", "fields": [{"field": each.name, **_encoding(each.type, epoch_unit)} for each in kind]}
+        return {"type": "struct", "fields": [{"field": each.name, **_encoding(each.type, settings)} for each in kind]}
     if is_.is_list(kind):
-        return {"type": "array", "items": _encoding(kind.value_type, epoch_unit)}
+        return {"type": "array", "items": _encoding(kind.value_type, settings)}
     if is_.is_temporal(kind) or is_.is_map(kind):
         return {"type": UNTYPED}  # read as a plain pipe reads it
     return {"type": {"bool": "boolean", "binary": "bytes"}.get(str(kind), str(kind))}

@@ -131,6 +131,22 @@ def _decimal(precision: int, scale: int) -> Declared:
     return Declared(pa.decimal128(digits, places), convert)
 
 
+def _from_text(value: Any, decimals: str | None) -> Any:
+    """Parses a decimal that is written in digits, where no schema says whether text is that or base64."""
+    if type(value) is not str:
+        return value
+    if not re.fullmatch(r"-?[0-9]+(\.[0-9]+)?", value):
+        if decimals or value == "Infinity":  # which is valid base64
+            raise ValueError("it is not a finite number")
+        return value
+    if decimals is None and value.isdigit() and len(value) % 4 == 0:
+        raise ValueError(
+            "it can be digits or base64; set the pipe's decimals to string if that is the connector's "
+            "decimal.handling.mode, and otherwise to base64"
+        )
+    return Decimal(value)
+
+
 def temporal_name(name: str | None) -> str | None:
     """The key in `TEMPORALS` of a logical name."""
     package, dot, short = (name or "").rpartition(".")
@@ -199,6 +215,9 @@ def _logical(schema: ConnectSchema, column: pa.DataType, exact: bool) -> Declare
         return TEMPORALS.get(temporal_name(name) or "") if exact else named_time(name)
     scale = int(schema["parameters"]["scale"])
     digits = int(schema["parameters"].get("connect.decimal.precision", MAX_DIGITS))
+    if exact and (decimals := schema.get("decimals", "base64")) != "base64":
+        kind, convert = _decimal(digits, scale)
+        return Declared(kind, lambda value: convert(_from_text(value, decimals)))
     if exact:
         is_text = column == pa.string()  # which holds any number of digits
         return Declared(column, lambda value: str(_number(value, scale))) if is_text else _decimal(digits, scale)

@@ -83,7 +83,7 @@ def inherited(context: Context, retry: PipeSettings, original: PipeRow) -> PipeS
     names, parent = ["epoch_unit", "timezone", "placeholder"], original.settings
     if parent.mirrors:
         retry = replace(retry, format=parent.format)
-        names += ["registry", "allow_new_columns"]
+        names += ["registry", "allow_new_columns", "decimals"]
     if parent.on_error == "rescue":
         names.append("on_error")
     if context.catalog.topic(retry.target) is None:

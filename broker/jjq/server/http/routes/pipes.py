@@ -58,6 +58,7 @@ class PipeChanges(Body):
     dead_letter: TopicName | None = None
     placeholder: str | None = None
     allow_new_columns: bool | None = None
+    decimals: Literal["base64", "string"] | None = None
 
 
 class PipeRebuild(PipeChanges):

@@ -34,6 +34,7 @@ from jjq.debezium.notes import Notes
 from jjq.errors import SchemaMismatch
 
 TABLE_HEADER, EVENT_HEADER, TRANSACTION_HEADER = "cdc.table", "cdc.event", "cdc.transaction"
+STALE_HEADER = "cdc.stale"
 
 Row = dict[str, Any]
 
@@ -47,6 +48,8 @@ def headers_of(event: Event) -> list[tuple[str, bytes]]:
         pairs.append((EVENT_HEADER, f"{event.op}:{event.lsn}"))
         if event.op == CREATE or (event.op == UPDATE and event.before):
             pairs.append((TRANSACTION_HEADER, event.transaction))
+    if event.is_stale:
+        pairs.append((STALE_HEADER, "true"))
     return [(name, text.encode()) for name, text in pairs]
 
 
@@ -60,11 +63,13 @@ class Origin(NamedTuple):
     op: str = ""
     lsn: int | None = None
     transaction: str = ""
+    is_stale: bool = False
 
     @classmethod
     def of(cls, row: Row) -> Origin:
         op, _, lsn = (header(row, EVENT_HEADER) or b"").decode().partition(":")
-        return cls(op, int(lsn) if lsn else None, (header(row, TRANSACTION_HEADER) or b"").decode())
+        transaction = (header(row, TRANSACTION_HEADER) or b"").decode()
+        return cls(op, int(lsn) if lsn else None, transaction, bool(header(row, STALE_HEADER)))
 
 
 class _State(NamedTuple):
@@ -171,7 +176,7 @@ class History:
                 ):
                     return False
                 continue
-            _, lsn, transaction = Origin.of(rows[key])
+            _, lsn, transaction, _ = Origin.of(rows[key])
             is_repeated = lsn is not None and event.lsn is not None and lsn >= event.lsn
             if is_repeated or (transaction and transaction == event.transaction):
                 return False
@@ -195,9 +200,11 @@ class History:
                     self._add(key, Origin.of(row), None if row.get(DELETED) else row)
 
     def _add(self, key: Key, origin: Origin, row: Row | None) -> None:
-        (op, lsn, transaction), last = origin, self._states.get(key, _State())
+        (op, lsn, transaction, is_stale), last = origin, self._states.get(key, _State())
+        if is_stale:
+            self._last_rows.pop(key, None)
         if op == DELETE and lsn in self._moves:
-            self._moved.setdefault(lsn, last.row)
+            self._moved.setdefault(lsn, None if is_stale else last.row)
         if op == CREATE and transaction and lsn is not None and (last.lsn or 0) < lsn:
             is_truncated = any((last.lsn or 0) <= each < lsn for each in self._truncates)
             state = _State(row, lsn, None if is_truncated else last.row, transaction)
@@ -249,7 +256,8 @@ class History:
             event = self._check_identity(event, values, state.row)
         if old_key:
             self._states[old_key] = _State()
-        self._add(key, Origin(event.op, event.lsn, event.transaction), None if event.is_delete else event.row)
+        origin = Origin(event.op, event.lsn, event.transaction, event.is_stale)
+        self._add(key, origin, None if event.is_delete else event.row)
         return event
 
     def _earlier_without_position(self, event: Event, current: Row | None) -> Row | None:

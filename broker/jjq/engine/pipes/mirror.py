@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import itertools
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -20,7 +19,7 @@ from jjq.columns.schema import HEADERS
 from jjq.debezium import changes
 from jjq.debezium.alterations import Alterations, Columns
 from jjq.debezium.avro import AvroRecords
-from jjq.debezium.events import CREATE, DELETE, TRUNCATE, Event, Key, layout_of
+from jjq.debezium.events import DELETE, TRUNCATE, Event, Key, layout_of
 from jjq.debezium.history import header, headers_of
 from jjq.debezium.notes import Notes
 from jjq.debezium.placeholder import Placeholder
@@ -31,11 +30,15 @@ from jjq.decoding.names import RESCUED, SOURCE, column_name
 from jjq.decoding.registry import Registry
 from jjq.decoding.rows import Decoded
 from jjq.decoding.values import json_text, reason_of
+from jjq.engine.pipes import gaps
 from jjq.errors import InvalidArgument, SchemaMismatch
 from jjq.pipe_settings import PipeSettings
 
 _OWN_COLUMNS = (DELETED, RESCUED.name, *SOURCE.names)
-_AFTER_LETTER = "an unchanged value may be that of an earlier dead letter of this key; retry the dead letters"
+_AFTER_LETTER = (
+    "an unchanged value may be that of an earlier dead letter of this key; first retry the dead letters with a pipe "
+    "from their topic, or set on_error to dead_letter and take a new snapshot"
+)
 _Letters = Mapping[bytes | None, tuple[int, int]]  # see `LetterKeys.latest`
 
 
@@ -82,9 +85,9 @@ class Mirror:
         tables, truncates = state.get("tables", {}), dict(state.get("truncates", {}))
         rejected, notes = dict(refused), Notes()
         events = list(self._events(self._decoder[1], records, rejected))
-        if self._settings.on_rejection == "dead_letter" and any(each.unchanged for each in events):
-            rejected |= dict.fromkeys(_after_letters(records, events, target, letters()), _AFTER_LETTER)
-            events = [each for each in events if each.index not in rejected]
+        events = gaps.without_outdated(events, target, self._settings.source)
+        skipped = self._check_gaps(records, events, rejected, target, state.get("skipped", {}), letters)
+        events = [each for each in events if each.index not in rejected]
         key = (target.key if target else self._settings.key) or next((e.key_names for e in events if e.key_names), ())
         stored = target if tables or (target and any(each.end for each in target.offsets())) else None
         allowed, described = bool(self._settings.allow_new_columns), [each for each in events if each.sent_columns]
@@ -114,10 +117,46 @@ class Mirror:
         state = {
             "tables": {table: [list(each.names), each.lsn] for table, each in known.items()},
             "truncates": truncates,
+            "skipped": skipped,
         }
         return Mirrored(
             rows._replace(rejected=rejected), key, state, [f"{text} ({at})" for text, at in notes.summary()]
         )
+
+    def _check_gaps(
+        self,
+        records: pa.RecordBatch,
+        events: Sequence[Event],
+        rejected: dict[int, str],
+        target: Topic | None,
+        skipped: dict[str, list[int]],
+        letters: Callable[[], _Letters],
+    ) -> dict[str, list[int]]:
+        """Rejects the updates that need a stale row, and marks its deletes, which can be half of a changed key.
+
+        Returns `skipped` with this batch's records. It outlasts their dead letters; see `gaps.after_gaps`.
+        """
+
+        def digest(key: bytes | None) -> str:
+            assert self._decoder is not None
+            return gaps.digest(self._decoder[1].letter_key(key, records[SOURCE.names[0]][0].as_py()))
+
+        def rejected_keys() -> dict[int, str]:
+            return {index: digest(records["_key"][index].as_py()) for index in sorted(rejected)}
+
+        if any(each.unchanged or each.is_delete for each in events):
+            known = [*skipped.items(), *((digest(key), list(at)) for key, at in letters().items())]
+            for event in (
+                gaps.after_gaps(events, rejected_keys(), dict(sorted(known)), target) if known or rejected else ()
+            ):
+                if event.is_delete:
+                    event.is_stale = True
+                else:
+                    rejected[event.index] = _AFTER_LETTER
+        added = rejected_keys() if self._settings.on_rejection == "stop" else {}
+        return skipped | {
+            key: [records[name][index].as_py() for name in SOURCE.names[1:]] for index, key in added.items()
+        }
 
     def _events(self, decoder: RecordDecoder, records: pa.RecordBatch, rejected: dict[int, str]) -> Iterator[Event]:
         rows = list(zip(*records.select(["_key", "value", *SOURCE.names]).to_pydict().values(), strict=True))
@@ -197,29 +236,6 @@ def without_placeholders(decoded: Decoded, placeholder: Placeholder) -> Decoded:
                 "the pipe to the format debezium",
             )
     return decoded
-
-
-def _after_letters(
-    records: pa.RecordBatch, events: Sequence[Event], target: Topic | None, letters: _Letters
-) -> Iterator[int]:
-    """The indices of the events with a placeholder whose key's previous change is a dead letter."""
-    by_index, is_behind = {each.index: each for each in events}, dict[bytes | None, bool]()
-    for index, key in enumerate(records["_key"].to_pylist()):
-        if (event := by_index.get(index)) is None or not event.unchanged or event.op == CREATE:
-            is_behind[key] = event is None
-            continue
-        if key not in is_behind:
-            is_behind[key] = key in letters and not _has_reached(target, event, *letters[key])
-        if is_behind[key]:
-            yield index
-
-
-def _has_reached(target: Topic | None, event: Event, partition: int, offset: int) -> bool:
-    """Whether the stored row of an event's key is from this source position, or a later one."""
-    row = None
-    with contextlib.suppress(SchemaMismatch):  # a key can be wider than the table's so far
-        row = target and target.get({name: event.row[name] for name in event.key_names})
-    return bool(row and (row.get(SOURCE.names[1]) != partition or (row.get(SOURCE.names[2]) or 0) >= offset))
 
 
 def _reason(error: SchemaMismatch) -> str:

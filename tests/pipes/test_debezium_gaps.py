@@ -1,0 +1,95 @@
+"""A Debezium pipe takes no unchanged value from a row that has missed a change."""
+
+import pytest
+
+from tests.pipes.test_debezium import follow, mirror, rows
+from tests.support.debezium import UNCHANGED, table_of
+from tests.support.registry import record, serialized
+
+
+def with_gap(store, on_error, **options):
+    table = table_of(store, **options)
+    mirror(store, on_error=on_error)
+    table.insert(id=1, n=1, note="old")
+    table.update(id=1, n="odd", note="new")
+    if on_error is None:
+        follow(store, "odd")
+    return table
+
+
+def retry(store):
+    store.create_pipe("orders.dead", "orders", on_error="rescue")
+    store.run_pipes()
+
+
+@pytest.mark.parametrize("is_one_batch", [True, False])
+def test_update_waits_for_the_retry_of_a_skipped_record(store, is_one_batch):
+    table = with_gap(store, None)
+    if not is_one_batch:
+        store.run_pipes()
+    table.update(id=1, n=3, note=UNCHANGED)
+    assert store.run_pipes()[0].state == "stopped"
+    retry(store)
+    store.resume_pipe("orders")
+    assert rows(store) == [(1, 3, "new", None)]
+
+
+def test_snapshot_replaces_a_skipped_record_that_was_discarded(store):
+    table = with_gap(store, None)
+    store.run_pipes()
+    store.delete_topic("orders.dead")
+    table.update(id=1, n=3, note=UNCHANGED)
+    follow(store, "snapshot", on_error="dead_letter")
+    table.emit("r", {"id": 1, "n": 3, "note": "new"})
+    store.run_pipes()
+    table.update(id=1, n=4, note=UNCHANGED)
+    assert rows(store) == [(1, 4, "new")]
+
+
+@pytest.mark.sampled(3)
+@pytest.mark.parametrize("on_error", [None, "dead_letter"])
+@pytest.mark.parametrize("remedy", ["rebuild", "rescue", "retry"])
+@pytest.mark.parametrize(("partitions", "flattened"), [(1, False), (3, False), (1, True), (1, "with positions")])
+def test_changed_key_takes_no_stale_value(store, on_error, remedy, partitions, flattened):
+    table = with_gap(store, on_error, partitions=partitions, flattened=flattened)
+    table.change_key({"id": 1}, id=2, n=3, note=UNCHANGED)
+    assert store.run_pipes()[0].state == "stopped"
+    if remedy == "rebuild":
+        store.rebuild_pipe("orders", on_error="rescue")
+    elif remedy == "rescue":
+        follow(store, "rescue", on_error="rescue")
+    else:
+        follow(store, "placeholder")
+        store.run_pipes()
+        retry(store)
+    is_known = remedy == "rebuild" or (remedy == "retry" and flattened is True)
+    assert rows(store) == [(2, 3, "new", None) if is_known else (2, 3, None, '{"note":null}')]
+
+
+@pytest.mark.embedded
+def test_update_that_changes_the_key_follows_the_dead_letter(store):
+    with_gap(store, "dead_letter").emit("u", {"id": 2, "n": 3, "note": UNCHANGED}, {"id": 1})
+    assert rows(store) == [(1, 1, "old")]
+    retry(store)
+    assert rows(store) == [(2, 3, "new", None)]
+
+
+def test_retry_takes_no_value_from_a_superseded_letter(store):
+    table = with_gap(store, "dead_letter")
+    table.update(id=1, n=2, note="newer")
+    table.update(id=1, n="odd", note=UNCHANGED)
+    store.run_pipes()
+    retry(store)
+    assert rows(store) == [(1, None, "newer", '{"n":"odd"}')]
+
+
+def test_avro_key_is_recognised_under_a_new_schema(store, registry):
+    source = store.create_topic("events")
+    mirror(store, registry=registry.url, on_error="dead_letter", schema={"id": int, "n": "int8"})
+    for kind, n, note in (("int", 1, "old"), ("int", 999, "new"), ("long", 3, UNCHANGED)):
+        value = record("Value", id=kind, n="int", note="string")
+        keys = serialized(registry.url, record("Key", id=kind), [{"id": 1}], "events", "key")
+        source.push_many(serialized(registry.url, value, [{"id": 1, "n": n, "note": note}], "events"), keys=keys)
+        assert rows(store) == [(1, 1, "old")]
+    retry(store)
+    assert rows(store) == [(1, 3, "new", None)]

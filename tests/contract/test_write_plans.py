@@ -158,3 +158,25 @@ def test_a_job_that_loads_and_corrects_a_table_can_be_repeated(store):
         delete(2, "id = 1")
         is_skipped(store, "t", 3, 3)
         assert table(store.topic("t")) == [(2, 0), (3, 3)]
+
+
+def test_a_new_application_can_write_several_tables_at_once(store):
+    topics = [create(store, name, key=None) for name in "abcd"]
+    commits = [start(store, Append(), [(1, 1)], name, WriterBatch(f"app:table:{name}", 1)) for name in "abcd"]
+    with ThreadPoolExecutor(4) as pool:
+        list(pool.map(lambda commit: commit(), commits))
+    assert all(is_skipped(store, name, 1, 2) for name in "abcd")
+    assert list(map(table, topics)) == [[(1, 1)]] * 4
+
+
+def test_an_applications_batches_outlast_corrections_and_a_rename_but_not_their_table(store):
+    for name in "ab":
+        create(store, name, key=None)
+        for version in (1, 2):
+            assert not is_skipped(store, name, version, 1, 2)
+            store.delete_rows(name, "id = 1")
+        renamed = store.rename_topic(name, name * 2)
+        assert is_skipped(store, name * 2, 2, 1, 2)
+        assert table(renamed) == [(2, 1), (2, 2)]
+        create(store, name, key=None)
+        assert [is_skipped(store, name, 2, 1) for _ in range(2)] == [False, True]

@@ -38,7 +38,7 @@ from jjq.catalog.rows import (
 from jjq.catalog.snapshot_rows import drop_snapshots
 from jjq.catalog.snapshots import SnapshotCatalog
 from jjq.catalog.uploads import UploadCatalog
-from jjq.catalog.writers import LAST_RESET, known_batch
+from jjq.catalog.writers import FIRST_TABLE, LAST_RESET, known_batch
 from jjq.errors import SubscriberBusy, TopicDeleted
 from jjq.model import (
     ChannelRow,
@@ -88,6 +88,13 @@ class Catalog:
     def set_meta(self, key: str, value: str, *, durable: bool = True) -> None:
         with self.driver.scoped(f"meta {key}").write(durable=durable) as tx:
             tx.run("set_meta", key=key, value=value)
+
+    @transaction
+    def claim_meta(self, key: str, value: str) -> bool:
+        """Sets a key unless it exists. Returns whether it now has this value."""
+        with self.driver.scoped(f"meta {key}").write(durable=True) as tx:
+            tx.run("add_meta", key=key, value=value)
+        return self.meta(key) == value
 
     # Topics
 
@@ -314,6 +321,7 @@ class Catalog:
     def drop_writer(self, writer_id: str) -> bool:
         with self.driver.write(durable=True) as tx:
             tx.run("drop_writer_batches", writer_id=writer_id)
+            tx.run("drop_meta", key=FIRST_TABLE + writer_id)
             tx.run("set_meta", key=LAST_RESET, value=str(self.driver.now_us()))
             return tx.run("drop_writer", id=writer_id) > 0
 

@@ -6,6 +6,9 @@ SELECT value FROM meta WHERE key = :key
 -- name: set_meta
 INSERT INTO meta (key, value) VALUES (:key, :value) ON CONFLICT (key) DO UPDATE SET value = excluded.value
 
+-- name: add_meta
+INSERT INTO meta (key, value) VALUES (:key, :value) ON CONFLICT DO NOTHING
+
 -- name: topic_by_name
 SELECT t.id, t.name, t.partitions, t.config, t.schema_version, t.created_at, s.schema
 FROM topics t JOIN topic_schemas s ON s.topic_id = t.id AND s.version = t.schema_version WHERE t.name = :name

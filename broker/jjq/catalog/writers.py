@@ -11,6 +11,7 @@ from jjq.catalog.rows import Driver, Positions, Statements, unpack_positions
 from jjq.errors import Hint, WriterConflict
 
 KEPT_BATCHES = 100  # batches remembered per writer
+FIRST_TABLE = "first table "  # prefix of a key in the meta table; see `engine.write.table_writers`
 LAST_RESET = "writer_reset"  # key in the meta table: when a writer was last reset
 
 

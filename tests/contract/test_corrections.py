@@ -203,3 +203,49 @@ def test_an_overwrite_with_a_read_point_undoes_no_later_change(store, key):
         change()
         with pytest.raises(jjq.CommitConflict):
             store.overwrite_topic("t", PEOPLE, read_at=point)
+
+
+@with_and_without_key
+def test_an_overwrite_does_not_detach_objects_silently(store, key, caplog):
+    def rewrite(where, *metadata):
+        point = jjq.ReadPoint.of(topic := store.topic("t"))
+        rows = topic.read(where=where, metadata=metadata, latest_by_key=bool(key)).read_all().to_pylist()
+        store.overwrite_topic("t", rows, where, read_at=point)
+
+    def headers():
+        rows = store.topic("t").read(where="id = 4", metadata=["_headers"], latest_by_key=bool(key))
+        return rows.read_all()["_headers"].to_pylist()
+
+    create(store, key=key).push_file(b"photo", {"id": 4})
+    before = headers()
+    with pytest.raises(jjq.InvalidArgument):
+        rewrite("id > 2")
+    rewrite("id > 2", "_headers")
+    rewrite("id < 3")
+    assert (headers(), caplog.records) == (before, [])
+    store.overwrite_topic("t", PEOPLE)
+    assert (names(store), [record.levelname for record in caplog.records]) == (OLD, ["WARNING"])
+
+
+def test_a_list_of_new_rows_takes_metadata(store):
+    metadata = ["_partition", "_timestamp", "_key", "_headers"]
+    rows = create(store, cleanup_policy="compact").read(metadata=metadata).read_all()
+    assert store.overwrite_topic("t", rows.to_pylist()).read(metadata=metadata).read_all() == rows
+    topic = store.overwrite_topic("t", [{"id": 1, "name": "Ann", "_key": "a", "_headers": {"by": "me"}}])
+    [row] = topic.read(metadata=metadata).read_all().to_pylist()
+    assert (row["_key"], row["_headers"]) == (b"a", [{"key": "by", "value": b"me"}])
+
+
+def test_broker_timestamps_of_new_rows_are_checked(store, caplog):
+    def overwrite(*hours, where=None):
+        caplog.clear()
+        times = pa.array([moment() + timedelta(hours=each) for each in hours])
+        store.overwrite_topic("t", PEOPLE[: len(hours)].append_column("_timestamp", times), where)
+        return [record.levelname for record in caplog.records]
+
+    create(store)
+    with pytest.raises(jjq.InvalidArgument):
+        overwrite(1)
+    assert [overwrite(-2, -1), overwrite(-1, -2), overwrite(-3, where="id = 1")] == [[], ["WARNING"], ["WARNING"]]
+    assert store.delete_rows("t", f"_timestamp < '{(moment() - timedelta(hours=2.5)).isoformat()}'") == 1
+    assert names(store) == {2: "Bob"}

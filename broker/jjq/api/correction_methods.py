@@ -8,7 +8,8 @@ from typing import Any, cast
 from jjq.api.backend import Backend
 from jjq.api.read_point import ReadPoint
 from jjq.api.topic import Topic
-from jjq.api.writes.corrections import EVERY_ROW, Correction, tables_of
+from jjq.api.writes.corrections import EVERY_ROW, Correction
+from jjq.api.writes.new_rows import tables_of
 from jjq.api.writes.restoring import Restore
 from jjq.api.writes.target import WriteStore
 from jjq.base.checks import short_repr

@@ -72,7 +72,7 @@ def stage_records(store: WriteStore, topic: Topic, batches: Iterable[pa.RecordBa
     keeps_times = topic.config.timestamps == "producer" or topic.name.startswith(DRAFT)
     with contextlib.ExitStack() as stack:
         stage, size, previous = stack.enter_context(store.stage()), 0, None
-        for partition, rows in (run for batch in batches for run in _by_partition(batch)):
+        for partition, rows in (run for batch in batches for run in by_partition(batch)):
             if partition != previous and size > _STAGE_BYTES:  # a stage buffers rows for each of its partitions
                 files += stage.finish()
                 stage, size = stack.enter_context(store.stage()), 0
@@ -89,7 +89,7 @@ def stage_records(store: WriteStore, topic: Topic, batches: Iterable[pa.RecordBa
         files += stage.finish()
 
 
-def _by_partition(batch: pa.RecordBatch) -> Iterator[tuple[int | None, pa.RecordBatch]]:
+def by_partition(batch: pa.RecordBatch) -> Iterator[tuple[int | None, pa.RecordBatch]]:
     if "_partition" not in batch.schema.names:
         yield None, batch
         return

@@ -4,26 +4,24 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterable, Iterator, Sequence
-from typing import Any
 
 import pyarrow as pa
 
+from jjq.api.objects import digests_in
 from jjq.api.partitioning import prepare
 from jjq.api.read_point import ReadPoint, last_emptied
 from jjq.api.topic import Topic
 from jjq.api.writes.copies import Records, matches, stage_records
+from jjq.api.writes.new_rows import checking_times, with_all_columns
 from jjq.api.writes.plan import ALL_ROWS, Append, ChangeRows, Swap, WriterBatch, check_within, plan_overwrite
 from jjq.api.writes.preconditions import Precondition
 from jjq.api.writes.target import WriteStore
 from jjq.base.checks import short_repr
 from jjq.columns import compute as pc
-from jjq.columns.coercion import as_mapping
-from jjq.columns.declared_key import DELETED
-from jjq.columns.frames import check_arrays, to_table
-from jjq.columns.rows import rows_to_table
-from jjq.columns.schema import METADATA_TYPES, SYSTEM_FIELDS, match_names
+from jjq.columns.frames import check_arrays
+from jjq.columns.schema import METADATA_TYPES, SYSTEM_FIELDS
 from jjq.config import has_bases
-from jjq.errors import Hint, InvalidArgument, SchemaMismatch
+from jjq.errors import DataLoss, Forbidden, Hint, InvalidArgument
 from jjq.filters.language import parse_where
 from jjq.filters.predicates import paths
 from jjq.filters.pruning import Filter
@@ -44,6 +42,7 @@ class Correction:
             raise Precondition.SAME_TOPIC.failed(topic.name)
         if self.point.emptied_at != last_emptied(topic.row):
             raise Precondition.NOT_EMPTIED.failed(topic.name)
+        self._is_rewrite = read_at is not None
         self._is_compacted = not topic.key and topic.config.cleanup_policy == "compact"
 
     def parse(self, where: object, *, for_new_rows: bool = False) -> Filter:
@@ -90,9 +89,10 @@ class Correction:
         with plan.aborting(store, files):
             if was_trimmed(topic, self.point):  # the plan notices only later trims
                 raise Precondition.NOT_TRIMMED.failed(topic.name)
-            rows = (
-                batch for table in _with_all_columns(topic, tables) for batch in self._as_records(table, where, key)
-            )
+            tables = self._checking_objects(with_all_columns(topic, tables), where)
+            rows: Iterable[pa.RecordBatch] = (each for table in tables for each in self._as_records(table, where, key))
+            if not topic.key and topic.config.timestamps == "broker":
+                rows = checking_times(topic, rows, 0 if where.predicate == ALL_ROWS else topic._source.now_us())
             target = store.topic(plan.draft) if isinstance(plan, Swap) else topic
             stage_records(store, target, noting_keys(rows, keys) if topic.key or self._is_compacted else rows, files)
             if isinstance(plan, Swap) and where.predicate != ALL_ROWS:
@@ -125,6 +125,28 @@ class Correction:
             self._check_nothing_returns(where, keys)
         warn_of_retention(self.topic)
         return removed
+
+    def _checking_objects(self, tables: Iterable[pa.Table], where: Filter) -> Iterator[pa.Table]:
+        """Rows without headers detach large objects. Only a read point shows that the rows are the topic's own."""
+        topic, lacks_headers = self.topic, False
+        names = {"_headers", "headers"} if topic.schema is None else {"_headers"}
+        for table in tables:
+            lacks_headers |= names.isdisjoint(table.schema.names)
+            yield table
+        if not (lacks_headers and topic.describe().get("has_objects")):
+            return
+        try:
+            if not any(any(digests_in(batch["_headers"])) for batch in self._rows().matching(where, ["_headers"])):
+                return
+        except (Forbidden, DataLoss):  # rows that cannot be read can still be replaced
+            return
+        problem = f"rows of topic {topic.name!r} have large objects, which new rows without _headers lose"
+        if self._is_rewrite:
+            raise InvalidArgument(
+                f'{problem}, so nothing was written; read the rows with metadata=["_headers"], or add that column '
+                "with nulls to drop the objects"
+            )
+        _log.warning("%s; `jjq topic restore` undoes the overwrite", problem)
 
     def _as_records(self, table: pa.Table, where: Filter, key: str | None) -> Iterator[pa.RecordBatch]:
         """Checks new rows, and gives them the columns that `stage_records` takes."""
@@ -161,36 +183,6 @@ class Correction:
                 f"would become current, so nothing was changed; to remove all records of that key, select them with "
                 f"_key = X'{stale[0].as_py().hex()}'"
             )
-
-
-def tables_of(topic: Topic, rows: Any) -> Iterator[pa.Table]:
-    """Converts whatever `push_table` takes, or a list of rows. A reader is read a part at a time."""
-    if isinstance(rows, list) and not (rows and isinstance(rows[0], pa.RecordBatch)):
-        if topic.schema is None:
-            yield pa.table(
-                {"value": pa.array([None if row is None else topic.plain(row) for row in rows], pa.binary())}
-            )
-        elif rows:
-            table = rows_to_table(rows, topic.schema)
-            named = match_names(list({name for row in rows for name in as_mapping(row) or ()}), table.schema.names)
-            yield table.select([name for name in table.schema.names if name in named])
-    elif isinstance(rows, pa.RecordBatchReader):
-        yield from map(to_table, rows)
-    else:
-        yield to_table(rows, topic.schema)
-
-
-def _with_all_columns(topic: Topic, tables: Iterable[pa.Table]) -> Iterator[pa.Table]:
-    """Raises SchemaMismatch at the end if no row had some column, as when it was added after the rows were read."""
-    own, seen = [name for name in topic.select(None).names if not (topic.key and name == DELETED)], set[str]()
-    for table in filter(len, tables):
-        seen.update(match_names(table.schema.names, own))
-        yield table
-    if seen and (missing := [name for name in own if name not in seen]):
-        raise SchemaMismatch(
-            f"the rows lack {', '.join(map(short_repr, missing))}, so overwriting topic {topic.name!r} would erase "
-            "those values; give every column, with nulls if that is intended"
-        )
 
 
 def noting_keys(batches: Iterable[pa.RecordBatch], keys: list[pa.Array]) -> Iterator[pa.RecordBatch]:

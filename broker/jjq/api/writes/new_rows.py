@@ -1,0 +1,94 @@
+"""Converts and checks the rows that an overwrite is given."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any
+
+import pyarrow as pa
+
+from jjq.api.topic import Topic
+from jjq.api.writes.copies import by_partition
+from jjq.base.checks import short_repr
+from jjq.base.clock import iso
+from jjq.columns import compute as pc
+from jjq.columns.coercion import as_mapping
+from jjq.columns.declared_key import DELETED
+from jjq.columns.frames import to_table
+from jjq.columns.headers import check_headers, headers_array
+from jjq.columns.rows import rows_to_table
+from jjq.columns.schema import METADATA_TYPES, match_names
+from jjq.errors import InvalidArgument, SchemaMismatch
+
+_CLOCK_SKEW_US = 60_000_000  # between the caller and the store
+_log = logging.getLogger("jjq.topic")
+
+
+def tables_of(topic: Topic, rows: Any) -> Iterator[pa.Table]:
+    """Converts whatever `push_table` takes, or a list of rows. A reader is read a part at a time."""
+    if isinstance(rows, list) and not (rows and isinstance(rows[0], pa.RecordBatch)):
+        if topic.schema is None:
+            yield pa.table(
+                {"value": pa.array([None if row is None else topic.plain(row) for row in rows], pa.binary())}
+            )
+        elif rows:
+            yield _from_list(rows, topic.schema)
+    elif isinstance(rows, pa.RecordBatchReader):
+        yield from map(to_table, rows)
+    else:
+        yield to_table(rows, topic.schema)
+
+
+def _from_list(rows: list[Any], schema: pa.Schema) -> pa.Table:
+    """The result has the columns and metadata columns that any row names."""
+    given = {name for row in rows for name in as_mapping(row) or ()}
+    metadata = [pa.field(name, kind) for name, kind in METADATA_TYPES.items() if name in given]
+    if "_headers" in given:
+        rows = list(map(_with_stored_headers, rows))
+    table = rows_to_table(rows, pa.schema([*schema, *metadata]))
+    named = match_names(list(given), table.schema.names)
+    return table.select([name for name in table.schema.names if name in named])
+
+
+def _with_stored_headers(row: Any) -> Any:
+    """Headers may be a mapping, as in `push`."""
+    if isinstance(row, Mapping) and isinstance(headers := row.get("_headers"), Mapping):
+        return {**row, "_headers": headers_array([check_headers(headers)])[0].as_py()}
+    return row
+
+
+def with_all_columns(topic: Topic, tables: Iterable[pa.Table]) -> Iterator[pa.Table]:
+    """Raises SchemaMismatch at the end if no row had some column, as when it was added after the rows were read."""
+    own, seen = [name for name in topic.select(None).names if not (topic.key and name == DELETED)], set[str]()
+    for table in filter(len, tables):
+        seen.update(match_names(table.schema.names, own))
+        yield table
+    if seen and (missing := [name for name in own if name not in seen]):
+        raise SchemaMismatch(
+            f"the rows lack {', '.join(map(short_repr, missing))}, so overwriting topic {topic.name!r} would erase "
+            "those values; give every column, with nulls if that is intended"
+        )
+
+
+def checking_times(topic: Topic, batches: Iterable[pa.RecordBatch], since: int) -> Iterator[pa.RecordBatch]:
+    """Checks broker timestamps, for records that follow others from up to the time `since`."""
+    last: dict[int | None, int] = {}
+    is_ordered = True
+    for batch in filter(len, batches):
+        for partition, rows in by_partition(batch):
+            times = rows["_timestamp"].cast(pa.int64())
+            if (latest := pc.max(times).as_py()) > topic._source.now_us() + _CLOCK_SKEW_US:
+                raise InvalidArgument(
+                    f"the _timestamp {iso(latest)} is in the future, and later records of topic {topic.name!r} could "
+                    "have no earlier one; leave the column out"
+                )
+            is_ordered &= times[0].as_py() >= last.get(partition, since) and pc.cumulative_max(times).equals(times)
+            last[partition] = latest
+        yield batch
+    if not is_ordered:
+        _log.warning(
+            "the new rows' _timestamp may put topic %r out of time order, so that a start or end time selects other "
+            "records; filter by _timestamp instead",
+            topic.name,
+        )

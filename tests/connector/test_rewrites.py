@@ -117,3 +117,14 @@ def test_a_row_with_a_value_in_a_required_column_is_not_taken_for_a_delete(store
     schema = pa.schema([("id", pa.int64()), pa.field("name", pa.string(), False), ("note", pa.string())])
     save(sink(store, key="id"), pa.record_batch([[1], ["Ann"], [None]], schema))
     assert (rows(store), caplog.messages) == ([(1, "Ann", None)], [])
+
+
+@pytest.mark.embedded
+def test_a_rewrite_warns_that_earlier_rows_return_without_their_objects(store, caplog):
+    topic = store.create_topic("t", schema=SCHEMA, key="id")
+    topic.push_file(b"photo", {"id": 1, "n": 1})
+    before, original = jjq.ReadPoint.of(topic), topic.table(metadata=["_headers"])
+    store.delete_rows("t", "id = 1")
+    save(sink(store), ROW, overwrite=True, source="itself")
+    assert "restore_topic" in caplog.text
+    assert store.restore_topic("t", before).table(metadata=["_headers"]) == original

@@ -49,6 +49,12 @@ def warn_of_lost_metadata(old: Topic, target: Destination, where: Predicate | No
             old.name,
             ",".join(old.key),
         )
+    if old.key and old.describe().get("has_objects"):  # `check_keeps_objects` sees only the current rows
+        log.warning(
+            "if this overwrite reads earlier rows of table %r, as with TIMESTAMP AS OF, they return without their large "
+            "objects; store.restore_topic keeps them",
+            old.name,
+        )
     keeps_times = old.config.timestamps == "producer" and target.time_column is not None
     lost = {
         "timestamps": not keeps_times and (old.config.timestamps == "producer" or not old.key),

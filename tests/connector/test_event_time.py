@@ -276,3 +276,17 @@ def test_deleted_topic_can_be_removed_during_a_replay(store):
     start, first = advance(reader, reader.initialOffset())
     store.delete_topic("b")
     assert ids([first, *drain(ordered(store, subscribe="a", failOnDataLoss=False), start)[1]]) == list(range(1000))
+
+
+def test_dates_of_one_topic_are_ordered_among_the_timestamps_of_another(store):
+    day, days = 1440 * MINUTE, [*range(20_000, 20_600), None, 2**31 - 1, -(2**31)]
+    times = [n and n * day for n in days]
+    dates = pa.table({"id": range(len(days)), "at": pa.array(days, pa.date32())})
+    topic = store.create_topic("a", schema=dates.schema)
+    for start in range(0, len(days), 50):
+        with store.stage() as stage:
+            stage.write(topic, dates.slice(start, 50))
+            store.commit(stage.finish())
+    noons = [time + day // 2 for time in times[:600]]
+    load(store, noons, "b", first=len(days))
+    assert_in_order(replay(ordered(store, subscribe="a,b", maxOffsetsPerTrigger=300)), times + noons)

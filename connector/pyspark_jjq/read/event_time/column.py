@@ -1,4 +1,4 @@
-"""The column that eventTimeOrder names, and its values as integers: microseconds or, for dates, days since 1970."""
+"""The column that eventTimeOrder names, and its values as integers: microseconds since 1970, with dates at midnight UTC."""
 
 from __future__ import annotations
 
@@ -14,6 +14,8 @@ from jjq.integration import compute as pc
 
 RECORD_TIME = "_timestamp"
 NULL_TIME, LAST_TIME = -(2**63), 2**63 - 1  # nulls come before all times
+_DAY_US = 86_400 * 10**6
+_LAST_DAY = LAST_TIME // _DAY_US  # dates reach further than timestamps
 
 
 def has_ordered_changes(topic: Topic) -> bool:
@@ -61,16 +63,17 @@ def selection(column: Column) -> tuple[list[str], list[str]]:
 
 def times_of(column: Column, batch: pa.RecordBatch) -> pa.Array:
     values = column.values(batch)
-    return (
-        values.view(pa.int32() if pa.types.is_date(values.type) else pa.int64()).cast(pa.int64()).fill_null(NULL_TIME)
-    )
+    if pa.types.is_date(values.type):
+        days = pc.min_element_wise(values.view(pa.int32()).cast(pa.int64()), _LAST_DAY, skip_nulls=False)
+        values = pc.multiply(pc.max_element_wise(days, -_LAST_DAY, skip_nulls=False), _DAY_US)
+    return values.view(pa.int64()).fill_null(NULL_TIME)
 
 
 def time_of(bound: date) -> int:
     """Convert a minimum or maximum of the statistics."""
     if isinstance(bound, datetime):
         return to_us(bound if bound.tzinfo else bound.replace(tzinfo=UTC))
-    return (bound - date(1970, 1, 1)).days
+    return (bound - date(1970, 1, 1)).days * _DAY_US
 
 
 @dataclass(frozen=True, slots=True)

@@ -190,3 +190,53 @@ def test_batch_with_a_topic_column_is_a_repeat_after_a_correction_but_not_a_recr
     store.create_topic("a")
     with pytest.raises(jjq.WriterConflict):
         write(1)
+
+
+def route(store, batch, query="query"):
+    routed = pa.record_batch({"topic": ["a", "b"], "value": [b"%d" % batch] * 2})
+    micro_batch(sink(store, topic=None), [routed], batch, query=query)
+
+
+def values_by_topic(store):
+    return {topic.name: topic.read().read_all()["value"].to_pylist() for topic in store.topics()}
+
+
+def test_batch_with_a_topic_column_is_a_repeat_after_a_rename(store):
+    for name in "ab":
+        store.create_topic(name)
+    route(store, 0)
+    store.rename_topic("a", "old")
+    store.create_topic("a")
+    for batch in range(2):
+        route(store, batch)
+    assert values_by_topic(store) == {"old": [b"0"], "a": [b"1"], "b": [b"0", b"1"]}
+
+
+def test_stream_with_a_topic_column_can_follow_the_advice_after_a_recreation(store):
+    for name in "ab":
+        store.create_topic(name)
+    route(store, 0)
+    store.delete_topic("a")
+    store.create_topic("a")
+    with pytest.raises(jjq.WriterConflict, match="new checkpoint"):
+        route(store, 0)
+    store.empty_topic("b")
+    route(store, 0, query="new")
+    assert values_by_topic(store) == {"a": [b"0"], "b": [b"0"]}
+
+
+@pytest.mark.parametrize(("name", "erased"), [("a", True), ("c", False), ("c", True)])
+def test_batch_with_a_topic_column_is_a_repeat_after_further_corrections(store, name, erased):
+    def write(topic, batch):
+        micro_batch(sink(store, topic=None), [pa.record_batch({"topic": [topic], "value": [b"%d" % batch]})], batch)
+
+    for batch in range(2):
+        write("a", batch)
+        store.overwrite_topic("a", store.topic("a").read().read_all())
+    if erased:
+        store.erase_replaced("a")
+    if name != "a":
+        store.rename_topic("a", name)
+    for batch in (1, 2):
+        write(name, batch)
+    assert values_by_topic(store) == {name: [b"0", b"1", b"2"]}

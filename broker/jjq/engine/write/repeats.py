@@ -9,7 +9,7 @@ from jjq.base.checks import counted
 from jjq.base.run_ids import RunId
 from jjq.catalog.rows import Positions
 from jjq.catalog.writers import BatchRecord, batch_record, last_batches, reset_advice, topic_ids_in
-from jjq.errors import Hint, TopicDeleted, WriterConflict
+from jjq.errors import Hint, WriterConflict
 from jjq.model import Commit
 from jjq.storage.context import Context
 
@@ -91,13 +91,13 @@ def _has_written_current(context: Context, request: CommitRequest, name: str) ->
 
 def _not_in_topic(request: CommitRequest, name: str) -> WriterConflict:
     assert request.writer is not None
+    advice = "if the current topic has kept its rows, skip this batch. To write it again, use another writer name or"
+    if RunId.parse(request.run_id).is_micro_batch:
+        advice = f"the current topic may lack the query's earlier rows. {_START_OVER} To write this batch again to all its topics,"
     return _conflict(
         request,
         f"to another topic than the current {name!r}, such as one that has been deleted or replaced",
-        reset_advice(
-            request.writer[0],
-            "if the current topic has kept its rows, skip this batch. To write it again, use another writer name or",
-        ),
+        reset_advice(request.writer[0], advice),
     )
 
 
@@ -129,11 +129,17 @@ def _under_current_names(context: Context, request: CommitRequest, record: Batch
     names = {file.topic_id: file.topic for file in request.staged}
     if len(names) == len(known) == 1 and _is_same_target(request, record):
         return dict(zip(names.values(), known.values(), strict=True))
-    for topic_id, name in names.items():
-        if name not in known or topic_id in record.topic_ids.values():
+    run = RunId.parse(request.run_id)
+    for topic_id, name in list(names.items()):
+        if topic_id in record.topic_ids.values():
             continue
-        if RunId.parse(request.run_id).is_micro_batch and _has_replaced(context, topic_id, record.topic_ids.get(name)):
+        if run.is_micro_batch and (former := _corrected_from(context, topic_id, name, record)):
+            names[former] = name
             continue
+        if name not in known:
+            continue
+        if run.is_micro_batch and not run.topic_id and _origin(context, record.topic_ids.get(name, "")):
+            continue  # the rows are in a renamed topic, and a `topic` column has created its former name again
         is_corrected = request.is_per_table and context.topic_row(topic_id).origin != topic_id
         if is_corrected and _has_written_current(context, request, name):
             continue
@@ -143,13 +149,23 @@ def _under_current_names(context: Context, request: CommitRequest, record: Batch
     return {names.get(record.topic_ids.get(name, ""), name): spans for name, spans in known.items()}
 
 
-def _has_replaced(context: Context, topic_id: str, former: str | None) -> bool:
-    """Whether a topic is a correction of a former one. A batch with a `topic` column records no origins."""
-    origin = context.topic_row(topic_id).origin
-    try:
-        return former is not None and (former == origin or context.topic_row(former).origin == origin)
-    except TopicDeleted:
-        return False
+def _corrected_from(context: Context, topic_id: str, name: str, record: BatchRecord) -> str | None:
+    """The ID of the batch's topic that this one has replaced. A batch with a `topic` column records no origins.
+
+    An erased topic has no origin to compare, so any correction that is later than the batch counts as its replacement.
+    """
+    topic = context.topic_row(topic_id)
+    is_later = topic.origin != topic.id and topic.created_at > record.updated_at
+    for former in [record.topic_ids[name]] if name in record.topic_ids else record.topic_ids.values():
+        origin = _origin(context, former)
+        if topic.origin in (former, origin) or (origin is None and is_later):
+            return former
+    return None
+
+
+def _origin(context: Context, topic_id: str) -> str | None:
+    topic = context.catalog.topic_by_id(topic_id)
+    return None if topic is None else topic.origin
 
 
 def _check_rows(request: CommitRequest, known: Positions) -> None:

@@ -31,11 +31,11 @@ _WRONG_TYPE = "it has the wrong file type"
 class DirectoryRepair:
     """The directory-specific part of one repair. Its work is recorded in `report`.
 
-    Without `stand_ins`, the caller recreates the consumers that retention waits for.
+    With `is_restore`, the caller recreates the consumers that retention waits for.
     """
 
-    def __init__(self, path: str | os.PathLike[str], *, stand_ins: bool = True) -> None:
-        self._stand_ins = stand_ins
+    def __init__(self, path: str | os.PathLike[str], *, is_restore: bool = False) -> None:
+        self._is_restore = is_restore
         self.root = Path(path).absolute()
         self.report = RepairReport(str(self.root))
         self._quarantine = self.root / layout.QUARANTINE / f"{from_us(now_us()):%Y%m%dT%H%M%SZ}-{uuid4().hex[:4]}"
@@ -113,12 +113,14 @@ class DirectoryRepair:
         try:
             driver.migrate()
             # A topic known only to the backup may have been deleted since, unless all topics are missing.
-            Rebuild(self.root, older, older if topics_lost else readable, self.report, boot_id()).into(Catalog(driver))
+            trusted = older if topics_lost else readable
+            rebuild = Rebuild(self.root, older, trusted, self.report, boot_id(), is_restore=self._is_restore)
+            rebuild.into(Catalog(driver))
             self._restore_cold_store(Catalog(driver), older)
             provenance.record_rebuild(self.root, Catalog(driver), next(iter(older), None), is_current=bool(readable))
             if not readable:
                 self.report.notes.append(self._consumer_note(backup))
-                if self._stand_ins:
+                if not self._is_restore:
                     self._hold_retention(Catalog(driver))
         finally:
             driver.close()

@@ -16,6 +16,7 @@ import pyarrow as pa
 
 from jjq.api.tables.history import emptied_at
 from jjq.base.clock import now_us
+from jjq.base.epochs import epoch_s
 from jjq.catalog.base import Catalog
 from jjq.catalog.rows import PartitionRow
 from jjq.columns.evolution import extends, merge_schemas
@@ -63,13 +64,21 @@ class Rebuild:
     """Fills a new catalog. It modifies no data or metadata file."""
 
     def __init__(
-        self, store: Path, older: Sequence[Catalog], trusted: Sequence[Catalog], report: RepairReport, boot_id: str
+        self,
+        store: Path,
+        older: Sequence[Catalog],
+        trusted: Sequence[Catalog],
+        report: RepairReport,
+        boot_id: str,
+        *,
+        is_restore: bool,
     ) -> None:
         self._root = store
         self._older = older  # readable older catalogs, newest first
         self._trusted = trusted  # those recent enough to prove that a missing file was lost
         self._report = report
         self._boot_id = boot_id
+        self._is_restore = is_restore
         self._topics: dict[str, RecoveredTopic] = {}
         self._found: dict[PartitionId, list[Candidate]] = {}
         self._garbage: list[str] = []
@@ -343,7 +352,10 @@ class Rebuild:
         self._report_missing_active(topic, partition, end if active is None else active.segment.end)
         prefix = max(segments[-1].prefix_max_ts if segments else NO_TS, NO_TS if active is None else active.floor)
         lineages = sorted(topic.lineages.get(partition, []))
-        number = max((each for each, _ in lineages), default=0) + LINEAGE_STEP
+        last = max((each for each, _ in lineages), default=0)
+        number = last + LINEAGE_STEP
+        if self._is_restore:  # a counted number would be the same in every store that is restored from one bucket
+            number = max(epoch_s(topic.row.created_at, last), now_us() // 1_000_000)
         lineages.append((number, end if active is None else active.segment.end))
         row = PartitionRow(
             topic.row.id,

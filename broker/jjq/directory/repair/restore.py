@@ -58,7 +58,7 @@ def restore(url: object, root: Path, progress: Progress | None, adopt: bool) -> 
     if periods := [body[cold.GRACE] for body in topics.values() if cold.GRACE in body]:
         identity[cold.GRACE] = max(periods)
     layout.write_json(root / layout.IDENTITY, directory.new_identity() | identity)
-    repair = DirectoryRepair(root, stand_ins=False)
+    repair = DirectoryRepair(root, is_restore=True)
     with DirectoryStorage(root, create=False, lock_fd=repair.prepare()) as store:
         store.cold.save(settings)
         store.catalog.set_meta(SAVED_TOPICS, json.dumps(dict.fromkeys(topics)))

@@ -225,3 +225,19 @@ def test_damaged_provenance_stops_neither_repair_nor_backup(path, copy, place):
     assert repair(copy).rebuilt
     backup(copy, place / "next")
     assert records(place / "next") == records(path)
+
+
+@pytest.mark.parametrize("added", ["topic", "partition"])
+def test_reversed_backup_keeps_what_a_restored_store_added_without_records(path, copy, added):
+    backup(path, copy)
+    go_back(path, copy)
+    with jjq.open(path, maintenance=False) as store:
+        name = (
+            store.create_topic("new", partitions=2) if added == "topic" else store.alter_topic("t", partitions=2)
+        ).name
+    with pytest.raises(jjq.InvalidArgument):
+        backup(copy, path)
+    with jjq.open(path, read_only=True) as store:
+        assert len(store.topic(name).offsets()) == 2
+    backup(path, copy)
+    assert records(copy) == records(path)

@@ -8,6 +8,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import NamedTuple
 
+from jjq.base.names import is_hidden
 from jjq.catalog.base import Catalog
 from jjq.directory import layout
 from jjq.directory.outdated import end_of
@@ -83,6 +84,16 @@ def written_topic(root: Path, catalog: Catalog) -> str | None:
     copied = copied_ends(catalog)
     for name, row in catalog.partitions_by_topic():
         if end_of(root, catalog, row, recover=False) > copied.get(layout.partition_key(row.topic_id, row.partition), 0):
+            return name
+    return None
+
+
+def added_topic(catalog: Catalog) -> str | None:
+    """The name of a topic that was created, or has gained partitions, since the store was copied."""
+    copied, ephemeral = copied_ends(catalog), {name for name, _ in catalog.ephemeral_topics()}
+    for name, row in catalog.partitions_by_topic():
+        is_temporary = is_hidden(name) or name in ephemeral
+        if not is_temporary and layout.partition_key(row.topic_id, row.partition) not in copied:
             return name
     return None
 

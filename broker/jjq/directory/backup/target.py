@@ -98,6 +98,11 @@ class Target:
                 f"{self.path} was written to or repaired after its last backup, and another would delete its own "
                 f"records of topic {name!r}; {_ELSEWHERE}"
             )
+        if name := provenance.added_topic(catalog):
+            raise InvalidArgument(
+                f"topic {name!r} was created or given partitions in {self.path} after its last backup or restore, and "
+                f"another would undo that; {_ELSEWHERE}"
+            )
 
     def _is_usable(self, name: str) -> bool:
         if (path := self.path / name).exists() and path.stat().st_size:

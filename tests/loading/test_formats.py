@@ -188,3 +188,16 @@ def test_value_that_contradicts_its_directory_is_reported(tmp_path, year, report
     (table,) = read_tables(source, pa.schema({"year": pa.int64(), "n": pa.int64()}))
     assert table["year"].to_pylist() == [year, 2024]
     assert bool(notes) == reported
+
+
+@pytest.mark.parametrize("version", ["v1", "v2.gz", "00001-00000000-0000-4000-8000-000000000001"])
+def test_iceberg_table_is_refused_but_similar_directories_load(tmp_path, version):
+    table = tmp_path / "people"
+    for name in ("data/a.json", "metadata/a.metadata.json"):
+        (table / name).parent.mkdir(parents=True)
+        (table / name).write_text('{"n": 1}')
+    assert load(table).to_pydict() == {"n": [1, 1]}
+    (table / f"metadata/{version}.metadata.json").write_text('{"format-version": 2}')
+    for directory in (tmp_path, table, table / "data"):
+        with pytest.raises(InputError, match="Iceberg"):
+            load(directory)

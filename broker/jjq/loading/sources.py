@@ -35,6 +35,7 @@ _COMPRESSION = re.compile(
 )
 # Such directories keep deleted and rewritten rows in their files.
 _MANAGED = {"jjq.json": "a jjq store", "_delta_log": "a Delta table", ".hoodie": "a Hudi table"}
+_ICEBERG_METADATA = re.compile(r"(v\d+|\d+-[0-9a-f-]{36})(\.gz)?\.metadata\.json(\.gz)?")
 
 
 @dataclass(frozen=True)
@@ -93,6 +94,12 @@ def _walk(directory: Path) -> Iterator[Path]:
     names = sorted(os.listdir(directory), key=lambda name: re.sub(r"\d+", lambda digits: digits[0].zfill(20), name))
     if markers := _MANAGED.keys() & names:
         raise InputError(f"{directory} is {_MANAGED[min(markers)]}, not a directory of data files")
+    # A table's data directory has the same obsolete files as the table.
+    table = directory.resolve().parent if directory.resolve().name == "data" else directory
+    if any(_ICEBERG_METADATA.fullmatch(each.name) for each in table.glob("metadata/*.metadata.json*")):
+        raise InputError(
+            f"{table} is an Iceberg table, whose files keep deleted rows; export its current rows to Parquet and load that"
+        )
     for name in names:
         if not name.startswith(".") and ("=" in name or not name.startswith("_")):
             path = directory / name

@@ -1,6 +1,8 @@
 """Tells Windows-1252 from other legacy encodings."""
 
+import codecs
 import re
+import unicodedata
 from collections import Counter
 
 # Rare in Windows-1252: unassigned bytes, long runs of accented letters, symbols inside words and UTF-8 sequences.
@@ -9,7 +11,7 @@ _NOT_WESTERN = re.compile(
     rb"|[A-Za-z][\x82-\x84\x86-\x89\x9f\xa1-\xa8\xb1\xb3\xb6\xb9\xbe\xbf][a-z]"
 )
 # The accented letters of each language that a Latin encoding serves. The first encoding wins a tie.
-# charset-normalizer often confuses these encodings, and chardet 7 conflicts with requests 2.32.
+# They decide between encodings that chardet scores almost equally.
 _ALPHABETS = {
     "cp1252": "àâæçéèêëîïôœùûüÿ äöüßé áéíñóúü áâãàçéêíóôõúü àèéìòóù àçèéíïòóúü åæøéèòôóü åäöéüšž áðéíóúýþæöø äöõüšž "
     "áéèëíïóöúü",
@@ -20,20 +22,48 @@ _ALPHABETS = {
 }
 _MIN_ACCENTS = 12  # fewer accented letters fit too many alphabets
 _MIN_SHARE = 0.9  # of the accented letters that one alphabet must have
+_MIN_RELATIVE_SCORE = 0.6  # of Windows-1252, against the best guess
+_SAMPLE_BYTES = 1 << 16
 
 
-def other_than_western(sample: bytes) -> str | None:
-    """Return the likely encoding of some words, or None if they can be read as Windows-1252."""
-    counts = Counter(byte for byte in sample if byte >= 0x80)
+def non_ascii_words(data: bytes, word: bytes = rb"[A-Za-z\x80-\xff]+") -> bytes:
+    return b" ".join(each for each in dict.fromkeys(re.findall(word, data)) if not each.isascii())
+
+
+def other_than_western(data: bytes) -> str | None:
+    """Return the likely encoding of some text, or None if it can be read as Windows-1252."""
+    words = non_ascii_words(data)
+    sample, is_odd = words[:_SAMPLE_BYTES], _NOT_WESTERN.search(words)
     accents = bytes(byte for byte in sample if byte >= 0xC0)
+    if len(accents) < _MIN_ACCENTS and not is_odd:
+        return None
+    is_mostly_ascii = len(re.findall(rb"[\x80-\xff]", sample)) < len(sample) / 3
+    # The second byte of a Chinese or Japanese character can be ASCII punctuation.
+    guesses = _guesses(sample if is_mostly_ascii else non_ascii_words(data, rb"[\x40-\xff]+")[:_SAMPLE_BYTES])
+    if is_mostly_ascii and not is_odd:
+        guesses = {name: score for name, score in guesses.items() if _is_latin(accents, name)} or guesses
+
+    def score_of(encoding: str) -> float:
+        text = accents.decode(encoding, "replace")
+        return max((score for name, score in guesses.items() if accents.decode(name, "replace") == text), default=0)
+
+    best = next(iter(guesses), "cp1252")
+    if is_odd or score_of("cp1252") < _MIN_RELATIVE_SCORE * score_of(best):
+        return best
+    latin = _by_alphabet(sample, len(accents))
+    pairs = zip(accents.decode("cp1252"), accents.decode(latin, "replace"), strict=True)
+    disputed = [western.lower() for western, other in pairs if western != other]
+    # Names from several Western countries can fit one other alphabet by chance.
+    is_mixture = set(disputed) <= set("ãåæèêëìïñòøù") and len(disputed) < len(accents) / 2
+    return None if is_mixture or score_of(latin) < score_of("cp1252") else latin
+
+
+def _by_alphabet(sample: bytes, accents: int) -> str:
+    """The encoding in which nearly all accented letters belong to one language, or else Windows-1252."""
+    counts = Counter(sample.translate(None, b"\xab\xbb"))  # these quotation marks are letters in ISO 8859-2
     matches = {encoding: _best_match(counts, encoding) for encoding in _ALPHABETS}
     best = max(matches, key=matches.__getitem__)
-    is_other_latin = best != "cp1252" and matches[best] >= _MIN_SHARE * len(accents)
-    if _NOT_WESTERN.search(sample):
-        return best if is_other_latin else _detect(sample)
-    if is_other_latin and len(accents) >= _MIN_ACCENTS and accents.decode(best, "replace") != accents.decode("cp1252"):
-        return best
-    return None
+    return best if matches[best] >= _MIN_SHARE * accents else "cp1252"
 
 
 def _best_match(counts: Counter[int], encoding: str) -> int:
@@ -42,8 +72,20 @@ def _best_match(counts: Counter[int], encoding: str) -> int:
     return max(sum(counts[byte] for byte in set(each)) for each in alphabets)
 
 
-def _detect(sample: bytes) -> str:
-    import charset_normalizer
+def _is_latin(accents: bytes, encoding: str) -> bool:
+    return any(unicodedata.name(each, "").startswith("LATIN") for each in set(accents.decode(encoding, "replace")))
 
-    found = charset_normalizer.from_bytes(sample[: 1 << 16]).best()
-    return "cp1252" if found is None else found.encoding
+
+def _guesses(sample: bytes) -> dict[str, float]:
+    """The scores of the encodings that can decode the sample, best first."""
+    import chardet
+
+    scores: dict[str, float] = {}
+    for guess in chardet.detect_all(sample, ignore_threshold=True):
+        try:
+            codec = codecs.lookup(guess["encoding"] or "ascii")
+            codec.incrementaldecoder().decode(sample)  # it may end inside a character
+        except (LookupError, UnicodeError):
+            continue
+        scores.setdefault(codec.name, guess["confidence"])
+    return scores

@@ -8,7 +8,7 @@ import re
 from collections.abc import Callable, Iterator
 
 from jjq.errors import RecordTooLarge
-from jjq.loading.encodings import other_than_western
+from jjq.loading.encodings import non_ascii_words, other_than_western
 from jjq.loading.sources import Source
 
 _SIGNATURES = (
@@ -73,11 +73,9 @@ def utf8_chunks(source: Source, *, binary: bool = False) -> Iterator[bytes]:
 
 def _require_western(source: Source, line: int, data: bytes) -> None:
     """Accept Windows-1252. Other legacy encodings are too similar to each other to choose without confirmation."""
-    words = re.findall(rb"[A-Za-z\x80-\xff]+", data)
-    sample = b" ".join(word for word in dict.fromkeys(words) if not word.isascii())
-    if best := other_than_western(sample):
+    if best := other_than_western(data):
         raise source.error(line, f"the text is not UTF-8; name its encoding, which may be --encoding {best}")
-    example = sample[:30].decode("cp1252")
+    example = non_ascii_words(data)[:30].decode("cp1252")
     source.note(
         f"line {line} is not UTF-8, so the file is read as Windows-1252 ({example!r}); --encoding overrides this"
     )

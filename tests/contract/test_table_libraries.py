@@ -139,3 +139,29 @@ def test_scan_keeps_the_arguments_that_it_was_given(store):
 def test_scan_checks_its_arguments_at_once(cities):
     with pytest.raises(jjq.InvalidArgument):
         cities.scan_polars(columns=["town"])
+
+
+def test_keyed_topic_warns_once_unless_the_caller_chose_its_changes(store, cities, caplog):
+    uses = (pl.DataFrame, jjq.Topic.to_pandas, lambda t: t.scan_polars().collect(), lambda t: duckdb.from_arrow(t).df())
+    for number, use in enumerate(uses):
+        topic = store.create_topic(f"keyed{number}", schema={"id": int}, key="id", sync="none")
+        topic.push({"id": 1})
+        topic.push_table(topic)
+        assert len(use(cities)) == 3
+        assert len(topic.table()) == len(topic.to_pandas(latest_by_key=True)) == len(topic.to_pandas(-1)) == 1
+        assert len(pa.table(topic.read())) == len(topic.to_pandas(latest_by_key=False)) == 2
+        assert len(caplog.records) == number
+        assert len(use(topic)) == len(use(store.topic(topic.name))) == 2
+        assert [each.args for each in caplog.records[number:]] == [(topic.name,)]
+
+
+@pytest.mark.parametrize("old_pyarrow", [False, True])
+def test_numbers_are_aligned_in_memory(store, monkeypatch, old_pyarrow):
+    if old_pyarrow:
+        monkeypatch.setattr("jjq.client.alignment.READ_OPTIONS", None)
+        monkeypatch.setattr("jjq.client.connection.READ_OPTIONS", None)
+    topic = store.create_topic("numbers", schema={"id": int}, key="id", sync="none")
+    topic.push_table(pa.table({"id": range(1000)}))
+    for count in (1, 9, 100, 400, 900):
+        for rows in (topic.table(where=f"id < {count}"), topic.read(end=count).read_all()):
+            assert {each.buffers()[1].address % 8 for each in rows["id"].chunks} == {0}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import logging
 from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
@@ -53,6 +54,8 @@ from jjq.model import (
     make_position,
 )
 from jjq.start import check_order
+
+_warned_ids: set[str] = set()
 
 
 def _selection(
@@ -271,6 +274,9 @@ class Topic(HidesInternals, ReleasedTableReads):
 
         `merge_schema` adds columns and nested fields and widens types as the data requires, in the same transaction.
         """
+        if isinstance(data, Topic):  # a copy needs the changes, so it gets no warning
+            data.refresh()
+            data = data.read().read_all()
         return append.push_table(
             self,
             self._log,
@@ -461,7 +467,8 @@ class Topic(HidesInternals, ReleasedTableReads):
         return self.select(columns), added, slices, first
 
     def to_pandas(self, start: Any = "earliest", end: Any = "latest", **options: Any) -> Any:
-        """`read` as a pandas DataFrame."""
+        """`read` as a pandas DataFrame. For a keyed topic, set `latest_by_key` to choose its rows or its changes."""
+        self._warn_of_changes(start, options)
         return to_frame(self.read(start, end, **options).read_all())
 
     def scan_polars(self, start: Any = "earliest", end: Any = "latest", **options: Any) -> Any:
@@ -471,12 +478,24 @@ class Topic(HidesInternals, ReleasedTableReads):
         The frame keeps the columns that the topic has now.
         """
         self.refresh()
+        self._warn_of_changes(start, options)
         return polars_scan.scan(self.name, self.read, {"start": start, "end": end, **options})
 
     def __arrow_c_stream__(self, requested_schema: object = None) -> object:
         """pyarrow, Polars and DuckDB accept a topic as a table. Each use is a new `read()` of all records and columns."""
         self.refresh()
+        self._warn_of_changes("earliest", {})
         return self.read().__arrow_c_stream__(requested_schema)
+
+    def _warn_of_changes(self, start: Any, options: dict[str, Any]) -> None:
+        """Warns once if the caller may take a keyed topic's changes for its rows."""
+        if self.key and start == "earliest" and "latest_by_key" not in options and self.id not in _warned_ids:
+            _warned_ids.add(self.id)
+            logging.getLogger("jjq.topic").warning(
+                "topic %r is keyed, so this read includes old versions and deletes; for its current rows, use "
+                "topic.table() or latest_by_key=True; for its changes, use topic.read() or latest_by_key=False",
+                self.name,
+            )
 
     def records(self, slices: Sequence[Slice]) -> Iterator[Record]:
         """Reads slices as individual records."""

@@ -22,6 +22,7 @@ from jjq.api import outcomes
 from jjq.base.backoff import Backoff
 from jjq.base.checks import between
 from jjq.client.address import GUESSES, Address, client_options, failure_reason, known_error, probe_tls, setting_hint
+from jjq.client.alignment import READ_OPTIONS
 from jjq.client.brokers import Brokers, Link
 from jjq.errors import BrokerUnavailable, InvalidArgument, JjqError, StoreClosed, StoreError, TooManyRequests
 from jjq.system.posix import register_at_fork
@@ -236,7 +237,7 @@ class Connection:
                 return
 
     def options(self, timeout: float | None = None) -> flight.FlightCallOptions:
-        return flight.FlightCallOptions(timeout=timeout, headers=self._headers)
+        return flight.FlightCallOptions(timeout=timeout, headers=self._headers, read_options=READ_OPTIONS)
 
     def persist(self, act: Callable[[Link, bool], Answer], *, safe: bool = True, repeatable: bool = True) -> Answer:
         """Calls `act(client, repeated)`, retrying after connection failures. `safe` means that it changes nothing.

@@ -11,6 +11,7 @@ from pyarrow import flight
 
 from jjq.base.checks import counted
 from jjq.client.address import known_error
+from jjq.client.alignment import aligned
 from jjq.client.brokers import Link
 from jjq.client.connection import Connection
 from jjq.errors import StoreError
@@ -66,6 +67,6 @@ def _read_resuming(connection: Connection, ticket: Ticket, schema: pa.Schema) ->
 
 def next_batch(stream: flight.FlightStreamReader) -> pa.RecordBatch | None:
     try:
-        return stream.read_chunk().data
+        return aligned(stream.read_chunk().data)
     except StopIteration:
         return None

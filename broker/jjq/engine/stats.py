@@ -140,6 +140,7 @@ def _topic(topic: Topic, found: TopicFigures, *, archives: bool) -> dict[str, An
         # Producers' timestamps are not push times.
         "records_per_s": None if found.recent is None or config.timestamps != "broker" else found.recent / RATE_S,
         "segments": found.segments,
+        "key": list(config.key) if config.key else None,
         "ephemeral": config.ephemeral,
         "dropped": found.dropped + found.starts if config.ephemeral else None,
     }

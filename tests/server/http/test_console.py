@@ -575,3 +575,17 @@ def test_keyed_topic_is_created_read_as_a_table_and_changed(console: Console, st
     console.see("#table-note", "0 keys as of")
     console.press("Schema")
     console.expect_column("Nullable", ["no", "yes", "no"])
+
+
+def test_keyed_topics_are_marked_and_other_topics_are_filtered(console: Console, store: jjq.Store) -> None:
+    store.create_topic("accounts", schema={"id": int}, key="id")
+    store.create_topic("events", schema={"n": int}).push_many([{"n": n} for n in range(70)], keys=["a"] * 70)
+    console.open()
+    console.expect_column("Key", ["id", "–"], "#topics")
+    console.press("events")
+    console.press("Table")
+    console.expect("#table-note", ["50 records shown"])
+    console.type("where", "n >= 68", "Enter")
+    console.expect_column("n", ["68", "69"])
+    console.type("latest", " ")
+    console.expect_column("n", ["69"])

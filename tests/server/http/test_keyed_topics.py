@@ -153,3 +153,16 @@ def test_where_filters_pages_and_arrow_streams(front, users):
     assert pa.ipc.open_stream(reply.content).read_all()["name"].to_pylist() == ["old", "new"]
     for query in ("table?where=id>", "table?where=id>1&key=1", "records?where=id>1"):
         assert front.code("GET", f"/api/topics/t/{query}")[0] == 400
+
+
+@pytest.mark.parametrize(("query", "first"), [({}, 0), ({"where": "n >= 4"}, 4)])
+def test_all_records_of_a_topic_without_keys_are_paged(front, query, first):
+    topic = front.store.create_topic("t", schema={"n": int}, partitions=3, sync="none")
+    for partition in range(3):
+        topic.push_many([{"n": n} for n in range(partition, 30, 3)], partition=partition)
+    found, start = [], "earliest"
+    while start:
+        page = front.json("GET", "/api/topics/t/table", params=query | {"all_records": True, "start": start, "max": 7})
+        found, start = found + [each["value"]["n"] for each in page["records"]], page["next"]
+        topic.push({"n": 99}, partition=2)
+    assert sorted(found) == list(range(first, 30))

@@ -54,6 +54,7 @@ class DeletedKeys(Body):
         query("key", "Look up this key in the current table. A key of several columns is a JSON array or object."),
         query("columns", "Comma-separated column names."),
         query("where", "A SQL predicate that the rows must match. Repeat it for every page."),
+        query("all_records", "Read every record, not the latest of each key. Repeat it for every page.", bool),
         max_records(100),
         PARTITION_FILTER,
         query("on_data_loss", "`skip` accepts expired, damaged and keyless records.", Literal[ON_DATA_LOSS]),
@@ -76,8 +77,11 @@ def _row(topic: Topic, given: dict[str, Any]) -> dict[str, Any]:
         or given["end"] not in (None, "latest")
         or given["partition"] is not None
         or given["where"] is not None
+        or given["all_records"]
     ):
-        raise RequestError("key looks up the current row, so it cannot be combined with start, end, partition or where")
+        raise RequestError(
+            "key looks up the current row, so it cannot be combined with start, end, partition, where or all_records"
+        )
     topic.refresh()
     key, columns, policy = from_text(topic, given["key"]), names_in(given["columns"]), given["on_data_loss"] or "error"
     rows = topic.get_many([key], columns=columns, metadata=METADATA, on_data_loss=policy)
@@ -97,7 +101,7 @@ def _page(topic: Topic, given: dict[str, Any]) -> dict[str, Any]:
         METADATA,
         None if given["partition"] is None else [given["partition"]],
         given["where"],
-        current=True,
+        current=not given["all_records"],
         skip=given["on_data_loss"] == "skip",
         ends=places_of(topic, until) if moment else {},
     )

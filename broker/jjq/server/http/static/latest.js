@@ -1,4 +1,4 @@
-// The Table tab: the latest record of each key, now or at an earlier time.
+// The Table tab: all records or the latest of each key, now or at an earlier time.
 
 import { button, dangerButton, form, notify, submitButton } from "./actions.js";
 import { apiPath, get, request } from "./api.js";
@@ -19,6 +19,8 @@ export function latestTab(topic, session) {
   const more = button("Load more", () => loadPage(query), { hidden: true });
   const { key, sequence_by: sequence } = topic.config;
   const wanted = input("key", { placeholder: key?.length > 1 ? `[${key.join(", ")}] as JSON` : "all", size: 24 });
+  const byKey = input("latest", { type: "checkbox" });
+  const isTable = Boolean(key) || topic.config.cleanup_policy === "compact";
   const mayDelete = session.can.includes("write") && (key || !topic.columns);
   const columns = topic.columns?.filter(({ name }) => !key || name !== "_deleted");
   const list = recordTable({ columns }, mayDelete ? [{ title: "Actions", node: deleteButton }] : []);
@@ -26,6 +28,7 @@ export function latestTab(topic, session) {
   let query = null;  // replaced by each new query, so that late responses are discarded
 
   function deleteButton(record) {
+    if (query.all_records) return element("span");
     // A delete with the row's own sequence wins, because it is the later record.
     const names = sequence ? [...key, sequence] : key;
     const keys = [key ? Object.fromEntries(names.map((name) => [name, record.value[name]])) : record.key];
@@ -43,15 +46,18 @@ export function latestTab(topic, session) {
     current.start = page.next;
     list.update(records = records.concat(page.records));
     more.hidden = page.next === null;
-    setText(note, `${count(records.length, "key")}${more.hidden ? "" : " shown"}${current.end && ` as of ${current.end}`}`);
+    setText(note, `${count(records.length, current.all_records ? "record" : "key")}${more.hidden ? "" : " shown"}${current.end && ` as of ${current.end}`}`);
   }
 
   // Opening a link must not add to the history, or the Back button could never leave it.
   function load(fromAddress = false) {
     const current = query = {
       key: wanted.value, where: where.value.trim(), end: enteredPosition(end), on_data_loss: skip.checked ? "skip" : "", max: PAGE_ROWS,
+      all_records: byKey.checked || wanted.value ? "" : "true",
     };
-    if (!fromAddress) showInAddress(topic.name, "table", { key: current.key, where: current.where, end: current.end });
+    const latest = byKey.checked === isTable ? "" : String(byKey.checked);
+    about.hidden = Boolean(current.all_records);
+    if (!fromAddress) showInAddress(topic.name, "table", { key: current.key, where: current.where, end: current.end, latest });
     list.update(records = []);
     more.hidden = true;
     setText(note, "Loading…");
@@ -63,9 +69,11 @@ export function latestTab(topic, session) {
   end.value = currentRoute().parameters.get("end") ?? "";
   wanted.value = currentRoute().parameters.get("key") ?? "";
   where.value = currentRoute().parameters.get("where") ?? "";
-  skip.addEventListener("change", () => load());
+  byKey.checked = Boolean(key) || (currentRoute().parameters.get("latest") ?? String(isTable)) === "true";
+  for (const box of [skip, byKey]) box.addEventListener("change", () => load());
   const controls = form({ class: "row" }, load,
     field("Key", wanted), field("Filter (SQL)", where), field("As of time (UTC)", end), submitButton("Show"),
+    ...(key ? [] : [element("label", { class: "check" }, byKey, "Latest of each key")]),
     element("label", { class: "check" }, skip, "Skip expired and keyless records"));
   const about = hint(`The latest record${sequence ? ` by ${sequence}` : ""} of each ${key ? `key (${key.join(", ")})` : "record key"}, without deleted keys.`);
   load(true);

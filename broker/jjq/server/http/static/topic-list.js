@@ -64,6 +64,7 @@ export function topicList(history, session) {
       numberColumn("Size", (each) => size(each.bytes)),
       numberColumn("Partitions", (each) => number(each.partitions)),
       numberColumn("Segments", (each) => number(sum(Object.values(each.segments), Number)), (each) => each.segments.lost),
+      textColumn("Key", (each) => each.key?.join(", ") ?? "–"),
       textColumn("State", topicState, (each) => each.paused),
     ],
   });

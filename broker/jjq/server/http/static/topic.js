@@ -68,6 +68,7 @@ export function topicPage({ history, session }, name) {
       ["Total pushed", number(topic.pushed_records)],
       ["Records/s", rate(history.rate(topic))],
       ["Partitions", number(topic.partitions)],
+      ...(topic.key ? [["Key", topic.key.join(", ")]] : []),
       ...storageFigures(topic, stats, session),
       ["State", topicState(topic)],
     ] : [["State", "no statistics"]]);

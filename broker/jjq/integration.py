@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 from typing import TYPE_CHECKING, Any
 
+from jjq.api import table_names
 from jjq.api.appending_stage import AppendingStage
 from jjq.api.objects import digests_in
 from jjq.api.read_point import last_emptied
@@ -179,6 +180,7 @@ __all__ = [
     "store_identity",
     "store_time_us",
     "stream_starts",
+    "table_names",
     "tail",
     "to_us",
     "unique",

@@ -272,6 +272,18 @@ class Store(HidesInternals, GroupMethods, TopicMethods, CorrectionMethods, PipeM
         """
         return self._open().offsets(_optional(list_of, names, str, "names must be a list of topic names"), matching)
 
+    def sql(self, query: str, params: Any = None) -> Any:
+        """A DuckDB relation for a query on topics. It runs in this process, and needs the `sql` extra.
+
+        As in Spark's catalog, a keyed topic has its current rows, and `changes.NAME` its records. The relation reads each
+        topic up to its end at the time of this call, while the store is open. `params` is a list for the placeholders
+        `?`, or a dict for `$name`. Raises TopicNotFound, and InvalidArgument for anything but one valid query.
+        """
+        from jjq.api.sql.query import Query
+
+        self._open()
+        return Query(self.topic, self.offsets).bind(query, params)
+
     def pause_topic(self, topic: Topic | str, paused: bool) -> None:
         """Pauses or resumes the channels of a topic, given as a handle or a name; see `Topic.pause`."""
         self._topic_to_change(topic)._log.set_paused(paused)

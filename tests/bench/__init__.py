@@ -35,6 +35,7 @@ MODULES = (
     "tables",
     "change_feed",
     "filters",
+    "sql",
     "delta_rs",
     "files",
     "decoding",

@@ -20,6 +20,7 @@ from jjq.cli import (
     push,
     segments,
     serve,
+    sql,
     stats,
     subscribers,
     tail,
@@ -46,7 +47,7 @@ def completion(_: Invocation, shell: str) -> int:
 
 
 SECTIONS: dict[str, list[click.Command]] = {
-    "Topics and records": [topics.group, push.push, tail.tail, lookup.get, export.export, pipes.group],
+    "Topics and records": [topics.group, push.push, tail.tail, lookup.get, sql.sql, export.export, pipes.group],
     "Consumers": [
         subscribers.pop,
         subscribers.peek,

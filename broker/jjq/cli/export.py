@@ -6,7 +6,7 @@ import contextlib
 import os
 import sys
 import tempfile
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import IO, Any
 
@@ -26,7 +26,7 @@ from jjq.columns.schema import METADATA_TYPES
 from jjq.loading.csv_syntax import FORMULA_START
 from jjq.loading.sources import FORMAT_BY_SUFFIX, Input
 
-_FORMATS = ("parquet", "json", "csv")
+FORMATS = ("parquet", "json", "csv")
 _CODECS = {".gz": "gzip", ".gzip": "gzip", ".zst": "zstd", ".zstd": "zstd", ".bz2": "bz2"}
 _ROW_GROUP_BYTES = 32 << 20
 _TEXT_ROWS = 10_000  # converted to Python objects at a time
@@ -52,7 +52,7 @@ def _metadata(text: str) -> list[str]:
 )
 @click.argument("topic")
 @click.argument("file", required=False, type=arguments.FILE)
-@option("--format file_format", "Output format.  [default: by file extension, or json for standard output]", _FORMATS)
+@option("--format file_format", "Output format.  [default: by file extension, or json for standard output]", FORMATS)
 @arguments.start_option
 @option("--end END", "Where to stop (exclusive), in the same forms.", arguments.position, default="latest")
 @option("--columns NAMES", "Comma-separated columns to write.", _names)
@@ -82,18 +82,33 @@ def export(
 
     Partitions are written one after another. Standard output is used if FILE is omitted or is a dash.
     """
-    file = None if str(file) == "-" else file
-    suffix = Input(file).suffix
-    file_format = file_format or ("json" if file is None else FORMAT_BY_SUFFIX.get(suffix))
-    if file_format not in _FORMATS or (file and file.suffix.lower() == ".xz"):
-        raise UsageError(
-            f"cannot export to {file}; use .parquet, .jsonl or .csv with optional .gz or .zst, or --format"
-        )
-    if file is not None and file.is_file() and not overwrite:
-        raise UsageError(f"{file} already exists; add --overwrite to replace it")
-    encoder = _CsvEncoder("\t" if suffix == ".tsv" else ",", raw=raw)
+    target = Export(file, file_format, raw=raw, overwrite=overwrite)
     with interrupt_on_sigterm(), warnings_to(notifier(as_json=cli.json)), cli.open() as store:
         reader = store.topic(topic).read(partitions=None if partition is None else [partition], **selection)
+        target.write(cli, reader, topic=topic)
+
+
+class Export:
+    """A checked destination and format for rows."""
+
+    def __init__(self, file: Path | None, file_format: str | None, *, raw: bool, overwrite: bool) -> None:
+        file = None if str(file) == "-" else file
+        suffix = Input(file).suffix
+        file_format = file_format or ("json" if file is None else FORMAT_BY_SUFFIX.get(suffix))
+        if file_format not in FORMATS or (file and file.suffix.lower() == ".xz"):
+            raise UsageError(
+                f"cannot export to {file}; use .parquet, .jsonl or .csv with optional .gz or .zst, or --format"
+            )
+        if file is not None and file.is_file() and not overwrite:
+            raise UsageError(f"{file} already exists; add --overwrite to replace it")
+        self._file, self._format = file, file_format
+        self._encoder = _CsvEncoder("\t" if suffix == ".tsv" else ",", raw=raw)
+
+    def write(
+        self, cli: Invocation, reader: pa.RecordBatchReader, integers: Sequence[str] = (), **reported: str
+    ) -> None:
+        """Write the rows and print the result, with `reported`. JSON has numbers for the decimal columns `integers`."""
+        file, file_format, encoder = self._file, self._format, self._encoder
         with reader, _destination(file) as stream:
             if file_format == "parquet":
                 records = _write_parquet(reader, stream)
@@ -102,17 +117,19 @@ def export(
                 if file_format == "csv":
                     output.write_data(stream, encoder.header(reader.schema.names))
                 for batch in _slices(reader):
-                    output.write_data(stream, encoder.rows(batch) if file_format == "csv" else _json_lines(batch))
+                    output.write_data(
+                        stream, encoder.rows(batch) if file_format == "csv" else _json_lines(batch, integers)
+                    )
                     records += len(batch)
-    if encoder.escaped:
-        cells = output.count(encoder.escaped, "cell")
-        notifier(as_json=cli.json)(f"prefixed {cells} with ' to prevent spreadsheet formulas; --raw disables this")
-    if encoder.emptied:
-        nulls = output.count(encoder.emptied, "null")
-        notifier(as_json=cli.json)(f"wrote {nulls} of the only column as empty text; --raw writes blank lines")
-    if file is not None:
-        result = {"topic": topic, "file": str(file), "format": file_format, "records": records}
-        cli.show(result, f"{output.count(records, 'record')} exported to {file}")
+        if encoder.escaped:
+            cells = output.count(encoder.escaped, "cell")
+            notifier(as_json=cli.json)(f"prefixed {cells} with ' to prevent spreadsheet formulas; --raw disables this")
+        if encoder.emptied:
+            nulls = output.count(encoder.emptied, "null")
+            notifier(as_json=cli.json)(f"wrote {nulls} of the only column as empty text; --raw writes blank lines")
+        if file is not None:
+            result = {**reported, "file": str(file), "format": file_format, "records": records}
+            cli.show(result, f"{output.count(records, 'record')} exported to {file}")
 
 
 @contextlib.contextmanager
@@ -167,9 +184,15 @@ def _values(column: pa.Array) -> list[Any]:
         return list(map(python_value, column))
 
 
-def _json_lines(batch: pa.RecordBatch) -> bytes:
+def rows_of(batch: pa.RecordBatch) -> Iterator[dict[str, Any]]:
     names = batch.schema.names
-    rows = (dict(zip(names, row, strict=True)) for row in zip(*map(_values, batch.columns), strict=True))
+    return (dict(zip(names, row, strict=True)) for row in zip(*map(_values, batch.columns), strict=True))
+
+
+def _json_lines(batch: pa.RecordBatch, integers: Sequence[str]) -> bytes:
+    rows = rows_of(batch)
+    if integers:
+        rows = (row | {name: int(row[name]) for name in integers if row[name] is not None} for row in rows)
     return "".join(output.to_json(row, separators=(",", ":")) + "\n" for row in rows).encode()
 
 

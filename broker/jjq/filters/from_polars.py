@@ -6,12 +6,13 @@ expression's inputs and comparing the two.
 
 from __future__ import annotations
 
-import datetime as dt
 import operator
 from collections.abc import Mapping
 from typing import Any
 
 import polars as pl
+
+from jjq.filters.sql_text import literal, quoted
 
 _COMPARISONS = {
     "=": operator.eq,
@@ -49,7 +50,7 @@ def _translate(node: Any, types: Mapping[str, Any]) -> str | None:
         return None
     name = first.meta.output_name()
     column, kind, values = (
-        "`" + name.replace("`", "``") + "`",
+        quoted(name),
         types[name],
         [pl.select(each).to_series() for each in others],
     )
@@ -76,12 +77,4 @@ def _literals(values: Any, kind: Any) -> str:
         or not (values.dtype == kind or (values.dtype.is_integer() and kind.is_integer()))
     ):
         raise ValueError(kind)
-    return ", ".join(map(_literal, values))
-
-
-def _literal(value: object) -> str:
-    if isinstance(value, int):  # including booleans
-        return str(value)
-    if isinstance(value, str | float | dt.date):  # text is read in the column's type
-        return "'" + str(value).replace("\\", "\\\\").replace("'", "\\'") + "'"
-    raise ValueError(value)
+    return ", ".join(map(literal, values))

@@ -80,6 +80,7 @@ OF_A_HANDLE = {
         "close",
         "producer",
         "run_pipes",
+        "sql",  # DuckDB runs in the caller's process, never in the broker
         "reader",
         "topic_by_id",
         "set_cold_store",

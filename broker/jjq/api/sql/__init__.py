@@ -1,0 +1,1 @@
+"""SQL on topics, run by DuckDB in the caller's process."""

@@ -1,0 +1,102 @@
+"""Binds a query in a DuckDB database of its own, which has a view for each table that the query names."""
+
+from __future__ import annotations
+
+import glob
+import os
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any
+
+from jjq.api import table_names
+from jjq.api.read_point import ReadPoint
+from jjq.api.sql.dataset import TopicDataset
+from jjq.api.sql.statement import Names
+from jjq.api.topic import Topic
+from jjq.columns.schema import METADATA_TYPES
+from jjq.errors import Forbidden, InvalidArgument, InvalidName, TopicNotFound
+
+_SETTINGS: dict[str, Any] = {
+    "python_enable_replacements": False,  # names would resolve to this module's variables
+    "autoinstall_known_extensions": False,
+    # Without sizes, DuckDB holds the table with the narrower rows in memory, which is often the larger one.
+    "disabled_optimizers": "build_side_probe_side",
+}
+_KAFKA_COLUMNS = (
+    '_key AS "key", "value", _topic AS topic, _partition AS "partition", _offset AS "offset", _timestamp AS "timestamp", '
+    "{:d} AS timestampType, _headers AS headers"
+)
+
+
+def require_duckdb() -> Any:
+    problem = "sql needs DuckDB 2 from the `sql` extra: in a jjq checkout, run pip install '.[sql]'"
+    try:
+        import duckdb
+    except ModuleNotFoundError as error:
+        raise InvalidArgument(problem) from error
+    if int(duckdb.__version__.partition(".")[0]) < 2:
+        raise InvalidArgument(problem)
+    return duckdb
+
+
+class Query:
+    """`topic` and `offsets` are the store's methods."""
+
+    def __init__(self, topic: Callable[[str], Topic], offsets: Callable[..., Iterable[str]]) -> None:
+        self._topic, self._offsets = topic, offsets
+        self._duckdb = require_duckdb()
+        self._connection = self._duckdb.connect(config=_SETTINGS)
+        self._points: dict[str, tuple[Topic, ReadPoint]] = {}
+        self._views: dict[str, str] = {}  # the topic of each view; DuckDB's names ignore case
+
+    def bind(self, text: str, params: Any) -> Any:
+        if not isinstance(text, str):
+            raise InvalidArgument(f"query must be SQL text, not {type(text).__name__}")
+        try:
+            names = Names.of(self._connection, text)
+            for path in sorted(names.tables):
+                if (found := self._find(path)) is not None:
+                    self._add_view(path, *found, names.columns)
+            return self._connection.sql(text, params=params)
+        except self._duckdb.Error as error:
+            raise InvalidArgument(str(error)) from error
+
+    def _find(self, path: Sequence[str]) -> tuple[Topic, ReadPoint] | None:
+        """The table's topic and the end of all its scans, or None for a file."""
+        name = table_names.prefix_of(path[:-1]) + path[-1]
+        try:
+            topic = self._topic(name)
+        except (TopicNotFound, InvalidName, Forbidden):
+            if len(path) == 1 and "." in name and glob.glob(os.path.expanduser(name), recursive=True):
+                return None
+            if (other := table_names.in_other_case(self._offsets, name)) is None:
+                raise
+            topic = self._topic(other)
+        if topic.name not in self._points:
+            self._points[topic.name] = topic, ReadPoint.of(topic)
+            topic.refresh()  # its columns now hold every record before the ends
+        return self._points[topic.name]
+
+    def _add_view(self, path: Sequence[str], topic: Topic, point: ReadPoint, mentioned: set[str]) -> None:
+        view = quoted("memory", *(path[:-1] or ["main"]), path[-1])
+        if (other := self._views.get(view.lower())) == topic.name:
+            return
+        if other is not None:
+            raise InvalidArgument(
+                f'DuckDB cannot tell the topics {other!r} and {topic.name!r} apart; write one as topics."{topic.name}"'
+            )
+        self._views[view.lower()] = topic.name
+        rows = TopicDataset(topic, point, current=bool(topic.key) and not table_names.is_changes(path[:-1]))
+        if topic.schema is None:
+            columns = _KAFKA_COLUMNS.format(topic.config.timestamps != "producer")
+        else:
+            hidden = METADATA_TYPES.keys() - mentioned
+            columns = ", ".join(quoted(name) for name in rows.schema.names if name not in hidden)
+        source = f"scan {len(self._views)}"
+        self._connection.register(source, rows)
+        for depth in range(1, len(path)):
+            self._connection.execute(f"CREATE SCHEMA IF NOT EXISTS {quoted('memory', *path[:depth])}")
+        self._connection.execute(f"CREATE VIEW {view} AS SELECT {columns} FROM {quoted(source)}")  # noqa: S608 - quoted names
+
+
+def quoted(*path: str) -> str:
+    return ".".join('"' + part.replace('"', '""') + '"' for part in path)

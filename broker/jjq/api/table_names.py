@@ -1,0 +1,32 @@
+"""How SQL names a topic, in Spark's catalog and in DuckDB. A namespace is a prefix: `sales.orders` is in `sales`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+
+from jjq.errors import Forbidden, InvalidArgument
+
+CHANGES = "changes"
+# Another name for the root. spark.catalog needs a current namespace, and takes "default" for its own.
+DEFAULT = "topics"
+
+
+def is_changes(namespace: Sequence[str]) -> bool:
+    return bool(namespace) and namespace[0].lower() == CHANGES
+
+
+def prefix_of(namespace: Sequence[str]) -> str:
+    """The start of the names of a namespace's topics."""
+    built_in = bool(namespace) and namespace[0].lower() in (CHANGES, DEFAULT)
+    return "".join(f"{each}." for each in namespace[built_in:])
+
+
+def in_other_case(offsets: Callable[..., Iterable[str]], name: str) -> str | None:
+    """The only topic whose name differs from a missing one in case, as SQL's names may. `offsets` is `Store.offsets`."""
+    try:
+        similar = list(offsets(matching=lambda each: each.lower() == name.lower()))
+    except Forbidden:  # a token may allow writes but not reads
+        return None
+    if len(similar) > 1:
+        raise InvalidArgument(f"table {name!r} could be any of the topics {', '.join(similar)}; write its exact name")
+    return similar[0] if similar else None

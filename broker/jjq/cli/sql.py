@@ -1,0 +1,93 @@
+"""`jjq sql`: queries topics with DuckDB."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterator
+from pathlib import Path
+
+import click
+import pyarrow as pa
+
+from jjq.cli import arguments, output
+from jjq.cli.exits import interrupt_on_sigterm
+from jjq.cli.export import FORMATS, Export, rows_of
+from jjq.cli.file_options import notifier, warnings_to
+from jjq.cli.invocation import Invocation
+from jjq.cli.parsing import Command, option
+from jjq.cli.usage import UsageError
+from jjq.errors import JjqError
+
+_TABLE_ROWS = 1000
+_BATCH_ROWS = 1 << 16
+
+
+@click.command(
+    cls=Command,
+    examples=[
+        "jjq sql 'SELECT carrier, avg(delay) FROM flights GROUP BY ALL'",
+        "jjq sql 'SELECT * FROM changes.users' changes.parquet",
+        "jjq sql 'DESCRIBE flights' --format csv",
+    ],
+)
+@click.argument("query")
+@click.argument("file", required=False, type=arguments.FILE)
+@option("--format file_format", "Output format.  [default: by file extension, or a table without FILE]", FORMATS)
+@option("--raw", "Write CSV text unchanged, even if a spreadsheet would run it as a formula.")
+@option("--overwrite", "Replace FILE if it exists.")
+def sql(cli: Invocation, query: str, file: Path | None, file_format: str | None, raw: bool, overwrite: bool) -> None:
+    """Query topics with DuckDB's SQL.
+
+    A keyed topic has its current rows, and changes.NAME its records. A printed table ends after 1,000 rows. With FILE,
+    --format or --json, all rows are written as by `jjq export`.
+    """
+    from jjq.api.sql.query import quoted, require_duckdb
+
+    duckdb, export = require_duckdb(), Export(file, file_format, raw=raw, overwrite=overwrite)
+    with interrupt_on_sigterm(), warnings_to(notifier(as_json=cli.json)), cli.open() as store:
+        relation = store.sql(query)
+        names = relation.columns
+        if repeated := [name for name in names if names.count(name) > 1]:
+            raise UsageError(f"the result has several columns named {repeated[0]!r}; rename them with AS")
+        if any(kind.id == "interval" for kind in relation.types):  # the formats lack this type
+            casts = (f"#{at}::text" if kind.id == "interval" else f"#{at}" for at, kind in enumerate(relation.types, 1))
+            relation = relation.project(
+                ", ".join(f"{cast} AS {quoted(name)}" for cast, name in zip(casts, names, strict=True))
+            )
+        # A sum of integers has 128 bits, which Arrow holds as a decimal.
+        integers = [name for name, kind in zip(names, relation.types, strict=True) if kind.id == "hugeint"]
+
+        def batches(reader: pa.RecordBatchReader) -> Iterator[pa.RecordBatch]:
+            try:
+                yield from reader
+            except (OSError, pa.ArrowException) as error:  # DuckDB's errors lose their class in a stream
+                raise JjqError(_without_traceback(error)) from error
+
+        try:
+            with relation.to_arrow_reader(_BATCH_ROWS) as reader:
+                if file or file_format or cli.json:
+                    export.write(cli, pa.RecordBatchReader.from_batches(reader.schema, batches(reader)), integers)
+                else:
+                    _print_table(batches(reader))
+        except duckdb.Error as error:
+            raise JjqError(_without_traceback(error)) from error
+
+
+def _without_traceback(error: Exception) -> str:
+    return str(error).partition(". Detail: Python exception")[0]
+
+
+def _print_table(batches: Iterator[pa.RecordBatch]) -> None:
+    found = (row for batch in batches for row in rows_of(batch[: _TABLE_ROWS + 1]))
+    rows = [
+        {output.plain(name): _cell(value) for name, value in row.items()}
+        for row in itertools.islice(found, _TABLE_ROWS)
+    ]
+    output.show(output.Table(rows, empty="no rows"))
+    if next(found, None) is not None:
+        output.warn(f"these are the first {_TABLE_ROWS:,} rows; add --format csv for all of them")
+
+
+def _cell(value: object) -> str:
+    shown = output.jsonable(value)
+    return shown if isinstance(shown, str) else output.to_json(shown)

@@ -1,0 +1,72 @@
+"""Translation of Arrow's simple filters to `where`. The caller applies the whole filter again, so parts may be left out.
+
+pyarrow cannot list the parts of an expression. Its pickled form is an IPC file, whose metadata has the nodes in prefix
+order and whose columns have the constants.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from typing import Any
+
+import pyarrow as pa
+
+from jjq.filters.sql_text import literal, quoted
+
+_COMPARISONS = {"equal": "=", "not_equal": "!=", "less": "<", "less_equal": "<=", "greater": ">", "greater_equal": ">="}
+
+
+def analyse(expression: Any, schema: pa.Schema) -> tuple[list[str], str | None]:
+    """Return the columns that the expression may need, and a predicate that is true wherever it is, or None."""
+    try:
+        constants = pa.ipc.open_file(expression.__reduce__()[1][0]).read_all()
+        # The keys repeat, so `schema.metadata` would lose most of them.
+        lines = constants.schema.to_string(truncate_metadata=False).partition("-- schema metadata --\n")[2].split("\n")
+        nodes = [found.groups() for line in lines if (found := re.fullmatch(r"(\w+): '(.*)'", line))]
+        if len(nodes) != len(lines) or any("\n" in name for name in schema.names):
+            return schema.names, None
+        (tree,) = _operands(iter(nodes), constants)
+        return [name for name in schema.names if ("field_ref", name) in nodes], _translate(tree)
+    except (ValueError, RecursionError, pa.ArrowException):
+        return schema.names, None
+
+
+def _operands(nodes: Iterator[tuple[str, ...]], constants: pa.Table) -> Iterator[Any]:
+    """Yield a column as SQL, a constant as a scalar, and a call as a list of its name and operands."""
+    for kind, text in nodes:
+        if kind == "end":
+            return
+        if kind == "call":
+            yield [text, *_operands(nodes, constants)]
+        elif kind == "field_ref":
+            yield quoted(text)
+        elif kind == "nested_field_ref":
+            yield ".".join(quoted(next(nodes)[1]) for _ in range(int(text)))
+        elif kind in ("literal", "options"):
+            yield constants.column(int(text))[0]
+        else:
+            raise ValueError(kind)
+
+
+def _translate(node: Any) -> str | None:
+    try:
+        match node:
+            case ["and_kleene", *operands]:
+                return " AND ".join(filter(None, map(_translate, operands))) or None
+            case ["or_kleene", first, second]:
+                left, right = _translate(first), _translate(second)
+                return left and right and f"({left} OR {right})"
+            case ["if_else", _, then, pa.Scalar(is_valid=False)]:
+                return _translate(then)
+            case ["is_valid", str(column)]:
+                return f"{column} IS NOT NULL"
+            case ["is_null", str(column), options] if not options["nan_is_null"].as_py():
+                return f"{column} IS NULL"
+            case ["is_in", str(column), options]:
+                return f"{column} IN ({', '.join(map(literal, options['value_set'].as_py()))})"
+            case [name, str(column), pa.Scalar() as value] if name in _COMPARISONS:
+                return f"{column} {_COMPARISONS[name]} {literal(value.as_py())}"
+    except (ValueError, OverflowError):
+        pass
+    return None

@@ -1,0 +1,19 @@
+"""Names and values as the text of a `where`."""
+
+import datetime as dt
+from decimal import Decimal
+
+
+def quoted(name: str) -> str:
+    return "`" + name.replace("`", "``") + "`"
+
+
+def literal(value: object) -> str:
+    """Raises ValueError for a value that has no literal."""
+    if isinstance(value, int):  # including booleans
+        return str(value)
+    if isinstance(value, Decimal):
+        return f"{value:f}"
+    if isinstance(value, str | float | dt.date):  # text is read in the column's type
+        return "'" + str(value).replace("\\", "\\\\").replace("'", "\\'") + "'"
+    raise ValueError(value)

@@ -23,6 +23,7 @@ _ALPHABETS = {
 _MIN_ACCENTS = 12  # fewer accented letters fit too many alphabets
 _MIN_SHARE = 0.9  # of the accented letters that one alphabet must have
 _MIN_RELATIVE_SCORE = 0.6  # of Windows-1252, against the best guess
+_QUOTES = "«»".encode("cp1252")  # common in Western text, but letters in other encodings
 _SAMPLE_BYTES = 1 << 16
 
 
@@ -37,7 +38,7 @@ def other_than_western(data: bytes) -> str | None:
     accents = bytes(byte for byte in sample if byte >= 0xC0)
     if len(accents) < _MIN_ACCENTS and not is_odd:
         return None
-    is_mostly_ascii = len(re.findall(rb"[\x80-\xff]", sample)) < len(sample) / 3
+    is_mostly_ascii = sum(byte >= 0x80 and byte not in _QUOTES for byte in sample) < len(sample) / 3
     # The second byte of a Chinese or Japanese character can be ASCII punctuation.
     guesses = _guesses(sample if is_mostly_ascii else non_ascii_words(data, rb"[\x40-\xff]+")[:_SAMPLE_BYTES])
     if is_mostly_ascii and not is_odd:
@@ -60,7 +61,7 @@ def other_than_western(data: bytes) -> str | None:
 
 def _by_alphabet(sample: bytes, accents: int) -> str:
     """The encoding in which nearly all accented letters belong to one language, or else Windows-1252."""
-    counts = Counter(sample.translate(None, b"\xab\xbb"))  # these quotation marks are letters in ISO 8859-2
+    counts = Counter(sample.translate(None, _QUOTES))
     matches = {encoding: _best_match(counts, encoding) for encoding in _ALPHABETS}
     best = max(matches, key=matches.__getitem__)
     return best if matches[best] >= _MIN_SHARE * accents else "cp1252"

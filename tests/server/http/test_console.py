@@ -581,7 +581,7 @@ def test_keyed_topics_are_marked_and_other_topics_are_filtered(console: Console,
     store.create_topic("accounts", schema={"id": int}, key="id")
     store.create_topic("events", schema={"n": int}).push_many([{"n": n} for n in range(70)], keys=["a"] * 70)
     console.open()
-    console.expect_column("Key", ["id", "–"], "#topics")
+    console.expect_column("Key", ["id", "–", "–", "–"], "#topics")
     console.press("events")
     console.press("Table")
     console.expect("#table-note", ["50 records shown"])

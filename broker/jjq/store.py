@@ -22,6 +22,7 @@ from jjq.api.producer import Producer, close_all
 from jjq.api.pubsub import PubSub
 from jjq.api.read_point import ReadPoint
 from jjq.api.redis_compat import Name, SubscriberCounts, as_payload, as_text, text_list
+from jjq.api.sql.methods import SqlMethods
 from jjq.api.stage import Stage, check_commit, check_staged
 from jjq.api.subscriber import Subscriber
 from jjq.api.topic import Topic
@@ -132,7 +133,7 @@ def connect(
 
 
 @suggest_keywords("create_subscriber", "channel", "stage", "commit", "verify")
-class Store(HidesInternals, GroupMethods, TopicMethods, CorrectionMethods, PipeMethods):
+class Store(HidesInternals, GroupMethods, TopicMethods, CorrectionMethods, PipeMethods, SqlMethods):
     """An open store. Close it, or use a `with` block.
 
     It is thread-safe. An embedded store also works in forked children; a remote one does not. `location` is its
@@ -271,18 +272,6 @@ class Store(HidesInternals, GroupMethods, TopicMethods, CorrectionMethods, PipeM
         would look like a deletion.
         """
         return self._open().offsets(_optional(list_of, names, str, "names must be a list of topic names"), matching)
-
-    def sql(self, query: str, params: Any = None) -> Any:
-        """A DuckDB relation for a query on topics. It runs in this process, and needs the `sql` extra.
-
-        As in Spark's catalog, a keyed topic has its current rows, and `changes.NAME` its records. The relation reads each
-        topic up to its end at the time of this call, while the store is open. `params` is a list for the placeholders
-        `?`, or a dict for `$name`. Raises TopicNotFound, and InvalidArgument for anything but one valid query.
-        """
-        from jjq.api.sql.query import Query
-
-        self._open()
-        return Query(self.topic, self.offsets).bind(query, params)
 
     def pause_topic(self, topic: Topic | str, paused: bool) -> None:
         """Pauses or resumes the channels of a topic, given as a handle or a name; see `Topic.pause`."""

@@ -1,0 +1,32 @@
+"""The method of `Store` that runs SQL."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterable
+from typing import Any
+
+from jjq.api.topic import Topic
+
+
+class SqlMethods(ABC):
+    @abstractmethod
+    def topic(self, name: str) -> Topic: ...
+
+    @abstractmethod
+    def offsets(self, *, matching: Callable[[str], bool] | None = None) -> Iterable[str]: ...
+
+    @abstractmethod
+    def _open(self, write: bool = False) -> object: ...
+
+    def sql(self, query: str, params: Any = None) -> Any:
+        """A DuckDB relation for a query on topics. It runs in this process, and needs the `sql` extra.
+
+        As in Spark's catalog, a keyed topic has its current rows, and `changes.NAME` its records. The relation reads each
+        topic up to its end at the time of this call, while the store is open. `params` is a list for the placeholders
+        `?`, or a dict for `$name`. Raises TopicNotFound, and InvalidArgument for anything but one valid query.
+        """
+        from jjq.api.sql.query import Query
+
+        self._open()
+        return Query(self.topic, self.offsets).bind(query, params)

@@ -50,7 +50,7 @@ def test_csv_text_cannot_become_a_formula(cli: Cli) -> None:
 
 
 def test_only_a_complete_export_replaces_a_file(store, tmp_path, monkeypatch) -> None:
-    def interrupt(_):
+    def interrupt(*_: object):
         raise KeyboardInterrupt
 
     store.create_topic("t").push(b"a")

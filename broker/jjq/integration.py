@@ -16,7 +16,7 @@ from jjq.api.row_keys import record_keys
 from jjq.api.tables.as_of import ends_as_of
 from jjq.api.tables.change_feed import CHANGE_TYPE, INSERT, check_feed, read_feed
 from jjq.api.tables.dividing import Divided, divide, plan_pieces
-from jjq.api.tables.history import check_history, emptied_at
+from jjq.api.tables.history import check_feed_start, check_history, emptied_at
 from jjq.api.tables.latest import check_placement, read_before, warn_of_ordinary_marker
 from jjq.api.tables.planning import (
     check_keys_stay,
@@ -125,6 +125,7 @@ __all__ = [
     "behind",
     "cast",
     "check_feed",
+    "check_feed_start",
     "check_history",
     "check_keys_stay",
     "check_may_change",

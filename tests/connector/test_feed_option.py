@@ -5,6 +5,7 @@ from pyspark.sql.types import StructType
 
 import jjq
 from pyspark_jjq.read.legacy_stream import LegacyStreamReader
+from tests.readers.model import moment
 from tests.support.readers import advance, batch, drain, rows, source, stream
 from tests.support.tables import pass_history
 
@@ -83,3 +84,22 @@ def test_filter_that_hides_deletes_warns_once(store, topic, caplog, where, feed,
     reader = stream(store, where=where, readChangeFeed=feed, startingOffsets="earliest", maxOffsetsPerTrigger=1)
     drain(reader, reader.initialOffset())
     assert caplog.text.count("readChangeFeed") == warnings
+
+
+@pytest.mark.parametrize("is_replaced", [False, True])
+def test_stream_from_a_time_before_rows_were_removed_is_a_loss(store, topic, is_replaced):
+    def read(**options):
+        reader = stream(store, readChangeFeed=True, **options)
+        return images(advance(reader, reader.initialOffset())[1])
+
+    before = moment().isoformat()
+    if is_replaced:
+        topic = store.swap_topic(store.draft_topic("t", schema={"id": int, "n": int}, key="id"))
+    else:
+        topic.empty()
+    after = moment().isoformat()
+    topic.push({"id": 1, "n": 12})
+    with pytest.raises(jjq.DataLoss):
+        read(startingTimestamp=before)
+    assert read(startingTimestamp=before, failOnDataLoss=False) == [(12, "insert")]
+    assert read(startingTimestamp=after) == read() == [(12, "insert")]

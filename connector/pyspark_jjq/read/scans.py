@@ -16,6 +16,7 @@ from jjq.integration import (
     LogAccess,
     TablePart,
     behind,
+    check_feed_start,
     store_time_us,
     stream_starts,
 )
@@ -62,6 +63,13 @@ def before_bases(
     options: SourceOptions, view: TopicView, start: TopicPositions, boundary: Boundary, policy: ranges.LossPolicy
 ) -> TopicPositions:
     """Move a stream's start to the beginning of the table, in the partitions where it asks for the earliest record."""
+    if options.change_feed and isinstance(boundary, Instant | TimesByTopic):
+        with contextlib.suppress(TopicDeleted):
+            log = SparkLog.of(options, view, policy)
+            try:
+                check_feed_start(log.topic, position(options, boundary, view), view.offsets)
+            except DataLoss as error:
+                log.lost(error)
     moved: dict[int, int] = {}
     if boundary != LATEST and any(each.start for each in view.offsets.values()):
         with contextlib.suppress(TopicDeleted):  # reported when its records are planned

@@ -63,6 +63,26 @@ def check_replaced(topic: TopicState, ends: Iterable[object]) -> None:
         )
 
 
+def check_feed_start(topic: TopicState, start: Any, partitions: Iterable[int]) -> None:
+    """Raises DataLoss if `start` is a time since which a keyed topic's rows were removed without deletes."""
+    if not topic.key:
+        return
+    starts = parse_for(start, topic.partitions, "start", topic._source.now_us())
+    check_replaced(topic, starts.values())
+    emptied = {p: at for p in partitions if (at := emptied_at(topic.row, p))}
+    for p, offset in emptied.items():
+        if isinstance(asked := starts.get(p), At) and asked.us < (time := topic.row.config[EMPTIED]["at"]):
+            raise DataLoss(
+                f"topic {topic.name!r} was emptied at {iso(time)}, and its change feed lacks the removed rows; start "
+                "at a later time, or at 'earliest'",
+                topic=topic.name,
+                partition=p,
+                asked=0,
+                earliest=offset,
+                lost=offset,
+            )
+
+
 def check_history(
     topic: TopicState,
     offsets: Iterable[PartitionOffsets],

@@ -19,9 +19,8 @@ from jjq.api.tables.scan import Part, Scan
 from jjq.api.tables.source import LogAccess, TableSource
 from jjq.api.topic_state import TopicState, partition_of
 from jjq.base.checks import counted
-from jjq.base.clock import iso
 from jjq.columns import compute as pc
-from jjq.config import EMPTIED, has_bases
+from jjq.config import has_bases
 from jjq.errors import DamagedSegment, DataLoss, InvalidArgument
 from jjq.filters.predicates import Column, IsNull, OneOf
 from jjq.filters.pruning import Filter
@@ -118,20 +117,10 @@ def _check_feed(scan: Scan, tables: Sequence[PartitionOffsets]) -> None:
         return
     topic, now = scan.topic, scan.topic._source.now_us()
     starts = parse_for(scan.start, topic.partitions, "start", now)
-    history.check_replaced(topic, [*starts.values(), *parse_for(scan.end, topic.partitions, "end", now).values()])
+    history.check_feed_start(topic, scan.start, [each.partition for each in tables])
+    history.check_replaced(topic, parse_for(scan.end, topic.partitions, "end", now).values())
     history.check_history(topic, tables, "earliest", scan.end, dict)
     emptied = {each.partition: at for each in tables if (at := history.emptied_at(topic.row, each.partition))}
-    for p, offset in emptied.items():
-        if isinstance(start := starts.get(p), At) and start.us < (time := topic.row.config[EMPTIED]["at"]):
-            raise DataLoss(
-                f"topic {topic.name!r} was emptied at {iso(time)}, and its change feed lacks the removed rows; start "
-                "at a later time, or at 'earliest'",
-                topic=topic.name,
-                partition=p,
-                asked=0,
-                earliest=offset,
-                lost=offset,
-            )
     if emptied and emptied.items() <= starts.items():  # the caller may have noted these offsets before or after that
         _log.warning("topic %r was emptied where this change feed starts; the removed rows have no deletes", topic.name)
 

@@ -115,6 +115,7 @@ final class Child {
   }
 
   private IOException exited() {
+    task.killTaskIfInterrupted(); // a stopped query is not a crash
     try {
       process.waitFor(1, TimeUnit.SECONDS);
       logger.join(CHECK_MS);

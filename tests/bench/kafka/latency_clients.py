@@ -46,12 +46,13 @@ def producing(kind: str, address: str, topic: str, rate: int) -> subprocess.Pope
 
 
 def _sends(rate: int) -> Iterator[list[dict[str, float]]]:
-    """A late send keeps its scheduled time, so that a slow store cannot hide its delay by slowing the producer."""
+    """Overdue rows go together and keep their scheduled times, so a store cannot hide a delay by slowing the producer."""
     due = time.monotonic()
     while not select.select([sys.stdin], [], [], wait := max(0.0, due - time.monotonic()))[0]:
-        sent = time.monotonic() if wait else due
-        yield [{"id": number, "sent": sent} for number in range(rate // SENDS_PER_S)]
-        due += 1 / SENDS_PER_S
+        now = time.monotonic()
+        times = [now] if wait else [due + late / SENDS_PER_S for late in range(1 + int((now - due) * SENDS_PER_S))]
+        yield [{"id": number, "sent": sent} for sent in times for number in range(rate // SENDS_PER_S)]
+        due += len(times) / SENDS_PER_S
 
 
 def _produce(kind: str, address: str, name: str, rate: str) -> None:

@@ -271,20 +271,15 @@ async def fetch(client: Client, request: Request) -> Reply:
     wait_s = min(request.body.max_wait_ms / 1000, _MAX_WAIT_S)
     with internals(client.state.store).waiting_read(wait_s) as reading, contextlib.ExitStack() as waiting:
         fetching = _Fetch(client, request, reading)
-        # A consumer that had to wait will probably wait again, so it begins with the poll that also listens.
-        if not (client.has_waited and wait_s > 0) and await asyncio.to_thread(fetching.poll):
+        if await asyncio.to_thread(fetching.poll):
             return fetching.reply()
-        client.has_waited = False
         try:
             waiting.enter_context(client.state.guard.subscription(client.caller))
         except TooManyRequests:  # this client polls instead of being notified
-            if await asyncio.to_thread(fetching.poll):
-                return fetching.reply()
             await asyncio.sleep(reading.left_s)
         while await reading.wait_async(fetching.hold_s or _MAX_WAIT_S):
             if await asyncio.to_thread(fetching.poll):
                 break
-            client.has_waited = True
         return fetching.reply()
 
 

@@ -152,7 +152,6 @@ class Client:
     # The first failed batch that has not been stored since, by topic, partition and producer.
     failed_batches: dict[tuple[str, int, int], Sequenced] = field(default_factory=dict)
     fetches: int = 0
-    has_waited: bool = False  # in its last fetch
     withheld: tuple[str, int, int] | None = None  # the topic, partition and offset of a record that waits for memory
     # The start of the current hour of each group's audited commits, and their number.
     audited_commits: dict[str, tuple[float, int]] = field(default_factory=dict)

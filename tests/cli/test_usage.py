@@ -88,7 +88,7 @@ def test_completion_scripts(shell, capsys):
 @pytest.mark.parametrize(
     ("line", "completions"),
     [
-        ("jjq --store s topic de", ["plain,describe", "plain,delete"]),
+        ("jjq --store s topic de", ["plain,describe", "plain,delete-rows", "plain,delete"]),
         ("jjq tail t --fo", ["plain,--follow"]),
         ("jjq tail t -o j", ["plain,json"]),
         ("jjq push t ro", ["file,ro"]),

@@ -48,10 +48,12 @@ def test_each_kind_of_event_is_applied_once(store, through_broker, caplog):
     for number in (1, 2, 3):
         table.insert(id=number, n=0, note=f"long {number}")
     store.run_pipes()
+    store.pause_pipe("orders")  # the number of records depends on whether a batch ends inside the change of key
     table.delete(id=2)
     table.change_key({"id": 3}, id=4, n=0, note=UNCHANGED)
     table.columns |= {"n": {"type": "int64"}, "more": TEXT}
     table.update(id=1, n=2**40, note=UNCHANGED, more="x")
+    store.resume_pipe("orders")
     expected = [(1, 2**40, "long 1", "x"), (4, 0, "long 3", None)]
     assert (rows(store), store.pipe("orders").key, store.pipe("orders").rows) == (expected, ("id",), 17)
     assert (store.rebuild_pipe("orders").format, rows(store)) == ("debezium", expected)

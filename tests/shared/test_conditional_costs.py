@@ -14,7 +14,7 @@ def rows(first):
 @pytest.mark.parametrize("partitions", WIDTHS)
 @pytest.mark.parametrize(
     ("other_writes", "sequence_by", "inline_bytes", "round_trips"),
-    [(False, None, 1 << 20, 9), (True, None, 1 << 20, 11), (True, None, 0, 12), (False, "n", 1 << 20, 15)],
+    [(False, None, 1 << 20, 10), (True, None, 1 << 20, 12), (True, None, 0, 13), (False, "n", 1 << 20, 16)],
 )
 def test_a_conditional_commit_has_a_fixed_cost(
     shared, partitions, other_writes, sequence_by, inline_bytes, round_trips

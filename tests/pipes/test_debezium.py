@@ -48,7 +48,7 @@ def test_each_kind_of_event_is_applied_once(store, through_broker, caplog):
     for number in (1, 2, 3):
         table.insert(id=number, n=0, note=f"long {number}")
     store.run_pipes()
-    store.pause_pipe("orders")  # the number of records depends on whether a batch ends inside the change of key
+    store.pause_pipe("orders")  # the number of records depends on where the batches end
     table.delete(id=2)
     table.change_key({"id": 3}, id=4, n=0, note=UNCHANGED)
     table.columns |= {"n": {"type": "int64"}, "more": TEXT}

@@ -66,6 +66,15 @@ def test_emptying_stops_only_streams_that_have_read_the_rows(store, topic):
     assert images(rows(legacy, legacy.partitions(legacy.initialOffset(), end))) == [(12, "insert")] * 3
 
 
+@pytest.mark.parametrize(("start", "restarts"), [("earliest", False), ("earliest", True), ("latest", False)])
+def test_emptying_stops_an_idle_stream(store, topic, start, restarts):
+    reader = stream(store, readChangeFeed=True, startingOffsets=start)
+    at, _ = drain(reader, reader.initialOffset())
+    topic.empty()
+    with pytest.raises(jjq.DataLoss):
+        advance(stream(store, readChangeFeed=True) if restarts else reader, at)
+
+
 def test_reads_that_would_mix_up_the_images_are_refused(store, topic):
     with pytest.raises(jjq.InvalidArgument):
         batch(store, readChangeFeed=True, latestByKey=True)

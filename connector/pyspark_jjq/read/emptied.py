@@ -12,11 +12,29 @@ from collections.abc import Mapping
 from jjq import TopicDeleted
 from jjq.integration import emptied_at
 from pyspark_jjq.options.parse import SourceOptions
-from pyspark_jjq.read.offsets import Position
+from pyspark_jjq.read.offsets import Offsets, Position
 from pyspark_jjq.read.ranges import LossPolicy
 from pyspark_jjq.stores import TopicView, open_store
 
 log = logging.getLogger("jjq.spark")
+
+
+class EmptiedFeeds:
+    """Checks a change feed's topics at each poll, or its result would stay stale until their next record."""
+
+    def __init__(self, options: SourceOptions, policy: LossPolicy) -> None:
+        self._options, self._policy = options, policy
+        self._starts: dict[str, int] = {}  # by topic ID, the sum of the start offsets at the last poll
+
+    def check(self, start: Offsets, views: Mapping[str, TopicView]) -> None:
+        for name, view in views.items():
+            now, known = sum(each.start for each in view.offsets.values()), start.topics.get(name)
+            before = self._starts.get(view.id)
+            # A stream that has read nothing may have begun after the emptying, unless it saw the start move.
+            is_affected = before is not None or start.since.get(name) != known
+            if known is not None and known.id == view.id and now != before and is_affected:
+                report_if_emptied(self._options, view, known.partitions, self._policy)
+            self._starts[view.id] = now
 
 
 def report_if_emptied(

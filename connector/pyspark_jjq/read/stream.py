@@ -18,6 +18,7 @@ from pyspark_jjq.errors import message_first
 from pyspark_jjq.options.boundaries import EARLIEST, LATEST, Boundary
 from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.read import limits, ranges, scans, sizes
+from pyspark_jjq.read.emptied import EmptiedFeeds
 from pyspark_jjq.read.event_time.column import NULL_TIME, check_topics
 from pyspark_jjq.read.event_time.disorder import Disorder, Planned
 from pyspark_jjq.read.hidden_deletes import hides_deletes, warn_of_hidden_deletes
@@ -52,6 +53,7 @@ class BaseStreamReader(DataSourceStreamReader):
         self._limits = limits.TriggerLimits(options)
         self._checked_ids = {topic.id for topic in topics}
         self._batches = MicroBatches(options, rows, topics, self.policy)
+        self._emptied = EmptiedFeeds(options, self.policy)
         self._disorder = Disorder()
         self._to_warn_of = [topic.name for topic in topics if hides_deletes(rows, topic)]
         self._follower: Follower | None = None
@@ -139,6 +141,8 @@ class BaseStreamReader(DataSourceStreamReader):
         self._seen = Offsets({name: ranges.positions(view, end=True) for name, view in views.items()})
         start = self._renamed(start, self._seen)
         if start.backlog is None:
+            if self.options.change_feed:
+                self._emptied.check(start, views)
             return self._admit(start, views, limited)
         until = Offsets(start.backlog.until)
         self._check_backlog_selected(start, until)

@@ -49,8 +49,8 @@ def commands() -> list[list[str]]:
 
 def change_capture_commands() -> list[list[str]]:
     """Return the job's command from the change capture guide. It needs a database, so no test runs it to its end."""
-    first, *_ = blocks(PAGE.with_name("change-capture.md"), "text")
-    return [shlex.split(first.code.replace("--store data/jjq", ""))]  # like the others, it then uses JJQ_STORE
+    [job] = [each for each in blocks(PAGE.with_name("change-capture.md"), "text") if each.code.startswith("jjq job")]
+    return [shlex.split(job.code.replace("--store data/jjq", ""))]  # like the others, it then uses JJQ_STORE
 
 
 def job_of(command: list[str]) -> tuple[ModuleType, list[str]]:

@@ -209,7 +209,7 @@ def _check_run(context: Context, request: CommitRequest, record: BatchRecord, sa
     if not (is_new_run or same_files):
         raise _conflict(
             request,
-            "by the same run",
+            f"by the same run, to {', '.join(map(repr, record.topic_ids)) or 'no topic'}",
             Hint(
                 "give each write its own writer_id. If this is a retry after an error, the rows are already stored: "
                 "skip it, or begin a new run"

@@ -121,6 +121,8 @@ class Client(Backend):
 
     def swap_topic(self, name: str, expected: TopicOffsets | None, batch: CommitRequest) -> Topic:
         given: dict[str, Any] = dict(zip(("writer_id", "batch_id", "query_id"), batch.writer or (), strict=False))
+        if batch.writer is not None:
+            given["writer_id"] = self._session.writer_name(batch.writer[0])
         if expected is not None:
             offsets = [[each.partition, each.start, each.end, each.lineage] for each in expected.partitions]
             given |= {"expected_id": expected.id, "expected": offsets}

@@ -9,6 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from jjq import wire
 from jjq.api.topic_log import TopicLog
 from jjq.base.clock import now_us
+from jjq.base.run_ids import PER_TABLE
 from jjq.client.connection import Connection
 from jjq.client.direct_read import DirectReader
 from jjq.client.log import Streams
@@ -34,6 +35,7 @@ class Session:
         self.append_bytes: int = min(TopicLog.append_bytes, hello["max_request_bytes"])
         self.takes_parts = bool(hello.get("parts"))  # whether one append can go to several partitions
         self.swaps = bool(hello.get("swaps"))
+        self._has_table_writers = bool(hello.get("table_writers"))
         self.reads_tables = bool(hello.get("tables"))
         self.extends_tables = bool(hello.get("table_filters"))
         self.reads_change_feeds = bool(hello.get("change_feeds"))
@@ -45,6 +47,10 @@ class Session:
         self.executor = ThreadPoolExecutor(_MAX_WAITING, thread_name_prefix="jjq-wait")
         connection.idle.append(self._close_abandoned)
         connection.start()
+
+    def writer_name(self, name: str) -> str:
+        """An older broker knows the batches of a `txnAppId` only under its plain name."""
+        return name if self._has_table_writers else name.partition(PER_TABLE)[0]
 
     def _close_abandoned(self) -> None:
         while self.abandoned:

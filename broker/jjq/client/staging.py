@@ -70,7 +70,7 @@ class RemoteStage(Stage):
             "key": key,
             "default_partition": default,
             "inline_bytes": self._inline_bytes,  # brokers of 0.2 and earlier ignore it and return files
-            "owner": self._owner,
+            "owner": self._owner and (self._session.writer_name(self._owner[0]), self._owner[1]),
             "merge_schema": merge_schema,
         }
         self._may_be_partial = False
@@ -154,7 +154,7 @@ def commit(session: Session, request: CommitRequest) -> Commit:
             "commit",
             once=writer_id is None and not session.connection.brokers.clustered,  # a cluster keeps receipts
             staged=[each.to_json() for each in request.staged],
-            writer_id=writer_id,
+            writer_id=writer_id and session.writer_name(writer_id),
             batch_id=batch_id,
             query_id=query_id,
             run_id=request.run_id,

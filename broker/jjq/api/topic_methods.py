@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 from abc import ABC, abstractmethod
 from typing import Any
 
 from jjq.api.backend import Backend
 from jjq.api.stage import check_commit
 from jjq.api.topic import Topic
+from jjq.api.writes.blanks import checking_columns
 from jjq.base.checks import flag, short_repr
 from jjq.columns.definitions import to_schema
 from jjq.config import check_partitions
@@ -89,7 +91,8 @@ class TopicMethods(ABC):
         if not isinstance(expected, TopicOffsets | None):
             raise InvalidArgument(f"expected must be a value from Store.offsets, not {short_repr(expected)}")
         batch = check_commit([], writer_id, batch_id, query_id, run_id, rows_may_differ=True)
-        return self._open(write=True).swap_topic(name, expected, batch)
+        with checking_columns(draft, self._open().topic) if isinstance(draft, Topic) else contextlib.nullcontext():
+            return self._open(write=True).swap_topic(name, expected, batch)
 
     def revert_topic(self, name: str, *, force: bool = False) -> Topic:
         """Swaps a topic with the one that it replaced. A second call undoes that.

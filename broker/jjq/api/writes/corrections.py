@@ -11,6 +11,7 @@ from jjq.api.objects import digests_in
 from jjq.api.partitioning import prepare
 from jjq.api.read_point import ReadPoint, last_emptied
 from jjq.api.topic import Topic
+from jjq.api.writes.blanks import checking_nan
 from jjq.api.writes.copies import Records, matches, stage_records
 from jjq.api.writes.new_rows import checking_times, with_all_columns
 from jjq.api.writes.plan import ALL_ROWS, Append, ChangeRows, Swap, WriterBatch, check_within, plan_overwrite
@@ -72,7 +73,15 @@ class Correction:
         plan, files = self._plan(where), list[StagedFile]()
         with plan.aborting(self.store, files):
             if isinstance(plan, ChangeRows):
-                return plan.commit(self.store, files, batch).rows
+                removed = plan.commit(self.store, files, batch).rows
+                if removed and where.predicate == ALL_ROWS and self.topic.config.sequence_by:
+                    _log.warning(
+                        "the deletes in topic %r hide later rows of their keys with a lower %r; to accept any value "
+                        "again, run TRUNCATE TABLE in Spark SQL",
+                        self.topic.name,
+                        self.topic.config.sequence_by,
+                    )
+                return removed
             if where.predicate == ALL_ROWS:
                 removed = self.count(where, progress)
             else:
@@ -90,6 +99,8 @@ class Correction:
             if was_trimmed(topic, self.point):  # the plan notices only later trims
                 raise Precondition.NOT_TRIMMED.failed(topic.name)
             tables = self._checking_objects(with_all_columns(topic, tables), where)
+            if self._is_rewrite:
+                tables = checking_nan(tables, topic.select(None), lambda names: self._rows().matching(where, names))
             rows: Iterable[pa.RecordBatch] = (each for table in tables for each in self._as_records(table, where, key))
             if not topic.key and topic.config.timestamps == "broker":
                 rows = checking_times(topic, rows, 0 if where.predicate == ALL_ROWS else topic._source.now_us())

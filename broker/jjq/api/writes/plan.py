@@ -200,7 +200,7 @@ class Swap(WritePlan):
         if self.read_at is not None:
             offsets = tuple(PartitionOffsets(p, 0, *place) for p, place in enumerate(self.read_at.places))
             expected = TopicOffsets(self.read_at.topic_id, self.read_at.topic, offsets)
-        topic = store.swap_topic(draft, expected=expected, **(batch.ids if batch else {}))
+        topic = store.swap_topic(self.draft, expected=expected, **(batch.ids if batch else {}))
         if topic.id != draft.id:
             return Commit(duplicate=True)
         return Commit({topic.name: filled.positions.get(self.draft, {})}, transaction=filled.transaction)

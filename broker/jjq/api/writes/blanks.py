@@ -1,0 +1,70 @@
+"""Notices values that a rewrite replaces with nulls, probably by accident."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+from collections.abc import Callable, Iterable, Iterator
+
+import pyarrow as pa
+
+from jjq.api.topic import Topic
+from jjq.columns import compute as pc
+from jjq.errors import DataLoss, Forbidden, JjqError
+from jjq.model import visible_name
+
+_log = logging.getLogger("jjq.topic")
+
+
+def checking_nan(
+    tables: Iterable[pa.Table], schema: pa.Schema, read_old: Callable[[list[str]], Iterable[pa.RecordBatch]]
+) -> Iterator[pa.Table]:
+    """Warns of columns that had NaN, and now have nulls but no NaN."""
+    floats = {field.name for field in schema if pa.types.is_floating(field.type)}
+    with_nulls, with_nan = set[str](), set[str]()
+    for table in tables:
+        names = floats.intersection(table.schema.names)
+        with_nulls.update(name for name in names if table[name].null_count)
+        with_nan.update(name for name in names if _has_nan(table[name]))
+        yield table
+    if not (suspects := sorted(with_nulls - with_nan)):
+        return
+    with contextlib.suppress(Forbidden, DataLoss):
+        for name in sorted({name for batch in read_old(suspects) for name in suspects if _has_nan(batch[name])}):
+            _log.warning(
+                "column %r had NaN, but the new rows have nulls and no NaN; pandas keeps them apart only with "
+                "read().read_pandas(types_mapper=pd.ArrowDtype). `jjq topic restore` undoes the overwrite",
+                name,
+            )
+
+
+def _has_nan(column: pa.Array | pa.ChunkedArray) -> bool:
+    return bool(pa.types.is_floating(column.type) and pc.any(column.is_nan()).as_py())
+
+
+@contextlib.contextmanager
+def checking_columns(draft: Topic, find: Callable[[str], Topic]) -> Iterator[None]:
+    """After a swap, warns of columns that have lost all values, as when a stale handle has read the rows."""
+    lost = set[str]()
+    with contextlib.suppress(JjqError):  # the old topic may be missing or unreadable
+        old = find(visible_name(draft.name))
+        if old.row.schema_version > 1 and any(each.end for each in draft.offsets()):
+            blank = _all_null(draft, {*old.select(None).names} & {*draft.select(None).names})
+            lost = blank - _all_null(old, blank)
+    yield
+    for name in sorted(lost):
+        _log.warning(
+            "column %r of topic %r had values, but has only nulls in the draft; if that is a mistake, call "
+            "revert_topic, and next time read the rows after draft_topic",
+            name,
+            visible_name(draft.name),
+        )
+
+
+def _all_null(topic: Topic, names: set[str]) -> set[str]:
+    if names:
+        with topic.read(columns=sorted(names)) as batches:
+            for batch in batches:
+                if not (names := {name for name in names if batch[name].null_count == len(batch)}):
+                    break
+    return names

@@ -1,0 +1,63 @@
+"""Writes that could repeat, hide or blank values are either right or warned of."""
+
+import math
+
+import pandas as pd
+import pyarrow as pa
+import pytest
+
+import jjq
+from jjq.api.writes.corrections import EVERY_ROW, Correction
+from jjq.client.connection import Connection
+from pyspark_jjq.options.parse import parse_sink
+from pyspark_jjq.stores import open_store
+from tests.support.brokers import serving
+from tests.support.writers import save, sink
+
+
+def test_an_older_broker_gets_the_plain_name_of_an_application(tmp_path, monkeypatch):
+    greet, act, names = Connection.greet, Connection.act, set()
+
+    def record(self, action, **args):
+        names.add(args.get("writer_id"))
+        return act(self, action, **args)
+
+    monkeypatch.setattr(Connection, "greet", lambda self: greet(self) | {"table_writers": None})
+    monkeypatch.setattr(Connection, "act", record)
+    with serving(tmp_path / "served") as broker:
+        for version in (1, 2):
+            source = sink({"broker": broker.flight}, txnAppId="app", txnVersion=version)
+            save(source, pa.record_batch({"id": [version]}), overwrite=version == 2)
+        open_store(parse_sink(source.options).path).close()
+    assert names - {None} == {"app"}
+
+
+@pytest.mark.parametrize("sequence", [None, "n"])
+def test_deleting_all_sequenced_rows_warns(store, caplog, sequence):
+    topic = store.create_topic("t", schema={"id": int, "n": int}, key="id", sequence_by=sequence)
+    topic.push({"id": 1, "n": 5})
+    assert Correction(store, topic).delete(EVERY_ROW) == 1
+    assert ("TRUNCATE" in caplog.text) == bool(sequence)
+
+
+@pytest.mark.parametrize("mapper", [None, pd.ArrowDtype])
+def test_a_rewrite_keeps_nan_or_warns(store, caplog, mapper):
+    topic = store.create_topic("t", schema={"id": int, "x": float}, key="id")
+    topic.push_many([{"id": 1, "x": math.nan}, {"id": 2, "x": None}])
+    point = jjq.ReadPoint.of(topic)
+    rows = topic.read(latest_by_key=True, metadata=["_headers"]).read_pandas(types_mapper=mapper)
+    store.overwrite_topic("t", rows, read_at=point)
+    assert [str(topic.get(i)["x"]) for i in (1, 2)] == ["nan" if mapper else "None", "None"]
+    assert ("NaN" in caplog.text) == (mapper is None)
+
+
+@pytest.mark.parametrize("reads_first", [True, False])
+def test_a_draft_that_blanks_a_column_warns(store, caplog, reads_first):
+    old = store.create_topic("t", schema={"id": int})
+    store.alter_topic("t", add_columns={"added": int, "unused": int}).push({"id": 1, "added": 2})
+    early = old.read().read_all()
+    draft = store.draft_topic("t", mode="overwrite")
+    draft.push_table(early if reads_first else old.read().read_all())
+    topic = store.swap_topic(draft)
+    assert ("'added'" in caplog.text, "'unused'" in caplog.text) == (reads_first, False)
+    assert (store.revert_topic("t") if reads_first else topic).read().read_all()["added"].to_pylist() == [2]

@@ -281,3 +281,11 @@ def test_child_acknowledges_rows_and_reports_an_error(store):
         assert topic.offsets()[0].end == 2
         store.delete_topic("t")
         assert ask(b"W", message(batch)) == (ERROR, b"TopicNotFound")
+
+
+@pytest.mark.parametrize(("resumes", "rows", "warnings"), [(True, 0, 1), (True, 1, 0), (False, 0, 0)])
+def test_resumed_sink_warns_of_a_table_without_earlier_rows(store, caplog, resumes, rows, warnings):
+    store.create_topic("t", schema={"id": int}, partitions=2).push_many([{"id": 1}] * rows)
+    schema = from_arrow_schema(pa.schema({"id": pa.int64()})).jsonValue()
+    real_time.sink(request(store, {}) | {"schema": schema, "aggregates": False, "resumes": resumes})
+    assert [each.args for each in caplog.records if each.name == "jjq.spark"] == [("t",)] * warnings

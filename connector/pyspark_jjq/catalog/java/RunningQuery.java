@@ -27,6 +27,11 @@ final class RunningQuery {
     return query != null && property(query, "trigger").getClass().getSimpleName().equals("RealTimeTrigger");
   }
 
+  static boolean hasEarlierBatches() {
+    String batch = SparkSession.active().sparkContext().getLocalProperty("streaming.sql.batchId");
+    return batch != null && Long.parseLong(batch) > 0;
+  }
+
   /** Whether later rows of the query replace earlier ones. */
   static boolean aggregates() {
     return aggregates((LogicalPlan) property(current(), "analyzedPlan"));

@@ -60,7 +60,7 @@ def sink(request: Request) -> dict[str, Any]:
         check_update_mode(target)
     target.warn()
     if request.get("resumes"):
-        _warn_if_new(open_store(options.path).topic(options.topic))
+        _warn_if_new(open_store(options.path).topic(request["table"]["topic"]))
     return {"role": _pickled(Sink(options, schema))}
 
 

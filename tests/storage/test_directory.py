@@ -71,9 +71,10 @@ def test_unwritable_directory_is_reported_when_creating_a_store(tmp_path: Path) 
 
 def test_other_files_in_the_directory_are_named(tmp_path: Path) -> None:
     assert file_system(tmp_path)
-    (tmp_path / "lost+found").mkdir()
-    with pytest.raises(jjq.StoreFormat, match=r"lost\+found"):
+    (tmp_path / "photos").mkdir()
+    with pytest.raises(jjq.StoreFormat, match="photos"):
         jjq.open(tmp_path)
+    (tmp_path / "store" / "lost+found").mkdir(parents=True)  # as on a new disk
     jjq.open(tmp_path / "store").close()
 
 

@@ -64,12 +64,13 @@ def test_a_repeated_overwrite_is_skipped_unless_its_topic_is_gone(store, key):
     overwrite(1)
     assert table(store) == {2: 0, 9: 9}
     store.delete_topic("t")
+    overwrite(2)  # a new table counts its own versions
+    assert table(store) == {2: 0}
+    store.topic("t").push({"id": 8, "n": 8})
+    overwrite(2)
     with pytest.raises(jjq.WriterConflict):
-        overwrite(2)
-    create(store, key=key, exist_ok=True)
-    for version in (1, 2):
-        with pytest.raises(jjq.WriterConflict):
-            overwrite(version)
+        overwrite(1)
+    assert table(store) == {2: 0, 8: 8}
 
 
 @with_and_without_key

@@ -25,7 +25,7 @@ _BATCH_ROWS = 1 << 16
 @click.command(
     cls=Command,
     examples=[
-        "jjq sql 'SELECT carrier, avg(delay) FROM flights GROUP BY ALL'",
+        "jjq sql 'SELECT carrier, delay FROM flights ORDER BY delay DESC LIMIT 5'",
         "jjq sql 'SELECT * FROM changes.users' changes.parquet",
         "jjq sql 'DESCRIBE flights' --format csv",
     ],

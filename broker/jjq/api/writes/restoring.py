@@ -129,7 +129,7 @@ class Restore:
             warn_of_retention(self._topic)
 
     def _begin_swap(self) -> Swap:
-        """The columns and partitions come back too. The settings do only if the replacement changed the kind of topic."""
+        """Also restores the columns and partitions, and the settings if the replacement changed the kind of topic."""
         topic, source = self._topic, self.source
         schema = without_deleted(source.schema) if source.key else source.schema
         mode, settings = "overwrite", {}

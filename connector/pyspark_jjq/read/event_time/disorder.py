@@ -86,7 +86,7 @@ class Disorder:
 
 
 def _sample(blocks: Sequence[Block]) -> Sequence[Block]:
-    """Spread the bytes to read over the whole backlog, as the first records of evenly spaced blocks."""
+    """Sample the whole backlog within the byte budget, by taking the first records of evenly spaced blocks."""
     if sum(block.piece.bytes for block in blocks) <= _BYTES:
         return blocks
     pieces = [block.piece for block in blocks[:: 1 + len(blocks) // _SAMPLES]]

@@ -22,6 +22,23 @@ def test_result_is_printed_or_exported(cli: Cli) -> None:
     assert (len(long.stdout.splitlines()), "--format" in long.stderr) == (1001, True)
 
 
+def test_types_that_the_formats_lack_are_written_as_text(cli: Cli) -> None:
+    cli.run("topic", "create", "t")
+    texts = {
+        "uhugeint": str(2**128 - 1),
+        "bignum": "12",
+        "bit": "101",
+        "timetz": "10:00:00+02",
+        "variant": "a",
+        "geometry": "POINT (1 2)",
+        "union(a text)": "a",
+        "struct(a interval[])": "{'a': [1 day]}",
+    }
+    columns = ", ".join(f'$${text}$$::{kind} AS "{kind}"' for kind, text in texts.items())
+    cli.run("sql", f"SELECT {columns}, [1] AS kept", "t.parquet")
+    assert parquet.read_table(cli.directory / "t.parquet").to_pylist() == [{**texts, "kept": [1]}]
+
+
 def test_failed_query_leaves_no_file(cli: Cli) -> None:
     cli.run("topic", "create", "t", "--column", "id:int64")
     assert "jjq topic delete-rows" in cli.error("sql", "DELETE FROM t", code=2)

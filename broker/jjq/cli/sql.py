@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import click
 import pyarrow as pa
@@ -20,6 +21,8 @@ from jjq.errors import JjqError
 
 _TABLE_ROWS = 1000
 _BATCH_ROWS = 1 << 16
+# The formats lack these types, or Arrow has only DuckDB's internal bytes or a part of the value.
+_TEXT_TYPES = {"interval", "uhugeint", "bignum", "bit", "time with time zone", "union", "variant", "geometry"}
 
 
 @click.command(
@@ -49,8 +52,8 @@ def sql(cli: Invocation, query: str, file: Path | None, file_format: str | None,
         names = relation.columns
         if repeated := [name for name in names if names.count(name) > 1]:
             raise UsageError(f"the result has several columns named {repeated[0]!r}; rename them with AS")
-        if any(kind.id == "interval" for kind in relation.types):  # the formats lack this type
-            casts = (f"#{at}::text" if kind.id == "interval" else f"#{at}" for at, kind in enumerate(relation.types, 1))
+        if any(map(_needs_text, relation.types)):
+            casts = (f"#{at}::text" if _needs_text(kind) else f"#{at}" for at, kind in enumerate(relation.types, 1))
             relation = relation.project(
                 ", ".join(f"{cast} AS {quoted(name)}" for cast, name in zip(casts, names, strict=True))
             )
@@ -71,6 +74,12 @@ def sql(cli: Invocation, query: str, file: Path | None, file_format: str | None,
                     _print_table(batches(reader))
         except duckdb.Error as error:
             raise JjqError(_without_traceback(error)) from error
+
+
+def _needs_text(kind: Any) -> bool:
+    if kind.id in ("list", "array", "map", "struct", "tuple"):
+        return any(_needs_text(child) for _, child in kind.children if not isinstance(child, int))  # an array's size
+    return kind.id in _TEXT_TYPES
 
 
 def _without_traceback(error: Exception) -> str:

@@ -127,7 +127,7 @@ def push(
             if create and metadata["key"] is not None and not target.key:
                 notify(
                     f"--key sets the key of each record, but topic {topic} declares no key; for a keyed topic, "
-                    "first create it with `jjq topic create NAME --schema-from FILE --key COLUMN`"
+                    "run `jjq topic create NEW_NAME --schema-from FILE --key COLUMN` and push to that topic"
                 )
             for source in sources:
                 source.options = replace(reading, max_record_bytes=target.config.max_record_bytes)

@@ -48,12 +48,45 @@ def test_names_that_differ_in_case_are_never_confused(store):
     assert store.sql('FROM topics."ab" x, AB y').fetchall() == [("ab", "AB")]
 
 
+@pytest.mark.embedded
+@pytest.mark.parametrize("prefix", ["temp", "System", "memory"])
+def test_reserved_prefix_is_refused_with_a_name_that_works(store, prefix):
+    store.create_topic(f"{prefix}.t", schema={"n": int}).push({"n": 1})
+    with pytest.raises(jjq.InvalidArgument) as caught:
+        store.sql(f"FROM {prefix}.t")
+    assert store.sql(f"FROM {str(caught.value).split()[-1]}").fetchall() == [(1,)]
+
+
 def test_common_table_expressions_and_files_are_not_topics(store, tmp_path):
     store.create_topic("t", schema={"n": int}).push({"n": 1})
     (tmp_path / "names.csv").write_text("n,name\n3,three\n")
     query = f"""WITH RECURSIVE t AS (SELECT n + 1 AS n FROM t), r AS (FROM t UNION SELECT n + 1 FROM r WHERE n < 3)
         FROM r JOIN '{tmp_path}/names.csv' USING (n)"""
     assert store.sql(query).fetchall() == [(3, "three")]
+
+
+@pytest.mark.embedded
+def test_mentioned_metadata_never_decides_whether_rows_are_equal(store):
+    store.create_topic("t", schema={"n": int}).push_many([{"n": 1}, {"n": 1}])
+    for query in (
+        "SELECT count(*) FROM t a NATURAL JOIN t b WHERE a._offset >= 0",
+        "SELECT count(*) FROM (SELECT DISTINCT * FROM t WHERE _offset >= 0)",
+        "SELECT DISTINCT t.* FROM t WHERE _offset >= 0",
+        "FROM t WHERE _offset = 1 EXCEPT FROM t WHERE _offset = 0",
+        "(FROM t WHERE _offset = 1 UNION ALL FROM t WHERE _offset = 0) UNION SELECT 1, 7",
+    ):
+        with pytest.raises(jjq.InvalidArgument):
+            store.sql(query)
+    for query, rows in {
+        "SELECT count(*) FROM t a JOIN t b USING (n) WHERE a._offset >= 0": [(4,)],
+        "SELECT count(*) FROM t a NATURAL JOIN t b": [(4,)],
+        "SELECT DISTINCT * FROM t": [(1,)],
+        "SELECT DISTINCT * EXCLUDE _offset FROM t WHERE _offset >= 0": [(1,)],
+        "SELECT DISTINCT n FROM (FROM t WHERE _offset >= 0)": [(1,)],
+        "SELECT DISTINCT ON (n) * FROM t ORDER BY _offset DESC": [(1, 1)],
+        "FROM t WHERE _offset = 1 UNION ALL FROM t WHERE _offset = 0": [(1, 1), (1, 0)],
+    }.items():
+        assert store.sql(query).fetchall() == rows
 
 
 def test_all_scans_end_where_the_topic_did_at_the_call(store, orders):

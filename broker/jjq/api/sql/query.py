@@ -77,6 +77,8 @@ class Query:
         return self._points[topic.name]
 
     def _add_view(self, path: Sequence[str], topic: Topic, point: ReadPoint, mentioned: set[str]) -> None:
+        if len(path) > 1 and path[0].lower() in ("memory", "system", "temp"):
+            raise InvalidArgument(f"DuckDB reserves the prefix {path[0]!r}; write the name as {quoted(topic.name)}")
         view = quoted("memory", *(path[:-1] or ["main"]), path[-1])
         if (other := self._views.get(view.lower())) == topic.name:
             return

@@ -7,6 +7,7 @@ import re
 from dataclasses import dataclass, field
 from typing import Any
 
+from jjq.columns.schema import METADATA_TYPES
 from jjq.errors import InvalidArgument
 
 _OVERWRITE = "store.overwrite_topic or `jjq topic overwrite`"
@@ -30,6 +31,7 @@ class Names:
 
     tables: set[tuple[str, ...]] = field(default_factory=set)
     columns: set[str] = field(default_factory=set)
+    _compares_unnamed_columns: bool = False
 
     @classmethod
     def of(cls, connection: Any, query: str) -> Names:
@@ -42,6 +44,11 @@ class Names:
             raise _refusal(kind)
         names = cls()
         names._visit(tree, frozenset())
+        if names._compares_unnamed_columns and (metadata := names.columns & METADATA_TYPES.keys()):
+            raise InvalidArgument(
+                f"the query mentions {min(metadata)}, so NATURAL JOIN, or * with DISTINCT, UNION, EXCEPT or INTERSECT, "
+                "would compare that column too; join with USING, and list the columns in place of *"
+            )
         return names
 
     def _visit(self, node: Any, defined: frozenset[str]) -> None:
@@ -54,6 +61,7 @@ class Names:
         for entry in node.pop("cte_map", {}).get("map", ()):
             self._visit(entry["value"], defined)
             defined |= {entry["key"].lower()}
+        self._compares_unnamed_columns |= _compares_unnamed_columns(node)
         match node.get("type"):
             case "RECURSIVE_CTE_NODE":
                 self._visit(node.pop("left"), defined)
@@ -73,6 +81,20 @@ class Names:
             case str(kind) if write := re.fullmatch("(INSERT|UPDATE|DELETE)_QUERY_NODE", kind):
                 raise _refusal(write[1])
         self._visit(list(node.values()), defined)
+
+
+def _compares_unnamed_columns(node: dict[str, Any]) -> bool:
+    is_distinct = any(modifier.get("distinct_on_targets") == [] for modifier in node.get("modifiers", ()))
+    is_set_operation = "setop_type" in node and not (node["setop_type"].startswith("UNION") and node["setop_all"])
+    return node.get("ref_type") == "NATURAL" or ((is_distinct or is_set_operation) and _selects_all(node))
+
+
+def _selects_all(node: dict[str, Any]) -> bool:
+    """Whether a query, or an operand of a set operation, selects * without excluding anything."""
+    stars = (item for item in node.get("select_list", ()) if item["type"] == "STAR")
+    return any(not (star["exclude_list"] or star["qualified_exclude_list"] or star["expr"]) for star in stars) or any(
+        map(_selects_all, node.get("children", ()))
+    )
 
 
 def _refusal(kind: str) -> InvalidArgument:

@@ -1,5 +1,6 @@
 """A rebuild compares its table with the present one, and needs `accept_loss` to lose or undo anything."""
 
+import json
 from decimal import Decimal
 
 import pytest
@@ -12,6 +13,7 @@ from tests.pipes.decoding import encoded
 from tests.pipes.test_changes import AT, drafts, piped
 from tests.pipes.test_pipes import column, push, records, source_of
 from tests.support.cluster import wait_until
+from tests.support.debezium import UNCHANGED, table_of
 
 
 def needs_consent(store, **settings):
@@ -155,3 +157,75 @@ def test_new_zone_or_type_moves_times_only_by_hours(store, settings):
     store.alter_pipe("table", epoch_unit="ms")
     needs_consent(store, **settings)
     assert column(store, "at")[0].year == 1970
+
+
+@pytest.mark.embedded
+@pytest.mark.parametrize("name", ["at", "a.t"])
+def test_rescued_values_would_be_removed(store, name):
+    exact = "2026-01-01T10:00:00.123456789Z"
+    piped(store, {"n": 1}, {"n": 2}, {"n": "3", name: exact}, on_error="rescue")
+    store.alter_pipe("table", on_error=None)
+    needs_consent(store)
+    assert "_rescued" not in store.topic("table").schema.names
+    store.rebuild_pipe("table", on_error="rescue", schema={"n": int})  # only adds the nanoseconds
+    assert list(json.loads(column(store, "_rescued")[2]).values()) == [exact]
+    store.rebuild_pipe("table", schema={name: str})  # moves them to their column
+    assert (column(store, name)[2], column(store, "_rescued")) == (exact, [None] * 3)
+
+
+@pytest.mark.embedded
+def test_erased_rescued_value_would_return(store):
+    piped(store, {"id": 1, "n": 1}, {"id": 2, "n": 2}, {"id": 3, "n": "x"}, on_error="rescue")
+    rows = store.topic("table").read().read_all().to_pylist()
+    store.delete_pipe("table")
+    draft = store.draft_topic("table", mode="overwrite")
+    draft.push_many([row | {"_rescued": None} for row in rows])
+    store.swap_topic(draft.name)
+    store.create_pipe("orders", "table", start="latest", on_error="rescue")
+    needs_consent(store)
+    assert column(store, "_rescued") == [None, None, '{"n":"x"}']
+
+
+@pytest.mark.embedded
+def test_copy_of_a_row_would_be_removed(store):
+    piped(store, {"id": 1}, {"id": 2})
+    table = store.topic("table")
+    table.push_table(table.read().read_all().slice(0, 1))
+    report = needs_consent(store)
+    assert (report["before"]["rows"], column(store)) == (3, [1, 2])
+
+
+@pytest.mark.embedded
+def test_pipe_does_not_warn_of_its_own_reads_of_a_compacted_table(store, caplog):
+    events = table_of(store)
+    events.insert(id=1, n=1, note="long")
+    store.create_pipe("events", "table", format="debezium", history="1 us")
+    store.run_pipes()
+    table = store.topic("table")
+    wait_until(lambda: store.maintain() and table.offsets()[0].start == table.offsets()[0].end)
+    events.change_key({"id": 1}, id=2, n=1, note=UNCHANGED)
+    events.repeat(3)
+    store.run_pipes()
+    store.rebuild_pipe("table")
+    assert (store.topic("table").get(2)["note"], caplog.messages) == ("long", [])
+
+
+@pytest.mark.embedded
+@pytest.mark.parametrize("condition", ["id = 1", "id > 0"])
+def test_rows_that_were_deleted_between_two_pipes_would_return(store, condition):
+    source = piped(store, {"id": 1}, {"id": 2})
+    store.delete_pipe("table")
+    store.delete_rows("table", condition)
+    store.create_pipe("orders", "table", start={0: 2})
+    push(source, {"id": 3})
+    store.run_pipes()
+    needs_consent(store)
+    assert column(store) == [1, 2, 3]
+
+
+@pytest.mark.embedded
+def test_second_rebuild_can_change_the_sequence(store):
+    piped(store, {"id": 1, "n": 2}, {"id": 1, "n": 1}, key="id")
+    store.rebuild_pipe("table")
+    store.rebuild_pipe("table", sequence_by="n")
+    assert column(store, "n") == [2]

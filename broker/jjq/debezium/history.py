@@ -186,12 +186,12 @@ class History:
 
     def _scan(self, topic: Topic, names: Sequence[str], keyed: list[Row]) -> None:
         """Load all records of the events' keys, and of the keys that their rows had before."""
-        for batch in topic.read(columns=names, metadata=["_headers"]) if self._moves else ():
+        starts = {each.partition: each.start for each in topic.offsets()}
+        for batch in topic.read(starts, columns=names, metadata=["_headers"]) if self._moves else ():
             deletes = batch.filter(batch[DELETED]).to_pylist()
             keyed += [row for row in deletes if Origin.of(row).lsn in self._moves]
         wanted = {key_of(row, names) for row in keyed}
         candidates = pa.array([row[names[0]] for row in keyed])
-        starts = {each.partition: each.start for each in topic.offsets()}
         has_base = topic.config.history_us is not None and any(starts.values())
         base = topic.read(end=starts, metadata=["_headers"], latest_by_key=True) if has_base else ()
         for batch in itertools.chain(base, topic.read(starts, metadata=["_headers"])):

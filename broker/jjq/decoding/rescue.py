@@ -62,7 +62,7 @@ class Rescuer:
 
             def leaf(value: Any, path: _Steps) -> Any:
                 converted = plain(value if check is None else check(value))
-                if has_times and _has_inexact_time(value):
+                if has_times and has_inexact_time(value):
                     self._aside.append((path, value))
                 return converted
 
@@ -104,12 +104,12 @@ class Rescuer:
         return convert
 
 
-def _has_inexact_time(value: Any) -> bool:
+def has_inexact_time(value: Any) -> bool:
     """Whether the value has text with nanoseconds, or with a UTC offset that may be the end of a range of times."""
     if type(value) is str:
         return re.search(NANOSECONDS, value) is not None or may_be_range(value)
     parts = value.values() if type(value) is dict else value if type(value) in (list, tuple) else ()
-    return any(map(_has_inexact_time, parts))
+    return any(map(has_inexact_time, parts))
 
 
 def _type_check(kind: pa.DataType) -> Callable[[Any], Any]:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import itertools
+import json
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
@@ -19,6 +21,8 @@ from jjq.columns import compute as pc
 from jjq.columns.declared_key import DELETED
 from jjq.config import EMPTIED
 from jjq.decoding.names import RESCUED, SOURCE
+from jjq.decoding.rescue import has_inexact_time
+from jjq.decoding.values import json_text
 from jjq.engine.pipes.stored import has_origins, stored_rows
 from jjq.engine.pipes.target import declared_columns, with_origins
 from jjq.pipe_settings import PipeSettings
@@ -68,12 +72,16 @@ class _Requested(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Comparison:
-    """`progress` is that of the pipe that wrote `old`. The `new` output has reached it, and may be ahead."""
+    """`progress` is that of the pipe that wrote `old`. The `new` output has reached it, and may be ahead.
+
+    `was_replaced` is true if a correction replaced the table after an earlier pipe had written to it.
+    """
 
     context: Context
     old: Output
     new: Output
     progress: Mapping[int, Progress]
+    was_replaced: bool
 
     def losses(self) -> list[str]:
         """Describes everything that replacing the old output would lose or undo."""
@@ -87,15 +95,17 @@ class Comparison:
         return found
 
     def _row_losses(self, old: Topic, new: Topic, letters: pa.Array) -> Iterator[str]:
-        changed, missing, revived = Counter[str](), [], 0
+        changed, missing, revived, copies = Counter[str](), [], 0, 0
         for where in _ranges(old, new):
             before, after = (_current(topic, where=where, metadata=["_key"]).read_all() for topic in (old, new))
             origins, new_origins = _origins(before), _origins(after)
             matches = pc.index_in(origins, new_origins)
             missing.append(before.select([*_POSITION, "_key"]).filter(matches.is_null()))
-            changed += self._changed(before.filter(matches.is_valid()), after.take(matches.drop_null()))
+            matched = matches.drop_null()
+            copies += len(matched) - len(pc.unique(matched))
+            changed += self._changed(before.filter(matches.is_valid()), after.take(matched))
             revived += len(after) - _count(pc.or_(pc.is_in(new_origins, origins), self._is_new(after, letters)))
-        if lost := self._lost_rows(old, new, pa.concat_tables(missing), letters):
+        if lost := copies + self._lost_rows(old, new, pa.concat_tables(missing), letters):
             yield f"remove {counted(lost, 'row')}"
         if revived and (old.key != new.key or self._may_have_removed_rows(old)):
             yield f"bring back {counted(revived, 'row')} that the table no longer has"
@@ -111,7 +121,8 @@ class Comparison:
         """If not, further rows are from before the pipe's `start`. Expired rows would get a new lifetime."""
         offsets = old.offsets()
         is_trimmed = EMPTIED in old.row.config or (not old.key and any(each.start for each in offsets))
-        return is_trimmed or sum(each.end for each in offsets) != sum(at.rows for at in self.progress.values())
+        written = sum(at.rows for at in self.progress.values())
+        return self.was_replaced or is_trimmed or sum(each.end for each in offsets) != written
 
     def _lost_rows(self, old: Topic, new: Topic, missing: pa.Table, letters: pa.Array) -> int:
         """A row is not lost if a new record, or a new `sequence_by`, has replaced it under the same key."""
@@ -130,13 +141,19 @@ class Comparison:
         has_new_unit = old.epoch_unit not in (None, new.epoch_unit)
         declared = {field.name.lower(): field.type for field in declared_columns(new)}
         names = {name.lower(): name for name in after.column_names}
-        rescued = before[RESCUED.name] if RESCUED.name in before.column_names else pa.nulls(len(before))
+        rescued, new_rescued = (
+            rows[RESCUED.name].to_pylist() if RESCUED.name in rows.column_names else [None] * len(rows)
+            for rows in (before, after)
+        )
+        if differing := [index for index, text in enumerate(rescued) if text != new_rescued[index]]:
+            pairs = zip(before.take(differing).to_pylist(), after.take(differing).to_pylist(), strict=True)
+            found[RESCUED.name] = sum(not _keeps_rescued(*pair) for pair in pairs)
         for name, kind in self.old.columns.items():
             if name.lower() not in names or before[name].equals(values := after[names[name.lower()]]):
                 continue
             is_retyped = kind != values.type and declared.get(name.lower(), kind) != kind
             requested = _Requested(is_retyped, old.timezone != new.timezone, has_new_unit)
-            rows = zip(before[name].to_pylist(), values.to_pylist(), rescued.is_valid().to_pylist(), strict=True)
+            rows = zip(before[name].to_pylist(), values.to_pylist(), map(bool, rescued), strict=True)
             found[name] = sum(not _is_kept(*row, requested) for row in rows)
         return found
 
@@ -191,6 +208,28 @@ def _ranges(*topics: Topic) -> list[str | None]:
         return [None]
     between = (f"{_OFFSET} >= {low} AND {_OFFSET} < {high}" for low, high in itertools.pairwise(cuts))
     return [f"{_OFFSET} IS NULL OR {_OFFSET} < {cuts[0]}", *between, f"{_OFFSET} >= {cuts[-1]}"]
+
+
+def _keeps_rescued(old: dict[str, Any], new: dict[str, Any]) -> bool:
+    """A rescued value may only move to or from its column. An inexact time may also appear beside its column's value."""
+    old, new = ({name.lower(): value for name, value in row.items()} for row in (old, new))
+    before, after = (_by_path(row.pop(RESCUED.name, None)) for row in (old, new))
+    moved = [name for name in old | new if old.get(name) != new.get(name)]
+    prefixes = tuple(start + end for name in moved for start in (name, f"[{json_text(name)}]") for end in ".[")
+    return all(
+        before.get(path) == after.get(path)
+        or f"{path.lower()}.".startswith(prefixes)
+        or (path not in before and has_inexact_time(after[path]))
+        for path in before | after
+    )
+
+
+def _by_path(rescued: Any) -> dict[str, Any]:
+    """Without `rescue`, the column can have any value of the source."""
+    with contextlib.suppress(ValueError, TypeError, RecursionError):
+        if type(values := json.loads(rescued, parse_float=Decimal, parse_constant=str)) is dict:
+            return values
+    return {"": rescued}
 
 
 def _is_kept(old: Any, new: Any, was_rescued: bool, requested: _Requested) -> bool:

@@ -226,7 +226,9 @@ def _compare(context: Context, hidden: PipeRow, letters: Topic) -> Callable[[Sta
     table = None if hidden.target_id is None else open_topic(context, context.topic_row(hidden.target_id))
     old, new = Output(pipe.settings, *opened), Output(settings, table, letters)
     report = {"before": old.summary(), "after": new.summary()}
-    if not rebuild.accepts_loss and (losses := Comparison(context, old, new, reached).losses()):
+    # A rebuild also leaves inherited positions, but the pipe has then written all of its table.
+    was_replaced = "rebuilt" not in pipe.notes and bool(old.table and catalog.inherited(pipe.source_id, old.table.id))
+    if not rebuild.accepts_loss and (losses := Comparison(context, old, new, reached, was_replaced).losses()):
         if list(map(_version, present())) != versions:
             raise Overtaken
         raise InvalidArgument(

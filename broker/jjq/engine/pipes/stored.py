@@ -22,7 +22,8 @@ def stored_rows(
 ) -> Iterator[pa.RecordBatch]:
     """Every record, including replaced rows and deletes. The bases come last, since records move there from the log."""
     metadata = [*metadata, "_offset"]
-    yield from topic.read(columns=columns, metadata=metadata)
+    starts = {each.partition: each.start for each in topic.offsets()}  # `earliest` would warn that it omits the bases
+    yield from topic.read(starts, columns=columns, metadata=metadata)
     for base in (each for each in topic.table_snapshots() if each.is_base):
         yield from SnapshotFile(context, topic.name, base).rows(
             [(base.start, base.end)], topic.select(columns), metadata

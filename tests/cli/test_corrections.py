@@ -38,3 +38,12 @@ def test_an_overwrite_without_a_schema_takes_keys_from_json(cli):
     cli.run("topic", "overwrite", "t", "-", "--format", "json", "--key", "id", "--yes", stdin='{"id":7}\n')
     with cli.open() as store:
         assert store.topic("t").get("7") == b'{"id":7}'
+
+
+@pytest.mark.parametrize("key", [(), ("--key", "id")])
+def test_an_overwrite_from_json_warns_of_a_column_without_values(cli, key):
+    overwrite = "topic", "overwrite", "t", "-", "--format", "json", "--yes"
+    cli.run("topic", "create", "t", "--column", "id:int64", "--column", "name:string", *key)
+    cli.run(*overwrite, stdin='{"id":1,"name":"Ann"}\n{"id":2}\n')
+    assert "'name'" in cli.run(*overwrite, stdin='{"id":1}\n', said=True).stderr
+    assert stored(cli) == [None]

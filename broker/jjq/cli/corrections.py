@@ -13,6 +13,7 @@ import pyarrow as pa
 import jjq
 from jjq.api.writes.corrections import EVERY_ROW, Correction
 from jjq.api.writes.restoring import Restore
+from jjq.base.checks import short_repr
 from jjq.cli import arguments, output
 from jjq.cli.exits import interrupt_on_sigterm
 from jjq.cli.file_options import file_options, notifier, open_sources
@@ -21,6 +22,7 @@ from jjq.cli.parsing import Command, Parsed, option
 from jjq.cli.progress import progress_bar
 from jjq.cli.push import Load
 from jjq.cli.usage import UsageError
+from jjq.columns.declared_key import without_deleted
 from jjq.filters.pruning import Filter
 from jjq.loading.conventions import Conventions
 from jjq.loading.options import ReadOptions
@@ -89,11 +91,18 @@ def overwrite(
     """
 
     def tables() -> Iterator[pa.Table]:
+        blank = set(without_deleted(handle.select(None)).names)
         for table, column in load.tables():
+            blank -= {name for name in table.schema.names if table[name].null_count < len(table)}
             yield table.append_column("_key", table[column]) if column and handle.schema is None else table
             load.advance(len(table))
         if not load.records:  # probably the output of a failed export
             raise UsageError("the input has no rows, so nothing was changed; `jjq topic delete-rows` only deletes")
+        if blank and any(source.file_format == "json" for source in sources):  # its reader fills in missing fields
+            output.warn(
+                f"the input has no value for {', '.join(map(short_repr, sorted(blank)))}, so the new rows get nulls; "
+                "`jjq topic restore` undoes the overwrite"
+            )
 
     with _correcting(cli, topic) as correction, open_sources(files, reading, notifier(as_json=cli.json)) as sources:
         chosen, handle = EVERY_ROW if where is None else correction.parse(where, for_new_rows=True), correction.topic

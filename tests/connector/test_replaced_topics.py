@@ -1,6 +1,7 @@
 """Spark's reads of a topic that is replaced or renamed while they run, without a JVM."""
 
 import pickle
+import re
 from datetime import UTC, datetime
 
 import pytest
@@ -45,6 +46,22 @@ def test_a_stream_fails_after_a_swap_and_continues_after_a_revert(store):
         advance(reader, position)
     store.revert_topic("t").push({"id": 2})
     assert [row["id"] for row in advance(stream(store), position)[1]] == [2]
+
+
+@pytest.mark.parametrize("is_emptied", [False, True])
+def test_new_query_with_the_advised_options_reads_the_current_rows(store, caplog, is_emptied):
+    topic, reader = store.create_topic("t", schema={"id": int}), stream(store)
+    start = reader.initialOffset()
+    topic.push({"id": 1})
+    position, _ = advance(reader, start)
+    if is_emptied:
+        topic.empty()
+        topic.push_many([{"id": n} for n in range(100, 120)])
+    else:
+        replace(store)
+    advance(stream(store, failOnDataLoss=False), position)
+    again = stream(store, **dict(re.findall(r"(\w+)=(\w+)", caplog.messages[-1])))
+    assert [row["id"] for row in advance(again, again.initialOffset())[1]] == list(range(100, 120))
 
 
 def test_a_batch_that_ends_before_a_replacement_reports_the_loss(store):

@@ -58,6 +58,6 @@ def report_if_emptied(
             log.warning(
                 "topic %r was emptied, and this query continues with the later records. Any removed rows that it has "
                 "read stay in its state and output, so rows that were loaded again count twice; to start over, run the "
-                "query with a new checkpoint into a new topic",
+                "query with a new checkpoint and startingOffsets=earliest into a new topic",
                 view.name,
             )

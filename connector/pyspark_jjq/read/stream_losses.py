@@ -34,9 +34,9 @@ class StreamLosses(LossPolicy):
             "records are lost"
         )
         self.lost(
-            f"{what}. To get each row of the current {name!r} once, run the query with a new checkpoint into a new or "
-            "emptied target. A query that continues reads that topic from its beginning, so the rows that both topics "
-            "have are processed twice",
+            f"{what}. To get each row of the current {name!r} once, run the query with a new checkpoint and "
+            "startingOffsets=earliest into a new or emptied target. A query that continues reads that topic from its "
+            "beginning, so the rows that both topics have are processed twice",
             topic=name,
             id=new,
         )

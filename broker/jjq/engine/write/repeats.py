@@ -13,7 +13,10 @@ from jjq.errors import Hint, WriterConflict
 from jjq.model import Commit
 from jjq.storage.context import Context
 
-_START_OVER = "To get every row once, run the query with a new checkpoint and writer name into a new or emptied topic."
+_START_OVER = (
+    "To get every row once, run the query with a new checkpoint and writer name, and with startingOffsets=earliest, "
+    "into a new or emptied topic."
+)
 
 
 def find_repeat(context: Context, request: CommitRequest) -> Commit | None:

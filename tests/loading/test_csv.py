@@ -121,6 +121,7 @@ def test_long_western_text_is_accepted_and_czech_is_not_misread(path):
         ("cp1257", "Klaipėda Šiauliai Marijampolė Kėdainiai Telšiai Tauragė Ukmergė Plungė Šilutė Biržai Varėna"),
         ("cp1252", "Málaga Córdoba Almería Cádiz León Jaén Bogotá Medellín Cancún Mérida Montréal Genève Liège Tromsø"),
         ("cp1252", "«été» «clé» «créé» «déjà» «règle» «entrée» «détail» «numéro» «accès» «modèle»"),
+        ("mac_roman", "République Macédoine Corée Bénin Algérie Sénégal Guinée"),
         ("cp949", "강남점 강서점 송파점 마포점 서초점 노원점 부산점 분당점 성북점 목동점"),
         ("big5", "台北市 新北市 台中市 台南市 高雄市 基隆市 新竹市 嘉義市 花蓮縣 宜蘭縣"),
         ("cp932", "ソウル データ センター 東京都 大阪府 ポイント 表示 注文"),

@@ -5,10 +5,11 @@ import re
 import unicodedata
 from collections import Counter
 
-# Rare in Windows-1252: unassigned bytes, long runs of accented letters, symbols inside words and UTF-8 sequences.
+# Rare in Windows-1252: unassigned bytes, long runs of accented letters, UTF-8 sequences, and symbols or the capitals
+# Š, Œ and Ž inside words.
 _NOT_WESTERN = re.compile(
     rb"[\x81\x8d\x8f\x90\x9d]|[\x83\x86-\x8c\x98\x9a-\x9f\xa2-\xaa\xb1-\xba\xc0-\xff]{4}|[\xc2\xc3][\x80-\xbf]"
-    rb"|[A-Za-z][\x82-\x84\x86-\x89\x9f\xa1-\xa8\xb1\xb3\xb6\xb9\xbe\xbf][a-z]"
+    rb"|[A-Za-z][\x82-\x84\x86-\x89\x9f\xa1-\xa8\xb1\xb3\xb6\xb9\xbe\xbf][a-z]|[a-z][\x8a\x8c\x8e][a-z]"
 )
 # The accented letters of each language that a Latin encoding serves. The first encoding wins a tie.
 # They decide between encodings that chardet scores almost equally.

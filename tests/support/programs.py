@@ -57,6 +57,7 @@ _SOURCES: dict[str, tuple[Callable[[str, Path], None], str, str, str]] = {
     "prometheus": (_from_debian, "prometheus", "usr/bin", "apt-get install prometheus"),
     "promtool": (_from_debian, "prometheus", "usr/bin", "apt-get install prometheus"),
     "docker-compose": (_from_conda, "docker-compose", "bin", "micromamba install -c conda-forge docker-compose"),
+    "python3.15": (_from_conda, "python=3.15", "bin", "micromamba install -c conda-forge python=3.15"),
     "azurite-blob": (_from_npm, "azurite", "node_modules/.bin", "npm install --global azurite"),
 }
 
@@ -70,7 +71,7 @@ def find(program: str) -> Path:
         target = Path(found).resolve()
         return target if target.name == program else Path(found)
     install, package, directory, advice = _SOURCES[program]
-    prefix = cache_directory() / package
+    prefix = cache_directory() / package.replace("=", "-")
     try:
         prefix.parent.mkdir(parents=True, exist_ok=True)
         with prefix.with_suffix(".lock").open("w") as lock:

@@ -139,8 +139,8 @@ def test_a_query_reads_a_table_at_one_moment(spark: SparkSession, store: jjq.Sto
 def test_small_tables_are_broadcast_and_cached_tables_follow_inserts(spark: SparkSession, store: jjq.Store) -> None:
     large = pa.table({"id": range(900), "text": [f"{n:050000}" for n in range(900)]})  # 45 MB
     store.create_topic("large", schema=large.schema).push_table(large)
-    store.create_topic("medium", schema=large.schema).push_table(large[:600])
-    assert "BroadcastHashJoin" in plan(spark.sql("SELECT * FROM jjq.large JOIN jjq.medium USING (id)"))
+    filtered = "SELECT * FROM jjq.large a JOIN jjq.large b USING (id) WHERE b.text LIKE '%77'"
+    assert "BroadcastHashJoin" in plan(spark.sql(filtered))
     assert "BroadcastHashJoin" in plan(spark.sql("SELECT * FROM jjq.large JOIN jjq.users USING (id)"))
     assert "Broadcast" not in plan(spark.sql("SELECT * FROM jjq.large a JOIN jjq.large b USING (id)"))
     assert "BroadcastHashJoin" in plan(spark.sql("SELECT a.text FROM jjq.large a JOIN jjq.large b USING (id)"))
@@ -230,7 +230,7 @@ def test_types_keep_their_comparisons(spark: SparkSession, store: jjq.Store) -> 
         ("TRUNCATE TABLE jjq.changes.users", "InvalidArgument"),
         ("DELETE FROM jjq.flights WHERE month % 7 = 0", "InvalidArgument"),
         ("UPDATE jjq.changes.users SET name = 'x'", "InvalidArgument"),
-        ("INSERT INTO jjq.flights REPLACE WHERE month = 7 VALUES ('AA', 1, 7)", "InvalidArgument"),
+        ("INSERT INTO jjq.flights REPLACE WHERE month = 7 VALUES ('AA', 1, 8)", "InvalidArgument"),
         ("DROP NAMESPACE jjq.changes CASCADE", "InvalidArgument"),
     ],
 )

@@ -35,6 +35,7 @@ from jjq.api.writes.partial_swap import PartialSwap
 from jjq.api.writes.plan import ALL_ROWS, Append, ChangeRows, Swap, WritePlan, WriterBatch, plan_append, plan_overwrite
 from jjq.api.writes.preconditions import APPEND_ONLY, Precondition, check_may_change
 from jjq.api.writes.target import DATABASE_BYTES, Owner
+from jjq.base.background import overlapped
 from jjq.base.backoff import Backoff
 from jjq.base.checks import counted, reject_tilde, short_repr, unique
 from jjq.base.clock import format_duration, host, parse_instant, to_us
@@ -163,6 +164,7 @@ __all__ = [
     "lookup_parts",
     "match_names",
     "merge_schemas",
+    "overlapped",
     "parse_instant",
     "parse_where",
     "paths",

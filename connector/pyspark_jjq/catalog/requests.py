@@ -95,7 +95,9 @@ def _count(request: Request) -> Answer:
 
 
 def _size(request: Request) -> Answer:
-    reader, _, _ = _reader({**request, "filters": ()})  # pruning would read the statistics of every file twice
+    # Spark adds a null check for every join key. It is rarely worth the cost of statistics and a sample.
+    filters = [each for each in request.get("filters", ()) if each.get("name") != "IS_NOT_NULL"]
+    reader, _, _ = _reader({**request, "filters": filters})
     return Answer({"bytes": reader.size()})
 
 

@@ -11,6 +11,7 @@ import pyarrow as pa
 from jjq import InvalidArgument, PartitionOffsets, Topic
 from jjq.integration import Compare, ends_as_of, has_bases
 from pyspark_jjq.catalog.filters import ALWAYS, Node, all_of, translate
+from pyspark_jjq.catalog.size import estimate
 from pyspark_jjq.catalog.table import Table
 from pyspark_jjq.errors import message_first
 from pyspark_jjq.options.boundaries import Instant
@@ -24,10 +25,7 @@ from pyspark_jjq.stores import TopicView, open_store, snapshot, with_retries
 Ends = Sequence[Sequence[int]]  # the end offset and lineage of each partition
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
-_COMPRESSION_RATIO = 6  # high, because Spark can run out of memory when it broadcasts an underestimated table
-_PARQUET_RATIO = 4  # Spark's broadcast threshold is meant for Parquet files, which are smaller than their rows
 _GUESSED_BYTES = 20  # of a value whose length varies
-_VALUE_BYTES = 8  # what Spark's rows take for each value, beside the contents of a variable-length one
 
 
 def current_offsets(table: Table, options: SourceOptions) -> list[PartitionOffsets]:
@@ -98,30 +96,17 @@ class TableReader(BatchReader):
         return {view.name: view}
 
     @message_first()
-    def _measure(self) -> tuple[int, int]:
-        """The rows and their stored bytes. With a base or a key, they are upper bounds."""
-        planned, divided = with_retries(self._plan)
-        sizes = [(each.end - each.start, each.bytes) for own in planned for each in own]
-        sizes += [(own.rows_in(each), each.bytes) for own in divided for each in own.pieces]
-        return sum(rows for rows, _ in sizes), sum(size for _, size in sizes)
-
     def count(self) -> int:
         """The number of records in the range. Planning reports lost records, as it does for a read."""
-        return self._measure()[0]
+        planned, divided = with_retries(self._plan)
+        in_log = sum(piece.end - piece.start for own in planned for piece in own)
+        return in_log + sum(own.rows_in(piece) for own in divided for piece in own.pieces)
 
+    @message_first()
     def size(self) -> int:
         """The size that Spark compares with its broadcast threshold."""
-        images = 2 if self._table.feed else 1
-        return -(-images * self._row_bytes() // _PARQUET_RATIO)
-
-    def _row_bytes(self) -> int:
-        """Estimate the bytes of the rows in Spark, erring on the high side."""
-        (count, stored), topic = self._measure(), open_store(self.options.path).topic_by_id(self._table.id)
-        size = count * _VALUE_BYTES * (1 + len(self.rows.schema))
-        if all(_width(each.type) for each in self.rows.arrow_schema):
-            return size
-        stored *= _COMPRESSION_RATIO if topic.config.compression else 1
-        return size + max(0, stored - int(count * sum(_width(each.type) for each in topic.schema or ())))
+        planned, divided = with_retries(self._plan)
+        return estimate(open_store(self.options.path).topic_by_id(self._table.id), self.rows, planned, divided)
 
 
 def _read_share(topic: Topic, rows: Rows) -> float:

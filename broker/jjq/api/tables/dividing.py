@@ -35,6 +35,7 @@ class Divided:
     pieces: Sequence[Slice]
     is_sequenced: bool = False
     counts: Mapping[int, int] = field(default_factory=dict)  # the rows in a snapshot's batches, by first offset
+    log_start: int = 0  # the pieces below this offset are in a snapshot
 
     def rows_in(self, piece: Slice) -> int:
         """An upper bound. A snapshot's batch has fewer rows than offsets."""
@@ -92,7 +93,7 @@ def divide(topic: TableSource, parts: Sequence[Part], where: Filter | None, spli
             pieces = where.prune(pieces, batches)
             with contextlib.suppress(DamagedSegment, DataLoss):  # the read applies its policy
                 tail = where.prune(tail, topic.reader)
-        found.append(Divided(part, [*pieces, *tail], topic.config.sequence_by is not None, batches.counts))
+        found.append(Divided(part, [*pieces, *tail], topic.config.sequence_by is not None, batches.counts, edge))
     return found
 
 

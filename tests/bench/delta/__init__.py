@@ -29,9 +29,11 @@ SETTINGS = {
     "spark.sql.shuffle.partitions": "4",
     "spark.databricks.delta.snapshotPartitions": "2",
 }
+HEAPS = {"delta-update": "1g", "delta-tpch-10": "6g"}
 # Benchmark names, and the row label to show when one is skipped.
 MEASURED = {
     "delta-tpch": "queries derived from TPC-H",
+    "delta-tpch-10": "queries derived from TPC-H, at scale 10",
     "delta-tpch-shared": "queries derived from TPC-H, on a shared store",
     "delta-columnar-stream": "a stream with and without columnar reads",
     "delta-queries": "SQL queries of a topic",
@@ -43,12 +45,12 @@ MEASURED = {
 }
 
 
-def delta_environment(cache: Path, with_kafka: bool = False, small_heap: bool = False) -> dict[str, str]:
+def delta_environment(cache: Path, with_kafka: bool = False, heap: str | None = None) -> dict[str, str]:
     # Delta Lake's other dependencies would shadow the newer versions that Spark has.
     own = [jar for jar in sorted(jars(cache, *DELTA, IN_SPARK).iterdir()) if jar.name.startswith(("delta", "unity"))]
     own += sorted(jars(cache, *CONNECTOR, SPARK, IN_SPARK).iterdir()) if with_kafka else []
     arguments = ["--driver-class-path", os.pathsep.join(map(str, own))]
-    arguments += ["--driver-memory", "1g"] if small_heap else []
+    arguments += ["--driver-memory", heap] if heap else []
     arguments += [word for name, value in SETTINGS.items() for word in ("--conf", f"{name}={value}")]
     return {name: value for name, value in os.environ.items() if name != "SPARK_HOME"} | {
         "PYTHONPATH": os.pathsep.join([str(spark(cache, SPARK)), str(ROOT)]),
@@ -59,7 +61,7 @@ def delta_environment(cache: Path, with_kafka: bool = False, small_heap: bool = 
 def _apart(name: str, run: Run) -> list[Row]:
     module = "tests.bench.delta.pipes" if name == "delta-pipe" else "tests.bench.delta"
     try:
-        environment = delta_environment(run.cache, with_kafka=name == "delta-pipe", small_heap=name == "delta-update")
+        environment = delta_environment(run.cache, with_kafka=name == "delta-pipe", heap=HEAPS.get(name))
     except Missing as why:
         return [Row(MEASURED[name], PEER, "s", skipped=str(why))]
     with run.place() as place:

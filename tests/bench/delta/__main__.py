@@ -10,6 +10,7 @@ from tests.bench.spark_session import place, session
 
 MEASUREMENTS = {
     "delta-tpch": tpch.in_directory,
+    "delta-tpch-10": tpch.at_scale_10,
     "delta-tpch-shared": tpch.in_shared_store,
     "delta-columnar-stream": workloads.columnar_stream,
     "delta-queries": workloads.queries,

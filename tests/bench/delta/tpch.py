@@ -1,9 +1,10 @@
-"""A benchmark derived from TPC-H, at scale 1. It is not an audited run, and is not comparable with published results.
+"""A benchmark derived from TPC-H, at scales 1 and 10. It is not an audited run, and is not comparable with published results.
 
 The data comes from `tpchgen-cli` and the 22 queries from Spark's test jar. Both are downloaded on first use.
 """
 
 import contextlib
+import shutil
 import subprocess
 import sys
 import time
@@ -33,8 +34,8 @@ def queries(cache: Path) -> dict[int, str]:
         return {number: archive.read(f"tpch/q{number}.sql").decode() for number in range(1, 23)}
 
 
-def generate(run: Run, directory: Path) -> list[Path]:
-    program, scale = package(run.cache, *GENERATOR) / "bin" / GENERATOR[0], 0.01 if run.quick else run.scale
+def generate(run: Run, directory: Path, scale: float) -> list[Path]:
+    program, scale = package(run.cache, *GENERATOR) / "bin" / GENERATOR[0], 0.01 if run.quick else scale * run.scale
     subprocess.run([program, "-s", str(scale), "--format=parquet", f"--output-dir={directory}"], check=True)
     return sorted(directory.glob("*.parquet"))
 
@@ -56,10 +57,10 @@ def load_delta(directory: Path, files: list[Path]) -> int:
     return sum(each.stat().st_size for each in (directory / "lineitem").glob("*.parquet"))
 
 
-def time_queries(texts: dict[int, str], catalogs: list[str]) -> dict[str, dict[int, float]]:
+def time_queries(texts: dict[int, str], catalogs: list[str], scale: int) -> dict[str, dict[int, float]]:
     """Time each query once in each catalog. They take turns to go first, because the first run compiles the code."""
     spark, times = session(), {each: {} for each in catalogs}
-    spark.conf.set("spark.sql.shuffle.partitions", "2")
+    spark.conf.set("spark.sql.shuffle.partitions", str(2 * scale))
     for number in (*WARM_UP, *texts):
         results, first = [], number % len(catalogs)
         for catalog in catalogs[first:] + catalogs[:first]:
@@ -72,28 +73,31 @@ def time_queries(texts: dict[int, str], catalogs: list[str]) -> dict[str, dict[i
     return times
 
 
-def compare(run: Run, here: Place, stores: dict[str, tuple[jjq.Store, str | None, float | None]]) -> list[Row]:
+def compare(
+    run: Run, here: Place, stores: dict[str, tuple[jjq.Store, str | None, float | None]], scale: int = 1
+) -> list[Row]:
     """`stores` has each side's store, compression and target."""
-    files, sizes, rows = generate(run, here.directory / "generated"), {}, []
+    files, sizes, rows = generate(run, here.directory / "generated", scale), {}, []
     for name, (store, compression, _) in stores.items():
         sizes[name] = load(store, files, compression)
         register_catalog(session(), name, **Place(here.directory, store).options)
     delta_bytes = load_delta(here.directory / "delta", files)
-    times = time_queries(queries(run.cache), [*stores, DELTA])
+    shutil.rmtree(here.directory / "generated")  # leaves the page cache to the tables
+    times = time_queries(queries(run.cache), [*stores, DELTA], scale)
     for name, (*_, target) in stores.items():
         ours, theirs = times[name], times[DELTA]
         _, worst = max((ours[number] / theirs[number], number) for number in ours)
         rows += [
             Row(
-                f"All 22 queries, {name}",
+                f"All 22 queries, scale {scale}, {name}",
                 PEER,
                 "s",
                 [sum(ours.values())],
                 [sum(theirs.values())],
                 target and at_most(target),
             ),
-            Row(f"Worst query ({worst}), {name}", PEER, "s", [ours[worst]], [theirs[worst]]),
-            Row(f"Size of lineitem, {name}", PEER, "B", [sizes[name]], [delta_bytes]),
+            Row(f"Worst query ({worst}), scale {scale}, {name}", PEER, "s", [ours[worst]], [theirs[worst]]),
+            Row(f"Size of lineitem, scale {scale}, {name}", PEER, "B", [sizes[name]], [delta_bytes]),
         ]
     return rows
 
@@ -101,6 +105,10 @@ def compare(run: Run, here: Place, stores: dict[str, tuple[jjq.Store, str | None
 def in_directory(run: Run, here: Place) -> list[Row]:
     with jjq.open(here.directory / "zstd") as compressed:
         return compare(run, here, {"uncompressed": (here.store, None, 0.9), "zstd": (compressed, "zstd", 1.1)})
+
+
+def at_scale_10(run: Run, here: Place) -> list[Row]:
+    return compare(run, here, {"uncompressed": (here.store, None, 1.0)}, scale=10)
 
 
 def in_shared_store(run: Run, here: Place) -> list[Row]:

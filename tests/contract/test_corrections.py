@@ -62,6 +62,7 @@ def test_invalid_corrections_change_nothing(store, key):
         (jjq.InvalidArgument, lambda: store.overwrite_topic("t", PEOPLE, "_offset >= 0")),
         (jjq.SchemaMismatch, lambda: store.overwrite_topic("t", PEOPLE.select(["id"]))),
         (jjq.SchemaMismatch, lambda: store.overwrite_topic("t", [{"id": 1}])),
+        (jjq.SchemaMismatch, lambda: store.overwrite_topic("t", [{}])),
         (jjq.SchemaMismatch, lambda: store.overwrite_topic("t", [{"id": "one", "name": ""}])),
         (jjq.InvalidArgument, lambda: store.restore_topic("t", 0)),
         (jjq.InvalidArgument, lambda: store.restore_topic("t", "earliest")),

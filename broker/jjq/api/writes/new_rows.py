@@ -61,10 +61,12 @@ def _with_stored_headers(row: Any) -> Any:
 def with_all_columns(topic: Topic, tables: Iterable[pa.Table]) -> Iterator[pa.Table]:
     """Raises SchemaMismatch at the end if no row had some column, as when it was added after the rows were read."""
     own, seen = [name for name in topic.select(None).names if not (topic.key and name == DELETED)], set[str]()
+    has_rows = False
     for table in filter(len, tables):
+        has_rows = True
         seen.update(match_names(table.schema.names, own))
         yield table
-    if seen and (missing := [name for name in own if name not in seen]):
+    if has_rows and (missing := [name for name in own if name not in seen]):
         raise SchemaMismatch(
             f"the rows lack {', '.join(map(short_repr, missing))}, so overwriting topic {topic.name!r} would erase "
             "those values; give every column, with nulls if that is intended"

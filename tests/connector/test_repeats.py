@@ -145,6 +145,16 @@ def test_a_table_that_spark_created_again_is_refused_until_a_reset(store):
     assert ids(store) == [2]
 
 
+@pytest.mark.parametrize(("batches", "earlier_rows", "warnings"), [([3], 0, 1), ([3], 1, 0), ([0, 1], 0, 0)])
+def test_a_query_that_ran_in_real_time_warns_of_a_table_without_rows(store, caplog, batches, earlier_rows, warnings):
+    store.create_topic("t", schema={"id": int}).push_many([{"id": 1}] * earlier_rows)
+    for batch in batches:  # real-time batches leave no writer
+        writer = StreamWriter(sink(store).options, from_arrow_schema(rows().schema), False, is_first=True)
+        known = {identity.QUERY_ID: "q", identity.BATCH_ID: str(batch)}
+        writer.commit([run_task(writer, [rows()], properties=known)], batch)
+    assert [each.args for each in caplog.records if each.name == "jjq.spark"] == [("t",)] * warnings
+
+
 def test_a_new_query_under_an_old_writer_id_writes_again_after_a_reset(store):
     micro_batch(sink(store, writerId="w"), [rows(1)])
     refused_until_reset(store, lambda: micro_batch(sink(store, writerId="w"), [rows(1, 2)], query="new"))

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import base64
-import logging
 import pickle
 from collections.abc import Iterable, Mapping
 from typing import Any
 
 from pyspark.sql.types import StructType
 
-from jjq import InvalidArgument, Topic
+from jjq import InvalidArgument
 from pyspark_jjq.catalog.names import Request
 from pyspark_jjq.catalog.options import Connection
 from pyspark_jjq.catalog.table import Table
@@ -22,8 +21,7 @@ from pyspark_jjq.real_time.sink import Sink
 from pyspark_jjq.real_time.source import Source
 from pyspark_jjq.stores import open_store
 from pyspark_jjq.write.destination import destination
-
-log = logging.getLogger("jjq.spark")
+from pyspark_jjq.write.writer import warn_if_new
 
 _MICRO_BATCH_READS = (
     *("eventTimeOrder", "latestByKey", "readChangeFeed", "maxRecordsPerPartition"),
@@ -60,19 +58,8 @@ def sink(request: Request) -> dict[str, Any]:
         check_update_mode(target)
     target.warn()
     if request.get("resumes"):
-        _warn_if_new(open_store(options.path).topic(request["table"]["topic"]))
+        warn_if_new(open_store(options.path).topic(request["table"]["topic"]))
     return {"role": _pickled(Sink(options, schema))}
-
-
-def _warn_if_new(topic: Topic) -> None:
-    """`toTable` creates a missing table. This is no error, because the earlier batches may have had no output."""
-    if not any(each.end for each in topic.offsets()):
-        log.warning(
-            "this query continues from a checkpoint, but table %r has never had a row. If the table was dropped or "
-            "renamed, the new one lacks the query's earlier rows; to write all rows again, use an empty table and a "
-            "new checkpointLocation",
-            topic.name,
-        )
 
 
 def _refuse(given: Mapping[str, str], names: Iterable[str], reason: str) -> None:

@@ -17,7 +17,7 @@ from pyspark import TaskContext
 from pyspark.sql.datasource import DataSourceArrowWriter, WriterCommitMessage
 from pyspark.sql.types import StructType
 
-from jjq import Commit, Forbidden, InvalidArgument, JjqError, StagedFile, Store, StoreNotFound, TopicNotFound
+from jjq import Commit, Forbidden, InvalidArgument, JjqError, StagedFile, Store, StoreNotFound, Topic, TopicNotFound
 from jjq.integration import (
     ALL_ROWS,
     Append,
@@ -288,6 +288,8 @@ class StreamWriter(DataSourceStreamArrowWriter):
         store = store_for_stream(self.target, batchId, writer, query_id)
         # Each attempt counts as a run of its own, because a stream writes only once in a micro-batch.
         run = RunId(uuid.uuid4().hex, source=self.source, is_first=self.is_first and self._is_unwritten(store))
+        if run.is_first and batchId and not _has_committed(self.options.path, writer, query_id):
+            warn_if_new(store.topic_by_id(self.target.topic_id))  # real-time batches leave no writer to compare with
         run_id = _micro_batch_id(run, self.target, messages, query_id, batchId)
         # A non-deterministic query may replay different rows. The first commit wins.
         batch = WriterBatch(writer, batchId, query_id, run_id, rows_may_differ=True, retry=with_retries)
@@ -298,6 +300,17 @@ class StreamWriter(DataSourceStreamArrowWriter):
 
     def abort(self, messages: list[WriterCommitMessage | None], batchId: int) -> None:
         abort_messages(self.target, messages)
+
+
+def warn_if_new(topic: Topic) -> None:
+    """`toTable` creates a missing table. This is no error, because the earlier batches may have had no output."""
+    if not any(each.end for each in topic.offsets()):
+        log.warning(
+            "this query continues from a checkpoint, but table %r has never had a row. If the table was dropped or "
+            "renamed, the new one lacks the query's earlier rows; to write all rows again, use an empty table and a "
+            "new checkpointLocation",
+            topic.name,
+        )
 
 
 def _log_duplicate(done: Commit, batch: WriterBatch, files: Sequence[StagedFile] | None) -> None:

@@ -5,6 +5,8 @@ import errno
 import fcntl
 import itertools
 import os
+import re
+import shlex
 import sqlite3
 import struct
 import sys
@@ -347,6 +349,18 @@ def test_damage_in_the_store_keeps_the_previous_backup(store, path, copy, patter
         backup(store, copy)
     assert raised.value.path == str(new)
     assert state(copy) == before
+
+
+def test_following_the_advice_restores_the_rest_of_a_damaged_backup(store, place):
+    backup(store, copy := place / "last night")
+    next(copy.glob("topics/*/*/*.arrow")).unlink()
+    with pytest.raises(jjq.DamagedSegment) as raised:
+        restore_backup(copy, place / "restored")
+    assert shlex.split(re.search("`(.*?)`", str(raised.value))[1]) == ["jjq", "repair", "--store", str(copy)]
+    repair(copy)
+    restore_backup(copy, place / "restored")
+    with jjq.open(place / "restored", read_only=True) as restored:
+        assert restored.topic("t").read(on_data_loss="skip").read_all().num_rows == 2
 
 
 def test_truncated_active_index_is_not_taken_for_the_end(store, path, copy):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import shlex
 from collections.abc import Callable
 from pathlib import Path
 
@@ -12,7 +13,7 @@ from jjq.directory.backup.losses import refuse_losses
 from jjq.directory.backup.target import NEXT_CATALOG, Target, mark_unused
 from jjq.directory.outdated import newer_files
 from jjq.directory.storage import DirectoryStorage
-from jjq.errors import InvalidArgument, StoreFormat
+from jjq.errors import DamagedSegment, InvalidArgument, StoreFormat
 from jjq.reports import BackupReport, Progress, ProgressMeter
 
 _Copied = tuple[Contents, list[str]]  # the new backup's contents, and the keys of the obsolete files
@@ -25,7 +26,15 @@ def restore(backup: Path, path: Path, progress: Progress | None) -> BackupReport
             f"{path} already has a store or a backup, so nothing was restored; restore to a new or empty directory, "
             "or stop this one's users and move it aside"
         )
-    return back_up(backup, path, progress)
+    try:
+        return back_up(backup, path, progress)
+    except DamagedSegment as error:
+        raise DamagedSegment(
+            f"{error.path} is missing or damaged, so the restore is unfinished. Restore another backup, or give up the "
+            f"damaged records with `jjq repair --store {shlex.quote(str(backup))}` and restore again. If the backup is "
+            "read-only or on a network share, repair and restore a local copy of it",
+            **error.details,
+        ) from error
 
 
 def back_up(

@@ -11,7 +11,7 @@ from jjq.catalog.rows import PartitionRow
 from jjq.directory import layout
 from jjq.directory.log.check import check_active, check_segment
 from jjq.format.sealed import SealedReader, file_crc
-from jjq.format.stream import StreamReader, damaged, is_torn
+from jjq.format.stream import StreamReader, damaged, is_torn, refuse_shifted
 from jjq.model import Segment, TopicRow
 from jjq.storage.bucket.object_store import ObjectStore
 from jjq.storage.bucket.reader import check_object, open_sealed
@@ -59,12 +59,12 @@ class PartitionFiles:
     def scan(self, segment: Segment) -> Batches:
         schema = self.metadata.physical(segment.schema_version)
         if segment.kind == "arrow":
-            yield from open_sealed(self.directory, segment, schema, self._cold).scan(segment.base, segment.end)
+            sealed = open_sealed(self.directory, segment, schema, self._cold)
+            yield from refuse_shifted(sealed.scan(segment.base, segment.end), self.location(segment))
         else:
-            with StreamReader(
-                self.directory, segment.uuid, schema, self.metadata.template(segment.schema_version)
-            ) as reader:
-                yield from reader.scan(segment.base, segment.end)
+            template = self.metadata.template(segment.schema_version)
+            with StreamReader(self.directory, segment.uuid, schema, template, thorough=True) as reader:
+                yield from refuse_shifted(reader.scan(segment.base, segment.end), reader.path)
 
     def opener(self, segment: Segment) -> Callable[[], SealedReader] | None:
         if segment.key is None:

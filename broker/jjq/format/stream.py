@@ -22,6 +22,7 @@ from jjq.format import codec as fmt
 from jjq.format import verified
 from jjq.format.codec import BATCH, CLOSE, ENTRY_SIZE, NO_TS, Entry
 from jjq.format.mapping import mapped
+from jjq.format.shifted_arrays import find_damage
 from jjq.format.template import RowsTemplate
 from jjq.system import files
 
@@ -50,6 +51,14 @@ def damaged(path: Path | str, position: int, lost: tuple[int, int], why: str) ->
         position=position,
         lost=lost,
     )
+
+
+def refuse_shifted(batches: Batches, path: Path | str) -> Batches:
+    """Raises DamagedSegment for shifted text, which nothing can detect once it has been rewritten."""
+    for base, batch in batches:
+        if why := find_damage(batch):
+            raise damaged(path, 0, (base, base + len(batch)), why)
+        yield base, batch
 
 
 def missing_active(path: Path, base: int) -> DamagedSegment:
@@ -103,7 +112,8 @@ def open_end(index: str) -> int | None:
 class StreamReader:
     """Reads a stream file with the given physical schema. Thread-safe, except for `close`.
 
-    `entries` replaces an index that cannot be trusted, as in a read-only store after a reboot.
+    `entries` replaces an index that cannot be trusted, as in a read-only store after a reboot. A `thorough` reader
+    never joins shifted text with other batches, so `refuse_shifted` sees it. That costs too much for every read.
     """
 
     def __init__(
@@ -113,10 +123,12 @@ class StreamReader:
         schema: pa.Schema,
         template: RowsTemplate | None = None,
         entries: Sequence[Entry] | None = None,
+        *,
+        thorough: bool = False,
     ) -> None:
         self.path, self.index_path = stream_paths(directory, uuid)
         self.schema = schema
-        self._template = template
+        self._template, self._thorough = template, thorough
         self._given = list(entries) if entries is not None else None
         with files.reading(self.path):
             self._fd = files.open_ro(self.path)
@@ -352,6 +364,8 @@ class StreamReader:
             messages = pa.ipc.MessageReader.open_stream(data.slice(0, size))
             batches = [pa.ipc.read_record_batch(each, self.schema) for each in messages]
             pa.Table.from_batches(batches).validate()
+            if self._thorough and any(map(find_damage, batches)):
+                return None
             batch = pa.concat_batches(batches)
         except (pa.ArrowInvalid, OSError):
             return None

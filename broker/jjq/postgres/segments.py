@@ -7,8 +7,7 @@ from collections.abc import Callable, Iterator
 
 from jjq.catalog.rows import PartitionRow
 from jjq.format.sealed import SealedReader
-from jjq.format.shifted_arrays import find_damage
-from jjq.format.stream import damaged
+from jjq.format.stream import refuse_shifted
 from jjq.model import Segment, TopicRow
 from jjq.postgres import inline
 from jjq.postgres.driver import PostgresDriver
@@ -43,17 +42,15 @@ class PostgresSegments:
         return inline.location(self._driver, str(row.active))
 
     def scan(self, segment: Segment) -> Batches:
-        return self.scan_range(segment, segment.base, segment.end, thorough=False)
+        return self.scan_range(segment, segment.base, segment.end)
 
-    def scan_range(self, segment: Segment, start: int, end: int, *, thorough: bool = True) -> Batches:
-        """Reads between two batch boundaries. See `InlineReader.scan` for `thorough`."""
+    def scan_range(self, segment: Segment, start: int, end: int) -> Batches:
+        """Reads between two batch boundaries."""
         if segment.key is not None:
-            for base, batch in self._source.open_sealed(self.partition, segment).scan(start, end):
-                if thorough and (why := find_damage(batch)):
-                    raise damaged(self.location(segment), 0, (base, base + len(batch)), why)
-                yield base, batch
+            sealed = self._source.open_sealed(self.partition, segment)
+            yield from refuse_shifted(sealed.scan(start, end), self.location(segment))
             return
-        for base, batch in self._source.stream(segment).scan(start, end, thorough=thorough):
+        for base, batch in self._source.stream(segment).scan(start, end, thorough=True):
             yield base, batch
             start = base + batch.num_rows
         if start < end:
@@ -72,7 +69,7 @@ class PostgresSegments:
         if segment.key is not None:
             check_object(self._cold(), segment, on_bytes)
         elif segment.rows:
-            for _, batch in self.scan_range(segment, segment.base, segment.end):
+            for _, batch in self.scan(segment):
                 on_bytes(segment.length * batch.num_rows // segment.rows)
 
     def check_active(self, row: PartitionRow, on_bytes: Callable[[int], None]) -> ActiveEnd:

@@ -19,6 +19,7 @@ from jjq.config import TopicConfig
 from jjq.engine.maintenance import compaction
 from jjq.errors import JjqError, ObjectStoreUnavailable, StoreClosed, TopicDeleted
 from jjq.format.sealed import SealedReader
+from jjq.format.stream import refuse_shifted
 from jjq.model import Segment, TopicRow
 from jjq.reports import ProgressMeter
 from jjq.storage.bucket.object_store import ObjectStore
@@ -134,8 +135,11 @@ class Compactor:
             remaining, prefix = remaining[len(inputs) :], inputs[-1].prefix_max_ts
 
     def _scan(self, files: PartitionSegments, ahead: _ReadAhead, segment: Segment) -> Batches:
-        opened = ahead.take(segment)
-        for base, batch in files.scan(segment) if opened is None else opened.scan(segment.base, segment.end):
+        if (opened := ahead.take(segment)) is None:
+            batches = files.scan(segment)
+        else:
+            batches = refuse_shifted(opened.scan(segment.base, segment.end), opened.location)
+        for base, batch in batches:
             yield base, batch
             self._meter.advance(segment.length * batch.num_rows // segment.rows)
 

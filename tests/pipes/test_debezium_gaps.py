@@ -93,3 +93,44 @@ def test_avro_key_is_recognised_under_a_new_schema(store, registry):
         assert rows(store) == [(1, 1, "old")]
     retry(store)
     assert rows(store) == [(1, 3, "new", None)]
+
+
+def with_loss(store, **options):
+    """The pipe has skipped the loss of an update of row 1."""
+    table = table_of(store, **options)
+    mirror(store, on_error="dead_letter")
+    table.insert(id=1, n=1, note="old")
+    store.run_pipes()
+    table.update(id=1, n=2, note="new")
+    table.topic.empty()
+    follow(store, "lost")
+    return table
+
+
+@pytest.mark.parametrize("flattened", [False, True])
+@pytest.mark.parametrize("key", [1, 2], ids=["same key", "changed key"])
+def test_no_value_is_taken_from_before_lost_records(store, flattened, key):
+    table = with_loss(store, flattened=flattened)
+    table.update(id=1, n=3, note=UNCHANGED) if key == 1 else table.change_key({"id": 1}, id=2, n=3, note=UNCHANGED)
+    follow(store, "rescue", on_error="rescue")
+    assert rows(store) == [(key, 3, None, '{"note":null}')]
+
+
+@pytest.mark.embedded
+@pytest.mark.parametrize("is_one_batch", [True, False])
+def test_row_from_after_lost_records_supplies_values(store, is_one_batch):
+    table = with_loss(store, partitions=2)
+    table.emit("r", {"id": 1, "n": 2, "note": "new"})
+    if not is_one_batch:
+        store.run_pipes()
+    table.update(id=1, n=3, note=UNCHANGED)
+    table.change_key({"id": 1}, id=2, n=4, note=UNCHANGED)
+    assert rows(store) == [(2, 4, "new")]
+
+
+@pytest.mark.embedded
+def test_retry_takes_no_value_from_before_lost_records(store):
+    with_loss(store).update(id=1, n="odd", note=UNCHANGED)
+    store.run_pipes()
+    retry(store)
+    assert rows(store) == [(1, None, None, '{"note":null,"n":"odd"}')]

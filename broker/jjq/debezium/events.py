@@ -94,7 +94,7 @@ class Event:
     skipped: list[tuple[str | None, Any, str]] = field(default_factory=list)  # columns, values and reasons
     is_spared: bool = False  # a delete of another row with this key; `row` is the one that stays
     is_flattened: bool = False
-    is_stale: bool = False  # a delete of a row that has missed a change
+    is_stale: bool = False  # it deletes or needs a row that may have missed a change
     moved_from: dict[str, Any] | None = None  # the former key of a flattened event's row
     index: int = 0  # of the record in a pipe's batch
 

@@ -48,7 +48,7 @@ def headers_of(event: Event) -> list[tuple[str, bytes]]:
         pairs.append((EVENT_HEADER, f"{event.op}:{event.lsn}"))
         if event.op == CREATE or (event.op == UPDATE and event.before):
             pairs.append((TRANSACTION_HEADER, event.transaction))
-    if event.is_stale:
+    if event.is_stale and event.op in (DELETE, TOMBSTONE):
         pairs.append((STALE_HEADER, "true"))
     return [(name, text.encode()) for name, text in pairs]
 
@@ -247,6 +247,8 @@ class History:
             earlier = self._moved.get(event.lsn) if event.op == CREATE else updated
             if event.is_flattened and (event.lsn is None or (event.moved_from and event.lsn not in self._moved)):
                 earlier = self._earlier_without_position(event, state.row)
+            if event.is_stale:
+                earlier = None
             self._complete(event, repeated.row if repeated else earlier)
         if repeated:
             event = _survivor(event, repeated.row) if repeated.has_survived else event

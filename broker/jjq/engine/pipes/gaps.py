@@ -1,4 +1,4 @@
-"""A row that has missed a change, which became a dead letter, cannot supply the values of Debezium's placeholders."""
+"""A row that has missed a change, as a dead letter or a lost record, cannot fill Debezium's placeholders."""
 
 from __future__ import annotations
 
@@ -8,9 +8,13 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from jjq.api.topic import Topic
-from jjq.debezium.events import CREATE, TRUNCATE, Event, Key, key_of
+from jjq.debezium.events import CREATE, TOMBSTONE, TRUNCATE, Event, Key, key_of
 from jjq.decoding.names import SOURCE
 from jjq.errors import SchemaMismatch
+
+LOST = "lost"  # a pipe's note with the `Losses` of its source
+# By source partition: the offset at which the pipe continued after its last loss, and the target's ends at that time.
+Losses = Mapping[str, tuple[int, Sequence[int]]]
 
 
 def digest(key: Key | None) -> str:
@@ -46,6 +50,36 @@ def _has_missed(target: Topic | None, event: Event, partition: int, offset: int)
         return False
     _, stored_partition, stored_offset = _origin(target, event.old_key or event.row, event.key_names)
     return stored_offset is None or (stored_partition == partition and stored_offset < offset)
+
+
+def mark_after_losses(events: Sequence[Event], losses: Mapping[str, Losses], target: Topic) -> None:
+    """Sets `is_stale` where an event needs a row from before lost records, which may have changed any key.
+
+    `losses` are by source topic.
+    """
+    affected = [
+        (e, loss) for e in events if e.op != TRUNCATE and (loss := losses.get(e.topic, {}).get(str(e.partition)))
+    ]
+    needed = [e.old_key or e.moved_from or e.row for e, _ in affected if e.unchanged or e.is_delete]
+    names, stored, is_current = target.key or (), [], dict[Key, bool]()
+    if not needed:
+        return
+    with contextlib.suppress(SchemaMismatch):  # a key can be wider than the table's so far
+        keys = [{name: row[name] for name in names} for row in needed]
+        stored = target.get_many(keys, metadata=["_partition", "_offset"]).to_pylist()
+    rows = {key_of(row, names): row for row in stored}
+    for event, (offset, ends) in affected:
+        old = key_of(event.old_key or event.moved_from or event.row, names)
+        if old in is_current:
+            is_stale = not is_current[old]
+        elif (row := rows.get(old)) is None:
+            is_stale = event.op not in (CREATE, TOMBSTONE)  # these can follow the row's delete
+        else:  # after a power cut, the source reuses offsets; a retry or correction writes an old row late
+            _, partition, origin = map(row.get, SOURCE.names)
+            was_stored = bool(ends) and row["_offset"] < ends[row["_partition"]]
+            is_stale = was_stored or (partition == event.partition and (origin or 0) < offset)
+        event.is_stale |= is_stale and bool(event.unchanged or event.is_delete)
+        is_current[event.key] = event.offset >= offset
 
 
 def without_outdated(events: Sequence[Event], target: Topic | None, source: str) -> list[Event]:

@@ -78,6 +78,7 @@ class Mirror:
         *,
         is_ordered: bool,
         letters: Callable[[], _Letters],
+        losses: Mapping[str, gaps.Losses],
     ) -> Mirrored:
         """`records` have the `SOURCE` columns, and are ordered if their topic has one partition. Raises Blocked."""
         if self._decoder is None or self._decoder[0] != declared:
@@ -95,6 +96,8 @@ class Mirror:
         alterations = Alterations(stored, known, notes, allowed=allowed, ignored=_OWN_COLUMNS)
         try:
             changes.check_key(self._settings.target, key, events)
+            if target is not None and losses:
+                gaps.mark_after_losses(events, losses, target)
             schema = self._schema(declared if target is None else target.schema, events)
             alterations.check(described, is_ordered=is_ordered)
             queues = [deque(events)] if is_ordered else _queues(events, truncates)

@@ -23,6 +23,7 @@ from jjq.decoding.names import SOURCE
 from jjq.engine import swap, topics
 from jjq.engine.pipes import target as targets
 from jjq.engine.pipes.comparison import Comparison, Output
+from jjq.engine.pipes.gaps import LOST
 from jjq.engine.pipes.source import start_positions
 from jjq.engine.pipes.stored import has_origins, stored_rows, updated_rows
 from jjq.engine.topic_log import open_topic
@@ -88,7 +89,7 @@ def _check_source(context: Context, pipe: PipeRow, source: Topic, starts: dict[i
         problem = "was deleted and created again, so it lacks the earlier records"
     elif any(starts.values()):
         problem = f"no longer has its first {sum(starts.values()):,} records"
-    elif _has_moved_back(context, pipe, source):
+    elif LOST in pipe.notes or _has_moved_back(context, pipe, source):
         problem = "has lost records in a power cut, failover or repair"
     else:
         return

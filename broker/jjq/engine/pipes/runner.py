@@ -263,4 +263,5 @@ def _handle_losses(worker: Worker, losses: dict[Part, Loss]) -> None:
             after[partition] = before._replace(blocked=BLOCKED)
             problems.append(loss.error.message)
     more = f" (and {len(problems) - 1} more)" if len(problems) > 1 else ""
-    worker.move(after, f"the source has lost records: {problems[0]}{more}" if problems else None)
+    skipped = [partition for partition, at in after.items() if not at.blocked]
+    worker.move(after, f"the source has lost records: {problems[0]}{more}" if problems else None, skipped)

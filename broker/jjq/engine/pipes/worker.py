@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import replace
 from typing import Any, NamedTuple
 
@@ -25,7 +25,7 @@ from jjq.decoding.names import RESCUED, SOURCE, Rules
 from jjq.decoding.rows import Decoded
 from jjq.decoding.sizes import TooLarge
 from jjq.decoding.values import reason_of
-from jjq.engine.pipes import rebuild
+from jjq.engine.pipes import gaps, rebuild
 from jjq.engine.pipes import target as targets
 from jjq.engine.pipes.mirror import Blocked, Mirror, without_placeholders
 from jjq.engine.pipes.order import Batch, counts
@@ -70,9 +70,16 @@ class Worker:
     def at(self, partition: int) -> Progress:
         return self.progress.get(partition, Progress())
 
-    def move(self, after: Mapping[int, Progress], problem: str | None = None) -> None:
-        """Changes the progress without writing records. With a `problem`, it stops the pipe."""
+    def move(self, after: Mapping[int, Progress], problem: str | None = None, skipped: Collection[int] = ()) -> None:
+        """Changes the progress without writing records. With a `problem`, it stops the pipe.
+
+        The `skipped` partitions move past lost records.
+        """
         move = Move(self.pipe, {each: self.at(each) for each in after}, after, problem)
+        if skipped and self._mirror:
+            ends = [each.end for each in target.offsets()] if (target := self._target()) else []
+            lost = self.pipe.notes.get(gaps.LOST, {}) | {str(each): (after[each].offset, ends) for each in skipped}
+            move = replace(move, notes=self.pipe.notes | {gaps.LOST: lost})
         PipeCatalog(self._context.catalog.driver).move(move)
         self._moved(move)
 
@@ -235,6 +242,9 @@ class Worker:
     def _decode_events(self, records: pa.RecordBatch, target: Topic | None, rejected: Mapping[int, str]) -> _Result:
         """Raises Overtaken after giving the pipe the key of its first event."""
         assert self._mirror is not None
+        pipes = [self.pipe]
+        if target and pc.not_equal(records[SOURCE.names[0]], self._settings.source).true_count:  # retried letters
+            pipes += [each for each in PipeCatalog(self._context.catalog.driver).all() if each.target_id == target.id]
         rows, key, state, warnings = self._mirror.decode(
             records,
             rejected,
@@ -243,6 +253,7 @@ class Worker:
             self.pipe.notes,
             is_ordered=self.pipe.partitions == 1,
             letters=lambda: self._letter_keys.latest(self._dead_letter_topic()) if self._may_have_letters() else {},
+            losses={each.settings.source: each.notes[gaps.LOST] for each in pipes if gaps.LOST in each.notes},
         )
         if key and not self._settings.key:
             PipeCatalog(self._context.catalog.driver).set_settings(self.pipe, replace(self._settings, key=key))

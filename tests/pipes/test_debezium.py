@@ -1,6 +1,7 @@
 """A pipe with the format debezium keeps its table equal to the database's, or stops and says how to continue."""
 
 import base64
+import json
 import random
 from datetime import date, time
 from decimal import Decimal
@@ -396,3 +397,20 @@ def test_digits_that_are_also_base64_need_a_setting(store, through_broker, decim
     mirror(store, schema={"id": int, "price": "decimal(10,2)", "parts": pa.list_(pa.decimal128(10, 2))})
     follow(store, "decimals", decimals=decimals)
     assert rows(store) == [(1, Decimal("-1.5"), []), (2, Decimal(expected), [Decimal(expected)])]
+
+
+@pytest.mark.embedded
+@pytest.mark.parametrize("name", ["source", "before", "after"])
+@pytest.mark.parametrize("flattened", [False, True, "without markers"])
+def test_columns_can_have_the_names_of_an_envelope(store, name, flattened):
+    labels = {"type": "map", "keys": TEXT, "values": TEXT, "optional": True}
+    table = table_of(store, {"id": INT, "op": TEXT, name: labels}, flattened=flattened)
+    mirror(store)
+    for number, op in enumerate(["c", "t", "d", "other"]):
+        row = {"id": number, "op": op, name: {"id": "7"}}
+        if flattened == "without markers":
+            table.send(table._key(row), json.dumps({"schema": table._struct(row), "payload": row}).encode())
+        else:
+            table.insert(**row)
+    table.delete(id=0)
+    assert rows(store) == [(number, op, [("id", "7")]) for number, op in [(1, "t"), (2, "d"), (3, "other")]]

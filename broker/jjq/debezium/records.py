@@ -71,9 +71,7 @@ class RecordDecoder(Decoder):
         if len(self._key) == 1 and key[1] is not None and type(key[1]) is not dict:  # from Connect's ExtractField
             key = key[0] and {"fields": [key[0] | {"field": self._key[0]}]}, {self._key[0]: key[1]}
         schema, payload = value
-        event.is_flattened = payload is not None and not (
-            "op" in payload and any(type(payload.get(part)) is dict for part in ("source", "after", "before"))
-        )
+        event.is_flattened = payload is not None and not _is_envelope(payload, key[1])
         schema, payload = _envelope(schema, payload) if event.is_flattened else value
         if type(key[1]) is dict and self._renaming(key[1]):
             key = key[0] and self._renamed_struct(key[0]), self._renamed(key[1])
@@ -117,6 +115,16 @@ class RecordDecoder(Decoder):
         with contextlib.suppress(*DECODING_ERRORS, AttributeError):
             old, columns = self._renamed(unwrap_json(header)[1]), layout_of(event).columns
             event.moved_from = {name: columns[name].fix(old[name]) for name in event.key_names}
+
+
+def _is_envelope(payload: dict[str, Any], key: Any) -> bool:
+    """A table's columns can have the names of an envelope's fields, but only a flattened event has its key among them."""
+    parts = [part for part in ("source", *_SIDES) if type(payload.get(part)) is dict]
+    if "op" not in payload or not parts or SOFT_DELETE in payload:
+        return False
+    if "source" in parts and payload.keys() >= {*_SIDES}:
+        return True
+    return not (type(key) is dict and key and set(map(str.lower, key)) <= set(map(str.lower, payload)))
 
 
 def _envelope(schema: Any, payload: dict[str, Any]) -> tuple[Any, Any]:

@@ -46,6 +46,10 @@ def named(value: object) -> str:
     return getattr(value, "co_name", None) or str(value)
 
 
+def is_jjq(frame: FrameType) -> bool:
+    return frame.f_globals.get("__name__", "").partition(".")[0] == "jjq"
+
+
 def is_interrupted(act: Callable[[], object], code: CodeType, line: int) -> bool:
     """Run the action with an interrupt at the given line, and return whether the line was reached."""
     return traced(act, raise_at_line(code, line))
@@ -206,7 +210,7 @@ def test_interrupt_while_acquiring_a_lock_leaves_it_unlocked(use: str, tmp_path:
     enter = threading.Condition.__enter__.__code__
 
     def trace(frame: FrameType, event: str, _: Any) -> Any:
-        if frame.f_code is enter and event == "return" and frame.f_back and "jjq" in frame.f_back.f_code.co_filename:
+        if frame.f_code is enter and event == "return" and frame.f_back and is_jjq(frame.f_back):
             raise KeyboardInterrupt
         return trace
 
@@ -240,7 +244,7 @@ def test_interrupt_at_any_function_entry_leaves_no_file_locked(write: str, tmp_p
         left = itertools.count(number, -1)
 
         def trace(frame: FrameType, event: str, _: Any) -> Any:
-            if "jjq" in frame.f_code.co_filename and next(left) == 0:
+            if is_jjq(frame) and next(left) == 0:
                 raise KeyboardInterrupt
 
         return trace

@@ -1,8 +1,10 @@
 """A rebuild compares its table with the present one, and needs `accept_loss` to lose or undo anything."""
 
 import json
+from datetime import UTC, date, datetime
 from decimal import Decimal
 
+import pyarrow as pa
 import pytest
 
 import jjq
@@ -176,12 +178,7 @@ def test_rescued_values_would_be_removed(store, name):
 @pytest.mark.embedded
 def test_erased_rescued_value_would_return(store):
     piped(store, {"id": 1, "n": 1}, {"id": 2, "n": 2}, {"id": 3, "n": "x"}, on_error="rescue")
-    rows = store.topic("table").read().read_all().to_pylist()
-    store.delete_pipe("table")
-    draft = store.draft_topic("table", mode="overwrite")
-    draft.push_many([row | {"_rescued": None} for row in rows])
-    store.swap_topic(draft.name)
-    store.create_pipe("orders", "table", start="latest", on_error="rescue")
+    correct(store, lambda row: row | {"_rescued": None}, on_error="rescue")
     needs_consent(store)
     assert column(store, "_rescued") == [None, None, '{"n":"x"}']
 
@@ -229,3 +226,60 @@ def test_second_rebuild_can_change_the_sequence(store):
     store.rebuild_pipe("table")
     store.rebuild_pipe("table", sequence_by="n")
     assert column(store, "n") == [2]
+
+
+def correct(store, change, **settings):
+    """Replaces the table with its changed rows, between two pipes."""
+    rows = list(map(change, store.topic("table").read().read_all().to_pylist()))
+    schema = pa.schema(field for field in store.topic("table").schema if field.name in rows[0])
+    store.delete_pipe("table")
+    draft = store.draft_topic("table", mode="overwrite", schema=schema)
+    draft.push_many(rows)
+    store.swap_topic(draft.name)
+    store.create_pipe("orders", "table", start="latest", **settings)
+
+
+@pytest.mark.embedded
+@pytest.mark.parametrize("is_corrected", [False, True])
+@pytest.mark.parametrize(
+    ("value", "corrected", "settings"),
+    [
+        (10**9, 10**9 + 1, {"schema": {"n": float}}),
+        (0.1, 0.2, {"schema": {"n": "float32"}}),
+        ("MDA3", "erased", {"schema": {"n": "binary"}}),
+        ("1.50", "2", {"schema": {"n": "decimal(5,1)"}}),
+        (True, False, {"schema": {"n": str}}),
+        ({"a": [1]}, {"a": [2]}, {"schema": {"n": str}}),
+        ("2026-01-01", date(2000, 1, 1), {"schema": {"n": str}}),
+        ("2026-01-01T10:00:00Z", datetime(2000, 1, 1, tzinfo=UTC), {"epoch_unit": "ms"}),
+    ],
+)
+def test_new_type_or_unit_does_not_hide_a_correction(store, value, corrected, settings, is_corrected):
+    piped(store, {"n": value}, epoch_unit="s")
+    if is_corrected:
+        correct(store, lambda row: row | {"n": corrected}, epoch_unit="s")
+    report = needs_consent(store, **settings) if is_corrected else store.rebuild_pipe("table", **settings).rebuilt
+    assert report["after"]["rows"] == 1
+
+
+@pytest.mark.embedded
+@pytest.mark.parametrize("erased", ["value", "column"])
+def test_erased_value_would_return_beside_a_rescued_one(store, erased):
+    piped(store, {"n": 1}, {"n": 2}, {"n": "x", "mail": "a"}, on_error="rescue")
+    kept = {"mail": None} if erased == "value" else {}
+    correct(store, lambda row: {name: row[name] for name in row if name != "mail"} | kept, on_error="rescue")
+    needs_consent(store)
+    assert column(store, "mail") == [None, None, "a"]
+
+
+@pytest.mark.embedded
+def test_deleted_row_of_a_retried_letter_would_return(store):
+    piped(store, {"id": 1, "n": 1}, {"id": 2, "n": 2}, {"id": 3, "n": "x"})
+    retry = store.create_pipe("table.dead", "table", on_error="rescue")
+    store.run_pipes()
+    for name in (retry.name, "table"):
+        store.delete_pipe(name)
+    store.delete_rows("table", "id = 3")
+    store.create_pipe("orders", "table", start="latest", on_error="rescue")
+    needs_consent(store)
+    assert column(store) == [1, 2, 3]

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import base64
 import contextlib
 import itertools
 import json
+import re
+from array import array
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
-from datetime import date, timedelta
+from datetime import date, time, timedelta
 from decimal import Decimal
 from typing import Any, NamedTuple
 
@@ -19,10 +22,11 @@ from jjq.base.checks import counted
 from jjq.catalog.pipes import Progress
 from jjq.columns import compute as pc
 from jjq.columns.declared_key import DELETED
+from jjq.columns.json_values import decode_base64
 from jjq.config import EMPTIED
-from jjq.decoding.names import RESCUED, SOURCE
+from jjq.decoding.names import RESCUED, SOURCE, column_name
 from jjq.decoding.rescue import has_inexact_time
-from jjq.decoding.values import json_text
+from jjq.decoding.values import as_number, json_text, parse_time
 from jjq.engine.pipes.stored import has_origins, stored_rows
 from jjq.engine.pipes.target import declared_columns, with_origins
 from jjq.pipe_settings import PipeSettings
@@ -62,19 +66,26 @@ class _Requested(NamedTuple):
     unit: bool
 
     def explains(self, old: Any, new: Any) -> bool:
-        if self.unit and isinstance(old, date | timedelta):
-            return True
+        if self.unit and isinstance(old, date | timedelta) and isinstance(new, date | timedelta):
+            small, large = sorted(abs(_seconds(each)) for each in (old, new))
+            if any(abs(large / factor - small) <= _ZONE_DAYS * 86_400 for factor in (1e3, 1e6, 1e9)):
+                return True
         if isinstance(old, date) and isinstance(new, date):
             return (self.retyped or self.zone) and abs(old.toordinal() - new.toordinal()) <= _ZONE_DAYS
-        # The parts of a struct or list are compared one by one.
-        return self.retyped and not (type(old) is type(new) and isinstance(old, dict | list | tuple))
+        if not self.retyped or str in (type(old), type(new)):
+            return False
+        if isinstance(old, int | float | Decimal) and isinstance(new, int | float | Decimal):
+            return _is_same_number(old, new)
+        # Other kinds of value, such as a number and a time, cannot be compared.
+        return type(old) is not type(new) and not {type(old), type(new)} <= {dict, list, tuple}
 
 
 @dataclass(frozen=True, slots=True)
 class Comparison:
     """`progress` is that of the pipe that wrote `old`. The `new` output has reached it, and may be ahead.
 
-    `was_replaced` is true if a correction replaced the table after an earlier pipe had written to it.
+    `was_replaced` is true if a correction replaced the table after an earlier pipe had written to it. `retried` is
+    the offset up to which the dead letters had been retried before such a correction.
     """
 
     context: Context
@@ -82,6 +93,7 @@ class Comparison:
     new: Output
     progress: Mapping[int, Progress]
     was_replaced: bool
+    retried: int
 
     def losses(self) -> list[str]:
         """Describes everything that replacing the old output would lose or undo."""
@@ -89,7 +101,8 @@ class Comparison:
         found = [f"remove the column {name!r}" for name in self.old.columns if name.lower() not in kept]
         letters = self._letters(self.old.letters)
         if self.old.table is not None and self.new.table is not None and has_origins(self.old.table.schema):
-            found += self._row_losses(self.old.table, self.new.table, letters["origin"].combine_chunks())
+            waiting = self._letters(self.old.letters, self.retried) if self.retried else letters
+            found += self._row_losses(self.old.table, self.new.table, waiting["origin"].combine_chunks())
         if lost := self._lost_letters(letters):
             found.append(f"remove {counted(lost, 'dead letter')} that the source lacks")
         return found
@@ -140,7 +153,7 @@ class Comparison:
         # Without an epoch unit no number became a time, so a first unit explains no change.
         has_new_unit = old.epoch_unit not in (None, new.epoch_unit)
         declared = {field.name.lower(): field.type for field in declared_columns(new)}
-        names = {name.lower(): name for name in after.column_names}
+        names = {name.lower(): name for name in self.old.columns}
         rescued, new_rescued = (
             rows[RESCUED.name].to_pylist() if RESCUED.name in rows.column_names else [None] * len(rows)
             for rows in (before, after)
@@ -148,19 +161,30 @@ class Comparison:
         if differing := [index for index, text in enumerate(rescued) if text != new_rescued[index]]:
             pairs = zip(before.take(differing).to_pylist(), after.take(differing).to_pylist(), strict=True)
             found[RESCUED.name] = sum(not _keeps_rescued(*pair) for pair in pairs)
-        for name, kind in self.old.columns.items():
-            if name.lower() not in names or before[name].equals(values := after[names[name.lower()]]):
+        paths = [list(_by_path(text)) if text else () for text in rescued]
+        for name in self.new.columns:
+            values = after[name]
+            earlier = (
+                before[names[name.lower()]]
+                if name.lower() in names
+                else pa.chunked_array([pa.nulls(len(before), values.type)])
+            )
+            if earlier.equals(values):
                 continue
+            kind = earlier.type
             is_retyped = kind != values.type and declared.get(name.lower(), kind) != kind
             requested = _Requested(is_retyped, old.timezone != new.timezone, has_new_unit)
-            rows = zip(before[name].to_pylist(), values.to_pylist(), map(bool, rescued), strict=True)
+            were_rescued = (any(_is_in(path, name) for path in each) for each in paths)
+            rows = zip(earlier.to_pylist(), values.to_pylist(), were_rescued, strict=True)
             found[name] = sum(not _is_kept(*row, requested) for row in rows)
         return found
 
-    def _letters(self, topic: Topic | None) -> pa.Table:
+    def _letters(self, topic: Topic | None, start: int = 0) -> pa.Table:
         metadata = ["_partition", "_timestamp", "_headers"]
         batches = () if topic is None else stored_rows(self.context, topic, ["value"], metadata)
-        return _identities(with_origins(batch, "") for batch in batches)
+        return _identities(
+            with_origins(batch.filter(pc.greater_equal(batch["_offset"], start)), "") for batch in batches
+        )
 
     def _lost_letters(self, letters: pa.Table) -> int:
         """A dead letter must be one again, or have become a row. Its timestamp tells it from a record that reuses its offset."""
@@ -215,13 +239,20 @@ def _keeps_rescued(old: dict[str, Any], new: dict[str, Any]) -> bool:
     old, new = ({name.lower(): value for name, value in row.items()} for row in (old, new))
     before, after = (_by_path(row.pop(RESCUED.name, None)) for row in (old, new))
     moved = [name for name in old | new if old.get(name) != new.get(name)]
-    prefixes = tuple(start + end for name in moved for start in (name, f"[{json_text(name)}]") for end in ".[")
     return all(
         before.get(path) == after.get(path)
-        or f"{path.lower()}.".startswith(prefixes)
+        or any(_is_in(path, name) for name in moved)
         or (path not in before and has_inexact_time(after[path]))
         for path in before | after
     )
+
+
+def _is_in(path: str, column: str) -> bool:
+    """Whether a rescued value belongs to a column."""
+    if (field := re.split(r"[.\[]", path)[0]) and column_name(field).lower() == column.lower():
+        return True
+    starts = column.lower(), f"[{json_text(column.lower())}]"
+    return f"{path.lower()}.".startswith(tuple(start + end for start in starts for end in ".["))
 
 
 def _by_path(rescued: Any) -> dict[str, Any]:
@@ -233,9 +264,14 @@ def _by_path(rescued: Any) -> dict[str, Any]:
 
 
 def _is_kept(old: Any, new: Any, was_rescued: bool, requested: _Requested) -> bool:
-    """A null may only be filled in a row that had rescued values."""
+    """A null may only be filled in a column that had a rescued value."""
     if old is None or new is None:
         return old is None and (new is None or was_rescued)
+    if requested.retyped and (type(old) is str) != (type(new) is str):
+        try:
+            old, new = (_parsed(old, new), new) if type(old) is str else (old, _parsed(new, old))
+        except (ValueError, ArithmeticError, RecursionError):
+            return False
     if old == new or requested.explains(old, new):
         return True
     if dict in (type(old), type(new)):  # an object can be a struct in one table and a map in the other
@@ -251,3 +287,32 @@ def _is_kept(old: Any, new: Any, was_rescued: bool, requested: _Requested) -> bo
     if {type(old), type(new)} <= {float, Decimal}:
         return str(old) == str(new) or Decimal(str(old)) == Decimal(str(new))  # NaN equals only as text
     return False
+
+
+def _parsed(text: str, like: Any) -> Any:
+    """Reads text as the kind of value that the other table has. Only dates in ISO form are compared, not other times."""
+    if isinstance(like, date | time | timedelta):
+        return like if not isinstance(like, date) or as_number(text) is not None else parse_time(text) or text
+    if isinstance(like, bytes):
+        if text.encode() in (like, base64.b64encode(like)):
+            return like
+        return decode_base64(value) if type(value := json.loads(text)) is dict else str(value).encode()
+    if isinstance(like, bool | dict | list | tuple):
+        return json.loads(text.lower() if type(like) is bool else text, parse_float=Decimal)
+    return Decimal(text)
+
+
+def _seconds(value: date | timedelta) -> float:
+    if isinstance(value, timedelta):
+        return value.total_seconds()
+    return (value.toordinal() - date(1970, 1, 1).toordinal()) * 86_400.0
+
+
+def _is_same_number(old: float | Decimal, new: float | Decimal) -> bool:
+    """One may be the other after rounding to a double or a float."""
+    if float not in (type(old), type(new)):
+        return old == new
+    doubles = [float(old), float(new)]
+    floats = array("f", doubles)
+    is_rounded = int not in (type(old), type(new)) and floats[0] == floats[1] and floats[0] in doubles
+    return is_rounded or repr(doubles[0]) == repr(doubles[1])  # NaN equals only as text

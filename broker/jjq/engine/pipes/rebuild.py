@@ -229,7 +229,9 @@ def _compare(context: Context, hidden: PipeRow, letters: Topic) -> Callable[[Sta
     report = {"before": old.summary(), "after": new.summary()}
     # A rebuild also leaves inherited positions, but the pipe has then written all of its table.
     was_replaced = "rebuilt" not in pipe.notes and bool(old.table and catalog.inherited(pipe.source_id, old.table.id))
-    if not rebuild.accepts_loss and (losses := Comparison(context, old, new, reached, was_replaced).losses()):
+    retries = catalog.inherited(old.letters.id, old.table.id) if old.letters and old.table else {}
+    comparison = Comparison(context, old, new, reached, was_replaced, retries.get(0, Progress()).offset)
+    if not rebuild.accepts_loss and (losses := comparison.losses()):
         if list(map(_version, present())) != versions:
             raise Overtaken
         raise InvalidArgument(

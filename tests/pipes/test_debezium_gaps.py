@@ -1,7 +1,10 @@
 """A Debezium pipe takes no unchanged value from a row that has missed a change."""
 
+import shutil
+
 import pytest
 
+import jjq
 from tests.pipes.test_debezium import follow, mirror, rows
 from tests.support.debezium import UNCHANGED, table_of
 from tests.support.registry import record, serialized
@@ -134,3 +137,28 @@ def test_retry_takes_no_value_from_before_lost_records(store):
     store.run_pipes()
     retry(store)
     assert rows(store) == [(1, None, None, '{"note":null,"n":"odd"}')]
+
+
+def test_rows_from_before_a_power_cut_are_told_from_those_that_reuse_their_offsets(tmp_path, monkeypatch):
+    with jjq.open(tmp_path / "store", maintenance=False) as store:
+        table = table_of(store)
+        table.insert(id=0, n=0, note="durable")
+        [folder] = (each for each in (tmp_path / "store").rglob(table.topic.id) if each.is_dir())
+        shutil.copytree(folder, tmp_path / "synced")
+        for number in (1, 2):
+            table.insert(id=number, n=0, note="old")
+        mirror(store, on_error="rescue")
+        store.run_pipes()
+    shutil.rmtree(folder)
+    shutil.copytree(tmp_path / "synced", folder)
+    monkeypatch.setattr("jjq.directory.storage.boot_id", lambda: "next")
+    with jjq.open(tmp_path / "store", maintenance=False) as store:
+        table.topic = store.topic("events")
+        follow(store, "lost")
+        table.update(id=1, n=1, note="new")
+        store.run_pipes()
+        for number in (1, 2):
+            table.update(id=number, n=2, note=UNCHANGED)
+        assert rows(store)[1:] == [(1, 2, "new", None), (2, 2, None, '{"note":null}')]
+        with pytest.raises(jjq.DataLoss):
+            store.rebuild_pipe("orders")

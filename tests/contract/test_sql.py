@@ -74,6 +74,11 @@ def test_mentioned_metadata_never_decides_whether_rows_are_equal(store):
         "SELECT DISTINCT t.* FROM t WHERE _offset >= 0",
         "FROM t WHERE _offset = 1 EXCEPT FROM t WHERE _offset = 0",
         "(FROM t WHERE _offset = 1 UNION ALL FROM t WHERE _offset = 0) UNION SELECT 1, 7",
+        "SELECT DISTINCT * EXCLUDE _key FROM t WHERE _offset >= 0 AND _key IS NULL",
+        "SELECT *, count(*) FROM t WHERE _offset >= 0 GROUP BY ALL",
+        "WITH x AS (FROM t WHERE _offset >= 0) SELECT DISTINCT * FROM x",
+        "WITH RECURSIVE r AS (FROM t WHERE _offset >= 0 UNION FROM r) SELECT count(*) FROM r",
+        "PIVOT (FROM t WHERE _offset >= 0) ON n IN (1) USING count(*)",
     ):
         with pytest.raises(jjq.InvalidArgument):
             store.sql(query)
@@ -85,6 +90,11 @@ def test_mentioned_metadata_never_decides_whether_rows_are_equal(store):
         "SELECT DISTINCT n FROM (FROM t WHERE _offset >= 0)": [(1,)],
         "SELECT DISTINCT ON (n) * FROM t ORDER BY _offset DESC": [(1, 1)],
         "FROM t WHERE _offset = 1 UNION ALL FROM t WHERE _offset = 0": [(1, 1), (1, 0)],
+        "SELECT DISTINCT * FROM (SELECT n FROM t WHERE _offset >= 0)": [(1,)],
+        "WITH x AS (SELECT n FROM t WHERE _offset >= 0) FROM x UNION FROM x NATURAL JOIN x y": [(1,)],
+        "SELECT n, max(_offset) FROM t GROUP BY ALL": [(1, 1)],
+        "PIVOT t ON n IN (1) USING max(_offset)": [(1,)],
+        "PIVOT (SELECT *, 5 AS g FROM t WHERE _offset >= 0) ON n IN (1) USING count(*) GROUP BY g": [(5, 2)],
     }.items():
         assert store.sql(query).fetchall() == rows
 

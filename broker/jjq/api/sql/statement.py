@@ -31,7 +31,7 @@ class Names:
 
     tables: set[tuple[str, ...]] = field(default_factory=set)
     columns: set[str] = field(default_factory=set)
-    _compares_unnamed_columns: bool = False
+    _compared: set[str] = field(default_factory=set)
 
     @classmethod
     def of(cls, connection: Any, query: str) -> Names:
@@ -43,33 +43,37 @@ class Names:
         if kind != "SELECT" or tree["error"]:
             raise _refusal(kind)
         names = cls()
-        names._visit(tree, frozenset())
-        if names._compares_unnamed_columns and (metadata := names.columns & METADATA_TYPES.keys()):
+        names._visit(tree, {})
+        if metadata := names.columns & names._compared:
             raise InvalidArgument(
-                f"the query mentions {min(metadata)}, so NATURAL JOIN, or * with DISTINCT, UNION, EXCEPT or INTERSECT, "
-                "would compare that column too; join with USING, and list the columns in place of *"
+                f"the query mentions {min(metadata)}, so NATURAL JOIN, PIVOT, or * with DISTINCT, GROUP BY ALL, UNION, "
+                "EXCEPT or INTERSECT, would compare that column too; join with USING, give PIVOT a GROUP BY, "
+                "and list the columns in place of *"
             )
         return names
 
-    def _visit(self, node: Any, defined: frozenset[str]) -> None:
-        """`defined` has the names of the common table expressions in scope."""
+    def _visit(self, node: Any, defined: dict[str, set[str]]) -> set[str]:
+        """Returns the metadata columns that the node's rows get through *, if the query mentions them.
+
+        `defined` has that result for each common table expression in scope.
+        """
         if isinstance(node, list):
-            for child in node:
-                self._visit(child, defined)
+            return set().union(*(self._visit(child, defined) for child in node))
         if not isinstance(node, dict):
-            return
+            return set()
         for entry in node.pop("cte_map", {}).get("map", ()):
-            self._visit(entry["value"], defined)
-            defined |= {entry["key"].lower()}
-        self._compares_unnamed_columns |= _compares_unnamed_columns(node)
+            defined = defined | {entry["key"].lower(): self._visit(entry["value"], defined)}
+        implicit: set[str] = set()
         match node.get("type"):
             case "RECURSIVE_CTE_NODE":
-                self._visit(node.pop("left"), defined)
-                defined |= {node["cte_name"].lower()}
+                implicit = self._visit(node.pop("left"), defined)
+                defined = defined | {node["cte_name"].lower(): implicit}
             case "BASE_TABLE":
                 path = tuple(node["qualified_name"]["path"])
-                if len(path) > 1 or path[0].lower() not in defined:
-                    self.tables.add(path)
+                if len(path) == 1 and path[0].lower() in defined:
+                    return defined[path[0].lower()]
+                self.tables.add(path)
+                implicit = set(METADATA_TYPES)
             case "COLUMN_REF":
                 self.columns.add(node["column_names"][-1].lower())
             case "JOIN":
@@ -80,21 +84,35 @@ class Names:
                 )
             case str(kind) if write := re.fullmatch("(INSERT|UPDATE|DELETE)_QUERY_NODE", kind):
                 raise _refusal(write[1])
-        self._visit(list(node.values()), defined)
+        children = {key: self._visit(child, defined) for key, child in node.items()}
+        if node.get("type") == "SELECT_NODE":
+            stars = (item for item in node["select_list"] if item["type"] == "STAR" and not item["expr"])
+            implicit = implicit.union(*(children["from_table"] - _excluded(star) for star in stars))
+        else:
+            implicit = implicit.union(*children.values())
+        if node.get("type") == "PIVOT" and node["aggregates"]:
+            used = Names()
+            used._visit([node["aggregates"], node["pivots"]], defined)
+            implicit = set() if node["groups"] else implicit - used.columns
+        if _compares_all_columns(node):
+            self._compared |= implicit
+        return implicit
 
 
-def _compares_unnamed_columns(node: dict[str, Any]) -> bool:
-    is_distinct = any(modifier.get("distinct_on_targets") == [] for modifier in node.get("modifiers", ()))
-    is_set_operation = "setop_type" in node and not (node["setop_type"].startswith("UNION") and node["setop_all"])
-    return node.get("ref_type") == "NATURAL" or ((is_distinct or is_set_operation) and _selects_all(node))
-
-
-def _selects_all(node: dict[str, Any]) -> bool:
-    """Whether a query, or an operand of a set operation, selects * without excluding anything."""
-    stars = (item for item in node.get("select_list", ()) if item["type"] == "STAR")
-    return any(not (star["exclude_list"] or star["qualified_exclude_list"] or star["expr"]) for star in stars) or any(
-        map(_selects_all, node.get("children", ()))
+def _compares_all_columns(node: dict[str, Any]) -> bool:
+    return (
+        node.get("ref_type") == "NATURAL"
+        or any(modifier.get("distinct_on_targets") == [] for modifier in node.get("modifiers", ()))
+        or ("setop_type" in node and not (node["setop_type"].startswith("UNION") and node["setop_all"]))
+        or node.get("union_all") is False  # a recursive UNION
+        or node.get("aggregate_handling") == "FORCE_AGGREGATES"  # GROUP BY ALL
+        or (node.get("type") == "PIVOT" and bool(node["aggregates"]))
     )
+
+
+def _excluded(star: dict[str, Any]) -> set[str]:
+    names = [*star["exclude_list"], *(name["column"] for name in star["qualified_exclude_list"])]
+    return {name.lower() for name in names}
 
 
 def _refusal(kind: str) -> InvalidArgument:

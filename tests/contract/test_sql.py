@@ -4,12 +4,14 @@ import datetime as dt
 import re
 import sys
 from decimal import Decimal
+from pathlib import Path
 
 import duckdb
 import pyarrow as pa
 import pytest
 
 import jjq
+from jjq.recovery import repair
 
 
 @pytest.fixture
@@ -197,3 +199,19 @@ def test_invalid_queries_and_a_missing_extra_are_reported(store, orders, monkeyp
     monkeypatch.setitem(sys.modules, "duckdb", None)
     with pytest.raises(jjq.InvalidArgument, match=r"\[sql\]"):
         store.sql("SELECT 1")
+
+
+@pytest.mark.parametrize("key", [None, "id"])
+def test_gap_of_a_repair_can_be_skipped(tmp_path, key):
+    with jjq.open(tmp_path / "damaged") as store:
+        topic = store.create_topic("t", schema={"id": int}, key=key)
+        for number in range(3):
+            topic.push_table(pa.table({"id": [number]}), writer_id="w", batch_id=number)
+        lost = Path(topic.segments()[1].path)
+    lost.unlink()
+    repair(tmp_path / "damaged")
+    with jjq.open(tmp_path / "damaged") as store:
+        with pytest.raises(duckdb.Error, match="on_data_loss"):
+            store.sql("FROM t").fetchall()
+        assert store.sql("FROM t ORDER BY id", on_data_loss="skip").fetchall() == [(0,), (2,)]
+        assert store.sql("FROM t WHERE id > 0", on_data_loss="skip").fetchall() == [(2,)]

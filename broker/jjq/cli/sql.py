@@ -10,6 +10,7 @@ from typing import Any
 import click
 import pyarrow as pa
 
+from jjq.api.data_loss import ON_DATA_LOSS
 from jjq.cli import arguments, output
 from jjq.cli.exits import interrupt_on_sigterm
 from jjq.cli.export import FORMATS, Export, rows_of
@@ -38,7 +39,16 @@ _TEXT_TYPES = {"interval", "uhugeint", "bignum", "bit", "time with time zone", "
 @option("--format file_format", "Output format.  [default: by file extension, or a table without FILE]", FORMATS)
 @option("--raw", "Write CSV text unchanged, even if a spreadsheet would run it as a formula.")
 @option("--overwrite", "Replace FILE if it exists.")
-def sql(cli: Invocation, query: str, file: Path | None, file_format: str | None, raw: bool, overwrite: bool) -> None:
+@option("--on-data-loss", "What to do at expired or damaged records.", ON_DATA_LOSS, default="error")
+def sql(
+    cli: Invocation,
+    query: str,
+    file: Path | None,
+    file_format: str | None,
+    raw: bool,
+    overwrite: bool,
+    on_data_loss: str,
+) -> None:
     """Query topics with DuckDB's SQL.
 
     A keyed topic has its current rows, and changes.NAME its records. A printed table ends after 1,000 rows. With FILE,
@@ -48,7 +58,7 @@ def sql(cli: Invocation, query: str, file: Path | None, file_format: str | None,
 
     duckdb, export = require_duckdb(), Export(file, file_format, raw=raw, overwrite=overwrite)
     with interrupt_on_sigterm(), warnings_to(notifier(as_json=cli.json)), cli.open() as store:
-        relation = store.sql(query)
+        relation = store.sql(query, on_data_loss=on_data_loss)
         names = relation.columns
         if repeated := [name for name in names if names.count(name) > 1]:
             raise UsageError(f"the result has several columns named {repeated[0]!r}; rename them with AS")

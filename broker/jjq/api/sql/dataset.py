@@ -23,9 +23,11 @@ from jjq.format.projection import output_schema
 class TopicDataset(dataset.Dataset):  # type: ignore[misc]
     """The rows up to a point, with all metadata columns. Only the members that DuckDB uses are implemented."""
 
-    def __init__(self, topic: Topic, point: ReadPoint, *, current: bool) -> None:
+    def __init__(self, topic: Topic, point: ReadPoint, *, current: bool, on_data_loss: str) -> None:
         self._name = topic.name
-        self._read = functools.partial(topic.read, end=point.ends, partitions=list(point.ends), latest_by_key=current)
+        self._read = functools.partial(
+            topic.read, end=point.ends, partitions=list(point.ends), latest_by_key=current, on_data_loss=on_data_loss
+        )
         self._schema = output_schema(*Scan(topic, metadata=list(METADATA_TYPES), current=current).selection())
 
     @property

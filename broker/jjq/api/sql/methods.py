@@ -6,6 +6,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable
 from typing import Any
 
+from jjq.api.data_loss import check_on_data_loss
 from jjq.api.topic import Topic
 
 
@@ -19,14 +20,15 @@ class SqlMethods(ABC):
     @abstractmethod
     def _open(self, write: bool = False) -> object: ...
 
-    def sql(self, query: str, params: Any = None) -> Any:
+    def sql(self, query: str, params: Any = None, *, on_data_loss: str = "error") -> Any:
         """A DuckDB relation for a query on topics. It runs in this process, and needs the `sql` extra.
 
         As in Spark's catalog, a keyed topic has its current rows, and `changes.NAME` its records. The relation reads each
         topic up to its end at the time of this call, while the store is open. `params` is a list for the placeholders
-        `?`, or a dict for `$name`. Raises TopicNotFound, and InvalidArgument for anything but one valid query.
+        `?`, or a dict for `$name`. `on_data_loss` is that of `Topic.read`. Raises TopicNotFound, and InvalidArgument for
+        anything but one valid query.
         """
         from jjq.api.sql.query import Query
 
         self._open()
-        return Query(self.topic, self.offsets).bind(query, params)
+        return Query(self.topic, self.offsets, check_on_data_loss(on_data_loss)).bind(query, params)

@@ -41,8 +41,8 @@ def require_duckdb() -> Any:
 class Query:
     """`topic` and `offsets` are the store's methods."""
 
-    def __init__(self, topic: Callable[[str], Topic], offsets: Callable[..., Iterable[str]]) -> None:
-        self._topic, self._offsets = topic, offsets
+    def __init__(self, topic: Callable[[str], Topic], offsets: Callable[..., Iterable[str]], on_data_loss: str) -> None:
+        self._topic, self._offsets, self._on_data_loss = topic, offsets, on_data_loss
         self._duckdb = require_duckdb()
         self._connection = self._duckdb.connect(config=_SETTINGS)
         self._points: dict[str, tuple[Topic, ReadPoint]] = {}
@@ -87,7 +87,8 @@ class Query:
                 f'DuckDB cannot tell the topics {other!r} and {topic.name!r} apart; write one as topics."{topic.name}"'
             )
         self._views[view.lower()] = topic.name
-        rows = TopicDataset(topic, point, current=bool(topic.key) and not table_names.is_changes(path[:-1]))
+        current = bool(topic.key) and not table_names.is_changes(path[:-1])
+        rows = TopicDataset(topic, point, current=current, on_data_loss=self._on_data_loss)
         if topic.schema is None:
             columns = _KAFKA_COLUMNS.format(topic.config.timestamps != "producer")
         else:

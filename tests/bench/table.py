@@ -105,7 +105,7 @@ def amount(value: float, unit: str) -> str:
     """Format sizes in whole bytes or megabytes, and other values with three significant digits."""
     if unit == "s":
         scale, name = next(((s, n) for s, n in ((1, "s"), (1e-3, "ms")) if value >= s), (1e-6, "µs"))
-        return f"{value / scale:.3g} {name}"
+        return f"{value:,.0f} s" if value >= 100 else f"{value / scale:.3g} {name}"
     if unit == "B":
         return f"{value:,.0f} B" if value < 1e6 else f"{value / 1e6:,.0f} MB"
     scale, name = next(((s, n) for s, n in ((1e9, "G"), (1e6, "M"), (1e3, "k")) if value >= s), (1, ""))

@@ -47,3 +47,12 @@ def test_an_overwrite_from_json_warns_of_a_column_without_values(cli, key):
     cli.run(*overwrite, stdin='{"id":1,"name":"Ann"}\n{"id":2}\n')
     assert "'name'" in cli.run(*overwrite, stdin='{"id":1}\n', said=True).stderr
     assert stored(cli) == [None]
+
+
+def test_an_overwrite_is_refused_if_one_of_its_files_lacks_a_column(cli):
+    cli.run("topic", "create", "t", "--column", "id:int64", "--column", "name:string")
+    (cli.directory / "a.csv").write_text("id,name\n1,Ann\n")
+    (cli.directory / "b.csv").write_text("id\n2\n")
+    cli.run("topic", "overwrite", "t", "a.csv", "--yes")
+    cli.error("topic", "overwrite", "t", "a.csv", "b.csv", "--yes")
+    assert stored(cli) == ["Ann"]

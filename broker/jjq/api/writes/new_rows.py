@@ -59,18 +59,16 @@ def _with_stored_headers(row: Any) -> Any:
 
 
 def with_all_columns(topic: Topic, tables: Iterable[pa.Table]) -> Iterator[pa.Table]:
-    """Raises SchemaMismatch at the end if no row had some column, as when it was added after the rows were read."""
-    own, seen = [name for name in topic.select(None).names if not (topic.key and name == DELETED)], set[str]()
-    has_rows = False
+    """Raises SchemaMismatch if a table lacks some column, as when it was added after the rows were read."""
+    own = [name for name in topic.select(None).names if not (topic.key and name == DELETED)]
     for table in filter(len, tables):
-        has_rows = True
-        seen.update(match_names(table.schema.names, own))
+        given = match_names(table.schema.names, own)
+        if missing := [name for name in own if name not in given]:
+            raise SchemaMismatch(
+                f"the rows lack {', '.join(map(short_repr, missing))}, so overwriting topic {topic.name!r} would erase "
+                "those values; give every column, with nulls if that is intended"
+            )
         yield table
-    if has_rows and (missing := [name for name in own if name not in seen]):
-        raise SchemaMismatch(
-            f"the rows lack {', '.join(map(short_repr, missing))}, so overwriting topic {topic.name!r} would erase "
-            "those values; give every column, with nulls if that is intended"
-        )
 
 
 def checking_times(topic: Topic, batches: Iterable[pa.RecordBatch], since: int) -> Iterator[pa.RecordBatch]:

@@ -21,7 +21,7 @@ from jjq.integration import SEALED_BATCH_BYTES, Divided, LogAccess, Part, overla
 from pyspark_jjq.read.conversion import Converter
 from pyspark_jjq.read.rows import Rows
 
-# The sample has at most this many windows of consecutive rows, each within both limits.
+# A window is a range of consecutive rows. These limit the number of windows in a sample, and the size of each.
 _WINDOWS, _WINDOW_ROWS, _WINDOW_BYTES = 32, 8192, 256 << 10
 _WORD_BYTES = 8  # Spark's rows have one word for the null flags, and one for each value besides its contents
 

@@ -303,7 +303,7 @@ class StreamWriter(DataSourceStreamArrowWriter):
 
 
 def warn_if_new(topic: Topic) -> None:
-    """`toTable` creates a missing table. This is no error, because the earlier batches may have had no output."""
+    """Warn that `toTable` may have recreated a dropped target. Earlier batches may also just have had no output."""
     if not any(each.end for each in topic.offsets()):
         log.warning(
             "this query continues from a checkpoint, but table %r has never had a row. If the table was dropped or "

@@ -11,6 +11,7 @@ from collections.abc import Callable
 
 import pyarrow as pa
 
+from jjq.storage.bucket.disk_cache import DISK
 from jjq.storage.bucket.object_store import ObjectFile
 
 
@@ -30,13 +31,13 @@ class RangeCache:
 
     def read(self, segment_id: str, file: ObjectFile, position: int, length: int) -> pa.Buffer:
         if length >= self.budget:
-            return file.read(position, length)
+            return DISK.read(file, position, length)
         key = file.key, position, length
         with self._mutex:
             if key in self._ranges:
                 self._ranges.move_to_end(key)
                 return self._ranges[key]
-        data = file.read(position, length)
+        data = DISK.read(file, position, length)
         with self._mutex:
             if key not in self._ranges and self._admits(segment_id):
                 self._ranges[key] = data
@@ -47,6 +48,7 @@ class RangeCache:
 
     def forget(self, file: ObjectFile) -> None:
         """Drops an object's ranges after a failed checksum."""
+        DISK.drop(file.key)
         with self._mutex:
             for key in [each for each in self._ranges if each[0] == file.key]:
                 self.bytes -= len(self._ranges.pop(key))

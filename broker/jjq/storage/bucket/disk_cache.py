@@ -1,0 +1,166 @@
+"""A process-wide cache on local disk of the bytes fetched from chosen objects. Objects never change.
+
+Each object has an unnamed temporary file, so nothing outlives the process. A fault of the disk never fails a read.
+"""
+
+from __future__ import annotations
+
+import bisect
+import errno
+import logging
+import os
+import tempfile
+import threading
+import time
+import weakref
+from collections import OrderedDict
+from typing import NamedTuple
+
+import pyarrow as pa
+
+from jjq.errors import InvalidArgument
+from jjq.format.codec import crc32c
+from jjq.storage.bucket.object_store import ObjectFile
+from jjq.system import descriptors, files
+from jjq.system.posix import register_at_fork
+
+LIMIT_VARIABLE = "JJQ_DISK_CACHE_BYTES"
+_DEFAULT_BYTES = 2 << 30
+_FREE_BYTES = 1 << 30  # left for the temporary files that writes need
+_EXTENT_BYTES = 256 << 10  # an extent is read and verified as a unit
+_PROTECTED_S = 60  # a file in use is not evicted, or a cycle through more than the limit would never hit
+_OFF_S = 600
+_log = logging.getLogger("jjq.topic")
+
+
+class _Extent(NamedTuple):
+    start: int  # in the object
+    end: int
+    position: int  # in the temporary file
+    crc: int
+
+
+class _Copy:
+    """The cached parts of one object. Its file closes when the last reader has finished."""
+
+    def __init__(self) -> None:
+        self.extents: list[_Extent] = []  # sorted and disjoint
+        self.fd, self.size, self.used_at = -1, 0, 0.0
+
+    def find(self, start: int, end: int) -> tuple[list[_Extent], list[tuple[int, int]]]:
+        """The extents that overlap a range, and the gaps that they leave in it."""
+        first = bisect.bisect_right(self.extents, start, key=lambda extent: extent.end)
+        found = self.extents[first : bisect.bisect_left(self.extents, end, key=lambda extent: extent.start)]
+        gaps = zip([start, *(extent.end for extent in found)], [*(extent.start for extent in found), end], strict=True)
+        return found, [(low, high) for low, high in gaps if low < high]
+
+    def load(self, extents: list[_Extent], start: int, end: int) -> list[pa.Buffer]:
+        pieces = []
+        for extent in extents:
+            if extent.start < end and start < extent.end:
+                data = files.pread(self.fd, extent.end - extent.start, extent.position)
+                if crc32c(data) != extent.crc:
+                    raise OSError(errno.EIO, "its bytes have changed")
+                pieces.append(pa.py_buffer(data)[max(0, start - extent.start) : end - extent.start])
+        return pieces
+
+    def add(self, start: int, data: pa.Buffer) -> None:
+        if self.fd < 0:
+            file = tempfile.TemporaryFile(buffering=0)  # noqa: SIM115
+            self.fd = file.fileno()
+            weakref.finalize(self, file.close)
+        if (disk := os.fstatvfs(self.fd)).f_bavail * disk.f_frsize < _FREE_BYTES:
+            raise OSError(errno.ENOSPC, "the temporary directory is almost full")
+        for low, high in self.find(start, start + len(data))[1]:
+            for at in range(low, high, _EXTENT_BYTES):
+                piece = data[at - start : min(at + _EXTENT_BYTES, high) - start]
+                files.pwrite(self.fd, piece, self.size)
+                bisect.insort(self.extents, _Extent(at, at + len(piece), self.size, crc32c(piece)))
+                self.size += len(piece)
+
+
+class DiskCache:
+    """Thread-safe."""
+
+    def __init__(self) -> None:
+        self.reset()
+
+    def reset(self) -> None:
+        self._mutex = threading.Lock()
+        self._copies: OrderedDict[str, _Copy] = OrderedDict()  # by key, least recently used first
+        self._limit, self._off_until = 0, 0.0
+
+    @property
+    def bytes(self) -> int:
+        return sum(copy.size for copy in list(self._copies.values()))
+
+    def admit(self, key: str) -> bool:
+        """Caches an object's reads until it is dropped or evicted. Returns False if the cache is off or full."""
+        if not (limit := os.environ.get(LIMIT_VARIABLE) or str(_DEFAULT_BYTES)).isdecimal():
+            raise InvalidArgument(f"{LIMIT_VARIABLE} must be a number of bytes, or 0 for no cache, not {limit!r}")
+        with self._mutex:
+            self._limit = int(limit)
+            if key not in self._copies:
+                if not self._limit or time.monotonic() < self._off_until:
+                    return False
+                if len(self._copies) >= descriptors.share(8) and not self._evict_locked():
+                    return False
+                self._copies[key] = _Copy()
+            return self._use_locked(key) is not None
+
+    def drop(self, key: str) -> None:
+        with self._mutex:
+            self._copies.pop(key, None)
+
+    def read(self, file: ObjectFile, position: int, length: int) -> pa.Buffer:
+        """Like `file.read`. It fetches only from the first missing byte to the last."""
+        end = position + length
+        with self._mutex:
+            copy = self._use_locked(file.key)
+            extents, gaps = ([], []) if copy is None else copy.find(position, end)
+        if copy is None:
+            return file.read(position, length)
+        low, high = (gaps[0][0], gaps[-1][1]) if gaps else (end, end)
+        try:
+            before, after = copy.load(extents, position, low), copy.load(extents, high, end) if gaps else []
+        except OSError as error:
+            self._turn_off(error)
+            return file.read(position, length)
+        fetched = [file.read(low, high - low)] if gaps else []
+        for data in fetched:
+            self._keep(file.key, copy, low, data)
+        return pa.py_buffer(b"".join([*before, *fetched, *after])) if before or after or not gaps else fetched[0]
+
+    def _keep(self, key: str, copy: _Copy, position: int, data: pa.Buffer) -> None:
+        try:
+            with self._mutex:
+                while self.bytes + len(data) > self._limit:
+                    if not self._evict_locked():
+                        return
+                if self._copies.get(key) is copy:
+                    copy.add(position, data)
+        except OSError as error:
+            self._turn_off(error)
+
+    def _use_locked(self, key: str) -> _Copy | None:
+        if (copy := self._copies.get(key)) is not None:
+            copy.used_at = time.monotonic()
+            self._copies.move_to_end(key)
+        return copy
+
+    def _evict_locked(self) -> bool:
+        oldest = next(iter(self._copies.values()), None)
+        if oldest is None or time.monotonic() - oldest.used_at < _PROTECTED_S:
+            return False
+        self._copies.popitem(last=False)
+        return True
+
+    def _turn_off(self, error: OSError) -> None:
+        with self._mutex:
+            self._copies.clear()
+            self._off_until = time.monotonic() + _OFF_S
+        _log.warning("the disk cache of snapshots is off for %d minutes: %s", _OFF_S // 60, str(error))
+
+
+DISK = DiskCache()
+register_at_fork(after_in_child=DISK.reset)

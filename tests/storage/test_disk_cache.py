@@ -1,0 +1,95 @@
+"""The disk cache returns an object's bytes unchanged, stays within its limit, and never fails a read."""
+
+import errno
+import os
+import random
+import tempfile
+
+import pyarrow as pa
+import pytest
+
+import jjq
+from jjq.storage.bucket import disk_cache
+
+
+class Object:
+    def __init__(self, key="a"):
+        self.key, self.data, self.fetched = key, random.Random(key).randbytes(1000), []
+
+    def read(self, position, length):
+        self.fetched.append((position, length))
+        return pa.py_buffer(self.data[position : position + length])
+
+
+@pytest.fixture
+def cache(monkeypatch, tmp_path):
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    monkeypatch.setattr(disk_cache, "_EXTENT_BYTES", 64)
+    monkeypatch.setattr(disk_cache, "_FREE_BYTES", 0)
+    monkeypatch.setenv(disk_cache.LIMIT_VARIABLE, "2500")
+    return disk_cache.DiskCache()
+
+
+def read_all(cache, file):
+    cache.admit(file.key)
+    assert cache.read(file, 0, 1000).to_pybytes() == file.data
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_overlapping_ranges_are_stored_once_in_an_unnamed_file(cache, tmp_path, seed):
+    file, chance, seen = Object(), random.Random(seed), set()
+    cache.admit(file.key)
+    for _ in range(100):
+        start, length = chance.randrange(850), chance.randrange(150)
+        missing, file.fetched = sorted(set(range(start, start + length)) - seen), []
+        assert cache.read(file, start, length).to_pybytes() == file.data[start : start + length]
+        assert file.fetched == ([(missing[0], missing[-1] + 1 - missing[0])] if missing else [])
+        seen.update(missing)
+    assert (cache.bytes, list(tmp_path.iterdir())) == (len(seen), [])
+
+
+def test_full_cache_keeps_files_in_use_and_evicts_idle_ones(cache, monkeypatch):
+    objects = [Object(key) for key in "abc"]
+    for file in objects * 3:
+        read_all(cache, file)
+    assert ([len(file.fetched) for file in objects], cache.bytes) == ([1, 1, 3], 2000)
+    monkeypatch.setattr(disk_cache, "_PROTECTED_S", 0)
+    for file in (objects[2], *reversed(objects)):
+        read_all(cache, file)
+    assert ([len(file.fetched) for file in objects], cache.bytes) == ([2, 1, 4], 2000)
+
+
+@pytest.mark.parametrize("fault", ["full", "almost full", "no directory", "changed bytes"])
+def test_fault_of_the_disk_only_turns_the_cache_off(cache, monkeypatch, tmp_path, fault):
+    def full(*_):
+        raise OSError(errno.ENOSPC, "full")
+
+    read_all(cache, Object("a"))
+    if fault == "full":
+        monkeypatch.setattr(disk_cache.files, "pwrite", full)
+    elif fault == "almost full":
+        monkeypatch.setattr(disk_cache, "_FREE_BYTES", 1 << 62)
+    elif fault == "no directory":
+        monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "missing"))
+    else:
+        os.pwrite(cache._copies["a"].fd, b"wrong", 500)
+    for key in "ab":
+        read_all(cache, Object(key))
+    assert (cache.bytes, cache.admit("a")) == (0, False)
+
+
+def test_dropping_an_object_closes_its_file(cache):
+    read_all(cache, Object())
+    fd = cache._copies["a"].fd
+    cache.drop("a")
+    with pytest.raises(OSError, match="Bad file"):
+        os.fstat(fd)
+
+
+def test_limit_must_be_a_number_and_zero_turns_the_cache_off(cache, monkeypatch):
+    monkeypatch.setenv(disk_cache.LIMIT_VARIABLE, "lots")
+    with pytest.raises(jjq.InvalidArgument, match=disk_cache.LIMIT_VARIABLE):
+        cache.admit("a")
+    monkeypatch.setenv(disk_cache.LIMIT_VARIABLE, "0")
+    read_all(cache, Object())
+    assert cache.bytes == 0

@@ -1,0 +1,72 @@
+"""The fields of structs, which are read and have statistics as if they were columns. Lists and maps stay whole."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+from collections.abc import Iterable, Iterator, Sequence
+
+import pyarrow as pa
+
+from jjq.columns import compute as pc
+
+FieldPath = tuple[str, ...]
+_NESTED = "_jjq_"  # reserved, so no column's name starts with it
+
+
+def name_of(path: Sequence[str]) -> str:
+    """The name under which a column or nested field has its statistics."""
+    return path[0] if len(path) == 1 else _NESTED + json.dumps(list(path), separators=(",", ":"))
+
+
+def path_of(name: str) -> FieldPath:
+    """The inverse of `name_of`. Any other text is taken for the name of a column."""
+    if name.startswith(f'{_NESTED}["'):
+        with contextlib.suppress(ValueError, RecursionError):
+            return tuple(map(str, json.loads(name.removeprefix(_NESTED))))
+    return (name,)
+
+
+def walk(fields: Iterable[pa.Field], parent: FieldPath = ()) -> Iterator[tuple[FieldPath, pa.Field]]:
+    """Yield each field, and after a struct its own fields. A message has their buffers in this order."""
+    for field in fields:
+        yield (path := (*parent, field.name)), field
+        if pa.types.is_struct(field.type):
+            yield from walk(field.type, path)
+
+
+def leaves(schema: Iterable[pa.Field]) -> dict[str, pa.Field]:
+    """The columns and nested fields that are not structs, by `name_of`."""
+    return {name_of(path): field for path, field in walk(schema) if not pa.types.is_struct(field.type)}
+
+
+def values_at(batch: pa.RecordBatch, path: Sequence[str]) -> pa.Array:
+    """The values of a column or nested field. The fields of a null struct are null."""
+    array = batch.column(path[0])
+    for name in path[1:]:
+        array = pc.struct_field(array, [array.type.get_field_index(name)])
+    return array
+
+
+def narrowed(schema: Iterable[pa.Field], paths: Iterable[FieldPath], tested: Iterable[FieldPath] = ()) -> pa.Schema:
+    """The schema with only the columns and fields at these paths. Names match in any case, as they do in conversions.
+
+    A filter can only test a struct for null, so a struct in `tested` keeps just one field, as does one without a match.
+    """
+    below: dict[str, tuple[list[FieldPath], list[FieldPath]]] = {}
+    for kind, own in enumerate((paths, tested)):
+        for path in filter(None, own):
+            below.setdefault(path[0].lower(), ([], []))[kind].append(path[1:])
+
+    def narrow(field: pa.Field, paths: list[FieldPath], tested: list[FieldPath]) -> pa.Field:
+        if not pa.types.is_struct(field.type) or () in paths:
+            return field
+        kept = narrowed(field.type, paths, tested) or narrowed(field.type, (), [(field.type[0].name,)])
+        return field.with_type(pa.struct(list(kept)))
+
+    return pa.schema([narrow(field, *below[field.name.lower()]) for field in schema if field.name.lower() in below])
+
+
+def leaf_paths(schema: Iterable[pa.Field]) -> list[FieldPath]:
+    """The paths with which `narrowed` gives another schema the fields of this one."""
+    return [path for path, field in walk(schema) if not pa.types.is_struct(field.type)]

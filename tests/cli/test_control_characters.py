@@ -48,3 +48,18 @@ def test_output_is_escaped(store, tmp_path, monkeypatch, command) -> None:
         shown = screen.buffer.getvalue().decode()
     assert "[2J" in shown
     assert [each for each in (CONTROLS[:4], *CONTROLS[4:]) if each in shown] == []
+
+
+@pytest.mark.parametrize(
+    "command", [["sql", "FROM t"], ["tail", "t", "--start=earliest", "-o", "table"], ["topic", "describe", "t"]]
+)
+def test_names_and_values_are_not_read_as_markup(store, monkeypatch, command) -> None:
+    row = {"weight [kg]": "[bold]a", "strokes [/min]": "[/b]", ":smile:": ":cat:"}
+    store.create_topic("t", schema=dict.fromkeys(row, str)).push(row)
+    with io.TextIOWrapper(Terminal(), encoding="utf-8", write_through=True) as screen, monkeypatch.context() as patch:
+        patch.setattr(sys, "stdout", screen)
+        assert main([*command, "--store", str(store.path)]) == 0
+        shown = screen.buffer.getvalue().decode()
+    assert [
+        text for text in [*row, *(() if "describe" in command else row.values())] if text not in shown.lower()
+    ] == []

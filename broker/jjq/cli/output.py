@@ -116,7 +116,7 @@ class Table:
         """Yield each column's heading and cells, and whether it is numeric."""
         for heading in self.rows[0]:
             cells = [_cell(row[heading]) for row in self.rows]
-            yield [heading, *cells], all(cell[:1].isdigit() or cell == "-" for cell in cells)
+            yield [plain(heading), *cells], all(cell[:1].isdigit() or cell == "-" for cell in cells)
 
     def __str__(self) -> str:
         columns = []
@@ -129,7 +129,9 @@ class Table:
         from rich import table, text
 
         columns = list(self._columns())
-        headings = [table.Column(cells[0], justify="right" if numeric else "left") for cells, numeric in columns]
+        headings = [
+            table.Column(text.Text(cells[0]), justify="right" if numeric else "left") for cells, numeric in columns
+        ]
         rendered = table.Table(*headings, box=None, pad_edge=False, header_style="bold cyan")
         for row in zip(*(cells[1:] for cells, _ in columns), strict=True):
             rendered.add_row(*map(text.Text, row))  # Text is never parsed as markup

@@ -98,10 +98,7 @@ def _without_traceback(error: Exception) -> str:
 
 def _print_table(batches: Iterator[pa.RecordBatch]) -> None:
     found = (row for batch in batches for row in rows_of(batch[: _TABLE_ROWS + 1]))
-    rows = [
-        {output.plain(name): _cell(value) for name, value in row.items()}
-        for row in itertools.islice(found, _TABLE_ROWS)
-    ]
+    rows = [{name: _cell(value) for name, value in row.items()} for row in itertools.islice(found, _TABLE_ROWS)]
     output.show(output.Table(rows, empty="no rows"))
     if next(found, None) is not None:
         output.warn(f"these are the first {_TABLE_ROWS:,} rows; add --format csv for all of them")

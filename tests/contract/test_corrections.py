@@ -206,6 +206,17 @@ def test_an_overwrite_with_a_read_point_undoes_no_later_change(store, key):
             store.overwrite_topic("t", PEOPLE, read_at=point)
 
 
+def test_a_restore_to_a_read_point_is_refused_after_a_trim(store):
+    topic = store.create_topic("t", schema=PEOPLE.schema, sync="none")
+    topic.push_table(PEOPLE)
+    point = jjq.ReadPoint.of(topic)
+    topic.push({"id": 4})
+    topic.trim(1)
+    with pytest.raises(jjq.DataLoss):
+        store.restore_topic("t", point)
+    assert names(store) == {2: "Bob", 3: None, 4: None}
+
+
 @with_and_without_key
 def test_an_overwrite_does_not_detach_objects_silently(store, key, caplog):
     def rewrite(where, *metadata):

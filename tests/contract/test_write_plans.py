@@ -106,6 +106,9 @@ def test_an_insert_needs_a_free_key_unless_it_is_a_repeat(store, monkeypatch, lo
     topic.push({"id": 4, "day": 0})
     assert failed_precondition(late) == "keys_unchanged"
     assert table(topic) == [(1, 3), (2, 1), (4, 0)]
+    topic.delete(2)
+    merge(2, (2, 5))()  # a deleted key is free again
+    assert table(topic) == [(1, 3), (2, 5), (4, 0)]
 
 
 def test_an_append_only_topic_takes_only_new_keys(store):

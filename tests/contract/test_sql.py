@@ -3,14 +3,18 @@
 import datetime as dt
 import re
 import sys
+import threading
 from decimal import Decimal
 from pathlib import Path
 
 import duckdb
 import pyarrow as pa
+import pyarrow.compute as pc
 import pytest
 
 import jjq
+from jjq.directory.source import DirectorySource
+from jjq.filters.from_arrow import analyse
 from jjq.recovery import repair
 
 
@@ -213,5 +217,57 @@ def test_gap_of_a_repair_can_be_skipped(tmp_path, key):
     with jjq.open(tmp_path / "damaged") as store:
         with pytest.raises(duckdb.Error, match="on_data_loss"):
             store.sql("FROM t").fetchall()
+        with pytest.raises(duckdb.Error, match="on_data_loss"):
+            store.sql("SELECT count(*) FROM t").fetchall()
         assert store.sql("FROM t ORDER BY id", on_data_loss="skip").fetchall() == [(0,), (2,)]
         assert store.sql("FROM t WHERE id > 0", on_data_loss="skip").fetchall() == [(2,)]
+
+
+def test_or_is_pushed_down_only_if_both_sides_can_be():
+    schema = pa.schema({"a": pa.int64(), "b": pa.int64()})
+    simple, other = pc.field("a") == 1, pc.field("a") > pc.field("b")
+    assert [analyse(either, schema)[1] for either in (simple | other, other | simple)] == [None, None]
+    assert analyse(simple & other, schema)[1] == analyse(simple, schema)[1] is not None
+
+
+def test_commit_to_two_topics_is_seen_completely_or_not_at_all(store, monkeypatch):
+    topics = [store.create_topic(name, schema={"n": int}, partitions=2, sync="none") for name in ("debits", "credits")]
+    for partition in (0, 1):
+        topics[0].push({"n": 0}, partition=partition)  # the next commit closes these active files
+    committing = threading.Lock()
+
+    def after_a_commit(method):
+        def call(*arguments):
+            if committing.acquire(blocking=False):
+                with store.stage() as stage:
+                    for topic in topics:
+                        stage.write(topic, pa.table({"n": range(8)}), key="n")
+                    store.commit(stage.finish())
+                committing.release()
+            return method(*arguments)
+
+        return call
+
+    for owner, name in ((DirectorySource, "offsets_from"), (jjq.Topic, "refresh")):
+        with monkeypatch.context() as patch:
+            patch.setattr(owner, name, after_a_commit(getattr(owner, name)))
+            relation = store.sql("SELECT (SELECT count(n) - 2 FROM debits), (SELECT count(n) FROM credits)")
+        ((debited, credited),) = relation.fetchall()
+        assert (debited, debited % 8) == (credited, 0)
+    assert debited
+
+
+def test_count_reads_no_records(store, orders, monkeypatch):
+    topic = store.create_topic("log", sync="none")
+    topic.push_many([b"a", b"b", b"c"])
+    topic.trim(1)
+    assert store.sql("SELECT count(*) FROM sales.orders").fetchall() == [(2,)]
+    monkeypatch.setattr(jjq.Topic, "read", lambda *_, **__: pytest.fail("records were read"))
+    for table, count in {"log": 2, "changes.sales.orders": 5, "log WHERE partition = 1": 0}.items():
+        assert store.sql(f"SELECT count(*) FROM {table}").fetchall() == [(count,)]
+
+
+def test_joins_are_planned_with_the_sizes_of_the_topics(store, orders):
+    store.create_topic("log", schema={"id": int}, sync="none").push_table(pa.table({"id": range(789)}))
+    plan = store.sql("SELECT total FROM sales.orders JOIN log USING (id)").explain()
+    assert {"789", "5"} <= set(re.findall(r"~(\d+) rows", plan))

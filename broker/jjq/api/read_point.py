@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Sequence
 from dataclasses import dataclass, field, fields
 from typing import Protocol
 
@@ -41,7 +42,10 @@ class ReadPoint:
         if not hasattr(topic, "row"):
             raise InvalidArgument(f"ReadPoint.of takes a topic from store.topic, not {short_repr(topic)}")
         topic.refresh()
-        row, offsets = topic.row, topic.offsets()
+        return cls._at(topic.row, topic.offsets())
+
+    @classmethod
+    def _at(cls, row: TopicRow, offsets: Sequence[PartitionOffsets]) -> ReadPoint:
         places = tuple((each.end, each.lineage) for each in offsets)
         return cls(row.id, row.name, places, last_emptied(row), removed=sum(each.start for each in offsets))
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 import dataclasses
 import itertools
 import json
-from collections.abc import Callable, Container, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from pathlib import Path
 
 import pyarrow as pa
@@ -226,13 +226,13 @@ class Catalog:
             raise self.deleted(topic_id)
         return [PartitionRow(*row) for row in rows]
 
-    def partitions_by_topic(self, name: str | None = None) -> list[tuple[str, PartitionRow]]:
-        """Returns sorted (topic name, partition) pairs for all topics, or for the named one."""
-        rows = (
-            self.driver.rows("partitions_by_topic")
-            if name is None
-            else self.driver.rows("partitions_by_name", name=name)
-        )
+    def partitions_by_topic(self, names: Iterable[str] | None = None) -> list[tuple[str, PartitionRow]]:
+        """Returns (topic name, partition) pairs from one snapshot: for all topics in order, or for the named ones."""
+        if names is None:
+            rows = self.driver.rows("partitions_by_topic")
+        else:
+            with self.driver.snapshot() as tx:
+                rows = [row for name in names for row in tx.rows("partitions_by_name", name=name)]
         found = [(str(row[0]), PartitionRow(*row[1:])) for row in rows]
         for topic, row in found:
             self.remember(row.topic_id, topic)

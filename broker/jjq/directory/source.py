@@ -21,7 +21,7 @@ from jjq.errors import DamagedSegment, StoreError
 from jjq.format.contracts import TopicMetadataSource
 from jjq.format.flatbuffers import NotAMessage
 from jjq.format.sealed import SealedReader
-from jjq.format.stream import StreamReader, last_entry, missing_active, open_end, stream_paths
+from jjq.format.stream import StreamReader, last_entry, missing_active, stream_paths
 from jjq.model import PartitionOffsets, Segment, Slice
 from jjq.storage.bucket.object_store import ObjectStore
 from jjq.storage.bucket.reader import open_sealed
@@ -71,14 +71,15 @@ class DirectorySource:
         return [PartitionOffsets(row.partition, row.start_offset, end, row.lineage) for row, end, _ in ends]
 
     def offsets_from(self, row: PartitionRow) -> PartitionOffsets:
-        """Like `offsets`, for many topics: uses a recent catalog row and leaves no file open."""
-        end: int | None = row.end_offset
+        """Like `offsets`, for many topics: leaves no file open, and leaves out the commits after the catalog's row."""
+        end = row.end_offset
         if row.active is not None:
             # Building the path with pathlib would cost more than reading the index.
             index = f"{self.directory}/{row.partition}/{row.active}.index"
-            end = open_end(index) if row.boot_id == self._boot_id else None
-        if end is None:  # the file was closed, or needs recovery after a reboot
-            return self.offsets((row.partition,))[0]
+            last = last_entry(index) if row.boot_id == self._boot_id else None
+            if last is None:  # the file was removed, or needs recovery after a reboot
+                return self.offsets((row.partition,))[0]
+            end = last.end
         return PartitionOffsets(row.partition, row.start_offset, end, row.lineage)
 
     def lineage(self, partition: int, offset: int) -> int:

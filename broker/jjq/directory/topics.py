@@ -83,7 +83,7 @@ class DirectoryTopics:
     def offsets(self, names: Sequence[str] | None, matching: Callable[[str], bool] | None) -> dict[str, TopicOffsets]:
         wanted = None if names is None else frozenset(names)
         if names is not None and len(names) <= _NAMES_ONE_BY_ONE:
-            rows = [row for name in dict.fromkeys(names) for row in self._catalog.partitions_by_topic(name)]
+            rows = self._catalog.partitions_by_topic(dict.fromkeys(names))
         else:
             rows = self._catalog.partitions_by_topic()
         found: dict[str, TopicOffsets] = {}

@@ -103,12 +103,6 @@ def last_entry(index: str | Path) -> Entry | None:
     return fmt.unpack_entries(data)[0] if len(data) == ENTRY_SIZE and fmt.entries_valid(data) else None
 
 
-def open_end(index: str) -> int | None:
-    """An active file's visible end offset, or None if it is closed, missing or invalid."""
-    last = last_entry(index)
-    return None if last is None or last.kind == CLOSE else last.end
-
-
 class StreamReader:
     """Reads a stream file with the given physical schema. Thread-safe, except for `close`.
 

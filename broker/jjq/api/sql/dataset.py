@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import importlib
 from collections.abc import Iterator, Sequence
 from types import SimpleNamespace
 from typing import Any
@@ -12,6 +13,7 @@ import pyarrow as pa
 from pyarrow import dataset
 
 from jjq.api.read_point import ReadPoint
+from jjq.api.tables.planning import warn_of_omitted_base
 from jjq.api.tables.scan import Scan
 from jjq.api.topic import Topic
 from jjq.columns.schema import METADATA_TYPES
@@ -19,16 +21,43 @@ from jjq.errors import InvalidArgument, SchemaMismatch
 from jjq.filters.from_arrow import analyse
 from jjq.format.projection import output_schema
 
+_BATCH_ROWS = 1 << 18
+
 
 class TopicDataset(dataset.Dataset):  # type: ignore[misc]
     """The rows up to a point, with all metadata columns. Only the members that DuckDB uses are implemented."""
 
     def __init__(self, topic: Topic, point: ReadPoint, *, current: bool, on_data_loss: str) -> None:
-        self._name = topic.name
+        self._name, self._topic, self._point, self._current = topic.name, topic, point, current
+        self._is_counted = not current and on_data_loss == "error"  # it has a row for each planned offset
         self._read = functools.partial(
             topic.read, end=point.ends, partitions=list(point.ends), latest_by_key=current, on_data_loss=on_data_loss
         )
-        self._schema = output_schema(*Scan(topic, metadata=list(METADATA_TYPES), current=current).selection())
+        schema = output_schema(*Scan(topic, metadata=list(METADATA_TYPES), current=current).selection())
+        self.names: list[str] = schema.names
+        # DuckDB asks for the first column if it needs none, as for count(*). This one is not stored in files.
+        self._schema = pa.schema(sorted(schema, key=lambda field: field.name != "_partition"))
+
+    def register(self, connection: Any, name: str) -> None:
+        """Adds the table with its size, by which DuckDB orders joins. Only DuckDB's private interface takes a size."""
+        try:
+            source = importlib.import_module("duckdb._sources").adapt(self)
+            source.rows = functools.partial(int, self._estimated_rows())
+            connection._register_arrow_source(name, source)
+        except (ImportError, AttributeError, TypeError):
+            connection.execute("SET disabled_optimizers = 'build_side_probe_side'")  # it would guess from row widths
+            connection.register(name, self)
+
+    def _estimated_rows(self) -> int:
+        """An upper bound: each record after a snapshot counts as a new key."""
+        ends = self._point.ends
+        if not self._current:
+            return sum(ends.values()) - (self._point.removed or 0)
+        counts = dict(ends)
+        for snapshot in self._topic.table_snapshots() if self._topic.uses_snapshots(skip=False) else ():
+            if (later := ends.get(snapshot.partition, -1) - snapshot.end) >= 0:
+                counts[snapshot.partition] = min(counts[snapshot.partition], snapshot.rows + later)
+        return sum(counts.values())
 
     @property
     def schema(self) -> pa.Schema:
@@ -55,6 +84,8 @@ class TopicDataset(dataset.Dataset):  # type: ignore[misc]
                 yield from (rows.select(names) for rows in kept)
 
     def _open(self, names: Sequence[str], where: str | None) -> pa.RecordBatchReader:
+        if self._is_counted and list(names) == ["_partition"]:
+            return pa.RecordBatchReader.from_batches(pa.schema([self._schema.field(0)]), self._partition_numbers())
         metadata = [name for name in names if name in METADATA_TYPES]
         read = functools.partial(
             self._read, columns=[name for name in names if name not in metadata], metadata=metadata
@@ -63,3 +94,14 @@ class TopicDataset(dataset.Dataset):  # type: ignore[misc]
             with contextlib.suppress(InvalidArgument):  # the store cannot apply this filter, so only Arrow does
                 return read(where=where)
         return read()
+
+    def _partition_numbers(self) -> Iterator[pa.RecordBatch]:
+        """The column `_partition`, from the plan alone. Planning reports lost records, as it does for a read."""
+        ends = self._point.ends
+        warn_of_omitted_base(self._topic, "earliest", list(ends))
+        _, _, slices, _ = self._topic._plan_read("earliest", ends, [], ["_partition"], list(ends), "error")
+        field = self._schema.field(0)
+        for piece in slices:
+            for start in range(piece.start, piece.end, _BATCH_ROWS):
+                numbers = pa.repeat(pa.scalar(piece.partition, field.type), min(_BATCH_ROWS, piece.end - start))
+                yield pa.record_batch([numbers], schema=pa.schema([field]))

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from jjq.api.data_loss import check_on_data_loss
 from jjq.api.topic import Topic
+from jjq.model import TopicOffsets
 
 
 class SqlMethods(ABC):
@@ -15,7 +16,9 @@ class SqlMethods(ABC):
     def topic(self, name: str) -> Topic: ...
 
     @abstractmethod
-    def offsets(self, *, matching: Callable[[str], bool] | None = None) -> Iterable[str]: ...
+    def offsets(
+        self, names: Sequence[str] | None = None, *, matching: Callable[[str], bool] | None = None
+    ) -> Mapping[str, TopicOffsets]: ...
 
     @abstractmethod
     def _open(self, write: bool = False) -> object: ...

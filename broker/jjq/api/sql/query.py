@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import glob
 import os
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from jjq.api import table_names
@@ -14,13 +14,13 @@ from jjq.api.sql.statement import Names
 from jjq.api.topic import Topic
 from jjq.columns.schema import METADATA_TYPES
 from jjq.errors import Forbidden, InvalidArgument, InvalidName, TopicNotFound
+from jjq.model import TopicOffsets
 
 _SETTINGS: dict[str, Any] = {
     "python_enable_replacements": False,  # names would resolve to this module's variables
     "autoinstall_known_extensions": False,
-    # Without sizes, DuckDB holds the table with the narrower rows in memory, which is often the larger one.
-    "disabled_optimizers": "build_side_probe_side",
 }
+_ATTEMPTS = 10
 _KAFKA_COLUMNS = (
     '_key AS "key", "value", _topic AS topic, _partition AS "partition", _offset AS "offset", _timestamp AS "timestamp", '
     "{:d} AS timestampType, _headers AS headers"
@@ -41,7 +41,9 @@ def require_duckdb() -> Any:
 class Query:
     """`topic` and `offsets` are the store's methods."""
 
-    def __init__(self, topic: Callable[[str], Topic], offsets: Callable[..., Iterable[str]], on_data_loss: str) -> None:
+    def __init__(
+        self, topic: Callable[[str], Topic], offsets: Callable[..., Mapping[str, TopicOffsets]], on_data_loss: str
+    ) -> None:
         self._topic, self._offsets, self._on_data_loss = topic, offsets, on_data_loss
         self._duckdb = require_duckdb()
         self._connection = self._duckdb.connect(config=_SETTINGS)
@@ -53,15 +55,28 @@ class Query:
             raise InvalidArgument(f"query must be SQL text, not {type(text).__name__}")
         try:
             names = Names.of(self._connection, text)
-            for path in sorted(names.tables):
-                if (found := self._find(path)) is not None:
-                    self._add_view(path, *found, names.columns)
+            for path, name in self._resolve(sorted(names.tables)).items():
+                self._add_view(path, *self._points[name], names.columns)
             return self._connection.sql(text, params=params)
         except self._duckdb.Error as error:
             raise InvalidArgument(str(error)) from error
 
-    def _find(self, path: Sequence[str]) -> tuple[Topic, ReadPoint] | None:
-        """The table's topic and the end of all its scans, or None for a file."""
+    def _resolve(self, paths: Sequence[tuple[str, ...]]) -> dict[tuple[str, ...], str]:
+        """Returns each table's topic name. Takes all ends at one moment, so that no commit is seen in part."""
+        for _ in range(_ATTEMPTS):
+            found = {path: topic for path in paths if (topic := self._find(path)) is not None}
+            topics = {topic.name: topic for topic in found.values()}
+            rows = {name: topic.row for name, topic in topics.items()}
+            ends = self._offsets(list(topics))
+            if all(name in ends and ends[name].id == topic.id for name, topic in topics.items()):
+                for name, topic in topics.items():
+                    self._points[name] = topic, ReadPoint._at(rows[name], ends[name].partitions)
+                    topic.refresh()  # its columns now hold every record before the ends
+                return {path: topic.name for path, topic in found.items()}
+        raise TopicNotFound("the query's topics were replaced or renamed while it started; run it again")
+
+    def _find(self, path: Sequence[str]) -> Topic | None:
+        """The table's topic, or None for a file."""
         name = table_names.prefix_of(path[:-1]) + path[-1]
         try:
             topic = self._topic(name)
@@ -71,10 +86,8 @@ class Query:
             if (other := table_names.in_other_case(self._offsets, name)) is None:
                 raise
             topic = self._topic(other)
-        if topic.name not in self._points:
-            self._points[topic.name] = topic, ReadPoint.of(topic)
-            topic.refresh()  # its columns now hold every record before the ends
-        return self._points[topic.name]
+        topic.refresh()
+        return topic
 
     def _add_view(self, path: Sequence[str], topic: Topic, point: ReadPoint, mentioned: set[str]) -> None:
         if len(path) > 1 and path[0].lower() in ("memory", "system", "temp"):
@@ -93,9 +106,9 @@ class Query:
             columns = _KAFKA_COLUMNS.format(topic.config.timestamps != "producer")
         else:
             hidden = METADATA_TYPES.keys() - mentioned
-            columns = ", ".join(quoted(name) for name in rows.schema.names if name not in hidden)
+            columns = ", ".join(quoted(name) for name in rows.names if name not in hidden)
         source = f"scan {len(self._views)}"
-        self._connection.register(source, rows)
+        rows.register(self._connection, source)
         for depth in range(1, len(path)):
             self._connection.execute(f"CREATE SCHEMA IF NOT EXISTS {quoted('memory', *path[:depth])}")
         self._connection.execute(f"CREATE VIEW {view} AS SELECT {columns} FROM {quoted(source)}")  # noqa: S608 - quoted names

@@ -112,6 +112,11 @@ class AvroFormat:
         """A value without its logical types. Raises ValueError."""
         return self._reader(_schema_name(data, subject), NO_COLUMNS).read(data, True)
 
+    def value(self, data: bytes, subject: str | None) -> Any:
+        """A value with its logical types, such as decimals and times. Raises ValueError."""
+        reader = self._reader(_schema_name(data, subject), NO_COLUMNS)
+        return reader.typed([reader.read(data)])[0].as_py()
+
     def key(self, data: bytes, subject: str | None, columns: Sequence[pa.Field]) -> Any:
         """The value of a key that has this format. Raises ValueError."""
         reader = self._reader(_schema_name(data, subject), pa.schema([*columns, columns[0].with_name("value")]))

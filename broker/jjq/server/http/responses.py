@@ -45,6 +45,8 @@ RECORD = shape(
     key=str | dict | None,
     headers=list | None,
     value=Any,
+    decoded=Any,
+    optional=["decoded"],
 )
 RECORDS = shape("Records", "Empty if the timeout passed.", records=[RECORD])
 PAGE = shape("Page", "`next` is the position after these records.", records=[RECORD], next=str)

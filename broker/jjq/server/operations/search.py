@@ -1,10 +1,13 @@
-"""Text search in the keys and values of a topic."""
+"""Text search in the keys, values and headers of a topic."""
 
 from __future__ import annotations
 
 import functools
+import heapq
 import time
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from operator import attrgetter
+from typing import NamedTuple
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -13,45 +16,96 @@ from jjq.api.topic import Topic
 from jjq.columns.records import METADATA, to_records
 from jjq.columns.schema import RAW
 from jjq.errors import JjqError
-from jjq.model import Record
+from jjq.model import Record, Slice
 from jjq.server.operations.browsing import Page
 from jjq.server.operations.limits import RESPONSE_BYTES, bytes_of
 
 _SEARCH_S = 2.0  # a search then returns its partial result
+_FIRST_ROWS = 256  # a page of the newest matches starts with this many records of every partition
 _SEARCH_ROWS = 16 << 10
 _BATCH_BYTES = 1 << 20
 
 
-def search(topic: Topic, start: Mapping[int, int], text: str, limit: int, *, ignore_case: bool) -> Page:
-    """Find records from `start` on, one partition at a time."""
-    until = time.monotonic() + _SEARCH_S
-    positions = dict(start)
-    ends = {each.partition: each.end for each in topic.offsets()}
-    found: list[Record] = []
-    size = 0
-    for each in sorted(positions):
-        while positions[each] < ends[each]:
-            stop = min(ends[each], positions[each] + _SEARCH_ROWS)
-            user = RAW if topic.schema is None else topic.schema
-            try:
-                slices = topic.plan(each, positions[each], stop, skip_lost=True)
-                for batch in topic.reader.read(slices, user, METADATA, _BATCH_BYTES):
-                    columns = [*batch.columns[: len(user)], batch.column(len(user) + METADATA.index("_key"))]
-                    rows = batch.filter(_in_any(columns, batch.num_rows, text, ignore_case))
-                    for record in to_records(topic.name, rows, topic.schema is None):
-                        found.append(record)
-                        size += bytes_of(record)
-                        positions[each] = record.offset + 1
-                        if len(found) >= limit or size > RESPONSE_BYTES:
-                            return Page(found, positions, end=False)
-            except JjqError:
-                if not found:
-                    raise
-                return Page(found, positions, end=False)  # the next request raises the error
-            positions[each] = stop
-            if time.monotonic() > until:
-                return Page(found, positions, end=all(positions[p] >= ends[p] for p in positions))
+class _Step(NamedTuple):
+    """A match, or the end of a searched range. The search of its partition continues at `position`."""
+
+    timestamp: int
+    partition: int
+    position: int
+    record: Record | None = None
+
+
+def search(
+    topic: Topic, start: Mapping[int, int], text: str, limit: int, *, ignore_case: bool, backwards: bool = False
+) -> Page:
+    """Find records from `start` on, one partition at a time. With `backwards`, find those before it, newest first."""
+    scan = _Scan(topic, text, ignore_case)
+    goals = {at.partition: at.start if backwards else at.end for at in topic.offsets() if at.partition in start}
+    if backwards:
+        partitions = (scan.backwards(p, goal, start[p]) for p, goal in goals.items())
+        steps = iter(heapq.merge(*partitions, key=attrgetter("timestamp"), reverse=True))
+    else:
+        steps = (step for p, goal in goals.items() for step in scan.forwards(p, start[p], goal))
+    positions, found, size, until = dict(start), list[Record](), 0, None
+    try:
+        for step in steps:
+            until = until or time.monotonic() + _SEARCH_S  # a merge first reads from every partition
+            positions[step.partition] = step.position
+            if step.record is not None:
+                found.append(step.record)
+                size += bytes_of(step.record)
+                if len(found) >= limit or size > RESPONSE_BYTES:
+                    return Page(found, positions, end=False)
+            elif time.monotonic() > until:
+                return Page(found, positions, end=positions == goals)
+    except JjqError:
+        if not found:
+            raise
+        return Page(found, positions, end=False)  # the next request raises the error
     return Page(found, positions, end=True)
+
+
+class _Scan:
+    """Searches ranges of a topic's partitions, and skips lost records."""
+
+    def __init__(self, topic: Topic, text: str, ignore_case: bool) -> None:
+        self._topic, self._text, self._ignore_case = topic, text, ignore_case
+
+    def forwards(self, partition: int, start: int, end: int) -> Iterator[_Step]:
+        for low in range(start, end, _SEARCH_ROWS):
+            high = min(end, low + _SEARCH_ROWS)
+            for _, matches in self._read(self._topic.plan(partition, low, high, skip_lost=True)):
+                for record in self._records(matches):
+                    yield _Step(record.timestamp, partition, record.offset + 1, record)
+            yield _Step(0, partition, high)
+
+    def backwards(self, partition: int, start: int, end: int) -> Iterator[_Step]:
+        rows = _FIRST_ROWS
+        while start < end:
+            low = max(start, end - rows)
+            for piece in reversed(self._topic.plan(partition, low, end, skip_lost=True)):
+                count = max(1, (piece.end - piece.start) * _BATCH_BYTES // max(1, piece.bytes))  # limits memory
+                for high in range(piece.end, piece.start, -count):
+                    part = piece.part(max(piece.start, high - count), high)
+                    batches = list(self._read([part]))
+                    for _, matches in reversed(batches):
+                        for index in reversed(range(len(matches))):
+                            (record,) = self._records(matches.slice(index, 1))
+                            yield _Step(record.timestamp, partition, record.offset, record)
+                    yield _Step(batches[0][0], partition, part.start)
+            end, rows = low, min(4 * rows, _SEARCH_ROWS)
+
+    def _read(self, slices: list[Slice]) -> Iterator[tuple[int, pa.RecordBatch]]:
+        """Yield the first timestamp and the matching rows of each batch."""
+        user = RAW if self._topic.schema is None else self._topic.schema
+        for batch in filter(len, self._topic.reader.read(slices, user, METADATA, _BATCH_BYTES)):
+            metadata = dict(zip(METADATA, batch.columns[len(user) :], strict=True))
+            columns = [*batch.columns[: len(user)], metadata["_key"], metadata["_headers"]]
+            mask = _in_any(columns, len(batch), self._text, self._ignore_case)
+            yield metadata["_timestamp"].cast(pa.int64())[0].as_py(), batch.filter(mask)
+
+    def _records(self, rows: pa.RecordBatch) -> list[Record]:
+        return list(to_records(self._topic.name, rows, self._topic.schema is None))
 
 
 def _in_any(columns: list[pa.Array], rows: int, text: str, ignore_case: bool) -> pa.Array:

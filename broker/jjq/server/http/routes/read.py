@@ -23,6 +23,7 @@ from jjq.server.http.requests import Request
 from jjq.server.http.responses import PAGE, RECORD, SEARCH
 from jjq.server.http.routing import ARROW, BINARY, BYTES, EVENTS, JSON, Table, query
 from jjq.server.http.sse import Stream, TopicSource
+from jjq.server.operations.avro_values import decoded_values
 from jjq.server.operations.browsing import Page, browse
 from jjq.server.operations.internals import Feed
 from jjq.server.operations.limits import RESPONSE_BYTES
@@ -35,6 +36,7 @@ _STARTS = (
     "offsets by partition such as `0:17,1:4`, or `next` from a response."
 )
 START = query("start", _STARTS, default="earliest")
+DECODE = query("decode", "JSON only: add `decoded` to Avro records, if a pipe on the topic names their registry.", bool)
 
 
 @table.operation(
@@ -56,6 +58,7 @@ START = query("start", _STARTS, default="earliest")
         query("where", "Arrow only: a SQL predicate that the rows must match."),
         query("latest_by_key", "Arrow only: return the latest record of each key, without deleted keys.", bool),
         query("change_feed", "Arrow only: return how the records changed the table, with `_change_type`.", bool),
+        DECODE,
     ],
     returns={JSON: PAGE, ARROW: BINARY},
 )
@@ -77,7 +80,15 @@ async def read_records(request: Request) -> Any:
     poll = functools.partial(feed.take_many, given["max"] or 100, RESPONSE_BYTES)
     records = await long_poll(request, topic, poll, given["timeout"] or 0.0)
     following = format_cursor({topic.id: feed.places()})
-    return await request.answer({"records": list(map(record_json, records)), "next": following})
+    return await request.answer({"records": await _shown(request, records), "next": following})
+
+
+async def _shown(request: Request, records: Sequence[Record]) -> list[dict[str, Any]]:
+    shown = list(map(record_json, records))
+    if request.arguments["decode"]:
+        for index, value in (await request.run(decoded_values, request.state.store, records)).items():
+            shown[index]["decoded"] = value
+    return shown
 
 
 def _places(request: Request, topic: Topic, start: str, partition: int | None = None) -> Places:
@@ -141,6 +152,7 @@ def one_record(topic: Topic, partition: int, offset: int) -> Record:
         query("start", _STARTS),
         max_records(100, 1000),
         PARTITION_FILTER,
+        DECODE,
     ],
     returns=SEARCH,
 )
@@ -158,31 +170,43 @@ async def browse_records(request: Request) -> Any:
     "GET",
     "/api/topics/{topic}/search",
     "read",
-    "Search keys and values, including nested columns. A search stops after about two seconds and can be continued.",
+    "Search keys, headers and values, including nested columns. A search stops after about two seconds and can be "
+    "continued. `oldest` goes through one partition at a time, by default from `earliest`. `newest` merges them by "
+    "time, and goes back from just before `start`, by default from `latest`.",
     parameters=[
         TOPIC,
         query("contains", "Literal text to find.", required=True, min_length=1, max_length=1000),
         query("ignore_case", "Match upper and lower case alike.", bool),
-        START,
+        query("order", "Which records come first.", Literal["newest", "oldest"], default="oldest"),
+        query("start", _STARTS),
         max_records(100),
         PARTITION_FILTER,
+        DECODE,
     ],
     returns=SEARCH,
 )
 async def search_records(request: Request) -> Any:
     given = request.arguments
     topic = await request.run(request.topic)
+    backwards = given["order"] == "newest"
+    start = given["start"] or ("latest" if backwards else "earliest")
     async with request.state.searches:
-        places = await request.run(_places, request, topic, given["start"] or "earliest", given["partition"])
+        places = await request.run(_places, request, topic, start, given["partition"])
         page = await request.run(
-            search, topic, offsets_of(places), given["contains"], given["max"], ignore_case=bool(given["ignore_case"])
+            search,
+            topic,
+            offsets_of(places),
+            given["contains"],
+            given["max"],
+            ignore_case=bool(given["ignore_case"]),
+            backwards=backwards,
         )
     return await _answer_page(request, topic, places, page)
 
 
 async def _answer_page(request: Request, topic: Topic, start: Places, page: Page) -> Any:
     following = format_cursor({topic.id: moved(start, page.next)})
-    return await request.answer({"records": list(map(record_json, page.records)), "next": following, "end": page.end})
+    return await request.answer({"records": await _shown(request, page.records), "next": following, "end": page.end})
 
 
 async def _read_arrow(request: Request, topic: Topic) -> StreamingResponse:

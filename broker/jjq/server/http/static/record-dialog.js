@@ -28,7 +28,7 @@ function downloads(record, isRaw) {
 }
 
 export function openRecordDialog(record, isRaw) {
-  const value = isRaw ? record.value : formatExact(record.value);
+  const value = isRaw && !("decoded" in record) ? record.value : formatExact(record.decoded ?? record.value);
   const tree = typeof value === "string" ? jsonTree(value, reveal) : null;
   const json = element("pre", { tabindex: 0 }, jsonText(record, 2));
   const content = tree ? [tree, element("details", {}, element("summary", {}, "Whole record as JSON"), json)] : [json];

@@ -21,6 +21,16 @@ function display(value, type = "binary") {
   return [shorten(jsonText(value))];
 }
 
+// A binary key, such as a small integer, can also be valid UTF-8. Its control characters give it away.
+function displayKey(key) {
+  const isBinary = typeof key === "string" ? /[\0-\x08\x0b\x0c\x0e-\x1f]/.test(key) : key?.base64;
+  if (!isBinary) return display(key);
+  const bytes = key.base64 ? Uint8Array.from(atob(key.base64), (byte) => byte.charCodeAt(0)) : new TextEncoder().encode(key);
+  return [marker("hex "), shorten(Array.from(bytes.slice(0, PREVIEW_CHARACTERS), (byte) => byte.toString(16).padStart(2, "0")).join(""))];
+}
+
+const displayRaw = (record) => ("decoded" in record ? [marker("Avro "), shorten(jsonText(record.decoded))] : display(record.value));
+
 function headers(record) {
   const lines = (record.headers ?? []).map(([name, value]) => element("div", {}, ...display(name), ": ", ...display(value)));
   return preview(...lines);
@@ -36,7 +46,7 @@ export function recordTable(topic, extraColumns = []) {
     subtitle: type,
     kind: NUMERIC.test(type) ? "value n" : "value",
     node: (record) => preview(...display(record.value?.[name], type)),
-  })) ?? [{ title: "Value", kind: "value raw", node: (record) => preview(...display(record.value)) }];
+  })) ?? [{ title: "Value", kind: "value raw", node: (record) => preview(...displayRaw(record)) }];
   return table({
     id: "records",
     label: "Records",
@@ -47,7 +57,7 @@ export function recordTable(topic, extraColumns = []) {
       numberColumn("Partition", (record) => String(record.partition)),
       { title: "Offset", kind: "n", node: (record) => offsetButton(record, !topic.columns) },
       textColumn("Time (UTC)", (record) => time(record.timestamp)),
-      { title: "Key", node: (record) => preview(...display(record.key)) },
+      { title: "Key", node: (record) => preview(...displayKey(record.key)) },
       ...values,
       { title: "Headers", node: headers },
       ...extraColumns,

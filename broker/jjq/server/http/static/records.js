@@ -58,7 +58,7 @@ function recordBrowser(topic, session) {
   }
 
   async function loadPage(current, earlier = records) {
-    const page = await get(path(current.contains ? "search" : "browse"), current);
+    const page = await get(path(current.contains ? "search" : "browse"), { ...current, decode: true });
     if (current !== query) return;
     current.start = page.next;
     show(earlier.concat(page.records));
@@ -88,7 +88,7 @@ function recordBrowser(topic, session) {
     await describe();
     if (current !== query) return;
     if (current.contains) current.ignore_case = true;
-    else current.order = current.start ? "oldest" : "newest";
+    current.order = current.start ? "oldest" : "newest";
     // The page ends where the tail starts, so no record is missed or repeated.
     const end = live.checked && (await get(path("records"), { start: "latest", partition: current.partition, max: 1 })).next;
     current.start = end || startPosition(current.start, topic.partitions);

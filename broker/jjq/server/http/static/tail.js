@@ -14,7 +14,7 @@ export function followTopic({ topic, start, partition, onRecords, onBehind, onEn
     if (stopped) return;
     let next = cursor;
     try {
-      const page = await get(apiPath("topics", topic, "records"), { start: cursor, partition, max: TAIL_RECORDS });
+      const page = await get(apiPath("topics", topic, "records"), { start: cursor, partition, max: TAIL_RECORDS, decode: true });
       if (stopped) return;
       if (page.records.length === TAIL_RECORDS) return onBehind();
       if (page.records.length) onRecords(page.records.reverse());

@@ -1,0 +1,77 @@
+"""Finding a record: in headers, newest first, and with its Avro value decoded."""
+
+import random
+from decimal import Decimal
+
+import pytest
+
+from jjq.server.operations import search
+from tests.server.http.test_console import browser, chromium, console  # noqa: F401
+from tests.support.registry import record, serialized, serving
+
+PRICE = {"type": "bytes", "logicalType": "decimal", "precision": 5, "scale": 2}
+
+
+def pages(front, **parameters):
+    while True:
+        yield (page := front.json("GET", "/api/topics/t/search", params=parameters))["records"]
+        if page["end"]:
+            return
+        parameters["start"] = page["next"]
+
+
+@pytest.mark.parametrize("order", ["oldest", "newest"])
+def test_search_finds_names_and_values_of_headers(front, order):
+    topic = front.store.create_topic("t")
+    for headers in (None, {"a": None, "trace": b"\xff4bf92f"}, {"b": b"x"}):
+        topic.push(b"v", headers=headers)
+    for text in ("4bf92f", "trace"):
+        assert [match["offset"] for page in pages(front, contains=text, order=order) for match in page] == [1]
+
+
+@pytest.mark.parametrize("seconds", [-1, 100])
+def test_pages_have_each_match_once_and_the_newest_of_all_partitions_first(front, monkeypatch, seconds):
+    for name, value in {"_SEARCH_S": seconds, "_FIRST_ROWS": 8, "_BATCH_BYTES": 4096}.items():
+        monkeypatch.setattr(search, name, value)
+    topic = front.store.create_topic("t", partitions=4, timestamps="producer", segment_rows=50, sync="none")
+    for n, partition in enumerate(random.Random(0).choices(range(3), [10, 3, 1], k=200)):
+        topic.push(f"{'hay' if n % 9 else 'needle'} {n}", partition=partition, timestamp=1_700_000_000_000_000 + n)
+    found = [match["value"] for page in pages(front, contains="needle", order="newest", max=4) for match in page]
+    assert found == [f"needle {n}" for n in range(198, -1, -9)]
+
+
+def push_avro(store, registry):
+    rows = [{"title": "<b>Hat</b>", "price": Decimal("9.50")}]
+    (value,) = serialized(registry.url, record("Item", title="string", price=PRICE), rows, topic="t")
+    topic = store.create_topic("t")
+    for data, key in ((value, b"\0\0\0\x2a"), (value[:-1], b"\xff\x10"), (b"text", "é")):
+        topic.push(data, key=key, headers={"trace": "4bf92f"})
+
+
+def test_avro_is_decoded_on_request_once_a_pipe_names_the_registry(front):
+    def decoded(route):
+        return [shown.get("decoded") for shown in front.json("GET", f"/api/topics/t/{route}")["records"]]
+
+    with serving() as registry:
+        push_avro(front.store, registry)
+        assert decoded("records?decode=true") == [None] * 3
+        front.store.create_pipe("t", "items", format="avro", registry=registry.url, start="latest")
+        registry.status = 500
+        assert decoded("records?decode=true") == [None] * 3
+        registry.status, registry.requests = None, []
+        for route in ("records?max=9", "browse?order=oldest", "search?contains=trace"):
+            assert decoded(route) == [None] * 3
+            assert decoded(f"{route}&decode=true") == [{"title": "<b>Hat</b>", "price": "9.50"}, None, None]
+        assert len(registry.requests) == 1
+
+
+@pytest.mark.slow
+def test_console_shows_newest_matches_with_decoded_values_and_hex_keys(console, front):  # noqa: F811
+    with serving() as registry:
+        push_avro(front.store, registry)
+        front.store.create_pipe("t", "items", format="avro", registry=registry.url, start="latest")
+        console.open("topic/t")
+        console.type("contains", "4BF92F", "Enter")
+        console.see("#records-note", "3 records found")
+        console.expect_column("Key", ["é", "hex ff10", "hex 0000002a"])
+        console.see("#records", 'Avro {"title":"<b>Hat</b>","price":"9.50"}')

@@ -9,7 +9,8 @@ import pytest
 
 import jjq
 from jjq.client import table_stream
-from jjq.filters.parser import MAX_CHARACTERS, MAX_DEPTH
+from jjq.filters.language import MAX_CHARACTERS
+from jjq.filters.parser import MAX_DEPTH
 from jjq.storage.reader import LogReader
 from tests.support.cold import maintain
 from tests.support.tables import eager_snapshots, pass_history  # noqa: F401

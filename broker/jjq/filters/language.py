@@ -6,14 +6,24 @@ from jjq.errors import InvalidArgument
 from jjq.filters.columns import Fields
 from jjq.filters.predicates import Predicate
 
+MAX_CHARACTERS = 20_000
+
 
 def parse_where(
-    sql: str, fields: Fields, *, limited: bool = True, doubled_quotes: bool = True, strict: bool = False
+    sql: str,
+    fields: Fields,
+    *,
+    limited: bool = True,
+    doubled_quotes: bool = True,
+    strict: bool = False,
+    exact: bool = False,
+    max_characters: int = MAX_CHARACTERS,
 ) -> Predicate:
     """Parse a predicate on these columns. Raises InvalidArgument.
 
     `limited` bounds its length and depth. Without `doubled_quotes`, 'it''s' is two adjacent strings, as in Spark 4.0.
-    `strict` refuses a column's name in double quotes even where it could be a value.
+    `strict` refuses a column's name in double quotes even where it could be a value. `exact` refuses an unknown
+    escape, and makes the predicate raise for a row that depends on how a literal is rounded to a 32-bit float.
     """
     try:
         from jjq.filters.parser import parse
@@ -22,4 +32,4 @@ def parse_where(
             "where needs the `filters` extra in the process that opens the store or corrects rows, or on Spark's driver: in a jjq "
             "checkout, run pip install '.[filters]'"
         ) from error
-    return parse(sql, fields, limited, doubled_quotes, strict)
+    return parse(sql, fields, max_characters if limited else None, doubled_quotes, strict, exact)

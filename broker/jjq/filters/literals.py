@@ -17,6 +17,7 @@ from sqlglot.tokenizer_core import Token, TokenType
 
 _ESCAPE = re.compile(r"\\(u[0-9a-fA-F]{4}|U[0-9a-fA-F]{8}|[01][0-7]{2}|.)", re.DOTALL)
 _ESCAPED = {"0": "\0", "b": "\b", "n": "\n", "r": "\r", "t": "\t", "Z": "\x1a", "%": "\\%", "_": "\\_"}
+_QUOTED = ("\\", "'", '"')
 _TIME = r"([01]\d|2[0-3]):\d\d(:\d\d(\.\d{1,6})?)?"
 _ZONE = r"Z|UTC|[+-]((0\d|1[0-7])(:?[0-5]\d)?|18(:?00)?)"
 _TIMESTAMP = re.compile(rf"(?P<date>\d{{4}}-\d\d-\d\d)([ T](?P<time>{_TIME}) ?(?P<zone>{_ZONE})?)?", re.ASCII)
@@ -59,6 +60,14 @@ def with_spark_literals(tokens: list[Token], sql: str, doubled_quotes: bool) -> 
                 continue
         result.append(token)
     return result
+
+
+def check_escapes(tokens: list[Token], sql: str) -> None:
+    """Refuse text from which Spark's rules would drop a backslash. Standard SQL keeps it."""
+    for text in (sql[token.start : token.end + 1] for token in tokens if token.token_type is TokenType.STRING):
+        if any(len(code) == 1 and code not in (*_ESCAPED, *_QUOTED) for code in _ESCAPE.findall(text)):
+            doubled = _ESCAPE.sub(lambda match: match[0] if match[1] in _QUOTED else f"\\{match[0]}", text)
+            raise ValueError(f"an unknown escape would drop a backslash from {text}; write {doubled}")
 
 
 def _unescape(match: re.Match[str]) -> str:

@@ -19,6 +19,7 @@ from jjq.errors import InvalidArgument
 from jjq.filters.columns import Fields, comparable, resolve
 from jjq.filters.literals import (
     MAX_DIGITS,
+    check_escapes,
     convert,
     digits,
     in_range,
@@ -26,7 +27,8 @@ from jjq.filters.literals import (
     literal,
     with_spark_literals,
 )
-from jjq.filters.predicates import NEVER, Column, Compare, CompareColumns, IsNull, Junction, OneOf, Predicate
+from jjq.filters.predicates import NEVER, Column, Compare, CompareColumns, IsNull, Junction, Matches, OneOf, Predicate
+from jjq.filters.rounding import BothReadings
 
 # Each operator's Arrow function, and that of its negation.
 _FUNCTIONS = {
@@ -39,30 +41,37 @@ _FUNCTIONS = {
 }
 _MIRRORED = {"lt": "gt", "lte": "gte", "gt": "lt", "gte": "lte"}
 _LONG_DIGITS = 20  # of the decimal to which Spark converts a long
-MAX_CHARACTERS = 20_000
 MAX_DEPTH = 20
 _OPERATORS = {
     "L_PAREN", "COMMA", "AND", "OR", "NOT", "IN", "BETWEEN", "FROM", "EQ", "NEQ", "NULLSAFE_EQ", "LT", "LTE", "GT", "GTE",
     "DASH", "PLUS",
 }  # fmt: skip
 _UNSUPPORTED = {"L_BRACKET", "L_BRACE", "SELECT", "JOIN"}
-_SUPPORTED = "use comparisons, BETWEEN, IN, IS NULL, NOT, AND and OR, and filter the result for the rest"
+_SUPPORTED = "use comparisons, BETWEEN, IN, IS NULL, contains(column, 'text'), NOT, AND and OR, and filter the result for the rest"
 
 
-def parse(sql: str, fields: Fields, limited: bool, doubled_quotes: bool, strict: bool) -> Predicate:
+def parse(
+    sql: str, fields: Fields, max_characters: int | None, doubled_quotes: bool, strict: bool, exact: bool
+) -> Predicate:
     """See `parse_where`."""
     dialect = Dialect.get_or_raise("spark")
     try:
-        if limited and len(sql) > MAX_CHARACTERS:
-            raise ValueError(f"a filter is limited to {MAX_CHARACTERS:,} characters; split it into several reads")
-        tokens = with_spark_literals(dialect.tokenize(sql), sql, doubled_quotes)
-        if limited:
+        if max_characters and len(sql) > max_characters:
+            raise ValueError(f"a filter is limited to {max_characters:,} characters; split it into several reads")
+        tokens = dialect.tokenize(sql)
+        if exact:
+            check_escapes(tokens, sql)
+        tokens = with_spark_literals(tokens, sql, doubled_quotes)
+        if max_characters:
             _check_nesting(tokens)
         _check_quotes(tokens, sql, fields, strict)
         nodes = dialect.parser().parse_into(exp.Condition, tokens, sql)
         if len(nodes) != 1 or nodes[0] is None:
             raise ValueError("expected one predicate, such as delay > 15")
-        return _predicate(nodes[0], False, fields)
+        predicate = _predicate(nodes[0], False, fields)
+        if exact and (rounded := _round_to_floats(nodes[0], fields)):
+            return BothReadings(False, (predicate, _predicate(nodes[0], False, fields)), rounded)
+        return predicate
     except ParseError as error:
         token = error.errors[0].get("highlight") if error.errors else sql
         raise InvalidArgument(f"where {short_repr(sql)}: syntax error near {short_repr(token)}") from None
@@ -100,6 +109,26 @@ def _check_quotes(tokens: Sequence[Token], sql: str, fields: Fields, strict: boo
                 )
 
 
+def _round_to_floats(root: Any, fields: Fields) -> tuple[str, ...]:
+    """Round the literals that DuckDB compares as 32-bit floats, in place. Return those whose value has changed."""
+    changed = []
+    for comparison in list(root.find_all(exp.Predicate)):
+        operands = list(comparison.iter_expressions())
+        if all(resolve(_names(node), fields)[0].type != pa.float32() for node in filter(_is_column, operands)):
+            continue
+        values = [(node, literal(node)) for node in operands if not _is_column(node)]
+        doubles = (node.find(exp.Cast) for node, value in values if isinstance(value, float))
+        if any(cast is None or not cast.is_type("float") for cast in doubles):  # one double widens all operands
+            continue
+        for node, value in values:
+            if isinstance(value, Decimal | str) and math.isfinite(number := float(value)):
+                rounded = pa.scalar(number, pa.float32()).as_py()
+                if rounded != number:
+                    node.replace(exp.Literal.string(repr(rounded)))
+                    changed.append(str(value))
+    return tuple(changed)
+
+
 def _predicate(node: Any, negated: bool, fields: Fields) -> Predicate:
     negated ^= bool(node.args.get("negate"))
     if isinstance(node, exp.Paren | exp.Not):
@@ -118,6 +147,11 @@ def _predicate(node: Any, negated: bool, fields: Fields) -> Predicate:
         return Junction(not negated, (low, _comparison(node.this, "lte", node.args["high"], negated, fields)))
     if isinstance(node, exp.In) and node.expressions:
         return _one_of(_comparable(node.this, fields), node.expressions, negated, listed=True)
+    if isinstance(node, exp.Contains) and len(list(node.iter_expressions())) == 2:
+        column, text = _comparable(node.this, fields), literal(node.expression)
+        if column.type not in (pa.string(), pa.binary()):
+            raise ValueError(f"contains takes a column of text or bytes, not {column.type}")
+        return NEVER if text is None else Matches(column, "match_substring", convert(text, column.type), negated)
     if isinstance(node, exp.Is | exp.NullSafeEQ | exp.NullSafeNEQ):
         return _null_safe(node.this, node.expression, negated ^ isinstance(node, exp.NullSafeNEQ), fields)
     raise ValueError(f"{node.sql('spark')} is not supported; {_SUPPORTED}")

@@ -1,0 +1,29 @@
+"""Conditions on 32-bit floats, for which Spark widens the column and DuckDB rounds the literal."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+import pyarrow as pa
+
+from jjq.columns import compute as pc
+from jjq.errors import InvalidArgument
+from jjq.filters.predicates import Junction
+
+
+@dataclass(frozen=True)
+class BothReadings(Junction):
+    """The OR of a condition's two readings, so that pruning keeps the rows of both. They must agree on every row."""
+
+    literals: tuple[str, ...] = ()
+
+    def mask(self, batch: pa.RecordBatch) -> pa.Array:
+        widened, rounded = (part.mask(batch).fill_null(False) for part in self.parts)
+        if pc.xor(widened, rounded).true_count:
+            first = self.literals[0]
+            raise InvalidArgument(
+                f"a 32-bit float cannot hold {', '.join(self.literals[:5])} exactly, and the rounding decides whether "
+                f"a row matches, so nothing was changed; write CAST('{first}' AS FLOAT) to compare as store.sql does, "
+                f"or CAST('{first}' AS DOUBLE) to compare as Spark does"
+            )
+        return widened

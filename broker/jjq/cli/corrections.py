@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import click
 import pyarrow as pa
 
-import jjq
+from jjq.api.writes.copies import Records
 from jjq.api.writes.corrections import EVERY_ROW, Correction
 from jjq.api.writes.restoring import Restore
 from jjq.base.checks import short_repr
@@ -21,6 +22,7 @@ from jjq.cli.invocation import Invocation, confirm
 from jjq.cli.parsing import Command, Parsed, option
 from jjq.cli.progress import progress_bar
 from jjq.cli.push import Load
+from jjq.cli.round_trip import RoundTripCheck
 from jjq.cli.usage import UsageError
 from jjq.columns.declared_key import without_deleted
 from jjq.filters.pruning import Filter
@@ -43,11 +45,9 @@ def _count(cli: Invocation, correction: Correction, where: Filter) -> int:
         return correction.count(where, report)
 
 
-def _ask(topic: jjq.Topic, action: str, *, replaces: bool) -> None:
+def _ask(action: str, *, replaces: bool) -> None:
     if replaces:
         action += " The topic is replaced, so its streams must start again."
-        if "replaced" in topic.describe():
-            action += " Its previous replacement can then no longer be reverted."
     confirm(False, action)
 
 
@@ -63,7 +63,7 @@ def delete_rows(cli: Invocation, topic: str, where: str, yes: bool) -> None:
     with _correcting(cli, topic) as correction:
         chosen, handle = correction.parse(where), correction.topic
         if not yes and (rows := _count(cli, correction, chosen)):
-            _ask(handle, f"This deletes {output.count(rows, 'row')} of topic {topic}.", replaces=not handle.key)
+            _ask(f"This deletes {output.count(rows, 'row')} of topic {topic}.", replaces=not handle.key)
         with progress_bar(f"delete-rows {topic}", quiet=cli.json, in_bytes=False) as report:
             rows = correction.delete(chosen, report)
     cli.show({"topic": topic, "deleted": rows}, f"{output.count(rows, 'row')} deleted from {topic}")
@@ -74,6 +74,9 @@ def delete_rows(cli: Invocation, topic: str, where: str, yes: bool) -> None:
 @click.argument("files", nargs=-1, required=True, type=arguments.FILE, metavar="FILE...")
 @option("--where SQL", "Replace only the rows that match this condition. The new rows must match it too.")
 @option("--key COLUMN", "Column or JSON field that holds the record key.")
+@option(
+    "--raw", "Read CSV as `jjq export --raw` writes it: keep a leading ', NaN and empty rows; empty fields are null."
+)
 @arguments.yes_option
 @file_options
 def overwrite(
@@ -82,6 +85,7 @@ def overwrite(
     files: Sequence[Path],
     where: str | None,
     key: str | None,
+    raw: bool,
     yes: bool,
     reading: ReadOptions,
 ) -> None:
@@ -89,15 +93,22 @@ def overwrite(
 
     A keyed topic gets changes. Any other topic is replaced.
     """
+    if raw:
+        reading = replace(reading, null=(*reading.null, ""), keep_empty_rows=not reading.skip_empty_rows)
+    round_trip = RoundTripCheck(raw=raw, reads_nulls=bool(reading.null))
 
     def tables() -> Iterator[pa.Table]:
         blank = set(without_deleted(handle.select(None)).names)
         for table, column in load.tables():
             blank -= {name for name in table.schema.names if table[name].null_count < len(table)}
+            if load.source.file_format == "csv":
+                round_trip.note(table, handle.select(None).names)
             yield table.append_column("_key", table[column]) if column and handle.schema is None else table
             load.advance(len(table))
         if not load.records:  # probably the output of a failed export
             raise UsageError("the input has no rows, so nothing was changed; `jjq topic delete-rows` only deletes")
+        stored = Records(handle, dict(enumerate(correction.point.places)), bool(handle.key))
+        round_trip.check(lambda names: stored.matching(chosen, names))
         if blank and any(source.file_format == "json" for source in sources):  # its reader fills in missing fields
             output.warn(
                 f"the input has no value for {', '.join(map(short_repr, sorted(blank)))}, so the new rows get nulls; "
@@ -108,7 +119,7 @@ def overwrite(
         chosen, handle = EVERY_ROW if where is None else correction.parse(where, for_new_rows=True), correction.topic
         if not yes:
             rows = output.count(_count(cli, correction, chosen), "row")
-            _ask(handle, f"This overwrites {rows} of topic {topic}.", replaces=not handle.key)
+            _ask(f"This overwrites {rows} of topic {topic}.", replaces=not handle.key)
         with progress_bar(f"overwrite {topic}", quiet=cli.json, in_bytes=False) as report:
             load = Load(handle, sources, Conventions(sources), report, key, None, None, (), False)
             correction.overwrite(tables(), chosen, None if handle.schema is None else key, report)
@@ -130,8 +141,8 @@ def restore(cli: Invocation, topic: str, time: Any, yes: bool) -> None:
         plan, handle = Restore(correction, time), correction.topic
         if not (yes or plan.changes_nothing):
             later = output.count(sum(correction.point.ends.values()) - sum(plan.ends.values()), "record")
-            undone = f"the last {later}" if plan.source is handle else "every later write and the last replacement"
-            _ask(handle, f"This undoes {undone} of topic {topic}.", replaces=plan.replaces_topic)
+            undone = f"the last {later}" if plan.source is handle else "every later write and replacement"
+            _ask(f"This undoes {undone} of topic {topic}.", replaces=plan.replaces_topic)
         with progress_bar(f"restore {topic}", quiet=cli.json, in_bytes=False) as report:
             plan.run(report)
     outcome = "has not changed since then" if plan.changes_nothing else "restored"

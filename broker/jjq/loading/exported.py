@@ -13,7 +13,7 @@ from jjq.loading.csv_syntax import FORMULA_START
 from jjq.loading.sources import Source
 
 COLUMNS = pa.schema([*RAW, *METADATA_TYPES.items()])
-_BASE64_CELL = r'^\{"base64": "[A-Za-z0-9+/]+=*"\}$'
+BASE64_CELL = r'^\{"base64": "[A-Za-z0-9+/]+=*"\}$'
 _NAMES = {"value": "value", "_key": "key", "_headers": "headers", "_timestamp": "timestamp"}
 
 
@@ -34,7 +34,7 @@ def note_if_export(source: Source, line: bytes) -> None:
 def check_cells(source: Source, block: Block, name: str) -> None:
     """Report the keys or values that the CSV export may have changed. The file does not say whether it did."""
     cells = block.columns[name]
-    if len(found := pc.indices_nonzero(pc.match_substring_regex(cells, _BASE64_CELL))):
+    if len(found := pc.indices_nonzero(pc.match_substring_regex(cells, BASE64_CELL))):
         raise source.error(
             block.line_of(found[0].as_py()),
             f"column {name!r} holds bytes as base64, which CSV cannot tell from text; export to Parquet or JSON",

@@ -1,0 +1,78 @@
+"""Stops an overwrite from CSV that would change cells merely because they were exported and loaded again."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterable
+from typing import NamedTuple
+
+import pyarrow as pa
+
+from jjq.cli.usage import UsageError
+from jjq.columns import compute as pc
+from jjq.errors import DataLoss, Forbidden
+from jjq.loading.csv_syntax import FORMULA_START
+from jjq.loading.exported import BASE64_CELL
+
+_RAW = "add --raw to both `jjq export` and this command"
+
+
+class _Change(NamedTuple):
+    """A kind of cell that a round trip changes, with tests for its `stored` form and its `loaded` form."""
+
+    types: tuple[pa.DataType, ...]
+    stored: Callable[[pa.Array], pa.Array]
+    loaded: Callable[[pa.Array], pa.Array]
+    problem: str
+
+
+def _matching(pattern: str) -> Callable[[pa.Array], pa.Array]:
+    return lambda cells: pc.match_substring_regex(cells.cast(pa.string(), safe=False), pattern)
+
+
+_TEXT = (pa.string(), pa.binary())
+_BYTES = _Change(
+    (pa.binary(),),
+    lambda cells: pc.invert(_matching(BASE64_CELL)(cells)),
+    _matching(BASE64_CELL),
+    "store bytes as base64 text; export to Parquet or JSON instead",
+)
+_FORMULA = _Change(
+    _TEXT,
+    _matching(f"^{FORMULA_START}"),
+    _matching(f"^'{FORMULA_START}"),
+    f"keep the ' that an export puts before text such as +47; {_RAW}",
+)
+_NULL = _Change(
+    _TEXT,
+    lambda cells: cells.is_null(),
+    lambda cells: pc.and_(pc.equal(pc.binary_length(cells), 0), not cells.null_count),
+    f'turn nulls into empty text; {_RAW}, which then reads an empty field as null and "" as empty text',
+)
+_NAN = _Change(
+    (pa.float32(), pa.float64()),
+    lambda cells: cells.is_nan(),
+    lambda cells: cells.is_null(),
+    f"turn NaN into null; {_RAW}",
+)
+
+
+class RoundTripCheck:
+    """A file does not say whether it is an export, so suspicious columns are compared with the rows to replace."""
+
+    def __init__(self, *, raw: bool, reads_nulls: bool) -> None:
+        self._changes = [_BYTES] + ([] if raw else [_FORMULA]) + ([] if reads_nulls else [_NULL, _NAN])
+        self._suspects: dict[tuple[str, _Change], None] = {}
+
+    def note(self, loaded: pa.Table, names: Iterable[str]) -> None:
+        for name in filter(loaded.schema.names.__contains__, names):
+            for change in self._changes:
+                if loaded[name].type in change.types and pc.any(change.loaded(loaded[name])).as_py():
+                    self._suspects[name, change] = None
+
+    def check(self, read_stored: Callable[[list[str]], Iterable[pa.RecordBatch]]) -> None:
+        with contextlib.suppress(Forbidden, DataLoss):  # rows that cannot be read can still be replaced
+            for batch in read_stored([name for name, _ in self._suspects]) if self._suspects else ():
+                for name, change in self._suspects:
+                    if change.stored(batch[name]).true_count:
+                        raise UsageError(f"nothing was changed, because column {name!r} would {change.problem}")

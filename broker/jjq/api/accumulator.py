@@ -10,9 +10,14 @@ from collections import deque
 from collections.abc import Callable, Generator, Sequence
 from typing import TYPE_CHECKING, Any
 
+import pyarrow as pa
+
 from jjq.api import append
 from jjq.api.topic import Topic
 from jjq.base.checks import timeout_s
+from jjq.columns.declared_key import DELETED
+from jjq.columns.evolution import with_doubles
+from jjq.columns.records import python_value
 from jjq.columns.row_format import RowFormat
 from jjq.errors import JjqError, StoreError
 from jjq.format.requests import OVERHEAD_BYTES, Append, MorePartitions
@@ -174,6 +179,34 @@ class Batch:
         for part in parts.values():
             part.size = self.size  # an upper bound
         return list(parts.values())
+
+    def move_to(self, topic: Topic) -> None:
+        """Readdresses the batch to its topic's replacement. Raises the error of a push that does not fit that."""
+        old, new, values, keys = self.row_format, topic._row_format, self.values, self.keys
+        if old is not None and (new is None or (old.schema, self.topic.key) != (new.schema, topic.key)):
+            rows = pa.array(values, with_doubles(pa.struct(old.schema)))
+            # A column that the caller left out is null by now, and the new topic need not have it.
+            values = [
+                {
+                    name: cell
+                    for name, cell in python_value(row).items()
+                    if cell is not None and (cell or name != DELETED)
+                }
+                for row in rows
+            ]
+            old, keys = None, None if self.topic.key else keys
+        if new is not None and old is None:
+            checked = list(map(new.check, values))
+            values, self.size = [row for row, _ in checked], self.size + sum(size for _, size in checked)
+            if new.key is not None:
+                keys = list(map(new.key.of_row, values, keys or [None] * len(values)))
+        if new is not None:
+            topic.check_records(new.columns(values), topic.config.max_record_bytes)
+        if not self.partition_count:
+            for key in keys or [None]:
+                topic.choose(self.partition, key)
+        self.stamps = topic.stamps(self.stamps, len(values))
+        self.topic, self.row_format, self.values, self.keys = topic, new, values, keys
 
     def request(self) -> Append:
         """Raises the errors of an invalid push."""

@@ -33,7 +33,7 @@ from jjq.base.suggestions import suggest_keywords
 from jjq.columns.buffers import Key, key_to_bytes
 from jjq.columns.headers import check_headers, headers_size
 from jjq.columns.row_format import RowFormat
-from jjq.errors import BrokerUnavailable, InvalidArgument, JjqError, StoreClosed, TopicDeleted
+from jjq.errors import BrokerUnavailable, InvalidArgument, JjqError, StoreClosed, TopicDeleted, TopicNotFound
 from jjq.format.requests import MorePartitions
 from jjq.model import check_topic
 from jjq.system.posix import register_at_fork
@@ -54,6 +54,8 @@ class ProducerStore(Protocol):
     """The members of `Store` that a producer uses."""
 
     _closing: bool
+
+    def topic(self, name: str) -> Topic: ...
 
     def topic_on_first_use(self, name: str, use: Callable[[Topic], object]) -> Topic: ...
 
@@ -95,7 +97,7 @@ class Producer:
         self._delivery_timeout_s = delivery_timeout_s
         self._on_error = on_error
         self._topics: dict[str, Topic] = {}
-        self._partition_counts: dict[str, int] = {}  # the partition count last used for each topic
+        self._routings: dict[str, tuple[str, int]] = {}  # the topic ID and partition count last used for each name
         self._open: dict[tuple[str, int], Batch] = {}
         self._ready: deque[Batch] = deque()
         self._writing: list[Batch] = []
@@ -142,7 +144,11 @@ class Producer:
                 topic, value, key=key, headers=headers, timestamp=timestamp, partition=partition
             )
         if target._row_format is not None:
-            row_format, data, size = target._check_row(value)  # here, so that a bad row fails alone
+            try:
+                row_format, data, size = target._check_row(value)  # here, so that a bad row fails alone
+            except TopicDeleted:  # the row may fit the topic that has the name now
+                self._topics.pop(topic, None)
+                return self.push(topic, value, key=key, headers=headers, timestamp=timestamp, partition=partition)
             if target.most_at_once is None:
                 limit = target._record_bytes
         elif type(value) is bytes:
@@ -239,9 +245,10 @@ class Producer:
         row_format: RowFormat | None,
     ) -> PushFuture:
         topic = target.name
-        if partition_count and self._partition_counts.setdefault(topic, partition_count) != partition_count:
+        routing = target.id, partition_count
+        if partition_count and self._routings.setdefault(topic, routing) != routing:
             # An earlier record with this key may be in another partition's batch, which must go first.
-            self._partition_counts[topic] = partition_count
+            self._routings[topic] = routing
             for each in [each for each in self._open if each[0] == topic]:
                 self._end_locked(self._open[each])
         if self._thread is None:
@@ -252,6 +259,7 @@ class Producer:
         batch = self._open.get((topic, chosen))
         if batch is not None and (
             batch.partition_count != partition_count
+            or batch.topic is not target
             or batch.row_format is not row_format
             or batch.size + size > batch.limit
             or len(batch.values) == target.most_at_once
@@ -463,6 +471,12 @@ class Producer:
                     raise first_error
                 batch.write()
                 return None
+            except TopicDeleted as error:
+                try:
+                    if error.outcome or not self._follow_swap(batch):
+                        return error
+                except Exception as refusal:  # noqa: BLE001 - handled like the error of a write
+                    failure = refusal
             except MorePartitions:
                 raise
             except JjqError as error:
@@ -474,6 +488,20 @@ class Producer:
             except Exception as error:  # noqa: BLE001 - the futures must receive every error
                 return error
             time.sleep(backoff.next())
+
+    def _follow_swap(self, batch: Batch) -> bool:
+        """Moves an unwritten batch to the topic that has replaced its own, if any. Raises MorePartitions to route it."""
+        try:
+            current = self._store.topic(batch.topic.name)
+        except TopicNotFound:
+            return False
+        if current.id == batch.topic.id or current.row.origin != batch.topic.row.origin:
+            return False
+        self._topics[current.name] = current
+        batch.move_to(current)
+        if batch.partition_count:
+            raise MorePartitions
+        return True
 
     def _after_fork(self) -> None:
         """In a forked child, leaves the pending records to the parent."""

@@ -62,3 +62,22 @@ def test_group_changes_are_logged_with_the_group(
         if each.name == "jjq.audit"
     ]
     assert logged == [("group.reset", "g", "t"), ("group.delete", "g", None)]
+
+
+def test_corrections_of_a_keyed_topic_are_logged(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    broker = Broker(ServerSettings(store=tmp_path / "store", flight_port=0, http_port=0))
+    try:
+        with jjq.connect(broker.start().flight) as store:
+            topic = store.create_topic("t", schema={"id": int}, key="id")
+            caplog.clear()
+            with caplog.at_level("INFO", "jjq.audit"):
+                topic.push_many([{"id": 1}, {"id": 2}], atomic=True)
+                point = jjq.ReadPoint.of(topic)
+                store.delete_rows("t", "id = 1")
+                store.overwrite_topic("t", [{"id": 3}])
+                store.restore_topic("t", point)
+    finally:
+        broker.stop()
+    lines = [line for line in caplog.records if line.name == "jjq.audit"]
+    logged = [(line.message, line.fields["topic"], line.fields["records"]) for line in lines]
+    assert logged == [("topic.correct", "t", records) for records in (1, 2, 3)]

@@ -64,6 +64,9 @@ def commit(
     check_may_write_as(store, caller, options.get("writer_id"))
     for name in sorted({file.topic for file in files if isinstance(file, MergingFile)}):
         caller.authorize("topic.alter", name)
+    conditional = {point.topic_id for point in options.get("read_at") or ()}
+    for name in sorted({file.topic for file in files if file.topic_id in conditional}):
+        caller.audit("topic.correct", name, records=sum(file.rows for file in files if file.topic == name))
     unknown = [file for file in files if trusted.get(file.uuid) != fingerprint(file)]
     if carried := [file for file in unknown if isinstance(file, StagedRows)]:
         caller.spend(sum(max(0, each.rows) for each in carried), sum(len(each.data) for each in carried))

@@ -1,0 +1,29 @@
+"""Keeps other records' bytes out of the message of a sliced batch.
+
+Arrow pads each buffer of a slice with what follows it in the parent array: up to 63 bytes of the next rows. Those may
+belong to another segment or partition, so they would outlive their own record.
+"""
+
+from __future__ import annotations
+
+import pyarrow as pa
+
+
+def clipped(batch: pa.RecordBatch) -> pa.RecordBatch:
+    """The same rows, in buffers that end with the last of them. Only nested columns are copied."""
+    if not batch.num_rows or batch.get_total_buffer_size() == batch.nbytes:
+        return batch
+    return pa.RecordBatch.from_arrays(list(map(_clipped, batch.columns)), schema=batch.schema)
+
+
+def _clipped(column: pa.Array) -> pa.Array:
+    kind, end, buffers = column.type, column.offset + len(column), column.buffers()
+    if pa.types.is_string(kind) or pa.types.is_binary(kind):
+        size = int.from_bytes(buffers[1].slice(4 * end, 4), "little")
+    elif len(buffers) == 2 and not pa.types.is_nested(kind):
+        size = -(-end * kind.bit_width // 8)
+    else:
+        return column if column.get_total_buffer_size() == column.nbytes else pa.concat_arrays([column])
+    if buffers[-1] is None or buffers[-1].size == size:
+        return column
+    return pa.Array.from_buffers(kind, len(column), [*buffers[:-1], buffers[-1][:size]], offset=column.offset)

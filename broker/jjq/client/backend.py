@@ -45,6 +45,8 @@ from jjq.reports import BrokerInfo, MaintenanceReport, Problem, Progress, Verify
 
 _LONG_S = 86_400.0  # timeout of actions that read the entire store
 
+_COPY_S = 3600.0  # the wait for an action that may copy records
+
 
 class Client(Backend):
     def __init__(self, connection: Connection) -> None:
@@ -126,10 +128,12 @@ class Client(Backend):
         if expected is not None:
             offsets = [[each.partition, each.start, each.end, each.lineage] for each in expected.partitions]
             given |= {"expected_id": expected.id, "expected": offsets}
+        if batch.staged:
+            given |= {"staged": [file.to_json() for file in batch.staged], "answer_s": _COPY_S}
         return self._topic(self._name_action("swap_topic", name=name, run_id=batch.run_id, **given))
 
     def revert_topic(self, name: str, force: bool) -> Topic:
-        return self._topic(self._name_action("revert_topic", name=name, force=force))
+        return self._topic(self._name_action("revert_topic", name=name, force=force, answer_s=_COPY_S))
 
     def erase_replaced(self, name: str) -> bool:
         return bool(self._name_action("erase_replaced", name=name))

@@ -12,6 +12,7 @@ from jjq.api.objects import ObjectRecord, Source
 from jjq.api.stage import CommitRequest, Stage
 from jjq.api.topic_state import TopicSource, TopicState
 from jjq.errors import JjqError
+from jjq.filters.probe import Probe
 from jjq.format.requests import Append
 from jjq.format.statistics import Bounds, Outline, Test
 from jjq.model import Commit, PartitionOffsets, PastState, Position, SegmentInfo, Slice, TableRead, TableSnapshot
@@ -57,6 +58,9 @@ class TopicReader(Protocol):
 
     def where(self, slices: Sequence[Slice], tests: Sequence[Test]) -> list[Slice]:
         """Prunes the parts whose min/max statistics fail a test. Other records may remain."""
+
+    def matching(self, slices: Sequence[Slice], probe: Probe) -> list[Slice]:
+        """Prunes the batches without a match by reading a filter's columns, where that saves work."""
 
     def bounds(
         self, slices: Sequence[Slice], names: Sequence[str], *, batches: bool

@@ -9,6 +9,7 @@ import pyarrow as pa
 from jjq.api.topic_state import TopicState
 from jjq.base.clock import now_us
 from jjq.client.direct_read import DirectReader
+from jjq.format.sealed import BATCH_BYTES
 from jjq.model import Slice, TopicRow
 
 
@@ -33,14 +34,20 @@ class DetachedTopic(TopicState):
 
     def __init__(self, row: TopicRow, fallback: Callable[..., Iterator[pa.RecordBatch]]) -> None:
         super().__init__(_Fixed(row), row)
-        self._fallback = fallback
+        self._fallback, self.reader = fallback, DirectReader()
+        self.reader.use_bucket = True
 
     def read_slices(
-        self, slices: Sequence[Slice], columns: Sequence[str] | None, metadata: Sequence[str], target_bytes: int
+        self,
+        slices: Sequence[Slice],
+        columns: Sequence[str] | None = None,
+        metadata: Sequence[str] = (),
+        target_bytes: int = BATCH_BYTES,
+        *,
+        schema: pa.Schema | None = None,
     ) -> Iterator[pa.RecordBatch]:
         def fetch(rest: Sequence[Slice], schema: pa.Schema, *_: object) -> Iterator[pa.RecordBatch]:
             return self._fallback(rest, metadata=metadata, schema=schema, target_bytes=target_bytes)
 
-        reader = DirectReader()
-        reader.use_bucket = True
-        return reader.read_all(fetch, slices, self.select(columns), metadata, target_bytes)
+        user = self.select(columns) if schema is None else schema
+        return self.reader.read_all(fetch, slices, user, metadata, target_bytes)

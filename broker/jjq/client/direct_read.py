@@ -7,6 +7,7 @@ mount. Any problem with a file falls back to the broker.
 from __future__ import annotations
 
 import contextlib
+import functools
 import json
 import logging
 import time
@@ -15,8 +16,8 @@ from pathlib import Path
 
 import pyarrow as pa
 
-from jjq.base.background import Task
 from jjq.errors import DamagedSegment, InvalidArgument, ObjectStoreUnavailable, StoreError
+from jjq.filters.probe import Probe
 from jjq.format.mapping import mapped
 from jjq.format.projection import columns_of, output_schema, project
 from jjq.format.sealed import SealedReader, rebatch, sealed_path
@@ -24,11 +25,14 @@ from jjq.model import Segment, Slice, is_id
 from jjq.storage.bucket.object_store import ObjectStore
 from jjq.storage.bucket.object_url import check_url
 from jjq.storage.bucket.reader import ColdReader, read_ahead
+from jjq.storage.large_batches import LargeBatches
+from jjq.storage.probing import matching
 from jjq.system import files
 
 # The file is missing, unreadable or not the planned one.
 _READ_ERRORS = (OSError, pa.ArrowException, StoreError, DamagedSegment, InvalidArgument)
 _RETRY_S = 300.0  # how long the broker is used after the bucket has failed
+_KEPT_BYTES = 32 << 20  # for a decoded batch that the next slice may share
 log = logging.getLogger("jjq.client")
 
 
@@ -71,6 +75,7 @@ class DirectReader:
         self.files: LocalFiles | None = None
         self.use_bucket = False
         self._retry_at = 0.0
+        self._probed: dict[Segment, SealedReader] = {}  # open files, for the read that follows `matching`
 
     def _bucket_is_usable(self) -> bool:
         return self.use_bucket and time.monotonic() >= self._retry_at
@@ -81,6 +86,8 @@ class DirectReader:
         return self._bucket_is_usable() and any(each.cold_url for each in slices)
 
     def _open(self, piece: Slice, segment: Segment) -> SealedReader:
+        if (file := self._probed.pop(segment, None)) is not None:
+            return file
         url = piece.cold_url if segment.key and self._bucket_is_usable() else None
         if self.files is not None:
             with contextlib.suppress(*_READ_ERRORS if url else ()):
@@ -88,6 +95,15 @@ class DirectReader:
         if url is None:
             raise FileNotFoundError("it is not accessible from here")
         return ColdReader(ObjectStore(check_url(url)), segment)
+
+    def matching(self, slices: Sequence[Slice], probe: Probe) -> list[Slice]:
+        """Drops the batches without a match, in the files that are readable from here."""
+        kept, opened = list(slices), dict[Segment, SealedReader]()
+        if self.applies_to(slices):
+            with self._falling_back():
+                kept = matching(slices, probe, lambda piece, file: opened.setdefault(file, self._open(piece, file)))
+            self._probed = {each.segment: opened[each.segment] for each in kept if each.segment in opened}
+        return kept
 
     def read_all(
         self,
@@ -99,9 +115,10 @@ class DirectReader:
     ) -> Iterator[pa.RecordBatch]:
         """Reads slices in order, using `fetch` for the rows that are not in a readable sealed file."""
         remote: list[Slice] = []
-        for each, opening in read_ahead(slices, self._open):
+        large = LargeBatches(_KEPT_BYTES)
+        for each, file in read_ahead(slices, self._open, lambda file: columns_of(file.schema, schema, metadata)):
             at = each.start
-            for batch in self.read(each, opening, schema, metadata, target_bytes):
+            for batch in rebatch(self._read(each, file, schema, metadata, large), target_bytes):
                 if remote:
                     yield from fetch(remote, schema, metadata, target_bytes)
                     remote = []
@@ -112,40 +129,34 @@ class DirectReader:
         if remote:
             yield from fetch(remote, schema, metadata, target_bytes)
 
-    def read(
-        self,
-        piece: Slice,
-        opening: Task[SealedReader] | None,
-        user: pa.Schema,
-        metadata: Sequence[str],
-        target_bytes: int,
-    ) -> Iterator[pa.RecordBatch]:
-        """Reads a slice from its sealed file. It may stop after any batch; the caller fetches the rest."""
-        if piece.segment is None:
-            return
+    @contextlib.contextmanager
+    def _falling_back(self) -> Iterator[None]:
         try:
-            sealed = self._open(piece, piece.segment) if opening is None else opening.result()
-            yield from self._read(piece, sealed, user, metadata, target_bytes)
+            yield
         except ObjectStoreUnavailable as error:
             if self._bucket_is_usable():
                 log.warning("cannot read the bucket directly, so reading through the store: %s", error)
             self._retry_at = time.monotonic() + _RETRY_S
         except _READ_ERRORS as error:
-            log.info("fetching segment %s from the broker: %s", piece.segment.uuid, error)
+            log.info("fetching a segment from the broker: %s", error)
 
     def _read(
-        self, piece: Slice, sealed: SealedReader, user: pa.Schema, metadata: Sequence[str], target_bytes: int
+        self,
+        piece: Slice,
+        file: Callable[[], SealedReader],
+        user: pa.Schema,
+        metadata: Sequence[str],
+        large: LargeBatches,
     ) -> Iterator[pa.RecordBatch]:
-        physical = sealed.schema
-        output = output_schema(user, metadata)
-
-        def projected() -> Iterator[pa.RecordBatch]:
-            at = piece.start
-            for base, batch in sealed.scan(piece.start, piece.end, columns_of(physical, user, metadata)):
+        """Reads a slice from its sealed file. It may stop after any batch; the caller fetches the rest."""
+        if piece.segment is None:
+            return
+        with self._falling_back():
+            sealed, output, at = file(), output_schema(user, metadata), piece.start
+            columns = columns_of(sealed.schema, user, metadata)
+            for base, batch in sealed.scan(piece.start, piece.end, columns, functools.partial(large.rows, sealed)):
                 first, last = max(base, at), min(base + batch.num_rows, piece.end)
                 if first == at and first < last:
                     cut = batch.slice(first - base, last - first)
-                    yield project(cut, physical, first, piece, user, metadata, output)
+                    yield project(cut, sealed.schema, first, piece, user, metadata, output)
                     at = last
-
-        return rebatch(projected(), target_bytes)

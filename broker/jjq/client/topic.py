@@ -25,6 +25,8 @@ from jjq.client.session import Session
 from jjq.columns.schema import physical
 from jjq.config import loaded_settings
 from jjq.errors import InvalidArgument, JjqError
+from jjq.filters.probe import Probe
+from jjq.format.fields import path_of
 from jjq.format.projection import output_schema
 from jjq.format.requests import Append, batch_for
 from jjq.format.sealed import BATCH_BYTES
@@ -188,7 +190,7 @@ class RemoteTopicLog(TopicLog):
 
     def outlines(self, topic: Any, snapshots: Sequence[str], columns: Sequence[str]) -> dict[str, Outline]:
         return {
-            uuid: [(at, rows, [each and Bounds(*each) for each in bounds]) for at, rows, bounds in batches]
+            uuid: [(at, rows, list(map(_bounds, columns, bounds))) for at, rows, bounds in batches]
             for uuid, batches in self._ask("snapshot_outlines", snapshots=list(snapshots), columns=list(columns))
         }
 
@@ -221,6 +223,7 @@ class RemoteReader:
 
     def __init__(self, session: Session, topic_id: str, name: str) -> None:
         self._connection, self._topic_id, self._name = session.connection, topic_id, visible_name(name)
+        self._direct = session.direct
         self._files = session.direct.files is not None  # direct reads need segment details in the plan
 
     def plan(
@@ -288,6 +291,9 @@ class RemoteReader:
         left = self._where(slices, tests, columns, batches=False)
         return self._where(left, tests, columns, batches=True) if left else []
 
+    def matching(self, slices: Sequence[Slice], probe: Probe) -> list[Slice]:
+        return self._direct.matching(slices, probe)
+
     def _where(
         self, slices: Sequence[Slice], tests: Sequence[Test], columns: Sequence[str], *, batches: bool
     ) -> list[Slice]:
@@ -303,10 +309,16 @@ class RemoteReader:
     ) -> Iterator[tuple[int, int, int, tuple[Bounds | None, ...]]]:
         reply = self._ask("bounds", ranges=_ranges(slices), columns=list(names), batches=batches)
         for partition, start, end, bounds in reply:
-            yield partition, start, end, tuple(each and Bounds(*each) for each in bounds)
+            yield partition, start, end, tuple(map(_bounds, names, bounds))
 
     def close(self) -> None:
         """Nothing is open."""
+
+
+def _bounds(name: str, packed: Sequence[Any] | None) -> Bounds | None:
+    found = None if packed is None else Bounds(*packed)
+    # A broker before 0.7 takes a nested field for a column that its files lack, and answers that it is all null.
+    return None if found and found.nulls == found.rows and len(path_of(name)) > 1 else found
 
 
 def _ranges(slices: Sequence[Slice]) -> list[list[int]]:

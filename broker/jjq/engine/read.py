@@ -183,7 +183,8 @@ class Part:
             else:
                 if any(each.cold_url for each in slices):
                     slices = self._slices = slices[:max_objects]
-                rest = self.reader.read(slices, self.schema(slices, columns), metadata, self.max_bytes, cache=pins)
+                cache = pins or context_of(self.wanted.topic).hot.consumer
+                rest = self.reader.read(slices, self.schema(slices, columns), metadata, self.max_bytes, cache=cache)
             return self._taken(next(rest, None), rest, base)
 
         return self.or_loss(start)
@@ -228,7 +229,8 @@ class Part:
         """All the wanted records that still exist, with METADATA."""
         _, partition, offset, _, rows, max_bytes, _ = self.wanted
         slices = self.reader.plan(partition, offset, min(self.offsets.end, offset + rows), skip_lost=True)
-        return self.reader.read(slices, self.schema(slices), METADATA, max_bytes)
+        cache = context_of(self.wanted.topic).hot.consumer
+        return self.reader.read(slices, self.schema(slices), METADATA, max_bytes, cache=cache)
 
 
 def rewound(topic: Topic, partition: int, offset: int, resume: int) -> Loss:

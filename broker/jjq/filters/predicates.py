@@ -15,8 +15,11 @@ from typing import Any
 import pyarrow as pa
 
 from jjq.columns import compute as pc
+from jjq.format.fields import values_at
 from jjq.format.statistics import Bounds
 
+_MANY_ROWS = 4096  # with fewer, selecting the remaining rows costs more than testing them all
+_FEW_LEFT = 0.25  # likewise with a larger share
 _ORDERINGS: dict[str, Callable[[Any, Any], bool]] = {
     "less": operator.lt,
     "less_equal": operator.le,
@@ -38,9 +41,7 @@ class Column:
     type: pa.DataType
 
     def values(self, batch: pa.RecordBatch) -> pa.Array:
-        array = batch.column(self.path[0])
-        for name in self.path[1:]:
-            array = pc.struct_field(array, [array.type.get_field_index(name)])
+        array = values_at(batch, self.path)
         if self.type != pa.float64():
             return array
         if pa.types.is_decimal(array.type):  # Arrow's direct conversion does not always give the nearest double
@@ -164,7 +165,28 @@ class Junction:
     def mask(self, batch: pa.RecordBatch) -> pa.Array:
         if not self.parts:
             return pa.repeat(self.every, batch.num_rows)
-        return functools.reduce(pc.and_ if self.every else pc.or_kleene, (part.mask(batch) for part in self.parts))
+        if not self.every or batch.num_rows < _MANY_ROWS or not isinstance(batch, pa.RecordBatch):
+            return functools.reduce(pc.and_ if self.every else pc.or_kleene, (part.mask(batch) for part in self.parts))
+        first, *others = self._terms
+        found = first.mask(batch)
+        for term in others:
+            if not (left := found.true_count):
+                break
+            if left <= _FEW_LEFT * len(found) and _is_costly(term):
+                found = found.fill_null(False)
+                rows = batch.select(sorted({path[0] for path in paths(term)})).filter(found)
+                found = pc.replace_with_mask(found, found, term.mask(rows).fill_null(False))
+            else:
+                found = pc.and_(found, term.mask(batch))
+        return found
+
+    @functools.cached_property
+    def _terms(self) -> list[Predicate]:
+        """The terms of an AND and of those inside it, with the cheap ones first."""
+        nested = (
+            part._terms if isinstance(part, Junction) and part.every and part.parts else [part] for part in self.parts
+        )
+        return sorted((term for terms in nested for term in terms), key=_is_costly)
 
     def may_hold(self, bounds: Bounds) -> bool:
         return (all if self.every else any)(part.may_hold(bounds) for part in self.parts)
@@ -181,6 +203,11 @@ def paths(predicate: Predicate) -> set[tuple[str, ...]]:
     if isinstance(predicate, CompareColumns):
         return {predicate.column.path, predicate.other.path}
     return {predicate.column.path}
+
+
+def _is_costly(term: Predicate) -> bool:
+    """Whether testing a row costs clearly more than copying its values."""
+    return isinstance(term, Junction | Matches) or (isinstance(term, OneOf) and len(term.constants) > 1)
 
 
 def _compare(function: str, left: pa.Array, right: pa.Array | pa.Scalar) -> pa.Array:

@@ -13,6 +13,7 @@ from jjq.columns.schema import SYSTEM_COLUMNS
 from jjq.errors import DamagedSegment
 from jjq.format import codec as fmt
 from jjq.format.codec import NO_TS
+from jjq.format.fields import leaves, path_of, values_at
 from jjq.format.mapping import mapped
 from jjq.format.sealed import SealedReader
 from jjq.format.shifted_arrays import find_damage
@@ -49,18 +50,19 @@ def check_sealed(directory: Path, segment: Segment, schema: pa.Schema, tick: Tic
             )
         raise wrong("the file does not match the checksum in the catalog")
     at, low, high = segment.base, 1 << 62, NO_TS
-    declared = {name: reader.bounds(name) for name in schema.names[SYSTEM_COLUMNS:]}
+    declared = {name: reader.bounds(name) for name in leaves(list(schema)[SYSTEM_COLUMNS:])}
     for number, (base, batch) in enumerate(reader.scan(segment.base, segment.end)):
         if why := find_damage(batch):
             raise reader.damaged(why, number)
         bounds = time_range(batch.column(0).cast(pa.int64()))
         field = reader.field(number)
-        if base != at or (field.min_ts, field.max_ts) != bounds:
+        if base != at or (field.min_ts, field.max_ts) != bounds or not reader.matches_footer(number):
             raise wrong(f"batch {number} has metadata that does not match its rows")
         for name, known in declared.items():
             one = known[number]
-            if one is not None and not hold(one, batch.column(batch.schema.names.index(name))):
-                raise wrong(f"the min/max bounds of column {name!r} in batch {number} do not match its rows")
+            if one is not None and not hold(one, values_at(batch, path_of(name))):
+                column = ".".join(path_of(name))
+                raise wrong(f"the min/max bounds of column {column!r} in batch {number} do not match its rows")
         at += batch.num_rows
         low, high = min(low, bounds[0]), max(high, bounds[1])
     check_row(segment, at, low, high, wrong)

@@ -7,6 +7,7 @@ flatbuffers, and scalars are read or patched here. The exception is a footer's m
 from __future__ import annotations
 
 import struct
+from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 _I32 = struct.Struct("<i")
@@ -131,6 +132,23 @@ def buffer_starts(head: Any, layout: BatchLayout) -> tuple[int, ...]:
         return struct.unpack_from(f"<{2 * layout.buffer_count}q", head, layout.buffers)[::2]
     except struct.error as error:
         raise NotAMessage(str(error)) from error
+
+
+def selected(head: bytes, nodes: Sequence[int], groups: Sequence[range], lengths: Sequence[int]) -> bytearray:
+    """A verified head with only some nodes and groups of buffers. The groups have `lengths` and adjoin in its body."""
+    layout, found = batch_layout(head), bytearray(head)
+    spans = struct.unpack_from(f"<{2 * layout.buffer_count}q", head, layout.buffers)
+    moved: list[int] = []
+    position = 0
+    for group, length in zip(groups, lengths, strict=True):
+        for buffer in group:
+            moved += position + spans[2 * buffer] - spans[2 * group.start], spans[2 * buffer + 1]
+        position += length
+    struct.pack_into(f"<I{len(moved)}q", found, layout.buffers - 4, len(moved) // 2, *moved)
+    kept = b"".join(struct.unpack_from("16s", head, layout.nodes + 16 * node)[0] for node in nodes)
+    struct.pack_into(f"<I{len(kept)}s", found, layout.nodes - 4, len(nodes), kept)
+    _I64.pack_into(found, layout.body_length, position)
+    return found
 
 
 def footer_blocks(footer: Any) -> tuple[int, int]:

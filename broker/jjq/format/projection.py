@@ -11,6 +11,8 @@ from jjq.columns import compute as pc
 from jjq.columns.buffers import binaries, integers
 from jjq.columns.evolution import as_version
 from jjq.columns.schema import METADATA_TYPES
+from jjq.format.fields import leaf_paths, narrowed, walk
+from jjq.format.layout import Columns, layout_of
 from jjq.model import Slice
 
 _CACHED_ROWS = 1 << 15  # constant columns up to this length are cached
@@ -20,11 +22,14 @@ def output_schema(user: pa.Schema, metadata: Sequence[str]) -> pa.Schema:
     return pa.schema([*user, *(pa.field(name, METADATA_TYPES[name]) for name in metadata)])
 
 
-def columns_of(physical: pa.Schema, user: pa.Schema, metadata: Sequence[str]) -> list[int] | None:
-    """The indices of the columns to read (at least one), or None for all."""
-    wanted = {*user.names, *metadata}
-    columns = [index for index, name in enumerate(physical.names) if name in wanted] or [0]
-    return None if len(columns) == len(physical) else columns
+def columns_of(physical: pa.Schema, user: pa.Schema, metadata: Sequence[str]) -> Columns | None:
+    """The fields to read (at least one), or None for all. A struct in `user` may have only some of its fields."""
+    layout, names = layout_of(physical), {*user.names, *metadata}
+    columns = [number for number, path in enumerate(layout.paths) if path[0] in names]
+    if layout.has_structs:
+        used = {path for path, _ in walk(narrowed(physical, [*leaf_paths(user), *zip(metadata)]))}
+        columns = [number for number in columns if layout.paths[number] in used]
+    return None if len(columns) == len(layout.paths) else tuple(columns) or (0,)
 
 
 def project(

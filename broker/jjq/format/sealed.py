@@ -1,4 +1,4 @@
-"""Sealed segments: standard Arrow IPC files with batches of about 4 MiB and a CRC per column.
+"""Sealed segments: standard Arrow IPC files with a CRC for each column and nested field of each batch.
 
 The reader verifies all bytes before using them: the head and footer against the catalog's `meta_crc`, and each batch's
 metadata and requested columns against the batch's own field.
@@ -21,7 +21,8 @@ from jjq.base.checks import counted
 from jjq.columns import compute as pc
 from jjq.errors import DamagedSegment
 from jjq.format import codec as fmt
-from jjq.format import flatbuffers, statistics, type_index
+from jjq.format import flatbuffers, layout, statistics, type_index
+from jjq.format.layout import Columns
 from jjq.format.mapping import mapped
 from jjq.format.stream import add_span, damaged, first_at_least
 from jjq.model import Segment, StagedFile
@@ -33,7 +34,10 @@ BATCH_SUMMARIES = b"jjq-batches"  # a footer key, so that planning need not fetc
 _SUMMARY = struct.Struct("<Iqqq")  # rows, first row, lowest and highest timestamp
 BATCH_BYTES = 1 << 20  # the size of batches returned to readers
 SEALED_BATCH_BYTES = 4 << 20  # the size of stored batches; larger, to amortise the cost per batch
-COMPRESSED_ROWS = 4096  # a random read decompresses a whole batch
+COMPRESSED_ROWS = 4096  # in a small compressed batch; a random read decompresses all of them
+
+# Takes a batch's number, the columns and an offset in it. Gives pieces that cover the rest, with their first offsets.
+Decode = Callable[[int, Columns | None, int], Iterable[tuple[int, pa.RecordBatch]]]
 
 
 def sealed_path(directory: Path, uuid: str) -> Path:
@@ -94,6 +98,8 @@ class SealedWriter:
         self._bounds = statistics.Collected(schema)
         self._types = type_index.TypeCollector(schema)
         self._summaries = bytearray()
+        self._layout = layout.layout_of(schema)
+        self._entries: list[bytes] = []
         self.rows = 0
         self.min_ts, self.max_ts = 1 << 62, fmt.NO_TS
         head = MAGIC + fmt.stream_head(schema)
@@ -121,20 +127,24 @@ class SealedWriter:
         self._summaries += _SUMMARY.pack(batch.num_rows, self.rows, stamps["min"], stamps["max"])
         self.rows += batch.num_rows
         self.min_ts, self.max_ts = min(self.min_ts, stamps["min"]), max(self.max_ts, stamps["max"])
+        self._entries.append(self._layout.entry(head, body))
         self._bounds.add(batch)
         self._types.add(batch)
 
-    def append(self, data: pa.Buffer) -> int:
+    def append(self, data: pa.Buffer, *, is_first: bool = True) -> int:
         """Write bytes after the last batch, where Arrow's readers ignore them. Returns their position."""
-        files.pwrite_all(self._descriptor(), [flatbuffers.END_OF_STREAM, data], self.length)
-        self.crc = fmt.crc32c(data, fmt.crc32c(flatbuffers.END_OF_STREAM, self.crc))
-        self.length += len(flatbuffers.END_OF_STREAM) + len(data)
+        for piece in (flatbuffers.END_OF_STREAM, data) if is_first else (data,):
+            files.pwrite_all(self._descriptor(), [piece], self.length)
+            self.crc = fmt.crc32c(piece, self.crc)
+            self.length += len(piece)
         return self.length - len(data)
 
     def finish(self, more_metadata: dict[bytes, bytes] | None = None) -> None:
         """Write the footer and sync the file. The caller syncs the directory, once for all its files."""
         metadata = {**(self._bounds.metadata() or {}), BATCH_SUMMARIES: base64.b64encode(self._summaries)}
         metadata |= self._types.metadata() | (more_metadata or {})
+        if self.length > layout.SMALL_FILE_BYTES:
+            metadata[layout.KEY] = layout.pack(self._entries)
         footer = flatbuffers.END_OF_STREAM + make_footer(self.schema, self._blocks, metadata)
         footer += struct.pack("<i", len(footer) - len(flatbuffers.END_OF_STREAM)) + TAIL
         self.crc = fmt.crc32c(footer, self.crc)
@@ -213,8 +223,7 @@ class _Head(NamedTuple):
     """The verified metadata of a batch."""
 
     field: fmt.SealedField
-    crc: int  # of the metadata
-    ranges: list[tuple[int, int]]  # of each column's bytes in the body
+    data: bytes
 
 
 class SealedReader:
@@ -233,11 +242,12 @@ class SealedReader:
     def _range(self, position: int, length: int) -> pa.Buffer:
         return self._data.slice(position, length)
 
-    def _touch(self, number: int) -> None:
-        """Note that a batch is about to be read."""
+    def _fetch(self, number: int, columns: Columns | None) -> Callable[[int, int], pa.Buffer]:
+        """Return a function that reads a position and a length within the `ranges` of some columns of a batch."""
         if number not in self._touched:
             self._touched.add(number)
             self.mapped += sum(self._blocks[number][1:])
+        return self._range
 
     def _check_size(self, size: int) -> None:
         if size != self.segment.length:
@@ -289,17 +299,15 @@ class SealedReader:
         found = self._heads[number]
         if found is None:
             self._check_length()
-            position, meta, body_length = self._blocks[number]
-            head = bytes(self._range(position, meta))
+            head = self._head_bytes(number)
             try:
-                found = self._heads[number] = _Head(
-                    fmt.check_sealed(head, len(self.schema)),
-                    fmt.crc32c(head),
-                    fmt.column_ranges(head, body_length, self._first_buffers),
-                )
+                found = self._heads[number] = _Head(fmt.check_sealed(head, len(self.schema)), head)
             except flatbuffers.NotAMessage as error:
                 return error
         return found
+
+    def _head_bytes(self, number: int) -> bytes:
+        return bytes(self._range(*self._blocks[number][:2]))
 
     def _first_row(self, number: int) -> int:
         """A batch's first row or, if its head is damaged, the end of the previous intact batch."""
@@ -324,26 +332,40 @@ class SealedReader:
         """The number of the batch that holds a row, or of a damaged batch that may hold it."""
         return bisect.bisect_right(range(len(self)), row, lo=1, key=self._first_row) - 1
 
-    def scan(
-        self,
-        start: int,
-        end: int,
-        columns: Sequence[int] | None = None,
-        batch: Callable[[int, Sequence[int] | None], pa.RecordBatch] | None = None,
-    ) -> Iterator[tuple[int, pa.RecordBatch]]:
-        """Yield the untrimmed batches that cover the offsets `[start, end)`.
-
-        Only `columns` (ascending physical indices) are verified and decoded. `batch` overrides `self.batch`.
-        """
-        base = self.segment.base
+    def batches_in(self, start: int, end: int) -> range:
+        """The numbers of the batches that cover the offsets `[start, end)`."""
         if start >= end or not self._blocks:
-            return
-        for number in range(self._block_of(start - base), len(self._blocks)):
-            field = self.field(number)
-            if base + field.first_row >= end:
-                return
-            self._check_length()
-            yield base + field.first_row, (batch or self.batch)(number, columns)
+            return range(0)
+        return range(self._block_of(start - self.segment.base), self._block_of(end - 1 - self.segment.base) + 1)
+
+    def offsets_of(self, number: int) -> tuple[int, int]:
+        field = self.field(number)
+        return self.segment.base + field.first_row, self.segment.base + field.first_row + field.rows
+
+    def scan(
+        self, start: int, end: int, columns: Columns | None = None, decode: Decode | None = None
+    ) -> Iterator[tuple[int, pa.RecordBatch]]:
+        """Yield the untrimmed batches that cover the offsets `[start, end)`, with their first offsets.
+
+        Only `columns` are verified and decoded. `decode` takes the place of `batch`.
+        """
+        for number in self.batches_in(start, end):
+            self._approach(number, end, columns)
+            first = self.offsets_of(number)[0]
+            for piece in (
+                decode(number, columns, max(start, first)) if decode else [(first, self.batch(number, columns))]
+            ):
+                self._passed(number, min(end, piece[0] + len(piece[1])), columns)
+                yield piece
+                if piece[0] + len(piece[1]) >= end:
+                    return
+
+    def _approach(self, number: int, end: int, columns: Columns | None) -> None:
+        """Called when a scan up to the offset `end` is about to read a batch."""
+        self._check_length()
+
+    def _passed(self, number: int, offset: int, columns: Columns | None) -> None:
+        """Called when a scan has read a batch up to an offset."""
 
     def _check_length(self) -> None:
         """Raise DamagedSegment if the file was truncated, since touching the lost pages would kill the process."""
@@ -357,25 +379,42 @@ class SealedReader:
             self._check_size(length)
 
     def is_compressed(self, number: int) -> bool:
-        position, meta, _ = self._blocks[number]
-        return flatbuffers.is_compressed(bytes(self._range(position, meta)))
+        return flatbuffers.is_compressed(self._head(number).data)
 
-    def batch(self, number: int, columns: Sequence[int] | None) -> pa.RecordBatch:
-        """Verify and decode a batch. `columns` holds ascending indices, or is None for all."""
-        self._touch(number)
-        field, head_crc, ranges = self._head(number)
+    def is_large(self, number: int) -> bool:
+        """Whether a batch costs too much to decode for each small read."""
+        return self.field(number).rows > COMPRESSED_ROWS and self.is_compressed(number)
+
+    def ranges(self, number: int, columns: Columns | None) -> list[layout.Range]:
+        """The positions to fetch for some columns of a batch. If the footer has no layout, that is all of the batch."""
         position, meta, body_length = self._blocks[number]
-        message = self._range(position, meta + body_length)
-        body = message.slice(meta)
+        if columns is None or not self._entries:
+            return [(position, position + meta + body_length)]
+        ranges = self._layout.ranges(self._entries[number], body_length)
+        return [(position + meta + ranges[i][0], position + meta + ranges[i][1]) for i in columns]
+
+    def matches_footer(self, number: int) -> bool:
+        """Whether the footer's layout of a batch, if it has one, is right."""
+        position, meta, body_length = self._blocks[number]
+        body = self._range(position + meta, body_length)
+        return not self._entries or self._entries[number] == self._layout.entry(self._head(number).data, body)
+
+    def batch(self, number: int, columns: Columns | None) -> pa.RecordBatch:
+        """Verify and decode some columns of a batch, or all if `columns` is None."""
+        read = self._fetch(number, columns)
+        field, head = self._head(number)
+        position, meta, body_length = self._blocks[number]
         try:
-            head = bytes(message[:meta])
-            if fmt.crc32c(head) != head_crc:  # damaged since the first read
-                raise flatbuffers.NotAMessage("the batch's metadata does not match its checksum")
-            for i in range(len(self.schema)) if columns is None else columns:
-                start, end = ranges[i]
-                if fmt.crc32c(body.slice(start, end - start)) != field.column_crcs[i]:
-                    raise flatbuffers.NotAMessage(f"column {self.schema.field(i).name!r} does not match its checksum")
-            batch = self._decode(message, head, columns)
+            data = self._verified(number, columns, lambda start, end: read(position + meta + start, end - start))
+            if columns is not None and not self._can_select(head, columns):
+                batch = self._layout.decode(head, columns, data)
+            else:
+                message = read(position, meta + body_length)
+                if bytes(message[:meta]) != head:  # damaged since the first read
+                    raise flatbuffers.NotAMessage("the batch's metadata does not match its checksum")
+                batch = pa.ipc.read_record_batch(message, self.schema)
+                if columns is not None:
+                    batch = batch.select(sorted({self._layout.column_of[i] for i in columns}))
             batch.validate()  # see `shifted_arrays`
         except (flatbuffers.NotAMessage, pa.ArrowInvalid, OSError) as error:
             raise self.damaged(str(error), number) from error
@@ -383,14 +422,27 @@ class SealedReader:
             raise self.damaged(f"{counted(batch.num_rows, 'row')}, but the batch metadata says {field.rows:,}", number)
         return batch
 
-    def _decode(self, message: pa.Buffer, head: bytes, columns: Sequence[int] | None) -> pa.RecordBatch:
-        if columns is None:
-            return pa.ipc.read_record_batch(message, self.schema)
-        if not flatbuffers.is_compressed(head):  # zero-copy, so other columns are not touched
-            return pa.ipc.read_record_batch(message, self.schema).select(list(columns))
-        options = pa.ipc.IpcReadOptions(included_fields=list(columns), use_threads=False)
-        stream = pa.py_buffer(fmt.stream_head(self.schema) + message.to_pybytes())
-        return pa.ipc.open_stream(stream, options=options).read_next_batch()
+    def _can_select(self, head: bytes, columns: Columns) -> bool:
+        """Whether the columns can be taken from the mapping without a copy, and without touching other bytes."""
+        chosen = {self._layout.column_of[i] for i in columns}
+        is_whole = sum(map(chosen.__contains__, self._layout.column_of)) == len(columns)
+        return is_whole and not flatbuffers.is_compressed(head)
+
+    def _verified(self, number: int, columns: Columns | None, read: Callable[[int, int], pa.Buffer]) -> list[pa.Buffer]:
+        """The bytes of each of the columns. `read` takes a range of the body. Raises NotAMessage."""
+        (field, head), body_length, own = self._head(number), self._blocks[number][2], self._layout
+        ranges = own.ranges(head, body_length)
+        if columns is not None and own.has_structs and self._entries:
+            crcs = own.crcs(self._entries[number])
+            checks = [(own.column_of[i], ranges[i], crcs[i]) for i in columns]
+        else:
+            whole = fmt.column_ranges(head, body_length, self._first_buffers) if own.has_structs else ranges
+            chosen = range(len(whole)) if columns is None else {own.column_of[i] for i in columns}
+            checks = [(i, whole[i], field.column_crcs[i]) for i in chosen]
+        for column, span, crc in checks:
+            if fmt.crc32c(read(*span)) != crc:
+                raise flatbuffers.NotAMessage(f"column {self.schema.field(column).name!r} does not match its checksum")
+        return [read(*ranges[i]) for i in columns or ()]
 
     def seek_time(self, ts: int) -> int | None:
         """The first offset of the file whose timestamp is at least `ts` microseconds, None if there is none."""
@@ -398,7 +450,7 @@ class SealedReader:
             field = self.field(number)
             if field.max_ts >= ts:
                 self._check_length()
-                batch = self.batch(number, [0])
+                batch = self.batch(number, (0,))
                 found = first_at_least(batch, ts)
                 if found is not None:
                     return self.segment.base + field.first_row + found
@@ -442,9 +494,9 @@ class SealedReader:
     def column_bounds(self, name: str) -> statistics.Bounds | None:
         """A column's statistics for the entire file, or None if unknown."""
         rows = self.segment.rows
-        if name not in self.schema.names:  # the file is older than the column, which reads as null
+        if (field := self._layout.named.get(name)) is None:  # the file is older than the column, which reads as null
             return statistics.Bounds(None, None, rows, rows)
-        return statistics.bounds_of_all(self._statistics, self.schema.field(name), rows)
+        return statistics.bounds_of_all(self._statistics, field, rows)
 
     def statistics_in(
         self, start: int, end: int, names: Sequence[str], *, batches: bool
@@ -464,11 +516,20 @@ class SealedReader:
         """A column's statistics per batch, with None for unknown."""
         rows = [self.field(number).rows for number in range(len(self))]
         if name == "_timestamp":
-            fields = map(self.field, range(len(self)))
-            return [statistics.of_record_times(field.min_ts, field.max_ts, field.rows) for field in fields]
-        if name not in self.schema.names:  # as above
+            heads = map(self.field, range(len(self)))
+            return [statistics.of_record_times(field.min_ts, field.max_ts, field.rows) for field in heads]
+        if (stored := self._layout.named.get(name)) is None:  # as above
             return [statistics.Bounds(None, None, count, count) for count in rows]
-        return statistics.bounds_of(self._statistics, self.schema.field(name), rows)
+        return statistics.bounds_of(self._statistics, stored, rows)
+
+    @functools.cached_property
+    def _layout(self) -> layout.Layout:
+        return layout.layout_of(self.schema)
+
+    @functools.cached_property
+    def _entries(self) -> list[bytes]:
+        text = self.footer_metadata().get(layout.KEY)
+        return self._layout.unpack(text, (meta for _, meta, _ in self._blocks)) if text else []
 
     @functools.cached_property
     def _first_buffers(self) -> Sequence[int]:

@@ -14,6 +14,7 @@ import pyarrow as pa
 
 from jjq.columns import compute as pc
 from jjq.columns.schema import SYSTEM_COLUMNS
+from jjq.format.fields import leaves, path_of, values_at
 
 KEY = b"jjq-bounds"  # in the footer's custom metadata
 TEXT_BYTES = 64  # text and binary bounds are truncated to this; columns longer on average get none
@@ -102,14 +103,14 @@ class Collected:
 
     def __init__(self, schema: pa.Schema) -> None:
         # The values of a topic without a schema are opaque, so they get no statistics.
-        self._fields = list(schema)[SYSTEM_COLUMNS:]
+        self._fields = [field.with_name(name) for name, field in leaves(list(schema)[SYSTEM_COLUMNS:]).items()]
         if [field.name for field in self._fields] == ["value"] and pa.types.is_binary(self._fields[0].type):
             self._fields = []
         self._found: list[list[tuple[Any, Any, int] | None]] = [[] for _ in self._fields]
 
     def add(self, batch: pa.RecordBatch) -> None:
-        for found, column in zip(self._found, batch.columns[SYSTEM_COLUMNS:], strict=False):
-            found.append(of_column(column))
+        for found, field in zip(self._found, self._fields, strict=True):
+            found.append(of_column(values_at(batch, path_of(field.name))))
 
     def metadata(self) -> dict[bytes, bytes] | None:
         """The footer metadata: an Arrow stream with a struct of `low`, `high` and `nulls` per column."""

@@ -18,11 +18,15 @@ _ENTRY_BYTES = 6
 Matcher = Callable[[pa.Array], pa.Array]  # from types to booleans
 
 
+def covers(schema: pa.Schema) -> bool:
+    return {COLUMN, "body"} <= set(schema.names) and pa.types.is_string(schema.field(COLUMN).type)
+
+
 class TypeCollector:
     """Builds the index while a file is written."""
 
     def __init__(self, schema: pa.Schema) -> None:
-        self._enabled = {COLUMN, "body"} <= set(schema.names) and pa.types.is_string(schema.field(COLUMN).type)
+        self._enabled = covers(schema)
         self._numbers: dict[str | None, int] = {}
         self._batches: list[list[int] | None] = []
         self._room = _MAX_BYTES

@@ -11,7 +11,7 @@ import contextlib
 import threading
 import weakref
 from collections import OrderedDict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Hashable, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, cast
 
@@ -19,16 +19,19 @@ import pyarrow as pa
 
 from jjq.base.checks import counted, short_repr
 from jjq.errors import InvalidArgument, JjqError
+from jjq.format.layout import Columns
 from jjq.format.sealed import SealedReader
 from jjq.format.stream import StreamReader
 from jjq.model import Segment
 from jjq.storage.bucket.reader import READ_AHEAD_BYTES, ColdReader
+from jjq.storage.large_batches import LargeBatches
 from jjq.storage.reader import File, LogReader
 from jjq.system.descriptors import READERS
 
 DEFAULT_BYTES = 256 << 20
 _MAX_FILES = 64  # each open file costs descriptors or a mapping
 _MAX_PREFETCHES = 64  # queued prefetches; the oldest are dropped
+_CONSUMER_PARTS = 4  # a consumer without pins decodes a large batch this often, and holds one part at a time
 _IDLE_S = 10.0  # the prefetch thread exits after this long without work
 
 
@@ -74,10 +77,11 @@ class Access:
     """Reads through the cache for one caller at a time.
 
     With `keeps`, decompressed batches are added to the cache. `missed` records whether anything had to be loaded.
+    A consumer gives the `parts` of `LargeBatches.rows`.
     """
 
-    def __init__(self, hot: HotStore, *, keeps: bool) -> None:
-        self._hot, self._keeps = hot, keeps
+    def __init__(self, hot: HotStore, *, keeps: bool, parts: int = 0) -> None:
+        self._hot, self._keeps, self._parts = hot, keeps, parts
         self.missed = False
 
     def file(self, reader: LogReader, partition: int, segment: Segment, open_file: Callable[[], File]) -> File:
@@ -88,11 +92,18 @@ class Access:
     def forget(self, reader: LogReader) -> None:
         self._hot.forget(reader)
 
-    def batch(self, sealed: SealedReader, number: int, columns: Sequence[int] | None) -> pa.RecordBatch:
-        """Returns a batch of a sealed file, with all columns or only the numbered ones."""
+    def rows(
+        self, log: Hashable, sealed: SealedReader, number: int, columns: Columns | None, start: int
+    ) -> Iterable[tuple[int, pa.RecordBatch]]:
+        if sealed.is_large(number):
+            return self._hot.large.rows(sealed, number, columns, start, log if self._parts else None, self._parts or 1)
+        return [(sealed.offsets_of(number)[0], self._batch(sealed, number, columns))]
+
+    def _batch(self, sealed: SealedReader, number: int, columns: Columns | None) -> pa.RecordBatch:
+        """Returns a batch of a sealed file, with at least these columns."""
         found = self._hot.batch(sealed, number)
         if found is not None:
-            return found if columns is None else found.select(list(columns))
+            return found
         batch = sealed.batch(number, columns)
         # Mapped batches are not cached. They are cheap to get, and need verifying each time because the kernel may
         # reread their pages.
@@ -106,7 +117,7 @@ class SegmentPins(Access):
     """The segments pinned by one reader of the subscriber `label`. The pins end when it is garbage collected."""
 
     def __init__(self, hot: HotStore, label: str) -> None:
-        super().__init__(hot, keeps=True)
+        super().__init__(hot, keeps=True, parts=1)
         self.label = label
         self.segments: dict[int, set[str]] = {}  # segments by partition
         self.requested: dict[int, int] = {}  # start offset of the latest prefetch request, by partition
@@ -135,9 +146,11 @@ class HotStore:
             raise InvalidArgument(f"hot_bytes must be a non-negative integer, not {short_repr(budget_bytes)}")
         self.budget_bytes = budget_bytes
         self.plain = Access(self, keeps=False)
+        self.consumer = Access(self, keeps=False, parts=_CONSUMER_PARTS)
         self._reset()
 
     def _reset(self) -> None:
+        self.large = LargeBatches(self.budget_bytes // 2)
         self._mutex = threading.Lock()
         self._changed = threading.Condition(self._mutex)
         self._entries: OrderedDict[str, _Entry] = OrderedDict()  # by segment ID, least recently used first
@@ -211,7 +224,7 @@ class HotStore:
         return entry
 
     def _bytes_locked(self) -> int:
-        return sum(entry.size() for entry in self._entries.values())
+        return self.large.bytes + sum(entry.size() for entry in self._entries.values())
 
     def _trim_locked(self) -> None:
         """Evicts unpinned segments, then pinned ones, in LRU order until the limits hold. Active segments stay."""
@@ -295,6 +308,7 @@ class HotStore:
             for uuid, entry in list(self._entries.items()):  # segments that were prefetched beyond the pinned ones
                 if isinstance(entry.file, ColdReader) and not entry.readers and (entry.reader, entry.partition) in left:
                     del self._entries[uuid]
+            self.large.forget({uuid for each in pins.segments.values() for uuid in each} - self._entries.keys())
             pins.segments.clear()
             pins.requested.clear()
 
@@ -359,7 +373,9 @@ class HotStore:
     def forget(self, reader: LogReader) -> None:
         """Drops the entries of a closed reader."""
         with self._mutex:
-            for uuid in [uuid for uuid, entry in self._entries.items() if entry.reader is reader]:
+            own = {uuid for uuid, entry in self._entries.items() if entry.reader is reader}
+            self.large.forget(own)
+            for uuid in own:
                 del self._entries[uuid]
 
     def settle(self, timeout: float | None = None) -> bool:
@@ -375,7 +391,7 @@ class HotStore:
             segments = [_describe(entry) for entry in self._entries.values()]
             return {
                 "budget_bytes": self.budget_bytes,
-                "bytes": sum(each["bytes"] for each in segments),
+                "bytes": self.large.bytes + sum(each["bytes"] for each in segments),
                 "hits": self.hits,
                 "misses": self.misses,
                 "prefetches": self.prefetches,
@@ -387,6 +403,7 @@ class HotStore:
         with self._mutex:
             self._closed = True
             self._entries.clear()
+            self.large.forget()
             self._queue.clear()
             thread = self._thread
             self._changed.notify_all()

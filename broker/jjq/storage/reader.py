@@ -8,7 +8,7 @@ from __future__ import annotations
 import contextlib
 import copy
 import functools
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from typing import Protocol, TypeVar
 
 import pyarrow as pa
@@ -17,6 +17,8 @@ from jjq.base.background import overlapped
 from jjq.base.checks import counted
 from jjq.catalog.commit_times import pending_at
 from jjq.errors import DamagedSegment, DataLoss, InvalidArgument
+from jjq.filters.probe import Probe
+from jjq.format.layout import Columns
 from jjq.format.projection import columns_of, output_schema, project
 from jjq.format.sealed import SealedReader, rebatch
 from jjq.format.statistics import Bounds, Test
@@ -24,9 +26,10 @@ from jjq.format.stream import StreamReader
 from jjq.format.type_index import Matcher
 from jjq.model import PartitionOffsets, Segment, SegmentInfo, Slice
 from jjq.storage.bucket.object_store import ObjectStore
-from jjq.storage.bucket.reader import SLICES_AHEAD, ColdReader, read_ahead
+from jjq.storage.bucket.reader import SLICES_AHEAD, ColdReader, OpenFile, read_ahead
 from jjq.storage.contracts import Coverage, OffsetRange, Storage, StreamRange
 from jjq.storage.pinned import PinnedState, estimate_bytes
+from jjq.storage.probing import matching
 from jjq.storage.segment_infos import describe
 from jjq.storage.upkeep import Batches
 
@@ -43,7 +46,10 @@ class SegmentCache(Protocol):
 
     def file(self, reader: LogReader, partition: int, segment: Segment, open_file: Callable[[], File]) -> File: ...
 
-    def batch(self, sealed: SealedReader, number: int, columns: Sequence[int] | None) -> pa.RecordBatch: ...
+    def rows(
+        self, log: Hashable, sealed: SealedReader, number: int, columns: Columns | None, start: int
+    ) -> Iterable[tuple[int, pa.RecordBatch]]:
+        """A `Decode` for a file of the partition that `log` identifies."""
 
     def forget(self, reader: LogReader) -> None: ...
 
@@ -426,11 +432,16 @@ class LogReader:
         def projected() -> Iterator[pa.RecordBatch]:
             reader, used = self.origin, cache or self._cache
             planned = self._with_segments(slices)
-            for (each, file), stream in zip(reader._opened(planned, used), self._fetched(planned), strict=True):
+            files = read_ahead(planned, reader._opener(planned, used), lambda f: columns_of(f.schema, user, metadata))
+            for (each, file), stream in zip(files, self._fetched(planned), strict=True):
                 for base, batch, physical in reader._physical(each, user, metadata, used, file, stream):
                     yield project(batch, physical, base, each, user, metadata, output)
 
         return rebatch(projected(), target_bytes, most_rows)
+
+    def matching(self, slices: Sequence[Slice], probe: Probe) -> list[Slice]:
+        """Drop the sealed batches without a match, where reading the filter's columns first saves work."""
+        return matching(slices, probe, self._opener(slices, self._cache))
 
     def _with_segments(self, slices: Sequence[Slice]) -> Sequence[Slice]:
         """Plans the slices that have no segment together. One that cannot be planned fails when it is reached."""
@@ -468,18 +479,10 @@ class LogReader:
                 fetched.update(zip(group, bulk.scan([(self.topic_id, each) for each in group]), strict=True))
             yield None if wanted is None else fetched.pop(wanted)
 
-    def _opened(self, slices: Sequence[Slice], cache: SegmentCache) -> Iterator[tuple[Slice, SealedReader | None]]:
-        """Yield each slice, with its file if that was opened ahead to hide the latency of object storage."""
-        if len(slices) < 2 or not any(each.cold_url for each in slices):
-            yield from ((each, None) for each in slices)
-            return
-        for version in {each.segment.schema_version for each in slices if each.segment is not None}:
+    def _opener(self, slices: Sequence[Slice], cache: SegmentCache) -> OpenFile:
+        for version in {each.segment.schema_version for each in slices if each.segment and each.cold_url}:
             self._metadata.physical(version)  # or each thread would query it
-        for each, task in read_ahead(slices, lambda one, segment: self._sealed_reader(one.partition, segment, cache)):
-            file = None
-            with contextlib.suppress(FileNotFoundError):  # the read will replan
-                file = None if task is None else task.result()
-            yield each, file
+        return lambda piece, segment: self._sealed_reader(piece.partition, segment, cache)
 
     def _prefetch_cold(self, first: Slice, end: int, budget: int, cache: SegmentCache) -> None:
         """Start to fetch `budget` bytes from the start of a slice, and open at least the next segment."""
@@ -504,8 +507,10 @@ class LogReader:
             assert each.segment is not None
             if each.segment.kind == "arrow":
                 sealed = self._sealed_reader(partition, each.segment, cache)
-                for _ in sealed.scan(each.start, each.end, batch=functools.partial(cache.batch, sealed)):
-                    pass
+                # The next large batch would take the place of the one that is still being read.
+                if not any(map(sealed.is_large, sealed.batches_in(each.start, each.end))):
+                    for _ in sealed.scan(each.start, each.end, decode=functools.partial(cache.rows, None, sealed)):
+                        pass
             else:
                 stream_cache = functools.partial(cache.file, self, partition, each.segment)
                 self.source.preload_stream(partition, each.segment, stream_cache)
@@ -518,7 +523,7 @@ class LogReader:
         user: pa.Schema,
         metadata: Sequence[str],
         cache: SegmentCache,
-        file: SealedReader | None,
+        file: Callable[[], SealedReader],
         stream: Batches | None,
     ) -> Iterator[tuple[int, pa.RecordBatch, pa.Schema]]:
         """Yield (first offset, batch trimmed to the slice, file schema), replanning if a file is gone."""
@@ -562,13 +567,12 @@ class LogReader:
         user: pa.Schema,
         metadata: Sequence[str],
         cache: SegmentCache,
-        sealed: SealedReader | None,
+        file: Callable[[], SealedReader],
     ) -> Iterator[tuple[int, pa.RecordBatch]]:
         if segment.kind == "arrow":
-            columns = columns_of(self._metadata.physical(segment.schema_version), user, metadata)
-            if sealed is None or sealed.segment != segment:
-                sealed = self._sealed_reader(part.partition, segment, cache)
-            yield from sealed.scan(start, end, columns, functools.partial(cache.batch, sealed))
+            sealed = file() if segment == part.segment else self._sealed_reader(part.partition, segment, cache)
+            decode = functools.partial(cache.rows, (self.topic_id, part.partition), sealed)
+            yield from sealed.scan(start, end, columns_of(sealed.schema, user, metadata), decode)
         else:
             stream_cache = functools.partial(cache.file, self, part.partition, segment)
             yield from self.source.scan_stream(part, segment, start, end, stream_cache)

@@ -9,8 +9,9 @@ import pyarrow as pa
 
 from jjq.config import TopicConfig
 from jjq.errors import DamagedSegment
-from jjq.format.sealed import COMPRESSED_ROWS, SEALED_BATCH_BYTES, SealedWriter, rebatch
+from jjq.format.sealed import SealedWriter
 from jjq.model import Segment
+from jjq.storage.batch_size import BatchSize
 from jjq.storage.contracts import SegmentSink
 from jjq.storage.topic_cache import TopicMetadata
 from jjq.storage.upkeep import Batches, PartitionSegments, Rewrite
@@ -39,6 +40,7 @@ class SegmentWriter:
         self._topic_id, self._partition = partition.topic.id, partition.partition
         self._schema, self._version = metadata.physical(first.schema_version), first.schema_version
         self._compression, self._max_bytes = config.compression, config.segment_bytes
+        self._batch_size = BatchSize(partition.topic, config)
         self._base, self._prefix, self._level = first.base, prefix_max_ts, level
         self._writer: SealedWriter | None = None
         self._created: list[str] = []
@@ -52,10 +54,8 @@ class SegmentWriter:
         All sealed inputs are consumed. Stream files are consumed until the output reaches about half the segment
         size. After an error, call `discard`.
         """
-        target = min(SEALED_BATCH_BYTES, self._max_bytes)
-        rows = COMPRESSED_ROWS if self._compression else 1 << 20
         with files.translated("rewrite segments in", self._sink.location(self._topic_id, self._partition)):
-            for batch in rebatch(self._read(inputs, scan), target, rows):
+            for batch in self._batch_size.cut(self._read(inputs, scan)):
                 self._add(batch)
             self._end()
             self.segments = [replace(each, appended_at=self._appended_at(each)) for each in self.segments]

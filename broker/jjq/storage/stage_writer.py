@@ -14,8 +14,9 @@ from jjq.config import TopicConfig
 from jjq.errors import DamagedSegment, StagedFileMissing
 from jjq.format import flatbuffers
 from jjq.format.codec import NO_TS, crc32c
-from jjq.format.sealed import COMPRESSED_ROWS, SEALED_BATCH_BYTES, SealedWriter, file_crc, rebatch
+from jjq.format.sealed import SealedWriter, file_crc
 from jjq.model import StagedFile, StagedRows, TopicRow
+from jjq.storage.batch_size import BatchSize
 from jjq.storage.contracts import SegmentSink
 from jjq.storage.topic_cache import TopicMetadata
 from jjq.system import files
@@ -31,7 +32,7 @@ class PartitionWriter:
         self._config = TopicConfig.from_dict(topic.config)
         self._owner, self._done = owner, done
         self.schema_version, self._schema = topic.schema_version, physical(topic.schema)
-        self._batch_bytes = min(SEALED_BATCH_BYTES, self._config.segment_bytes)
+        self._batch_size = BatchSize(topic, self._config)
         self._held: list[pa.RecordBatch] = []
         self._held_bytes = 0
         self._writer: SealedWriter | None = None
@@ -39,17 +40,16 @@ class PartitionWriter:
     def add(self, batch: pa.RecordBatch) -> None:
         """Buffers rows until they fill one batch of the file."""
         size = batch.nbytes
-        if self._held_bytes + size > self._batch_bytes:
+        if self._held_bytes + size > self._batch_size.bytes:
             self._flush()
         self._held.append(batch)
         self._held_bytes += size
-        if self._held_bytes >= self._batch_bytes:
+        if self._held_bytes >= self._batch_size.bytes:
             self._flush()
 
     def _flush(self) -> None:
         held, self._held, self._held_bytes = self._held, [], 0
-        rows = COMPRESSED_ROWS if self._config.compression else 1 << 20
-        for batch in rebatch(held, self._batch_bytes, rows):
+        for batch in self._batch_size.cut(held):
             with self._translated():
                 if self._writer is None:
                     self._writer = self._sink.create(

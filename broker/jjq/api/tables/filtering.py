@@ -14,7 +14,9 @@ from jjq.api.tables.source import LogAccess, TableSource
 from jjq.columns.schema import METADATA_TYPES
 from jjq.filters.language import parse_where
 from jjq.filters.predicates import paths
+from jjq.filters.probe import Probe
 from jjq.filters.pruning import Filter
+from jjq.format.fields import narrowed
 from jjq.format.projection import output_schema
 from jjq.model import TableRead
 
@@ -29,15 +31,15 @@ def read_filtered(topic: TableSource, request: TableRead, sql: str) -> Iterator[
     # A predicate is exact only for the request's types, so a column that was widened since cannot be pruned.
     where = Filter(predicate, {name: name for name in used if fields[name].type == stored[name].type})
     needed = dict.fromkeys((*names, *used))
-    user = pa.schema([fields[name] for name in needed if name not in METADATA_TYPES])
+    user = narrowed([fields[name] for name in needed if name not in METADATA_TYPES], zip(names), paths(predicate))
     metadata = tuple(name for name in needed if name in METADATA_TYPES)
     if request.records:
         log, ranges = LogAccess(topic, request.skip), [each for each in request.parts if each.spans]
         logs = log.slices([(each, each.spans[0][0], each.end) for each in ranges])
         parts = [Part(topic.id, each, False, log=own) for each, own in zip(ranges, logs, strict=True)]
-        rows = log.read(
-            [piece for each in divide(topic, parts, where, math.inf) for piece in each.pieces], user, metadata
-        )
+        pieces = [piece for each in divide(topic, parts, where, math.inf) for piece in each.pieces]
+        tested = narrowed(user, (), paths(predicate)), [name for name in used if name in METADATA_TYPES]
+        rows = Probe(tested, (user, metadata), predicate.mask).read(pieces, topic.reader.matching, log.read)
     else:
         parts = [Part(topic.id, each, True, request.deletes) for each in request.parts]
         ranges = [each.only(each.pieces).rows for each in divide(topic, parts, where, math.inf)]

@@ -1,16 +1,18 @@
 """Ranged reads of sealed files in object storage.
 
 Opening a file fetches its footer, which says where each batch is and what it holds. Adjacent small batches form one
-run, and a run is fetched with one request. A scan keeps several requests in progress, all within its own range.
+run, which is fetched with one request, or with a few for some of its columns. A scan keeps several requests in progress,
+all within its own range.
 """
 
 from __future__ import annotations
 
 import bisect
+import itertools
 import tempfile
 import threading
 from collections import OrderedDict, deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
 
@@ -19,23 +21,47 @@ import pyarrow as pa
 from jjq.base.background import Task, overlapped
 from jjq.errors import DamagedSegment
 from jjq.format import codec as fmt
-from jjq.format import flatbuffers
+from jjq.format import flatbuffers, layout
+from jjq.format.layout import Columns
 from jjq.format.sealed import BATCH_SUMMARIES, MAGIC, SealedReader, unpack_summaries
 from jjq.format.shifted_arrays import find_damage
 from jjq.format.stream import damaged
 from jjq.model import Segment, Slice
+from jjq.storage.bucket.disk_cache import DISK
 from jjq.storage.bucket.object_store import ObjectFile, ObjectStore
 from jjq.storage.bucket.packs import part_of
 from jjq.storage.bucket.range_cache import CACHE
+from jjq.storage.bucket.request_pool import WIDTH
 from jjq.system import files
 
 READ_AHEAD_BYTES = 24 << 20
 _RUN_BYTES = 2 << 20
 _TAIL_BYTES = 32 << 10  # enough for most footers
-_SMALL_FILE_BYTES = 256 << 10  # fetched at once
-_SMALL_PART_BYTES = 1 << 20  # the same for a part of a pack, whose readers usually follow the end of the log
+_SMALL_PART_BYTES = 1 << 20  # a part of a pack is fetched at once, because its readers usually follow the log's end
 _CACHED_BYTES = 40 << 20  # per file
+_GAP_BYTES = 128 << 10  # between two ranges; fetching it costs about as much as another request
+_RUN_REQUESTS = 8
+_REQUEST_BYTES = READ_AHEAD_BYTES // WIDTH  # the least that a request for columns takes from a budget
 SLICES_AHEAD = 8
+_FILES_AHEAD = 4  # opened, however large they are
+
+OpenFile = Callable[[Slice, Segment], SealedReader]
+_Run = tuple[int, Columns | None]  # a run's number, and the columns that are fetched of it
+
+
+class _Fetch:
+    """The requests for ascending ranges of an object. They start at once."""
+
+    def __init__(self, read: Callable[[int, int], pa.Buffer], ranges: Sequence[layout.Range]) -> None:
+        self._starts = [start for start, _ in ranges]
+        self.tasks = [Task(partial(read, start, end - start)) for start, end in ranges]
+        self.bytes = sum(end - start for start, end in ranges)
+
+    def read(self, position: int, length: int) -> pa.Buffer:
+        if not length:
+            return pa.py_buffer(b"")
+        index = bisect.bisect_right(self._starts, position) - 1
+        return self.tasks[index].result().slice(position - self._starts[index], length)
 
 
 class ColdReader(SealedReader):
@@ -51,20 +77,21 @@ class ColdReader(SealedReader):
         self.location, self.segment = objects.location(segment.key), segment
         self._file = file or objects.open(segment.key)
         self._mutex = threading.Lock()
-        self._fetches: OrderedDict[int, Task[pa.Buffer]] = OrderedDict()  # by run, least recently used first
-        self._finished: int | None = None
-        self._latest: tuple[int, Sequence[int] | None, pa.RecordBatch] | None = None
+        self._fetches: OrderedDict[_Run, _Fetch] = OrderedDict()  # least recently used first
+        self._finished: _Run | None = None
+        self._ahead: tuple[int, int, Columns | None] | None = None  # the run, end and columns of the last read-ahead
+        self._latest: tuple[int, Columns | None, pa.RecordBatch] | None = None
         self._check_size(self._file.size)
-        is_small = segment.length <= (_SMALL_PART_BYTES if part_of(segment.key) else _SMALL_FILE_BYTES)
+        is_small = segment.length <= (_SMALL_PART_BYTES if part_of(segment.key) else layout.SMALL_FILE_BYTES)
         self._tail_at = 0 if is_small else segment.length - _TAIL_BYTES
-        self._tail = self._file.read(self._tail_at, segment.length - self._tail_at)
+        self._tail = DISK.read(self._file, self._tail_at, segment.length - self._tail_at)
         self._load_footer(schema)
         self.mapped = len(self._tail)
         self._edges = _run_edges(self._blocks)
         self._summaries = unpack_summaries(self.footer_metadata().get(BATCH_SUMMARIES))
         if len(self._summaries) != len(self):  # older files describe a batch only in its head
-            deque(overlapped(self._try_head, range(len(self))), maxlen=0)
             self._summaries = []
+            deque(overlapped(self._try_head, range(len(self))), maxlen=0)
 
     def _file_head(self, schema: pa.Schema | None, tail: bytes) -> bytes:
         if schema is not None:
@@ -78,9 +105,14 @@ class ColdReader(SealedReader):
     def _check_length(self) -> None:
         """Nothing is mapped, so truncation cannot crash the process."""
 
-    def is_compressed(self, number: int) -> bool:
-        self._touch(number)
-        return super().is_compressed(number)
+    def _can_select(self, head: bytes, columns: Columns) -> bool:
+        return not self._entries and super()._can_select(head, columns)
+
+    def _head_bytes(self, number: int) -> bytes:
+        position, length, _ = self._blocks[number]
+        if self._entries:
+            return self._entries[number][:length]
+        return bytes((self._fetch(number, None) if self._summaries else self._range)(position, length))
 
     def field(self, number: int) -> fmt.SealedField:
         return self._summaries[number] if self._summaries else super().field(number)
@@ -94,88 +126,91 @@ class ColdReader(SealedReader):
     def _range(self, position: int, length: int) -> pa.Buffer:
         if position >= (tail_at := self._tail_at):
             return self._tail.slice(position - tail_at, length)
-        if self._fetches and (fetch := self._fetches.get(run := self._run_at(position))):
-            return fetch.result().slice(position - self._edges[run], length)
-        return self._file.read(position, length)
+        return DISK.read(self._file, position, length)
 
-    def _run_at(self, position: int) -> int:
-        return bisect.bisect_right(self._edges, position) - 1
+    def _run_of(self, number: int, columns: Columns | None) -> _Run:
+        run = bisect.bisect_right(self._edges, number) - 1
+        return run, None if columns is None or not self._entries or (run, None) in self._fetches else columns
 
-    def _touch(self, number: int) -> None:
-        """Starts to fetch a batch's run, unless it is cached or on its way."""
-        run = self._run_at(self._blocks[number][0])
-        start, end = self._edges[run : run + 2]
-        if start >= self._tail_at:
-            return
+    def _start(self, run: _Run) -> _Fetch | None:
+        """Starts to fetch a run, unless it is cached or on its way. Returns None if it came with the footer."""
+        numbers = range(*self._edges[run[0] : run[0] + 2])
+        if self._blocks[numbers[0]][0] >= self._tail_at:
+            return None
         with self._mutex:
-            if run not in self._fetches or self._fetches[run].error is not None:
+            fetch = self._fetches.get(run)
+            if fetch is None or any(task.error for task in fetch.tasks):
                 self._drop_locked(run)
-                self._fetches[run] = Task(partial(CACHE.read, self.segment.uuid, self._file, start, end - start))
-                self.mapped += end - start
+                wanted = (span for number in numbers for span in self.ranges(number, run[1]))
+                ranges = layout.join_ranges(wanted, _GAP_BYTES, _RUN_REQUESTS)
+                fetch = self._fetches[run] = _Fetch(partial(CACHE.read, self.segment.uuid, self._file), ranges)
+                self.mapped += fetch.bytes
             self._fetches.move_to_end(run)
             while self.mapped > _CACHED_BYTES and len(self._fetches) > 2:
                 self._drop_locked(next(iter(self._fetches)))
+        return fetch
 
-    def _drop_locked(self, run: int | None) -> None:
-        if run is not None and self._fetches.pop(run, None) is not None:
-            self.mapped -= self._edges[run + 1] - self._edges[run]
+    def _fetch(self, number: int, columns: Columns | None) -> Callable[[int, int], pa.Buffer]:
+        if (fetch := self._start(self._run_of(number, columns))) is None:
+            return self._range
+        for task in fetch.tasks:
+            task.result()  # now, so that a failed request is not taken for damage
+        return fetch.read
 
-    def prefetch(self, start: int, end: int, budget: int = READ_AHEAD_BYTES) -> int:
+    def _drop_locked(self, run: _Run | None) -> None:
+        if run is not None and (fetch := self._fetches.pop(run, None)) is not None:
+            self.mapped -= fetch.bytes
+
+    def prefetch(self, start: int, end: int, budget: int = READ_AHEAD_BYTES, columns: Columns | None = None) -> int:
         """Starts to fetch the offsets `[start, end)`, up to about `budget` bytes. Returns the unused budget."""
-        base = self.segment.base
-        for number in range(self._block_of(start - base), len(self)):
-            if budget <= 0 or base + self._first_row(number) >= end:
-                break
-            self._touch(number)
-            budget -= sum(self._blocks[number][1:])
+        numbers = self.batches_in(start, end)
+        while numbers and budget > 0:
+            run = self._run_of(numbers[0], columns)
+            if (fetch := self._start(run)) is not None:
+                budget -= fetch.bytes if run[1] is None else max(fetch.bytes, len(fetch.tasks) * _REQUEST_BYTES)
+            numbers = range(self._edges[run[0] + 1], numbers.stop)
         return budget
 
-    def scan(
-        self,
-        start: int,
-        end: int,
-        columns: Sequence[int] | None = None,
-        batch: Callable[[int, Sequence[int] | None], pa.RecordBatch] | None = None,
-    ) -> Iterator[tuple[int, pa.RecordBatch]]:
-        current: int | None = None
+    def _approach(self, number: int, end: int, columns: Columns | None) -> None:
+        run = self._run_of(number, columns)
+        if self._ahead != (run[0], end, columns):
+            self._ahead = run[0], end, columns
+            if self._finished != run and self._entries and self.is_large(number):
+                with self._mutex:
+                    self._drop_locked(self._finished)
+            self.prefetch(self.segment.base + self._first_row(number), end, columns=columns)
 
-        def read(number: int, columns: Sequence[int] | None) -> pa.RecordBatch:
-            nonlocal current
-            run = self._run_at(self._blocks[number][0])
-            if run != current:
-                current = run
-                self.prefetch(self.segment.base + self._first_row(number), end)
-            found = (batch or self.batch)(number, columns)
-            if sum(self._blocks[number]) == self._edges[run + 1] and self.segment.base + self._end_row(number) <= end:
-                self._finish(run)
-            return found
-
-        return super().scan(start, end, columns, read)
-
-    def _finish(self, run: int) -> None:
+    def _passed(self, number: int, offset: int, columns: Columns | None) -> None:
         """Frees runs as scans pass their ends. The latest stays, for redeliveries and readers that are close behind."""
+        run = self._run_of(number, columns)
+        if number + 1 < self._edges[run[0] + 1] or offset < self.segment.base + self._end_row(number):
+            return
         with self._mutex:
-            if self._finished is not None and self._finished < run:
+            if self._finished is not None and self._finished[0] < run[0]:
                 self._drop_locked(self._finished)
             self._finished = run
-            if CACHE.budget and run == len(self._edges) - 2:  # open files must not add to a broker's own cache
+            if CACHE.budget and number + 1 == len(self):  # open files must not add to a broker's own cache
                 self._drop_locked(run)
                 self._latest = None
 
-    def batch(self, number: int, columns: Sequence[int] | None) -> pa.RecordBatch:
+    def batch(self, number: int, columns: Columns | None) -> pa.RecordBatch:
         # Unlike mapped pages, fetched bytes cannot change, so small reads of one batch share a verification.
         latest = self._latest
         if latest is not None and latest[:2] == (number, columns):
             return latest[2]
-        try:
-            latest = self._latest = number, columns, super().batch(number, columns)
-        except DamagedSegment:
-            CACHE.forget(self._file)
-            with self._mutex:  # the damage may have happened in transit, so a retry must fetch the bytes again
-                self._drop_locked(self._run_at(self._blocks[number][0]))
-                self._tail_at = self.segment.length
-            raise
-        return latest[2]
+        found = super().batch(number, columns)
+        self._latest = None if self.is_large(number) else (number, columns, found)  # see `LargeBatches`
+        return found
+
+    def damaged(self, why: str, number: int | None = None) -> DamagedSegment:
+        """The damage may have happened in transit, so a retry must fetch the bytes again."""
+        CACHE.forget(self._file)
+        DISK.drop(self._file.key)
+        with self._mutex:
+            for run in list(self._fetches):
+                self._drop_locked(run)
+            self._tail_at = self.segment.length
+        return super().damaged(why, number)
 
 
 def open_sealed(directory: Path, segment: Segment, schema: pa.Schema, cold: Callable[[], ObjectStore]) -> SealedReader:
@@ -189,38 +224,49 @@ def open_sealed(directory: Path, segment: Segment, schema: pa.Schema, cold: Call
 
 
 def _run_edges(blocks: Sequence[tuple[int, int, int]]) -> list[int]:
-    """The position at which each run starts, followed by the end of the last."""
+    """The number of each run's first batch, followed by the number of batches."""
     edges: list[int] = []
-    end = 0
-    for position, head, body in blocks:
-        end = position + head + body
-        if not edges or end - edges[-1] > _RUN_BYTES:
-            edges.append(position)
-    return [*edges, end]
+    for number, block in enumerate(blocks):
+        if not edges or sum(block) - blocks[edges[-1]][0] > _RUN_BYTES:
+            edges.append(number)
+    return [*edges, len(blocks)]
 
 
 def read_ahead(
-    slices: Iterable[Slice], open_file: Callable[[Slice, Segment], SealedReader]
-) -> Iterator[tuple[Slice, Task[SealedReader] | None]]:
-    """Yields each slice with the task that opens its archived file, while the next few are being fetched."""
+    slices: Sequence[Slice], open_file: OpenFile, columns_in: Callable[[SealedReader], Columns | None]
+) -> Iterator[tuple[Slice, Callable[[], SealedReader]]]:
+    """Yields each slice with a call that gives its file, while columns of the next few archived ones are fetched."""
+    groups = [list(group) for _, group in itertools.groupby(slices, lambda piece: piece.segment)]
+    sizes = [sum(piece.bytes for piece in group) for group in groups]
 
-    def start(each: Slice) -> SealedReader:
-        assert each.segment is not None
-        file = open_file(each, each.segment)
-        if isinstance(file, ColdReader):
-            file.prefetch(each.start, each.end, READ_AHEAD_BYTES // 2)
+    def opened(piece: Slice) -> SealedReader:
+        if piece.segment is None:
+            raise FileNotFoundError("the plan names no file")
+        return open_file(piece, piece.segment)
+
+    def fetching(get: Callable[[], SealedReader], pieces: Sequence[Slice], budget: int) -> SealedReader:
+        if isinstance(file := get(), ColdReader) and (columns := columns_in(file)) != ():
+            for piece in pieces:
+                budget = file.prefetch(piece.start, piece.end, budget, columns)
         return file
 
-    queue: deque[tuple[Slice, Task[SealedReader] | None]] = deque()
-    segment, task = None, None
-    for each in slices:
-        if each.segment != segment:
-            segment, task = each.segment, Task(partial(start, each)) if each.cold_url else None
-        queue.append((each, task))
-        while len(queue) > SLICES_AHEAD or sum(later.bytes for later, _ in list(queue)[1:]) >= READ_AHEAD_BYTES:
-            yield queue.popleft()
-    while queue:
-        yield queue.popleft()
+    opening: dict[int, Task[SealedReader]] = {}
+    started: dict[int, Task[SealedReader]] = {}
+    for index, group in enumerate(groups):
+        for later in range(index, min(index + 1 + SLICES_AHEAD, len(groups))):
+            if len(slices) > 1 and groups[later][0].cold_url and later not in started:
+                is_near = sum(sizes[index + 1 : later]) < READ_AHEAD_BYTES
+                if later not in opening and (is_near or later < index + _FILES_AHEAD):
+                    opening[later] = Task(partial(opened, groups[later][0]))
+                if is_near:
+                    first = partial(fetching, opening.pop(later).result, groups[later][:WIDTH], READ_AHEAD_BYTES // 2)
+                    started[later] = Task(first)
+        task = started.pop(index, None)
+        for at, piece in enumerate(group):
+            if task is None:
+                yield piece, partial(opened, piece)
+            else:
+                yield piece, partial(fetching, task.result, group[at : at + WIDTH], READ_AHEAD_BYTES)
 
 
 def check_object(objects: ObjectStore, segment: Segment, on_bytes: Callable[[int], object] = int) -> None:

@@ -1,0 +1,54 @@
+"""Reads a filter's columns first, so that the other columns are read only for the batches that have a match."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from typing import NamedTuple
+
+import pyarrow as pa
+
+from jjq.format import layout
+from jjq.format.projection import output_schema
+from jjq.model import Slice
+
+_ROUND_BYTES = 512 << 20  # of slices that are probed before their matches are read
+_ROUND_FILES = 32  # so that they are all still open
+
+Selection = tuple[pa.Schema, Sequence[str]]  # columns and metadata
+
+
+class Probe(NamedTuple):
+    """A filter, which `mask` applies to batches of the `tested` columns, in a read of the `wanted` ones."""
+
+    tested: Selection
+    wanted: Selection
+    mask: Callable[[pa.RecordBatch], pa.Array]
+
+    def read(
+        self,
+        slices: Sequence[Slice],
+        matching: Callable[[Sequence[Slice], Probe], list[Slice]],
+        read: Callable[[Sequence[Slice], pa.Schema, Sequence[str]], Iterator[pa.RecordBatch]],
+    ) -> Iterator[pa.RecordBatch]:
+        """Read the batches that may have a match. A round without any gives an empty batch, so the caller can stop."""
+        for some in _rounds(slices):
+            if kept := matching(some, self):
+                yield from read(kept, *self.wanted)
+            else:
+                yield pa.RecordBatch.from_pylist([], output_schema(*self.wanted))
+
+
+def is_worth_probing(piece: Slice) -> bool:
+    segment = piece.segment
+    return segment is not None and segment.kind == "arrow" and segment.length > layout.SMALL_FILE_BYTES
+
+
+def _rounds(slices: Sequence[Slice]) -> Iterator[Sequence[Slice]]:
+    first, size, files = 0, 0, set()
+    for end, piece in enumerate(slices, 1):
+        if is_worth_probing(piece):
+            size += piece.bytes
+            files.add(piece.segment)
+        if size >= _ROUND_BYTES or len(files) >= _ROUND_FILES or end == len(slices):
+            yield slices[first:end]
+            first, size, files = end, 0, set()

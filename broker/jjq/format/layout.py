@@ -1,0 +1,109 @@
+"""Where the fields of a sealed batch are, which bytes to fetch for some of them, and how to decode only those.
+
+Fields are numbered in the order of `fields.walk`. A struct's own bytes are its validity. A choice of `Columns` is
+ascending, and has the structs around each of its fields.
+"""
+
+from __future__ import annotations
+
+import base64
+import functools
+import struct
+import zlib
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import accumulate, count, pairwise
+
+import pyarrow as pa
+
+from jjq.format import codec, flatbuffers
+from jjq.format.fields import name_of, walk
+
+KEY = b"jjq-layout"  # in the footer's custom metadata
+SMALL_FILE_BYTES = 256 << 10  # a smaller file is fetched at once, so it does without the key
+
+Columns = tuple[int, ...]
+Range = tuple[int, int]
+
+
+def join_ranges(ranges: Iterable[Range], gap: int, most: int) -> list[Range]:
+    """Cover ascending ranges with at most `most` ranges, which leave out the widest gaps of more than `gap` bytes."""
+    wanted = [(start, end) for start, end in ranges if start < end]
+    gaps = [(before[1], after[0]) for before, after in pairwise(wanted) if after[0] - before[1] > gap]
+    widest = sorted(sorted(gaps, key=lambda each: each[0] - each[1])[: most - 1])
+    edges = [wanted[0][0], *(edge for each in widest for edge in each), wanted[-1][1]] if wanted else []
+    return list(zip(edges[::2], edges[1::2], strict=True))
+
+
+def pack(entries: Iterable[bytes]) -> bytes:
+    """The value of the footer key, from each batch's `Layout.entry`."""
+    return base64.b64encode(zlib.compress(b"".join(entries), 1))
+
+
+class Layout:
+    """The fields of one schema. Get it from `layout_of`."""
+
+    def __init__(self, head: bytes) -> None:
+        self._schema = pa.ipc.read_schema(pa.py_buffer(head))
+        walked = list(walk(self._schema))
+        self.paths = [path for path, _ in walked]
+        self.named = {name_of(path): field.with_name(name_of(path)) for path, field in walked}
+        self.column_of = list(accumulate((len(path) == 1 for path in self.paths[1:]), initial=0))
+        own = [pa.struct([]) if pa.types.is_struct(field.type) else field.type for _, field in walked]
+        self._first_nodes = tuple(accumulate(map(_nodes_of, own), initial=0))
+        self._first_buffers = tuple(accumulate(map(codec.buffers_of, own), initial=0))
+        self.has_structs = len(walked) > len(self._schema)
+        self._crcs = struct.Struct(f"<{len(walked) * self.has_structs}I")  # otherwise the head has them
+        self._stream_head = functools.lru_cache(maxsize=8)(self._make_stream_head)
+
+    def ranges(self, head: bytes, body_length: int) -> list[Range]:
+        """Each field's bytes in the body."""
+        return codec.column_ranges(head, body_length, self._first_buffers)
+
+    def entry(self, head: bytes, body: pa.Buffer) -> bytes:
+        """What the footer keeps of a batch: its head, and the checksums of its fields."""
+        ranges = self.ranges(head, len(body)) if self.has_structs else ()
+        return head + self._crcs.pack(*(codec.crc32c(body[start:end]) for start, end in ranges))
+
+    def unpack(self, text: bytes, head_lengths: Iterable[int]) -> list[bytes]:
+        """The inverse of `pack`. Gives no entries if the value is not recognised."""
+        edges = list(accumulate((length + self._crcs.size for length in head_lengths), initial=0))
+        try:
+            data = zlib.decompressobj().decompress(base64.b64decode(text), edges[-1] + 1)
+        except (ValueError, zlib.error):
+            return []
+        return [data[start:end] for start, end in pairwise(edges)] if len(data) == edges[-1] else []
+
+    def crcs(self, entry: bytes) -> tuple[int, ...]:
+        return self._crcs.unpack_from(entry, len(entry) - self._crcs.size)
+
+    def decode(self, head: bytes, columns: Columns, data: Sequence[pa.Buffer]) -> pa.RecordBatch:
+        """Decode some fields from their bytes. pyarrow cannot select nested ones, so this builds a shorter message."""
+        nodes = [node for i in columns for node in range(*self._first_nodes[i : i + 2])]
+        buffers = [range(*self._first_buffers[i : i + 2]) for i in columns]
+        parts = [self._stream_head(columns), flatbuffers.selected(head, nodes, buffers, list(map(len, data))), *data]
+        stream = pa.allocate_buffer(sum(map(len, parts)))
+        pa.FixedSizeBufferWriter(stream).writelines(parts)
+        return pa.ipc.open_stream(stream, options=pa.ipc.IpcReadOptions(use_threads=False)).read_next_batch()
+
+    def _make_stream_head(self, columns: Columns) -> bytes:
+        chosen, numbers = set(columns), count()
+
+        def kept(fields: Iterable[pa.Field]) -> Iterator[pa.Field]:
+            for field in fields:
+                number = next(numbers)
+                kind = pa.struct(list(kept(field.type))) if pa.types.is_struct(field.type) else field.type
+                if number in chosen:
+                    yield field.with_type(kind)
+
+        return codec.stream_head(pa.schema(list(kept(self._schema))))
+
+
+_layouts = functools.lru_cache(maxsize=256)(Layout)
+
+
+def layout_of(schema: pa.Schema) -> Layout:
+    return _layouts(codec.stream_head(schema))
+
+
+def _nodes_of(kind: pa.DataType) -> int:
+    return 1 + sum(_nodes_of(kind.field(i).type) for i in range(kind.num_fields))

@@ -1,0 +1,90 @@
+"""Keeps the next rows of large compressed batches, so that small consecutive reads do not each decode a whole batch."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections import OrderedDict
+from collections.abc import Hashable, Iterator
+from typing import NamedTuple
+
+import pyarrow as pa
+
+from jjq.format.layout import Columns
+from jjq.format.sealed import BATCH_BYTES, SealedReader
+
+_IDLE_S = 30.0  # after which a piece no longer takes a share of the budget
+
+
+class _Piece(NamedTuple):
+    log: Hashable
+    file: str
+    columns: Columns | None
+    start: int
+    end: int
+    bytes: int
+
+
+class LargeBatches:
+    """Holds a piece of a batch for each reader. More readers get smaller pieces instead of evicting each other.
+
+    Thread-safe.
+    """
+
+    def __init__(self, budget_bytes: int) -> None:
+        self._budget, self._mutex = budget_bytes, threading.Lock()
+        self._pieces: OrderedDict[_Piece, tuple[pa.RecordBatch, float]] = OrderedDict()  # least recently used first
+        self.bytes = 0
+
+    def rows(
+        self, file: SealedReader, number: int, columns: Columns | None, start: int, log: Hashable = None, parts: int = 1
+    ) -> Iterator[tuple[int, pa.RecordBatch]]:
+        """Yield pieces that cover a batch from the offset `start` on, with their first offsets.
+
+        A consumer names its partition as `log`, and can trade time for memory by keeping only one of several `parts`.
+        All other readers share one piece.
+        """
+        first, end = file.offsets_of(number)
+        whole = None
+        while start < end:
+            if (found := self._find(file.segment.uuid, columns, start)) is None:
+                whole = file.batch(number, columns) if whole is None else whole
+                size = whole.get_total_buffer_size()
+                share = self._budget // (len(self._pieces) + 2)  # leaves space for a reader that has no piece yet
+                room = max(BATCH_BYTES, min(size // parts, share))
+                found = first, whole
+                if room < size and log is not None:  # a copy, because a slice would hold all of the batch
+                    found = start, pa.concat_batches([whole.slice(start - first, len(whole) * room // size + 1)])
+                at, rows = found
+                piece = _Piece(log, file.segment.uuid, columns, at, at + len(rows), rows.get_total_buffer_size())
+                self._keep(piece, rows)
+            yield found
+            start = found[0] + len(found[1])
+
+    def _find(self, file: str, columns: Columns | None, offset: int) -> tuple[int, pa.RecordBatch] | None:
+        with self._mutex:
+            for piece in self._pieces:
+                if piece.file == file and piece.columns == columns and piece.start <= offset < piece.end:
+                    rows, _ = self._pieces.pop(piece)
+                    self._pieces[piece] = rows, time.monotonic()
+                    return piece.start, rows
+        return None
+
+    def _keep(self, new: _Piece, rows: pa.RecordBatch) -> None:
+        with self._mutex:
+            now = time.monotonic()
+            for piece, (_, used) in list(self._pieces.items()):
+                adjoins = piece.start <= new.end and new.start <= piece.end and piece.columns == new.columns
+                if (piece.log == new.log and (adjoins or new.log is None)) or now - used > _IDLE_S:
+                    del self._pieces[piece]
+            self._pieces[new] = rows, now
+            self.bytes = sum(piece.bytes for piece in self._pieces)
+            while self.bytes > self._budget:
+                self.bytes -= self._pieces.popitem(last=False)[0].bytes
+
+    def forget(self, files: set[str] | None = None) -> None:
+        """Drop the pieces of some files, or of all."""
+        with self._mutex:
+            for piece in [each for each in self._pieces if files is None or each.file in files]:
+                del self._pieces[piece]
+                self.bytes -= piece.bytes

@@ -21,6 +21,7 @@ from crc32c import crc32c as crc32c
 
 from jjq.base.checks import counted
 from jjq.format import flatbuffers
+from jjq.format.clipping import clipped
 from jjq.format.shifted_arrays import normalised
 
 FIELD_KEY = b"jjq"
@@ -108,7 +109,7 @@ def encode(
     options: pa.ipc.IpcWriteOptions = _UNCOMPRESSED,
 ) -> Encoded:
     """A batch as an IPC message with room for its field."""
-    schema, batch = batch.schema, tight(batch)
+    schema, batch = batch.schema, clipped(tight(batch))
     start = schema.serialize().size
     # Allocate up front, because a growing stream would copy a large batch several times.
     size = pa.ipc.get_record_batch_size(batch)

@@ -97,11 +97,12 @@ class VerifyReport:
 class MaintenanceReport:
     """The work done by one maintenance run. Sizes are in bytes.
 
-    `busy` means that another process was running maintenance, so nothing was done. `reaped` counts deleted ephemeral
-    topics and `objects` counts removed big objects. `waiting` names the consumers that delay retention. `errors`
-    lists failed steps; the other steps still ran. `kept` lists unrecognised files left in the directories of deleted
-    topics. `archived`, `evicted` and `cold_deleted` count files that were uploaded to the cold store, lost their local
-    copy, and were deleted from the cold store. `snapshots` counts the snapshots of tables that were written.
+    `busy` means that work was left to another process: all of it in a directory, and only the part that the other
+    process had claimed in a shared store. `reaped` counts deleted ephemeral topics and `objects` counts removed big
+    objects. `waiting` names the consumers that delay retention. `errors` lists failed steps; the other steps still ran.
+    `kept` lists unrecognised files left in the directories of deleted topics. `archived`, `evicted` and `cold_deleted`
+    count files that were uploaded to the cold store, lost their local copy, and were deleted from the cold store.
+    `snapshots` counts the snapshots of tables that were written.
     """
 
     busy: bool = False

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import re
+
 import click
 
+from jjq.base.clock import parse_duration
 from jjq.cli import arguments, output
 from jjq.cli.exits import DAMAGE, ERROR, OK
 from jjq.cli.invocation import Invocation
@@ -73,11 +76,20 @@ def repair(cli: Invocation) -> int:
     return DAMAGE if report.lost or report.gone else OK
 
 
-@click.command(cls=Command, examples=["jjq maintain --store /srv/jjq"])
-def maintain(cli: Invocation) -> int:
+def _grace_us(text: str) -> int | None:
+    return 0 if re.fullmatch(r"0 ?s?", text) else parse_duration(text, "the grace period")
+
+
+@click.command(cls=Command, examples=["jjq maintain --store /srv/jjq", "jjq maintain --grace 0"])
+@option(
+    "--grace DURATION",
+    "Delete files that have been obsolete for this long, such as 5min or 0, even if a backup of the catalog needs them.",
+    _grace_us,
+)
+def maintain(cli: Invocation, grace: int | None) -> int:
     """Roll, compact and archive segments, apply retention and clean up."""
     with cli.open() as store, progress_bar("maintain", quiet=cli.json) as progress:
-        report = store.maintain(progress)
+        report = store.maintain(progress, grace_us=grace)
     work = [
         (f"{count(report.rolled, 'segment')} rolled", report.rolled),
         (f"{count(report.compacted, 'segment')} compacted into {report.compacted_into:,}", report.compacted),
@@ -95,12 +107,14 @@ def maintain(cli: Invocation) -> int:
         (f"{count(report.objects, 'object')} removed", report.objects),
         (f"{count(report.reaped, 'ephemeral topic')} deleted", report.reaped),
     ]
+    done = "; ".join(text for text, number in work if number)
+    if report.busy:
+        done = f"another process is maintaining this store; {done or 'nothing was done'}"
     lines = [
-        "; ".join(text for text, number in work if number) or "nothing was due",
+        done or "nothing was due",
         *(f"retention of {each}" for each in report.waiting),
         *(f"failed: {error}" for error in report.errors),
         *(f"left alone: {path}" for path in report.kept),
     ]
-    busy = "another process is maintaining this store; nothing was done"
-    cli.show(report.to_dict(), busy if report.busy else "\n".join(map(output.plain, lines)))
+    cli.show(report.to_dict(), "\n".join(map(output.plain, lines)))
     return ERROR if report.errors else OK

@@ -17,12 +17,12 @@ import struct
 import time
 import uuid
 import weakref
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from pathlib import Path
 
 from jjq.base.patterns import glob
 from jjq.errors import TopicDeleted
-from jjq.storage.coordinator import Subscription, TopicPartition
+from jjq.storage.coordinator import Duty, Subscription, TopicPartition
 from jjq.system import files
 from jjq.system.liveness import LivenessLock, is_locked
 from jjq.system.notification import Listener
@@ -137,6 +137,8 @@ class LocalCoordinator:
     `partition_files` names the files that an append to a partition writes, or None if they cannot be watched.
     """
 
+    shares_maintenance = False
+
     def __init__(
         self, root: Path, check_store: Callable[[], None], partition_files: Callable[[str, str, int], list[Path] | None]
     ) -> None:
@@ -168,6 +170,9 @@ class LocalCoordinator:
 
     def maintenance_lock(self) -> contextlib.AbstractContextManager[bool]:
         return self._locked(self._root / "maintenance.lock", shared=False)
+
+    def claim(self, duty: Duty, names: Collection[str]) -> contextlib.AbstractContextManager[set[str]]:
+        return contextlib.nullcontext(set(names))
 
     def objects_lock(self, *, shared: bool) -> contextlib.AbstractContextManager[bool]:
         return self._locked(self._root / "objects.lock", shared=shared)

@@ -43,6 +43,9 @@ class DirectoryHousekeeping:
         self._grace_us = GRACE_US if run.grace_us is None else run.grace_us
         self._saved_topics: set[str] = set()
 
+    def backlog(self) -> float:
+        return 0
+
     def to_roll(self, topics: Sequence[TopicRow]) -> Sequence[TopicRow]:
         """Only an active file knows its age."""
         return topics

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import time
 import uuid
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 
 from jjq.base.patterns import glob
 from jjq.catalog.rows import Statements
@@ -13,7 +13,7 @@ from jjq.errors import JjqError
 from jjq.postgres.driver import PostgresDriver
 from jjq.postgres.heartbeats import Heartbeat, Heartbeats
 from jjq.postgres.notifications import DatabaseListener, Notifications
-from jjq.storage.coordinator import Subscription, TopicPartition
+from jjq.storage.coordinator import Duty, Subscription, TopicPartition
 
 
 class _Registration:
@@ -60,6 +60,8 @@ class _Hold:
 class PostgresCoordinator:
     """Implements `Coordinator`. A stalled process loses its locks, so the catalog checks each write that needs one."""
 
+    shares_maintenance = True
+
     def __init__(self, driver: PostgresDriver) -> None:
         self._driver = driver
         self.heartbeats, self.notifications = Heartbeats(driver), Notifications(driver)
@@ -79,8 +81,13 @@ class PostgresCoordinator:
     def notify_topic_list(self) -> None:
         self.notifications.announce("topics")
 
-    def maintenance_lock(self) -> contextlib.AbstractContextManager[bool]:
-        return self._locked("maintenance")
+    @contextlib.contextmanager
+    def maintenance_lock(self) -> Iterator[bool]:
+        with self.claim("cleanup", ["store"]) as held:
+            yield bool(held)
+
+    def claim(self, duty: Duty, names: Collection[str]) -> contextlib.AbstractContextManager[set[str]]:
+        return self.heartbeats.claim(f"maintenance {duty}", names)
 
     @contextlib.contextmanager
     def _locked(self, scope: str) -> Iterator[bool]:

@@ -13,9 +13,9 @@ from jjq.errors import ObjectStoreUnavailable
 from jjq.model import TopicRow
 from jjq.postgres.driver import PostgresDriver
 from jjq.postgres.tails import Tails
+from jjq.storage.upkeep import URGENT_BACKLOG
 
 MAX_ACTIVE_BYTES = 8 << 20  # bounds the database's size, and the result of one read
-_WRITER_SHARE = 16  # above this fraction of the backlog limit, a writer compacts
 
 
 class Definition(NamedTuple):
@@ -76,7 +76,7 @@ class Backlog:
 
     def make_room(self) -> None:
         """Runs before a write. Raises ObjectStoreUnavailable if the backlog stays above its limit."""
-        if self.may_have_grown and self.size() > (self.limit if self.is_scheduled() else self.limit // _WRITER_SHARE):
+        if self.may_have_grown and self.size() > (self.limit if self.is_scheduled() else self.limit * URGENT_BACKLOG):
             errors = self.maintain()
             if (backlog := self.size()) > self.limit:
                 raise ObjectStoreUnavailable(

@@ -14,7 +14,7 @@ import threading
 import time
 import uuid
 import weakref
-from collections.abc import Sequence
+from collections.abc import Collection, Iterator, Sequence
 from typing import Any, NamedTuple
 
 from jjq.base.checks import live_members
@@ -30,6 +30,12 @@ class _Row(NamedTuple):
     member: str
     holder: str
     body: str
+
+
+# Up to version 0.6.0, one lock covers all maintenance. Claims in these scopes hold that lock jointly, which keeps those
+# versions out. Compaction can run beside them, because its swap checks its inputs.
+_JOINT_SCOPES = ["maintenance table", "maintenance cleanup"]
+_JOINT_LOCK = _Row("maintenance", "", "joint", "null")
 
 
 class Heartbeat:
@@ -79,6 +85,26 @@ class Heartbeats:
         with self._mutex:
             return None if self.lock_holder(scope) else self._begin(scope, "", None)
 
+    @contextlib.contextmanager
+    def claim(self, scope: str, members: Collection[str]) -> Iterator[set[str]]:
+        """Locks those members of a scope that are free, in one statement, and yields them."""
+        rows: list[_Row] = []
+        try:
+            with self._mutex:
+                self.flush()
+                own = {row.member for row in self._rows.copy().values() if row.scope == scope}
+                wanted = [_Row(scope, member, os.urandom(16).hex(), "null") for member in set(members) - own]
+                holders = self._write(wanted) if wanted else set()
+                rows = [row for row in wanted if row.holder in holders]
+                self._keep_alive_locked(rows)
+            is_refused = scope in _JOINT_SCOPES and _JOINT_LOCK.holder not in holders
+            yield set() if is_refused else {row.member for row in rows}
+        finally:
+            with self._mutex, contextlib.suppress(JjqError):  # after a failure, the rows expire instead
+                for row in rows:
+                    self.end(row.holder)
+                self.flush()
+
     def lock_holder(self, scope: str) -> str | None:
         """The ID under which this process took a lock. After a long pause, another process may have taken it over."""
         return next((row.holder for row in self._rows.copy().values() if row[:2] == (scope, "")), None)
@@ -95,11 +121,14 @@ class Heartbeats:
             self.flush()
             if not self._write([row]):
                 return None
-            self._rows[row.holder] = row
-            if not self._running:
-                threading.Thread(target=self._run, name="jjq-heartbeat", daemon=True).start()
-                self._running = True
+            self._keep_alive_locked([row])
         return heartbeat
+
+    def _keep_alive_locked(self, rows: Sequence[_Row]) -> None:
+        self._rows.update({row.holder: row for row in rows})
+        if rows and not self._running:
+            threading.Thread(target=self._run, name="jjq-heartbeat", daemon=True).start()
+            self._running = True
 
     def update(self, holder: str, body: object) -> None:
         with self._mutex:
@@ -118,12 +147,16 @@ class Heartbeats:
         if self._ended:
             with self._mutex:
                 if ended := list(self._ended):
-                    self._driver.urgent_rows("drop_heartbeats", holders=ended)
+                    self._driver.urgent_rows("drop_heartbeats", holders=ended, joint_scopes=_JOINT_SCOPES)
                     self._ended.difference_update(ended)
 
-    def _write(self, rows: Sequence[_Row]) -> bool:
+    def _write(self, rows: Sequence[_Row]) -> set[str]:
+        """Adds or renews the rows that no other process has, and returns their holders."""
+        if any(row.scope in _JOINT_SCOPES for row in rows):
+            rows = [*rows, _JOINT_LOCK]
         columns = dict(zip(("scopes", "members", "holders", "bodies"), map(list, zip(*rows, strict=True)), strict=True))
-        return bool(self._driver.urgent_rows("beat", lifetime=int(LIFETIME_S * 1_000_000), **columns))
+        written = self._driver.urgent_rows("beat", lifetime=int(LIFETIME_S * 1_000_000), **columns)
+        return {holder for (holder,) in written}
 
     def _run(self) -> None:
         renewed = time.monotonic()

@@ -12,6 +12,7 @@ from jjq.catalog.rows import PartitionRow
 from jjq.config import TopicConfig
 from jjq.format.sequences import LIFETIME_US
 from jjq.model import ChannelRow, Segment, TopicRow
+from jjq.postgres.definitions import Backlog
 from jjq.postgres.driver import PostgresDriver, Row
 from jjq.postgres.statistics import survey
 from jjq.postgres.unpacking import Unpacker
@@ -39,6 +40,10 @@ class PostgresHousekeeping:
     def _rows(self, query: str, **values: object) -> list[Row]:
         self._driver.upgrade()
         return self._driver.retry(lambda: survey(self._driver, {query: values})[query])
+
+    def backlog(self) -> float:
+        backlog = Backlog(self._driver)
+        return backlog.size() / max(backlog.limit, 1)
 
     def to_roll(self, topics: Sequence[TopicRow]) -> Sequence[TopicRow]:
         due = {topic_id for (topic_id,) in self._driver.rows("topics_with_old_tails", now=self._now())}

@@ -30,7 +30,8 @@ PREFIX = "JJQ_"
 LOG_LEVELS = ("debug", "info", "warning", "error")
 # Environment variables read by other parts of jjq and by its tests.
 _NOT_SETTINGS = re.compile(
-    r"JJQ_(CONFIG|BROKER|TOKEN|TLS_CA|CLIENT_CERT|CLIENT_KEY|REGISTRY_(USER_INFO|TOKEN)|DEBUG|BENCH.*|TEST.*)"
+    r"JJQ_(CONFIG|BROKER|TOKEN|TLS_CA|CLIENT_CERT|CLIENT_KEY|REGISTRY_(USER_INFO|TOKEN)|"
+    r"DISK_CACHE_BYTES|DEBUG|BENCH.*|TEST.*)"
 )
 # Variables that Kubernetes sets for a service named jjq. Its JJQ_PORT is a URL, so JJQ_PORT=8080 is still an error.
 _SERVICE_LINK = re.compile(

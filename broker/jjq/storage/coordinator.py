@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import AbstractContextManager
-from typing import NamedTuple, Protocol
+from typing import Literal, NamedTuple, Protocol
 
 from jjq.system.notification import Listener
 
 TopicPartition = tuple[str, str, int]  # topic ID, topic name, partition
+# "seal" and "merge" are claimed by partition, "table" and "rewrite" by topic, and "cleanup" for the whole store.
+Duty = Literal["seal", "merge", "table", "rewrite", "cleanup"]
 
 
 class Lock(Protocol):
@@ -61,6 +63,8 @@ class Coordinator(Protocol):
     Notifications only reduce latency: a waiting caller always rechecks the store's state itself.
     """
 
+    shares_maintenance: bool  # whether several processes maintain the store at once; see `claim`
+
     def listener(
         self, partitions: Callable[[], Iterable[TopicPartition]], channel: int | None, topic_list: bool
     ) -> Listener:
@@ -76,7 +80,16 @@ class Coordinator(Protocol):
         """Announces that a topic was created or deleted."""
 
     def maintenance_lock(self) -> AbstractContextManager[bool]:
-        """Tries to become the only process that runs maintenance. Yields whether it succeeded."""
+        """Tries to become the only process that expires and cleans up. Yields whether it succeeded.
+
+        Without `shares_maintenance`, this lock covers all maintenance.
+        """
+
+    def claim(self, duty: Duty, names: Collection[str]) -> AbstractContextManager[set[str]]:
+        """Claims a duty for the named topics or partitions without waiting. Yields the names that were free.
+
+        Without `shares_maintenance`, the caller holds the maintenance lock, and so gets every name.
+        """
 
     def objects_lock(self, *, shared: bool) -> AbstractContextManager[bool]:
         """Uploads wait for this lock and share it. Cleanup tries to take it exclusively. Yields whether it is held."""

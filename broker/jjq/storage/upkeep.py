@@ -16,6 +16,7 @@ from jjq.model import ChannelRow, Segment, TopicRow
 from jjq.reports import MaintenanceReport, Progress
 
 FAN_IN = 8  # how many small sealed neighbours are worth merging
+URGENT_BACKLOG = 1 / 16  # above this fraction of its limit, the backlog does not wait for the next run
 _MOST_PERIODS = 1000
 STAGED_US = 7 * 86_400_000_000  # how long a staged file waits for its commit
 Batches = Iterator[tuple[int, pa.RecordBatch]]  # verified batches with their base offsets
@@ -111,12 +112,15 @@ class MaintenanceRun(NamedTuple):
 
 
 class Housekeeping(Protocol):
-    """The backend's part of one maintenance run. The caller holds the maintenance lock.
+    """The backend's part of one maintenance run. The caller holds the maintenance lock while it removes files.
 
     The first methods say what is due. Except for `expired`, they may name more than that if checking it is cheap.
     """
 
     writes_to_bucket: bool  # whether each compaction output costs requests
+
+    def backlog(self) -> float:
+        """The size of the rolled segments, as a fraction of the limit at which writes are refused, if there is one."""
 
     def to_roll(self, topics: Sequence[TopicRow]) -> Sequence[TopicRow]:
         """The topics with an active segment that is past its age."""

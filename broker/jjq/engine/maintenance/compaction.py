@@ -17,6 +17,7 @@ from jjq.model import Segment
 from jjq.storage.upkeep import FAN_IN, merge_period_us
 
 MAX_INPUTS = 512  # limits the swap transaction, which blocks other catalog writers
+_SMALL_ROLLED_BYTES = 1 << 20  # a larger segment leaves the database without waiting for a merge
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,6 +34,10 @@ class Run:
     @property
     def bytes(self) -> int:
         return sum(each.length for each in self.inputs)
+
+    @property
+    def is_merge(self) -> bool:
+        return any(each.kind == "arrow" for each in self.inputs)
 
 
 def plan_partition(
@@ -96,7 +101,7 @@ def plan(
 def plan_fewest_files(
     segments: Sequence[Segment], segment_bytes: int, skip: frozenset[str], *, ended: bool = False
 ) -> list[Run]:
-    """Like `plan`, but merges rolled segments directly with their small sealed neighbours where there are enough.
+    """Like `plan`, but merges small rolled segments directly with their small sealed neighbours where there are enough.
 
     Every committed file closes the active segment, so a mix of files and pushes leaves many tiny rolled ones.
     """
@@ -106,7 +111,12 @@ def plan_fewest_files(
         replace(run, inputs=tuple(originals[each.uuid] for each in run.inputs))
         for run in plan(as_sealed, segment_bytes, skip, ended=ended)
     ]
-    mixed = [run for run in merges if len({each.kind for each in run.inputs}) > 1]
+    mixed = [
+        run
+        for run in merges
+        if len({each.kind for each in run.inputs}) > 1
+        and all(each.kind == "arrow" or each.length < _SMALL_ROLLED_BYTES for each in run.inputs)
+    ]
     skip = skip.union(each.uuid for run in mixed for each in run.inputs)
     return mixed + plan(segments, segment_bytes, skip, ended=ended)
 

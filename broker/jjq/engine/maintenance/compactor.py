@@ -1,7 +1,7 @@
 """Carries out compaction for a set of partitions.
 
 One thread rewrites and swaps. Around it, inputs in object storage are fetched ahead, and outputs are uploaded together,
-both across partitions.
+both across partitions. In a shared store, it claims a few partitions at a time, and leaves the rest to other processes.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import pyarrow as pa
 from jjq.catalog.garbage import segment_keys
 from jjq.catalog.rows import PartitionRow
 from jjq.config import TopicConfig
-from jjq.engine.maintenance import compaction
+from jjq.engine.maintenance import claims, compaction
 from jjq.errors import JjqError, ObjectStoreUnavailable, StoreClosed, TopicDeleted
 from jjq.format.sealed import SealedReader
 from jjq.format.stream import refuse_shifted
@@ -32,12 +32,17 @@ from jjq.storage.upkeep import Batches, Housekeeping, MaintenanceRun, PartitionS
 STEP_ERRORS = (JjqError, OSError, pa.ArrowException)
 _UPLOAD_BYTES = 128 << 20  # of outputs that wait in the temporary directory
 _UPLOAD_FILES = 256
+_CLAIM_BYTES = 64 << 20  # of the inputs that are claimed together
 
 
 class _Job(NamedTuple):
     row: PartitionRow
     files: PartitionSegments
     run: compaction.Run
+
+    @property
+    def name(self) -> str:
+        return claims.partition_name(self.row.topic_id, self.row.partition)
 
 
 class Compactor:
@@ -54,31 +59,56 @@ class Compactor:
         self._bucket_is_down = False
         self._written: list[tuple[_Job, SegmentWriter]] = []
 
-    def compact(self, topics: Mapping[str, TopicRow], rows: Sequence[PartitionRow]) -> list[PartitionRow]:
-        """Seals rolled segments and merges small ones. Returns the partitions that need nothing more.
+    def compact(
+        self, topics: Mapping[str, TopicRow], rows: Sequence[PartitionRow], *, merge: bool = True
+    ) -> list[PartitionRow]:
+        """Seals rolled segments and, with `merge`, merges small ones. Returns the partitions that need nothing more.
 
         Segments beyond the rows' ends are left for the next run, so that a busy writer cannot prolong this one.
         """
-        jobs = self._plan(topics, rows)
+        jobs = self._plan(topics, rows, merge)
         self._meter.total += sum(job.run.bytes for job in jobs)
         while jobs and not self._is_stopped():
-            self._run(jobs)
-            jobs = self._plan(topics, list(dict.fromkeys(job.row for job in jobs)))
+            if self._context.coordinator.shares_maintenance:
+                self._share(jobs)
+            else:
+                self._run(jobs)
+            jobs = self._plan(topics, list(dict.fromkeys(job.row for job in jobs)), merge)
         return [] if self._is_stopped() or self._bucket_is_down else [row for row in rows if row not in self._failed]
 
     def _is_stopped(self) -> bool:
         return self._stop is not None and self._stop.is_set()
 
-    def _plan(self, topics: Mapping[str, TopicRow], rows: Sequence[PartitionRow]) -> list[_Job]:
+    def _plan(self, topics: Mapping[str, TopicRow], rows: Sequence[PartitionRow], merge: bool) -> list[_Job]:
         configs = {each: TopicConfig.from_dict(topics[each].config) for each in {row.topic_id for row in rows}}
         fewest_files = self._housekeeping.writes_to_bucket
         partitions, jobs = [(row, configs[row.topic_id]) for row in rows], []
         for row, segments, skipped in self._housekeeping.compactable(partitions, bucket_is_down=self._bucket_is_down):
+            if not merge:
+                skipped.update(each.uuid for each in segments if each.kind == "arrow")
             config, skip = configs[row.topic_id], frozenset(self._skipped | skipped)
             if runs := compaction.plan_partition(segments, config, skip, fewest_files=fewest_files):
                 files = self._context.storage.segments(topics[row.topic_id], row.partition)
                 jobs += [_Job(row, files, run) for run in runs]
         return jobs
+
+    def _share(self, jobs: Sequence[_Job]) -> None:
+        """Runs the jobs that no other process has claimed or finished."""
+        coordinator, catalog = self._context.coordinator, self._context.catalog
+        for number, group in enumerate(_groups(jobs)):
+            if self._is_stopped() or self._bucket_is_down:
+                return
+            with coordinator.claim("merge" if group[0].run.is_merge else "seal", [job.name for job in group]) as held:
+                if taken := [job for job in group if job.name not in held]:
+                    self._report.busy = True
+                    self._postpone(taken)
+                own = [job for job in group if job.name in held]
+                # Only the first group has just been planned.
+                self._run([job for job in own if number == 0 or catalog.segment(job.run.inputs[0].uuid)])
+
+    def _postpone(self, jobs: Sequence[_Job]) -> None:
+        self._skipped.update(each.uuid for job in jobs for each in job.run.inputs)
+        self._failed.update(job.row for job in jobs)
 
     def _run(self, jobs: Sequence[_Job]) -> None:
         was_down = self._bucket_is_down
@@ -102,18 +132,17 @@ class Compactor:
         except StoreClosed:
             raise
         except STEP_ERRORS as error:
-            self._skipped.update(each.uuid for job in jobs for each in job.run.inputs)
-            self._failed.update(job.row for job in jobs)
+            self._postpone(jobs)
             self._bucket_is_down |= isinstance(error, ObjectStoreUnavailable)
             if not isinstance(error, TopicDeleted) and not self._were_dropped(jobs, error):
                 self._report.errors.append(f"{jobs[0].files.topic.name} partition {jobs[0].row.partition}: {error}")
 
     def _were_dropped(self, jobs: Sequence[_Job], error: Exception) -> bool:
-        """Whether inputs are missing only because their topic was emptied or deleted after the plan."""
+        """Whether inputs are missing only because they were replaced or deleted after the plan."""
         if not isinstance(error.__cause__ or error, FileNotFoundError):
             return False
         with contextlib.suppress(JjqError):
-            return all(self._context.catalog.segment(job.run.inputs[-1].uuid) is None for job in jobs)
+            return all(any(self._context.catalog.segment(each.uuid) is None for each in job.run.inputs) for job in jobs)
         return False
 
     def _rewrite(self, job: _Job, ahead: _ReadAhead) -> None:
@@ -184,6 +213,20 @@ class Compactor:
         self._report.bytes_read += sum(each.length for each in inputs)
         self._report.bytes_written += sum(each.length for each in outputs)
         return True
+
+
+def _groups(jobs: Sequence[_Job]) -> Iterator[list[_Job]]:
+    """Divides jobs into those that are claimed together. Sealing comes first, and never shares a claim with a merge."""
+    for is_merge in (False, True):
+        group, size = list[_Job](), 0
+        for job in (job for job in jobs if job.run.is_merge == is_merge):
+            group.append(job)
+            size += job.run.bytes
+            if size >= _CLAIM_BYTES or len(group) == _UPLOAD_FILES:
+                yield group
+                group, size = [], 0
+        if group:
+            yield group
 
 
 _Opener = tuple[Segment, Callable[[], SealedReader]]

@@ -1,15 +1,17 @@
 """One maintenance run: rolling, retention, compaction, snapshots, archiving and garbage collection.
 
-Any process may run it, one at a time. No partition lock is held while segments are rewritten. Each step leaves the
-store consistent, so the process may die between any two of them.
+Any process may run it: one at a time in a directory, and several at once in a shared store, where each claims its work.
+No partition lock is held while segments are rewritten. Each step leaves the store consistent, so the process may die
+between any two of them.
 """
 
 from __future__ import annotations
 
 import contextlib
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 
+from jjq.base.activity import SNAPSHOTS
 from jjq.base.checks import check_int
 from jjq.catalog.rows import PartitionRow
 from jjq.config import GRACE_US, TopicConfig
@@ -21,10 +23,11 @@ from jjq.engine.maintenance.history import History
 from jjq.engine.maintenance.snapshots import Snapshots
 from jjq.engine.write import ephemeral, objects
 from jjq.errors import JjqError, StoreClosed, StoreError, TopicDeleted
-from jjq.model import TopicRow, is_hidden
+from jjq.model import TableSnapshot, TopicRow, is_hidden
 from jjq.reports import MaintenanceReport, Progress
 from jjq.storage.context import Context
-from jjq.storage.upkeep import Expired, MaintenanceRun
+from jjq.storage.coordinator import Duty
+from jjq.storage.upkeep import URGENT_BACKLOG, Expired, MaintenanceRun
 
 _EPHEMERAL_IDLE_US = 3_600_000_000  # an ephemeral topic without holders is deleted after this long
 _GARBAGE_BATCH = 1000  # garbage rows dropped per transaction
@@ -51,7 +54,10 @@ def maintain(
 
 
 class Maintenance:
-    """A context manager that holds the maintenance lock, or sets `report.busy` if another process has it."""
+    """A context manager that holds a directory's maintenance lock, or sets `report.busy` if another process has it.
+
+    In a shared store it holds nothing. A step then sets `report.busy` if it leaves work to another process.
+    """
 
     def __init__(
         self,
@@ -67,6 +73,7 @@ class Maintenance:
         self._now = context.now_us if now is None else lambda: now
         self._stop = stop or threading.Event()
         self.report = MaintenanceReport()
+        self.has_cleaned_up = False
         run = MaintenanceRun(
             self.report, progress, grace_us, self._now, stop, context.hot.release_files, self._active_bytes
         )
@@ -77,7 +84,8 @@ class Maintenance:
 
     def __enter__(self) -> Maintenance:
         self._catalog.check_not_replaced()  # never touch the files of a store that has replaced this one
-        self._lock = self._context.coordinator.maintenance_lock()
+        coordinator = self._context.coordinator
+        self._lock = contextlib.nullcontext(True) if coordinator.shares_maintenance else coordinator.maintenance_lock()
         try:
             self.report.busy = not self._lock.__enter__()
         except BaseException as error:  # a lock leaked by an interrupt would block maintenance in all processes
@@ -95,16 +103,43 @@ class Maintenance:
         partitions are not planned again.
         """
         topics = self._catalog.topics()
-        if hidden := [topic for topic in topics if is_hidden(topic.name)]:
-            for topic in hidden:
-                self._try(topic.name, hidden_topics.reap, self._context, topic, self._now())
-            topics = self._catalog.topics()
-        valid = [topic for topic in topics if self._try(topic.name, TopicConfig.from_dict, topic.config)]
-        self._try("rolling", self._roll, valid)
-        self._try("retention", self.expire, *valid)
+        with self._claim("cleanup", "store") as held:
+            if held and (hidden := [topic for topic in topics if is_hidden(topic.name)]):
+                for topic in hidden:
+                    self._try(topic.name, hidden_topics.reap, self._context, topic, self._now())
+                topics = self._catalog.topics()
+            valid = self._valid(topics)
+            self._try("rolling", self._roll, valid)
+            if held:
+                self._try("retention", self.expire, *valid)
         self._try("history", self._drop_history, valid)
         self._try("compaction", self._compact_changed, valid, {} if seen is None else seen)
         self._try("snapshots", self._build_snapshots, valid, thorough)
+        with self._claim("cleanup", "store") as held:
+            if held:
+                self._clean_up(topics, thorough)
+                self.has_cleaned_up = True
+
+    def is_backlog_urgent(self) -> bool:
+        return self._housekeeping.backlog() > URGENT_BACKLOG
+
+    def seal(self) -> None:
+        """Only rolls and seals segments. That moves records from the database to the bucket, and downloads nothing."""
+        topics = {topic.id: topic for topic in self._valid(self._catalog.topics())}
+        self._try("rolling", self._roll, list(topics.values()))
+        rows = [row for _, row in self._catalog.partitions_by_topic() if row.topic_id in topics]
+        self._try("compaction", lambda: self._compactor.compact(topics, rows, merge=False))
+
+    def _valid(self, topics: list[TopicRow]) -> list[TopicRow]:
+        return [topic for topic in topics if self._try(topic.name, TopicConfig.from_dict, topic.config)]
+
+    @contextlib.contextmanager
+    def _claim(self, duty: Duty, name: str) -> Iterator[bool]:
+        with self._context.coordinator.claim(duty, [name]) as held:
+            self.report.busy |= not held
+            yield bool(held)
+
+    def _clean_up(self, topics: list[TopicRow], thorough: bool) -> None:
         for topic in topics:
             self._try(topic.name, self._housekeeping.save_topic, topic)
         if thorough:
@@ -154,7 +189,8 @@ class Maintenance:
             return False
 
     def _due(self) -> int:
-        return self._context.now_us() + max(0, self._grace_us)
+        """`_collect_garbage` allows for a shorter period than the default, so it must not be subtracted here too."""
+        return self._context.now_us() + (max(GRACE_US, self._grace_us) if self._grace_us > 0 else 0)
 
     # Retention
 
@@ -202,14 +238,34 @@ class Maintenance:
 
     def _drop_history(self, topics: list[TopicRow]) -> None:
         for topic, expired, floors in self._history.due(topics):
-            self._try(topic.name, self._history.drop, topic, expired, floors)
+            self._build(self._history.drop, topic, expired, floors)
         for topic, bases in self._history.expired_deletes(topics):
-            self._try(topic.name, self._history.drop_deletes, topic, bases)
+            self._build(self._drop_deletes, topic, bases)
+
+    def _drop_deletes(self, topic: TopicRow, bases: list[TableSnapshot]) -> None:
+        current = {base.uuid for base in self._catalog.snapshots.bases(topic.id)}
+        self._history.drop_deletes(topic, [base for base in bases if base.uuid in current])
 
     def _build_snapshots(self, topics: list[TopicRow], thorough: bool) -> None:
         self._snapshots.drop_unusable(topics, thorough=thorough)
-        for topic, parts in self._snapshots.due_caches(topics):
-            self._try(topic.name, self._snapshots.build_caches, topic, parts)
+        for topic, _ in self._snapshots.due_caches(topics):
+            self._build(self._build_caches, topic)
+
+    def _build_caches(self, topic: TopicRow) -> None:
+        for _, parts in self._snapshots.due_caches([topic]):  # another process may have built them before the claim
+            self._snapshots.build_caches(topic, parts)
+
+    def _build(self, step: Callable[..., object], topic: TopicRow, *arguments: object) -> None:
+        """Runs a step that writes a topic's snapshots. A cache must not be built while the base below it moves."""
+        report = self.report
+        count, size, errors = report.snapshots, report.snapshot_bytes, len(report.errors)
+        with self._claim("table", topic.id) as held:
+            if held:
+                with SNAPSHOTS.timed():
+                    self._try(topic.name, step, topic, *arguments)
+        SNAPSHOTS.add(
+            count=report.snapshots - count, bytes=report.snapshot_bytes - size, errors=len(report.errors) - errors
+        )
 
     # Compaction
 

@@ -1,4 +1,4 @@
-"""Runs a store's maintenance periodically in a background thread."""
+"""Runs a store's maintenance periodically in background threads."""
 
 from __future__ import annotations
 
@@ -6,11 +6,13 @@ import json
 import logging
 import os
 import threading
+import time
 import weakref
+from collections.abc import Callable
 from typing import Any
 
 from jjq.base.clock import host
-from jjq.engine.maintenance.run import Maintenance
+from jjq.engine.maintenance.run import Maintenance, maintain
 from jjq.errors import JjqError
 from jjq.storage.context import Context
 
@@ -19,6 +21,7 @@ log = logging.getLogger("jjq.maintenance")
 LAST_RUN = "maintenance"  # key in the catalog's meta table
 INTERVAL_S = 10.0
 _THOROUGH_US = 3_600_000_000  # interval between runs that scan every file
+_UNATTENDED_US = 600_000_000  # without a background run for this long, writers do all maintenance
 
 
 class MaintenanceScheduler:
@@ -26,14 +29,28 @@ class MaintenanceScheduler:
 
     Across all processes, one run starts about every `INTERVAL_S`. Most runs check only changed partitions, and one
     per hour scans every file. The result of the latest run is saved in the catalog.
+
+    In a shared store, a second thread moves records to the bucket whenever they cannot wait for the next run.
     """
 
     def __init__(self, context: Context) -> None:
         self._context = weakref.ref(context)  # lets an unclosed store be garbage collected
         self._stopped = threading.Event()
         self._seen: dict[tuple[str, int], object] = {}
-        self._thread = threading.Thread(target=self._run, name="jjq-maintenance", daemon=True)
-        self._thread.start()
+        self._run_began: float | None = None  # while a run is in progress
+        self._threads: list[threading.Thread] = []
+        try:
+            self._start("jjq-maintenance", self._maintain)
+            if context.coordinator.shares_maintenance:
+                self._start("jjq-sealing", self._seal)
+        except RuntimeError:
+            self.stop()
+            raise
+
+    def _start(self, name: str, step: Callable[[Context], None]) -> None:
+        thread = threading.Thread(target=self._repeat, args=(step,), name=name, daemon=True)
+        thread.start()
+        self._threads.append(thread)
 
     @classmethod
     def begun(cls, context: Context) -> MaintenanceScheduler | None:
@@ -44,17 +61,36 @@ class MaintenanceScheduler:
             log.warning("cannot start background maintenance of %s: %s", context.location, error)
             return None
 
-    def _run(self) -> None:
+    def _repeat(self, step: Callable[[Context], None]) -> None:
         while not self._stopped.wait(INTERVAL_S):
             context = self._context()
             if context is None:
                 return
             try:
-                context.release_deleted()
-                self.turn(context)
+                step(context)
             except (JjqError, OSError) as error:
                 log.debug("maintenance of %s was postponed: %s", context.location, error)
             del context
+
+    def _maintain(self, context: Context) -> None:
+        context.release_deleted()
+        self._run_began = time.monotonic()
+        try:
+            self.turn(context)
+        finally:
+            self._run_began = None
+
+    def _seal(self, context: Context) -> None:
+        """Seals if this process is in a long run, and for as long as the backlog is large."""
+        is_late = (began := self._run_began) is not None and time.monotonic() - began > INTERVAL_S / 2
+        while not self._stopped.is_set():
+            with Maintenance(context, stop=self._stopped) as work:
+                if is_late or work.is_backlog_urgent():
+                    work.seal()
+            _log_errors(context, work)
+            if not work.report.compacted:
+                return
+            is_late = False
 
     def turn(self, context: Context) -> bool:
         """Runs maintenance if it is due. Returns whether it ran."""
@@ -72,23 +108,56 @@ class MaintenanceScheduler:
                 return False
             work.run(thorough=thorough, seen=self._seen)
             report = {name: value for name, value in work.report.to_dict().items() if value}
+        _log_errors(context, work)
+        if not work.has_cleaned_up:
+            return True  # the process that cleans up saves its run; if it is stuck, the age of the last run shows that
+        ended = context.now_us()
+        # In a shared store, runs that began later may have finished already.
+        latest = last_run(context) or {}
+        at, thorough_at = (int(latest.get(name, 0)) for name in ("at", "thorough_at"))
         note = {
-            "at": now,
-            "thorough_at": now if thorough else last.get("thorough_at", 0),
-            "took_us": context.now_us() - now,
+            "at": at if now < at <= ended else now,
+            "thorough_at": now if thorough else thorough_at,
+            "took_us": ended - now,
             "host": host(),
             "pid": os.getpid(),
             "did": report,
         }
         context.catalog.set_meta(LAST_RUN, json.dumps(note), durable=False)
-        for error in work.report.errors:
-            log.warning("maintenance of %s: %s", context.location, error)
         return True
+
+    def is_alive(self) -> bool:
+        return all(thread.is_alive() for thread in self._threads)
 
     def stop(self) -> None:
         self._stopped.set()
-        if self._thread is not threading.current_thread():
-            self._thread.join()
+        for thread in self._threads:
+            if thread is not threading.current_thread():
+                thread.join()
+
+
+def _log_errors(context: Context, work: Maintenance) -> None:
+    for error in work.report.errors:
+        log.warning("maintenance of %s: %s", context.location, error)
+
+
+def is_attended(context: Context) -> bool:
+    """Whether this process runs background maintenance, or is a broker that leaves it to others."""
+    return context.scheduler is not None or context.is_live
+
+
+def reduce_backlog(context: Context) -> list[str]:
+    """Moves records to the bucket for a waiting writer, and returns the errors.
+
+    If no process maintains the store, the writer also does the rest of maintenance.
+    """
+    if not is_attended(context) and context.now_us() - (last_run(context) or {}).get("at", 0) > _UNATTENDED_US:
+        report = maintain(context)
+        if report.errors or not report.busy:
+            return report.errors
+    with Maintenance(context) as work:
+        work.seal()
+    return work.report.errors
 
 
 def last_run(context: Context) -> dict[str, Any] | None:

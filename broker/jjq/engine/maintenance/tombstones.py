@@ -44,7 +44,10 @@ class _Ages(NamedTuple):
 
 
 class Tombstones:
-    """The ages of the deletes in the bases of a store. The caller holds the maintenance lock."""
+    """The ages of the deletes in the bases of a store.
+
+    If two processes save at once, the earlier ages of one of them return, which only keeps its deletes for longer.
+    """
 
     def __init__(self, context: Context) -> None:
         self._catalog = context.catalog
@@ -52,6 +55,9 @@ class Tombstones:
     @functools.cached_property
     def _ages(self) -> dict[tuple[str, int], _Ages]:
         """By topic ID and partition."""
+        return self._load()
+
+    def _load(self) -> dict[tuple[str, int], _Ages]:
         return {(t, p): _Ages(*rest) for t, p, *rest in json.loads(self._catalog.meta(_KEY) or "[]")}
 
     def update(self, topics: Sequence[TopicRow], now: Callable[[], int]) -> list[TableSnapshot]:
@@ -69,7 +75,7 @@ class Tombstones:
                 ages = self._ages[key] = stored.get(key, _Ages()).at(at, retention_us, base)
                 due += [base] if ages.removed < ages.expired else []
         if self._ages != stored:
-            self._save()
+            self._save(self._ages)
         return due
 
     def kept_from(self, topic: TopicRow) -> Mapping[int, int] | None:
@@ -90,12 +96,14 @@ class Tombstones:
         return False
 
     def note_removal(self, bases: Sequence[TableSnapshot]) -> None:
-        for key in ((each.topic_id, each.partition) for each in bases):
-            self._ages[key] = self._ages[key]._replace(removed=self._ages[key].expired)
-        self._save()
+        removed = {key: self._ages[key].expired for key in ((each.topic_id, each.partition) for each in bases)}
+        stored = self._load()  # other processes may have saved during the build
+        for key in removed.keys() & stored.keys():
+            stored[key] = stored[key]._replace(removed=removed[key])
+        self._save(stored)
 
-    def _save(self) -> None:
-        self._catalog.set_meta(_KEY, json.dumps([(*key, *ages) for key, ages in self._ages.items()]), durable=False)
+    def _save(self, entries: Mapping[tuple[str, int], _Ages]) -> None:
+        self._catalog.set_meta(_KEY, json.dumps([(*key, *ages) for key, ages in entries.items()]), durable=False)
 
 
 def drop_before(

@@ -7,11 +7,11 @@ with records on both sides of the offset is therefore replaced by a copy of the 
 from __future__ import annotations
 
 import contextlib
-import time
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 
 from jjq.config import GRACE_US, TopicConfig, has_bases
+from jjq.engine.maintenance import claims
 from jjq.errors import InvalidArgument, JjqError, StoreError
 from jjq.model import Segment, TopicRow
 from jjq.reports import MaintenanceReport
@@ -22,7 +22,6 @@ from jjq.storage.rewriter import SegmentWriter
 from jjq.storage.upkeep import Batches, MaintenanceRun
 
 WAIT_S = 20.0  # for maintenance; Kafka's clients allow a request 30 s
-_RETRY_S = 0.05
 
 
 def trim(context: Context, topic: TopicRow, offsets: Mapping[int, int]) -> dict[int, int]:
@@ -55,15 +54,10 @@ def _unused(*_: object) -> None:
 @contextlib.contextmanager
 def _maintenance_lock(context: Context, topic: TopicRow) -> Iterator[None]:
     """Maintenance would remove the copies as leftovers before they are in the catalog."""
-    until = time.monotonic() + WAIT_S
-    while True:
-        with context.coordinator.maintenance_lock() as held:
-            if held:
-                yield
-                return
-        if time.monotonic() >= until:
+    with claims.wait_for(context.coordinator.maintenance_lock, WAIT_S) as held:
+        if not held:
             raise StoreError(f"topic {topic.name!r} was not trimmed, because maintenance is running; try again later")
-        time.sleep(_RETRY_S)
+        yield
 
 
 def _close_active(context: Context, topic: TopicRow) -> None:
@@ -78,13 +72,14 @@ def _cut(context: Context, topic: TopicRow, offsets: Mapping[int, int]) -> bool:
     if any(offset > ends[partition] for partition, offset in offsets.items()):
         raise StoreError(f"topic {topic.name!r} was not trimmed, because a failover has just moved its end back")
     covered = source.cover([OffsetRange(partition, offset, ends[partition]) for partition, offset in offsets.items()])
-    starts, copies = dict(offsets), list[SegmentWriter]()
+    starts, copies, originals = dict(offsets), list[SegmentWriter](), list[Segment]()
     try:
         for bounds, segments in covered:
             partition = bounds.partition
             for segment in (each for each in segments if each.end > offsets[partition]):
                 if segment.kind != LOST:
                     if segment.base < starts[partition]:
+                        originals.append(segment)
                         _copy(context, topic, partition, segment, starts[partition], copies)
                     break
                 starts[partition] = segment.end  # as after a repair, a partition does not start with a lost range
@@ -93,8 +88,11 @@ def _cut(context: Context, topic: TopicRow, offsets: Mapping[int, int]) -> bool:
         rewrites = {each.rewrite.partition: (each.rewrite.inputs[0], each.segments) for each in copies}
         if context.catalog.history.trim(topic.id, starts, rewrites, context.now_us() + GRACE_US):
             return True
-    except BaseException:
+    except BaseException as error:
         _discard_unused(context, copies)
+        is_missing = isinstance(error.__cause__ or error, FileNotFoundError)
+        if is_missing and originals and context.catalog.segment(originals[-1].uuid) is None:
+            return False  # a shared store's compaction does not wait for the lock
         raise
     _discard_unused(context, copies)
     return False

@@ -1,0 +1,50 @@
+"""Waits for maintenance, on behalf of other operations that rewrite segments."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Callable, Iterator
+
+from jjq.model import TopicRow
+from jjq.storage.context import Context
+
+_RETRY_S = 0.05
+
+
+def partition_name(topic_id: str, partition: int) -> str:
+    return f"{topic_id} {partition}"
+
+
+@contextlib.contextmanager
+def wait_for(attempt: Callable[[], contextlib.AbstractContextManager[object]], wait_s: float) -> Iterator[bool]:
+    """Tries to take a lock for up to `wait_s`. Yields whether it is held."""
+    until = time.monotonic() + wait_s
+    while True:
+        with attempt() as held:
+            if held or time.monotonic() >= until:
+                yield bool(held)
+                return
+        time.sleep(_RETRY_S)
+
+
+@contextlib.contextmanager
+def hold_topic(context: Context, topic: TopicRow, wait_s: float) -> Iterator[bool]:
+    """Keeps merges and other callers away from a topic. Yields False if they have not left it within `wait_s`.
+
+    In a shared store, segments are still sealed and expired. The caller must plan again if one of its inputs is gone.
+    """
+    coordinator, until = context.coordinator, time.monotonic() + wait_s
+    with contextlib.ExitStack() as held:
+        if not coordinator.shares_maintenance:
+            yield held.enter_context(wait_for(coordinator.maintenance_lock, wait_s))
+            return
+        missing = {partition_name(topic.id, partition) for partition in range(topic.partitions)}
+        # Without this claim, two callers could each hold some of the partitions.
+        if held.enter_context(wait_for(lambda: coordinator.claim("rewrite", [topic.id]), wait_s)):
+            while True:
+                missing -= held.enter_context(coordinator.claim("merge", missing))
+                if not missing or time.monotonic() >= until:
+                    break
+                time.sleep(_RETRY_S)
+        yield not missing

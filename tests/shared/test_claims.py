@@ -1,0 +1,143 @@
+"""Processes share the maintenance of a store, and moving records to the bucket waits for no other work."""
+
+import contextlib
+import subprocess
+import sys
+
+import pytest
+
+from jjq.engine.maintenance import claims, compactor, scheduler
+from jjq.engine.maintenance.run import Maintenance
+from jjq.engine.write import trimming
+from tests.support.costs import counting
+from tests.support.maintenance import VALUES, needs_merge, needs_sealing, needs_snapshot, paused, rolled
+from tests.support.shared import local_shared, values, wait_until
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def shared(shared_database, tmp_path):
+    with local_shared(shared_database, tmp_path / "data") as created:
+        yield created
+
+
+def outputs(report):
+    assert report.errors == []
+    return report.compacted_into + report.snapshots
+
+
+@pytest.mark.parametrize("prepare", [needs_sealing, needs_merge, needs_snapshot])
+def test_second_process_does_the_unclaimed_work_and_keeps_unfinished_output(shared, prepare):
+    one, two = shared.open(), shared.open()
+    topic = prepare(one, "a")
+    rows = topic.read().read_all()
+    with paused(one) as first:
+        prepare(two, "b")
+        second = two.maintain(grace_us=0)
+    assert (outputs(first.result()), outputs(second), second.busy) == (1, 1, True)
+    last = two.maintain(grace_us=0)
+    assert (outputs(last), last.busy, shared.sql("SELECT * FROM heartbeats")) == (0, False, [])
+    assert (topic.read().read_all(), two.verify().problems) == (rows, [])
+
+
+@pytest.mark.parametrize("prepare", [needs_merge, needs_snapshot])
+def test_planned_work_that_another_process_finished_is_not_repeated(shared, prepare, monkeypatch):
+    monkeypatch.setattr(compactor, "_CLAIM_BYTES", 1)
+    one, two = shared.open(), shared.open()
+    for name in "ab":
+        prepare(one, name)
+    before = len(shared.sql("SELECT key FROM uploads"))
+    with paused(one) as first:
+        assert outputs(two.maintain()) == 1
+    assert (outputs(first.result()), len(shared.sql("SELECT key FROM uploads"))) == (1, before + 2)
+
+
+@pytest.mark.parametrize(("prepare", "name"), [(needs_merge, "slow"), (needs_snapshot, "other")])
+def test_one_process_moves_records_during_its_own_slow_work(shared, prepare, name, monkeypatch):
+    monkeypatch.setattr(scheduler, "INTERVAL_S", 0.2)
+    store = shared.open()
+    prepare(store, "slow")
+    with paused(store, store.begin_maintenance):
+        topic = needs_sealing(store, name)
+        wait_until(lambda: rolled(topic) == 0)
+    wait_until(lambda: scheduler.last_run(store.context))
+    assert values(topic) == VALUES * (2 if name == "slow" else 1)
+
+
+def test_producer_is_not_refused_during_a_snapshot(shared):
+    one, two = shared.open(), shared.open(max_backlog_bytes="1MiB")
+    needs_snapshot(one, "users")
+    with paused(one):
+        topic = two.create_topic("clicks", segment_rows=1)
+        for _ in range(8):
+            topic.push(bytes(200_000))
+    assert len(values(topic)) == 8
+
+
+def test_compaction_reports_no_error_if_its_first_input_expires(shared, monkeypatch):
+    one, two = shared.open(), shared.open()
+    topic, run = needs_sealing(one, "t"), compactor.Compactor._run
+    monkeypatch.setattr(compactor.Compactor, "_run", lambda *given: (two.topic("t").trim(1), run(*given)))
+    assert (one.maintain().errors, values(topic)) == ([], VALUES[1:])
+
+
+def test_trim_starts_again_if_its_segment_is_sealed_meanwhile(shared, monkeypatch):
+    one, two = shared.open(), shared.open()
+    topic, copy = one.create_topic("t"), trimming._copy
+    topic.push_many(VALUES)
+    monkeypatch.setattr(trimming, "_copy", lambda *given: (two.maintain(), copy(*given)))
+    topic.trim(3)
+    assert values(topic) == VALUES[3:]
+
+
+def test_held_topic_is_sealed_but_not_merged(shared):
+    one, two = shared.open(), shared.open()
+    topic = needs_merge(one, "t")
+    with claims.hold_topic(one.context, topic.row, 0) as held, claims.hold_topic(two.context, topic.row, 0) as rival:
+        assert (held, rival, outputs(two.maintain())) == (True, False, 0)
+        needs_sealing(one, "t")
+        with Maintenance(two.context) as work:
+            work.seal()
+        assert rolled(topic) == 0
+    with paused(two), claims.hold_topic(one.context, topic.row, 0) as held:
+        assert not held
+
+
+def test_claim_of_many_partitions_takes_two_statements(shared):
+    one, two = shared.open().context.coordinator, shared.open().context.coordinator
+    names = set(map(str, range(100)))
+    with one.claim("seal", ["6"]), two.claim("seal", ["7"]):
+        with one.heartbeats._mutex, two.heartbeats._mutex, counting() as costs, one.claim("seal", names) as held:
+            assert held == names - {"6", "7"}
+        assert costs.round_trips == 2
+
+
+def test_lock_of_earlier_versions_is_held_until_the_last_claim_ends(shared):
+    one, two, old = (shared.open().context.coordinator for _ in range(3))
+    with one.claim("table", ["a"]):
+        with two.maintenance_lock() as held:
+            assert held
+        assert old.heartbeats.lock("maintenance") is None
+    with contextlib.closing(old.heartbeats.lock("maintenance")), one.claim("table", ["a"]) as held:
+        assert held == set()
+
+
+STOPS_BEFORE_ITS_SWAP = """
+import sys, jjq
+from jjq.catalog.history import HistoryCatalog
+HistoryCatalog.swap = lambda *_: (print("uploaded", flush=True), input())
+jjq.open(sys.argv[1], maintenance=False).maintain()
+"""
+
+
+def test_work_of_a_killed_process_is_taken_over(shared):
+    store = shared.open()
+    topic, command = needs_sealing(store, "t"), [sys.executable, "-c", STOPS_BEFORE_ITS_SWAP, shared.url]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as other:
+        assert other.stdout.readline() == b"uploaded\n"
+        assert outputs(store.maintain(grace_us=0)) == 0
+        other.kill()
+    wait_until(lambda: not store.context.coordinator.heartbeats.members("maintenance seal"))
+    assert (outputs(store.maintain(grace_us=0)), rolled(topic)) == (1, 0)
+    assert (values(topic), store.verify().problems) == (VALUES, [])

@@ -26,7 +26,7 @@ from jjq.engine import conditions, hidden_topics, swap, topics
 from jjq.engine.consume import channel_admin, feed, groups, subscriber_admin, warming
 from jjq.engine.consume.channel import EngineChannel, all_channels
 from jjq.engine.consume.pubsub import EnginePubSub
-from jjq.engine.maintenance.scheduler import MaintenanceScheduler
+from jjq.engine.maintenance.scheduler import MaintenanceScheduler, is_attended, reduce_backlog
 from jjq.engine.pipes.admin import EnginePipes
 from jjq.engine.read import WaitingRead
 from jjq.engine.topic_log import all_topics, find_topic, log_reader, open_topic
@@ -65,7 +65,7 @@ class Engine(Backend):
         self.state = self.context = context
         self.create_topics, storage = create_topics, context.storage
         self.listen, self.probe, self.temporary_file = context.listen, storage.probe, storage.temporary_file
-        storage.set_maintainer(lambda: self.maintain(None, None).errors, lambda: context.scheduler is not None)
+        storage.set_maintainer(lambda: reduce_backlog(context), lambda: is_attended(context))
         if not context.read_only:
             ephemeral.forget_other_boots(context)
 

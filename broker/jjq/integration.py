@@ -66,7 +66,9 @@ from jjq.filters.predicates import (
     Predicate,
     paths,
 )
+from jjq.filters.probe import Probe
 from jjq.filters.pruning import Filter, intersect
+from jjq.format.fields import leaf_paths, narrowed
 from jjq.format.sealed import SEALED_BATCH_BYTES
 from jjq.format.statistics import Bounds
 from jjq.model import TablePart, TableRead, TableSnapshot, behind, check_name, visible_name
@@ -113,6 +115,7 @@ __all__ = [
     "PartialSwap",
     "Precondition",
     "Predicate",
+    "Probe",
     "Rules",
     "RunId",
     "Scan",
@@ -161,9 +164,11 @@ __all__ = [
     "is_hidden",
     "is_reserved",
     "last_emptied",
+    "leaf_paths",
     "lookup_parts",
     "match_names",
     "merge_schemas",
+    "narrowed",
     "overlapped",
     "parse_instant",
     "parse_where",

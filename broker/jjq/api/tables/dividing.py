@@ -21,6 +21,7 @@ from jjq.columns.schema import METADATA_TYPES
 from jjq.errors import DamagedSegment, DataLoss, InvalidArgument
 from jjq.filters.predicates import Junction, OneOf, Predicate, paths
 from jjq.filters.pruning import Filter, intersect, spans_of
+from jjq.format.fields import leaf_paths, name_of
 from jjq.format.statistics import Bounds, Outline, Test
 from jjq.model import Slice, TablePart, TableSnapshot
 
@@ -73,8 +74,8 @@ def divide(topic: TableSource, parts: Sequence[Part], where: Filter | None, spli
         shared = (*(topic.key or ()), *METADATA_TYPES)
         where = where._replace(stored={name: own for name, own in where.stored.items() if own in shared})
     snapshots = _guiding_snapshots(topic, [each for each in parts if each.needs_store])
-    filtered = () if where is None else {where.stored.get(path[0]) for path in paths(where.predicate)}
-    columns = [name for name in topic.select(None).names if name in filtered]
+    filtered = () if where is None else {(where.stored.get(path[0]), *path[1:]) for path in paths(where.predicate)}
+    columns = [name_of(path) for path in leaf_paths(topic.select(None)) if path in filtered]
     outlined = [each.uuid for each in snapshots.values() if columns or each.length > split_bytes]
     outlines = topic.snapshot_outlines(outlined, columns) if outlined else {}
     tails, found = _tails(topic, [each for each in parts if each.log is None], snapshots), []

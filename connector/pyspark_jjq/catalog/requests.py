@@ -23,9 +23,12 @@ from pyspark_jjq.stores import open_store
 _OLD_JAR = "the catalog's jar is from another version of jjq; write it again with `jjq spark-jar`"
 _REFUSALS = {
     "version": "topics have no versions; use TIMESTAMP AS OF, or filter by _offset",
-    "row_changes": "UPDATE and MERGE need a table with a key, outside the schema changes. Without a key, "
-    "write the rows to keep, as in INSERT OVERWRITE t SELECT * FROM t WHERE (condition) IS NOT TRUE; that starts a new "
-    "history, which stops the table's streams",
+    "changes": "topics have no commit versions, which CHANGES needs; read the change feed with the option "
+    "readChangeFeed and startingTimestamp",
+    "row_changes": "UPDATE and MERGE need a table with a key, outside the schema changes. Declare the columns that "
+    "identify a row, as in CREATE OR REPLACE TABLE t TBLPROPERTIES (key 'id') AS SELECT * FROM t; also repeat the other "
+    "settings from SHOW TBLPROPERTIES. That keeps one row for each key, and stops the table's streams. If no columns are "
+    "unique, write the corrected rows with INSERT OVERWRITE",
     "delete": deletes.NOT_EXACT,
     "metadata": "MERGE cannot use the metadata columns of its target; select them from that table in the USING query",
     "constraint": "a table has no constraints or clustering; ALTER TABLE changes columns and properties",

@@ -72,8 +72,10 @@ def test_subscriber_decodes_a_batch_again_only_if_its_cache_is_small(store, deco
     assert decoded.call_count <= most
 
 
-def test_consecutive_ranges_share_one_decoded_batch(store, decoded):
+def test_consecutive_ranges_share_one_decoded_batch_without_holding_it(store, decoded):
     topic = fill(store)
     for start in range(0, 500, 100):
-        assert topic.read(start, start + 100).read_all()["n"].to_pylist() == list(range(start, start + 100))
+        found = topic.read(start, start + 100).read_all()
+        assert found["n"].to_pylist() == list(range(start, start + 100))
+        assert found.get_total_buffer_size() < 100_000
     assert decoded.call_count == 1

@@ -345,19 +345,22 @@ class SealedReader:
     def scan(
         self, start: int, end: int, columns: Columns | None = None, decode: Decode | None = None
     ) -> Iterator[tuple[int, pa.RecordBatch]]:
-        """Yield the untrimmed batches that cover the offsets `[start, end)`, with their first offsets.
+        """Yield batches that cover the offsets `[start, end)` and may exceed them, with their first offsets.
 
         Only `columns` are verified and decoded. `decode` takes the place of `batch`.
         """
         for number in self.batches_in(start, end):
             self._approach(number, end, columns)
             first = self.offsets_of(number)[0]
-            for piece in (
-                decode(number, columns, max(start, first)) if decode else [(first, self.batch(number, columns))]
-            ):
-                self._passed(number, min(end, piece[0] + len(piece[1])), columns)
-                yield piece
-                if piece[0] + len(piece[1]) >= end:
+            pieces = decode(number, columns, max(start, first)) if decode else [(first, self.batch(number, columns))]
+            for at, rows in pieces:
+                low, high = max(start, at), min(end, at + len(rows))
+                self._passed(number, high, columns)
+                if decode and 0 < 8 * (high - low) < len(rows) and self.is_large(number):
+                    yield low, pa.concat_batches([rows[low - at : high - at]])  # a slice would hold all of the batch
+                else:
+                    yield at, rows
+                if high == end:
                     return
 
     def _approach(self, number: int, end: int, columns: Columns | None) -> None:

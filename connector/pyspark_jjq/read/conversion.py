@@ -5,7 +5,7 @@ from __future__ import annotations
 import pyarrow as pa
 
 from jjq import SchemaMismatch, Topic
-from jjq.integration import CHANGE_TYPE, INSERT, as_version
+from jjq.integration import CHANGE_TYPE, INSERT, Probe, as_version, leaf_paths, narrowed, paths
 from pyspark_jjq.read.rows import METADATA_TYPES, Rows
 from pyspark_jjq.schemas import spark_field
 from pyspark_jjq.session_tables import is_table, widening_advice
@@ -15,7 +15,7 @@ _TIMESTAMP_TYPES = {"producer": 0, "broker": 1}
 
 
 class Converter:
-    """Converts and filters batches that were read with `columns` and `metadata`."""
+    """Converts and filters batches that were read with the fields of `user` and `metadata`."""
 
     def __init__(self, rows: Rows, topic: Topic) -> None:
         rows.check_types(topic)  # the topic may have gained a column since the query started
@@ -26,6 +26,19 @@ class Converter:
         names = list(self._stored.values()) or ["_offset"]  # one column is needed for the row count
         self.columns = [name for name in names if name not in METADATA_TYPES]
         self.metadata = [name for name in names if name in METADATA_TYPES]
+        self.user = narrowed(topic.select(self.columns), leaf_paths(rows.arrow_schema))
+
+    def probe(self) -> Probe | None:
+        """Return the filter in a form that reads its own columns first."""
+        if (where := self._rows.where) is None or not (fields := narrowed(self._rows.arrow_schema, (), paths(where))):
+            return None
+        metadata = [name for name in self.metadata if name in map(self._stored.get, fields.names)]
+
+        def mask(batch: pa.RecordBatch) -> pa.Array:
+            arrays = [self._column(batch, field) for field in fields]
+            return where.mask(pa.RecordBatch.from_arrays(arrays, schema=fields))
+
+        return Probe((narrowed(self.user, leaf_paths(fields)), metadata), (self.user, self.metadata), mask)
 
     def convert(self, batch: pa.RecordBatch) -> pa.RecordBatch:
         rows = self._rows

@@ -140,13 +140,16 @@ def _read_topic(
     parts = [each for each in task.parts if each.topic_id == slices[0].topic_id]
     if (definition := task.topics.get(slices[0].topic_id)) is not None and not any(each.needs_store for each in parts):
         store = DetachedTopic(definition, lambda *a, **k: open_store(options.path).read_slices(*a, **k))
-        topic = cast(Topic, store)  # only the definition is needed
+        topic = cast(Topic, store)  # only the definition and `reader.matching` are needed
     else:
         store = _open_in_task(options)
         topic = store.topic_by_id(slices[0].topic_id)  # looked up here, because it may be newer than the query
     converter = Converter(rows, topic)
-    log, columns = scans.SparkLog(store, topic, policy), topic.select(converter.columns)
-    if parts:
+    log, columns = scans.SparkLog(store, topic, policy), converter.user
+    is_log = task.times is None and not any(each.current or each.needs_store for each in parts)
+    if is_log and (probe := converter.probe()) is not None:
+        found = probe.read(slices, topic.reader.matching, log.read)
+    elif parts:
         read = read_feed if parts[0].changes else read_parts
         found = read(log, parts, columns, converter.metadata, SEALED_BATCH_BYTES)
     elif task.times is not None:

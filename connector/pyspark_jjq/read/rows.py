@@ -34,7 +34,9 @@ from jjq.integration import (
     Predicate,
     check_feed,
     holds,
+    leaf_paths,
     merge_schemas,
+    narrowed,
     parse_where,
     paths,
 )
@@ -230,6 +232,7 @@ class Rows:
         where = _where(options, available)
         hidden = sorted({path[0] for path in paths(where)} - set(names)) if where else []
         arrow = pa.schema([(name, versions.arrow_type(available[name].dataType)) for name in (*names, *hidden)])
+        arrow = arrow if where is None else narrowed(arrow, zip(names), paths(where))
         rows = cls(schema, arrow, where, kafka, not _has_deletes(options), inferred, change_feed=options.change_feed)
         if options.change_feed and not pruned and CHANGE_TYPE not in arrow.names:
             raise InvalidArgument(
@@ -300,7 +303,7 @@ class Rows:
 
         A predicate is exact only for values of the read's types, so a column that was widened since must be read.
         """
-        columns = topic.schema or pa.schema([])
+        columns = narrowed(topic.schema or (), leaf_paths(self.arrow_schema))
         return {
             name: stored
             for name, stored in self.stored_names(topic).items()

@@ -12,6 +12,7 @@ from typing import NamedTuple
 import pyarrow as pa
 
 from tests.support.cold import evict_everything, maintain
+from tests.support.layouts import new_files, old_files
 from tests.support.stores import roll
 from tests.support.tables import feed_of, pass_history
 
@@ -53,6 +54,7 @@ STATES = {
     "widened_base": State(KEYED, "write move_base write snapshot note_time widen write"),
     "evicted": State(("plain",), "write note_time write evict write"),
     "evicted_base": State(("keyed", "compacted"), "write move_base write note_time write evict"),
+    "mixed_files": State(("keyed", "plain"), "commit_old_file note_time commit_new_file evict write"),
     "replaced": State(tuple(KINDS), "write note_time replace write"),
     "replaced_base": State(("keyed",), "write move_base write replace note_time write"),
     "reverted": State(("plain",), "write note_time write replace revert write"),
@@ -164,6 +166,21 @@ class Model:
             files = stage.finish()
             self.note_time()
             self.store.commit(files)
+        self.log += changes
+
+    def commit_old_file(self):
+        with old_files():
+            self._commit_with_struct({"a": 1})
+
+    def commit_new_file(self):
+        self.store.alter_topic("t", compression="zstd")
+        with new_files():
+            self._commit_with_struct({"a": 1, "later": "x"})
+
+    def _commit_with_struct(self, value):
+        changes = self._new_changes()
+        structs = pa.array([value if each.n % 3 and not each.deleted else None for each in changes])
+        self.topic.push_table(self._as_table(changes).append_column("context", structs), merge_schema=True)
         self.log += changes
 
     def snapshot(self):

@@ -3,6 +3,8 @@
 import contextlib
 import itertools
 import random
+import struct
+from pathlib import Path
 
 import pyarrow as pa
 import pytest
@@ -94,3 +96,16 @@ def test_spark_reads_some_fields_of_a_struct(stores, way):
         for field in schema:
             values = convert(expected[field.name].combine_chunks(), field.type)
             assert [each[field.name] for each in found] == values.to_pylist(), where
+
+
+def test_filter_reports_or_skips_a_damaged_batch_of_its_own_column(store):
+    topic = store.create_topic("t", schema=ROWS.schema)
+    for start in (0, 100):
+        topic.push_table(ROWS.slice(start, 100), writer_id="test", batch_id=start)
+    path = Path(topic.segments()[0].path)
+    intact = path.read_bytes()
+    path.write_bytes(intact.replace(struct.pack("<3q", 7, 8, 9), bytes(24)))
+    with pytest.raises(jjq.DamagedSegment):
+        topic.read(where="id IN (7, 107)").read_all()
+    assert topic.read(where="id IN (7, 107)", on_data_loss="skip").read_all()["id"].to_pylist() == [107]
+    path.write_bytes(intact)

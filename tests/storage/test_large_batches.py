@@ -14,8 +14,9 @@ from jjq.format.sealed import SealedReader
 ROWS = 64_000  # about 14 MiB
 
 
-def fill(store, columns=("n", "text"), partitions=1, filled=1, **settings):
-    rows = pa.table([arange(0, ROWS), pa.repeat("x" * 200, ROWS)], list(columns))
+def fill(store, columns=("n", "text"), partitions=1, filled=1, width=200, **settings):
+    count = ROWS * 200 // width
+    rows = pa.table([arange(0, count), pa.repeat("x" * width, count)], list(columns))
     topic = store.create_topic("t", schema=rows.schema, compression="zstd", partitions=partitions, **settings)
     with store.stage() as stage:
         for partition in range(filled):
@@ -38,12 +39,13 @@ def decoded():
         ({"partitions": 24}, 15_000, 22_000),
         ({"partitions": 48}, 7000, 10_000),
         ({"partitions": 200}, 3500, 4096),
+        ({"width": 8000}, 400, 600),
         ({"key": "n"}, 3500, 4096),
         ({"columns": ("body", "type")}, 3500, 4096),
     ],
     ids=str,
 )
-def test_batches_are_smaller_with_many_partitions_or_lookups(store, settings, least, most):
+def test_batches_are_smaller_with_many_partitions_long_rows_or_lookups(store, settings, least, most):
     [path] = fill(store, **settings).directory(0).glob("*.arrow")
     assert least <= len(pa.ipc.open_file(path).get_batch(0)) <= most
 

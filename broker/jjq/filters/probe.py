@@ -31,6 +31,9 @@ class Probe(NamedTuple):
         read: Callable[[Sequence[Slice], pa.Schema, Sequence[str]], Iterator[pa.RecordBatch]],
     ) -> Iterator[pa.RecordBatch]:
         """Read the batches that may have a match. A round without any gives an empty batch, so the caller can stop."""
+        if output_schema(*self.tested) == output_schema(*self.wanted):
+            yield from read(slices, *self.wanted)
+            return
         for some in _rounds(slices):
             if kept := matching(some, self):
                 yield from read(kept, *self.wanted)

@@ -29,5 +29,7 @@ class BatchSize:
             if 0 < self._share < self.bytes:
                 rows = max(COMPRESSED_ROWS, len(batch) * self._share // batch.nbytes)
                 yield from rebatch([batch], self.bytes, rows)
+            elif self.bytes > SEALED_BATCH_BYTES and len(batch) <= COMPRESSED_ROWS:
+                yield from rebatch([batch], SEALED_BATCH_BYTES)  # readers recognise a large batch by its rows
             else:
                 yield batch

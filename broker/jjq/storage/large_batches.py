@@ -11,8 +11,9 @@ from typing import NamedTuple
 import pyarrow as pa
 
 from jjq.format.layout import Columns
-from jjq.format.sealed import BATCH_BYTES, SealedReader
+from jjq.format.sealed import SealedReader
 
+_SMALLEST_BYTES = 256 << 10
 _IDLE_S = 30.0  # after which a piece no longer takes a share of the budget
 
 
@@ -51,7 +52,7 @@ class LargeBatches:
                 whole = file.batch(number, columns) if whole is None else whole
                 size = whole.get_total_buffer_size()
                 share = self._budget // (len(self._pieces) + 2)  # leaves space for a reader that has no piece yet
-                room = max(BATCH_BYTES, min(size // parts, share))
+                room = max(_SMALLEST_BYTES, min(size // parts, share))
                 found = first, whole
                 if room < size and log is not None:  # a copy, because a slice would hold all of the batch
                     found = start, pa.concat_batches([whole.slice(start - first, len(whole) * room // size + 1)])

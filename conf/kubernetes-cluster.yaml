@@ -77,7 +77,7 @@ spec:
             matchLabels: {app: jjq}
       containers:
         - name: jjq
-          image: jjq:0.6.0.dev0
+          image: jjq:0.7.0.dev0
           args: [serve]
           envFrom:
             - secretRef: {name: jjq-credentials}

@@ -15,7 +15,7 @@ from pathlib import Path
 import pyarrow as pa
 
 import jjq
-from tests.compat import corrected_fixture, table_fixture
+from tests.compat import corrected_fixture, mirrored_fixture, table_fixture
 from tests.compat.harness import ROOT, Release, run_cli, run_python
 from tests.support import services
 
@@ -105,6 +105,37 @@ def write_batches_checkpoints(directory: Path, release: Release) -> None:
     copy_numbers(directory / "stopped", "write_batches")
     copy_numbers(directory / "interrupted", "interrupted")
     pack(release, "batches_checkpoints", directory)
+
+
+def write_ordered_checkpoint(directory: Path, release: Release) -> None:
+    """The numbers 0 to 19 are stored newest first. Their replay in order of time failed in its third micro-batch."""
+    rows = pa.Table.from_pylist([{"number": n, "seen": order(n)["seen"]} for n in reversed(range(20))])
+    with jjq.open(directory / "store", maintenance=False) as store:
+        store.create_topic("source", partitions=2, schema=rows.schema).push_table(rows, key="number")
+    run_python("-m", "tests.compat.probes.query", f"interrupted_replay={directory}")
+    pack(release, "ordered_checkpoint", directory)
+
+
+def write_feed_checkpoint(directory: Path, release: Release) -> None:
+    """A query has copied the feed of five inserts and an update. Another update and a delete came after it stopped."""
+    with jjq.open(directory / "store", maintenance=False) as store:
+        source = store.create_topic("source", schema={"id": int, "number": int}, key="id")
+        source.push_many([*({"id": n, "number": n} for n in range(5)), {"id": 1, "number": 10}])
+        run_python("-m", "tests.compat.probes.query", f"feed={directory}")
+        source.push({"id": 1, "number": 11})
+        source.delete(2)
+    pack(release, "feed_checkpoint", directory)
+
+
+def write_mirrored_store(directory: Path, release: Release) -> None:
+    mirrored_fixture.fill(str(directory / "store"))
+    pack(release, "mirrored_store", directory)
+
+
+def write_mirrored_shared_store(directory: Path, release: Release) -> None:
+    with backed_up(directory) as url:
+        mirrored_fixture.fill(url)
+    pack(release, "mirrored_shared_store", directory)
 
 
 def write_cold_store(directory: Path, release: Release) -> None:

@@ -21,6 +21,7 @@ FIXTURES = {
         *("batches_checkpoints", "keyed_store", "keyed_shared_store", "packed_store"),
         *("table_store", "table_shared_store", "catalog_checkpoint"),
         *("corrected_store", "corrected_shared_store", "txn_checkpoint", "backups"),
+        *("ordered_checkpoint", "feed_checkpoint", "mirrored_store", "mirrored_shared_store"),
     )
 }
 # Saved exactly as observed.

@@ -7,7 +7,7 @@ import pyarrow as pa
 import pytest
 
 import jjq
-from tests.compat.harness import RELEASES, V0_3, V0_4, V0_5, Release, broker, run_cli, run_python, since
+from tests.compat.harness import RELEASES, V0_3, V0_4, V0_5, V0_6, Release, broker, run_cli, run_python, since
 from tests.compat.probes import http
 from tests.compat.probes.store import observe
 from tests.compat.recordings import assert_compatible
@@ -115,3 +115,23 @@ def test_query_resumes_from_released_checkpoint_exactly_once(tmp_path: Path) -> 
     for directory, job in jobs.items():
         for topic in ("sink", "copy") if job == "write_batches" else ("sink",):
             assert numbers(directory, topic) == list(range(10)), (directory, topic)
+
+
+@pytest.mark.spark
+@pytest.mark.parametrize("release", since(V0_6), ids=str)
+def test_ordered_replay_and_feed_resume_from_released_checkpoints(tmp_path: Path, release: Release) -> None:
+    replay, feed = (release.unpack(f"{name}_checkpoint", tmp_path / name) for name in ("ordered", "feed"))
+    assert 0 < len(numbers(replay, "sink")) < 12
+    (feed / "checkpoint/commits/1").unlink()
+    run_python("-m", "tests.compat.probes.query", f"replay={replay}", f"feed={feed}")
+    with jjq.open(replay / "store", maintenance=False) as store:
+        copied = sorted(zip(column(store, "sink", "batch"), column(store, "sink", "number"), strict=True))
+    assert [number for _, number in copied] == list(range(20))
+    assert copied[-1][0] > 3
+    with jjq.open(feed / "store", maintenance=False) as store:
+        changes = list(zip(column(store, "sink", "change"), column(store, "sink", "number"), strict=True))
+    assert changes == [
+        *(("insert", number) for number in range(5)),
+        *(("update_preimage", 1), ("update_postimage", 10), ("update_preimage", 10), ("update_postimage", 11)),
+        ("delete", 2),
+    ]

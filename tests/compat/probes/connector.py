@@ -16,7 +16,7 @@ from pyspark.sql.pandas.types import from_arrow_schema
 
 import jjq
 from pyspark_jjq import DefaultSource
-from tests.compat.harness import V0_2, V0_3, V0_4, V0_5, Release, broker, release_named, run_cli
+from tests.compat.harness import V0_2, V0_3, V0_4, V0_5, V0_6, Release, broker, release_named, run_cli
 from tests.compat.probes.library import TABLE, plain
 
 BATCH_READS = [
@@ -127,6 +127,15 @@ def since_0_5(path: Path) -> dict[str, Any]:
     return found
 
 
+def since_0_6(path: Path) -> dict[str, Any]:
+    found = {"readChangeFeed": read(source("topic=sequenced readChangeFeed=true", path=path))}
+    write(source("topic=days", path=path))
+    write(source("topic=days", path=path, replaceWhere="number < 3"), TABLE[:1], overwrite=True)
+    found["replaceWhere"] = read(source("topic=days", path=path))
+    write(source("topic=days overwriteSchema=true", path=path), TABLE.select(["city"]), overwrite=True)
+    return found | {"overwriteSchema": read(source("topic=days", path=path))}
+
+
 def through_broker(directory: Path, release: Release) -> dict[str, Any]:
     store = directory / "store"
     token = json.loads(run_cli(["token", "create", "job", "--admin", "*", "--store", str(store), "--json"]).stdout)
@@ -164,6 +173,8 @@ def observe(directory: Path, release: Release) -> dict[str, Any]:
         found |= since_0_4(path)
     if release >= V0_5:
         found |= since_0_5(path)
+    if release >= V0_6:
+        found |= since_0_6(path)
     found["broker options"] = through_broker(directory, release)
     return found
 

@@ -12,7 +12,7 @@ from typing import Any
 import pyarrow as pa
 
 import jjq
-from tests.compat.harness import LATEST, V0_2, V0_3, V0_4, V0_5, Release, broker, release_named
+from tests.compat.harness import LATEST, V0_2, V0_3, V0_4, V0_5, V0_6, Release, broker, release_named
 from tests.compat.recordings import shape
 
 Steps = Iterator[tuple[str, Any]]
@@ -225,10 +225,23 @@ def since_0_5(store: jjq.Store) -> Steps:
     yield "rescued values", store.topic("decoded").read(columns=["id", "_rescued"])
 
 
+def since_0_6(store: jjq.Store) -> Steps:
+    for name, settings in (("towns", {"key": "city"}), ("trips", {})):
+        (topic := store.create_topic(name, schema=TABLE.schema, **settings)).push_table(TABLE)
+        point, query = jjq.ReadPoint.of(topic), f"SELECT city, number FROM {name} WHERE number > ? ORDER BY 2"
+        yield f"delete_rows {name}", [store.delete_rows(name, "number = 2"), store.sql(query, [0]).fetchall()]
+        store.restore_topic(name, point)
+        yield f"restore_topic {name}", store.sql(query, [0]).fetchall()
+        store.overwrite_topic(name, [{"city": "Oslo", "number": 7}], where="city = 'Oslo'")
+        yield f"overwrite_topic {name}", store.sql(query, [2]).fetchall()
+    yield "change_feed", store.topic("towns").change_feed({0: 4}, metadata=["_offset"])
+    yield "sql that writes", failure(store.sql, "DELETE FROM towns")
+
+
 def observe(store: jjq.Store, release: Release) -> dict[str, Any]:
     with store:
         groups = [topics, transactions, consumers, administration]
-        added = {V0_2: since_0_2, V0_3: since_0_3, V0_4: since_0_4, V0_5: since_0_5}
+        added = {V0_2: since_0_2, V0_3: since_0_3, V0_4: since_0_4, V0_5: since_0_5, V0_6: since_0_6}
         groups += [group for first, group in added.items() if release >= first]
         return {name: plain(value) for group in groups for name, value in group(store)}
 

@@ -49,7 +49,30 @@ def with_catalog(rows: DataFrame, store: str, checkpoint: str) -> None:
     writer.trigger(availableNow=True).toTable("jjq.sink", checkpointLocation=checkpoint).awaitTermination()
 
 
+def in_order_of_time(rows: DataFrame, store: str, checkpoint: str, fail_in_batch: int | None = None) -> None:
+    """Copies each number with the ID of its micro-batch."""
+    sink = pyspark_jjq.write_batches(path=store, topic="sink")
+
+    def write(frame: DataFrame, batch_id: int) -> None:
+        if batch_id == fail_in_batch:
+            raise RuntimeError("interrupted")
+        sink(frame.selectExpr("number", f"{batch_id} AS batch"), batch_id)
+
+    reader = rows.sparkSession.readStream.format("jjq").options(topic="source", startingOffsets="earliest")
+    writer = reader.load(store, maxOffsetsPerTrigger=4, eventTimeOrder="seen").writeStream.foreachBatch(write)
+    with contextlib.suppress(*(() if fail_in_batch is None else (StreamingQueryException,))):
+        writer.trigger(availableNow=True).start(checkpointLocation=checkpoint).awaitTermination()
+
+
+def with_change_feed(rows: DataFrame, store: str, checkpoint: str) -> None:
+    reader = rows.sparkSession.readStream.format("jjq").options(topic="source", maxOffsetsPerTrigger=4)
+    with_sink(reader.load(store, readChangeFeed=True).selectExpr("number", "_change_type AS change"), store, checkpoint)
+
+
 JOBS = {
+    "feed": with_change_feed,
+    "replay": in_order_of_time,
+    "interrupted_replay": functools.partial(in_order_of_time, fail_in_batch=2),
     "catalog": with_catalog,
     "sink": with_sink,
     "txn": with_txn_app_id,

@@ -327,3 +327,9 @@ def test_every_segment_file_and_every_table_of_the_catalog_is_described() -> Non
     tables = re.findall(r"CREATE TABLE (\w+)", "".join(each.read_text(encoding="utf-8") for each in migrations))
     assert [name for name in tables if name != "meta" and not is_named(name, section(text, "Catalog"))] == []
     assert all(f"<id>{suffix}" in text for suffix in (".arrows", ".index", ".arrow", ".json"))
+
+
+@pytest.mark.slow
+def test_site_has_every_page_in_its_navigation_and_no_broken_link(tmp_path: Path) -> None:
+    subprocess.run([sys.executable, "-m", "mkdocs", "build", "--strict", "--site-dir", tmp_path], cwd=ROOT, check=True)
+    assert "eventTimeOrder" in (tmp_path / "search/search_index.json").read_text(encoding="utf-8")

@@ -1,0 +1,118 @@
+# The manual as a site; `./run docs` serves it.
+site_name: jjq
+site_dir: build/site
+hooks: [docs/site_hooks.py]
+exclude_docs: |
+  site_hooks.py
+  __pycache__/
+not_in_nav: |
+  /decisions/0*
+  /project/
+validation: {omitted_files: warn, absolute_links: warn, unrecognized_links: warn, anchors: warn}
+watch: [README.md, CHANGELOG.md, CONTRIBUTING.md, SECURITY.md]
+theme:
+  name: material
+  font: false # loads nothing from other sites
+  features: [navigation.tabs, navigation.sections, navigation.footer, search.highlight, content.code.copy]
+plugins:
+  - search:
+      separator: '[\s\-,.:=()\[\]"/]+' # so that `delete_rows` finds `store.delete_rows(...)`
+markdown_extensions:
+  - pymdownx.highlight
+  - pymdownx.superfences
+  - toc:
+      permalink: true
+      slugify: !!python/object/apply:pymdownx.slugs.slugify {kwds: {case: lower}} # the same anchors as on GitHub
+nav:
+  - Start:
+      - Tasks: README.md
+      - Overview: project/README.md
+      - quickstart.md
+      - glossary.md
+  - Guides:
+      - Python:
+          - guides/producing.md
+          - guides/choosing-a-consumer.md
+          - guides/consuming.md
+          - guides/channels.md
+          - guides/exactly-once.md
+      - Tables:
+          - guides/keyed-topics.md
+          - guides/correcting-data.md
+          - guides/change-feed.md
+      - Spark:
+          - guides/spark.md
+          - guides/sql.md
+          - guides/spark-updates.md
+          - guides/replaying.md
+          - guides/real-time.md
+          - guides/spark-deployment.md
+          - guides/jobs.md
+      - Kafka:
+          - guides/kafka.md
+          - guides/pipes.md
+          - guides/change-capture.md
+          - guides/kafka-migration.md
+      - Command line:
+          - guides/cli.md
+          - guides/files.md
+      - Broker:
+          - guides/broker.md
+          - guides/console.md
+          - guides/http.md
+          - guides/nsq.md
+      - Production:
+          - guides/deployment.md
+          - guides/operations.md
+          - guides/backup.md
+          - guides/cold-store.md
+          - guides/shared-store.md
+          - guides/cluster.md
+          - guides/capacity.md
+  - Reference:
+      - Topics and tables:
+          - reference/topics.md
+          - reference/types.md
+          - reference/tables.md
+          - reference/corrections.md
+      - Python:
+          - reference/python-api.md
+          - reference/duckdb.md
+          - reference/producers.md
+          - reference/consumers.md
+          - reference/errors.md
+      - Spark:
+          - reference/spark-options.md
+          - reference/spark-behaviour.md
+          - reference/spark-sql.md
+          - reference/jobs.md
+      - Kafka:
+          - reference/kafka.md
+          - reference/pipes.md
+          - reference/change-capture.md
+      - Command line:
+          - reference/cli.md
+          - reference/files.md
+      - Broker:
+          - reference/broker.md
+          - reference/broker-settings.md
+          - reference/http.md
+          - reference/http-routes.md
+          - reference/nsq.md
+          - reference/flight-protocol.md
+      - Storage:
+          - reference/storage.md
+          - reference/cold-store.md
+          - reference/shared-store.md
+  - Benchmarks: benchmarks.md
+  - Releases:
+      - upgrading.md
+      - project/CHANGELOG.md
+  - Contributing:
+      - project/CONTRIBUTING.md
+      - architecture.md
+      - reference/file-format.md
+      - reference/connector-interface.md
+      - reference/spark-internals.md
+      - decisions/README.md
+      - project/SECURITY.md

@@ -21,6 +21,7 @@ TESTS = Path(__file__).parent
 # These directories run after all others, so that a simple mistake shows before Spark starts.
 RUN_LAST = ("property", "crash", "spark")
 IMPLIED_MARKERS = {"crash": pytest.mark.crash, "spark": pytest.mark.spark}
+SERVER_FIXTURES = {"postgres", "minio", "azurite"}
 
 # Deadlines and limits on generation time are timing assertions, which fail on a busy machine and say nothing about the
 # code.
@@ -50,6 +51,8 @@ def _configure_hypothesis() -> None:
 
 
 def _configure_temporary_directory(config: pytest.Config) -> None:
+    if hasattr(config, "workerinput"):  # pytest-xdist has given this process a directory inside the run's
+        tempfile.tempdir = tempfile.mkdtemp(dir=Path(config.option.basetemp).parent)
     if config.option.basetemp is not None:
         return
     in_memory = os.access(MEMORY, os.W_OK) and shutil.disk_usage(MEMORY).free >= ROOM_BYTES
@@ -97,9 +100,13 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         marker = IMPLIED_MARKERS.get(_directory(item))
         if marker is not None:
             item.add_marker(marker)
+        if SERVER_FIXTURES.intersection(item.fixturenames):
+            item.add_marker(pytest.mark.slow)
 
     def rank(item: pytest.Item) -> int:
         directory = _directory(item)
+        if item.config.option.core and directory == "spark":
+            return -2  # the longest test starts first, so that no process waits for it at the end
         return RUN_LAST.index(directory) if directory in RUN_LAST else -1
 
     # The sort is stable, so a file's tests stay together and its module fixtures are built once.

@@ -37,9 +37,9 @@ jobs:
       - uses: mamba-org/setup-micromamba@v3
         with:
           init-shell: none
-      - name: Default tier
+      - name: Core and extended tiers
         if: env.NIGHTLY != 'true'
-        run: ./run test
+        run: bash .ci/run
       - uses: actions/setup-go@v6
         if: env.NIGHTLY == 'true'
         with:

@@ -44,6 +44,7 @@ def test_invalid_url_is_refused_without_repeating_a_secret(given):
     "provider",
     ["file", pytest.param("minio", marks=pytest.mark.slow), pytest.param("azurite", marks=pytest.mark.exhaustive)],
 )
+@pytest.mark.slow
 def test_life_cycle_on_each_provider(provider, tmp_path, request):
     url = tmp_path / "cold stör #1" if provider == "file" else request.getfixturevalue(provider).new_bucket().url
     large = bytes(range(256)) * (160 << 10)  # several parts

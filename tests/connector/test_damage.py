@@ -59,6 +59,7 @@ def file(request: pytest.FixtureRequest, store: jjq.Store) -> Iterator[File]:
     assert not found.notices(found.whole, "mended")
 
 
+@pytest.mark.slow
 def test_a_flipped_bit_never_gives_a_task_a_wrong_row(file: File) -> None:
     noticed = 0
     for position in range(0, len(file.whole), 13):

@@ -180,6 +180,7 @@ KEYS = st.sets(st.integers(0, 7))
 
 @settings(max_examples=10)
 @given(st.lists(st.tuples(KEYS, KEYS, st.sampled_from(["", "restart", "replay", "empty"])), max_size=5))
+@pytest.mark.slow
 def test_the_table_equals_the_last_complete_result(tmp_path_factory, steps):
     with jjq.open(tmp_path_factory.mktemp("store")) as store:
         topic = store.create_topic("t", schema=SCHEMA, key="id", partitions=3)

@@ -546,6 +546,7 @@ print([row["value"] for row in advance(reader, reader.initialOffset())[1]])
 
 
 @pytest.mark.embedded
+@pytest.mark.slow
 def test_store_in_a_read_only_directory_is_readable(store: jjq.Store) -> None:
     """Simulates another user's tasks or a read-only mount: the store is closed and no file can be created in it."""
     topic = store.create_topic("t")

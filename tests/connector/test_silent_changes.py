@@ -15,6 +15,7 @@ from tests.support.brokers import serving
 from tests.support.writers import save, sink
 
 
+@pytest.mark.slow
 def test_an_older_broker_gets_the_plain_name_of_an_application(tmp_path, monkeypatch):
     greet, act, names = Connection.greet, Connection.act, set()
 

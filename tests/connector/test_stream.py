@@ -204,6 +204,7 @@ def test_topic_recreated_during_available_now_is_reported_by_that_run(
 
 
 @pytest.mark.embedded
+@pytest.mark.slow
 def test_many_topics_cost_one_check_and_no_open_files(store: jjq.Store) -> None:
     for i in range(100):
         store.create_topic(f"t{i:03}", sync="none").push(b"x")

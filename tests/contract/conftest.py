@@ -16,21 +16,20 @@ from jjq.server.auth.guard import Guard
 from jjq.server.flight.server import FlightServer
 from jjq.server.settings import ServerSettings
 from tests.contract import eviction
-from tests.support.tiers import shared_store_case
-
-BACKENDS = ("embedded", "broker")
+from tests.support.tiers import broker_case, shared_store_case
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     if "backend" in metafunc.fixturenames:
         embedded = metafunc.definition.get_closest_marker("embedded") is not None
         uses_files = "directory" in inspect.signature(metafunc.function).parameters
+        backends = ["embedded", broker_case(metafunc)]
         shared = shared_store_case(metafunc)
         reads = metafunc.definition.path.stem.removeprefix("test_") in eviction.MODULES
         reads &= "segments" not in metafunc.function.__code__.co_names  # eviction rolls and seals them
         in_bucket = [shared, pytest.param("evicted", marks=shared.marks)] if reads else [shared]
         metafunc.parametrize(
-            "backend", BACKENDS[:1] if embedded else BACKENDS if uses_files else [*BACKENDS, *in_bucket]
+            "backend", backends[:1] if embedded else backends if uses_files else [*backends, *in_bucket]
         )
 
 

@@ -51,6 +51,7 @@ def test_where_tests_each_image(store):
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize("sequence_by", [None, "n"])
 @pytest.mark.parametrize("key_type", [int, str])
+@pytest.mark.slow
 def test_rows_do_not_depend_on_ranges_steps_indexes_or_snapshots(reopen, monkeypatch, key_type, sequence_by, seed):
     store, chance, records = reopen(maintenance=False), random.Random(seed), []
     schema = {"id": key_type, "n": int, "tags": pa.list_(pa.float64())}

@@ -72,6 +72,7 @@ def test_common_table_expressions_and_files_are_not_topics(store, tmp_path):
 
 
 @pytest.mark.embedded
+@pytest.mark.slow
 def test_mentioned_metadata_never_decides_whether_rows_are_equal(store):
     store.create_topic("t", schema={"n": int}).push_many([{"n": 1}, {"n": 1}])
     for query in (

@@ -117,6 +117,7 @@ def test_catalog_of_a_backup_can_be_rebuilt(store, path, copy):
 
 
 @pytest.mark.parametrize("earlier", ["none", "backup", "restored"])
+@pytest.mark.slow
 def test_killed_backup_leaves_the_previous_or_the_new_one(store, path, copy, place, earlier):
     copy.mkdir()
     before = state(path)
@@ -303,6 +304,7 @@ def test_changes_during_a_backup_are_included_together_or_not_at_all(store, path
     assert state(copy) == (state(path) if maintain else before)
 
 
+@pytest.mark.slow
 def test_backups_beside_writers_and_maintenance_have_whole_commits(store, path, copy):
     stop, acknowledged = threading.Event(), [0]
     for name in "abc":

@@ -25,7 +25,8 @@ def either(state: State, before: State, after: State, by_partition: bool) -> boo
     )
 
 
-@pytest.mark.sampled(7)
+@pytest.mark.sampled(7, fast=1)
+@pytest.mark.core
 @pytest.mark.slow
 @pytest.mark.parametrize("sync", SYNC_MODES)
 @pytest.mark.parametrize("scenario", SCENARIOS, ids=str)

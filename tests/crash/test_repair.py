@@ -151,6 +151,7 @@ def test_one_flipped_bit_costs_at_most_one_batch(made: Any, state: str, place: P
 
 @pytest.mark.sampled(1, fast=1)
 @pytest.mark.parametrize("state", ["rolled", "active"])
+@pytest.mark.slow
 def test_a_damaged_or_missing_index_costs_nothing(made: Any, state: str, place: Path) -> None:
     template, before = made
     name = Path(file_of(template, state).path).relative_to(template).with_suffix(".index")

@@ -102,6 +102,7 @@ def test_keys_with_equal_hashes_are_told_apart(store, monkeypatch):
     assert [topic.get(str(n)) for n in range(31)] == [*({"id": str(n), "n": n} for n in range(30)), None]
 
 
+@pytest.mark.slow
 def test_rebuilds_follow_the_size_of_the_table(store):
     topic, written = create(store, partitions=1), 0
     for n in range(100):

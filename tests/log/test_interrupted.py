@@ -239,6 +239,7 @@ WRITES: dict[str, Callable[[jjq.Store, int], object]] = {
 
 
 @pytest.mark.parametrize("write", WRITES)
+@pytest.mark.slow
 def test_interrupt_at_any_function_entry_leaves_no_file_locked(write: str, tmp_path: Path) -> None:
     def at_call(number: int) -> Callable[[FrameType, str, Any], Any]:
         left = itertools.count(number, -1)

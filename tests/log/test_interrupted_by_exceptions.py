@@ -69,6 +69,7 @@ def wanted(store: jjq.Store) -> list[bytes]:
     return values
 
 
+@pytest.mark.slow
 def test_poll_resumes_after_the_last_completed_poll(tmp_path: Path) -> None:
     with jjq.open(tmp_path / "store", maintenance=False) as store:
         values, met = wanted(store), 0

@@ -101,6 +101,7 @@ sys.exit("pandas" in sys.modules)
 """
 
 
+@pytest.mark.slow
 def test_the_first_record_does_not_wait_for_pandas(tmp_path: Path) -> None:
     importlib.import_module("pandas")
     with jjq.open(tmp_path / "store") as store:

@@ -66,6 +66,7 @@ def test_each_kind_of_event_is_applied_once(store, through_broker, caplog):
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize("has_schema", [True, False])
 @pytest.mark.parametrize(("partitions", "flattened"), [(1, False), (3, False), (1, True), (3, "with positions")])
+@pytest.mark.slow
 def test_random_changes_match_the_table(store, seed, partitions, has_schema, flattened):
     table = table_of(store, partitions=partitions, value_schema=has_schema, key_schema=has_schema, flattened=flattened)
     mirror(store, schema=None if has_schema else DECLARED | {"__lsn": int})

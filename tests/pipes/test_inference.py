@@ -75,6 +75,7 @@ def test_any_batching_gives_the_same_table(store, seed):
 
 
 @pytest.mark.parametrize("rescue", [False, True])
+@pytest.mark.slow
 def test_any_partitioning_gives_the_same_columns(rescue):
     for seed in range(30):
         found = []

@@ -282,6 +282,7 @@ def test_rows_need_their_key():
 @pytest.mark.sampled(2, fast=1)
 @pytest.mark.parametrize("settings", [{}, {"epoch_unit": "ns", "timezone": "Asia/Tokyo"}], ids=["default", "declared"])
 @pytest.mark.parametrize("shape", ["plain", "list", "struct"])
+@pytest.mark.slow
 def test_bulk_and_single_conversion_agree(shape, settings, monkeypatch):
     (wrap, form), chance = SHAPES[shape], random.Random(1)
     texts = [*VALUES, "-1", '"2024-01-01T10"', *(f'"{each}"' for each in TIMES)]

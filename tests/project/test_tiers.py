@@ -64,6 +64,20 @@ def test_selection(tmp_path: Path, arguments: list[str], counts: dict[str, int])
     assert {name: len(cases) for name, cases in collect(tmp_path, *arguments).items()} == counts
 
 
+def test_core_and_rest_together_cover_the_extended_tier(tmp_path: Path) -> None:
+    (tmp_path / "test_unscaled.py").write_text(
+        "import pytest\ndef test_quick(): ...\n@pytest.mark.spark\n@pytest.mark.core\ndef test_tour(): ..."
+    )
+    core, rest, extended = (collect(tmp_path, tier) for tier in ("--core", "--rest", "--extended"))
+    assert set(core) == {"plain", "grid", "range", "quick", "tour"}
+    assert rest == {name: cases for name, cases in extended.items() if name not in ("quick", "tour")}
+
+
+def test_sample_has_every_value_of_a_named_parameter(tmp_path: Path) -> None:
+    (tmp_path / "test_each.py").write_text(SUITE.replace("fast=1", "fast=1, each='digit'").replace("grid", "each"))
+    assert sorted(case[-1] for case in collect(tmp_path, "--core")["each"]) == list("1234")
+
+
 def test_samples_are_repeatable_and_cover_each_value_and_both_ends(tmp_path: Path) -> None:
     selected = collect(tmp_path)
     assert set("".join(selected["grid"])) == set("abcd-1234")
@@ -72,13 +86,15 @@ def test_samples_are_repeatable_and_cover_each_value_and_both_ends(tmp_path: Pat
     assert collect(tmp_path, "--sample-seed=1") != selected
 
 
-def test_each_commit_has_its_own_sample(tmp_path: Path) -> None:
+def test_each_commit_has_its_own_sample_except_in_the_core_tier(tmp_path: Path) -> None:
     git = ["git", "-C", tmp_path, "-c", "user.name=test", "-c", "user.email=test@example.com"]
     subprocess.run([*git, "init", "-q"], check=True)
-    samples = []
+    samples, core = [], []
     for message in ("first", "second"):
         subprocess.run([*git, "commit", "-q", "--allow-empty", "--no-gpg-sign", "-m", message], check=True)
         samples.append(collect(tmp_path))
+        core.append(collect(tmp_path, "--core"))
+    assert core[0] == core[1]
     assert samples[0] != samples[1] == collect(tmp_path, f"--sample-seed={commit_seed(tmp_path)}")
 
 

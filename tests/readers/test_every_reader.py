@@ -120,7 +120,7 @@ def in_shared_store(tmp_path_factory, pytestconfig, shared_database):
         yield checker
 
 
-@pytest.mark.sampled(120, fast=30)
+@pytest.mark.sampled(120, fast=30, each="reader")
 @pytest.mark.parametrize(("state", "kind", "reader"), CASES)
 def test_reader_matches_the_model_in_a_directory(in_directory, state, kind, reader):
     in_directory.check(state, kind, reader)

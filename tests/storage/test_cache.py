@@ -76,6 +76,7 @@ def test_segment_is_loaded_only_when_its_subscriber_is_first_used(store: jjq.Sto
 
 @pytest.mark.sampled(fast=1)
 @pytest.mark.parametrize("compression", [None, "zstd"])
+@pytest.mark.slow
 def test_pops_find_prefetched_records_across_segment_boundaries(store: jjq.Store, compression: str) -> None:
     fill(store, compression)
     subscriber = store.create_subscriber("t")
@@ -146,6 +147,7 @@ def test_rolled_segments_stay_open_near_a_subscriber(store: jjq.Store) -> None:
 # --- leaving -----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_unused_segment_stays_cached_while_there_is_room(store: jjq.Store) -> None:
     fill(store)
     subscriber = store.create_subscriber("t", "s")
@@ -158,6 +160,7 @@ def test_unused_segment_stays_cached_while_there_is_room(store: jjq.Store) -> No
     assert held(store)[0] == ["second"]
 
 
+@pytest.mark.slow
 def test_unused_segment_is_evicted_without_room_and_read_again(tmp_path: Path) -> None:
     with jjq.open(tmp_path / "store", hot_bytes=ROWS * VALUE_BYTES, maintenance=False) as store:
         fill(store)
@@ -182,6 +185,7 @@ def test_segment_stays_cached_until_its_last_subscriber_leaves(store: jjq.Store)
     assert store.hot.stats()["misses"] == misses + 1  # b was its last subscriber, so it was evicted
 
 
+@pytest.mark.slow
 def test_subscriber_may_enter_a_segment_while_the_last_one_leaves(store: jjq.Store) -> None:
     topic = fill(store, segments=2)
     (first, _) = topic.segments()
@@ -409,6 +413,7 @@ def test_load_that_completes_after_the_store_is_closed_is_discarded(
     assert store.hot.stats()["segments"] == []
 
 
+@pytest.mark.slow
 def test_idle_thread_exits_and_restarts_on_demand(store: jjq.Store, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(cache, "_IDLE_S", 0.001)
     fill(store)
@@ -438,6 +443,7 @@ def test_records_are_read_when_no_thread_can_start(store: jjq.Store, monkeypatch
 
 @pytest.mark.sampled(fast=1)
 @pytest.mark.parametrize("begun", [False, True], ids=["before", "after"])
+@pytest.mark.slow
 def test_interrupt_while_the_thread_starts_leaves_one_thread(
     store: jjq.Store, monkeypatch: pytest.MonkeyPatch, begun: bool
 ) -> None:

@@ -16,7 +16,7 @@ from jjq.engine.maintenance import scheduler
 from tests.support.certificates import Certificates, create_certificates
 from tests.support.forks import Forks
 from tests.support.services import DUMMY_CREDENTIALS
-from tests.support.tiers import is_drawn
+from tests.support.tiers import by_tier, is_drawn
 
 COMMAND = Path(sys.executable).with_name("jjq")
 BROKER_SAMPLE = 0.2  # the share of tests that also run through a broker without --all
@@ -87,7 +87,9 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
         embedded = metafunc.definition.get_closest_marker("embedded") is not None
         on_disk = metafunc.definition.get_closest_marker("on_disk") is not None
         shared = [] if on_disk else [pytest.param("shared", marks=pytest.mark.exhaustive)]
-        broker = pytest.param("broker", marks=() if is_drawn(metafunc, BROKER_SAMPLE) else pytest.mark.exhaustive)
+        broker = pytest.param(
+            "broker", marks=pytest.mark.slow if is_drawn(metafunc, BROKER_SAMPLE) else pytest.mark.exhaustive
+        )
         places = getattr(metafunc.module, "PLACES", ("directory", broker, *shared))
         metafunc.parametrize("cli_backend", ("directory",) if embedded else places)
 
@@ -103,7 +105,7 @@ def environment() -> dict[str, str]:
 
 @pytest.fixture(scope="session")
 def forks() -> Iterator[Forks]:
-    forks = Forks(environment())
+    forks = Forks(environment() | by_tier(fast={"QUICK_EXIT": "1"}, default={}, full={}))
     yield forks
     forks.end()
 

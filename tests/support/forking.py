@@ -2,14 +2,17 @@
 
 A request arrives on the stdin socket as a line of JSON with three file descriptors. The server replies with the
 child's PID and then its exit code. The child exits like the real command, so exit handlers run.
+With QUICK_EXIT, which the quick tiers set, it skips the rest of the interpreter's shutdown.
 """
 
+import atexit
 import gc
 import importlib
 import json
 import os
 import socket
 import sys
+import threading
 import warnings
 from typing import Any
 
@@ -54,9 +57,20 @@ def prepare_child(command: dict[str, Any], streams: list[int]) -> None:
     sys.argv[:] = command["arguments"]
 
 
+def exit_quickly(code: int) -> None:
+    """Exit without freeing the imported modules, which takes longer than most commands."""
+    threading._shutdown()
+    atexit._run_exitfuncs()
+    gc.collect()
+    for stream in (sys.stdout, sys.stderr):
+        stream.flush()
+    os._exit(code)
+
+
 if __name__ == "__main__":
+    end = exit_quickly if os.environ.get("QUICK_EXIT") else sys.exit
     for module in sys.argv[1:]:
         importlib.import_module(module)
     gc.freeze()  # keeps each child's garbage collector from scanning the imported modules
     if serve():
-        sys.exit(main())
+        end(main())

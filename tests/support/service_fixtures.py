@@ -9,6 +9,7 @@ import pytest
 from tests.support import services
 from tests.support.programs import MissingProgram
 from tests.support.proxy import Proxy, proxy
+from tests.support.tiers import is_quick
 
 S = TypeVar("S", bound=services.Server)
 
@@ -20,6 +21,8 @@ def pytest_configure() -> None:
 
 def required(server: Callable[..., S], *arguments: object, **settings: object) -> S:
     """Construct a server. If its program is missing, skip the test, or fail it under CI."""
+    if is_quick():
+        pytest.fail("this test needs a server, so mark it `slow`, or run it with --extended")
     try:
         return server(*arguments, **settings)
     except MissingProgram as error:

@@ -1,21 +1,25 @@
-"""The three test tiers: a pytest plugin, and helpers that scale a test to the current tier.
+"""The test tiers: a pytest plugin, and helpers that scale a test to the current tier.
 
-| Marker               | `--fast` | default | `--all`    |
-|----------------------|----------|---------|------------|
-| none                 | runs     | runs    | runs       |
-| `slow`, `spark`      |          | runs    | runs       |
-| `exhaustive`, `soak` |          |         | runs       |
-| `sampled(n, fast=m)` | m cases  | n cases | every case |
+| Marker               | `--fast` | `--core` | `--extended` | `--all`    |
+|----------------------|----------|----------|--------------|------------|
+| none                 | runs     | runs     | runs         | runs       |
+| `core`               |          | runs     | runs         | runs       |
+| `slow`, `spark`      |          |          | runs         | runs       |
+| `exhaustive`, `soak` |          |          |              | runs       |
+| `sampled(n, fast=m)` | m cases  | m cases  | n cases      | every case |
 
-Samples depend only on `--sample-seed`, which comes from the commit by default. `--part` selects one of `PARTS`.
-A test selected by its node ID runs in any tier, as do
-tests selected with `-m exhaustive` or `-m soak`. `--long-soak` gives the soak tests more seeds and rounds, and takes
-hours.
+`./run test` selects `--core`, and pytest's own default is `--extended`. `--rest` is `--extended` without the tests that
+`--core` runs in the same way. `--part` selects one of `PARTS`.
+
+Samples depend only on `--sample-seed`. It is 0 in the first two tiers, and otherwise comes from the commit.
+A test selected by its node ID runs in any tier, as do tests selected with `-m exhaustive` or `-m soak`, and the failures
+that `--lf` repeats. `--long-soak` gives the soak tests more seeds and rounds, and takes hours.
 """
 
 import random
 import re
 import subprocess
+import zlib
 from collections import defaultdict
 from collections.abc import Iterable
 from pathlib import Path
@@ -27,7 +31,8 @@ T = TypeVar("T")
 
 EXCLUDED_MARKERS = {
     "fast": {"slow", "spark", "exhaustive", "soak"},
-    "default": {"exhaustive", "soak"},
+    "core": {"slow", "spark", "exhaustive", "soak"},
+    "extended": {"exhaustive", "soak"},
     "all": set(),
 }
 SHARED_SAMPLE = 0.2
@@ -44,14 +49,18 @@ PARTS = {
     "library": ("",),
 }
 
-_tier = "default"
+_tier = "extended"
 _seed = 0
 _long_soak = False
 
 
+def is_quick() -> bool:
+    return _tier in ("fast", "core")
+
+
 def by_tier(*, fast: T | None = None, default: T, full: T) -> T:
-    """Return the value for the current tier. `full` is for `--all`; `fast` falls back to `default`."""
-    return {"fast": default if fast is None else fast, "default": default, "all": full}[_tier]
+    """Return the value for the current tier. `full` is for `--all`, and `fast`, if given, for `--fast` and `--core`."""
+    return full if _tier == "all" else fast if is_quick() and fast is not None else default
 
 
 def by_soak(*, default: T, long: T) -> T:
@@ -72,6 +81,11 @@ def sample(cases: Iterable[T], count: int, *, fast: int | None = None) -> list[T
 def is_drawn(metafunc: pytest.Metafunc, share: float) -> bool:
     """Whether a test is in a seeded sample of this share of all tests."""
     return random.Random(f"{_seed} {metafunc.function.__name__}").random() < share
+
+
+def broker_case(metafunc: pytest.Metafunc) -> Any:
+    """Return the parameter "broker" for a test that runs on every backend. The quick tiers run a fixed third of these."""
+    return pytest.param("broker", marks=pytest.mark.slow if zlib.crc32(metafunc.function.__name__.encode()) % 3 else ())
 
 
 def shared_store_case(metafunc: pytest.Metafunc) -> Any:
@@ -97,6 +111,9 @@ def part_of(node_id: str) -> str:
 def pytest_addoption(parser: pytest.Parser) -> None:
     group = parser.getgroup("test tiers")
     group.addoption("--fast", action="store_true", help="run only the quick tests, which need no Java")
+    group.addoption("--core", action="store_true", help="run the quick tests and those marked `core`")
+    group.addoption("--extended", action="store_true", help="also run the slow tests; this is the default")
+    group.addoption("--rest", action="store_true", help="run what --extended adds to --core")
     group.addoption("--all", action="store_true", help="run every test and every case of each sweep")
     group.addoption("--long-soak", action="store_true", help="run the selected soak tests for hours")
     group.addoption("--sample-seed", type=int, help="seed for the samples of the sweeps (default: from the commit)")
@@ -106,10 +123,13 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 @pytest.hookimpl(tryfirst=True)
 def pytest_configure(config: pytest.Config) -> None:
     global _tier, _seed, _long_soak
-    if config.option.fast and config.option.all:
-        raise pytest.UsageError("--fast and --all cannot be combined")
-    _tier = "fast" if config.option.fast else "all" if config.option.all else "default"
-    _seed = commit_seed(config.rootpath) if config.option.sample_seed is None else config.option.sample_seed
+    chosen = [name for name in (*EXCLUDED_MARKERS, "rest") if config.getoption(name)]
+    if len(chosen) > 1:
+        raise pytest.UsageError(f"--{chosen[0]} and --{chosen[1]} cannot be combined")
+    _tier = chosen[0] if chosen and not config.option.rest else "extended"
+    if config.option.sample_seed is None:
+        config.option.sample_seed = 0 if is_quick() else commit_seed(config.rootpath)
+    _seed = config.option.sample_seed
     _long_soak = config.option.long_soak
 
 
@@ -120,16 +140,24 @@ def pytest_report_header() -> str:
 # Last, so that samples are drawn from the cases that -k and -m have selected.
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    requested = EXCLUDED_MARKERS["default"] & set(re.findall(r"\w+", config.option.markexpr))
+    requested = EXCLUDED_MARKERS["extended"] & set(re.findall(r"\w+", config.option.markexpr))
     excluded = EXCLUDED_MARKERS[_tier] - requested
     named_files = {(config.invocation_params.dir / arg.split("::")[0]).resolve() for arg in config.args if "::" in arg}
     dropped: set[pytest.Item] = set()
     sweeps: dict[str, list[pytest.Item]] = defaultdict(list)
+    failed = config.cache.get("cache/lastfailed", {}) if config.getoption("lf", False) else {}
     for item in items:
-        if item.path in named_files:
+        if item.path in named_files or item.nodeid in failed:
             continue
         markers = {marker.name for marker in item.iter_markers()}
-        if markers & excluded or part_of(item.nodeid) not in (config.option.part or PARTS):
+        is_core = "core" in markers or not markers & EXCLUDED_MARKERS["core"]
+        if _tier == "core" and is_core:
+            markers -= {"slow", "spark"}
+        if (
+            (config.option.rest and is_core and not _varies_by_tier(item, markers))
+            or markers & excluded
+            or part_of(item.nodeid) not in (config.option.part or PARTS)
+        ):
             dropped.add(item)
         elif "sampled" in markers and not markers & requested and hasattr(item, "callspec"):
             sweeps[item.nodeid.partition("[")[0]].append(item)
@@ -140,8 +168,19 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     items[:] = [item for item in items if item not in dropped]
 
 
-def _sample_cases(cases: list[pytest.Item], count: int | None = None, *, fast: int | None = None) -> set[pytest.Item]:
-    """Choose cases of one parametrized test, preferring the parameter values that were used least so far."""
+def _varies_by_tier(item: pytest.Item, markers: set[str]) -> bool:
+    """Whether a test may get other cases, sizes or checks in another tier."""
+    is_scaled = not {"by_tier", "sample", "given", "run_state_machine_as_test"}.isdisjoint(vars(item.module))
+    return is_scaled or bool(markers & {"sampled", "hypothesis"}) or "forks" in item.fixturenames
+
+
+def _sample_cases(
+    cases: list[pytest.Item], count: int | None = None, *, fast: int | None = None, each: str | None = None
+) -> set[pytest.Item]:
+    """Choose cases of one parametrized test, preferring the parameter values that were used least so far.
+
+    Every value of the parameter named by `each` gets a case, even if that exceeds the count.
+    """
     count = by_tier(fast=fast, default=count, full=None)
     if count is None or count >= len(cases):
         return set(cases)
@@ -150,8 +189,10 @@ def _sample_cases(cases: list[pytest.Item], count: int | None = None, *, fast: i
     # The parts of the ID stand for the values, which need not be hashable or comparable.
     values = {case: list(enumerate(case.callspec.id.split("-"))) for case in cases}
     uses: dict[tuple[int, str], int] = defaultdict(int)
-    for _ in range(count):
-        chosen = min(remaining, key=lambda case: sum(uses[value] for value in values[case]))
+    uncovered = list(remaining) if each else []
+    while uncovered or len(cases) - len(remaining) < count:
+        chosen = min(uncovered or remaining, key=lambda case: sum(uses[value] for value in values[case]))
+        uncovered = [case for case in uncovered if case.callspec.params[each] != chosen.callspec.params[each]]
         remaining.remove(chosen)
         for value in values[chosen]:
             uses[value] += 1

@@ -91,7 +91,7 @@ def check(store, client, location, name, kind, event):
     assert_intact(store)
 
 
-@pytest.mark.sampled(40, fast=10)
+@pytest.mark.sampled(100, fast=60, each="writer")
 @pytest.mark.parametrize(("writer", "kind", "event"), CASES)
 def test_writer_matches_the_model_in_a_directory(tmp_path, writer, kind, event):
     with jjq.open(tmp_path / "store", maintenance=False) as store:

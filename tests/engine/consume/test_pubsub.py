@@ -166,6 +166,7 @@ def test_a_forked_child_leaves_its_parents_subscription_alone(store: jjq.Store) 
         assert [message["data"] for message in drain(subscription)] == [b"1", b"2", b"3"]
 
 
+@pytest.mark.slow
 def test_subscription_inherited_only_by_a_forked_child_is_not_counted(store: jjq.Store, tmp_path: Path) -> None:
     """Its parent is dead, and the child has never used it."""
     context = multiprocessing.get_context("spawn")

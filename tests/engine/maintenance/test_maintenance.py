@@ -476,6 +476,7 @@ def test_unreferenced_active_files_are_removed(store: jjq.Store) -> None:
     assert not store.verify().unknown
 
 
+@pytest.mark.slow
 def test_manifests_are_removed_when_no_longer_needed(store: jjq.Store) -> None:
     store.create_topic("t")
     for batch in range(120):

@@ -23,6 +23,7 @@ def samples(http: str) -> dict[tuple[str, str], float]:
     return {(each[1], each[2]): float(each[3]) for each in found if each}
 
 
+@pytest.mark.slow
 def test_flight_requests_are_counted_by_operation_and_result(tmp_path: Path) -> None:
     with serving(tmp_path / "store") as broker, jjq.connect(broker.flight) as store:
         topic = store.create_topic("t", schema=pa.schema([("n", pa.int64())]))
@@ -49,6 +50,7 @@ def test_flight_requests_are_counted_by_operation_and_result(tmp_path: Path) -> 
         assert found["jjq_flight_running", 'operation="create_topic"'] == 0
 
 
+@pytest.mark.slow
 def test_broker_without_flight_has_no_flight_metrics(tmp_path: Path) -> None:
     with serving(tmp_path / "store", "--no-flight") as broker:
         lines = metrics(broker.http)

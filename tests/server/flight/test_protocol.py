@@ -278,6 +278,7 @@ def test_actions_answer_any_input_without_leaking_internals(front: RunningServer
         optional=dict.fromkeys(("topic_id", "start", "end", "columns", "metadata", "partitions", "x"), JSON),
     )
 )
+@pytest.mark.slow
 def test_arbitrary_reads_are_planned_or_refused(front: RunningServer, command: dict[str, Any]) -> None:
     front.store.create_topic("t", exist_ok=True)
     descriptor = flight.FlightDescriptor.for_command(wire.encode(command))

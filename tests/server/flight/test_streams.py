@@ -346,6 +346,7 @@ def test_ticket_and_command_sizes_are_limited(front: RunningServer) -> None:
         assert code_of(error) == "record_too_large"
 
 
+@pytest.mark.slow
 def test_an_object_whose_reader_is_gone_before_its_first_byte_is_closed(tmp_path: Path) -> None:
     """A leaked file causes a warning, which would corrupt the broker's log."""
     with jjq.open(tmp_path / "store", maintenance=False) as store:
@@ -424,6 +425,7 @@ sys.exit("pandas" in sys.modules)
 """
 
 
+@pytest.mark.slow
 def test_a_first_push_through_a_broker_does_not_wait_for_pandas(tmp_path: Path) -> None:
     importlib.import_module("pandas")  # checks that it is installed
     with serving(tmp_path / "store", "--no-http") as broker:

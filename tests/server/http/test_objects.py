@@ -97,6 +97,7 @@ def test_invalid_and_oversized_objects_are_refused(serve: HttpServerFactory) -> 
     assert front.store.list_objects() == []
 
 
+@pytest.mark.slow
 def test_an_object_is_read_no_further_when_its_client_has_gone(
     front: RunningServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:

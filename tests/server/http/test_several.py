@@ -130,6 +130,7 @@ def test_added_partitions_are_included(front: RunningServer) -> None:
     assert [each["partition"] for each in page(front, "*", start=place)["records"]] == [1]
 
 
+@pytest.mark.slow
 def test_no_gaps_or_duplicates_despite_repeated_disconnects(front: RunningServer) -> None:
     """Several producers push and topics are created in the meantime."""
     names = [f"t.{i}" for i in range(4)]

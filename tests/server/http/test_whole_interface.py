@@ -182,6 +182,7 @@ def test_poll_respects_max_bytes_and_resumes_after_them(front: RunningServer) ->
         assert front.code("GET", path, params={"max_bytes": wrong}) == (400, "invalid_argument")
 
 
+@pytest.mark.slow
 def test_record_larger_than_the_response_limit_is_returned_alone(front: RunningServer) -> None:
     front.store.create_topic("t").push_many([bytes(9 << 20)] * 3 + [b"small"] * 3)
     front.store.create_subscriber("t", "s").close()

@@ -60,6 +60,7 @@ def test_requests_may_arrive_in_pieces_or_be_larger_than_the_input_buffer(broker
 
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("seed", range(20))
+@pytest.mark.slow
 def test_fuzzed_requests_get_a_response_or_a_closed_connection(serve, seed):
     broker, chance = serve(auto_create=False), random.Random(seed)
     broker.store.create_topic("t", partitions=2, sync="none").push(b"a", partition=1)

@@ -92,6 +92,7 @@ def test_unknown_tagged_fields_are_skipped():
     assert (body.group_id, body.require_stable) == ("g", True)
 
 
+@pytest.mark.slow
 def test_broker_does_not_need_kafka_python():
     program = "import sys; sys.modules['kafka'] = None; import jjq.server.kafka.server"
     assert subprocess.run([sys.executable, "-c", program], check=False).returncode == 0

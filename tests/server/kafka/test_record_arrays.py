@@ -113,6 +113,7 @@ def test_one_bad_record_refuses_a_large_batch(broker, settings, last, code):
     assert topic.offsets()[0].end == 0
 
 
+@pytest.mark.slow
 def test_importing_the_servers_does_not_import_pandas():
     importlib.import_module("pandas")  # checks that it is installed
     program = """

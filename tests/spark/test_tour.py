@@ -1,0 +1,128 @@
+"""Uses each Spark feature once, for `./run test`. It is one test, so that only one process starts Spark."""
+
+from datetime import UTC, datetime
+
+import pytest
+
+import pyspark_jjq
+from pyspark_jjq.testing import topics
+from tests.spark.real_time_job import SETTINGS, writer_of
+from tests.spark.test_catalog_changes import ANN, BOB, CY, store, stored  # noqa: F401
+from tests.spark.test_catalog_real_time import await_rows
+from tests.spark.test_catalog_writes import UPSERT, refused
+from tests.support.brokers import serving
+
+# ruff: noqa: F811
+
+
+def rows(frame):
+    return sorted(map(tuple, frame.collect()))
+
+
+def finish(writer, checkpoint, table=None):
+    writer = writer.trigger(availableNow=True).option("checkpointLocation", str(checkpoint))
+    (writer.toTable(table) if table else writer.start()).awaitTermination()
+
+
+def batches_through_a_broker(spark, store, _):
+    with serving(store.path, "--no-http") as broker:
+        current = spark.read.format("jjq").load(broker=broker.flight, topic="users", latestByKey=True, where="id > 1")
+        current.write.format("jjq").mode("overwrite").save(broker=broker.flight, topic="copy")
+    assert stored(store, "copy") == [BOB, CY]
+
+
+def decoded_stream_with_a_repeated_batch(spark, store, checkpoint):
+    store.create_topic("json").push_many(['{"n": 1}', '{"n": 2}'])
+    source = spark.readStream.format("jjq").load(store.location, topic="json", startingOffsets="earliest")
+    writer = pyspark_jjq.decode(source, schema="n int").select("n").writeStream.format("jjq")
+    for _ in range(2):
+        finish(writer.options(path=store.location, topic="decoded"), checkpoint)
+        for name in ("0", ".0.crc"):
+            (checkpoint / "commits" / name).unlink()
+    assert stored(store, "decoded") == [(1,), (2,)]
+
+
+def helpers_for_tests(spark, _, directory):
+    with topics(spark, directory) as given:
+        given.push("t", [{"n": 1}], schema="n int")
+        assert rows(given.frame("t")) == [(1,)]
+
+
+def queries(spark, *_):
+    assert rows(spark.sql("SELECT id, u.name FROM jjq.log l JOIN jjq.users u USING (id) WHERE l.name < 'B'")) == [ANN]
+    assert rows(spark.sql("SELECT count(*) FROM jjq.log")) == [(3,)]
+    assert rows(spark.sql("SELECT min(id), max(id) FROM jjq.log")) == [(1, 3)]
+    assert rows(spark.sql("SELECT * FROM jjq.log ORDER BY id DESC LIMIT 1")) == [CY]
+
+
+def changes_and_time_travel(spark, store, _):
+    before = datetime.now(UTC).isoformat()
+    spark.sql("UPDATE jjq.users SET name = upper(name) WHERE id = 1")
+    spark.sql("DELETE FROM jjq.users WHERE id = 3")
+    spark.sql(f"MERGE INTO jjq.users u USING (VALUES (2, 'Bo'), (4, 'Di') s(id, name)) s ON u.id = s.id {UPSERT}")
+    assert stored(store) == [(1, "ANN"), (2, "Bo"), (4, "Di")]
+    assert rows(spark.sql(f"SELECT * FROM jjq.users TIMESTAMP AS OF '{before}'")) == [ANN, BOB, CY]
+
+
+def definitions_and_overwrites(spark, store, _):
+    spark.sql("CREATE TABLE jjq.ids AS SELECT id FROM jjq.log")
+    spark.sql("INSERT INTO jjq.ids REPLACE WHERE id > 1 VALUES (7)")
+    spark.sql("ALTER TABLE jjq.ids ADD COLUMN at STRUCT<x: INT, y: INT>")
+    once = "INSERT INTO jjq.ids WITH (txnAppId = 'load', txnVersion = 1) VALUES (8, named_struct('x', 1, 'y', 2))"
+    for _ in range(2):
+        spark.sql(once)
+    assert rows(spark.sql("SELECT id, at.y FROM jjq.ids")) == [(1, None), (7, None), (8, 2)]
+    spark.sql("INSERT OVERWRITE jjq.ids SELECT * FROM jjq.ids WHERE id = 7")
+    spark.sql("ALTER TABLE jjq.ids SET TBLPROPERTIES ('delta.appendOnly' = 'true')")
+    refused(spark, "TRUNCATE TABLE jjq.ids")
+    assert stored(store, "ids") == [(7, None)]
+    spark.sql("DROP TABLE jjq.ids")
+    assert "ids" not in store.offsets()
+
+
+def change_feed_in_update_mode(spark, store, checkpoint):
+    store.create_topic("kinds", schema={"kind": str, "count": int}, key="kind")
+    feed = spark.readStream.option("readChangeFeed", True).table("jjq.users").selectExpr("_change_type AS kind")
+    finish(feed.groupBy("kind").count().writeStream.outputMode("update"), checkpoint, "jjq.kinds")
+    assert dict(stored(store, "kinds")) == {"insert": 4, "update_preimage": 2, "update_postimage": 2, "delete": 1}
+
+
+def ordered_replay_with_write_batches(spark, store, checkpoint):
+    times = [datetime(2026, 3, day, tzinfo=UTC) for day in (9, 1)]
+    store.create_topic("visits", schema={"at": datetime}).push_many([{"at": time} for time in times])
+    replay = spark.readStream.options(maxOffsetsPerTrigger=1, eventTimeOrder="at").table("jjq.visits")
+    finish(replay.writeStream.foreachBatch(pyspark_jjq.write_batches(path=store.location, topic="sorted")), checkpoint)
+    assert store.topic("sorted").read().read_all()["at"].to_pylist() == sorted(times)
+
+
+def real_time_mode(spark, store, checkpoint):
+    session = spark.newSession()
+    for name, value in SETTINGS.items():
+        session.conf.set(name, value)
+    pyspark_jjq.register_catalog(session, path=store.location)
+    query = writer_of(session.readStream.table("jjq.log"), checkpoint).toTable("jjq.out")
+    try:
+        await_rows(query, store, 3)
+    finally:
+        query.stop()
+    assert stored(store, "out") == [ANN, BOB, CY]
+
+
+STEPS = (
+    batches_through_a_broker,
+    decoded_stream_with_a_repeated_batch,
+    helpers_for_tests,
+    queries,
+    changes_and_time_travel,
+    definitions_and_overwrites,
+    change_feed_in_update_mode,
+    ordered_replay_with_write_batches,
+    real_time_mode,
+)
+
+
+@pytest.mark.core
+@pytest.mark.timeout(900)
+def test_each_feature_gives_the_expected_rows(spark, store, tmp_path_factory):
+    for step in STEPS:
+        step(spark, store, tmp_path_factory.mktemp(step.__name__))

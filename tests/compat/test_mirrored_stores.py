@@ -6,7 +6,7 @@ import pytest
 import jjq
 from tests.compat.harness import V0_6, since
 from tests.compat.mirrored_fixture import CODECS, nested_rows
-from tests.support.debezium import COLUMNS, UNCHANGED, Table, current
+from tests.support.debezium import COLUMNS, UNCHANGED, Table
 from tests.support.stores import assert_intact
 
 pytestmark = pytest.mark.parametrize("release", since(V0_6), ids=str)
@@ -22,6 +22,10 @@ def store(request, release, tmp_path):
     with jjq.open(location, maintenance=False) as opened:
         yield opened
     assert_intact(location)
+
+
+def current(store):
+    return store.sql("SELECT id, n, note FROM orders ORDER BY id").fetchall()
 
 
 def test_debezium_pipe_continues_and_can_be_rebuilt(store):

@@ -21,6 +21,7 @@ from jjq.api.pipes import PipeMethods, Pipes
 from jjq.api.producer import Producer, close_all
 from jjq.api.pubsub import PubSub
 from jjq.api.read_point import ReadPoint
+from jjq.api.redaction import RedactionMethods
 from jjq.api.redis_compat import Name, SubscriberCounts, as_payload, as_text, text_list
 from jjq.api.sql.methods import SqlMethods
 from jjq.api.stage import Stage, check_commit, check_staged
@@ -133,7 +134,7 @@ def connect(
 
 
 @suggest_keywords("create_subscriber", "channel", "stage", "commit", "verify")
-class Store(HidesInternals, GroupMethods, TopicMethods, CorrectionMethods, PipeMethods, SqlMethods):
+class Store(HidesInternals, GroupMethods, TopicMethods, CorrectionMethods, RedactionMethods, PipeMethods, SqlMethods):
     """An open store. Close it, or use a `with` block.
 
     It is thread-safe. An embedded store also works in forked children; a remote one does not. `location` is its
@@ -514,7 +515,7 @@ class Store(HidesInternals, GroupMethods, TopicMethods, CorrectionMethods, PipeM
         return Producer(self, **settings)
 
     def maintain(self, progress: Progress | None = None, *, grace_us: int | None = None) -> MaintenanceReport:
-        """Rolls, compacts, expires, archives, evicts and removes the files that are due, one process at a time."""
+        """Rolls, compacts, expires, archives, evicts and removes the files that are due."""
         return self._open().maintain(progress, grace_us)
 
     def stats(self, topic: str | None = None) -> dict[str, Any]:

@@ -44,6 +44,7 @@ GUIDES = (
     "exactly-once",
     "keyed-topics",
     "pipes",
+    "redaction",
     "broker",
     "kafka",
 )

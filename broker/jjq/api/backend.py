@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import IO, Any, Protocol
+from typing import IO, Any, NamedTuple, Protocol
 
 import pyarrow as pa
 
@@ -33,6 +33,15 @@ from jjq.model import (
     is_hidden,
 )
 from jjq.reports import BrokerInfo, MaintenanceReport, Progress, VerifyReport
+
+
+class RedactionStep(NamedTuple):
+    """The records that one step has changed or counted, and the progress of its phase. Only the last has `copies`."""
+
+    records: int = 0
+    done: int = 0
+    total: int = 0
+    copies: list[dict[str, str]] | None = None
 
 
 class Backend(Protocol):
@@ -67,6 +76,7 @@ class Backend(Protocol):
     def swap_topic(self, name: str, expected: TopicOffsets | None, batch: CommitRequest) -> Topic: ...
     def revert_topic(self, name: str, force: bool) -> Topic: ...
     def erase_replaced(self, name: str) -> bool: ...
+    def redact(self, name: str, where: str, columns: list[str] | None, only_count: bool) -> Iterator[RedactionStep]: ...
     def rename_topic(self, name: str, new_name: str) -> Topic: ...
     def namespaces(self) -> list[str]: ...
     def set_namespace(self, name: str, declared: bool) -> bool: ...

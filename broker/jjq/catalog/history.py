@@ -7,7 +7,7 @@ else, in ascending order, and so does every transaction here that changes one. T
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 
 from jjq.catalog.garbage import segment_keys
@@ -37,6 +37,7 @@ class HistoryCatalog:
         outputs: Sequence[Segment],
         garbage: Sequence[str],
         due_at: int,
+        also: Callable[[Statements], None] | None = None,
     ) -> bool:
         """Replaces adjacent segments with their rewrites. Returns False, without changes, if an input is gone."""
         place = {"topic_id": topic_id, "partition": partition}
@@ -50,6 +51,8 @@ class HistoryCatalog:
                 tx.run_many("finish_upload", [{"key": key} for key in keys])
                 _check_uploads(keys, {key for _, key in tx.rows("segments_between", **span)})
             add_garbage(tx, garbage, due_at)
+            if also is not None:
+                also(tx)
             return True
         return False
 

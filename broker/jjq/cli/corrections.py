@@ -11,6 +11,8 @@ from typing import Any
 import click
 import pyarrow as pa
 
+from jjq.api.backend import RedactionStep
+from jjq.api.redaction import check_request, describe_copies, run_steps
 from jjq.api.writes.copies import Records
 from jjq.api.writes.corrections import EVERY_ROW, Correction
 from jjq.api.writes.restoring import Restore
@@ -149,4 +151,38 @@ def restore(cli: Invocation, topic: str, time: Any, yes: bool) -> None:
     cli.show({"topic": topic, "restored": not plan.changes_nothing}, f"topic {topic} {outcome}")
 
 
-COMMANDS = (delete_rows, overwrite, restore)
+@click.command(cls=Command, examples=["jjq topic redact flights --where 'delay < 0' --columns carrier --yes"])
+@_name
+@option("--where SQL", "The condition, such as 'user_id = 17', or @FILE to read it from a file.", required=True)
+@option("--columns NAMES", "Comma-separated columns to erase.  [default: all, with the key, headers and large object]")
+@arguments.yes_option
+def redact(cli: Invocation, topic: str, where: str, columns: str | None, yes: bool) -> None:
+    """Erase the values of the records that match a condition.
+
+    They become null. Offsets and timestamps stay, so producers and consumers carry on. This cannot be undone.
+    """
+
+    def run(title: str, *, only_count: bool) -> RedactionStep:
+        with progress_bar(title, quiet=cli.json, in_bytes=False) as report:
+            return run_steps(store.backend.redact(*request, only_count), report)
+
+    try:
+        where = Path(where[1:]).read_text("utf-8-sig") if where.startswith("@") else where
+    except (OSError, UnicodeError) as error:
+        raise UsageError(f"cannot read the condition from {where[1:]}: {error}") from None
+    request = check_request(topic, where, None if columns is None else [name.strip() for name in columns.split(",")])
+    with interrupt_on_sigterm(), cli.open() as store:
+        if not yes:
+            records = output.count(run("count", only_count=True).records, "record")
+            confirm(
+                False, f"This erases {columns or 'all values'} of {records} of topic {topic}, and cannot be undone."
+            )
+        result = run(f"redact {topic}", only_count=False)
+    text = f"{output.count(result.records, 'record')} of {topic} redacted"
+    cli.show(
+        {"topic": topic, "redacted": result.records, "copies": result.copies},
+        f"{text}; {describe_copies(result.copies)}" if result.copies else text,
+    )
+
+
+COMMANDS = (delete_rows, overwrite, restore, redact)

@@ -9,7 +9,7 @@ from typing import IO, Any
 import pyarrow as pa
 
 from jjq import wire
-from jjq.api.backend import Backend
+from jjq.api.backend import Backend, RedactionStep
 from jjq.api.channel import MAX_IN_FLIGHT, Channel
 from jjq.api.groups import GroupInfo, unpack_group
 from jjq.api.handle import embedded_only
@@ -137,6 +137,19 @@ class Client(Backend):
 
     def erase_replaced(self, name: str) -> bool:
         return bool(self._name_action("erase_replaced", name=name))
+
+    def redact(self, name: str, where: str, columns: list[str] | None, only_count: bool) -> Iterator[RedactionStep]:
+        """A restarted broker begins again, and so finishes the work."""
+        if not self.connection.ask("hello").get("redacts"):
+            raise InvalidArgument("this broker is too old to redact; upgrade it")
+        handle, step = next(self._session.handle_numbers), RedactionStep()
+        given: dict[str, Any] = {"name": name, "where": where, "columns": columns, "only_count": only_count}
+        try:
+            while step.copies is None:
+                reply = self.connection.act("redact", answer_s=_LONG_S, handle=handle, **given)
+                yield (step := RedactionStep(*(reply[field] for field in RedactionStep._fields)))
+        finally:
+            self.connection.tell("close_handle", handle=handle)
 
     def rename_topic(self, name: str, new_name: str) -> Topic:
         return self._topic(self._name_action("rename_topic", name=name, new_name=new_name))

@@ -10,7 +10,7 @@ from typing import IO, Any
 
 import pyarrow as pa
 
-from jjq.api.backend import Backend
+from jjq.api.backend import Backend, RedactionStep
 from jjq.api.channel import Channel
 from jjq.api.groups import GroupInfo
 from jjq.api.objects import ObjectRecord, Pairs
@@ -136,6 +136,12 @@ class Engine(Backend):
         if not (erased := hidden_topics.erase(self.context, name)):
             topics.find(self.context, name)  # reports a mistyped name
         return erased
+
+    def redact(self, name: str, where: str, columns: list[str] | None, only_count: bool) -> Iterator[RedactionStep]:
+        from jjq.engine.redaction.run import Redaction
+
+        self.context.check_open(write=True)
+        return Redaction(self.context, self.topic(name), where, columns).steps(only_count)
 
     def rename_topic(self, name: str, new_name: str) -> Topic:
         return open_topic(self.context, swap.rename(self.context, name, new_name))

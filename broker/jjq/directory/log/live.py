@@ -113,7 +113,11 @@ class LiveFiles:
         """Call `StreamReader.singles` on the active file. If it returns no records, use `tail`."""
         with self._mutex:
             reader = self._readers.get(partition)
-            return ([], False) if reader is None else reader.singles(offset)
+            if reader is None:
+                return [], False
+            rows, at_end = reader.singles(offset)
+            is_closed = rows and not at_end and reader.end()[1]  # a redaction may have replaced such a file
+            return ([], False) if is_closed else (rows, at_end)
 
     def close(self) -> None:
         with self._mutex:

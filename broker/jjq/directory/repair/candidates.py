@@ -53,7 +53,9 @@ class RecoveredTopic:
 def build_chain(found: Sequence[Candidate], start: int, exists: Callable[[Candidate], bool]) -> list[Candidate]:
     """Chains the best candidates from `start` onwards, and fills gaps with lost ranges."""
     by_base: dict[int, list[Candidate]] = {}
-    for each in found:
+    replaced = {uuid for each in found for uuid in each.replaces}
+    # The first of equal candidates wins. A redacted copy has the same offsets as its original, and must precede it.
+    for each in sorted(found, key=lambda each: each.segment.uuid in replaced):
         if each.segment.base >= start and each.segment.rows:
             by_base.setdefault(each.segment.base, []).append(each)
     bases = sorted(by_base)

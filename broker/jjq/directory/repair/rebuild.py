@@ -414,8 +414,9 @@ class Rebuild:
         """Marks replaced and expired files as garbage. Other unused files remain unknown."""
         used = {each.segment.uuid for each in chain}
         replaced = {uuid for each in chain for uuid in each.replaces}
-        for _ in range(2):  # the inputs of an input may also still exist
-            replaced |= {uuid for each in found if each.segment.uuid in replaced for uuid in each.replaces}
+        # The inputs of an input may also still exist.
+        while more := {uuid for each in found if each.segment.uuid in replaced for uuid in each.replaces} - replaced:
+            replaced |= more
         gone = replaced | {each.segment.uuid for each in found if each.segment.end <= start}
         keys = [
             f"{layout.partition_key(*partition_id)}/{uuid}{suffix}"

@@ -171,8 +171,9 @@ def _write_topic(root: Path, topic: Body, uploads: list[Body]) -> None:
         # After a trim, the remainder of a segment may not have been archived yet. The original then takes its place.
         end = max((one.base for one in segments.values() if one.base <= end < one.end), default=end)
         topic["offsets"][str(partition)] = [end, end]
-        # The inputs of a compaction overlap its output until they are deleted.
-        for each in build_chain([Candidate(one, "sidecar", True) for one in segments.values()], end, lambda _: True):
+        # The inputs of a compaction overlap its output until they are deleted. The newest of equal ranges wins.
+        candidates = [Candidate(one, "sidecar", True) for one in reversed(segments.values())]
+        for each in build_chain(candidates, end, lambda _: True):
             segment, end = each.segment, each.segment.end
             if segment.key is not None:
                 path = folder / f"{segment.uuid}{layout.NOTE}"

@@ -14,6 +14,7 @@ from jjq.catalog.leases import Address, Grant, Lease, Mark, Offer, Place
 from jjq.columns.records import bytes_of, to_records
 from jjq.engine.consume.lookahead import Lookahead, rows_at
 from jjq.engine.read import Loss, Part, read
+from jjq.engine.redaction_state import RedactionWatch
 from jjq.engine.topic_log import log_reader
 from jjq.errors import ChannelNotFound, JjqError, ObjectStoreUnavailable, StoreClosed, StoreError, TopicDeleted
 from jjq.model import ChannelRow, Record
@@ -34,6 +35,7 @@ class ChannelReader:
         self._lookaheads: list[Lookahead] = []
         self._places: dict[int, Place] = {}  # as last read from the catalog
         self._first = 0  # the partition to try first; rotates for fairness
+        self._redactions = RedactionWatch(topic)
 
     def learn(self, places: Mapping[int, Place]) -> bool:
         """Updates the channel's positions. Returns whether they include new partitions."""
@@ -52,6 +54,10 @@ class ChannelReader:
 
     def offers(self, want: int, max_bytes: int) -> tuple[list[Offer], Exception | None]:
         """Offers from enough partitions to cover `want` records, and the first error of any partition."""
+        if self._redactions.is_due():
+            is_ahead = any(ahead.rows_from(self._places[ahead.partition]) for ahead in self._lookaheads)
+            if self._redactions.check(is_ahead):
+                self.forget()
         found: list[Offer] = []
         error: Exception | None = None
         rows = size = 0

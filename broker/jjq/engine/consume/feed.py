@@ -15,6 +15,7 @@ from jjq.api.topic import Topic
 from jjq.base.checks import MAX_INT
 from jjq.columns.records import bytes_of
 from jjq.engine.consume.windows import DECODE_ROWS, Window, WindowReader
+from jjq.engine.redaction_state import RedactionWatch
 from jjq.engine.topic_log import log_reader
 from jjq.errors import DamagedSegment, DataLoss, JjqError, StoreError
 from jjq.model import TAKE_BYTES, Place, Record
@@ -101,6 +102,7 @@ class Feed:
         self._reader.share(len(self._windows))
         self._filled: deque[int] = deque()  # the partitions that had records at the last refresh
         self._recheck_at = 0.0
+        self._redactions = RedactionWatch(topic)
         self._held: dict[int, tuple[JjqError, dict[int, int]]] = {}  # see `hold`
         self._raised: JjqError | None = None
 
@@ -174,6 +176,10 @@ class Feed:
         for window in self._windows.values() if partition is None else (self._windows[partition],):
             window.clear()
 
+    def _drop_redacted(self) -> None:
+        if self._redactions.is_due() and self._redactions.check(not self.is_drained()):
+            self.forget()
+
     def wake(self) -> None:
         """Reads enough for the next take and starts prefetching."""
         self._refresh({})
@@ -201,7 +207,9 @@ class Feed:
                 return found
 
     def ready(self) -> int | None:
-        """The next partition in rotation that has a decoded record, if any."""
+        """The next partition in rotation that has a decoded record, if any. After None, use `waiting`."""
+        if self._redactions.is_due():
+            return None
         return next((partition for partition in self._rotation() if self._windows[partition].ready), None)
 
     def buffered(self) -> int | None:
@@ -209,6 +217,7 @@ class Feed:
 
         After None, the caller must use `waiting` or `take_many`. The cost does not depend on the number of partitions.
         """
+        self._drop_redacted()
         filled = self._filled
         if filled and not self._held and time.monotonic() < self._recheck_at:
             while filled:
@@ -223,6 +232,7 @@ class Feed:
 
         `ends` collects the ends that the caller has seen. A window that has reached its end is not checked again.
         """
+        self._drop_redacted()
         if not self.recheck_s:  # each window is checked when it is read
             return False
         windows = [self._windows[partition] for partition in self._rotation() if partition not in self._held]
@@ -246,6 +256,7 @@ class Feed:
 
     def has(self, partition: int) -> bool:
         """Whether a partition has a record. Read errors are held."""
+        self._drop_redacted()
         if not self._windows[partition].has_records():
             self._refresh({})
         return self._has(partition)

@@ -6,6 +6,7 @@ The hidden pipe is stored like any other, so it holds back retention, and any ru
 from __future__ import annotations
 
 import contextlib
+import logging
 import uuid
 from collections.abc import Callable
 from dataclasses import replace
@@ -26,12 +27,14 @@ from jjq.engine.pipes.comparison import Comparison, Output
 from jjq.engine.pipes.gaps import LOST
 from jjq.engine.pipes.source import start_positions
 from jjq.engine.pipes.stored import has_origins, stored_rows, updated_rows
+from jjq.engine.redaction_state import REDACTED
 from jjq.engine.topic_log import open_topic
 from jjq.errors import DataLoss, Hint, InvalidArgument, TopicDeleted
 from jjq.model import TopicRow, is_hidden
 from jjq.pipe_settings import PipeSettings, describe_rebuild
 from jjq.storage.context import Context
 
+_log = logging.getLogger("jjq.pipes")
 _ACCEPT = Hint(
     *(
         f"to rebuild without them, {how}"
@@ -47,6 +50,7 @@ def begin(context: Context, pipe: PipeRow, changes: dict[str, Any], accept_loss:
     targets.check_settings(context, settings, replacing=True)
     for name in (settings.target, dead):
         swap.check_unused(context, name, pipes=[pipe.id])
+    _check_not_redacted(context, pipe.settings, accept_loss)
     if not accept_loss:
         _check_only_writer(context, pipe.name, pipe.settings)
     given = {} if context.catalog.topic(dead) else targets.dead_letter_settings(source.row)
@@ -111,6 +115,18 @@ def _has_moved_back(context: Context, pipe: PipeRow, source: Topic) -> bool:
         or (at.lineage != offsets[p].lineage and reader.check_lineage(p, at.offset, at.lineage) is not None)
         for p, at in PipeCatalog(context.catalog.driver).progress().get(pipe.id, {}).items()
     )
+
+
+def _check_not_redacted(context: Context, settings: PipeSettings, accept_loss: bool) -> None:
+    """Comparing the tables is not enough, because that ignores record keys, headers and the values of dead letters."""
+    for row in filter(None, map(context.catalog.topic, (settings.target, str(settings.dead_letter)))):
+        if REDACTED in row.config:
+            problem = (
+                f"topic {row.name!r} was redacted, and a rebuild brings back the values that {settings.source!r} has"
+            )
+            if not accept_loss:
+                raise InvalidArgument(f"{problem}; redact that too, and then rebuild with accept_loss (--accept-loss)")
+            _log.warning("%s", problem)
 
 
 def _check_only_writer(context: Context, name: str, settings: PipeSettings) -> None:
@@ -246,6 +262,7 @@ def _compare(context: Context, hidden: PipeRow, letters: Topic) -> Callable[[Sta
         take_over(tx, hidden, report)
 
     if not rebuild.accepts_loss:
+        _check_not_redacted(context, pipe.settings, False)
         _check_only_writer(context, pipe.name, pipe.settings)
     return hand_over
 

@@ -93,7 +93,7 @@ class Worker:
 
     def write(self, batch: Batch) -> None:
         """Commits the records, which have a value and `METADATA`, up to the first that stops the pipe."""
-        records = targets.with_origins(batch.records, self._settings.source)
+        records = targets.with_origins(_without_redacted(batch.records), self._settings.source)
         refused = {_position(records, index): _IS_OBJECT for index in targets.large_objects(records)}
         conflicts, count = 0, len(records)
         while True:
@@ -331,6 +331,14 @@ class Worker:
             copy_references(tx, self.pipe.source_id, dead.id, 0, positions[dead.name][0][0], digests, now)
 
         return keep_objects if any(digests) else None
+
+
+def _without_redacted(records: pa.RecordBatch) -> pa.RecordBatch:
+    if not records["value"].null_count:
+        return records
+    return records.filter(
+        functools.reduce(pc.or_, (records[name].is_valid() for name in ("value", "_key", "_headers")))
+    )
 
 
 def _stage_rows(

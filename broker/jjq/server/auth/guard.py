@@ -47,6 +47,7 @@ NEEDS = {
     "topic.replace": "admin",
     "topic.revert": "admin",
     "topic.erase": "admin",
+    "topic.redact": "admin",
     "topic.rename": "admin",
     "namespace.alter": "admin",
     "topic.empty": "admin",

@@ -231,6 +231,7 @@ def hello(call: Call) -> dict[str, Any]:
         "table_filters": True,
         "change_feeds": True,
         "swaps": True,
+        "redacts": True,
         "table_writers": True,
         "parts": call.state.cluster is not None,
         "now_us": store_time_us(call.store),

@@ -20,7 +20,7 @@ from jjq.model import Record
 from jjq.server.http.cursors import offsets_text
 from jjq.server.http.errors import body_of
 from jjq.server.http.outbox import Outbox
-from jjq.server.operations.internals import Feed, Loss, Part, Wanted, internals, read, read_matching
+from jjq.server.operations.internals import Feed, Loss, Part, RedactionWatch, Wanted, internals, read, read_matching
 from jjq.server.operations.limits import bytes_of
 from jjq.store import Store
 from jjq.system.notification import until_found
@@ -170,7 +170,8 @@ class TopicFeed:
         self._task: asyncio.Task[None] | None = None
         self._feed: Feed | None = None
         self._found: list[Chunk] = []
-        self._chunks: OrderedDict[tuple[int, int, int], asyncio.Future[Chunk]] = OrderedDict()
+        self._chunks: OrderedDict[tuple[int, int, int, str], asyncio.Future[Chunk]] = OrderedDict()
+        self._redactions = RedactionWatch(topic)
         self.positions: dict[int, int] = {}
         self.ended = False
 
@@ -288,7 +289,10 @@ class TopicFeed:
         start, end = positions.get(partition, 0), self.positions[partition]
         if record_filter is not None:
             return await asyncio.to_thread(self._read, partition, start, min(end, start + _SCAN_ROWS), record_filter)
-        key = partition, start, source.lineages.get(partition, 0)  # a later lineage may have other records there
+        if self._redactions.is_due():
+            await asyncio.to_thread(self._redactions.check, bool(self._chunks))
+        # A later lineage may have other records there.
+        key = partition, start, source.lineages.get(partition, 0), self._redactions.seen
         known = self._chunks.get(key)
         if known is None or (known.done() and not _has(known, start)):
             # Chunks end on multiples of _ROWS, so streams with different starts soon share them.

@@ -10,6 +10,7 @@ import contextlib
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from typing import IO, Any, NamedTuple, Protocol
 
+from jjq.api.backend import RedactionStep
 from jjq.api.objects import Pairs
 from jjq.api.topic import Topic
 from jjq.api.topic_state import Timestamp
@@ -24,6 +25,7 @@ from jjq.engine.consume.subscriber import EngineSubscriber
 from jjq.engine.event_search import read_matching
 from jjq.engine.pipes.admin import EnginePipes
 from jjq.engine.read import Loss, Part, WaitingRead, Wanted, batches_of, read, rewound
+from jjq.engine.redaction_state import RedactionWatch
 from jjq.engine.stats import Damaged, describe_existing
 from jjq.engine.topic_log import log_reader
 from jjq.engine.write.ephemeral import Holder
@@ -53,6 +55,7 @@ __all__ = [
     "Loss",
     "Membership",
     "Part",
+    "RedactionWatch",
     "SavedMember",
     "SharedRecords",
     "StoredText",
@@ -94,6 +97,7 @@ class Internals(Protocol):
     def topics_named(self, names: Collection[str]) -> list[Topic]:
         """Those of the topics that exist, in one query."""
 
+    def redact(self, name: str, where: str, columns: list[str] | None, only_count: bool) -> Iterator[RedactionStep]: ...
     def revert_topic(self, name: str, force: bool, authorize: Callable[[TopicRow], object]) -> Topic:
         """`Store.revert_topic`, unless `authorize` raises for the replaced topic."""
 

@@ -1,0 +1,68 @@
+"""`Store.redact`."""
+
+from __future__ import annotations
+
+import logging
+from abc import ABC, abstractmethod
+from collections.abc import Iterable, Sequence
+
+from jjq.api.backend import Backend, RedactionStep
+from jjq.base.checks import counted, list_of, short_repr
+from jjq.errors import InvalidArgument
+from jjq.model import check_name
+from jjq.reports import Progress
+
+_log = logging.getLogger("jjq.topic")
+
+
+class RedactionMethods(ABC):
+    @abstractmethod
+    def _open(self, write: bool = False) -> Backend: ...
+
+    def redact(
+        self, name: str, where: str, *, columns: Sequence[str] | None = None, progress: Progress | None = None
+    ) -> int:
+        """Sets the values of the records that match a SQL condition to null. Returns the number that it changed.
+
+        It erases `columns`, which may include `_key` and `_headers`, or else all columns, the record key, the headers
+        and any large object. Offsets and timestamps stay, so producers and consumers carry on. It cannot be undone.
+        After an interruption, call it again. A warning names the topics that may have copies.
+        Raises InvalidArgument for a keyed or compacted topic.
+        """
+        if not (progress is None or callable(progress)):
+            raise InvalidArgument(f"progress must be a function, not {short_repr(progress)}")
+        result = run_steps(self._open(write=True).redact(*check_request(name, where, columns), False), progress)
+        if result.copies:
+            _log.warning("%s", describe_copies(result.copies))
+        return result.records
+
+
+def check_request(name: object, where: object, columns: object) -> tuple[str, str, list[str] | None]:
+    if not isinstance(where, str):
+        raise InvalidArgument(f"where must be SQL text, such as 'user_id = 17', not {type(where).__name__}")
+    names = None if columns is None else list_of(columns, str, "columns must be a list of names")
+    if names is not None and not (names and all(isinstance(column, str) for column in names)):
+        raise InvalidArgument(
+            f"columns must be one or more names, not {short_repr(names)}; omit it to erase everything"
+        )
+    return check_name(name, "topic"), where, names
+
+
+def run_steps(steps: Iterable[RedactionStep], progress: Progress | None) -> RedactionStep:
+    """Returns the last step, with the records of all."""
+    records, step = 0, RedactionStep()
+    for step in steps:
+        records += step.records
+        if progress is not None:
+            progress(step.done, step.total, counted(records, "record"))
+    return step._replace(records=records)
+
+
+def describe_copies(copies: Iterable[dict[str, str]]) -> str:
+    places = (
+        f"the topics that {copy['topic']!r} has replaced (`jjq topic erase-replaced {copy['topic']}` deletes them)"
+        if copy["kind"] == "replaced"
+        else f"{copy['topic']!r} ({copy['kind'].replace('_', ' ')})"
+        for copy in copies
+    )
+    return f"copies of the values may remain in {', '.join(places)}"

@@ -1,0 +1,6 @@
+-- name: drop_record_references
+DELETE FROM object_references WHERE topic_id = :topic_id AND partition = :partition AND record_offset = :record_offset
+
+-- name: erase_old_pages
+-- The write-ahead log keeps deleted rows, such as the statistics of a replaced file.
+PRAGMA wal_checkpoint(TRUNCATE)

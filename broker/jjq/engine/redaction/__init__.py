@@ -1,0 +1,1 @@
+"""Erases values from stored records, which keep their offsets and timestamps."""

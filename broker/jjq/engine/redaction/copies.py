@@ -1,0 +1,30 @@
+"""Finds the other topics that may have the values of a redacted record."""
+
+from __future__ import annotations
+
+from jjq.catalog.pipes import PipeCatalog
+from jjq.engine import hidden_topics
+from jjq.model import TopicRow
+from jjq.storage.context import Context
+
+
+def find_copies(context: Context, topic: TopicRow) -> list[dict[str, str]]:
+    """Follows pipes and channels in both directions, and from those topics onwards."""
+    catalog, pipes = context.catalog, PipeCatalog(context.catalog.driver)
+    names = catalog.topic_ids()
+    links = [(channel.topic, channel.dead_letter, "dead_letters") for channel in catalog.channels()]
+    for settings in (pipe.settings for pipe in pipes.all()):
+        links += [
+            (settings.source, settings.target, "table"),
+            (settings.source, str(settings.dead_letter), "dead_letters"),
+        ]
+    for source, _, target in (key.partition(" ") for key in pipes.progress()):  # as left by deleted pipes
+        if source in names and target in names:
+            links.append((names[source], names[target], "table"))
+    links += [(target, source, "source") for source, target, _ in links]
+    kinds, existing = {topic.name: ""}, set(names.values())
+    while new := {to: kind for source, to, kind in links if source in kinds and to not in kinds and to in existing}:
+        kinds |= new
+    replaced = {hidden["topic"] for hidden in hidden_topics.statistics(context, None) if hidden["kind"] == "replaced"}
+    found = [*kinds.items(), *((name, "replaced") for name in replaced.intersection(kinds))]
+    return [{"topic": name, "kind": kind} for name, kind in sorted(found) if kind]

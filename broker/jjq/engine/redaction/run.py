@@ -1,0 +1,195 @@
+"""Searches a topic without locks, and then replaces each segment that has a match in a transaction of its own."""
+
+from __future__ import annotations
+
+import bisect
+import contextlib
+import functools
+import itertools
+import time
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+
+import pyarrow as pa
+
+from jjq.api.backend import RedactionStep
+from jjq.api.objects import digests_in
+from jjq.api.topic import Topic
+from jjq.api.writes.copies import by_partition
+from jjq.catalog.garbage import segment_keys
+from jjq.catalog.pipes import PipeCatalog
+from jjq.catalog.rows import Statements
+from jjq.columns import compute as pc
+from jjq.config import GRACE_US
+from jjq.engine import hidden_topics, redaction_state
+from jjq.engine.maintenance import claims
+from jjq.engine.redaction.copies import find_copies
+from jjq.engine.redaction.selection import Selection, check_topic
+from jjq.errors import DamagedSegment, DataLoss, JjqError, StoreError
+from jjq.filters.pruning import intersect
+from jjq.format.projection import output_schema, project
+from jjq.format.sealed import BATCH_BYTES
+from jjq.model import Segment, Slice, is_replaced
+from jjq.storage.context import Context
+from jjq.storage.contracts import OffsetRange
+from jjq.storage.rewriter import SegmentWriter
+from jjq.storage.upkeep import Batches
+
+WAIT_S = 600.0  # for maintenance
+_ONE_OUTPUT = {"segment_bytes": 1 << 40}  # repair prefers a copy to its original only if it has all the offsets
+
+
+class Redaction:
+    """Covers the records that exist when it is created. Between its steps, it holds no lock."""
+
+    def __init__(self, context: Context, topic: Topic, where: str, columns: Sequence[str] | None) -> None:
+        self._context, self._topic, self._reader = context, topic, context.reader(topic.id, topic.name)
+        self._ranges = [OffsetRange(bounds.partition, bounds.start, bounds.end) for bounds in topic.offsets()]
+        topic.refresh()  # after the offsets, so that the schema covers their records
+        self._selection = Selection(topic, where, columns)
+
+    def steps(self, only_count: bool) -> Iterator[RedactionStep]:
+        """The search ends before the first change, so that a refused condition changes nothing."""
+        reader, found = self._reader.pinned(self._ranges), list[OffsetRange]()
+        plans = [self._selection.filter.prune(reader.plan(*span, skip_lost=True), reader) for span in self._ranges]
+        done, total = 0, sum(part.end - part.start for plan in plans for part in plan)
+        for batch in self._read([part for plan in plans for part in plan], ["_partition"]):
+            for partition, rows in by_partition(batch):
+                assert partition is not None
+                offsets = self._search(partition, rows)
+                found += _by_slice(plans[partition], offsets)
+                done += len(rows)
+                yield RedactionStep(len(offsets) if only_count else 0, done, total)
+        if not only_count:
+            yield from self._rewrite_all(found)
+            self._topic.refresh()
+            if found or not redaction_state.is_finished(self._topic.row):
+                self._finish()
+        yield RedactionStep(0, 1, 1, find_copies(self._context, self._topic.row))
+
+    def _read(self, plan: Sequence[Slice], also: Sequence[str] = ()) -> Iterator[pa.RecordBatch]:
+        """Reads slices in order of partition and offset, and skips the records that expire meanwhile."""
+        while plan:
+            try:
+                yield from self._reader.read(plan, *self._selection.projection(also), BATCH_BYTES)
+                return
+            except DataLoss as loss:
+                if loss.earliest <= loss.asked or self._reader.offsets(loss.partition).start < loss.earliest:
+                    raise
+                plan = [
+                    part.part(max(part.start, loss.earliest), part.end) if part.partition == loss.partition else part
+                    for part in plan
+                    if (part.partition, part.end) > (loss.partition, loss.earliest)
+                ]
+
+    def _search(self, partition: int, batch: pa.RecordBatch) -> pa.Array:
+        """The offsets of the matches that have something to erase. Other columns are read only if that is unclear."""
+        selection = self._selection
+        matches = batch.filter(selection.matches(batch))
+        offsets = matches["_offset"]
+        if not selection.has_values(matches).false_count:
+            return offsets
+        plan = self._reader.plan(partition, offsets[0].as_py(), offsets[-1].as_py() + 1, skip_lost=True)
+        plan = intersect(plan, [(span.start, span.end) for span in _by_slice(plan, offsets)])
+        filled = [rows["_offset"].filter(selection.has_values(rows)) for rows in self._read(plan, [*selection.erased])]
+        return offsets.filter(pc.is_in(offsets, pa.chunked_array(filled, pa.int64())))
+
+    def _rewrite_all(self, found: Sequence[OffsetRange]) -> Iterator[RedactionStep]:
+        if found:
+            self._mark(finished=False)
+        reached: dict[int, int] = {}
+        for done, (partition, start, end) in enumerate(found, 1):
+            while (start := max(start, reached.get(partition, 0))) < end:
+                with claims.hold_topic(self._context, self._topic.row, WAIT_S) as held:
+                    if not held:
+                        raise StoreError(
+                            f"the redaction of topic {self._topic.name!r} is unfinished, because maintenance is "
+                            "running; run it again later"
+                        )
+                    if not (plan := self._reader.plan(partition, start, end, skip_lost=True)):
+                        break
+                    assert plan[0].segment is not None
+                    records = self._rewrite(plan[0], plan[0].segment)
+                if records is not None:
+                    reached[partition] = plan[0].segment.end
+                    yield RedactionStep(records, done, len(found))
+                else:  # after a failover, the segment may even be active again
+                    self._mark(finished=False)
+
+    def _rewrite(self, part: Slice, segment: Segment) -> int | None:
+        """Returns the number of changed records, or None if the segment was replaced or removed meanwhile."""
+        context, selection, topic, partition = self._context, self._selection, self._topic.row, part.partition
+        files = context.storage.segments(replace(topic, config=topic.config | _ONE_OUTPUT), partition)
+        records, objects, (user, metadata) = 0, dict[int, str](), selection.projection()
+
+        def scan(_: Segment) -> Batches:
+            nonlocal records
+            for base, batch in files.scan(segment):
+                tested = project(batch, batch.schema, base, part, user, metadata, output_schema(user, metadata))
+                tested = tested.slice(0, max(0, self._ranges[partition].end - base))
+                matches = pa.concat_arrays([selection.matches(tested), pa.repeat(False, len(batch) - len(tested))])
+                rows = pc.and_(matches, selection.has_values(batch))
+                records += rows.true_count
+                if "_headers" in selection.erased and rows.true_count:
+                    pairs = zip(pc.indices_nonzero(rows), digests_in(batch["_headers"].filter(rows)), strict=True)
+                    objects.update((base + row.as_py(), digest) for row, digest in pairs if digest)
+                yield base, selection.erase(batch, rows)
+
+        def drop_references(tx: Statements) -> None:
+            place = {"topic_id": topic.id, "partition": partition}
+            tx.run_many("drop_record_references", [place | {"record_offset": offset} for offset in objects])
+
+        # Above level 0, the cold store keeps the original until the copy is archived.
+        level = segment.level if segment.key is None else max(segment.level, 1)
+        output = SegmentWriter(context.sink, context.metadata(topic.id), files, segment, segment.prefix_max_ts, level)
+        try:
+            output.write([segment], scan, persist=False)
+            if records:
+                SegmentWriter.persist([output])
+                garbage, due_at = segment_keys(topic.id, partition, [segment]), context.now_us() + GRACE_US
+                if not context.catalog.history.swap(*output.rewrite, garbage, due_at, drop_references):
+                    return None
+        except (DamagedSegment, StoreError):
+            if output.segments or context.catalog.segment(segment.uuid) is not None:
+                raise
+            return None
+        finally:  # a failed transaction may still have committed
+            with contextlib.suppress(OSError, JjqError):
+                if not any(context.catalog.segment(copy.uuid) for copy in output.segments):
+                    output.discard()
+        for digest in set(objects.values()):
+            context.catalog.objects.drop_if_unreferenced(digest, context.objects.remove)
+        return records
+
+    def _mark(self, *, finished: bool) -> None:
+        """Also closes the active segments. Raises TopicDeleted if a copy has replaced the topic."""
+
+        def attempt() -> None:
+            with self._context.storage.topics.lock(self._topic.id) as lock:
+                self._topic.refresh()
+                check_topic(self._topic)
+                lock.close_active("altered")
+                lock.save(redaction_state.marked(self._topic.row, self._context.now_us(), finished=finished))
+
+        self._context.catalog.retry(attempt)
+
+    def _finish(self) -> None:
+        """Keeps the drafts, pipes and consumers that have read the values from passing them on."""
+        hidden_topics.erase(self._context, self._topic.name, lambda row: not is_replaced(row.name))
+        pipes = PipeCatalog(self._context.catalog.driver)
+        for pipe in (pipe for pipe in pipes.all() if pipe.source_id == self._topic.id):
+            if pipe.state == "stopped" and any(at.blocked for at in pipes.progress().get(pipe.id, {}).values()):
+                pipes.set_paused(pipe, False, False)  # its problem may quote a value; it stops again if that remains
+            elif pipe.target_id is not None:
+                pipes.overtake(pipe.target_id)
+        self._context.catalog.driver.rows("erase_old_pages")
+        self._mark(finished=True)
+        time.sleep(redaction_state.RECHECK_S)
+
+
+def _by_slice(plan: Sequence[Slice], offsets: pa.Array) -> Iterator[OffsetRange]:
+    """For each slice that has any of these ascending offsets, the range from the first to the last of them."""
+    slice_of = functools.partial(bisect.bisect, [part.start for part in plan])
+    for _, group in itertools.groupby(offsets.to_pylist() if plan else (), slice_of):
+        own = list(group)
+        yield OffsetRange(plan[0].partition, own[0], own[-1] + 1)

@@ -1,0 +1,59 @@
+"""The Flight action that redacts a topic in steps, so that its client can show progress and stop."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Iterator
+from typing import Any
+
+from jjq.api.backend import RedactionStep
+from jjq.api.redaction import check_request
+from jjq.base.checks import flag
+from jjq.errors import InvalidArgument
+from jjq.server.auth.guard import NEEDS
+from jjq.server.flight.actions import Call, action
+from jjq.server.operations.internals import internals
+
+_REPLY_S = 0.5
+
+
+class _Redaction:
+    def __init__(self, topic: str, steps: Iterator[RedactionStep]) -> None:
+        self.topic, self._steps, self._mutex = topic, steps, threading.Lock()
+
+    def advance(self) -> RedactionStep:
+        records, until = 0, time.monotonic() + _REPLY_S
+        with self._mutex:
+            for step in self._steps:
+                records += step.records
+                if step.copies is not None or time.monotonic() >= until:
+                    return step._replace(records=records)
+        raise InvalidArgument("this redaction has ended; start another with a new handle")
+
+    def close(self) -> None:
+        """Nothing is held between steps."""
+
+
+@action
+def redact(
+    call: Call, handle: int, name: Any, where: Any, columns: Any = None, only_count: Any = False
+) -> dict[str, Any]:
+    """Start or continue a redaction. Repeat the request until its reply has `copies`."""
+    name, where, columns = check_request(name, where, columns)
+
+    def start() -> _Redaction:
+        call.caller.may(NEEDS["topic.redact"], name)
+        is_count = flag(only_count, "only_count")
+        steps = internals(call.store).redact(name, where, columns, is_count)
+        if not is_count:
+            call.caller.audit("topic.redact", name, columns=columns)
+        return _Redaction(name, steps)
+
+    running = call.own_session().handle(handle, _Redaction, start)
+    call.caller.may(NEEDS["topic.redact"], running.topic, named=False)
+    if not (only_count or call.caller.begun):
+        call.caller.begun.append(("topic.redact", running.topic))  # so that a later step's failure is audited too
+    step = running.advance()
+    visible = step.copies and [copy for copy in step.copies if call.can("topic.list", copy["topic"])]
+    return step._replace(copies=visible)._asdict()

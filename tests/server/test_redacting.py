@@ -1,0 +1,73 @@
+"""Redaction through a broker: permissions, the audit log and cached events."""
+
+import contextlib
+from types import SimpleNamespace
+
+import httpx
+import pytest
+
+import jjq
+from jjq.server.auth.tokens import TokenFile
+from jjq.server.run import Broker
+from jjq.server.settings import ServerSettings, tokens_in
+from tests.support.redaction import (
+    email,
+    short_recheck,  # noqa: F401
+    visits,
+)
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def served(tmp_path, monkeypatch):
+    monkeypatch.setattr("jjq.server.flight.redacting._REPLY_S", 0)
+    with contextlib.ExitStack() as stack:
+        store = stack.enter_context(jjq.open(tmp_path, maintenance=False))
+        tokens = TokenFile(tokens_in(tmp_path))
+        admin = tokens.create("admin", admin=("visits*",))[0]
+        user = tokens.create("user", read=("*",), write=("*",))[0]
+        broker = Broker(ServerSettings(store=tmp_path, flight_port=0, http_port=0))
+        stack.callback(broker.stop)
+        urls = broker.start()
+        yield SimpleNamespace(
+            store=store,
+            admin=stack.enter_context(jjq.connect(urls.flight, token=admin)),
+            user=stack.enter_context(jjq.connect(urls.flight, token=user)),
+            http=stack.enter_context(
+                httpx.Client(base_url=urls.http, headers={"Authorization": f"Bearer {user}"}, timeout=60)
+            ),
+        )
+
+
+def test_it_needs_admin_and_logs_neither_values_nor_hidden_names(served, caplog):
+    topic, where = visits(served.store), f"email = '{email(117)}'"
+    for name in ("visits.failed", "private"):
+        served.store.create_topic(name, schema=topic.schema)
+        served.store.channel("visits", name, create=True, max_attempts=1, dead_letter=name).close()
+    with pytest.raises(jjq.Forbidden):
+        served.user.redact("visits", where)
+    caplog.clear()
+    with caplog.at_level("INFO", "jjq.audit"):
+        assert served.admin.redact("visits", where, columns=["email"]) == 2
+    lines = [(line.message, line.fields) for line in caplog.records if line.name == "jjq.audit"]
+    assert lines == [("topic.redact", {"caller": "admin", "topic": "visits", "columns": ["email"]})]
+    assert [text in caplog.text for text in ("visits.failed", "private", email(117))] == [True, False, False]
+
+
+@pytest.mark.parametrize("path", ["/api/topics/events/stream?start=earliest", "/api/events?start=earliest"])
+def test_a_new_event_stream_gets_no_cached_values(served, path):
+    def replay():
+        lines = stack.enter_context(served.http.stream("GET", path)).raise_for_status().iter_lines()
+        stack.callback(lines.close)
+        text = ""
+        while "Ann" not in text:
+            text += next(lines)
+        return text
+
+    for body in (b"Bob", b"Ann"):
+        served.http.post("/api/events?type=visit", content=body).raise_for_status()
+    with contextlib.ExitStack() as stack:
+        assert "Bob" in replay()
+        served.store.redact("events", "contains(body, 'Bob')")
+        assert "Bob" not in replay()

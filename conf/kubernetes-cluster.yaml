@@ -1,5 +1,6 @@
-# Three brokers on a shared store; see docs/guides/cluster.md. PostgreSQL and the bucket must already exist.
-# Push the image from conf/Containerfile to your registry, set its name and the two URLs below, and create the secrets:
+# Three brokers and two maintenance processes on a shared store; see docs/guides/cluster.md.
+# PostgreSQL and the bucket must already exist.
+# Push the image from conf/Containerfile to your registry, set its name and the URLs in both pods, and create the secrets:
 #   kubectl create secret generic jjq-credentials --from-env-file credentials.env   # PGPASSWORD and the bucket's keys
 #   kubectl create secret tls jjq-tls --cert tls.crt --key tls.key                  # for jjq and *.jjq-brokers.NAMESPACE.svc
 # Create the store and its first token with the same JJQ_STORE, JJQ_DATA and credentials:
@@ -42,6 +43,51 @@ spec:
     - {name: http, port: 4751, targetPort: http}
     - {name: kafka, port: 9092, targetPort: kafka}
 ---
+# These pods share compaction and snapshots, so that those take no CPU or memory from the brokers.
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: jjq-maintenance
+  labels: {app: jjq-maintenance}
+spec:
+  replicas: 2
+  selector:
+    matchLabels: {app: jjq-maintenance}
+  template:
+    metadata:
+      labels: {app: jjq-maintenance}
+    spec:
+      enableServiceLinks: false
+      automountServiceAccountToken: false
+      securityContext:
+        runAsNonRoot: true
+        runAsUser: 10001
+        runAsGroup: 10001
+        fsGroup: 10001
+        seccompProfile: {type: RuntimeDefault}
+      containers:
+        - name: jjq
+          image: jjq:0.7.0.dev0
+          args: [maintain, --follow, --metrics-host, 0.0.0.0, --metrics-port, "4752"]
+          envFrom:
+            - secretRef: {name: jjq-credentials}
+          env:
+            - {name: JJQ_STORE, value: "postgresql://jjq@postgres/jjq"}
+          ports:
+            - {name: metrics, containerPort: 4752}
+          resources:
+            requests: {cpu: "1", memory: 1Gi}
+            limits: {memory: 2Gi}
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+          volumeMounts:
+            - {name: tmp, mountPath: /tmp}
+      volumes:
+        # On disk, because files are written here before their upload.
+        - {name: tmp, emptyDir: {}}
+---
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -78,7 +124,7 @@ spec:
       containers:
         - name: jjq
           image: jjq:0.7.0.dev0
-          args: [serve]
+          args: [serve, --no-maintenance]
           envFrom:
             - secretRef: {name: jjq-credentials}
           env:

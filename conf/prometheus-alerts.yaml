@@ -155,6 +155,30 @@ groups:
         annotations:
           summary: At the current rate, the store runs out of room within four hours.
           description: Shorten retention or add disk space. In a shared store, check the bucket and maintenance.
+      - alert: JjqBucketUnhealthy
+        expr: min by (job) (jjq_cold_healthy) == 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: A broker cannot reach the bucket, or maintenance cannot use it.
+          description: Run `jjq cold status` on the machine of a broker whose jjq_cold_healthy is 0.
+      - alert: JjqBucketRequestsFailing
+        expr: >-
+          sum by (job, operation) (rate(jjq_bucket_errors_total[5m]))
+          > 0.1 * sum by (job, operation) (rate(jjq_bucket_requests_total[5m]))
+          unless on (job) jjq_cold_healthy == 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Over a tenth of the bucket's {{ $labels.operation }} requests fail."
+          description: Check the bucket's permissions, quota and rate limits.
+      - alert: JjqSnapshotsFailing
+        expr: sum by (job) (rate(jjq_snapshot_errors_total[5m])) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: Snapshots keep failing, so reads of tables get slower and old history stays.
+          description: The log of the process that runs maintenance has the topic and the reason.
       - alert: JjqTopicDamaged
         expr: max by (job, topic) (jjq_damaged) == 1
         labels: {severity: critical}

@@ -18,6 +18,7 @@ CHANNEL = '{topic="t",channel="c"}'
 PIPE = '{pipe="p",source="t",target="u"}'
 DROPPED = 'jjq_kafka_refused_batches_total{topic="t",code="invalid_record",retriable="false"}'
 RETRIED = 'jjq_kafka_refused_batches_total{topic="t",code="request_timed_out",retriable="true"}'
+REQUESTS, ERRORS = 'jjq_bucket_requests_total{operation="write"}', 'jjq_bucket_errors_total{operation="write"}'
 HEALTHY = {
     "up": "1x120",
     "jjq_healthy": "1x120",
@@ -64,6 +65,14 @@ CASES = {
     "disk_almost_full": ({"jjq_disk_free_bytes": "200000000x9"}, {1: [], 2: ["JjqDiskAlmostFull"]}),
     "disk_filling": ({"jjq_disk_free_bytes": "20000000000-100000000x60"}, {30: [], 31: ["JjqDiskFilling"]}),
     "disk_filling_slowly": ({"jjq_disk_free_bytes": "20000000000-10000000x60"}, {60: []}),
+    "bucket_down": (
+        {"jjq_cold_healthy": "1x9 0x30", REQUESTS: "0+4x40", ERRORS: "0x9 4+4x30"},
+        {11: [], 12: ["JjqBucketUnhealthy"], 30: ["JjqBucketUnhealthy"]},
+    ),
+    "bucket_refuses_writes": ({REQUESTS: "0+4x30", ERRORS: "0+4x30"}, {10: [], 11: ["JjqBucketRequestsFailing"]}),
+    "bucket_throttles_a_little": ({REQUESTS: "0+100x30", ERRORS: "0+4x30"}, {30: []}),
+    "snapshot_fails_once": ({"jjq_snapshot_errors_total": "0 1x30"}, {4: [], 11: []}),
+    "snapshots_keep_failing": ({"jjq_snapshot_errors_total": "0+1x30"}, {10: [], 11: ["JjqSnapshotsFailing"]}),
     "damage": ({'jjq_damaged{topic="t"}': "_x5 1"}, {4: [], 5: ["JjqTopicDamaged"]}),
     "maintenance_stuck": ({"jjq_maintenance_age_seconds": "0+60x30"}, {20: [], 21: ["JjqMaintenanceBehind"]}),
     "maintenance_never_ran": ({"jjq_maintenance_age_seconds": "_x30"}, {9: [], 10: ["JjqMaintenanceBehind"]}),

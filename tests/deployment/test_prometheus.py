@@ -26,15 +26,17 @@ VARIABLES = {"$job": "jjq", "$topic": ".*", "$__rate_interval": "1m"}
 
 
 class Prometheus(services.Server):
-    """Scrapes one broker every second, and evaluates the rules as they are and in a faster copy."""
+    """Scrapes one broker, and evaluates the rules as they are and in a faster copy."""
 
     program = "prometheus"
 
-    def __init__(self, target, token):
+    def __init__(self, target, token, interval="1s"):
         super().__init__()
         self._job = {
             "job_name": "jjq",
-            "authorization": {"credentials": token},
+            "scrape_interval": interval,
+            "scrape_timeout": interval,
+            "authorization": {"credentials": token} if token else None,
             "static_configs": [{"targets": [target]}],
         }
 
@@ -154,6 +156,7 @@ def test_each_fault_raises_its_alert(prometheus):
         ("JjqPipeStopped", "current"),
         ("JjqPipeDelayed", "decoded"),
         ("JjqMaintenanceFailing",),
+        ("JjqBucketUnhealthy",),
     }
     eventually(subjects, expected)
     for alert in alerts():

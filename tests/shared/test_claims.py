@@ -1,14 +1,18 @@
 """Processes share the maintenance of a store, and moving records to the bucket waits for no other work."""
 
 import contextlib
+import random
 import subprocess
 import sys
 
+import pyarrow as pa
 import pytest
 
 from jjq.engine.maintenance import claims, compactor, scheduler
 from jjq.engine.maintenance.run import Maintenance
 from jjq.engine.write import trimming
+from jjq.server.run import Broker
+from jjq.server.settings import load
 from tests.support.costs import counting
 from tests.support.maintenance import VALUES, needs_merge, needs_sealing, needs_snapshot, paused, rolled
 from tests.support.shared import local_shared, values, wait_until
@@ -73,6 +77,34 @@ def test_producer_is_not_refused_during_a_snapshot(shared):
         for _ in range(8):
             topic.push(bytes(200_000))
     assert len(values(topic)) == 8
+
+
+def test_broker_without_maintenance_only_moves_a_full_backlog(shared):
+    flags = {"store": shared.url_with(max_backlog_bytes="500kB"), "http": False, "flight_port": 0}
+    with Broker(load(flags, {"JJQ_MAINTENANCE": "false"})) as broker:
+        store = broker._store
+        needs_snapshot(store, "users")
+        topic, waiting = store.create_topic("clicks", segment_rows=1), []
+        for _ in range(6):
+            topic.push(bytes(200_000))
+            waiting.append(rolled(topic))
+        assert (store.context.scheduler, store.context.catalog.snapshots.all()) == (None, [])
+        assert (max(waiting), len(values(topic))) == (3, 6)
+
+
+@pytest.mark.parametrize("is_maintained", [False, True])
+def test_writer_builds_snapshots_only_if_no_process_maintains_the_store(shared, is_maintained):
+    store = shared.open(max_backlog_bytes="1MiB")
+    if is_maintained:
+        store.context.catalog.set_meta(scheduler.LAST_RUN, f'{{"at": {store.context.now_us()}}}')
+    needs_snapshot(store, "users")
+    topic = store.create_topic("clicks", segment_rows=1)
+    for _ in range(3):
+        topic.push(bytes(200_000))
+    assert (topic.segments()[0].state, len(store.context.catalog.snapshots.all())) == (
+        "sealed",
+        0 if is_maintained else 1,
+    )
 
 
 def test_compaction_reports_no_error_if_its_first_input_expires(shared, monkeypatch):
@@ -141,3 +173,40 @@ def test_work_of_a_killed_process_is_taken_over(shared):
     wait_until(lambda: not store.context.coordinator.heartbeats.members("maintenance seal"))
     assert (outputs(store.maintain(grace_us=0)), rolled(topic)) == (1, 0)
     assert (values(topic), store.verify().problems) == (VALUES, [])
+
+
+BUSY_SERVICE = """
+import sys, jjq.cli, jjq.storage.bucket.cold
+from jjq.engine.maintenance import scheduler, snapshots
+scheduler.INTERVAL_S, snapshots.MIN_TAIL_ROWS, jjq.storage.bucket.cold.GRACE_US = 0.1, 10, 0
+sys.exit(jjq.cli.main(["maintain", "--follow", "--store", sys.argv[1]]))
+"""
+
+
+@pytest.mark.exhaustive
+def test_services_keep_tables_intact_beside_a_producer_and_after_a_kill(shared):
+    store, rng, expected = shared.open(), random.Random(1), {}
+    settings = {"schema": {"id": int, "step": int}, "key": "id", "partitions": 2, "segment_rows": 10}
+    topics = [store.create_topic("cached", **settings), store.create_topic("based", history="1s", **settings)]
+    command, pipe = [sys.executable, "-c", BUSY_SERVICE, shared.url], subprocess.PIPE
+    with contextlib.ExitStack() as stack:
+        services = [stack.enter_context(subprocess.Popen(command, stdout=pipe, stderr=pipe)) for _ in range(2)]
+        for service in services:
+            stack.callback(service.kill)
+        assert all(service.stdout.readline() for service in services)
+        for step in range(120):
+            changes = dict.fromkeys(rng.sample(range(300), 20), step)
+            expected |= changes
+            for topic in topics:
+                topic.push_table(pa.table({"id": list(changes), "step": list(changes.values())}))
+                assert {
+                    row["id"]: row["step"] for row in topic.read(latest_by_key=True).read_all().to_pylist()
+                } == expected
+            if step == 90:
+                services[0].kill()
+        wait_until(lambda: not any(map(rolled, topics)) and store.context.catalog.snapshots.bases())
+        services[1].terminate()
+        assert [service.communicate()[1] for service in services] == [b"", b""]
+    for topic in topics:
+        assert {row["id"]: row["step"] for row in topic.read(latest_by_key=True).read_all().to_pylist()} == expected
+    assert store.verify().problems == []

@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+import contextlib
 import re
+import sys
 
 import click
 
 from jjq.base.clock import parse_duration
 from jjq.cli import arguments, output
-from jjq.cli.exits import DAMAGE, ERROR, OK
+from jjq.cli.exits import DAMAGE, ERROR, OK, interrupt_on_sigterm
 from jjq.cli.invocation import Invocation
 from jjq.cli.output import count
 from jjq.cli.parsing import Command, option
 from jjq.cli.progress import progress_bar
+from jjq.cli.usage import UsageError
 
 
 @click.command(cls=Command, local_only=True, examples=["jjq backup /mnt/backup/jjq --store /srv/jjq"])
@@ -80,14 +83,24 @@ def _grace_us(text: str) -> int | None:
     return 0 if re.fullmatch(r"0 ?s?", text) else parse_duration(text, "the grace period")
 
 
-@click.command(cls=Command, examples=["jjq maintain --store /srv/jjq", "jjq maintain --grace 0"])
+@click.command(cls=Command, examples=["jjq maintain --store /srv/jjq", "jjq maintain --follow --metrics-port 4752"])
 @option(
     "--grace DURATION",
     "Delete files that have been obsolete for this long, such as 5min or 0, even if a backup of the catalog needs them.",
     _grace_us,
 )
-def maintain(cli: Invocation, grace: int | None) -> int:
+@option("-f --follow", "Keep running as a service, until interrupted.")
+@option("--metrics-port N", "With --follow, serve Prometheus metrics, without TLS or tokens.", arguments.non_negative)
+@option("--metrics-host HOST", "Listen address of the metrics.", default="127.0.0.1")
+def maintain(cli: Invocation, grace: int | None, follow: bool, metrics_port: int | None, metrics_host: str) -> int:
     """Roll, compact and archive segments, apply retention and clean up."""
+    if follow and grace is not None:
+        raise UsageError("--grace applies to one run, so it cannot be used with --follow")
+    if follow:
+        _run_service(cli, metrics_host, metrics_port)
+        return OK
+    if metrics_port is not None:
+        raise UsageError("--metrics-port needs --follow")
     with cli.open() as store, progress_bar("maintain", quiet=cli.json) as progress:
         report = store.maintain(progress, grace_us=grace)
     work = [
@@ -118,3 +131,17 @@ def maintain(cli: Invocation, grace: int | None) -> int:
     ]
     cli.show(report.to_dict(), "\n".join(map(output.plain, lines)))
     return ERROR if report.errors else OK
+
+
+def _run_service(cli: Invocation, host: str, port: int | None) -> None:
+    from jjq.server import logs, maintainer
+    from jjq.server.settings import ServerSettings
+
+    settings = ServerSettings(store=cli.store_path())
+    logs.begin(settings)
+    metrics = contextlib.nullcontext() if port is None else maintainer.serving_metrics(host, port)
+    with contextlib.suppress(KeyboardInterrupt), interrupt_on_sigterm(), metrics as url, cli.open() as store:
+        text = f"maintaining {settings.location}" + (f", with metrics at {url}" if url else "")
+        cli.show({"store": settings.location, "metrics": url}, output.plain(text))
+        sys.stdout.flush()
+        maintainer.run(store)

@@ -94,7 +94,7 @@ class Broker:
     def _open_store(self) -> Store:
         settings = self.settings
         self._store = self._store or settings.open_store(
-            hot_bytes=settings.hot_bytes, create_topics=settings.auto_create
+            hot_bytes=settings.hot_bytes, create_topics=settings.auto_create, maintenance=settings.maintenance
         )
         internals(self._store).default_partitions = settings.default_partitions
         return self._store

@@ -57,6 +57,7 @@ class ServerSettings(ProtocolSettings):
     tls_client_ca: Path | None = setting(None, "Require client certificates signed by an authority in this PEM file")
     tokens: Path | None = setting(None, "Token file; defaults to tokens.json in the store, if present")
     allow_insecure: bool = setting(False, "Accept remote clients without TLS or tokens")
+    maintenance: bool = setting(True, "Take part in maintenance; otherwise another process must run it")
     hot_bytes: int = setting(256 << 20, "Memory budget of the hot store")
     cache_bytes: int = setting(256 << 20, "Memory for the segments of a shared store that this broker owns")
     max_request_bytes: int = setting(64 << 20, "Largest request, or Flight message, after decompression")

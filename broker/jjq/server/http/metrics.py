@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
 
 from prometheus_client import generate_latest
-from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
+from prometheus_client.core import HistogramMetricFamily, Metric
 from prometheus_client.registry import Collector
 from prometheus_client.utils import floatToGoString
 
 from jjq.server.counters import LATENCY_BUCKETS_S, Requests
 from jjq.server.http.state import HttpState
+from jjq.server.process_metrics import ProcessMetrics, family
 from jjq.server.protocols import PROTOCOLS
 
 # Help text by field of the statistics. A `_total` suffix marks a counter.
@@ -33,7 +34,6 @@ _TOPIC = {
     "pushed_bytes_total": "Bytes pushed.",
 }
 _COLD = {
-    "healthy": "0 if the last maintenance of the cold store failed.",
     "bytes": "Bytes of archived segments and large objects.",
     "backlog_bytes": "Bytes waiting for upload.",
     "backlog_files": "Files waiting for upload.",
@@ -86,18 +86,26 @@ class Scrape(Collector):
     state: HttpState
     stats: dict[str, Any] | None
     healthy: bool
+    reaches_bucket: bool
 
     def render(self) -> bytes:
         return generate_latest(self)
 
     def collect(self) -> Iterator[Metric]:
-        yield _family("jjq_healthy", "Whether the broker can serve.", {(): self.healthy and self.stats is not None})
+        yield family("jjq_healthy", "Whether the broker can serve.", {(): self.healthy and self.stats is not None})
         if self.stats is not None:
             yield from _store_metrics(self.stats)
+        cold = {} if self.stats is None else self.stats["cold"]
+        has_bucket = self.state.settings.is_shared or cold.get("url")
+        about = "0 if the broker cannot reach the bucket, or maintenance cannot use it."
+        yield family(
+            "jjq_cold_healthy", about, {(): self.reaches_bucket and not cold.get("warning")} if has_bucket else {}
+        )
+        yield from ProcessMetrics().collect()
         yield from _families("jjq_http", _HTTP, [self.state.broker_stats()])
         memory = self.state.guard.memory
-        yield _family("jjq_request_memory_bytes", "Size of the requests in progress.", {(): memory.used})
-        yield _family("jjq_request_memory_waiting", "Requests that wait for memory.", {(): memory.waiting})
+        yield family("jjq_request_memory_bytes", "Size of the requests in progress.", {(): memory.used})
+        yield family("jjq_request_memory_waiting", "Requests that wait for memory.", {(): memory.waiting})
         counters = {"http": self.state.counters} | {name: each.requests for name, each in self.state.peers.items()}
         for protocol in PROTOCOLS:
             if (requests := counters.get(protocol.name)) is not None:
@@ -106,16 +114,16 @@ class Scrape(Collector):
             with kafka.mutex:
                 refused = kafka.refused.copy()
             about = "Record batches that were not stored."
-            yield _family("jjq_kafka_refused_batches_total", about, refused, "topic", "code", "retriable")
+            yield family("jjq_kafka_refused_batches_total", about, refused, "topic", "code", "retriable")
 
 
 def _request_metrics(prefix: str, result_label: str, requests: Requests) -> Iterator[Metric]:
     with requests.mutex:
         running, answered = requests.running.copy(), requests.answered.copy()
         seconds, buckets = requests.seconds.copy(), requests.buckets.copy()
-    yield _family(f"{prefix}_requests_total", "Completed requests.", answered, "operation", result_label)
-    yield _family(f"{prefix}_running", "Requests in progress, including streams.", running, "operation")
-    yield _family(f"{prefix}_request_seconds_total", "Time in requests, including streams.", seconds, "operation")
+    yield family(f"{prefix}_requests_total", "Completed requests.", answered, "operation", result_label)
+    yield family(f"{prefix}_running", "Requests in progress, including streams.", running, "operation")
+    yield family(f"{prefix}_request_seconds_total", "Time in requests, including streams.", seconds, "operation")
     latency = HistogramMetricFamily(f"{prefix}_request_duration_seconds", "Request latency.", labels=["operation"])
     for operation, total in seconds.items():
         counts = itertools.accumulate(buckets[operation, i] for i in range(len(LATENCY_BUCKETS_S)))
@@ -125,13 +133,13 @@ def _request_metrics(prefix: str, result_label: str, requests: Requests) -> Iter
 
 def _store_metrics(stats: dict[str, Any]) -> Iterator[Metric]:
     topics = stats["topics"]
-    yield _family("jjq_disk_free_bytes", "Free bytes on the store's disk.", {(): stats["store"]["disk_free_bytes"]})
-    yield _family("jjq_damaged", "Topics with damaged files.", {each["topic"]: 1 for each in stats["damaged"]}, "topic")
+    yield family("jjq_disk_free_bytes", "Free bytes on the store's disk.", {(): stats["store"]["disk_free_bytes"]})
+    yield family("jjq_damaged", "Topics with damaged files.", {each["topic"]: 1 for each in stats["damaged"]}, "topic")
     yield from _families("jjq_topic", _TOPIC, topics, topic="name")
-    cold = stats["cold"] | {"healthy": not stats["cold"]["warning"], "bytes": stats["cold"]["cold_bytes"]}
+    cold = stats["cold"] | {"bytes": stats["cold"]["cold_bytes"]}
     yield from _families("jjq_cold", _COLD, [cold] if cold["url"] else [])
     segments = {(topic["name"], state): count for topic in topics for state, count in topic["segments"].items()}
-    yield _family("jjq_topic_segments", "Segments by state.", segments, "topic", "state")
+    yield family("jjq_topic_segments", "Segments by state.", segments, "topic", "state")
     yield from _families("jjq_subscriber_lag", _SUBSCRIBER, stats["subscribers"], subscriber="name", topic="topic")
     yield from _families("jjq_group_lag", _GROUP, stats["groups"], group="name", topic="topic")
     pipes = [
@@ -160,13 +168,4 @@ def _families(prefix: str, fields: dict[str, str], rows: list[dict[str, Any]], *
     """Yield one metric per field, with one sample per row. `labels` maps label names to keys of a row."""
     for name, description in fields.items():
         samples = {tuple(row[key] for key in labels.values()): row[name.removesuffix("_total")] for row in rows}
-        yield _family(f"{prefix}_{name}", description, samples, *labels)
-
-
-def _family(name: str, description: str, samples: Mapping[Any, float | None], *labels: str) -> Metric:
-    """Build a metric from values keyed by one label value or a tuple of them. Unknown values are omitted."""
-    family = (CounterMetricFamily if name.endswith("_total") else GaugeMetricFamily)(name, description, labels=labels)
-    for key, value in samples.items():
-        if value is not None:
-            family.add_metric([key] if isinstance(key, str) else key, value)
-    return family
+        yield family(f"{prefix}_{name}", description, samples, *labels)

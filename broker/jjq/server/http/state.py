@@ -22,7 +22,8 @@ from jjq.server.http.consumers import Consumers
 from jjq.server.http.feeds import Hub
 from jjq.server.http.health import Health
 from jjq.server.http.routing import Operation
-from jjq.server.operations.internals import cluster_of, store_id
+from jjq.server.http.shared_call import SharedCall
+from jjq.server.operations.internals import cluster_of, reaches_bucket, store_id
 from jjq.server.operations.topics import TopicHandles
 from jjq.server.protocols import PROTOCOLS, ProtocolServer
 from jjq.server.settings import ServerSettings
@@ -60,8 +61,8 @@ class HttpState:
         tokens = "" if cluster_of(store) is not None else settings.tokens_file
         self.cookie = f"jjq-token-{hashed(f'{store_id(store)} {tokens}')[:12]}"
         self.hosts: set[str] = set()  # Host headers already accepted without a token
-        self._stats: asyncio.Future[dict[str, Any]] | None = None
-        self._stats_at = 0.0
+        self._stats = SharedCall(store.stats)
+        self._bucket_probe = SharedCall(lambda: reaches_bucket(store))
 
     def open_events_topic(self) -> Topic:
         """Open or create the events topic. Raises InvalidArgument if it has the wrong layout."""
@@ -120,14 +121,10 @@ class HttpState:
 
     async def store_stats(self) -> dict[str, Any]:
         """Return recent store statistics. Concurrent requests share one computation."""
-        if self._stats is None or (self._stats.done() and time.monotonic() - self._stats_at > _STATS_FRESH_S):
-            self._stats = asyncio.ensure_future(asyncio.to_thread(self._compute_stats))
-        return await asyncio.shield(self._stats)  # one disconnect must not cancel it for the others
+        return await self._stats.result(_STATS_FRESH_S)
 
-    def _compute_stats(self) -> dict[str, Any]:
-        stats = self.store.stats()
-        self._stats_at = time.monotonic()
-        return stats
+    async def reaches_bucket(self) -> bool:
+        return await self._bucket_probe.result(_STATS_FRESH_S)
 
 
 def if_any(values: list[Any]) -> list[Any] | None:

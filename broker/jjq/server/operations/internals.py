@@ -23,6 +23,7 @@ from jjq.engine.consume.feed import Feed
 from jjq.engine.consume.shared_reads import SharedReads, SharedRecords
 from jjq.engine.consume.subscriber import EngineSubscriber
 from jjq.engine.event_search import read_matching
+from jjq.engine.maintenance.scheduler import MaintenanceScheduler
 from jjq.engine.pipes.admin import EnginePipes
 from jjq.engine.read import Loss, Part, WaitingRead, Wanted, batches_of, read, rewound
 from jjq.engine.redaction_state import RedactionWatch
@@ -32,6 +33,7 @@ from jjq.engine.write.ephemeral import Holder
 from jjq.format.requests import Append
 from jjq.format.statistics import Bounds
 from jjq.model import Position, Slice, StagedFile, TopicLineages, TopicRow
+from jjq.storage.bucket.object_store import OWNER
 from jjq.storage.bucket.range_cache import CACHE
 from jjq.storage.cluster import Cluster, owner_of
 from jjq.storage.contracts import InconclusiveSearch
@@ -179,6 +181,20 @@ def store_id(store: Store) -> str:
 def cluster_of(store: Store) -> Cluster | None:
     """The brokers of a shared store, or None for a directory."""
     return store.context.cluster
+
+
+def reaches_bucket(store: Store) -> bool:
+    """Whether the bucket has the store's objects. It needs no shared database. Raises ObjectStoreUnavailable."""
+    cold = store.context.cold
+    return cold.is_set() and cold.recent_objects().size(OWNER) is not None
+
+
+def maintaining(store: Store) -> Callable[[], bool]:
+    """Start background maintenance, and return a function that tells whether it is still running."""
+    store.engine.begin_serving()
+    store.begin_maintenance()
+    scheduler = store.context.scheduler
+    return lambda: isinstance(scheduler, MaintenanceScheduler) and scheduler.is_alive()
 
 
 def lock_address(store: Store, node_id: int) -> Lock | None:

@@ -22,6 +22,7 @@ from typing import TypeVar
 
 import pyarrow as pa
 
+from jjq.base.activity import BUCKET
 from jjq.errors import ObjectStoreUnavailable
 from jjq.storage.bucket import object_url, request_pool
 from jjq.storage.bucket.object_client import Client, Fetch
@@ -63,6 +64,7 @@ class ObjectStore:
         """Call `action` with the client and the key's path. Repeat it while throttled, and translate failures."""
         client_id, deadline, pause_s = (os.getpid(), self.url), time.monotonic() + THROTTLED_S, _FIRST_PAUSE_S
         while True:
+            BUCKET[operation].add(count=1)
             try:
                 client = _clients.get(client_id) or _connect(*client_id)
                 return action(client, f"{client.connect()}/{key}".rstrip("/"))
@@ -70,6 +72,7 @@ class ObjectStore:
                 is_throttled = _THROTTLED.search(str(error))
                 if not is_throttled and operation == "read" and _may_be_missing(error):
                     self._check_exists(key)
+                BUCKET[operation].add(errors=1)
                 if not is_throttled and _ERROR_TOO_LONG not in str(error):
                     if _UNREACHABLE not in str(error):  # a new client would wait for the other requests to fail
                         _clients.pop(client_id, None)  # the next client picks up corrected credentials
@@ -99,10 +102,12 @@ class ObjectStore:
     def put(self, key: str, data: bytes | pa.Buffer) -> None:
         """Write or replace an object with bytes from memory. It is durable on return, and a failure changes nothing."""
         self.request("write", key, lambda client, path: client.replace(path, data))
+        BUCKET["write"].add(bytes=len(data))
 
     def put_new(self, key: str, data: bytes | pa.Buffer) -> None:
         """Like `put` for an unused key, and cheaper on Azure. A failure may leave a partial object."""
         self.request("write", key, lambda client, path: client.write(path, [data]))
+        BUCKET["write"].add(bytes=len(data))
 
     def put_file(self, key: str, path: Path) -> None:
         """Upload a finished file beside `owner` and check the stored length. A failure may leave a partial object."""
@@ -119,6 +124,7 @@ class ObjectStore:
 
         with source:
             self.request("write", key, upload)
+            BUCKET["write"].add(bytes=source.tell())
             if (stored := self.size(key)) != source.tell():
                 raise self.unavailable("write", key, f"{stored or 0} of {source.tell()} bytes were stored")
 
@@ -225,6 +231,7 @@ class ObjectFile:
     def read(self, position: int, length: int) -> pa.Buffer:
         """Fetch a range within the object with one request."""
         data = self.store.request("read", self.key, lambda *_: self._fetch(position, length))
+        BUCKET["read"].add(bytes=len(data))
         if len(data) != length:
             raise self.store.unavailable("read", self.key, f"received {len(data)} of {length} bytes")
         return data

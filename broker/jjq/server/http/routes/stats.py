@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
-from typing import Any
+from collections.abc import Awaitable
+from typing import Any, TypeVar
 
 from starlette.responses import Response
 
@@ -18,6 +19,7 @@ from jjq.server.http.requests import Json, Request
 from jjq.server.http.responses import DAMAGE, HEALTH, OBJECTS, shape
 from jjq.server.http.routes.pipes import with_instant
 from jjq.server.http.routing import EVENTS, TEXT, Table, query
+from jjq.server.http.shared_call import in_own_thread
 from jjq.server.http.sse import Stream
 from jjq.server.operations.json_rows import encode_json
 from jjq.server.operations.pipes import visible_pipes
@@ -25,7 +27,11 @@ from jjq.server.operations.reports import hide_location
 
 table = Table("Monitoring")
 
+Result = TypeVar("Result")
+
 _EVERY_S = 2.0
+_SCRAPE_TIMEOUT_S = 10.0  # Prometheus's default
+_SCRAPE_SHARE = 0.75  # of the timeout; the rest is for rendering and sending
 
 
 def visible(request: Request, found: dict[str, Any]) -> dict[str, Any]:
@@ -179,9 +185,22 @@ def _health(ok: bool, reason: str) -> Response:
 
 @table.operation("GET", "/metrics", "stats", "Get Prometheus metrics.", returns={TEXT: str}, lenient=True)
 async def metrics(request: Request) -> Response:
-    verdict = await request.state.health.check()
-    found = None
-    with contextlib.suppress(JjqError):  # a failing store must still report jjq_healthy
-        found = await request.state.store_stats()
-    text = await request.run(Scrape(request.state, found, verdict.ok).render)
+    state, wait_s = request.state, _scrape_timeout_s(request) * _SCRAPE_SHARE
+
+    async def or_none(answer: Awaitable[Result]) -> Result | None:
+        with contextlib.suppress(JjqError, TimeoutError):  # a failing store must still report jjq_healthy
+            return await asyncio.wait_for(answer, wait_s)
+        return None
+
+    verdict, found, reaches_bucket = await asyncio.gather(
+        or_none(state.health.check()), or_none(state.store_stats()), or_none(state.reaches_bucket())
+    )
+    text = await in_own_thread(Scrape(state, found, verdict is not None and verdict.ok, bool(reaches_bucket)).render)
     return Response(text, media_type="text/plain; version=0.0.4", headers={"cache-control": "no-store"})
+
+
+def _scrape_timeout_s(request: Request) -> float:
+    with contextlib.suppress(ValueError):
+        if (seconds := float(request.headers.get("x-prometheus-scrape-timeout-seconds", ""))) > 0:
+            return min(seconds, 300)
+    return _SCRAPE_TIMEOUT_S

@@ -1,0 +1,39 @@
+"""Blocking calls for monitoring, which must work while an outage occupies every worker thread."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from typing import Generic, TypeVar
+
+Result = TypeVar("Result")
+
+
+def in_own_thread(call: Callable[[], Result]) -> asyncio.Future[Result]:
+    thread = ThreadPoolExecutor(1, "jjq-monitoring")
+    try:
+        return asyncio.wrap_future(thread.submit(call))
+    finally:
+        thread.shutdown(wait=False)
+
+
+class SharedCall(Generic[Result]):
+    """Concurrent callers share one call, so one that hangs holds only one thread. Used from one event loop."""
+
+    def __init__(self, call: Callable[[], Result]) -> None:
+        self._call, self._ended_at = call, 0.0
+        self._latest: asyncio.Future[Result] | None = None
+
+    async def result(self, fresh_s: float) -> Result:
+        """Reuses a result that is at most `fresh_s` old."""
+        if self._latest is None or (self._latest.done() and time.monotonic() - self._ended_at > fresh_s):
+            self._latest = in_own_thread(self._run)
+            self._latest.add_done_callback(asyncio.Future.exception)  # all callers may have given up
+        return await asyncio.shield(self._latest)  # one disconnect must not cancel it for the others
+
+    def _run(self) -> Result:
+        result = self._call()
+        self._ended_at = time.monotonic()
+        return result

@@ -3,15 +3,29 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Collection, Iterable, Mapping
-from contextlib import AbstractContextManager
+import time
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager
 from typing import Literal, NamedTuple, Protocol
 
 from jjq.system.notification import Listener
 
+RETRY_S = 0.05  # between attempts to take a lock
 TopicPartition = tuple[str, str, int]  # topic ID, topic name, partition
 # "seal" and "merge" are claimed by partition, "table" and "rewrite" by topic, and "cleanup" for the whole store.
 Duty = Literal["seal", "merge", "table", "rewrite", "cleanup"]
+
+
+@contextmanager
+def wait_for(attempt: Callable[[], AbstractContextManager[object]], wait_s: float) -> Iterator[bool]:
+    """Tries to take a lock for up to `wait_s`. Yields whether it is held."""
+    until = time.monotonic() + wait_s
+    while True:
+        with attempt() as held:
+            if held or time.monotonic() >= until:
+                yield bool(held)
+                return
+        time.sleep(RETRY_S)
 
 
 class Lock(Protocol):

@@ -4,28 +4,15 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 
 from jjq.model import TopicRow
 from jjq.storage.context import Context
-
-_RETRY_S = 0.05
+from jjq.storage.coordinator import RETRY_S, wait_for
 
 
 def partition_name(topic_id: str, partition: int) -> str:
     return f"{topic_id} {partition}"
-
-
-@contextlib.contextmanager
-def wait_for(attempt: Callable[[], contextlib.AbstractContextManager[object]], wait_s: float) -> Iterator[bool]:
-    """Tries to take a lock for up to `wait_s`. Yields whether it is held."""
-    until = time.monotonic() + wait_s
-    while True:
-        with attempt() as held:
-            if held or time.monotonic() >= until:
-                yield bool(held)
-                return
-        time.sleep(_RETRY_S)
 
 
 @contextlib.contextmanager
@@ -46,5 +33,5 @@ def hold_topic(context: Context, topic: TopicRow, wait_s: float) -> Iterator[boo
                 missing -= held.enter_context(coordinator.claim("merge", missing))
                 if not missing or time.monotonic() >= until:
                     break
-                time.sleep(_RETRY_S)
+                time.sleep(RETRY_S)
         yield not missing

@@ -11,12 +11,12 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 
 from jjq.config import GRACE_US, TopicConfig, has_bases
-from jjq.engine.maintenance import claims
 from jjq.errors import InvalidArgument, JjqError, StoreError
 from jjq.model import Segment, TopicRow
 from jjq.reports import MaintenanceReport
 from jjq.storage.context import Context
 from jjq.storage.contracts import OffsetRange
+from jjq.storage.coordinator import wait_for
 from jjq.storage.reader import LOST
 from jjq.storage.rewriter import SegmentWriter
 from jjq.storage.upkeep import Batches, MaintenanceRun
@@ -54,7 +54,7 @@ def _unused(*_: object) -> None:
 @contextlib.contextmanager
 def _maintenance_lock(context: Context, topic: TopicRow) -> Iterator[None]:
     """Maintenance would remove the copies as leftovers before they are in the catalog."""
-    with claims.wait_for(context.coordinator.maintenance_lock, WAIT_S) as held:
+    with wait_for(context.coordinator.maintenance_lock, WAIT_S) as held:
         if not held:
             raise StoreError(f"topic {topic.name!r} was not trimmed, because maintenance is running; try again later")
         yield

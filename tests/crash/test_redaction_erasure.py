@@ -61,7 +61,7 @@ def test_nested_values_and_the_padding_of_other_segments_are_erased(tmp_path):
         add_sealed(store, rows[3:], partition=1)
         store.redact("visits", "user = 3")
         maintain(store)
-    assert files_with(email(3), tmp_path) == []
+    assert files_with("user-3", tmp_path) == []
 
 
 def test_recovery_within_the_grace_period_takes_the_last_copy(tmp_path):

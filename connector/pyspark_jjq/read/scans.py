@@ -116,7 +116,7 @@ class SparkLog(LogAccess):
             rows_read = 0
             try:
                 for batch in self._store.read_slices(
-                    remaining, columns=user.names, metadata=metadata, target_bytes=SEALED_BATCH_BYTES
+                    remaining, schema=user, metadata=metadata, target_bytes=SEALED_BATCH_BYTES
                 ):
                     rows_read += batch.num_rows
                     yield batch

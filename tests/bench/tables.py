@@ -5,9 +5,12 @@ from __future__ import annotations
 import contextlib
 import functools
 import random
+import resource
 import sqlite3
+import sys
 from pathlib import Path
 
+import numpy as np
 import pyarrow as pa
 
 import jjq
@@ -15,7 +18,9 @@ from jjq import recovery
 from jjq.engine.maintenance.snapshots import TAIL_SHARE
 from tests.bench.cold import Setup, with_bucket
 from tests.bench.keyed import PARTITIONS, SCHEMA, changes, read
+from tests.bench.memory import peak
 from tests.bench.run import Run, percentile, seconds
+from tests.bench.shared import needs_servers, shared_store
 from tests.bench.table import Row, at_most
 
 STEPS = 40  # pushes, each followed by maintenance
@@ -136,9 +141,54 @@ def table_download(run: Run, setup: Setup) -> list[Row]:
     ]
 
 
+def push_uuids(topic: jjq.Topic, count: int) -> None:
+    """Pushes the same first `count` keys at every call. They are random, and as long as a UUID."""
+    generator = np.random.default_rng(0)
+    for start in range(0, count, 1_000_000):
+        numbers = np.arange(start, min(count, start + 1_000_000))
+        ids = pa.array(np.frombuffer(generator.bytes(18 * len(numbers)).hex().encode(), "S36")).cast(pa.string())
+        topic.push_table(pa.table({"id": ids, "n": numbers}))
+
+
+def large_step(step: str, url: str, keys: str) -> None:
+    with jjq.open(url, maintenance=False) as store:
+        topic = store.topic("t")
+        if step == "read":
+            assert sum(map(len, topic.read(latest_by_key=True))) == int(keys)
+        elif step == "lookup":
+            assert topic.get(np.random.default_rng(0).bytes(18).hex())["n"] == 0
+        else:
+            assert (store.maintain().snapshots, topic.table_snapshots()[0].rows) == (1, int(keys))
+
+
+@needs_servers
+def table_large(run: Run) -> list[Row]:
+    """One partition of a shared store. Each step runs in a new process, and the reads come before any snapshot."""
+    steps, small = ("read", "lookup", "first snapshot", "next snapshot"), run.scaled(3_000_000, 10_000)
+    memory, cpu = {}, {}
+    for keys in (small, 10 * small):
+        with shared_store(maintenance=False) as (store, _):
+            push_uuids(topic := store.create_topic("t", schema={"id": str, "n": int}, key="id"), keys)
+            for step in steps:
+                if step == "next snapshot":
+                    push_uuids(topic, keys // 2 + 1)
+                before = sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2])
+                memory[step, keys] = [peak((sys.executable, "-m", __name__, step, store.location, str(keys)))]
+                cpu[step, keys] = [sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2]) - before]
+    return [
+        Row(f"{what} of a {step}, {keys:,} keys", "a tenth of them", unit, found[step, keys], found[step, small], most)
+        for what, unit, found, most in (("peak memory", "B", memory, at_most(2)), ("CPU time", "s", cpu, at_most(12)))
+        for step in steps
+    ]
+
+
 BENCHMARKS = {
+    "table-large": table_large,
     "table-read": table_read,
     "table-tail": table_tail,
     "table-disk": table_disk,
     "table-download": with_bucket(table_download),
 }
+
+if __name__ == "__main__":
+    large_step(*sys.argv[1:])

@@ -12,13 +12,13 @@ from jjq.model import TablePart, TableRead
 @pytest.fixture
 def scanned(monkeypatch):
     """The number of records in each scan of a tail's keys."""
-    counts, winners = [], lookups.latest.winners
+    counts, changes_in = [], lookups.latest.changes_in
 
     def counting(topic, slices, *arguments):
         counts.append(sum(each.end - each.start for each in slices))
-        return winners(topic, slices, *arguments)
+        return changes_in(topic, slices, *arguments)
 
-    monkeypatch.setattr(lookups.latest, "winners", counting)
+    monkeypatch.setattr(lookups.latest, "changes_in", counting)
     return counts
 
 

@@ -24,7 +24,7 @@ from jjq import recovery
 from tests.support.cold import maintain
 from tests.support.crashes import dies
 from tests.support.stores import assert_intact
-from tests.support.tables import pass_history, small_snapshots, snapshot_paths
+from tests.support.tables import pass_history, small_snapshots, snapshot_paths, spilling
 from tests.support.tiers import by_tier
 
 KEYS = range(12)
@@ -188,6 +188,12 @@ def run(location, examples):
 
 def test_directory_with_a_cold_store():
     run(None, by_tier(fast=2, default=6, full=60))
+
+
+@pytest.mark.slow
+def test_spilled_tails_give_the_same_tables():
+    with spilling():
+        run(None, by_tier(fast=2, default=6, full=60))
 
 
 @pytest.mark.exhaustive

@@ -8,8 +8,9 @@ from unittest import mock
 import pyarrow as pa
 import pytest
 
-from jjq.api.tables import merging
+from jjq.api.tables import latest, merging
 from jjq.engine.maintenance import snapshots
+from jjq.format import spill
 from jjq.storage import snapshot_writer
 
 
@@ -20,6 +21,16 @@ def small_snapshots():
         mock.patch.object(snapshots, "MIN_TAIL_ROWS", 2),
         mock.patch.object(snapshot_writer, "BATCH_ROWS", 4),
         mock.patch.multiple(merging, _CHUNK_BYTES=1, _CHUNK_TAILS=1),
+    ):
+        yield
+
+
+@contextlib.contextmanager
+def spilling():
+    """Tails of more than a few keys are spilled to disk, and compared and sorted in several parts."""
+    with (
+        mock.patch.multiple(latest, HELD_BYTES=40, _MIN_PENDING_BYTES=1),
+        mock.patch.multiple(spill, BUFFER_BYTES=30, PART_BYTES=1000),
     ):
         yield
 

@@ -13,15 +13,18 @@ from collections.abc import Iterable, Iterator, Sequence
 
 import pyarrow as pa
 
+from jjq.base.background import overlapped
 from jjq.columns import compute as pc
 from jjq.format.codec import crc32c
 from jjq.format.sealed import SealedReader, SealedWriter
+from jjq.format.spill import SortedNumbers
 from jjq.format.statistics import Bounds
 
 KEY = b"jjq-snapshot"  # in the footer's custom metadata
 BATCH_ROWS = 4096  # a lookup verifies and decodes a whole batch
 _PAGE_BYTES = 32 << 10
-_SEPARATE_PAGES = 4  # more are read as one range
+_GAP_PAGES = 4  # wanted pages that are further apart are read separately
+_RANGE_PAGES = 128
 _ROW = (1 << 32) - 1
 
 
@@ -36,13 +39,13 @@ def erased(key: bytes) -> bytes:
 
 
 class SnapshotWriter:
-    """Writes batches in the `layout` to a sealed file. It holds eight bytes for each row."""
+    """Writes batches in the `layout` to a sealed file."""
 
     def __init__(self, file: SealedWriter) -> None:
         self.file = file
         self._offsets: list[int] = []
         self._rows: list[int] = []
-        self._entries: list[pa.Array] = []
+        self._entries = SortedNumbers(0, 1 << 64, pa.uint64())
 
     def write(self, batch: pa.RecordBatch) -> None:
         first = self.file.rows
@@ -50,23 +53,28 @@ class SnapshotWriter:
         self._rows.append(first)
         hashes = pa.array(map(crc32c, batch.column("_key").fill_null(b"").to_pylist()), pa.uint64())
         rows = pc.arange(first, first + len(batch)).cast(pa.uint64())
-        self._entries.append(pc.bit_wise_or(pc.shift_left(hashes, pa.scalar(32, pa.uint64())), rows))
+        self._entries.add(pc.bit_wise_or(pc.shift_left(hashes, pa.scalar(32, pa.uint64())), rows))
         # A copy, because Arrow pads a slice with the bytes that follow it, which may be those of a deleted row.
         self.file.write(batch.take(pc.arange(0, len(batch))))
 
     def finish(self) -> None:
-        index = pa.py_buffer(b"")
-        if self._entries:
-            index = pa.concat_arrays(self._entries).sort().buffers()[1][: 8 * self.file.rows]
-        pages = [index[at : at + _PAGE_BYTES] for at in range(0, len(index), _PAGE_BYTES)]
-        directory = {
-            "offsets": self._offsets,
-            "rows": self._rows,
-            "index": self.file.append(index),
-            "entries": [_entries(each)[0] for each in pages],
-            "crcs": [crc32c(each) for each in pages],
-        }
+        position, firsts, crcs = self.file.append(pa.py_buffer(b"")), [], []
+        for page in self._pages():
+            self.file.append(page, is_first=False)
+            firsts.append(_entries(page)[0])
+            crcs.append(crc32c(page))
+        directory = {"offsets": self._offsets, "rows": self._rows, "index": position, "entries": firsts, "crcs": crcs}
         self.file.finish({KEY: json.dumps(directory, separators=(",", ":")).encode()})
+
+    def _pages(self) -> Iterator[pa.Buffer]:
+        rest = pa.py_buffer(b"")
+        for entries in self._entries:
+            rest = pa.py_buffer(b"".join((rest, entries.buffers()[1][: 8 * len(entries)])))
+            full = len(rest) - len(rest) % _PAGE_BYTES
+            yield from (rest[at : at + _PAGE_BYTES] for at in range(0, full, _PAGE_BYTES))
+            rest = rest[full:]
+        if len(rest):
+            yield rest
 
 
 def _entries(page: pa.Buffer) -> Sequence[int]:
@@ -112,11 +120,18 @@ class SnapshotIndex:
         return by_batch
 
     def _pages(self, file: SealedReader, numbers: Sequence[int]) -> Iterator[tuple[int, Sequence[int]]]:
-        for group in [numbers] if len(numbers) > _SEPARATE_PAGES else [[each] for each in numbers]:
+        def read(group: list[int]) -> tuple[list[int], pa.Buffer]:
             start, end = group[0] * _PAGE_BYTES, min((group[-1] + 1) * _PAGE_BYTES, 8 * file.segment.rows)
-            data = file.appended(self._position + start, end - start)
+            return group, file.appended(self._position + start, end - start)
+
+        groups: list[list[int]] = []
+        for number in numbers:
+            if not groups or number - groups[-1][-1] > _GAP_PAGES or number - groups[-1][0] >= _RANGE_PAGES:
+                groups.append([])
+            groups[-1].append(number)
+        for group, data in overlapped(read, groups) if file.segment.key and len(groups) > 1 else map(read, groups):
             for number in group:
-                page = data[number * _PAGE_BYTES - start :][:_PAGE_BYTES]
+                page = data[(number - group[0]) * _PAGE_BYTES :][:_PAGE_BYTES]
                 if crc32c(page) != self._crcs[number]:
                     raise file.damaged("the key index does not match its checksum")
                 yield number, _entries(page)

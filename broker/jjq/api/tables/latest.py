@@ -3,8 +3,8 @@
 With `sequence_by`, the last record is the one with the highest value in that column.
 
 A partition is read twice: first its keys, to find the offset of each key's last record, and then the wanted columns
-around those offsets. Only keys and offsets are held in memory. Small partitions are instead fetched together and once,
-because a request for each would cost more than their rows.
+around those offsets. Small partitions are instead fetched together and once, because a request for each would cost
+more than their rows.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ import bisect
 import functools
 import itertools
 import logging
+import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
@@ -32,6 +33,7 @@ from jjq.start import At, parse_for
 Read = Callable[[Sequence[Slice], pa.Schema, Sequence[str]], Iterator[pa.RecordBatch]]  # slices, columns, metadata
 Changes = tuple[pa.Array, ...]  # keys, offsets and, with `sequence_by`, that column
 
+HELD_BYTES = 30 << 20  # of distinct keys and their offsets; removing duplicates takes about five times as much
 _MIN_PENDING_BYTES = 32 << 20  # keys and offsets are collected up to this size before duplicates are removed
 _GROWTH = 4  # or up to this multiple of the distinct ones, which bounds the repeated work
 _TOGETHER_BYTES = 4 << 20  # the most that is fetched at once for several partitions
@@ -100,8 +102,8 @@ def check_placement(topic: TopicState, slices: Sequence[Slice], read: Read) -> N
 
     def distinct_keys() -> Iterator[tuple[int, pa.Array]]:
         for own, read_own in by_partition(slices, read, _NO_COLUMNS, ("_key",)):
-            keys = winners(topic, own, read_own, [])[0]
-            if len(keys):
+            changes = changes_in(topic, own, read_own, [])
+            while len(keys := winners(changes, HELD_BYTES)[0]):
                 yield own[0].partition, keys
 
     strays, origins = [], []
@@ -212,26 +214,41 @@ def sequence_field(topic: TopicState) -> pa.Field | None:
     return None if topic.config.sequence_by is None else topic.select([topic.config.sequence_by]).field(0)
 
 
-def winners(
+def changes_in(
     topic: TopicState, slices: Sequence[Slice], read: Read, keyless: list[pa.Array], column: pa.Field | None = None
-) -> Changes:
-    """The winning change of each key, in no particular order. The keys are record keys, or an `integer_key` column.
+) -> Iterator[Changes]:
+    """The changes of the slices in order. The keys are record keys, or an `integer_key` column.
 
     The offsets of records without a key are added to `keyless`.
     """
-    held: list[Changes] = []
-    room, user = _MIN_PENDING_BYTES, pa.schema(filter(None, (sequence_field(topic), column)))
+    user = pa.schema(filter(None, (sequence_field(topic), column)))
     for batch in read(slices, user, ("_key", "_offset") if column is None else ("_offset",)) if slices else ():
         *sequence, keys, offsets = batch.columns
         if keys.null_count:
             keyless.append(offsets.filter(keys.is_null()))
             keys, offsets = batch.drop_null().columns
         if len(keys):
-            held.append((keys.cast(pa.large_binary() if column is None else pa.int64()), offsets, *sequence))
-            room -= sum(each.nbytes for each in held[-1])
-        if room <= 0:
+            yield keys.cast(pa.large_binary() if column is None else pa.int64()), offsets, *sequence
+
+
+def size_of(changes: Changes) -> int:
+    return sum(column.nbytes for column in changes)
+
+
+def winners(changes: Iterator[Changes], most_bytes: float = math.inf) -> Changes:
+    """The winning change of each key, in no particular order.
+
+    A result that is larger than `most_bytes` may cover only the first changes. The others remain in the iterator.
+    """
+    held: list[Changes] = []
+    room: float = _MIN_PENDING_BYTES
+    for batch in changes:
+        held.append(batch)
+        if (room := room - size_of(batch)) <= 0:
             held = [deduplicated(held)]
-            room = max(_MIN_PENDING_BYTES, _GROWTH * sum(each.nbytes for each in held[0]))
+            if (size := size_of(held[0])) > most_bytes:
+                return held[0]
+            room = max(_MIN_PENDING_BYTES, min(_GROWTH * size, max(most_bytes - size, 2 * _MIN_PENDING_BYTES)))
     return deduplicated(held) if held else (pa.nulls(0, pa.large_binary()), pa.nulls(0, pa.int64()))
 
 
@@ -258,16 +275,22 @@ def records_at(
 ) -> Iterator[pa.RecordBatch]:
     """The records of the slices that are at the sorted `offsets`. `metadata` must have `_offset`."""
     numbers = numbers_of(offsets)
+    spans = ((each, *_between(numbers, each.start, each.end)) for each in slices)
+    if wanted := [each.part(numbers[first], numbers[last - 1] + 1) for each, first, last in spans if first < last]:
+        yield from rows_at(offsets, read(wanted, user, metadata))
 
-    def between(start: int, end: int) -> tuple[int, int]:
-        return bisect.bisect_left(numbers, start), bisect.bisect_left(numbers, end)
 
-    spans = ((each, *between(each.start, each.end)) for each in slices)
-    wanted = [each.part(numbers[first], numbers[last - 1] + 1) for each, first, last in spans if first < last]
-    for batch in read(wanted, user, metadata) if wanted else ():
+def _between(numbers: Sequence[int], start: int, end: int) -> tuple[int, int]:
+    return bisect.bisect_left(numbers, start), bisect.bisect_left(numbers, end)
+
+
+def rows_at(offsets: pa.Array, batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+    """The rows that are at the sorted `offsets`, from batches in offset order."""
+    numbers = numbers_of(offsets)
+    for batch in batches:
         own = batch.column("_offset")
         start, end = own[0].as_py(), own[-1].as_py() + 1
-        first, last = between(start, end)
+        first, last = _between(numbers, start, end)
         if last - first == end - start == len(own):
             yield batch
         elif first < last:

@@ -2,11 +2,14 @@
 
 The winning change of each key in the tail is held in memory. The snapshot streams past those, and then the tail's
 winners follow, so rows come in offset order. Without a snapshot, the tail is the whole log.
+
+If the tail has too many keys for that, they and the snapshot's keys are spilled to disk and compared a group at a time.
 """
 
 from __future__ import annotations
 
 import functools
+import itertools
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Protocol
 
@@ -18,10 +21,12 @@ from jjq.columns import compute as pc
 from jjq.columns.declared_key import DELETED
 from jjq.filters.pruning import intersect
 from jjq.format.snapshots import erased
+from jjq.format.spill import SortedNumbers, Spill, group_by_hash
 from jjq.model import Slice, TableSnapshot
 
 _CHUNK_BYTES = 8 << 20
 _CHUNK_TAILS = 8  # Arrow hashes the tail's keys again for each chunk, so chunks are this many times larger
+_MAX_CHUNK_BYTES = 96 << 20
 
 
 class SnapshotRows(Protocol):
@@ -46,15 +51,14 @@ class _Tail:
     @functools.cached_property
     def _with_erased(self) -> latest.Changes:
         keys, *others = self._changes
-        digests = pa.array(map(erased, keys.to_pylist()), keys.type)
-        return pa.concat_arrays([keys, digests]), *(pa.concat_arrays([each, each]) for each in others)
+        return pa.concat_arrays([keys, _digests(keys)]), *(pa.concat_arrays([each, each]) for each in others)
 
     def unreplaced(self, batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
         """The snapshot's rows that the tail does not replace."""
         if not len(self):
             yield from batches
             return
-        for rows in chunks(batches, max(_CHUNK_BYTES, _CHUNK_TAILS * self._changes[0].nbytes)):
+        for rows in chunks(batches, max(_CHUNK_BYTES, min(_CHUNK_TAILS * self._changes[0].nbytes, _MAX_CHUNK_BYTES))):
             has_deletes = self._sequence_by is not None and pc.any(rows[DELETED]).as_py()
             keys, offsets, *sequence = self._with_erased if has_deletes else self._changes
             rivals = pc.index_in(rows[self._key].cast(keys.type), keys)
@@ -109,21 +113,85 @@ def merged(
     if not spans:
         return
     keyless: list[pa.Array] = []
-    changes = _Tail(topic, latest.winners(topic, tail, read, keyless, integer_key(topic)))
-    if keyless and on_keyless is not None:
-        on_keyless(pa.concat_arrays(keyless))
-        keyless = []
-    wanted = intersect(tail, spans)
+
+    def kept_keyless() -> list[pa.Array]:
+        if keyless and on_keyless is not None:
+            on_keyless(pa.concat_arrays(keyless))
+            return []
+        return keyless
+
+    def from_tail(offsets: pa.Array) -> Iterator[pa.RecordBatch]:
+        rows = latest.records_at(offsets, wanted, read, user, metadata)
+        return (_erase_deletes(topic, each) for each in rows) if for_snapshot else rows
+
+    wanted, rivals, column = intersect(tail, spans), spans, integer_key(topic)
+    if file is not None and topic.config.sequence_by and wanted:  # a row outside the spans can beat a change inside
+        is_covered = spans[0][0] <= file.snapshot.start and file.snapshot.end <= spans[0][1]
+        rivals = spans if is_covered else [(file.snapshot.start, file.snapshot.end)]
+    most_bytes = latest.HELD_BYTES * (1 if column is None else 2)  # Arrow compares integers in less memory
+    unread = latest.changes_in(topic, tail, read, keyless, column)
+    if latest.size_of(held := latest.winners(unread, most_bytes)) > most_bytes and tail:
+        surviving = SortedNumbers(tail[0].start if file is None else file.snapshot.start, tail[-1].end, pa.int64())
+        unread = itertools.chain(iter([held]), unread)
+        del held
+        _spill_winners(unread if file is None else _after_snapshot(topic, file, rivals, unread, surviving), surviving)
+        for offsets in kept_keyless():
+            surviving.add(offsets)
+        for offsets in surviving:
+            if file is not None:
+                low, high = offsets[0].as_py(), offsets[-1].as_py() + 1
+                inside = [(max(start, low), min(end, high)) for start, end in spans if start < high and low < end]
+                yield from latest.rows_at(offsets, file.rows(inside, user, metadata))
+            yield from from_tail(offsets)
+        return
+    changes, kept = _Tail(topic, held), kept_keyless()
     if file is not None:
         yield from changes.unreplaced(file.rows(spans, user, metadata))
-        whole = [(file.snapshot.start, file.snapshot.end)]
-        if topic.config.sequence_by and wanted and not (spans[0][0] <= whole[0][0] and whole[0][1] <= spans[0][1]):
-            # A row outside the spans can beat a change inside them.
-            for _ in changes.unreplaced(file.rows(whole, *working_columns(topic, pa.schema([]), ()))):
+        if rivals != spans:
+            for _ in changes.unreplaced(file.rows(rivals, *working_columns(topic, pa.schema([]), ()))):
                 pass
-    if len(offsets := pa.concat_arrays([changes.winners(), *keyless])):
-        rows = latest.records_at(offsets.sort(), wanted, read, user, metadata)
-        yield from (_erase_deletes(topic, each) for each in rows) if for_snapshot else rows
+    if len(offsets := pa.concat_arrays([changes.winners(), *kept])):
+        yield from from_tail(offsets.sort())
+
+
+def _spill_winners(changes: Iterable[latest.Changes], surviving: SortedNumbers) -> None:
+    """Adds the offset of each key's winning change to `surviving`."""
+    by_key = Spill(lambda rows: group_by_hash(rows[0]))
+    for columns in changes:
+        by_key.add(pa.record_batch(list(columns), ["key", "offset", "sequence"][: len(columns)]))
+    for (batches,) in by_key.parts():
+        surviving.add(latest.winners(tuple(batch.columns) for batch in batches)[1])
+
+
+def _after_snapshot(
+    topic: TopicState,
+    file: SnapshotRows,
+    spans: Sequence[tuple[int, int]],
+    tail: Iterator[latest.Changes],
+    surviving: SortedNumbers,
+) -> Iterator[latest.Changes]:
+    """A snapshot's rows as changes, and then the tail's. Rows without a key are added to `surviving` instead."""
+    if (sequence_by := topic.config.sequence_by) is None:
+        column = integer_key(topic)
+        user, metadata = ([], ("_key", "_offset")) if column is None else ([column], ("_offset",))
+        for rows in file.rows(spans, pa.schema(user), metadata):
+            surviving.add(rows["_offset"].filter(rows[0].is_null()))
+            keys, offsets = rows.drop_null().columns
+            if len(keys):
+                yield keys.cast(pa.large_binary() if column is None else pa.int64()), offsets
+        yield from tail
+        return
+    # An erased delete has null key columns and only the digest of its key, so all keys are compared as digests.
+    assert topic.key
+    for rows in file.rows(spans, topic.select([topic.key[0], sequence_by]), ("_key", "_offset")):
+        keys = rows["_key"].cast(pa.large_binary())
+        yield pc.if_else(rows[topic.key[0]].is_null(), keys, _digests(keys)), rows["_offset"], rows[sequence_by]
+    for keys, *others in tail:
+        yield _digests(keys), *others
+
+
+def _digests(keys: pa.Array) -> pa.Array:
+    return pa.array(map(erased, keys.to_pylist()), keys.type)
 
 
 def working_columns(topic: TopicState, user: pa.Schema, metadata: Sequence[str]) -> tuple[pa.Schema, tuple[str, ...]]:
@@ -146,6 +214,6 @@ def _erase_deletes(topic: TopicState, rows: pa.RecordBatch) -> pa.RecordBatch:
         name: each if name in kept else each.take(live)
         for name, each in zip(rows.schema.names, rows.columns, strict=True)
     }
-    digests = pa.array(map(erased, rows.column("_key").filter(deleted).to_pylist()), pa.binary())
+    digests = _digests(rows.column("_key").filter(deleted))
     columns["_key"] = pc.replace_with_mask(columns["_key"], deleted, digests)
     return pa.RecordBatch.from_arrays(list(columns.values()), schema=rows.schema)

@@ -78,9 +78,17 @@ def _tail_changes(locator: Locator, plans: Sequence[Plan]) -> list[dict[bytes, C
         columns = topic.select([topic.config.sequence_by] if topic.config.sequence_by else [])
         for own, read in latest.by_partition(list(itertools.chain(*slices)), locator.read, columns, ("_key",)):
             part, index = behind[own[0].partition]
-            later = latest.winners(topic, own, read, [])
+            unread = latest.changes_in(topic, own, read, [])
+            size = latest.size_of(later := latest.winners(unread, latest.HELD_BYTES))
+            is_complete = size <= latest.HELD_BYTES
+            if is_complete or size / len(later[0]) * (part.end - index.end) <= tail_index.MAX_BYTES:
+                later = later if is_complete else latest.winners(itertools.chain([later], unread))
+                indexes.extend((topic.id, part.partition), index, later, part.end)
+            else:  # the index may not fit
+                keys = pa.array(part.keys or (), pa.large_binary())
+                matches = (tail_index.scan(changes, keys) for changes in itertools.chain([later], unread))
+                later = latest.winners(changes for changes in matches if len(changes[0]))
             found[part.partition] = index.find(part.keys or (), later)
-            indexes.extend((topic.id, part.partition), index, later, part.end)
     return [found[each.part.partition] for each in plans]
 
 

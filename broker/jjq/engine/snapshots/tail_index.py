@@ -76,9 +76,14 @@ def _search(run: latest.Changes, keys: Sequence[bytes]) -> Iterator[tuple[bytes,
             yield from _entries(*(each.slice(at, 1) for each in run))
 
 
+def scan(changes: latest.Changes, keys: pa.Array) -> latest.Changes:
+    """The changes that have one of the keys."""
+    chosen = pc.is_in(changes[0], keys)
+    return tuple(each.filter(chosen) for each in changes)
+
+
 def _scan(changes: latest.Changes, keys: Sequence[bytes]) -> Iterator[tuple[bytes, Change]]:
-    chosen = pc.is_in(changes[0], pa.array(keys, changes[0].type))
-    return _entries(*(each.filter(chosen) for each in changes))
+    return _entries(*scan(changes, pa.array(keys, changes[0].type)))
 
 
 def _entries(keys: pa.Array, offsets: pa.Array, sequence: pa.Array | None = None) -> Iterator[tuple[bytes, Change]]:

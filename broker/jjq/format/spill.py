@@ -1,0 +1,121 @@
+"""Divides more rows than fit in memory into groups, through an unnamed temporary file.
+
+Groups by hash bring equal keys together, and groups by range sort numbers. Small inputs never reach the disk.
+"""
+
+from __future__ import annotations
+
+import errno
+import io
+import itertools
+import logging
+import os
+import tempfile
+import weakref
+from array import array
+from collections.abc import Callable, Iterator
+from typing import IO
+
+import pyarrow as pa
+
+from jjq.columns import compute as pc
+from jjq.format.codec import crc32c
+from jjq.system import files
+
+BUFFER_BYTES = 16 << 20
+PART_BYTES = 4 << 20  # hash tables and sorts of this size mostly stay in the processor's cache
+_BITS = 8
+_GROUPS = 1 << _BITS
+_GOLDEN_RATIO = 0x9E3779B97F4A7C15  # multiplying by it spreads regular values over the high bits
+_log = logging.getLogger("jjq.topic")
+
+
+def group_by_hash(keys: pa.Array) -> pa.Array:
+    """The group of each int64 or binary value. None may be null."""
+    if not pa.types.is_integer(keys.type):
+        checksums = array("Q", map(crc32c, keys.to_pylist()))
+        keys = pa.Array.from_buffers(pa.uint64(), len(keys), [None, pa.py_buffer(checksums)])
+    mixed = pc.multiply(keys.view(pa.uint64()), pa.scalar(_GOLDEN_RATIO, pa.uint64()))
+    return pc.shift_right(mixed, pa.scalar(64 - _BITS, pa.uint64()))
+
+
+class Spill:
+    """Takes batches of one schema, and gives them to `parts`. A group keeps the order of its rows. Raises StoreError."""
+
+    def __init__(self, group_of: Callable[[pa.RecordBatch], pa.Array]) -> None:
+        self._group_of = group_of
+        self._held: list[pa.RecordBatch] = []
+        self._held_bytes = 0
+        self._file: IO[bytes] | None = None
+        self._pieces: dict[int, list[tuple[int, int, int]]] = {}  # position, length and checksum, by group
+
+    def add(self, batch: pa.RecordBatch) -> None:
+        self._held.append(batch)
+        self._held_bytes += batch.nbytes
+        if self._held_bytes > BUFFER_BYTES:
+            self._flush()
+
+    def _flush(self) -> None:
+        if not self._held:
+            return
+        rows, self._held, self._held_bytes = pa.concat_batches(self._held), [], 0
+        if self._file is None:
+            self._file, self._schema = _temporary_file(), rows.schema
+            weakref.finalize(self, self._file.close)
+        groups = self._group_of(rows).cast(pa.uint8())
+        order = pc.array_sort_indices(groups)
+        for run in groups.take(order).value_counts().to_pylist():
+            data, order = rows.take(order[: run["counts"]]).serialize(), order[run["counts"] :]
+            self._pieces.setdefault(run["values"], []).append((self._file.tell(), len(data), crc32c(data)))
+            with files.translated("write a temporary file in TMPDIR,", str(tempfile.tempdir)):
+                while len(data):
+                    data = data[self._file.write(data) :]
+
+    def _read(self, groups: range) -> Iterator[pa.RecordBatch]:
+        for position, length, crc in itertools.chain.from_iterable(self._pieces.get(group, ()) for group in groups):
+            assert self._file is not None
+            with files.translated("read a temporary file in TMPDIR,", str(tempfile.tempdir)):
+                self._file.seek(position)
+                if crc32c(data := self._file.read(length)) != crc:
+                    raise OSError(errno.EIO, os.strerror(errno.EIO))
+            yield pa.ipc.read_record_batch(pa.py_buffer(data), self._schema)
+
+    def parts(self, *others: Spill) -> Iterator[list[Iterator[pa.RecordBatch]]]:
+        """Yields the batches of a few groups at a time, in ascending order, from this spill and from each other one."""
+        spills = (self, *others)
+        if all(spill._file is None for spill in spills):
+            yield [iter(spill._held) for spill in spills]
+            return
+        for spill in spills:
+            spill._flush()
+        first = size = 0
+        for group in range(_GROUPS):
+            size += sum(length for spill in spills for _, length, _ in spill._pieces.get(group, ()))
+            if size >= PART_BYTES or group == _GROUPS - 1:
+                yield [spill._read(range(first, group + 1)) for spill in spills]
+                first, size = group + 1, 0
+
+
+class SortedNumbers:
+    """Sorts integers in `[low, high)`. A 256th of that range must fit in memory."""
+
+    def __init__(self, low: int, high: int, kind: pa.DataType) -> None:
+        start, width = pa.scalar(low, kind), pa.scalar(-((low - high) // _GROUPS), kind)
+        self._spill = Spill(lambda rows: pc.divide(pc.subtract(rows[0], start), width))
+
+    def add(self, numbers: pa.Array) -> None:
+        if len(numbers):
+            self._spill.add(pa.record_batch([numbers], ["number"]))
+
+    def __iter__(self) -> Iterator[pa.Array]:
+        for (batches,) in self._spill.parts():
+            if arrays := [batch[0] for batch in batches]:
+                yield pa.concat_arrays(arrays).sort()
+
+
+def _temporary_file() -> IO[bytes]:
+    try:
+        return tempfile.TemporaryFile(buffering=0)
+    except OSError as error:
+        _log.warning("using memory in place of a temporary file (%s); set TMPDIR to a writable directory", error)
+        return io.BytesIO()

@@ -115,6 +115,24 @@ def test_rebuilds_follow_the_size_of_the_table(store):
     assert len(snapshot_paths(store)) == 1
 
 
+@pytest.mark.slow
+def test_few_earlier_snapshots_serve_feeds_in_proportion_to_their_lag(store, log_rows, monkeypatch):
+    topic, usable = create(store, partitions=1), store.context.catalog.snapshots.usable
+    for n in range(60):
+        topic.push_many([{"id": str(key), "n": n} for key in range(10)])
+        assert store.maintain().snapshots == 1
+    assert 3 <= len(usable(topic.id)) <= 8
+    assert [snapshot.end for snapshot in topic.table_snapshots()] == [600]
+    for lag in (1, 11, 41):
+        log_rows.clear()
+        feed = topic.change_feed(600 - lag, 601 - lag).read_all()
+        assert feed["n"].to_pylist() == [58 - lag // 10, 59 - lag // 10]
+        assert sum(log_rows) <= 4 * lag + 12
+    monkeypatch.setattr(building, "KEPT_ON_DISK_US", 1)
+    store.maintain()
+    assert usable(topic.id) == topic.table_snapshots() != []
+
+
 def damage(path, at):
     data = bytearray(path.read_bytes())
     data[at % len(data)] ^= 0xFF

@@ -1,4 +1,7 @@
-"""Catalog rows of the snapshots of tables. A partition has at most a base and a cache that are current."""
+"""Catalog rows of the snapshots of tables. A partition has at most a base and a cache that are current.
+
+Earlier caches stay for a while, for change feeds and other reads of the recent past.
+"""
 
 from __future__ import annotations
 
@@ -19,14 +22,19 @@ class SnapshotCatalog:
         self._driver = driver
 
     def current(self, topic_id: str | None, partitions: Sequence[int] = ()) -> list[TableSnapshot]:
-        """The snapshots that reads may use, of all topics or one, and of at least `partitions`. A base comes first."""
+        """The bases and newest caches of all topics or one, and of at least `partitions`. A base comes first."""
+        newest = {(each.topic_id, each.partition, each.is_base): each for each in self.usable(topic_id, partitions)}
+        return list(newest.values())
+
+    def usable(self, topic_id: str | None, partitions: Sequence[int] = ()) -> list[TableSnapshot]:
+        """Like `current`, with the earlier caches too. A partition's snapshots are in order of their ends."""
         return [each for each, is_current in snapshot_rows(self._driver, topic_id, partitions) if is_current]
 
     def bases(self, topic_id: str | None = None) -> list[TableSnapshot]:
         return [each for each in self.current(topic_id) if each.is_base]
 
     def all(self) -> list[tuple[TableSnapshot, bool]]:
-        """Every snapshot, and whether it is current."""
+        """Every snapshot, and whether it is usable."""
         return snapshot_rows(self._driver, None)
 
     def has(self, uuid: str) -> bool:
@@ -80,7 +88,7 @@ class SnapshotCatalog:
             old
             for old, _ in snapshot_rows(tx, new[0].topic_id)
             if (own := by_partition.get(old.partition))
-            and (old.is_base == own.is_base or (own.is_base and old.end <= own.end))
+            and ((old.is_base or old.end <= own.end) if own.is_base else (not old.is_base and old.end >= own.end))
         ]
         drop_some(tx, replaced, due_at, self._driver.now_us())
         add_snapshots(tx, new)
@@ -89,7 +97,9 @@ class SnapshotCatalog:
     def drop(self, snapshots: Sequence[TableSnapshot], due_at: int) -> None:
         """Drops snapshots of one topic that are unusable or no longer current."""
         with self._write(snapshots[0].topic_id) as tx:
-            drop_for_good(tx, snapshots, due_at, self._driver.now_us())
+            # Another process may have replaced a base, and the new one still needs its large objects.
+            present = {each.uuid for each, _ in snapshot_rows(tx, snapshots[0].topic_id)}
+            drop_for_good(tx, [each for each in snapshots if each.uuid in present], due_at, self._driver.now_us())
 
 
 def _check_starts(tx: Statements, topic_id: str, expected: dict[int, int]) -> None:

@@ -11,11 +11,12 @@ import pyarrow as pa
 from jjq.api.tables import latest, merging
 from jjq.columns import compute as pc
 from jjq.columns.declared_key import DELETED
-from jjq.engine.change_feed.indexes import indexes_of, scan, search
+from jjq.engine.change_feed.indexes import indexes_of, search
 from jjq.engine.snapshots import reading, tail_index
+from jjq.engine.snapshots.caching import cache_on_disk
 from jjq.engine.snapshots.files import SnapshotFile
 from jjq.engine.snapshots.locator import Locator
-from jjq.engine.snapshots.tail_index import TailIndex
+from jjq.engine.snapshots.tail_index import TailIndex, scan
 from jjq.filters.pruning import intersect, spans_of
 from jjq.format.snapshots import erased
 from jjq.model import Slice, TablePart, TableSnapshot
@@ -23,6 +24,7 @@ from jjq.model import Slice, TablePart, TableSnapshot
 _SCAN_BYTES = 16 << 20  # of the rows that are compared with the keys at once
 _GAP_BYTES = 1 << 20  # wanted records that are further apart are read separately
 _LOOKUP_ROWS = 300  # a snapshot's index finds a key in about the time of scanning this many rows
+_CACHED_SEGMENTS = 64  # the newest of a tail, which have most of the earlier rows
 _AHEAD_BYTES = 1 << 20  # a snapshot of up to this size is fetched from object storage before its turn
 
 
@@ -48,8 +50,11 @@ class EarlierRecords:
         """
         planned = reading.plan(self._locator, parts)
         tails = {plan.part.partition: tail for plan, tail in planned if tail}
-        winners = dict(self._in_tails(tails, records))
         snapshots = [plan.snapshot for plan, _ in planned if plan.snapshot]
+        segments = [piece.segment for tail in tails.values() for piece in tail[-_CACHED_SEGMENTS:]]
+        for segment in (*(snapshot.file for snapshot in snapshots), *segments):  # the cache may not take them all
+            cache_on_disk(self._locator.context, segment)
+        winners = dict(self._in_tails(tails, records))
         for file in reading.for_each(self._locator.context, self._open, snapshots):
             wanted = records[p := file.snapshot.partition].select(list({self.key, "_key"}))
             if p in winners and self._sequence_by is None:
@@ -63,7 +68,7 @@ class EarlierRecords:
     def _open(self, snapshot: TableSnapshot) -> SnapshotFile:
         file = SnapshotFile(self._locator.context, self._topic.name, snapshot)
         if snapshot.length <= _AHEAD_BYTES:
-            file.prefetch([(snapshot.start, snapshot.end)], _AHEAD_BYTES)
+            file.prefetch([(snapshot.start, snapshot.end)], _AHEAD_BYTES, self._user, self._metadata)
         return file
 
     def _in_snapshot(self, file: SnapshotFile, wanted: pa.RecordBatch) -> Iterator[pa.RecordBatch]:

@@ -14,7 +14,7 @@ import pyarrow as pa
 from jjq.api.tables.latest import Changes
 from jjq.columns import compute as pc
 from jjq.engine.snapshots import tail_index
-from jjq.engine.snapshots.tail_index import TailIndex
+from jjq.engine.snapshots.tail_index import TailIndex, scan
 from jjq.storage.context import Context
 from jjq.system.posix import register_at_fork
 
@@ -64,12 +64,6 @@ register_at_fork(after_in_child=_by_store.clear)
 
 def indexes_of(context: Context) -> Indexes:
     return _by_store.setdefault(context, Indexes())
-
-
-def scan(changes: Changes, keys: pa.Array) -> Changes:
-    """The changes that have one of the keys."""
-    chosen = pc.is_in(changes[0], keys)
-    return tuple(each.filter(chosen) for each in changes)
 
 
 def search(runs: Sequence[Changes], keys: pa.Array) -> Iterator[Changes]:

@@ -112,7 +112,7 @@ class History:
         if has_deletes or kept_from or moved_keys.can_hide(open_topic(self._context, topic)):
             # A cache beyond the new base would keep the keys that the base erases. An earlier one may lack its deletes.
             ends = {each.partition: 0 if kept_from else each.end for each in parts}
-            found = self._catalog.snapshots.current(topic.id, list(ends))
+            found = self._catalog.snapshots.usable(topic.id, list(ends))
             if caches := [each for each in found if not each.is_base and each.end > ends.get(each.partition, each.end)]:
                 self._catalog.snapshots.drop(caches, self._snapshots.due_at())
         with contextlib.suppress(DataLoss):  # the topic has just been emptied

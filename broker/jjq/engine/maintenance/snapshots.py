@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import contextlib
 import itertools
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 
 import pyarrow as pa
 
 from jjq.api.tables import history, latest
+from jjq.base.clock import MINUTE_US
 from jjq.columns import compute as pc
 from jjq.columns.schema import RAW
 from jjq.config import has_snapshots
@@ -30,6 +31,9 @@ from jjq.storage.upkeep import Housekeeping, MaintenanceRun
 TAIL_SHARE = 0.5
 MIN_TAIL_ROWS = 4096
 _UPLOAD_BYTES = 128 << 20  # of finished files that wait in the temporary directory
+# How long a cache stays after the next one was built. Space on a disk is scarcer than in a bucket.
+KEPT_ON_DISK_US, KEPT_IN_BUCKET_US = 60 * MINUTE_US, 24 * 60 * MINUTE_US
+_SPACING = 4  # the gap between kept caches may be this many times their distance from the newest
 
 
 class Snapshots:
@@ -42,7 +46,7 @@ class Snapshots:
         self._run, self._report, self.due_at = run, run.report, due_at
 
     def drop_unusable(self, topics: Sequence[TopicRow], *, thorough: bool) -> None:
-        """Drops the snapshots that are no longer current and, in a thorough run, the caches whose file is unusable."""
+        """Drops the snapshots that are no longer needed and, in a thorough run, the caches whose file is unusable."""
         names = {topic.id: topic.name for topic in topics}
         found = self._catalog.snapshots.all()
         caches = [
@@ -54,7 +58,7 @@ class Snapshots:
         def is_usable(cache: TableSnapshot) -> bool:
             self._run.release_files(cache.uuid)  # an open file outlives its removal
             with contextlib.suppress(Unusable):
-                file = SnapshotFile(self._context, names[cache.topic_id], cache)
+                file = SnapshotFile(self._context, names[cache.topic_id], cache, cached=False)
                 if self._run.stop is None and cache.key is None:  # otherwise a read finds the damage
                     file.check()
                 return True
@@ -65,9 +69,24 @@ class Snapshots:
             for each, usable in zip(caches, reading.for_each(self._context, is_usable, caches), strict=True)
             if not usable
         }
+        unusable.update(self._superseded(each for each, is_current in found if is_current and each not in unusable))
         dropped = (each for each, is_current in found if not is_current or each in unusable)
         for _, own in itertools.groupby(dropped, lambda each: each.topic_id):
             self._catalog.snapshots.drop(list(own), self.due_at())
+
+    def _superseded(self, snapshots: Iterable[TableSnapshot]) -> list[TableSnapshot]:
+        """The earlier caches that are too old, or too close to others. The number that stay is logarithmic."""
+        usual = KEPT_IN_BUCKET_US if self._housekeeping.writes_to_bucket else KEPT_ON_DISK_US
+        kept_us, found = usual if self._run.grace_us is None else self._run.grace_us, []
+        for _, own in itertools.groupby(snapshots, lambda each: (each.topic_id, each.partition, each.is_base)):
+            caches, kept = list(own), None
+            for cache, later in itertools.pairwise(caches):
+                is_close = kept is not None and later.end - kept.end <= _SPACING * (caches[-1].end - later.end)
+                if is_close or kept_us <= max(0, self._run.now() - later.created_at):
+                    found.append(cache)
+                else:
+                    kept = cache
+        return found
 
     def due_caches(self, topics: Sequence[TopicRow]) -> Iterator[tuple[TopicRow, list[TablePart]]]:
         """The partitions whose tails have outgrown their snapshots. Two statements answer for all topics."""
@@ -101,6 +120,8 @@ class Snapshots:
     def build_caches(self, topic: TopicRow, parts: Sequence[TablePart]) -> None:
         with contextlib.suppress(DataLoss):  # the topic was emptied, or lost its end, since the parts were chosen
             self.build(topic, parts, lambda built: self._catalog.snapshots.replace(built, self.due_at()))
+        if superseded := self._superseded(self._catalog.snapshots.usable(topic.id)):
+            self._catalog.snapshots.drop(superseded, self.due_at())
 
     def build(
         self,

@@ -11,6 +11,7 @@ from collections.abc import Collection, Iterator, Sequence
 import pyarrow as pa
 
 from jjq.api.tables.latest import numbers_of
+from jjq.engine.snapshots.caching import cache_on_disk
 from jjq.errors import DamagedSegment
 from jjq.format.projection import columns_of, output_schema, project
 from jjq.format.sealed import SealedReader
@@ -32,14 +33,16 @@ class Unusable(Exception):
 
 
 class SnapshotFile:
-    """An open snapshot. Opening and reading raise Unusable."""
+    """An open snapshot. Opening and reading raise Unusable. `cached` keeps the bytes from a bucket on local disk."""
 
-    def __init__(self, context: Context, topic: str, snapshot: TableSnapshot) -> None:
+    def __init__(self, context: Context, topic: str, snapshot: TableSnapshot, *, cached: bool = True) -> None:
         self.snapshot, self._reader = snapshot, context.reader(snapshot.topic_id, topic)
         self._slice = Slice(
             snapshot.topic_id, self._reader.topic, snapshot.partition, snapshot.start, snapshot.end, 0, 0
         )
         source, file = self._reader.source, snapshot.file
+        if cached and self._reader.is_remote:
+            cache_on_disk(context, file)
         with self._translated():
             self._file = context.hot.plain.file(
                 self._reader, snapshot.partition, file, lambda: source.open_sealed(snapshot.partition, file)
@@ -56,10 +59,11 @@ class SnapshotFile:
         except DamagedSegment as error:
             raise Unusable(self.snapshot, error.path, "is damaged") from error
 
-    def prefetch(self, spans: Sequence[tuple[int, int]], budget: int) -> None:
+    def prefetch(self, spans: Sequence[tuple[int, int]], budget: int, user: pa.Schema, metadata: Sequence[str]) -> None:
         """Starts to fetch the first rows of the spans from object storage."""
         if isinstance(self._file, ColdReader) and spans and (batches := self._index.batches_in(*spans[0])):
-            self._file.prefetch(*self._index.row_range(self._file, batches), budget)
+            columns = columns_of(self._file.schema, user, metadata)
+            self._file.prefetch(*self._index.row_range(self._file, batches), budget, columns)
 
     def rows(
         self, spans: Sequence[tuple[int, int]], user: pa.Schema, metadata: Sequence[str]

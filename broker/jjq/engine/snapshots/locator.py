@@ -48,7 +48,7 @@ class Locator(LogAccess):
     def choose(self, parts: Sequence[TablePart]) -> list[Plan]:
         """Raises DataLoss if a part needs records that only its base had."""
         self._partitions = [each.partition for each in parts]
-        self._seen = self.context.catalog.snapshots.current(self.topic.id, self._partitions)
+        self._seen = self.context.catalog.snapshots.usable(self.topic.id, self._partitions)
         by_partition: dict[int, list[TableSnapshot]] = {}
         for each in self._seen:
             is_useful = not self._with_deletes and each.schema_version <= self.topic.schema_version
@@ -93,8 +93,8 @@ class Locator(LogAccess):
             return
         snapshot = error.snapshot
         self.context.hot.release_files(snapshot.uuid)
-        current = catalog.snapshots.current(self.topic.id, [each.partition for each in parts])
-        if snapshot not in current:  # it was replaced or archived
+        usable = catalog.snapshots.usable(self.topic.id, [each.partition for each in parts])
+        if snapshot not in usable:  # it was replaced or archived
             return
         if snapshot.is_base and not self.skip:
             raise DamagedSegment(

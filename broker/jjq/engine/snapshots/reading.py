@@ -85,7 +85,7 @@ def winning_records(
 
     def opened(snapshot: TableSnapshot) -> SnapshotFile:
         file = SnapshotFile(context, topic.name, snapshot)
-        file.prefetch(by_partition[snapshot.partition].spans, _AHEAD_BYTES)
+        file.prefetch(by_partition[snapshot.partition].spans, _AHEAD_BYTES, user, metadata)
         return file
 
     files = for_each(context, opened, [each.snapshot for each, _ in planned if each.snapshot])

@@ -48,7 +48,6 @@ class RangeCache:
 
     def forget(self, file: ObjectFile) -> None:
         """Drops an object's ranges after a failed checksum."""
-        DISK.drop(file.key)
         with self._mutex:
             for key in [each for each in self._ranges if each[0] == file.key]:
                 self.bytes -= len(self._ranges.pop(key))

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import base64
 import contextlib
-import itertools
 import json
 import re
 from array import array
@@ -29,13 +28,13 @@ from jjq.decoding.rescue import has_inexact_time
 from jjq.decoding.values import as_number, json_text, parse_time
 from jjq.engine.pipes.stored import has_origins, stored_rows
 from jjq.engine.pipes.target import declared_columns, with_origins
+from jjq.format.spill import Spill, group_by_hash
 from jjq.pipe_settings import PipeSettings
 from jjq.storage.context import Context
 
 _PARTITION, _OFFSET = _POSITION = SOURCE.names[1:]
 _OFFSET_BITS = 48
 _ZONE_DAYS = 2  # UTC offsets differ by up to 26 hours, which can move a date this far
-_PASS_BYTES = 64 << 20  # of each table in memory at a time
 
 
 class Output(NamedTuple):
@@ -109,8 +108,7 @@ class Comparison:
 
     def _row_losses(self, old: Topic, new: Topic, letters: pa.Array) -> Iterator[str]:
         changed, missing, revived, copies = Counter[str](), [], 0, 0
-        for where in _ranges(old, new):
-            before, after = (_current(topic, where=where, metadata=["_key"]).read_all() for topic in (old, new))
+        for before, after in _in_parts(old, new):
             origins, new_origins = _origins(before), _origins(after)
             matches = pc.index_in(origins, new_origins)
             missing.append(before.select([*_POSITION, "_key"]).filter(matches.is_null()))
@@ -217,21 +215,17 @@ def _identities(batches: Iterable[pa.RecordBatch]) -> pa.Table:
     return pa.Table.from_batches((pa.record_batch(each, schema=schema) for each in columns), schema)
 
 
-def _ranges(*topics: Topic) -> list[str | None]:
-    """Conditions on the source offset that divide the tables into parts of about `_PASS_BYTES`."""
-    samples = []  # an offset, and the bytes that it stands for
-    for batch in itertools.chain.from_iterable(map(_current, topics)):
-        offsets = batch[_OFFSET].drop_null()[::256].to_pylist()
-        samples += [(offset, batch.nbytes / len(offsets)) for offset in offsets]
-    cuts, size = [], 0.0
-    for offset, weight in sorted(samples):
-        if (size := size + weight) > _PASS_BYTES * len(topics):
-            cuts.append(offset)
-            size = 0
-    if not cuts:
-        return [None]
-    between = (f"{_OFFSET} >= {low} AND {_OFFSET} < {high}" for low, high in itertools.pairwise(cuts))
-    return [f"{_OFFSET} IS NULL OR {_OFFSET} < {cuts[0]}", *between, f"{_OFFSET} >= {cuts[-1]}"]
+def _in_parts(*topics: Topic) -> Iterator[list[pa.Table]]:
+    """Reads each table once, and yields parts of them that fit in memory. Rows of one origin are in the same part."""
+    spills, schemas = [], []
+    for topic in topics:
+        spills.append(Spill(lambda rows: group_by_hash(_origins(rows).fill_null(0))))
+        with _current(topic, metadata=["_key"]) as batches:
+            schemas.append(batches.schema)
+            for batch in batches:
+                spills[-1].add(batch)
+    for part in Spill.parts(*spills):
+        yield list(map(pa.Table.from_batches, part, schemas))
 
 
 def _keeps_rescued(old: dict[str, Any], new: dict[str, Any]) -> bool:

@@ -2,17 +2,26 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 
 import pyarrow as pa
 
 from jjq.api.read_point import ReadPoint, last_emptied
+from jjq.api.tables import planning
+from jjq.api.tables.dividing import divide
+from jjq.api.tables.reading import read_parts
+from jjq.api.tables.scan import Scan
+from jjq.api.tables.source import LogAccess
 from jjq.api.topic import Topic
 from jjq.api.writes.preconditions import Precondition
 from jjq.columns import compute as pc
 from jjq.columns.declared_key import DELETED
 from jjq.columns.schema import METADATA_TYPES
 from jjq.filters.predicates import Predicate, paths
+from jjq.filters.pruning import Filter
+from jjq.format.projection import output_schema
+from jjq.format.sealed import BATCH_BYTES
 from jjq.model import PartitionOffsets
 
 # By topic ID, the point that this process read before its last complete result. That commit rewrote or deleted every
@@ -46,9 +55,13 @@ def _matching_keys(topic: Topic, point: ReadPoint, where: Predicate) -> pa.Table
     snapshots = topic.table_snapshots() if any(each.start for each in offsets) else []
     bases = {each.partition for each in snapshots if each.is_base}
     starts = {each.partition: _first_current(point, each, each.partition in bases) for each in offsets}
-    with topic.read(starts, point.ends, columns, metadata, latest_by_key=True) as rows:
-        schema = pa.schema(map(rows.schema.field, (*names, "_key")))
-        return pa.Table.from_batches([batch.select(schema.names).filter(where.mask(batch)) for batch in rows], schema)
+    scan, log = Scan(topic, starts, point.ends, columns, metadata, current=True), LogAccess(topic, False)
+    parts = planning.following_bases(topic, lambda: planning.plan(scan, log))
+    if stored := {path[0]: path[0] for path in paths(where)}:  # look up keys, and skip batches without a match
+        parts = [part.only(part.pieces) for part in divide(topic, parts, Filter(where, stored), math.inf)]
+    schema = pa.schema(map(output_schema(*scan.selection()).field, (*names, "_key")))
+    rows = read_parts(log, parts, *scan.selection(), BATCH_BYTES)
+    return pa.Table.from_batches([batch.select(schema.names).filter(where.mask(batch)) for batch in rows], schema)
 
 
 def _first_current(point: ReadPoint, now: PartitionOffsets, has_base: bool) -> int | str:

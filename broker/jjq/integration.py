@@ -68,7 +68,7 @@ from jjq.filters.predicates import (
 )
 from jjq.filters.probe import Probe
 from jjq.filters.pruning import Filter, intersect
-from jjq.format.fields import leaf_paths, narrowed
+from jjq.format.fields import leaf_paths, name_of, narrowed
 from jjq.format.sealed import SEALED_BATCH_BYTES
 from jjq.format.statistics import Bounds
 from jjq.model import TablePart, TableRead, TableSnapshot, behind, check_name, visible_name
@@ -168,6 +168,7 @@ __all__ = [
     "lookup_parts",
     "match_names",
     "merge_schemas",
+    "name_of",
     "narrowed",
     "overlapped",
     "parse_instant",

@@ -211,11 +211,13 @@ def test_records_that_expire_during_a_replay_are_reported(store, restart, fail):
 @pytest.mark.parametrize(("order", "sampled"), [("sorted", 0), ("shuffled", COUNT)])
 def test_backlog_is_planned_once_and_sampled_only_where_needed(store, monkeypatch, order, sampled):
     load(store, ORDERS[order], sealed=1)
-    surveys, blocks, bounds, read = [], [], LogReader.bounds, TopicTimes.read
-    monkeypatch.setattr(LogReader, "bounds", lambda *a, **k: surveys.append(1) or bounds(*a, **k))
+    surveys, blocks, bounds, read = {False: [], True: []}, [], LogReader.bounds, TopicTimes.read
+    monkeypatch.setattr(LogReader, "bounds", lambda *a, **k: surveys[k["batches"]].append(a[1]) or bounds(*a, **k))
     monkeypatch.setattr(TopicTimes, "read", lambda self, own: blocks.extend(own) or read(self, own))
     assert_in_order(replay(ordered(store, maxOffsetsPerTrigger=1200)), ORDERS[order])
-    assert (len(surveys), sum(block.rows for block in blocks)) == (1, sampled)
+    assert (len(surveys[False]), sum(block.rows for block in blocks)) == (1, sampled)
+    opened = [piece.segment.uuid for slices in surveys[True] for piece in slices]
+    assert len(opened) == len(set(opened))
 
 
 @pytest.mark.parametrize(

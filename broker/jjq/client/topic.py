@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import bisect
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import fields
 from pathlib import Path
@@ -26,6 +27,7 @@ from jjq.columns.schema import physical
 from jjq.config import loaded_settings
 from jjq.errors import InvalidArgument, JjqError
 from jjq.filters.probe import Probe
+from jjq.filters.pruning import decide, intersect, spans_of
 from jjq.format.fields import path_of
 from jjq.format.projection import output_schema
 from jjq.format.requests import Append, batch_for
@@ -48,6 +50,8 @@ from jjq.wire import Ticket
 
 _ROW_BYTES = 24  # the offsets and timestamp that each row adds to a message
 _PLANNED_AT_ONCE = 100  # partitions per request; each may have thousands of slices
+_PRUNED_AT_ONCE = 2048  # slices per request; the broker may have to open the file of each
+_Spans = dict[int, list[tuple[int, int]]]  # ordered offset ranges, by partition
 
 _TRIM_S = 600.0  # the broker may copy a segment of every partition
 
@@ -287,22 +291,28 @@ class RemoteReader:
         columns = sorted({each.column for each in tests})
         if not slices or not columns:
             return list(slices)
-        # Prune entire files first, which usually removes most of them.
-        left = self._where(slices, tests, columns, batches=False)
-        return self._where(left, tests, columns, batches=True) if left else []
+        # The statistics of entire files decide most of them.
+        ruled_out, undecided = self._decide(slices, tests, columns, batches=False)
+        if opened := [part for each in slices for part in _inside(each, undecided.get(each.partition, ()))]:
+            for partition, spans in self._decide(opened, tests, columns, batches=True)[0].items():
+                ruled_out[partition] = sorted([*ruled_out.get(partition, ()), *spans])
+        return [left for each in slices for left in _left_of(each, ruled_out.get(each.partition, ()))]
 
     def matching(self, slices: Sequence[Slice], probe: Probe) -> list[Slice]:
         return self._direct.matching(slices, probe)
 
-    def _where(
+    def _decide(
         self, slices: Sequence[Slice], tests: Sequence[Test], columns: Sequence[str], *, batches: bool
-    ) -> list[Slice]:
-        without: dict[int, list[tuple[int, int]]] = {}
-        for partition, start, end, bounds in self.bounds(slices, columns, batches=batches):
-            known = dict(zip(columns, bounds, strict=True))
-            if not all((found := known[test.column]) is None or test.may_hold(found) for test in tests):
-                without.setdefault(partition, []).append((start, end))
-        return [left for each in slices for left in _left_of(each, without.get(each.partition, ()))]
+    ) -> tuple[_Spans, _Spans]:
+        """The ranges in which no row passes the tests, and those in which only some rows may."""
+        found: dict[bool | None, _Spans] = {False: {}, None: {}, True: {}}
+        for at in range(0, len(slices), _PRUNED_AT_ONCE):
+            for partition, start, end, bounds in self.bounds(
+                slices[at : at + _PRUNED_AT_ONCE], columns, batches=batches
+            ):
+                passes = decide(tests, dict(zip(columns, bounds, strict=True)))
+                found[passes].setdefault(partition, []).append((start, end))
+        return found[False], found[None]
 
     def bounds(
         self, slices: Sequence[Slice], names: Sequence[str], *, batches: bool
@@ -325,10 +335,16 @@ def _ranges(slices: Sequence[Slice]) -> list[list[int]]:
     return [[each.partition, each.start, each.end, each.lineage] for each in wire.ranges_of(slices)]
 
 
+def _inside(whole_slice: Slice, spans: Sequence[tuple[int, int]]) -> list[Slice]:
+    """The parts of a slice inside ordered ranges."""
+    first = bisect.bisect_right(spans, whole_slice.start, key=lambda span: span[1])
+    return intersect([whole_slice], spans[first : bisect.bisect_left(spans, (whole_slice.end,))])
+
+
 def _left_of(whole_slice: Slice, without: Sequence[tuple[int, int]]) -> Iterator[Slice]:
     """The parts of a slice outside the ordered ranges `without`."""
     at = whole_slice.start
-    for first, last in [*without, (whole_slice.end, whole_slice.end)]:
+    for first, last in [*spans_of(_inside(whole_slice, without)), (whole_slice.end, whole_slice.end)]:
         if at < min(first, whole_slice.end):
             yield whole_slice.part(at, min(first, whole_slice.end))
         at = max(at, last)

@@ -55,7 +55,8 @@ def _update(root: Path, *, check: bool) -> bool:
         # Inserts change the table of sequences, so it comes last.
         tables = copy.execute("SELECT name FROM sqlite_master WHERE type = 'table' ORDER BY name = 'sqlite_sequence'")
         for (table,) in tables.fetchall():
-            _update_table(copy, f'"{table}"')
+            if table != "file_statistics":  # see `SqliteDriver.backup`
+                _update_table(copy, f'"{table}"')
         copy.execute("COMMIT")
         os.utime(root / layout.BACKUP)  # also if nothing has changed
         return True

@@ -62,12 +62,16 @@ CREATE TRIGGER IF NOT EXISTS replaced_topics_are_closed BEFORE UPDATE ON partiti
 WHEN OLD.active IS NULL AND (NEW.active IS NOT NULL OR NEW.end_offset > OLD.end_offset)
 AND (SELECT name FROM topics WHERE id = NEW.topic_id) LIKE '#replaced%'
 BEGIN SELECT RAISE(ABORT, '{_REPLACED}. No repair is needed'); END"""  # noqa: S608 - a constant
+# SQLite enforces foreign keys only for connections that ask. A trigger also covers the deletes of older versions.
+_CASCADE = """
+CREATE TRIGGER IF NOT EXISTS statistics_end_with_their_file AFTER DELETE ON segments
+BEGIN DELETE FROM file_statistics WHERE uuid = OLD.uuid; END"""
 
 
 def _missing_additions(connection: sqlite3.Connection) -> list[str]:
     """The statements that create the added tables and indexes which this catalog lacks."""
     present = {name for (name,) in connection.execute("SELECT name FROM sqlite_master").fetchall()}
-    named = ((re.search(r"IF NOT EXISTS (\w+)", each), each) for each in [*_ADDITIONS.split(";"), _TRIGGER])
+    named = ((re.search(r"IF NOT EXISTS (\w+)", each), each) for each in [*_ADDITIONS.split(";"), _TRIGGER, _CASCADE])
     return [statement for name, statement in named if name and name[1] not in present]
 
 
@@ -270,6 +274,7 @@ class SqliteDriver:
                     connection.execute(f"PRAGMA user_version = {number}")
             _run_script(connection, _ADDITIONS)
             connection.execute(_TRIGGER)
+            connection.execute(_CASCADE)
 
     def _check_version(self, connection: sqlite3.Connection) -> int:
         """Returns the catalog version, or raises StoreFormat if it is too new."""
@@ -297,9 +302,11 @@ class SqliteDriver:
                 tx.connection.executemany(f'INSERT OR IGNORE INTO "{name}" ({names}) VALUES ({marks})', rows)  # noqa: S608 - as above
 
     def backup(self, target: Path) -> None:
-        """Writes a consistent copy. Other processes may keep writing."""
+        """Writes a consistent copy while others keep writing. It omits file statistics, whose values may be erased later."""
         with self._mutex, self._translated(), contextlib.closing(sqlite3.connect(target)) as copy:
             self._idle_connection().backup(copy)
+            if _has_table(copy, "file_statistics") and copy.execute("SELECT 1 FROM file_statistics LIMIT 1").fetchall():
+                copy.executescript("PRAGMA secure_delete = ON; DELETE FROM file_statistics")
 
     def problems(self) -> list[str]:
         """Returns the findings of SQLite's integrity check."""
@@ -383,6 +390,7 @@ class SqliteDriver:
                     finally:
                         files.set_lock(self._lock_fd, files.FREE)
                     connection.execute("PRAGMA wal_autocheckpoint = 1000")
+                    connection.execute("PRAGMA secure_delete = ON")  # a file's statistics may hold an erased value
                 self._opened = self._file_id()
                 self._full = None
                 self._connection = connection  # set last, so that an interrupt never leaves it half initialised

@@ -3,24 +3,51 @@
 from __future__ import annotations
 
 import bisect
-from collections.abc import Callable, Iterable, Mapping, Sequence
+import itertools
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple, Protocol
 
 import pyarrow as pa
 
 from jjq.base.clock import to_us
-from jjq.filters.predicates import Compare, Junction, OneOf, Predicate, paths
+from jjq.filters.predicates import Compare, IsNull, Junction, OneOf, Predicate, paths
+from jjq.format import fields
 from jjq.format.statistics import Bounds, Test
 from jjq.model import Slice
 
 _LOWEST, _HIGHEST = -(2**63), 2**63
+# The metadata columns. The first ones prune without opening a file.
+_METADATA = ("_topic", "_partition", "_offset", "_timestamp", "_key", "_headers")
 
 
 @dataclass(frozen=True)
 class _Test:
     column: str
-    may_hold: Callable[[Bounds], bool]
+    predicate: Predicate
+
+    def may_hold(self, bounds: Bounds) -> bool:
+        return self.predicate.may_hold(bounds)
+
+
+def decide(tests: Sequence[Test], known: Mapping[str, Bounds | None]) -> bool | None:
+    """Return False if no row of a file can pass all tests, True if every row does, and None if its batches must tell."""
+    pairs = [(test, known.get(test.column)) for test in tests]
+    if any(bounds and not test.may_hold(bounds) for test, bounds in pairs):
+        return False
+    return (
+        all(bounds and isinstance(test, _Test) and _must_hold(test.predicate, bounds) for test, bounds in pairs) or None
+    )
+
+
+def _must_hold(predicate: Predicate, bounds: Bounds) -> bool:
+    if isinstance(predicate, Junction):
+        return (all if predicate.every else any)(_must_hold(part, bounds) for part in predicate.parts)
+    if isinstance(predicate, IsNull):
+        return bounds.nulls == (0 if predicate.negated else bounds.rows)
+    if bounds.nulls or not (isinstance(predicate, Compare) or bounds.low == bounds.high):
+        return False
+    return all(end is not None and predicate.may_hold(Bounds(end, end, 0, 1)) for end in (bounds.low, bounds.high))
 
 
 class Statistics(Protocol):
@@ -37,33 +64,75 @@ class Filter(NamedTuple):
     stored: Mapping[str, str]
 
     def prune(self, slices: Sequence[Slice], reader: Statistics) -> list[Slice]:
-        """Return the parts of one partition's slices that may have a match."""
+        """Return the parts of the slices that may have a match. Each partition's slices are together and in order."""
         return _prune(self.predicate, list(slices), reader, self.stored)
+
+    def prune_all(self, partitions: Iterable[Sequence[Slice]], reader: Statistics) -> list[list[Slice]]:
+        """`prune` for the slices of several partitions, with the round trips of one."""
+        given = list(partitions)
+        numbers = [own[0].partition for own in given if own]
+        if len(set(numbers)) < len(numbers):
+            return [self.prune(own, reader) for own in given]
+        kept = _by_partition(self.prune([piece for own in given for piece in own], reader))
+        return [kept.get(own[0].partition, []) if own else [] for own in given]
+
+
+def conjuncts(predicate: Predicate) -> Iterator[Predicate]:
+    """Yield the terms of an AND, or any other predicate itself."""
+    if isinstance(predicate, Junction) and predicate.every:
+        for part in predicate.parts:
+            yield from conjuncts(part)
+    else:
+        yield predicate
 
 
 def _prune(predicate: Predicate, slices: list[Slice], reader: Statistics, stored: Mapping[str, str]) -> list[Slice]:
+    """Apply the terms that cost least first: metadata, then all terms on one column together, then the other ORs."""
+    terms = [(_only_column(term, stored), term) for term in conjuncts(predicate)]
+    for name, (column, term) in itertools.product(_METADATA, terms):
+        if column == name:
+            slices = _prune_term(term, column, slices, reader, stored)
+    tests = [_Test(column, term) for column, term in terms if column is not None and column not in _METADATA]
+    if tests and slices:
+        slices = reader.where(slices, tests)
+    for column, term in terms:
+        if column is None:
+            slices = _prune_term(term, column, slices, reader, stored)
+    return slices
+
+
+def _only_column(predicate: Predicate, stored: Mapping[str, str]) -> str | None:
+    """The name of the statistics that a predicate needs, if it reads exactly one column or field."""
+    used = list(paths(predicate))
+    return fields.name_of((stored[used[0][0]], *used[0][1:])) if len(used) == 1 and used[0][0] in stored else None
+
+
+def _prune_term(
+    term: Predicate, column: str | None, slices: list[Slice], reader: Statistics, stored: Mapping[str, str]
+) -> list[Slice]:
     if not slices:
         return slices
-    used = list(paths(predicate))
-    column = stored.get(used[0][0]) if len(used) == 1 and len(used[0]) == 1 else None
     if column in ("_topic", "_partition"):
-        value = slices[0].topic.encode() if column == "_topic" else slices[0].partition
-        return slices if predicate.may_hold(Bounds(value, value, 0, 1)) else []
-    if column is not None and column not in ("_offset", "_timestamp", "_key", "_headers"):
-        return reader.where(slices, [_Test(column, predicate.may_hold)])
-    if isinstance(predicate, Junction):
-        if not predicate.every:
-            kept = [each for part in predicate.parts for each in _prune(part, slices, reader, stored)]
-            return intersect(slices, [(each.start, each.end) for each in kept])
-        for part in predicate.parts:
-            slices = _prune(part, slices, reader, stored)
-    elif isinstance(predicate, Compare | OneOf) and predicate.column.type != pa.float64():
+        values = ((piece, piece.topic.encode() if column == "_topic" else piece.partition) for piece in slices)
+        return [piece for piece, value in values if term.may_hold(Bounds(value, value, 0, 1))]
+    partitions = _by_partition(slices)
+    if isinstance(term, Junction):
+        kept = _by_partition(piece for part in term.parts for piece in _prune(part, slices, reader, stored))
+        return [piece for p, own in partitions.items() for piece in intersect(own, spans_of(kept.get(p, ())))]
+    if isinstance(term, Compare | OneOf) and term.column.type != pa.float64():
         if column == "_offset":
-            return intersect(slices, _spans(predicate, int))
+            return [piece for own in partitions.values() for piece in intersect(own, _spans(term, int))]
         if column == "_timestamp":
-            spans = _spans(predicate, to_us)
+            spans = _spans(term, to_us)
             return reader.within(slices, min(spans)[0], max(spans)[1]) if spans else []
     return slices
+
+
+def _by_partition(slices: Iterable[Slice]) -> dict[int, list[Slice]]:
+    found: dict[int, list[Slice]] = {}
+    for piece in slices:
+        found.setdefault(piece.partition, []).append(piece)
+    return found
 
 
 def _spans(predicate: Compare | OneOf, number: Callable[[Any], int]) -> list[tuple[int, int]]:

@@ -18,6 +18,7 @@ from jjq.base.checks import counted
 from jjq.catalog.commit_times import pending_at
 from jjq.errors import DamagedSegment, DataLoss, InvalidArgument
 from jjq.filters.probe import Probe
+from jjq.filters.pruning import decide
 from jjq.format.layout import Columns
 from jjq.format.projection import columns_of, output_schema, project
 from jjq.format.sealed import SealedReader, rebatch
@@ -28,6 +29,7 @@ from jjq.model import PartitionOffsets, Segment, SegmentInfo, Slice
 from jjq.storage.bucket.object_store import ObjectStore
 from jjq.storage.bucket.reader import SLICES_AHEAD, ColdReader, OpenFile, read_ahead
 from jjq.storage.contracts import Coverage, OffsetRange, Storage, StreamRange
+from jjq.storage.file_statistics import FileStatistics, for_each_file, narrow
 from jjq.storage.pinned import PinnedState, estimate_bytes
 from jjq.storage.probing import matching
 from jjq.storage.segment_infos import describe
@@ -36,7 +38,6 @@ from jjq.storage.upkeep import Batches
 LOST = "lost"  # the segment kind for records that repair could not recover
 _FETCH_BYTES = 8 << 20  # of streams that one read fetches together
 _FETCH_RANGES = 1024
-_CACHED_BOUNDS = 1 << 14  # cached column statistics, a few hundred bytes each
 
 File = TypeVar("File", SealedReader, StreamReader)
 
@@ -63,8 +64,7 @@ class LogReader:
         self._catalog, self._metadata = storage.catalog, storage.metadata.of(topic_id)
         self._cache = cache  # the default
         self._cold = storage.cold.objects  # called only for segments that have a key
-        # Sealed files are immutable, so repeated filters can reuse their statistics without opening them.
-        self._whole_bounds = functools.lru_cache(maxsize=_CACHED_BOUNDS)(self._read_whole_bounds)
+        self._statistics = FileStatistics(self._catalog.driver, self._metadata.physical, is_remote=self.is_remote)
         self._pinned: PinnedState | None = None
         self.pinned_name: str | None = None  # the topic's name when `pin_readers` took this reader, if it read that
         self._origin: LogReader | None = None  # the reader that `_pinned` was taken from
@@ -308,49 +308,31 @@ class LogReader:
 
     def within(self, slices: Sequence[Slice], since: int, until: int) -> list[Slice]:
         """Drop segments and batches with no timestamp in `[since, until)` microseconds. Rows are not filtered."""
-        found: list[Slice] = []
-        for each in slices:
-            segment = each.segment
-            if segment is None or segment.kind not in ("arrow", "arrows"):
-                found.append(each)
-                continue
-            # The active file has no catalog row, so its timestamp range is unknown.
-            if segment.appended_at and (segment.max_ts < since or segment.min_ts >= until):
-                continue
-            if segment.appended_at and since <= segment.min_ts and segment.max_ts < until:
-                found.append(each)
-                continue
-            try:
-                spans = self._spans(each, segment, since, until)
-            except FileNotFoundError:  # just compacted; the read will replan
-                spans = [(each.start, each.end)]
-            found += [each.part(first, last) for first, last in spans]
-        return found
 
-    def _spans(self, each: Slice, segment: Segment, since: int, until: int) -> list[tuple[int, int]]:
-        if segment.kind == "arrow":
-            sealed = self._sealed_reader(each.partition, segment, self._cache)
-            return sealed.spans(each.start, each.end, since, until)
-        return self.source.stream_spans(each, segment, since, until)
+        def keeps(segment: Segment) -> bool | None:
+            if segment.kind not in ("arrow", "arrows"):
+                return True
+            if not segment.appended_at:  # the active file has no catalog row, so its timestamp range is unknown
+                return None
+            if segment.max_ts < since or segment.min_ts >= until:
+                return False
+            return True if since <= segment.min_ts and segment.max_ts < until else None
+
+        def spans(piece: Slice, segment: Segment) -> list[tuple[int, int]]:
+            if segment.kind == "arrow":
+                return self._open(piece.partition, segment).spans(piece.start, piece.end, since, until)
+            return self.source.stream_spans(piece, segment, since, until)
+
+        return narrow(slices, keeps, spans)
 
     def where(self, slices: Sequence[Slice], tests: Sequence[Test]) -> list[Slice]:
         """Drop the sealed batches whose statistics show that no row passes all tests."""
-        found: list[Slice] = []
-        names = {test.column for test in tests}
-        for each in self._with_statistics(slices, names):
-            spans = [(each.start, each.end)]
-            if each.segment is not None and each.segment.kind == "arrow":
-                # If the file was just compacted, the read will replan.
-                with contextlib.suppress(FileNotFoundError):
-                    # File statistics rule out most files without examining their batches.
-                    file_bounds = {name: self._whole_bounds(each.partition, each.segment, name) for name in names}
-                    if all((known := file_bounds[test.column]) is None or test.may_hold(known) for test in tests):
-                        sealed = self._sealed_reader(each.partition, each.segment, self._cache)
-                        spans = sealed.spans_where(each.start, each.end, tests)
-                    else:
-                        spans = []
-            found += [each.part(first, last) for first, last in spans]
-        return found
+        known = self._statistics.of(slices, {test.column for test in tests}, self._open)
+        return narrow(
+            slices,
+            lambda segment: segment.kind != "arrow" or decide(tests, known[segment.uuid]),
+            lambda piece, segment: self._open(piece.partition, segment).spans_where(piece.start, piece.end, tests),
+        )
 
     def of_types(self, slices: Sequence[Slice], matches: Matcher) -> list[Slice]:
         """Drop the sealed batches whose index shows no matching event type. Rows are not filtered."""
@@ -366,32 +348,29 @@ class LogReader:
         found = overlapped(parts, slices) if any(each.cold_url for each in slices) else map(parts, slices)
         return [part for each in found for part in each]
 
-    def _with_statistics(self, slices: Sequence[Slice], names: Iterable[str]) -> Iterable[Slice]:
-        """Return the slices, fetching the footers of archived files several at a time as they are consumed."""
-
-        def fetch(each: Slice) -> Slice:
-            with contextlib.suppress(FileNotFoundError):
-                for name in names if each.cold_url else ():
-                    self._whole_bounds(each.partition, each.segment, name)
-            return each
-
-        return overlapped(fetch, slices) if any(each.cold_url for each in slices) else slices
-
-    def _read_whole_bounds(self, partition: int, segment: Segment, name: str) -> Bounds | None:
-        return self._sealed_reader(partition, segment, self._cache).column_bounds(name)
+    def _open(self, partition: int, segment: Segment) -> SealedReader:
+        return self._sealed_reader(partition, segment, self._cache)
 
     def bounds(
         self, slices: Sequence[Slice], names: Sequence[str], *, batches: bool
     ) -> Iterator[tuple[int, int, int, tuple[Bounds | None, ...]]]:
         """Yield (partition, start, end, column statistics) per sealed file or batch, for pruning on a client."""
-        for each in self._with_statistics(slices, names):
-            if each.segment is not None and each.segment.kind == "arrow":
+        if not batches:
+            files = self._statistics.of(slices, names, self._open)
+            for piece in slices:
+                if piece.segment is not None and (known := files.get(piece.segment.uuid)) is not None:
+                    yield piece.partition, piece.start, piece.end, tuple(map(known.get, names))
+            return
+
+        def of_batches(piece: Slice) -> list[tuple[int, int, tuple[Bounds | None, ...]]]:
+            if piece.segment is not None and piece.segment.kind == "arrow":
                 with contextlib.suppress(FileNotFoundError):
-                    sealed = self._sealed_reader(each.partition, each.segment, self._cache)
-                    yield from (
-                        (each.partition, *row)
-                        for row in sealed.statistics_in(each.start, each.end, names, batches=batches)
-                    )
+                    file = self._open(piece.partition, piece.segment)
+                    return list(file.statistics_in(piece.start, piece.end, names, batches=True))
+            return []
+
+        for piece, rows in zip(slices, for_each_file(of_batches, slices), strict=True):
+            yield from ((piece.partition, *row) for row in rows)
 
     def _first_surviving(self, partition: int, offset: int) -> int:
         """The first surviving offset from `offset` on. A lost range may span several catalog rows."""

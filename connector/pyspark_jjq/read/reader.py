@@ -115,7 +115,7 @@ def prune_slices(
     if rows.where is not None:
         with contextlib.suppress(TopicDeleted):  # the tasks report it
             stored = rows.prunable_names(open_store(options.path).topic_by_id(topic.id))
-            return [Filter(rows.where, stored).prune(slices, topic.reader) for slices in planned]
+            return Filter(rows.where, stored).prune_all(planned, topic.reader)
     return list(planned)
 
 

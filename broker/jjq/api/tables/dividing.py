@@ -8,7 +8,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 import pyarrow as pa
@@ -19,8 +19,8 @@ from jjq.api.tables.scan import Part, Scan
 from jjq.api.tables.source import LogAccess, TableSource
 from jjq.columns.schema import METADATA_TYPES
 from jjq.errors import DamagedSegment, DataLoss, InvalidArgument
-from jjq.filters.predicates import Junction, OneOf, Predicate, paths
-from jjq.filters.pruning import Filter, intersect, spans_of
+from jjq.filters.predicates import OneOf, paths
+from jjq.filters.pruning import Filter, conjuncts, intersect, spans_of
 from jjq.format.fields import leaf_paths, name_of
 from jjq.format.statistics import Bounds, Outline, Test
 from jjq.model import Slice, TablePart, TableSnapshot
@@ -79,12 +79,14 @@ def divide(topic: TableSource, parts: Sequence[Part], where: Filter | None, spli
     outlined = [each.uuid for each in snapshots.values() if columns or each.length > split_bytes]
     outlines = topic.snapshot_outlines(outlined, columns) if outlined else {}
     tails, found = _tails(topic, [each for each in parts if each.log is None], snapshots), []
-    for part in parts:
-        if part.log is None:
-            tail = tails[part.rows.partition]
-            edge = tail[0].start if tail else part.rows.end
-        else:
-            tail, edge = intersect(part.log, part.rows.spans), part.base_end or 0
+    logs = kept = [
+        tails[part.rows.partition] if part.log is None else intersect(part.log, part.rows.spans) for part in parts
+    ]
+    if where is not None:
+        with contextlib.suppress(DamagedSegment, DataLoss):  # the read applies its policy
+            kept = where.prune_all(logs, topic.reader)
+    for part, log, tail in zip(parts, logs, kept, strict=True):
+        edge = (log[0].start if log else part.rows.end) if part.log is None else part.base_end or 0
         batches, head = _Batches(), _stand_in(topic, part.rows, part.first, edge)
         if head.start < head.end:
             snapshot = snapshots.get(head.partition)
@@ -92,8 +94,6 @@ def divide(topic: TableSource, parts: Sequence[Part], where: Filter | None, spli
         pieces = list(batches.bounds)
         if where is not None:
             pieces = where.prune(pieces, batches)
-            with contextlib.suppress(DamagedSegment, DataLoss):  # the read applies its policy
-                tail = where.prune(tail, topic.reader)
         found.append(Divided(part, [*pieces, *tail], topic.config.sequence_by is not None, batches.counts, edge))
     return found
 
@@ -161,7 +161,7 @@ def _wanted_keys(topic: TableSource, where: Filter | None) -> list[bytes] | None
         return None
     values = {
         where.stored.get(each.column.path[0]): pa.array(each.constants, each.column.type)
-        for each in _conjuncts(where.predicate)
+        for each in conjuncts(where.predicate)
         if isinstance(each, OneOf) and not each.negated
         if len(each.column.path) == 1 and not pa.types.is_floating(each.column.type)
     }
@@ -169,14 +169,6 @@ def _wanted_keys(topic: TableSource, where: Filter | None) -> list[bytes] | None
         with contextlib.suppress(InvalidArgument, OverflowError):  # a constant does not fit its column
             return row_keys.record_keys(topic, itertools.product(*(values[name].to_pylist() for name in topic.key)))
     return None
-
-
-def _conjuncts(predicate: Predicate) -> Iterator[Predicate]:
-    if isinstance(predicate, Junction) and predicate.every:
-        for part in predicate.parts:
-            yield from _conjuncts(part)
-    else:
-        yield predicate
 
 
 def _lookups(topic: TableSource, parts: Sequence[Part], keys: Sequence[bytes]) -> list[Divided]:

@@ -21,6 +21,7 @@ from jjq.engine.maintenance import retention, time_travel
 from jjq.engine.maintenance.compactor import STEP_ERRORS, Compactor
 from jjq.engine.maintenance.history import History
 from jjq.engine.maintenance.snapshots import Snapshots
+from jjq.engine.maintenance.statistics import copy_statistics
 from jjq.engine.write import ephemeral, objects
 from jjq.errors import JjqError, StoreClosed, StoreError, TopicDeleted
 from jjq.model import TableSnapshot, TopicRow, is_hidden
@@ -72,6 +73,7 @@ class Maintenance:
         self._grace_us = GRACE_US if grace_us is None else grace_us
         self._now = context.now_us if now is None else lambda: now
         self._stop = stop or threading.Event()
+        self._is_background = stop is not None
         self.report = MaintenanceReport()
         self.has_cleaned_up = False
         run = MaintenanceRun(
@@ -143,6 +145,7 @@ class Maintenance:
         for topic in topics:
             self._try(topic.name, self._housekeeping.save_topic, topic)
         if thorough:
+            self._try("statistics", copy_statistics, self._context, self._stop if self._is_background else None)
             self._try("time travel", time_travel.maintain, self._catalog)
         self._try("ephemeral topics", self._reap_ephemeral)
         self._try("objects", self._sweep_objects)

@@ -7,7 +7,7 @@ from typing import Any
 from jjq.api.topic import Topic
 from jjq.base.checks import MAX_INT, check_int, flag, short_repr
 from jjq.columns.schema import MAX_COLUMNS
-from jjq.errors import DataLoss, InvalidArgument
+from jjq.errors import InvalidArgument
 from jjq.model import Slice, segment_to_json
 from jjq.server.flight.actions import MAX_RANGES, Call, action, listed, texts
 from jjq.server.flight.subscribers import waiting
@@ -57,11 +57,7 @@ def within(call: Call, topic_id: Any, ranges: Any, since: Any, until: Any, files
     """Plan each `partition, start, end, lineage`, pruning slices with no timestamp in `[since, until)`."""
     topic = call.topic("read", topic_id)
     first, last = check_int(since, "since", -MAX_INT), check_int(until, "until", -MAX_INT)
-    return [
-        _packed(each, flag(files, "files"))
-        for slices in _planned(topic, ranges)
-        for each in topic.reader.within(slices, first, last)
-    ]
+    return [_packed(each, flag(files, "files")) for each in topic.reader.within(_planned(topic, ranges), first, last)]
 
 
 @action
@@ -75,9 +71,8 @@ def bounds(call: Call, topic_id: Any, ranges: Any, columns: Any, batches: bool =
         raise InvalidArgument(f"columns must be at most {MAX_COLUMNS:,} distinct names")
     return [
         [partition, start, end, [None if each is None else list(each) for each in statistics]]
-        for slices in _planned(topic, ranges)
         for partition, start, end, statistics in internals(call.store).column_bounds(
-            topic, slices, names, batches=flag(batches, "batches")
+            topic, _planned(topic, ranges), names, batches=flag(batches, "batches")
         )
     ]
 
@@ -102,14 +97,13 @@ def _ranges(topic: Topic, given: Any, *names: str) -> list[list[int]]:
     return found
 
 
-def _planned(topic: Topic, ranges: Any) -> list[list[Slice]]:
+def _planned(topic: Topic, ranges: Any) -> list[Slice]:
     """Plan each range. A range with lost records stays unsplit, so that its reader reports the loss."""
-    found = []
-    for partition, start, end, lineage in _ranges(topic, ranges, "start", "end", "lineage"):
-        try:
-            found.append(topic.plan(partition, start, end, lineage))
-        except DataLoss:
-            found.append([Slice(topic.id, topic.name, partition, start, end, lineage, 0)])
+    wanted = [each for each in _ranges(topic, ranges, "start", "end", "lineage") if each[1] < each[2]]
+    planned = topic.reader.plan_all([(p, start, lineage, end, lineage) for p, start, end, lineage in wanted])
+    found: list[Slice] = []
+    for (partition, start, end, lineage), slices in zip(wanted, planned, strict=True):
+        found += slices or [Slice(topic.id, topic.name, partition, start, end, lineage, 0)]
     return found
 
 

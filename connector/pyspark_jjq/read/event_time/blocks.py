@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import itertools
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import numpy as np
 from numpy.typing import NDArray
 
 from jjq import DataLoss, Slice, Topic, TopicDeleted
-from jjq.integration import Bounds, intersect
+from jjq.integration import Bounds, intersect, name_of
 from pyspark_jjq.read.event_time.column import (
     LAST_TIME,
     NULL_TIME,
@@ -39,6 +40,7 @@ class Block:
     high: int = LAST_TIME
     nulls: int = 0
     is_sampled: bool = False
+    is_file: bool = False  # the statistics of its batches have not been read
 
     @property
     def rows(self) -> int:
@@ -68,8 +70,32 @@ class TopicTimes:
 
     def blocks(self, partitions: Sequence[Sequence[Slice]]) -> list[Block]:
         """Cover each partition's slices with blocks, without reading a record."""
-        slices, path = [piece for own in partitions for piece in own], self._column.path
-        statistics = self._topic.reader.bounds(slices, path, batches=True) if slices and len(path) == 1 else ()
+        return self._cover(partitions, batches=True)
+
+    def files(self, partitions: Sequence[Sequence[Slice]]) -> list[Block]:
+        """Like `blocks`, but with one block for each file that has only known times. The catalog has most of those."""
+        found = self._cover(partitions, batches=False)
+        finer = self.batches([block for block in found if block.is_unknown or block.nulls])
+        return [part for block in found for part in finer.get(block, [block])]
+
+    def batches(self, files: Sequence[Block]) -> dict[Block, list[Block]]:
+        """Divide ordered blocks by the statistics in their files' footers."""
+        partitions = itertools.groupby((file.piece for file in files), lambda piece: piece.partition)
+        try:
+            parts = iter(self.blocks([list(own) for _, own in partitions]))
+        except TopicDeleted:  # the next micro-batch reports that
+            return {file: [replace(file, is_file=False)] for file in files}
+        found: dict[Block, list[Block]] = {}
+        for file in files:
+            own = found[file] = [next(parts)]
+            while own[-1].piece.end < file.piece.end:
+                own.append(next(parts))
+        return found
+
+    def _cover(self, partitions: Sequence[Sequence[Slice]], *, batches: bool) -> list[Block]:
+        slices, name = [piece for own in partitions for piece in own], name_of(self._column.path)
+        statistics = self._topic.reader.bounds(slices, [name], batches=batches) if slices else ()
+        unknown = _unknown if batches else functools.partial(map, Block)
         known: dict[int, list[tuple[int, int, tuple[int, int, int]]]] = {}
         for partition, start, end, (bounds,) in statistics:
             if (limits := self._limits(bounds)) is not None:
@@ -78,10 +104,12 @@ class TopicTimes:
         for own in filter(None, partitions):
             at = own[0].start
             for start, end, (low, high, nulls) in known.get(own[0].partition, ()):
-                found += _unknown(intersect(own, [(at, start)]))
-                found += [Block(piece, low, high, nulls) for piece in intersect(own, [(start, end)])]
+                found += unknown(intersect(own, [(at, start)]))
+                found += [
+                    Block(piece, low, high, nulls, is_file=not batches) for piece in intersect(own, [(start, end)])
+                ]
                 at = end
-            found += _unknown(intersect(own, [(at, own[-1].end)]))
+            found += unknown(intersect(own, [(at, own[-1].end)]))
         return found
 
     def _limits(self, bounds: Bounds | None) -> tuple[int, int, int] | None:

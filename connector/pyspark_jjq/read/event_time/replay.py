@@ -37,7 +37,7 @@ class Replay:
         self._blocks: list[Block] = []
         for topic, slices in topics:
             self._topics[topic.id] = TopicTimes(topic, backlog.column)
-            self._blocks += self._topics[topic.id].blocks(slices)
+            self._blocks += self._topics[topic.id].files(slices)
         self._sample_size = max(1 / _SAMPLES_PER_RANGE, self._size(self._blocks) / _MAX_SAMPLES)
         self._times, self._sizes = np.empty(0, np.int64), np.empty(0)  # of the samples
         self._random = np.random.default_rng(0)
@@ -76,10 +76,19 @@ class Replay:
         while (estimate := self._estimate(first)) is not None:
             full, end = estimate
             cut = [b for b in self._blocks if not b.is_sampled and b.low < min(end, b.high) and b.high >= full]
-            if self._size(cut) <= _UNCERTAIN:
+            if files := [block for block in cut if block.is_file]:
+                self._open(files)
+            elif self._size(cut) <= _UNCERTAIN:
                 return end if end <= LAST_TIME else None
-            self._sample(cut, first)
+            else:
+                self._sample(cut, first)
         return None
+
+    def _open(self, files: Sequence[Block]) -> None:
+        """Replace the blocks of whole files with those of their batches."""
+        for topic_id, own in _by_topic(files).items():
+            parts = self._topics[topic_id].batches(own)
+            self._blocks = [part for block in self._blocks for part in parts.get(block, [block])]
 
     def _estimate(self, first: int) -> tuple[int, int] | None:
         """The time whose rows exceed the limit, and the range's end. It includes that time only if it has no other."""

@@ -1,0 +1,48 @@
+"""Copies the min/max statistics of sealed files into the catalog, so that planning need not open the files."""
+
+from __future__ import annotations
+
+import functools
+import threading
+import time
+from collections import Counter
+from typing import Any
+
+from jjq.base.background import overlapped
+from jjq.catalog.rows import Driver
+from jjq.errors import DamagedSegment, TopicDeleted
+from jjq.model import Segment
+from jjq.storage.context import Context
+from jjq.storage.file_statistics import FEW_FILES, FOOTERS_AT_ONCE, catalog_rows
+
+_FILES_PER_TRANSACTION = 256
+_BACKGROUND_S = 60  # a background run then leaves the older files to the next one
+
+
+def copy_statistics(context: Context, stop: threading.Event | None) -> None:
+    """Handles the topics that have more than a few new files, newest file first. A background run gives `stop`."""
+    driver, deadline = context.catalog.driver, time.monotonic() + _BACKGROUND_S
+    missing = driver.rows("segments_without_statistics")
+    counts = Counter(row[0] for row in missing)
+    due = [row for row in missing if counts[row[0]] > FEW_FILES]
+
+    def read(row: tuple[Any, ...]) -> list[dict[str, Any]]:
+        topic_id, name, partition, *segment = row
+        try:
+            return list(catalog_rows(context.reader(topic_id, name).source.open_sealed(partition, Segment(*segment))))
+        except (FileNotFoundError, DamagedSegment, TopicDeleted):  # readers and `verify` report damage
+            return []
+
+    for start in range(0, len(due), _FILES_PER_TRANSACTION):
+        if stop is not None and (stop.is_set() or time.monotonic() > deadline):
+            return
+        files = due[start : start + _FILES_PER_TRANSACTION]
+        in_bucket = any(key for *_, key in files)
+        found = overlapped(read, files, FOOTERS_AT_ONCE) if in_bucket else map(read, files)
+        if rows := [row for own in found for row in own]:
+            driver.retry(functools.partial(_insert, driver, rows))
+
+
+def _insert(driver: Driver, rows: list[dict[str, Any]]) -> None:
+    with driver.scoped("file statistics").write(durable=False) as tx:
+        tx.run_many("add_file_statistics", rows)

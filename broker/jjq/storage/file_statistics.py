@@ -1,0 +1,154 @@
+"""The min/max statistics of whole sealed files, from memory, the catalog or their footers.
+
+Maintenance copies those of some columns into the catalog. Text and binary values are never copied.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from datetime import date, datetime
+from decimal import Decimal
+from typing import Any, TypeVar
+
+import pyarrow as pa
+
+from jjq.base.background import overlapped
+from jjq.catalog.rows import Driver
+from jjq.columns.schema import SYSTEM_COLUMNS
+from jjq.format import fields
+from jjq.format.sealed import SealedReader
+from jjq.format.statistics import Bounds, of_record_times
+from jjq.model import Segment, Slice
+
+MAX_COLUMNS = 16  # in the catalog, for each file
+FEW_FILES = 8  # opening this many at once takes as long as opening one, so the catalog is not needed
+FOOTERS_AT_ONCE = 16
+_REMEMBERED = 1 << 14  # statistics in memory, a few hundred bytes each
+# The types that are copied, in order of preference, and how their text is parsed.
+_PARSERS: tuple[tuple[Callable[[pa.DataType], bool], Callable[[str], Any]], ...] = (
+    (pa.types.is_timestamp, datetime.fromisoformat),
+    (pa.types.is_date32, date.fromisoformat),
+    (pa.types.is_integer, int),
+    (pa.types.is_decimal128, Decimal),
+    (pa.types.is_floating, float),
+    (pa.types.is_boolean, lambda text: text == "True"),
+)
+
+Known = dict[str, Bounds | None]  # one file's statistics, by column
+Result = TypeVar("Result")
+
+
+def copied_columns(physical: pa.Schema) -> dict[str, Callable[[str], Any]]:
+    """The columns and nested fields whose statistics the catalog keeps, each with its parser."""
+    leaves = fields.leaves(pa.schema(list(physical)[SYSTEM_COLUMNS:]))
+    found = [(name, parse) for is_type, parse in _PARSERS for name, field in leaves.items() if is_type(field.type)]
+    return {name: parse for name, parse in found[:MAX_COLUMNS] if "\0" not in name}  # PostgreSQL cannot store NUL
+
+
+def catalog_rows(file: SealedReader) -> Iterator[dict[str, Any]]:
+    for name in copied_columns(file.schema) or [""]:
+        *limits, nulls, _ = (file.column_bounds(name) if name else None) or (None,) * 4
+        low, high = (None if limit is None else str(limit) for limit in limits)
+        yield {"uuid": file.segment.uuid, "name": name, "low": low, "high": high, "nulls": nulls}
+
+
+def for_each_file(call: Callable[[Slice], Result], slices: Sequence[Slice]) -> Iterable[Result]:
+    """Like `map`, but concurrently if the call may have to fetch footers from a bucket."""
+    is_slow = len(slices) > 1 and any(piece.cold_url for piece in slices)
+    return overlapped(call, slices, FOOTERS_AT_ONCE) if is_slow else map(call, slices)
+
+
+def narrow(
+    slices: Sequence[Slice],
+    keeps: Callable[[Segment], bool | None],
+    spans: Callable[[Slice, Segment], list[tuple[int, int]]],
+) -> list[Slice]:
+    """Keep or drop each slice as a whole. Where `keeps` returns None, `spans` opens the file and chooses offsets."""
+
+    def parts(piece: Slice) -> list[Slice]:
+        assert piece.segment is not None
+        try:
+            return [piece.part(start, end) for start, end in spans(piece, piece.segment)]
+        except FileNotFoundError:  # just compacted; the read will replan
+            return [piece]
+
+    decided = [(piece, piece.segment is None or keeps(piece.segment)) for piece in slices]
+    opened = iter(for_each_file(parts, [piece for piece, kept in decided if kept is None]))
+    return [part for piece, kept in decided if kept is not False for part in ([piece] if kept else next(opened))]
+
+
+class FileStatistics:
+    """Finds the statistics of one topic's files. Thread-safe."""
+
+    def __init__(self, driver: Driver, physical: Callable[[int], pa.Schema], *, is_remote: bool) -> None:
+        self._driver, self._is_remote = driver, is_remote
+        self._copied = functools.cache(lambda version: copied_columns(physical(version)))
+        self._has = functools.lru_cache(1024)(lambda version, name: _has_field(physical(version), name))
+        self._remembered: dict[tuple[str, str], Bounds | None] = {}  # by file and column
+
+    def of(
+        self, slices: Sequence[Slice], names: Collection[str], open_file: Callable[[int, Segment], SealedReader]
+    ) -> dict[str, Known]:
+        """Return the statistics of the slices' sealed files, by ID.
+
+        A file is opened only if nothing is known of any of the columns, so its entry may lack some of them.
+        """
+        sealed = [(piece, piece.segment) for piece in slices if piece.segment and piece.segment.kind == "arrow"]
+        segments = {segment.uuid: segment for _, segment in sealed}
+        found = {uuid: self._recall(segment, names) for uuid, segment in segments.items()}
+        wanted = [
+            (uuid, name)
+            for uuid, segment in segments.items()
+            for name in names
+            if name not in found[uuid] and name in self._copied(segment.schema_version)
+        ]
+        for uuid, name, *limits, nulls in self._query(wanted):
+            if (parse := self._copied(segments[uuid].schema_version).get(name)) is None:
+                continue  # another version of jjq chose other columns
+            low, high = (None if text is None else parse(text) for text in limits)
+            bounds = None if nulls is None else Bounds(low, high, nulls, segments[uuid].rows)
+            found[uuid][name] = self._remembered[uuid, name] = bounds
+
+        def read_footer(piece: Slice) -> None:
+            assert piece.segment is not None
+            with contextlib.suppress(FileNotFoundError):  # just compacted; the read will replan
+                file, uuid = open_file(piece.partition, piece.segment), piece.segment.uuid
+                for name in names:
+                    found[uuid][name] = self._remembered[uuid, name] = file.column_bounds(name)
+
+        unknown = {segment.uuid: piece for piece, segment in sealed if not found[segment.uuid]}
+        list(for_each_file(read_footer, list(unknown.values())))
+        if len(self._remembered) > _REMEMBERED:
+            self._remembered = {}
+        return found
+
+    def _recall(self, segment: Segment, names: Iterable[str]) -> Known:
+        known: Known = {}
+        remembered = self._remembered
+        for name in names:
+            if name == "_timestamp":
+                known[name] = of_record_times(segment.min_ts, segment.max_ts, segment.rows)
+            elif not self._has(segment.schema_version, name):  # the column is newer than the file, and reads as null
+                known[name] = Bounds(None, None, segment.rows, segment.rows)
+            elif (segment.uuid, name) in remembered:
+                known[name] = remembered[segment.uuid, name]
+        return known
+
+    def _query(self, wanted: Sequence[tuple[str, str]]) -> list[tuple[Any, ...]]:
+        uuids, names = {uuid for uuid, _ in wanted}, {name for _, name in wanted}
+        if len(uuids) <= FEW_FILES:
+            return []
+        if self._is_remote:
+            return self._driver.rows("statistics_of_files", uuids=list(uuids), names=list(names))
+        return [row for uuid, name in wanted for row in self._driver.rows("statistics_of_file", uuid=uuid, name=name)]
+
+
+def _has_field(schema: pa.Schema, name: str) -> bool:
+    kind = pa.struct(schema)
+    for step in fields.path_of(name):
+        if not pa.types.is_struct(kind) or kind.get_field_index(step) < 0:
+            return False
+        kind = kind.field(step).type
+    return True

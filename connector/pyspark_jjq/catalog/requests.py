@@ -11,6 +11,7 @@ from pyspark.sql.types import StringType, StructField, StructType
 
 from jjq import InvalidArgument, TopicDeleted
 from pyspark_jjq.catalog import ddl, deletes, description, namespaces, real_time, writes
+from pyspark_jjq.catalog.cutoffs import FirstRows
 from pyspark_jjq.catalog.moment import point_in
 from pyspark_jjq.catalog.names import CHANGES, Request
 from pyspark_jjq.catalog.options import Connection
@@ -68,6 +69,9 @@ def _reader(request: Request) -> tuple[TableReader, dict[str, Any], bool]:
     options = parse_source(Connection(request["store"]).batch(table.topic, request["options"]))
     topic, columns = open_store(options.path).topic(table.topic), request.get("columns", table.schema.names)
     table = table.following(topic, columns)
+    if "structs" in request:  # the columns of which the query uses only some fields
+        narrowed = {field.name: field for field in StructType.fromJson(json.loads(request["structs"]))}
+        table = replace(table, schema=StructType([narrowed.get(field.name, field) for field in table.schema]))
     point, moment = point_in(request, table, topic, options) if "moment" in request else (None, {})
     ends = None if point is None else point.places
     return TableReader(table, options, columns, request.get("filters", ()), ends), moment, is_counted(table, topic)
@@ -82,6 +86,8 @@ def _read_format(request: Request, schema: StructType) -> dict[str, Any]:
 
 def _scan(request: Request) -> Answer:
     reader, moment, _ = _reader(request)
+    reader.first_rows = [FirstRows(**first) for first in request.get("firstRows", ())]
+    reader.cores = request.get("cores")
     warn_ignored(reader.options.ignored)
     reply = _read_format(request, reader.rows.schema)
     reader.rows = replace(reader.rows, as_messages="columns" in reply)

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
+from typing import cast
 
 import pyarrow as pa
+from pyspark.sql.datasource import InputPartition
 
-from jjq import InvalidArgument, PartitionOffsets, Topic
-from jjq.integration import Compare, ends_as_of, has_bases
+from jjq import InvalidArgument, PartitionOffsets, Slice, Topic
+from jjq.integration import Compare, Divided, Filter, Predicate, divide, ends_as_of, has_bases
+from pyspark_jjq.catalog.cutoffs import FirstRows, cutoff
 from pyspark_jjq.catalog.filters import ALWAYS, Node, all_of, translate
 from pyspark_jjq.catalog.size import estimate
 from pyspark_jjq.catalog.table import Table
@@ -17,9 +20,11 @@ from pyspark_jjq.errors import message_first
 from pyspark_jjq.options.boundaries import Instant
 from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.predicate_columns import comparable
-from pyspark_jjq.read.reader import BatchReader
+from pyspark_jjq.read.ranges import LossPolicy
+from pyspark_jjq.read.reader import BatchReader, LivePartition, SlicePartition, input_partitions, read_slices
 from pyspark_jjq.read.rows import Rows
 from pyspark_jjq.read.scans import await_ending
+from pyspark_jjq.read.table_tasks import split_bytes
 from pyspark_jjq.stores import TopicView, open_store, snapshot, with_retries
 
 Ends = Sequence[Sequence[int]]  # the end offset and lineage of each partition
@@ -49,8 +54,19 @@ def _is_compacted(topic: Topic) -> bool:
     return not topic.key and has_bases(topic.row.config)
 
 
+class _FilteredTask(SlicePartition):
+    """A task with the filter of its plan. Spark copies the reader before it has a cutoff or a runtime filter."""
+
+    def __init__(self, task: SlicePartition, where: Predicate | None) -> None:
+        super().__init__(task.value, task.topics, task.parts)
+        self.where = where
+
+
 class TableReader(BatchReader):
     """A read of a table up to the ends that all scans of its query share, or without those to its current ends."""
+
+    first_rows: Sequence[FirstRows] = ()  # if given, the query needs only these rows
+    cores: int | None = None  # of Spark's executors
 
     def __init__(
         self, table: Table, options: SourceOptions, columns: Sequence[str], filters: Sequence[Node], ends: Ends | None
@@ -94,6 +110,33 @@ class TableReader(BatchReader):
             ends = ends_as_of(topic, self._table.as_of_us, with_base=self._with_base, skip=skip)
             view = replace(view, offsets={p: replace(at, end=min(at.end, ends[p])) for p, at in view.offsets.items()})
         return {view.name: view}
+
+    def _plan(self, share: LivePartition | None = None) -> tuple[list[list[Slice]], list[Divided]]:
+        planned, divided = super()._plan(share)
+        self._planned_where = self.rows.where
+        # A task that skips lost records could skip the rows that gave the cutoff.
+        if not self.first_rows or not self.options.fail_on_data_loss or self._with_base:
+            return planned, divided
+        topic = open_store(self.options.path).topic_by_id(self._table.id)
+        if (reached := cutoff(topic, self.rows, self.first_rows, planned, divided)) is None:
+            return planned, divided
+        self._planned_where = all_of([self.rows.where or ALWAYS, reached])
+        where, parts = Filter(self._planned_where, self.rows.prunable_names(topic)), [own.part for own in divided]
+        return where.prune_all(planned, topic.reader), divide(topic, parts, where, split_bytes(self.options))
+
+    def partitions(self) -> Sequence[InputPartition]:
+        tasks = cast(list[SlicePartition], super().partitions())
+        if self.cores and len(tasks) > self.cores and not any(task.parts for task in tasks):
+            # A task that spans several partitions fetches them concurrently, and pays Spark's overhead once.
+            options = replace(self.options, min_partitions=max(self.cores, self.options.min_partitions or 1))
+            packed = input_partitions(options, [[piece for task in tasks for piece in task.value]], self._read_share)
+            tasks = min(tasks, cast(list[SlicePartition], packed), key=len)
+        return [_FilteredTask(task, self._planned_where) for task in tasks]
+
+    def read(self, partition: InputPartition) -> Iterator[pa.RecordBatch]:
+        if isinstance(partition, _FilteredTask):  # Spark supplies a placeholder partition for an empty plan
+            rows = replace(self.rows, where=partition.where)
+            yield from read_slices(self.options, rows, LossPolicy(self.options.fail_on_data_loss), partition)
 
     @message_first()
     def count(self) -> int:

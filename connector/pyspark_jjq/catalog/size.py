@@ -114,9 +114,7 @@ def _choose(pieces: Sequence[_Piece]) -> Iterator[tuple[_Piece, Part]]:
 def _measure(topic: Topic, rows: Rows, parts: Sequence[Part]) -> _Measured:
     converter = Converter(replace(rows, where=None), topic)
     count = size = passing = 0
-    for stored in read_parts(
-        LogAccess(topic, False), parts, topic.select(converter.columns), converter.metadata, SEALED_BATCH_BYTES
-    ):
+    for stored in read_parts(LogAccess(topic, False), parts, converter.user, converter.metadata, SEALED_BATCH_BYTES):
         batch = converter.convert(stored)
         selected = batch.select(rows.schema.names)
         count, size = count + len(batch), size + _spark_bytes(selected)

@@ -60,7 +60,7 @@ final class RowChanges implements SupportsDelta, RowLevelOperationBuilder {
 
   @Override
   public ScanBuilder newScanBuilder(CaseInsensitiveStringMap options) {
-    return table.newScanBuilder(options);
+    return ((TopicScanBuilder) table.newScanBuilder(options)).withoutRuntimeFilters();
   }
 
   @Override

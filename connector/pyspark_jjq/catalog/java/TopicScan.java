@@ -1,35 +1,48 @@
 package jjq.spark;
 
 import com.fasterxml.jackson.databind.JsonNode;
+import com.fasterxml.jackson.databind.node.ArrayNode;
 import com.fasterxml.jackson.databind.node.ObjectNode;
+import java.util.Arrays;
 import java.util.OptionalLong;
+import org.apache.spark.sql.classic.SparkSession;
+import org.apache.spark.sql.connector.expressions.Expressions;
+import org.apache.spark.sql.connector.expressions.NamedReference;
+import org.apache.spark.sql.connector.expressions.filter.Predicate;
 import org.apache.spark.sql.connector.metric.CustomMetric;
 import org.apache.spark.sql.connector.read.Batch;
 import org.apache.spark.sql.connector.read.InputPartition;
 import org.apache.spark.sql.connector.read.PartitionReaderFactory;
 import org.apache.spark.sql.connector.read.Statistics;
 import org.apache.spark.sql.connector.read.SupportsReportStatistics;
+import org.apache.spark.sql.connector.read.SupportsRuntimeV2Filtering;
 import org.apache.spark.sql.connector.read.streaming.MicroBatchStream;
 import org.apache.spark.sql.internal.SQLConf;
+import org.apache.spark.sql.types.StructField;
 import org.apache.spark.sql.types.StructType;
 
 /** A batch or streaming read. Python's rows may have further columns after those of the schema, which Spark ignores. */
-final class TopicScan implements SupportsReportStatistics, Batch {
+final class TopicScan implements SupportsReportStatistics, SupportsRuntimeV2Filtering, Batch {
   static final String COLUMNAR = "spark.jjq.columnarReads";
+  private static final int MAX_RUNTIME_VALUES = 4096; // eleven years of days; each is compared with every file
 
   private final Moment moment = Moment.ofQuery();
   private final String name;
   private final ObjectNode arguments;
   private final StructType schema;
+  private final boolean takesRuntimeFilters;
+  // Several operators can share a scan, so a runtime filter applies only to the planning that follows it.
+  private final ThreadLocal<Object> filteredArguments = new ThreadLocal<Object>();
   private Batch planned;
   private volatile JsonNode plan;
   private JsonNode size;
   private volatile boolean isStream;
 
-  TopicScan(String name, ObjectNode arguments, StructType schema) {
+  TopicScan(String name, ObjectNode arguments, StructType schema, boolean takesRuntimeFilters) {
     this.name = name;
     this.arguments = arguments;
     this.schema = schema;
+    this.takesRuntimeFilters = takesRuntimeFilters;
   }
 
   @Override
@@ -84,9 +97,41 @@ final class TopicScan implements SupportsReportStatistics, Batch {
     return this;
   }
 
+  /** Dates and times usually follow the order of the log. For other columns, planning twice would rarely pay. */
+  @Override
+  public NamedReference[] filterAttributes() {
+    NamedReference[] columns = new NamedReference[schema.length()];
+    int count = 0;
+    for (StructField field : schema.fields()) {
+      if (takesRuntimeFilters && field.dataType().typeName().matches("date|timestamp|timestamp_ntz")) {
+        columns[count++] = Expressions.column("`" + field.name().replace("`", "``") + "`");
+      }
+    }
+    return (NamedReference[]) Arrays.copyOf((Object[]) columns, count);
+  }
+
+  @Override
+  public void filter(Predicate[] predicates) {
+    ObjectNode request = arguments.deepCopy();
+    ArrayNode filters = request.has("filters") ? (ArrayNode) request.get("filters") : request.putArray("filters");
+    for (Predicate predicate : predicates) {
+      if (predicate.children().length <= 1 + MAX_RUNTIME_VALUES) {
+        TopicScanBuilder.encode(new Predicate[] {predicate}, filters);
+        filteredArguments.set(request);
+      }
+    }
+  }
+
   @Override
   public InputPartition[] planInputPartitions() {
-    return planned().planInputPartitions();
+    ObjectNode request = (ObjectNode) filteredArguments.get();
+    filteredArguments.remove();
+    Batch batch = planned();
+    if (request != null) { // the first plan's reader runs these tasks, which carry their filter
+      Call call = scanCall(request);
+      batch = call.scan(Call.schema(call.answer().get("schema"))).toBatch();
+    }
+    return batch.planInputPartitions();
   }
 
   @Override
@@ -95,10 +140,17 @@ final class TopicScan implements SupportsReportStatistics, Batch {
     return plan.has("columns") ? (PartitionReaderFactory) new ColumnarReads(python, schema) : python;
   }
 
+  private Call scanCall(ObjectNode request) {
+    int cores = SparkSession.active().sparkContext().defaultParallelism();
+    synchronized (moment) {
+      return new Call("scan", withSetting(moment.addTo(request)).put("cores", cores));
+    }
+  }
+
   private Batch planned() {
     synchronized (moment) {
       if (planned == null) {
-        Call call = new Call("scan", withSetting(moment.addTo(arguments)));
+        Call call = scanCall(arguments);
         plan = moment.keep(call.answer());
         planned = call.scan(Call.schema(plan.get("schema"))).toBatch();
       }

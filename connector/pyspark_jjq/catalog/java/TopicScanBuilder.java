@@ -2,31 +2,42 @@ package jjq.spark;
 
 import com.fasterxml.jackson.databind.node.ArrayNode;
 import com.fasterxml.jackson.databind.node.ObjectNode;
+import com.fasterxml.jackson.databind.node.POJONode;
+import java.util.Map;
 import org.apache.spark.sql.catalyst.InternalRow;
 import org.apache.spark.sql.catalyst.expressions.GenericInternalRow;
 import org.apache.spark.sql.connector.expressions.Expression;
 import org.apache.spark.sql.connector.expressions.Literal;
 import org.apache.spark.sql.connector.expressions.NamedReference;
+import org.apache.spark.sql.connector.expressions.NullOrdering;
+import org.apache.spark.sql.connector.expressions.SortDirection;
+import org.apache.spark.sql.connector.expressions.SortOrder;
+import org.apache.spark.sql.connector.expressions.aggregate.AggregateFunc;
 import org.apache.spark.sql.connector.expressions.aggregate.Aggregation;
 import org.apache.spark.sql.connector.expressions.aggregate.CountStar;
+import org.apache.spark.sql.connector.expressions.aggregate.Max;
+import org.apache.spark.sql.connector.expressions.aggregate.Min;
 import org.apache.spark.sql.connector.expressions.filter.Predicate;
 import org.apache.spark.sql.connector.read.LocalScan;
 import org.apache.spark.sql.connector.read.Scan;
 import org.apache.spark.sql.connector.read.SupportsPushDownAggregates;
 import org.apache.spark.sql.connector.read.SupportsPushDownRequiredColumns;
+import org.apache.spark.sql.connector.read.SupportsPushDownTopN;
 import org.apache.spark.sql.connector.read.SupportsPushDownV2Filters;
 import org.apache.spark.sql.types.DataTypes;
+import org.apache.spark.sql.types.StructField;
 import org.apache.spark.sql.types.StructType;
 import org.apache.spark.unsafe.types.UTF8String;
 
-/** Collects the columns and filters of one reference to a table. */
+/** Collects the columns, filters and order of one reference to a table. */
 final class TopicScanBuilder
-    implements SupportsPushDownRequiredColumns, SupportsPushDownV2Filters, SupportsPushDownAggregates {
+    implements SupportsPushDownRequiredColumns, SupportsPushDownV2Filters, SupportsPushDownAggregates, SupportsPushDownTopN {
   private final TopicTable table;
   private final ObjectNode arguments;
   private final boolean counted; // Python can count the rows without reading them
   private StructType schema;
   private boolean counts;
+  private boolean takesRuntimeFilters = true;
 
   TopicScanBuilder(TopicTable table, ObjectNode arguments, boolean counted) {
     this.table = table;
@@ -35,14 +46,49 @@ final class TopicScanBuilder
     schema = table.schema();
   }
 
+  /** For the target of a MERGE, UPDATE or DELETE, which Spark would otherwise read twice to find a runtime filter. */
+  TopicScanBuilder withoutRuntimeFilters() {
+    takesRuntimeFilters = false;
+    return this;
+  }
+
   @Override
   public void pruneColumns(StructType wanted) {
     ArrayNode columns = arguments.putArray("columns");
+    StructType structs = new StructType();
     schema = new StructType();
-    for (String name : wanted.fieldNames()) {
-      columns.add(name);
-      schema = schema.add(table.field(name)); // with all its nested fields
+    // The option may test fields that Spark does not ask for.
+    boolean hasWhere = false;
+    for (Object option : ((Map<?, ?>) ((POJONode) arguments.get("options")).getPojo()).keySet()) {
+      hasWhere |= "where".equalsIgnoreCase((String) option);
     }
+    for (StructField used : wanted.fields()) {
+      StructField whole = table.field(used.name());
+      StructField field = hasWhere ? whole : narrowed(whole, used);
+      columns.add(used.name());
+      schema = schema.add(field);
+      if (!field.equals(whole)) {
+        structs = structs.add(field);
+      }
+    }
+    arguments.put("structs", structs.json());
+  }
+
+  /** Keeps the used fields of a struct, at any depth. Arrays and maps stay whole. */
+  private static StructField narrowed(StructField whole, StructField used) {
+    if (!(whole.dataType() instanceof StructType && used.dataType() instanceof StructType)) {
+      return whole;
+    }
+    StructType kept = new StructType();
+    for (StructField field : ((StructType) whole.dataType()).fields()) {
+      for (StructField usedField : ((StructType) used.dataType()).fields()) {
+        if (usedField.name().equals(field.name())) {
+          kept = kept.add(narrowed(field, usedField));
+        }
+      }
+    }
+    boolean foundAll = kept.length() > 0 && kept.length() == ((StructType) used.dataType()).length();
+    return foundAll ? new StructField(whole.name(), kept, whole.nullable(), whole.metadata()) : whole;
   }
 
   /** Returns all the filters, so Spark checks each again, and pushes no aggregate past them. */
@@ -100,19 +146,45 @@ final class TopicScanBuilder
     }
   }
 
+  /** For min and max, Spark still aggregates, but the scan leaves out rows that cannot be the result. */
   @Override
   public boolean pushAggregation(Aggregation aggregation) {
-    counts = counted
-        && aggregation.groupByExpressions().length == 0
-        && aggregation.aggregateExpressions().length == 1
-        && aggregation.aggregateExpressions()[0] instanceof CountStar;
-    return counts;
+    AggregateFunc[] functions = aggregation.aggregateExpressions();
+    if (aggregation.groupByExpressions().length > 0) {
+      return false;
+    }
+    counts = counted && functions.length == 1 && functions[0] instanceof CountStar;
+    ArrayNode firstRows = arguments.arrayNode();
+    for (AggregateFunc function : functions) {
+      if (!(function instanceof Min || function instanceof Max) || !(function.children()[0] instanceof NamedReference)) {
+        return counts;
+      }
+      addFirstRows(firstRows, function.children()[0], function instanceof Max, false, 1);
+    }
+    arguments.set("firstRows", firstRows);
+    return false;
+  }
+
+  /** Only the first sort key is used. Spark still sorts and limits. */
+  @Override
+  public boolean pushTopN(SortOrder[] orders, int limit) {
+    if (counts || orders.length == 0 || !(orders[0].expression() instanceof NamedReference)) {
+      return false;
+    }
+    boolean descending = orders[0].direction() == SortDirection.DESCENDING;
+    boolean nullsFirst = orders[0].nullOrdering() == NullOrdering.NULLS_FIRST;
+    addFirstRows(arguments.putArray("firstRows"), orders[0].expression(), descending, nullsFirst, limit);
+    return true;
+  }
+
+  private static void addFirstRows(ArrayNode all, Expression column, boolean descending, boolean nullsFirst, int limit) {
+    encode(column, all.addObject().put("descending", descending).put("nulls_first", nullsFirst).put("limit", limit));
   }
 
   @Override
   public Scan build() {
     ObjectNode built = arguments.deepCopy();
-    return counts ? (Scan) new Count(built) : new TopicScan(table.name(), built, schema);
+    return counts ? (Scan) new Count(built) : new TopicScan(table.name(), built, schema, takesRuntimeFilters);
   }
 
   /**

@@ -1,6 +1,7 @@
 """Processes share the maintenance of a store, and moving records to the bucket waits for no other work."""
 
 import contextlib
+import io
 import random
 import subprocess
 import sys
@@ -16,6 +17,7 @@ from jjq.server.settings import load
 from tests.support.costs import counting
 from tests.support.maintenance import VALUES, needs_merge, needs_sealing, needs_snapshot, paused, rolled
 from tests.support.shared import local_shared, values, wait_until
+from tests.support.tables import pass_history
 
 pytestmark = pytest.mark.slow
 
@@ -121,6 +123,38 @@ def test_trim_starts_again_if_its_segment_is_sealed_meanwhile(shared, monkeypatc
     monkeypatch.setattr(trimming, "_copy", lambda *given: (two.maintain(), copy(*given)))
     topic.trim(3)
     assert values(topic) == VALUES[3:]
+
+
+def test_dropping_a_base_that_was_just_replaced_keeps_the_large_objects(shared):
+    store = shared.open()
+    topic, bases = store.create_topic("t", schema={"id": int}, key="id", history="1d"), []
+    for number in range(2):
+        topic.push_file(io.BytesIO(b"%d" % number), {"id": number})
+        pass_history(store)
+        bases += store.context.catalog.snapshots.bases()
+    assert [base.end for base in bases] == [1, 2]
+    store.context.catalog.snapshots.drop(bases[:1], 0)
+    assert (store.maintain(grace_us=0).objects, len(store.list_objects())) == (0, 2)
+
+
+def test_large_backlog_moves_between_runs(shared, monkeypatch):
+    monkeypatch.setattr(scheduler, "INTERVAL_S", 0.05)
+    monkeypatch.setattr(scheduler.MaintenanceScheduler, "_maintain", lambda *_: None)
+    topic = needs_sealing(shared.open(), "t")
+    shared.open(max_backlog_bytes=10_000).begin_maintenance()
+    wait_until(lambda: rolled(topic) == 0)
+    assert values(topic) == VALUES
+
+
+def test_large_rolled_segment_is_sealed_before_it_is_merged(shared):
+    store = shared.open()
+    topic = needs_merge(store, "t")
+    store.alter_topic("t", segment_rows=6)
+    for _ in range(7):
+        topic.push(bytes(200_000))
+    assert rolled(topic) == 1
+    with claims.hold_topic(store.context, topic.row, 0):
+        assert (outputs(store.maintain()), rolled(topic)) == (1, 0)
 
 
 def test_held_topic_is_sealed_but_not_merged(shared):

@@ -7,6 +7,9 @@ import functools
 import itertools
 import os
 import random
+import subprocess
+import sys
+import time
 from collections import deque
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -174,7 +177,56 @@ def planning(run: Run) -> list[Row]:
     return [Row("shared store, planning 10 of 1 million segments", "10 of 1,000", "s", *figures.values(), at_most(2))]
 
 
+MAINTAINER = """
+import sys, time, jjq
+with jjq.open(sys.argv[1], maintenance=False) as store:
+    for _ in sys.stdin:
+        began, report = time.process_time(), store.maintain()
+        assert not report.errors, report.errors
+        print(report.bytes_read, time.process_time() - began, flush=True)
+"""
+
+
+@needs_servers
+def compaction(run: Run) -> list[Row]:
+    """Moves a backlog of JSON records to the bucket. The servers share the machine's cores with the processes."""
+    partitions, pushes, rng = run.amount(32, 2), run.scaled(64, 2), random.Random(0)
+    event = b'{"user": %d, "session": "%032x", "page": "/products/%d", "ok": true}'
+    batches = [
+        [event % (rng.getrandbits(20), rng.getrandbits(128), rng.getrandbits(10)) for _ in range(1000)]
+        for _ in range(pushes)
+    ]
+    with shared_store(maintenance=False) as (created, _), contextlib.ExitStack() as stack:
+        store = stack.enter_context(jjq.open(f"{created.location}?max_backlog_bytes=1000GB", maintenance=False))
+        command, pipe = [sys.executable, "-c", MAINTAINER, created.location], subprocess.PIPE
+        workers = [stack.enter_context(subprocess.Popen(command, 0, stdin=pipe, stdout=pipe)) for _ in range(2)]
+
+        def measure(processes: int) -> tuple[float, float]:
+            topic = store.create_topic("t", partitions=partitions)
+            for batch, partition in itertools.product(batches, range(partitions)):
+                topic.push_many(batch, partition=partition)
+            store.context.storage.appender.roll(topic.row, 1 << 60)
+            size, began = topic.describe()["bytes"], time.perf_counter()
+            for worker in workers[:processes]:
+                worker.stdin.write(b"\n")
+            sizes, cpu = zip(
+                *(map(float, worker.stdout.readline().split()) for worker in workers[:processes]), strict=True
+            )
+            took = time.perf_counter() - began
+            assert sum(sizes) == size
+            store.delete_topic("t")
+            return size / took, size / sum(cpu)
+
+        sides = run.interleave({"two": lambda: measure(2), "one": lambda: measure(1)}, 3).values()
+    wall, cpu = ([[figures[index] for figures in side] for side in sides] for index in range(2))
+    return [
+        Row("shared store, sealing by two processes, per second", "one process", "B", *wall, at_least(1.6)),
+        Row("shared store, sealing by two processes, per CPU second", "one process", "B", *cpu),
+    ]
+
+
 BENCHMARKS = {
+    "shared-compaction": compaction,
     "shared-push": push,
     "shared-keyed-producer": keyed_producer,
     "shared-iterating": iterating_subscriber,

@@ -16,7 +16,7 @@ from jjq.api.row_keys import record_keys
 from jjq.api.tables.as_of import ends_as_of
 from jjq.api.tables.change_feed import CHANGE_TYPE, INSERT, check_feed, read_feed
 from jjq.api.tables.dividing import Divided, divide, plan_pieces
-from jjq.api.tables.history import check_feed_start, check_history, emptied_at
+from jjq.api.tables.history import check_feed_start, check_history, emptied_at, warn_of_inexact_feed
 from jjq.api.tables.latest import check_placement, read_before, warn_of_ordinary_marker
 from jjq.api.tables.planning import (
     check_keys_stay,
@@ -194,6 +194,7 @@ __all__ = [
     "to_us",
     "unique",
     "visible_name",
+    "warn_of_inexact_feed",
     "warn_of_omitted_base",
     "warn_of_ordinary_marker",
     "without_password",

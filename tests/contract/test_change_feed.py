@@ -1,6 +1,7 @@
 """`Topic.change_feed` gives the rows before and after each change."""
 
 import random
+from dataclasses import replace
 from datetime import date
 from decimal import Decimal
 
@@ -159,3 +160,49 @@ def test_own_change_type_column_is_refused(store):
 def test_invalid_arguments_are_refused(store, options):
     with pytest.raises(jjq.InvalidArgument):
         create(store, (1, 10)).change_feed(**options)
+
+
+@pytest.mark.parametrize("change", ["delete", "overwrite", "revert", "empty"])
+def test_start_before_a_correction_without_a_key_is_a_loss(store, caplog, change):
+    store.create_topic("t", schema={"n": int}).push_many([{"n": 1}, {"n": 2}, {"n": 3}])
+    if change == "revert":
+        store.delete_rows("t", "n = 3")
+    before = [jjq.ReadPoint.of(store.topic("t")), moment()]
+    {
+        "delete": lambda: store.delete_rows("t", "n = 1"),
+        "overwrite": lambda: store.overwrite_topic("t", [{"n": 0}], where="n < 2"),
+        "revert": lambda: store.revert_topic("t"),
+        "empty": store.topic("t").empty,
+    }[change]()
+    topic = store.topic("t")
+    after = [jjq.ReadPoint.of(topic), moment()]
+    topic.push({"n": 4})
+    for start in before:
+        with pytest.raises(jjq.DataLoss):
+            topic.change_feed(start)
+    assert feed(topic, before[0], on_data_loss="skip") == feed(topic)
+    caplog.clear()
+    assert ([feed(topic, start) for start in after], caplog.text) == ([[(4, "insert")]] * 2, "")
+    assert (feed(topic, after[0].ends), len(caplog.records)) == ([(4, "insert")], change != "empty")
+
+
+def test_read_points_include_late_changes_and_times_warn(store, caplog):
+    topic = create(store, (1, 10), timestamps="producer")
+    start, time = jjq.ReadPoint.from_json(jjq.ReadPoint.of(topic).to_json()), moment()
+    topic.push({"id": 1, "n": 11}, timestamp=time.replace(year=2020))
+    end = jjq.ReadPoint.of(topic)
+    topic.delete(1)
+    assert (feed(topic, start, end), len(caplog.records)) == ([(1, 10, PRE), (1, 11, POST)], 0)
+    assert (feed(topic, time), len(caplog.records)) == ([(1, 11, "delete")], 1)
+
+
+def test_read_point_follows_a_rename_and_new_partitions(store):
+    point = jjq.ReadPoint.of(store.create_topic("t", schema={"n": int}))
+    store.rename_topic("t", "u")
+    topic = store.alter_topic("u", partitions=2)
+    topic.push({"n": 1}, partition=1)
+    assert (feed(topic, point), feed(topic, end=point)) == ([(1, "insert")], [])
+    with pytest.raises(jjq.InvalidArgument):
+        store.create_topic("other").change_feed(point)
+    with pytest.raises(jjq.DataLoss):
+        topic.change_feed(replace(point, places=((5, 0),)))

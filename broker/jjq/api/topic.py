@@ -390,6 +390,9 @@ class Topic(HidesInternals, ReleasedTableReads):
 
         A record that loses by `sequence_by` or deletes nothing gives no row. The rows of a base, and all records of a
         topic without a declared key, are inserts. Raises DataLoss if earlier values are gone.
+
+        `start` and `end` can also be a `ReadPoint`. A start at a point or a time raises DataLoss if the topic has been
+        emptied or replaced since. Correcting a topic without a key replaces it.
         """
         chosen, skip = _selection(columns, metadata, partitions, where), skips_loss(on_data_loss)
         return open_feed(Scan(self, start, end, *chosen, with_base=True, skip=skip, changes=True))

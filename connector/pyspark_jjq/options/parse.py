@@ -265,7 +265,9 @@ def parse_source(options: Mapping[str, str]) -> SourceOptions:
         path=_path(given, options, reads=True),
         selection=selection,
         starting=parse_boundary(given, "starting", selection) or (EARLIEST if change_feed else None),
-        starting_without_match=_one_of(given, "startingOffsetsByTimestampStrategy", ("error", "latest"), "error"),
+        starting_without_match=_one_of(
+            given, "startingOffsetsByTimestampStrategy", ("error", "latest"), "latest" if change_feed else "error"
+        ),
         ending=parse_boundary(given, "ending", selection),
         fail_on_data_loss=_bool(given, "failOnDataLoss", True),
         max_offsets_per_trigger=most,

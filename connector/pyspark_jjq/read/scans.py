@@ -19,6 +19,7 @@ from jjq.integration import (
     check_feed_start,
     store_time_us,
     stream_starts,
+    warn_of_inexact_feed,
 )
 from pyspark_jjq.options.boundaries import EARLIEST, LATEST, Boundary, ByTopic, Edge, Instant, TimesByTopic
 from pyspark_jjq.options.parse import SourceOptions
@@ -66,6 +67,7 @@ def before_bases(
     if options.change_feed and isinstance(boundary, Instant | TimesByTopic):
         with contextlib.suppress(TopicDeleted):
             log = SparkLog.of(options, view, policy)
+            warn_of_inexact_feed(log.topic, position(options, boundary, view), "latest")
             try:
                 check_feed_start(log.topic, position(options, boundary, view), view.offsets)
             except DataLoss as error:

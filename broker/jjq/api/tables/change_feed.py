@@ -8,7 +8,8 @@ from dataclasses import replace
 
 import pyarrow as pa
 
-from jjq.api.tables import planning
+from jjq.api.read_point import ReadPoint, last_emptied
+from jjq.api.tables import history, planning
 from jjq.api.tables.dividing import divide
 from jjq.api.tables.reading import base_ends, read_parts
 from jjq.api.tables.scan import Part, Scan
@@ -41,11 +42,33 @@ def check_feed(topic: TableSource) -> None:
         raise InvalidArgument("this broker is too old for a change feed; upgrade it")
 
 
+def _offsets_at(topic: TableSource, point: ReadPoint, log: LogAccess) -> dict[int, int] | str:
+    """Converts a read point to a position. After a loss that `log` accepts, that is the first change that may be new."""
+    if point.topic_id not in (topic.id, topic.row.origin) and point.topic != topic.name:
+        raise InvalidArgument(f"the read point is of topic {point.topic!r}, not {topic.name!r}", topic=topic.name)
+    if (point.topic_id, point.emptied_at) != (topic.id, last_emptied(topic.row)):
+        event = "emptied" if point.topic_id == topic.id else "corrected or replaced"
+        log.lost(history.feed_gap(topic, f"was {event} since the read point"))
+        return "earliest"
+    offsets = dict.fromkeys(range(topic.partitions), 0)
+    for now, (end, lineage) in zip(topic.offsets(), point.places, strict=False):
+        reused = None if lineage == now.lineage else topic.reader.check_lineage(now.partition, end, lineage)
+        offsets[now.partition] = min(end, now.end) if reused is None else reused
+    for partition, end in point.ends.items():
+        if offsets.get(partition, 0) < end:
+            log.lost(history.feed_gap(topic, "lost records in a failover, restore or power cut", partition))
+    return offsets
+
+
 def open_feed(scan: Scan) -> pa.RecordBatchReader:
     """Plans a scan that has `changes`, and returns its rows."""
     topic, log = scan.topic, LogAccess(scan.topic, scan.skip)
     topic.refresh()
     check_feed(topic)
+    if isinstance(scan.start, ReadPoint):
+        scan = replace(scan, start=_offsets_at(topic, scan.start, log), from_point=True)
+    if isinstance(scan.end, ReadPoint):
+        scan = replace(scan, end=_offsets_at(topic, scan.end, log.strict()))
     if scan.columns is not None:
         scan = replace(scan, columns=[name for name in scan.columns if name != CHANGE_TYPE])
     scan.selection()  # reports unknown columns before any planning error

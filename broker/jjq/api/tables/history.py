@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
@@ -13,6 +14,9 @@ from jjq.config import EMPTIED
 from jjq.errors import DataLoss, Hint
 from jjq.model import SWAP, PartitionOffsets, TableSnapshot, TopicRow
 from jjq.start import At, Edge, parse_for
+
+_log = logging.getLogger("jjq.topic")
+_EVERY_CHANGE = "to get every change since an earlier run, start at a jjq.ReadPoint, or use a Spark stream's checkpoint"
 
 
 def emptied_at(row: TopicRow, partition: int) -> int:
@@ -63,12 +67,48 @@ def check_replaced(topic: TopicState, ends: Iterable[object]) -> None:
         )
 
 
+def _last_replaced_at(row: TopicRow) -> int:
+    """Like `replaced_at`, but a revert counts too."""
+    state = row.config.get(SWAP, {})
+    first = state.get("history_from", 0)
+    return int(state.get("swapped_at", first)) if first or len(state.get("names", ())) > 1 else 0
+
+
+def feed_gap(topic: TopicState, event: str, partition: int = 0) -> DataLoss:
+    return DataLoss(
+        f"topic {topic.name!r} {event}, and its change feed has no deletes for the removed rows; discard what was "
+        "computed from the feed, and start at 'earliest'",
+        topic=topic.name,
+        partition=partition,
+        asked=0,
+        earliest=0,
+        lost=0,
+    )
+
+
+def warn_of_inexact_feed(topic: TopicState, start: Any, end: Any) -> None:
+    """Warns of positions at which consecutive reads of a feed can miss changes."""
+    starts, ends = parse_for(start, topic.partitions).values(), parse_for(end, topic.partitions, "end").values()
+    if topic.config.timestamps == "producer" and any(isinstance(at, At) for at in (*starts, *ends)):
+        _log.warning(
+            "topic %r has producer timestamps, so a range of time in its feed can miss changes that arrive late; %s",
+            topic.name,
+            _EVERY_CHANGE,
+        )
+    elif (time := _last_replaced_at(topic.row)) and any(isinstance(at, int) and at > 0 for at in starts):
+        _log.warning(
+            "topic %r was corrected or replaced at %s, so offsets from before then give the wrong changes; %s",
+            topic.name,
+            iso(time),
+            _EVERY_CHANGE,
+        )
+
+
 def check_feed_start(topic: TopicState, start: Any, partitions: Iterable[int]) -> None:
-    """Raises DataLoss if `start` is a time since which a keyed topic's rows were removed without deletes."""
-    if not topic.key:
-        return
-    starts = parse_for(start, topic.partitions, "start", topic._source.now_us())
-    check_replaced(topic, starts.values())
+    """Raises DataLoss if `start` is a time since which the topic's rows were removed without deletes."""
+    starts, since = parse_for(start, topic.partitions, "start", topic._source.now_us()), _last_replaced_at(topic.row)
+    if since and any(isinstance(at, At) and at.us <= since for at in starts.values()):
+        raise feed_gap(topic, f"was corrected or replaced at {iso(since)}")
     emptied = {p: at for p in partitions if (at := emptied_at(topic.row, p))}
     for p, offset in emptied.items():
         if isinstance(asked := starts.get(p), At) and asked.us < (time := topic.row.config[EMPTIED]["at"]):

@@ -94,6 +94,7 @@ def _ranges(scan: Scan, log: LogAccess, chosen: Sequence[int]) -> tuple[dict[int
         except DataLoss as error:
             log.lost(error)
     if scan.changes:
+        history.warn_of_inexact_feed(topic, "earliest" if scan.from_point else scan.start, scan.end)
         try:
             history.check_bases(topic, [each for p, each in bases.items() if p in own], scan.start, scan.end)
             _check_feed(
@@ -113,15 +114,16 @@ def _ranges(scan: Scan, log: LogAccess, chosen: Sequence[int]) -> tuple[dict[int
 
 def _check_feed(scan: Scan, tables: Sequence[PartitionOffsets]) -> None:
     """Raises DataLoss if earlier values have expired, or rows were removed without deletes since a time in the scan."""
+    history.check_feed_start(scan.topic, scan.start, [each.partition for each in tables])
     if not scan.topic.key:
         return
     topic, now = scan.topic, scan.topic._source.now_us()
     starts = parse_for(scan.start, topic.partitions, "start", now)
-    history.check_feed_start(topic, scan.start, [each.partition for each in tables])
     history.check_replaced(topic, parse_for(scan.end, topic.partitions, "end", now).values())
     history.check_history(topic, tables, "earliest", scan.end, dict)
     emptied = {each.partition: at for each in tables if (at := history.emptied_at(topic.row, each.partition))}
-    if emptied and emptied.items() <= starts.items():  # the caller may have noted these offsets before or after that
+    # The caller may have noted these offsets before or after the emptying.
+    if emptied and emptied.items() <= starts.items() and not scan.from_point:
         _log.warning("topic %r was emptied where this change feed starts; the removed rows have no deletes", topic.name)
 
 

@@ -31,6 +31,7 @@ class Scan:
     skip: bool = False  # the policy for data loss
     ends: Mapping[int, Place] = field(default_factory=dict)  # from an earlier moment; later records are ignored
     changes: bool = False  # with `with_base`, the change feed of those rows
+    from_point: bool = False  # `start` is from a read point, so its offsets are known to be of this topic
 
     def selection(self) -> tuple[pa.Schema, tuple[str, ...]]:
         """The columns and metadata of the result."""

@@ -1,9 +1,16 @@
-"""`register_catalog`. Spark imports this module on every data source lookup, so other imports are inside functions."""
+"""`register` and `register_catalog`.
+
+Spark imports this module on every data source lookup, so other imports are inside functions.
+"""
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
+import shutil
+import sys
+from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
@@ -14,6 +21,57 @@ CATALOG_CLASS = "jjq.spark.Catalog"
 # credentials have another prefix, whose word "secret" makes Spark redact them everywhere else.
 _SECRET_PREFIX, _SECRET_OPTIONS = "jjq.secret", ("token", "url", "data")
 _MUTABLE_LOADER = "org.apache.spark.util.MutableURLClassLoader"
+
+
+def register(spark: SparkSession) -> None:
+    """Make `format("jjq")` available in a session, and run it with `PYSPARK_PYTHON`.
+
+    Otherwise, Spark searches for the source once, with `PYSPARK_DRIVER_PYTHON`, and runs that program on executors too.
+    `register_catalog` calls this, except on Spark Connect.
+    """
+    if _is_remote(spark):
+        _register_source(spark)
+        return
+    context = spark.sparkContext
+    with _activated(spark):
+        configured, context.pythonExec = context.pythonExec, _task_python(spark)
+        try:
+            if not _register_source(spark):  # Spark has no public way to change a source that it has discovered
+                found = spark._jsparkSession.sessionState().dataSourceManager().lookupDataSource("jjq").dataSourceCls()
+                field = found.getClass().getDeclaredField("pythonExec")
+                field.setAccessible(True)
+                field.set(found, context.pythonExec)
+        finally:
+            context.pythonExec = configured
+
+
+def _register_source(spark: SparkSession) -> bool:
+    """Return False if this Spark refuses the name of a source that it has discovered."""
+    from pyspark.errors import AnalysisException
+
+    from pyspark_jjq.source import DefaultSource
+
+    try:
+        spark.dataSource.register(DefaultSource)
+    except AnalysisException as error:
+        if error.getCondition() != "DATA_SOURCE_ALREADY_EXISTS":
+            raise
+        return False
+    return True
+
+
+def _task_python(spark: SparkSession) -> str:
+    """Spark's default interpreter may lack jjq. Use this one instead in local mode, or if only it was configured."""
+    context, driver = spark.sparkContext, shutil.which(os.environ.get("PYSPARK_DRIVER_PYTHON", ""))
+    if context.pythonExec == "python3" and context._jsc.isLocal():
+        return sys.executable
+    if "PYSPARK_PYTHON" not in os.environ and driver == sys.executable:
+        return os.environ["PYSPARK_DRIVER_PYTHON"]
+    return context.pythonExec
+
+
+def _is_remote(spark: SparkSession) -> bool:
+    return type(spark).__module__.startswith("pyspark.sql.connect.")
 
 
 def register_catalog(spark: SparkSession, name: str = "jjq", **options: Any) -> None:
@@ -35,7 +93,7 @@ def register_catalog(spark: SparkSession, name: str = "jjq", **options: Any) -> 
     known = spark.conf.get(setting, None)
     if known not in (None, CATALOG_CLASS):
         raise InvalidArgument(f"the session already has another catalog named {name!r}; choose another name")
-    remote = type(spark).__module__.startswith("pyspark.sql.connect.")
+    remote = _is_remote(spark)
     if given.get("path") and not remote:
         given["path"] = os.path.abspath(local(given["path"]))
     public, secret = f"{setting}.", f"{_SECRET_PREFIX}.{name}."
@@ -46,6 +104,7 @@ def register_catalog(spark: SparkSession, name: str = "jjq", **options: Any) -> 
             f"on Spark Connect, catalog {name!r} keeps the options that it has; choose another name, or start a new session"
         )
     if not remote:
+        register(spark)
         _add_jar(spark)
     for key in earlier.keys() - settings.keys():
         spark.conf.unset(key)
@@ -58,12 +117,20 @@ def register_catalog(spark: SparkSession, name: str = "jjq", **options: Any) -> 
 def _initialize(spark: SparkSession, name: str, options: dict[str, str]) -> None:
     """Give the catalog its options. A session keeps the catalogs that it has used, with their first options."""
     jvm: Any = spark._jvm
-    sessions = jvm.org.apache.spark.sql.classic.SparkSession
-    active = sessions.getActiveSession()
-    sessions.setActiveSession(spark._jsparkSession)  # Spark looks for catalogs in the thread's active session
-    try:
+    with _activated(spark):
         catalog = spark._jsparkSession.sessionState().catalogManager().catalog(name)
         catalog.initialize(name, jvm.org.apache.spark.sql.util.CaseInsensitiveStringMap(options))
+
+
+@contextlib.contextmanager
+def _activated(spark: SparkSession) -> Iterator[None]:
+    """Spark looks for catalogs and data sources in the thread's active session."""
+    jvm: Any = spark._jvm
+    sessions = jvm.org.apache.spark.sql.classic.SparkSession
+    active = sessions.getActiveSession()
+    sessions.setActiveSession(spark._jsparkSession)
+    try:
+        yield
     finally:
         if active.isDefined():
             sessions.setActiveSession(active.get())

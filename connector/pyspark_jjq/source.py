@@ -33,6 +33,7 @@ class DefaultSource(DataSource):
 
     _warned = False  # whether ignored options were logged; pickled copies inherit this
     _inferred = False  # whether Spark asked for the schema, which it does unless the user or a table supplies one
+    _is_table = False  # whether the catalog asked for the read
     _scan: DataSourceReader | None = None  # the read that the catalog asked for
     _message_columns: dict[str, Any] | None = None  # the schema inside the messages of a columnar stream
 
@@ -101,7 +102,7 @@ class DefaultSource(DataSource):
         rows = Rows.of(topics, schema, options, inferred=self._inferred)
         rows = replace(rows, as_messages=self._message_columns is not None)
         if not versions.ADMISSION_CONTROL:
-            return LegacyStreamReader(options, rows, topics)
+            return LegacyStreamReader(options, rows, topics, is_table=self._is_table)
         from pyspark_jjq.read.admission_stream import StreamReader
 
         return StreamReader(options, rows, topics)
@@ -113,7 +114,7 @@ class DefaultSource(DataSource):
         if REQUEST_OPTION in self.options:
             from pyspark_jjq.catalog.writes import batch_writer
 
-            return batch_writer(self.options[REQUEST_OPTION], schema)
+            return batch_writer(self._request(), schema)
         return BatchWriter(self.options, schema, overwrite)
 
     @message_first()
@@ -123,17 +124,22 @@ class DefaultSource(DataSource):
         if REQUEST_OPTION in self.options:
             from pyspark_jjq.catalog.writes import stream_writer
 
-            return stream_writer(self.options[REQUEST_OPTION], schema, overwrite)
+            return stream_writer(self._request(), schema, overwrite)
         return StreamWriter(self.options, schema, overwrite)
+
+    def _request(self) -> str:
+        from pyspark_jjq.catalog.feed_tables import with_feed_option
+
+        return with_feed_option(self.options[REQUEST_OPTION])
 
     def _answer_catalog(self) -> StructType:
         """Answer a request of the catalog's adapter. For a read, this source then stands for that read."""
         from pyspark_jjq.catalog.requests import answer
 
-        given = answer(self.options[REQUEST_OPTION])
+        given = answer(self._request())
         self._scan, self.options, self._inferred = given.reader, dict(given.options or {}), True
         if given.options:
-            self._message_columns = given.reply.get("columns")
+            self._is_table, self._message_columns = True, given.reply.get("columns")
         return given.as_schema()
 
     def _parsed(self, given: Mapping[str, str]) -> SourceOptions:

@@ -35,8 +35,8 @@ def arrow_type(kind: DataType) -> pa.DataType:
     return to_arrow_type(kind, **_UTC)
 
 
-def unsupported(option: str, version: str) -> InvalidArgument:
+def unsupported(option: str, version: str, advice: str = "remove the option") -> InvalidArgument:
     return InvalidArgument(
-        f"{option} needs Spark {version} or later, but this is {pyspark.__version__}; remove the option or upgrade Spark",
+        f"{option} needs Spark {version} or later, but this is {pyspark.__version__}; {advice} or upgrade Spark",
         option=option,
     )

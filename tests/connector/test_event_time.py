@@ -224,6 +224,9 @@ def test_backlog_is_planned_once_and_sampled_only_where_needed(store, monkeypatc
     ("settings", "options"),
     [
         ({"key": "id"}, {}),
+        ({"key": "id", "sequence_by": "at"}, {"eventTimeOrder": "_timestamp"}),
+        ({"key": "id", "sequence_by": "at"}, {"readChangeFeed": True}),
+        ({"key": "id", "sequence_by": "at", "history": "1 day"}, {}),
         ({"cleanup_policy": "compact", "history": "1 day"}, {}),
         ({}, {"latestByKey": True}),
         ({}, {"maxOffsetsPerTrigger": None}),
@@ -292,3 +295,45 @@ def test_dates_of_one_topic_are_ordered_among_the_timestamps_of_another(store):
     noons = [time + day // 2 for time in times[:600]]
     load(store, noons, "b", first=len(days))
     assert_in_order(replay(ordered(store, subscribe="a,b", maxOffsetsPerTrigger=300)), times + noons)
+
+
+def load_changes(store, **settings):
+    """Write updates and deletes in random order of time, with many ties."""
+    choose = random.Random(1)
+    times = [START + choose.randrange(10) * 600 * MINUTE for _ in range(400)]
+    table = pa.table({"id": range(400), "user": choose.choices(range(15), k=400), "at": pa.array(times, TIME)})
+    topic = store.create_topic("t", schema=table.schema, partitions=2, **settings)
+    topic.push_table(table.append_column("_deleted", [[choose.random() < 0.3 for _ in times]]))
+    return topic, table.schema
+
+
+@pytest.mark.parametrize("settings", [{"key": "user", "sequence_by": "at"}, {"key": ["user", "at"]}])
+def test_keyed_replay_ascends_and_keeps_the_winners_of_ties(store, settings):
+    topic, schema = load_changes(store, **settings)
+    batches = replay(ordered(store, columns=None, maxOffsetsPerTrigger=100, maxRecordsPerPartition=50))
+    times = [[row["at"] for row in batch] for batch in batches]
+    assert (sum(map(len, times)), len(times) > 3) == (400, True)
+    assert all(max(earlier) < min(later) for earlier, later in itertools.pairwise(times))
+    copy = store.create_topic("copy", schema=schema, **settings)
+    copy.push_many([row for batch in batches for row in batch])
+    assert copy.table().sort_by("id") == topic.table().sort_by("id")
+
+
+@pytest.mark.parametrize(("sequence_by", "advised"), [("at", "eventTimeOrder"), (None, "maxOffsetsPerTrigger")])
+def test_keyed_replay_by_offsets_warns_with_advice_that_is_accepted(store, caplog, sequence_by, advised):
+    load_changes(store, key="user", sequence_by=sequence_by)
+    replay(ordered(store, eventTimeOrder=None, maxOffsetsPerTrigger=100))
+    assert [advised in record.message for record in caplog.records if record.module == "disorder"] == [True]
+    assert [len(batch) for batch in replay(ordered(store, eventTimeOrder=None, maxOffsetsPerTrigger=None))] == [400]
+
+
+def test_adapter_can_end_micro_batches_at_the_times_of_another_source(store):
+    load(store, SORTED[10:100], first=10)
+    start, batches = ordered(store).initialOffset(), []
+    for time in (5, 40, 30, 41, 200, 300):
+        reader = ordered(store)
+        reader.commit({"request": "end_before", "start": start, "time": SORTED[time]})
+        start, batch = advance(reader, start)
+        batches.append(ids([batch]))
+    assert batches == [[], list(range(10, 40)), [], [40], list(range(41, 100)), []]
+    assert start["v"] == 1

@@ -4,7 +4,9 @@ import pytest
 from pyspark.sql.types import StructType
 
 import jjq
+from pyspark_jjq import versions
 from pyspark_jjq.read.legacy_stream import LegacyStreamReader
+from tests.connector.test_catalog import Adapter
 from tests.readers.model import moment
 from tests.support.readers import advance, batch, drain, rows, source, stream
 from tests.support.tables import pass_history
@@ -112,3 +114,40 @@ def test_stream_from_a_time_before_rows_were_removed_is_a_loss(store, topic, is_
         read(startingTimestamp=before)
     assert read(startingTimestamp=before, failOnDataLoss=False) == [(12, "insert")]
     assert read(startingTimestamp=after) == read() == [(12, "insert")]
+
+
+def read_feed(store, create, **options):
+    reader = create(store, readChangeFeed=True, **options)
+    return images(rows(reader, reader.partitions()) if create is batch else advance(reader, reader.initialOffset())[1])
+
+
+@pytest.mark.parametrize("create", [batch, stream])
+@pytest.mark.parametrize("timestamps", ["broker", "producer"])
+def test_starting_time_allows_quiet_partitions_but_no_later_correction(store, caplog, create, timestamps):
+    topic = store.create_topic("t", schema={"n": int}, partitions=2, timestamps=timestamps)
+    topic.push({"n": 1}, partition=0)
+    time = moment().isoformat()
+    topic.push({"n": 2}, partition=1)
+    assert read_feed(store, create, startingTimestamp=time) == [(2, "insert")]
+    assert ("ReadPoint" in caplog.text) == (timestamps == "producer")
+    store.delete_rows("t", "n = 1")
+    with pytest.raises(jjq.DataLoss):
+        read_feed(store, create, startingTimestamp=time)
+
+
+def test_feed_table_can_be_read_on_every_spark_but_never_changed(store, topic, monkeypatch):
+    monkeypatch.setattr(versions, "SPARK", (4, 0))
+    adapter = Adapter(store)
+    feed = adapter.table("T$Feed")
+    for operation, arguments in [
+        ("load", {"name": "t$feed", "privileges": ["INSERT"]}),
+        ("load", {"name": "t$feed", "timestamp": 0}),
+        ("drop", {"name": "t$feed"}),
+        ("truncate", {"table": feed}),
+        ("scan", {"table": adapter.table("t"), "options": {"readChangeFeed": "true"}}),
+    ]:
+        with pytest.raises(jjq.InvalidArgument):
+            adapter.ask(operation, **arguments)
+    with pytest.raises(jjq.InvalidArgument):
+        adapter.source("write", table=feed).streamWriter(StructType().add("id", "long").add("n", "long"), False)
+    assert adapter.scan(feed) == [(1, 10, "insert"), (1, 10, "update_preimage"), (1, 11, "update_postimage")]

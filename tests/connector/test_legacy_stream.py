@@ -4,9 +4,11 @@ import json
 from typing import Any
 
 import pytest
+from pyspark.sql.types import StructType
 
 import jjq
 from pyspark_jjq import versions
+from tests.connector.test_catalog import Adapter
 from tests.support.readers import advance, batch, source, stream, values
 
 
@@ -112,3 +114,48 @@ def test_unsupported_options_are_refused_by_name(
     with pytest.raises(jjq.InvalidArgument) as caught:
         (batch if option == "pushDownPredicate" else legacy)(store, **{option: value})
     assert caught.value.details["option"] == option
+
+
+def legacy_table(store: jjq.Store, **options: str) -> Any:
+    adapter = Adapter(store)
+    answer, created = adapter.call("stream", table=adapter.table("t"), options=options)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(versions, "ADMISSION_CONTROL", False)
+        return created.streamReader(StructType.fromJson(answer["schema"]))
+
+
+def test_table_continues_a_checkpoint_with_a_limit_and_an_ending(store: jjq.Store) -> None:
+    topic = store.create_topic("t")
+    topic.push(b"a")
+    at, _ = trigger(legacy_table(store))
+    topic.push_many([b"b", b"c", b"d", b"e"])
+    reader = legacy_table(store, maxOffsetsPerTrigger="2", endingOffsets='{"t":{"0":4}}')
+    reader.commit({"request": "available_now"})
+    reader.latestOffset()
+    for expected in ([b"b", b"c"], [b"d"], []):
+        reader.commit({"request": "end", "start": at, "limited": True})
+        at, found = trigger(reader, at)
+        assert found == expected
+
+
+def test_limit_is_refused_with_a_jar_that_sends_no_start(store: jjq.Store) -> None:
+    store.create_topic("t")
+    reader = legacy_table(store, maxOffsetsPerTrigger="2")
+    with pytest.raises(jjq.InvalidArgument):
+        trigger(reader)
+
+
+@pytest.mark.parametrize("create", [legacy, stream])
+@pytest.mark.parametrize(("count", "options", "warns"), [(3, {}, 1), (0, {}, 0), (3, {"startingOffsets": "latest"}, 0)])
+def test_default_start_reports_the_skipped_records_once(
+    store: jjq.Store, caplog: pytest.LogCaptureFixture, create: Any, count: int, options: Any, warns: int
+) -> None:
+    topic, at = store.create_topic("t", partitions=2), None
+    topic.push_many([b"old"] * count)
+    first = create(store, **options)
+    for reader in (first, first, create(store, **options)):
+        at, _ = trigger(reader, at) if create is legacy else advance(reader, at or reader.initialOffset())
+        topic.push(b"new")
+    assert [record.args[-1] for record in caplog.records if record.module == "skipped"] == [
+        "3 existing records"
+    ] * warns

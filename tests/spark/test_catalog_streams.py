@@ -1,9 +1,23 @@
-"""What a stream of a catalog's table adds to the Python source: joins, progress and update mode."""
+"""What a stream of a catalog's table adds to the Python source: joins, progress, limits, order and output modes.
 
+tests/compat/test_spark_versions.py repeats these on older versions.
+"""
+
+from datetime import UTC, datetime, timedelta
+
+import pyarrow as pa
 import pytest
-from pyspark.errors import StreamingQueryException
+from pyspark.errors import AnalysisException, StreamingQueryException
 
+import jjq
 from pyspark_jjq import register_catalog
+from pyspark_jjq.versions import SPARK
+
+
+@pytest.fixture
+def store(tmp_path):
+    with jjq.open(tmp_path / "store", maintenance=False) as opened:
+        yield opened
 
 
 @pytest.fixture
@@ -12,6 +26,7 @@ def session(spark, store):
     topic.push_many([{"id": 1}] * 6, partition=0)
     topic.push_many([{"id": 2}] * 2, partition=1)
     own = spark.newSession()
+    own.conf.set("spark.sql.shuffle.partitions", 1)
     register_catalog(own, "streams", path=store.location)
     return own
 
@@ -38,3 +53,70 @@ def test_update_mode_needs_a_key(session, store, tmp_path_factory):
     keyed = store.create_topic("keyed", schema={"id": int, "count": int}, key="id")
     writer.toTable("streams.keyed").awaitTermination()
     assert keyed.table().sort_by("id").to_pydict() == {"id": [1, 2], "count": [6, 2]}
+
+
+def catch_up(rows, tmp_path, table="out", mode="append"):
+    writer = rows.writeStream.outputMode(mode).trigger(availableNow=True)
+    query = writer.toTable(f"streams.{table}", checkpointLocation=str(tmp_path / table))
+    query.awaitTermination()
+    return query
+
+
+def test_ordered_tables_under_one_watermark_lose_no_rows_across_a_restart(session, store, tmp_path):
+    for name, count in (("web", 400), ("app", 40)):
+        times = [datetime(2026, 1, 1, tzinfo=UTC) - timedelta(days=30) * n / count for n in range(count)]
+        rows = pa.table({"id": [f"{name}{n}" for n in range(count)], "at": times})
+        store.create_topic(name, schema=rows.schema).push_table(rows)
+    reader = session.readStream.options(maxOffsetsPerTrigger=100, eventTimeOrder="at")
+    both = reader.table("streams.app").union(reader.table("streams.web"))
+    unique, batches, failing = both.withWatermark("at", "1 hour").dropDuplicates(["id", "at"]), {}, {1}
+
+    def keep(rows, number):
+        assert number not in failing, "interrupted"
+        batches[number] = rows.collect()
+
+    session.conf.set("spark.sql.streaming.noDataMicroBatches.enabled", False)
+    writer = unique.writeStream.foreachBatch(keep).trigger(availableNow=True)
+    with pytest.raises(StreamingQueryException, match="interrupted"):
+        writer.start(checkpointLocation=str(tmp_path / "checkpoint")).awaitTermination()
+    failing.clear()
+    store.topic("app").push({"id": "live", "at": datetime(2026, 6, 1, tzinfo=UTC)})
+    writer.start().awaitTermination()
+    assert [len(rows) for rows in batches.values()] == [110, 110, 110, 110, 1]
+
+
+@pytest.mark.exhaustive
+def test_table_continues_a_checkpoint_of_the_format_up_to_an_ending(session, store, tmp_path):
+    catch_up(session.readStream.format("jjq").load(store.location, topic="clicks"), tmp_path)
+    store.topic("clicks").push_many([{"id": n} for n in range(3, 7)], partition=1)
+    reader = session.readStream.options(maxOffsetsPerTrigger=2, endingOffsets='{"clicks":{"0":6,"1":5}}')
+    query = catch_up(reader.table("streams.clicks"), tmp_path)
+    assert [each.numInputRows for each in query.recentProgress] == [2, 1]
+    assert store.topic("out").read().read_all()["id"].to_pylist() == [3, 4, 5]
+
+
+def test_feed_is_a_table_beside_the_current_rows(session, store):
+    store.create_topic("t", schema={"id": int, "n": int}, key="id").push_many([{"id": 1, "n": n} for n in (5, 6)])
+    assert sorted(session.sql("SELECT n FROM streams.t UNION ALL SELECT -n FROM streams.`t$feed`").collect()) == [
+        (-6,),
+        (-5,),
+        (-5,),
+        (6,),
+    ]
+    feed = session.readStream.table("streams.`t$feed`").select("n", "_change_type", "_offset")
+    feed.writeStream.format("memory").queryName("feed").trigger(availableNow=True).start().awaitTermination()
+    assert session.table("feed").collect() == [(5, "insert", 0), (5, "update_preimage", 1), (6, "update_postimage", 1)]
+    if SPARK >= (4, 2):
+        with pytest.raises(AnalysisException, match="readChangeFeed"):
+            session.sql("SELECT * FROM streams.t CHANGES FROM TIMESTAMP '2020-01-01'")
+
+
+@pytest.mark.exhaustive
+def test_null_group_in_update_mode_continues_with_a_placeholder(session, store, tmp_path):
+    store.topic("clicks").push({"id": None})
+    out = store.create_topic("out", schema={"id": int, "count": int}, key="id")
+    counts = session.readStream.table("streams.clicks").groupBy("id").count()
+    with pytest.raises(StreamingQueryException, match=r"SchemaMismatch.*fillna"):
+        catch_up(counts, tmp_path, mode="update")
+    catch_up(counts.fillna({"id": -1}), tmp_path, mode="update")
+    assert out.table().sort_by("id").to_pydict() == {"id": [-1, 1, 2], "count": [1, 6, 2]}

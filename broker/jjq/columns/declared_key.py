@@ -16,7 +16,7 @@ import pyarrow as pa
 from jjq.base.checks import short_repr
 from jjq.columns import compute as pc
 from jjq.columns.schema import check_schema, describe_unknown_columns, match_names
-from jjq.errors import InvalidArgument, SchemaMismatch
+from jjq.errors import Hint, InvalidArgument, SchemaMismatch
 
 DELETED = "_deleted"
 _SEPARATOR, _ESCAPE = b",", b"\\"
@@ -185,7 +185,13 @@ def _prefix(record: int, rows: int) -> str:
 
 def _null_key(name: str, record: int, rows: int) -> InvalidArgument:
     return SchemaMismatch(
-        f"{_prefix(record, rows)}key column {name!r} is null or missing; every record of a keyed topic needs its key",
+        f"{_prefix(record, rows)}key column {name!r} is null or missing",
+        hint=Hint(
+            "every record of a keyed topic needs its key",
+            spark="a key cannot be null, so give it a placeholder with fillna or coalesce just before the write, or "
+            "filter out those rows. To keep an aggregate's null group, use complete mode and toTable, into a table "
+            "without a key",
+        ),
         record=record,
     )
 

@@ -28,7 +28,8 @@ _DECIDED_BATCH = {
     "latestByKey": "a keyed topic's table already has the latest rows",
     "includeDeletes": "deletes are in the table changes.NAME",
 }
-_SAME_ROWS = frozenset({"minpartitions", "maxrecordsperpartition", "failondataloss"})
+# `Table.check_feed` refuses readChangeFeed on a reference that was loaded without it.
+_SAME_ROWS = frozenset({"minpartitions", "maxrecordsperpartition", "failondataloss", "readchangefeed"})
 _TIME_TRAVEL = "timestampasof"  # Spark has already loaded the table as of that time
 
 

@@ -25,7 +25,7 @@ _OLD_JAR = "the catalog's jar is from another version of jjq; write it again wit
 _REFUSALS = {
     "version": "topics have no versions; use TIMESTAMP AS OF, or filter by _offset",
     "changes": "topics have no commit versions, which CHANGES needs; read the change feed with the option "
-    "readChangeFeed and startingTimestamp",
+    "readChangeFeed (from Spark 4.3), or as the table `NAME$feed`",
     "row_changes": "UPDATE and MERGE need a table with a key, outside the schema changes. Declare the columns that "
     "identify a row, as in CREATE OR REPLACE TABLE t TBLPROPERTIES (key 'id') AS SELECT * FROM t; also repeat the other "
     "settings from SHOW TBLPROPERTIES. That keeps one row for each key, and stops the table's streams. If no columns are "
@@ -117,7 +117,7 @@ def _stream(request: Request) -> Answer:
     if table.latest or table.as_of_us is not None:
         raise InvalidArgument(
             f"a stream reads changes, not the rows at one time; read the table {CHANGES}.`{table.topic}` of this catalog, "
-            "or set the option readChangeFeed to get earlier values too"
+            f"or `{table.topic}$feed` (readChangeFeed) to get earlier values too"
         )
     # Before 4.2, Spark does not say whether it expects the metadata columns after the others.
     expected = request.get("columns", [*table.schema.names, *table.metadata.names])

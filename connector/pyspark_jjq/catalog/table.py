@@ -89,7 +89,7 @@ class Table:
         """Raise InvalidArgument if Spark loaded the table without the read's readChangeFeed."""
         if options.change_feed != self.feed:
             raise InvalidArgument(
-                'readChangeFeed on a table needs Spark 4.3; use format("jjq") with that option'
+                f"readChangeFeed on a table needs Spark 4.3; read the table `{self.topic}$feed` of this catalog instead"
                 if self.as_of_us is None
                 else "readChangeFeed cannot be combined with TIMESTAMP AS OF; use the option endingTimestamp",
                 option="readChangeFeed",

@@ -22,7 +22,8 @@ from jjq.integration import counted, is_database_url
 from jjq.job_support import safe
 from pyspark_jjq.jobs.checks import Refused, find_topic
 from pyspark_jjq.jobs.flags import as_local
-from pyspark_jjq.read.event_time.column import has_ordered_changes
+from pyspark_jjq.options.parse import parse_source
+from pyspark_jjq.read.event_time.column import why_unordered
 
 FAILED, REFUSED, INTERRUPTED = 1, 2, 130  # exit codes
 
@@ -48,9 +49,10 @@ def source_options(options: argparse.Namespace) -> dict[str, str]:
 
 def time_order(options: argparse.Namespace, column: str) -> dict[str, str]:
     """Return the option that keeps --rows from making records late, if --topic can be reordered."""
-    if options.rows is None or has_ordered_changes(find_topic(options.store, options.topic)):
+    if options.rows is None:
         return {}
-    return {"eventTimeOrder": column}
+    topic, source = find_topic(options.store, options.topic), parse_source(source_options(options))
+    return {} if why_unordered(topic, column, source) else {"eventTimeOrder": column}
 
 
 @contextlib.contextmanager

@@ -5,15 +5,13 @@ from __future__ import annotations
 from pyspark.sql.streaming.datasource import ReadAllAvailable, ReadLimit, ReadMaxRows, SupportsTriggerAvailableNow
 
 from pyspark_jjq.errors import message_first
-from pyspark_jjq.options.boundaries import LATEST
 from pyspark_jjq.read.stream import BaseStreamReader
-from pyspark_jjq.stores import with_retries
 
 
 class StreamReader(BaseStreamReader, SupportsTriggerAvailableNow):
     @message_first()
     def prepareForTriggerAvailableNow(self) -> None:
-        self._target = with_retries(lambda: self._resolve(self.options.ending or LATEST, end=True))
+        self._fix_target()
 
     def getDefaultReadLimit(self) -> ReadLimit:
         rows = self._limits.max_rows
@@ -25,4 +23,4 @@ class StreamReader(BaseStreamReader, SupportsTriggerAvailableNow):
 
     @message_first()
     def latestOffset(self, start: dict[str, object], limit: ReadLimit) -> dict[str, object]:
-        return self._next_end(start, limited=not isinstance(limit, ReadAllAvailable))
+        return self._take_reply() or self._next_end(start, limited=not isinstance(limit, ReadAllAvailable))

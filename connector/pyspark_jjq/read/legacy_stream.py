@@ -2,6 +2,8 @@
 
 Every micro-batch starts where the previous one ended, so the start is unknown only in the first trigger of a run. That
 trigger returns the ends of all partitions, and `partitions` checks for data loss when it learns the start.
+
+The catalog's adapter supplies both in its requests, so a table's stream works as on later versions.
 """
 
 from __future__ import annotations
@@ -29,21 +31,31 @@ _ENDINGS = {
 }
 
 
+def _refuse_limits(options: SourceOptions, advice: str) -> None:
+    limits = {
+        "eventTimeOrder": options.event_time_order,
+        "maxOffsetsPerTrigger": options.max_offsets_per_trigger,
+        "maxBytesPerTrigger": options.max_bytes_per_trigger,
+    }
+    for name, value in limits.items():
+        if value is not None:
+            raise unsupported(name, "4.2", advice)
+    if options.ending is not None:
+        raise unsupported(_ENDINGS[type(options.ending)], "4.2", advice)
+
+
 class LegacyStreamReader(BaseStreamReader):
-    def __init__(self, options: SourceOptions, rows: Rows, topics: Sequence[Topic]) -> None:
-        if options.event_time_order is not None:
-            raise unsupported("eventTimeOrder", "4.2")
-        if options.max_offsets_per_trigger is not None:
-            raise unsupported("maxOffsetsPerTrigger", "4.2")
-        if options.max_bytes_per_trigger is not None:
-            raise unsupported("maxBytesPerTrigger", "4.2")
-        if options.ending is not None:
-            raise unsupported(_ENDINGS[type(options.ending)], "4.2")
+    def __init__(self, options: SourceOptions, rows: Rows, topics: Sequence[Topic], *, is_table: bool = False) -> None:
+        if not is_table:
+            _refuse_limits(options, "read a table of jjq's catalog instead (pyspark_jjq.register_catalog)")
         super().__init__(options, rows, topics)
         self._last: dict[str, object] | None = None
 
     @message_first()
     def latestOffset(self) -> dict[str, object]:  # type: ignore[override]
+        if (reply := self._take_reply()) is not None:
+            return reply
+        _refuse_limits(self.options, "write the catalog's jar again with `jjq spark-jar`")
         if self._last is None:
             self._last = with_retries(self._first_end)
         else:

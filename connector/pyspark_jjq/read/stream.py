@@ -1,6 +1,9 @@
 """The streaming logic of all Spark versions, which chooses the end of each micro-batch.
 
 Spark keeps each reader in its own Python process for the lifetime of the query.
+
+The catalog's adapter has requests for which Spark's protocol has no call. It sends one in place of the offsets of
+`commit`, and gets the answer from the next `latestOffset`.
 """
 
 from __future__ import annotations
@@ -9,6 +12,7 @@ import functools
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
+from typing import Any
 
 import pyarrow as pa
 from pyspark.sql.datasource import DataSourceStreamReader, InputPartition
@@ -30,6 +34,7 @@ from pyspark_jjq.read.reader import (
     read_slices,
 )
 from pyspark_jjq.read.rows import Rows
+from pyspark_jjq.read.skipped import warn_of_skipped_records
 from pyspark_jjq.read.stream_losses import StreamLosses, current_name
 from pyspark_jjq.stores import (
     TopicView,
@@ -54,7 +59,7 @@ class BaseStreamReader(DataSourceStreamReader):
         self._checked_ids = {topic.id for topic in topics}
         self._batches = MicroBatches(options, rows, topics, self.policy)
         self._emptied = EmptiedFeeds(options, self.policy)
-        self._disorder = Disorder()
+        self._disorder = Disorder(options)
         self._to_warn_of = [topic.name for topic in topics if hides_deletes(rows, topic)]
         self._follower: Follower | None = None
         self._checkpoint = CheckpointTracker(asynchronous=options.async_progress)
@@ -63,17 +68,14 @@ class BaseStreamReader(DataSourceStreamReader):
         self._seen: Offsets | None = None  # partition ends at the last poll
         self._target: Offsets | None = None  # where an AvailableNow query ends
         self._idle = IdleWait(options.path)
+        self._reply: dict[str, object] | None = None  # to the adapter's last request
+        self._may_skip = options.starting is None
         self._check_order(topics)
 
     def _check_order(self, topics: Sequence[Topic]) -> None:
         if self.options.event_time_order is None:
             return
-        check_topics(topics, self.options.event_time_order)
-        if self.options.latest_by_key:
-            raise InvalidArgument(
-                "latestByKey needs the records of a key in their order, which eventTimeOrder changes; remove one of them",
-                option="eventTimeOrder",
-            )
+        check_topics(topics, self.options.event_time_order, self.options)
         if not self._limits.has_maximum:
             raise InvalidArgument(
                 "eventTimeOrder divides a backlog that exceeds a limit; also set maxOffsetsPerTrigger or maxBytesPerTrigger",
@@ -95,6 +97,14 @@ class BaseStreamReader(DataSourceStreamReader):
             # With no new records, this also becomes the end of the first micro-batch.
             self._initial = replace(found, since=found.topics)
         return self._initial.to_json()
+
+    def _begin_query(self, start: Offsets) -> None:
+        if self._may_skip:
+            self._may_skip = False
+            warn_of_skipped_records(self.options, start)
+
+    def _fix_target(self) -> None:
+        self._target = with_retries(lambda: self._resolve(self.options.ending or LATEST, end=True))
 
     def _parse_start(self, start: dict[str, object]) -> Offsets:
         """Parse offsets from Spark, raising any error that `initialOffset` deferred."""
@@ -120,6 +130,8 @@ class BaseStreamReader(DataSourceStreamReader):
         self._idle.wait()
         began = time.monotonic()
         at = self._parse_start(start)
+        if at == self._initial:
+            self._begin_query(at)
         self._check_selection(at)
         self._checkpoint.started(at)
         self._follow()
@@ -130,7 +142,8 @@ class BaseStreamReader(DataSourceStreamReader):
             return start
         return end.to_json()
 
-    def _advance(self, start: Offsets, limited: bool) -> Offsets:
+    def _advance(self, start: Offsets, limited: bool, before: int | None = None) -> Offsets:
+        """With `before`, the micro-batch ends at that event time, which another source of the query has chosen."""
         if self.options.ending is not None and self._target is None:
             raise InvalidArgument(
                 "an ending option on a stream requires .trigger(availableNow=True); add the trigger or remove the option"
@@ -143,11 +156,13 @@ class BaseStreamReader(DataSourceStreamReader):
         if start.backlog is None:
             if self.options.change_feed:
                 self._emptied.check(start, views)
-            return self._admit(start, views, limited)
+            return self._admit(start, views, limited and before is None, before)
         until = Offsets(start.backlog.until)
         self._check_backlog_selected(start, until)
+        if before is not None and before <= start.backlog.time:
+            return start
         if limited and self._limits.has_maximum:  # also if the option was removed
-            return self._batches.replay(start, until, start.backlog).advance(start.backlog)
+            return self._batches.replay(start, until, start.backlog).advance(start.backlog, before)
         return self._admit(until, views, limited=False)
 
     def _check_backlog_selected(self, start: Offsets, until: Offsets) -> None:
@@ -175,7 +190,9 @@ class BaseStreamReader(DataSourceStreamReader):
                 self.policy.deleted(name, topic.id)
         return renamed
 
-    def _admit(self, start: Offsets, views: Mapping[str, TopicView], limited: bool) -> Offsets:
+    def _admit(
+        self, start: Offsets, views: Mapping[str, TopicView], limited: bool, before: int | None = None
+    ) -> Offsets:
         """Return the end of a micro-batch that starts after all records before `start`."""
         gone = self._deleted_topics(start, views)
         since: dict[str, TopicPositions] = {}
@@ -202,10 +219,11 @@ class BaseStreamReader(DataSourceStreamReader):
             if self._target is None and self._limits.should_wait(sum(backlog.values())):
                 return start
             if any(backlog.values()):
-                before = sum(at.offset for begin in reached.values() for at in begin.values())
+                read = sum(at.offset for begin in reached.values() for at in begin.values())
                 measure = functools.partial(sizes.measure, self.options.max_bytes_per_trigger or 0, views, bases)
-                shares = self._limits.admit(backlog, before, measure)
-        column = None if shares == backlog else self.options.event_time_order
+                shares = self._limits.admit(backlog, read, measure)
+        is_divided = shares != backlog or (before is not None and any(backlog.values()))
+        column = self.options.event_time_order if is_divided else None
         for (name, p), rows in (shares if column is None else backlog).items():
             if rows > 0:
                 reached[name][p] = Position(bases[name, p].offset + rows, bases[name, p].lineage)
@@ -214,8 +232,8 @@ class BaseStreamReader(DataSourceStreamReader):
         end = Offsets({**start.topics, **gone, **now}, since)
         if column is not None:
             fixed = Backlog(column, NULL_TIME, end.topics)
-            return replace(self._batches.replay(start, end, fixed).advance(fixed), since=since)
-        if shares != backlog and not self.options.latest_by_key:
+            return replace(self._batches.replay(start, end, fixed).advance(fixed, before), since=since)
+        if shares != backlog:
             self._disorder.check(end, lambda: self._planned(views, bases, backlog))
         return end
 
@@ -328,7 +346,32 @@ class BaseStreamReader(DataSourceStreamReader):
         fixed = self._target.topics[view.name].partitions
         return min(now.end, fixed[now.partition].offset) if now.partition in fixed else 0
 
+    def _answer(self, request: Mapping[str, Any]) -> dict[str, object]:
+        """Answer a request of `TopicStream.java`."""
+        start: dict[str, object] = request.get("start", {})
+        match request["request"]:
+            case "available_now":
+                self._fix_target()
+                return {}
+            case "latest":
+                return {} if self._seen is None else self._seen.to_json()
+            case "end":
+                return self._next_end(start, limited=request["limited"])
+            case "end_before":
+                at = self._parse_start(start)
+                end = with_retries(lambda: self._advance(at, True, request["time"]))
+                return start if end == at else end.to_json()
+        raise InvalidArgument("the catalog's jar is from another version of jjq; write it again with `jjq spark-jar`")
+
+    def _take_reply(self) -> dict[str, object] | None:
+        reply, self._reply = self._reply, None
+        return reply
+
+    @message_first()
     def commit(self, end: dict[str, object]) -> None:
+        if "request" in end:
+            self._reply = self._answer(end)
+            return
         self._checkpoint.committed(Offsets.from_json(end))
         self._follow()
 
@@ -348,6 +391,7 @@ class BaseStreamReader(DataSourceStreamReader):
         until = Offsets.from_json(end)
         if end.get(INITIAL) and (self._initial or self._initial_error):  # Spark asked for the start of a new query
             begin = Offsets.from_json(end[INITIAL])
+            self._begin_query(begin)
             ids = {name: topic.id for name, topic in until.topics.items()}
             until = replace(until, since={name: at for name, at in begin.topics.items() if ids.get(name) == at.id})
         else:

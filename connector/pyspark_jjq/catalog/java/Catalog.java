@@ -117,6 +117,14 @@ public final class Catalog implements StagingTableCatalog, SupportsNamespaces {
   }
   // end
 
+  // since Spark 4.2
+  @Override
+  public org.apache.spark.sql.connector.catalog.Changelog loadChangelog(
+      Identifier id, org.apache.spark.sql.connector.catalog.ChangelogContext context, CaseInsensitiveStringMap options) {
+    throw Call.refuse("changes");
+  }
+  // end
+
   @Override
   public Table loadTable(Identifier id, String version) {
     throw Call.refuse("version");

@@ -15,23 +15,33 @@ import org.apache.spark.sql.connector.read.streaming.PartitionOffset;
 import org.apache.spark.sql.connector.read.streaming.SupportsRealTimeRead;
 import org.apache.spark.sql.types.StructType;
 import org.apache.spark.sql.vectorized.ColumnarBatch;
+import org.apache.spark.util.CollectionAccumulator;
+import org.apache.spark.util.TaskFailureListener;
 
 /** The tasks of a real-time source. Each asks real_time/source.py for one Arrow message at a time. */
-final class RealTimeReads implements PartitionReaderFactory {
+final class RealTimeReads implements PartitionReaderFactory, TaskFailureListener {
   private static final long serialVersionUID = 1L;
   private static final long LONGEST_WAIT_MS = 500; // between checks of the sink
 
   private final Child.Program program;
   private final StructType schema;
+  private final CollectionAccumulator<String> failures;
 
-  RealTimeReads(Child.Program program, StructType schema) {
+  RealTimeReads(Child.Program program, StructType schema, CollectionAccumulator<String> failures) {
     this.program = program;
     this.schema = schema;
+    this.failures = failures;
+  }
+
+  @Override
+  public void onTaskFailure(TaskContext task, Throwable error) {
+    failures.add(error.toString());
   }
 
   @Override
   @SuppressWarnings("unchecked") // Janino has no generics, so Reader returns Object
   public PartitionReader<InternalRow> createReader(InputPartition task) {
+    TaskContext.get().addTaskFailureListener(this);
     try {
       JsonNode arguments = ((Share) task).json;
       PartitionReader<?> reader = new Reader(Child.begin(program, arguments), ((Share) task).index, schema);
@@ -46,6 +56,7 @@ final class RealTimeReads implements PartitionReaderFactory {
   static final class Share implements InputPartition, PartitionOffset {
     final int index;
     final JsonNode json;
+    boolean isRetry;
 
     Share(int index, JsonNode json) {
       this.index = index;
@@ -103,6 +114,7 @@ final class RealTimeReads implements PartitionReaderFactory {
         } catch (IOException error) {
           throw new UncheckedIOException(error.getMessage(), error);
         }
+        reached.isRetry = TaskContext.get().attemptNumber() > 0;
         child.release();
       }
       return reached;

@@ -7,6 +7,7 @@ import java.io.IOException;
 import java.io.OutputStream;
 import java.io.UncheckedIOException;
 import java.nio.charset.StandardCharsets;
+import java.util.Iterator;
 import org.apache.hadoop.fs.FileSystem;
 import org.apache.hadoop.fs.Path;
 import org.apache.spark.sql.classic.SparkSession;
@@ -18,12 +19,16 @@ import org.apache.spark.sql.connector.read.streaming.PartitionOffset;
 import org.apache.spark.sql.connector.read.streaming.ReadLimit;
 import org.apache.spark.sql.connector.read.streaming.SupportsRealTimeMode;
 import org.apache.spark.sql.types.StructType;
+import org.apache.spark.util.CollectionAccumulator;
 
 /**
  * A stream that can also run in real-time mode. Before each batch, Python still chooses the end of a micro-batch, which
  * checks the checkpoint against the topic. The tasks' positions then replace those in that end.
  */
-final class RealTimeStream extends TopicStream.Limited implements SupportsRealTimeMode {
+final class RealTimeStream extends TopicStream implements SupportsRealTimeMode {
+  private static final int MAX_STALLED_BATCHES = 2;
+
+  private final CollectionAccumulator<String> failures = new CollectionAccumulator<String>(); // of this batch's tasks
   private final SparkSession session = SparkSession.active();
   private final ObjectNode arguments;
   private final StructType schema;
@@ -31,6 +36,7 @@ final class RealTimeStream extends TopicStream.Limited implements SupportsRealTi
   private RealTimeReads reads; // null in micro-batch mode
   private long wantedTasks;
   private int tasks;
+  private int stalledBatches;
   private Offset initial;
   private boolean isInitialSaved;
   private Offset polledFrom;
@@ -47,7 +53,10 @@ final class RealTimeStream extends TopicStream.Limited implements SupportsRealTi
   @Override
   public void prepareForRealTimeMode() {
     JsonNode answer = new Call("real_time_source", arguments).answer();
-    reads = new RealTimeReads(new Child.Program(answer), schema);
+    if (!failures.isRegistered()) {
+      failures.register(session.sparkContext(), scala.Option.apply((String) null), true); // also counts failed tasks
+    }
+    reads = new RealTimeReads(new Child.Program(answer), schema, failures);
     wantedTasks = answer.get("tasks").asLong();
   }
 
@@ -125,6 +134,32 @@ final class RealTimeStream extends TopicStream.Limited implements SupportsRealTi
     return (JsonNode) (Object) offset.get("topics").path(arguments.at("/table/topic").asText());
   }
 
+  /**
+   * An attempt that starts after its batch is over succeeds without reading, so Spark's limit on attempts may never stop
+   * a row that always fails.
+   */
+  private void checkProgress(PartitionOffset[] reports) {
+    JsonNode before = topicIn(parse(polledFrom));
+    JsonNode available = topicIn(parse(polled));
+    String stalled = null;
+    for (PartitionOffset report : reports) {
+      RealTimeReads.Share share = (RealTimeReads.Share) report;
+      for (Iterator<String> keys = share.json.get("partitions").fieldNames(); share.isRetry && keys.hasNext(); ) {
+        String partition = String.valueOf(keys.next());
+        long at = offset(share.json.get("partitions"), partition);
+        if (at == offset(before, partition) && at < offset(available, partition)) {
+          stalled = "offset " + at + " of partition " + partition;
+        }
+      }
+    }
+    stalledBatches = stalled == null ? 0 : stalledBatches + 1;
+    if (stalledBatches >= MAX_STALLED_BATCHES) {
+      throw new IllegalStateException("a task of " + this + " has failed in " + stalledBatches + " batches without passing "
+          + stalled + (failures.isZero() ? "; see the logs of the executors" : ": " + failures.value().get(0)));
+    }
+    failures.reset();
+  }
+
   @Override
   public Offset mergeOffsets(PartitionOffset[] reports) {
     JsonNode[] reached = new JsonNode[tasks];
@@ -148,6 +183,7 @@ final class RealTimeStream extends TopicStream.Limited implements SupportsRealTi
         ((ObjectNode) topicIn(end)).setAll((ObjectNode) report.get("partitions"));
       }
     }
+    checkProgress(reports);
     // Spark compares offsets as text, so the spaces must be Python's. Names have no commas or quotes.
     return deserializeOffset(end.toString().replace(",", ", ").replace("\":", "\": "));
   }

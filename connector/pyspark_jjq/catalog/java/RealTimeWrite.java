@@ -29,7 +29,7 @@ final class RealTimeWrite implements StreamingWrite, StreamingDataWriterFactory 
   private RealTimeWrite(ObjectNode arguments, StructType schema, String topic) {
     ObjectNode request = arguments.deepCopy();
     request.put("aggregates", RunningQuery.aggregates()).putRawValue("schema", new RawValue(schema.json()));
-    request.put("resumes", RunningQuery.hasEarlierBatches());
+    request.put("resumes", RunningQuery.batch() > 0).put("batch", RunningQuery.batch()).put("query_id", RunningQuery.id());
     program = new Child.Program(new Call("real_time_sink", request).answer());
     this.schema = schema;
     this.topic = topic;

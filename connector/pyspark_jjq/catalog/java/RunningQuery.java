@@ -9,9 +9,10 @@ import org.apache.hadoop.fs.Path;
 import org.apache.spark.sql.catalyst.plans.logical.Aggregate;
 import org.apache.spark.sql.catalyst.plans.logical.LogicalPlan;
 import org.apache.spark.sql.classic.SparkSession;
+import org.apache.spark.sql.connector.read.streaming.Offset;
 import scala.jdk.javaapi.CollectionConverters;
 
-/** What Spark does not tell a sink about the streaming query of this thread. Its class has moved between versions. */
+/** What Spark does not tell a source or sink about the streaming query of this thread. Its class has moved between versions. */
 final class RunningQuery {
   private RunningQuery() {}
 
@@ -27,9 +28,24 @@ final class RunningQuery {
     return query != null && property(query, "trigger").getClass().getSimpleName().equals("RealTimeTrigger");
   }
 
-  static boolean hasEarlierBatches() {
+  static long batch() {
     String batch = SparkSession.active().sparkContext().getLocalProperty("streaming.sql.batchId");
-    return batch != null && Long.parseLong(batch) > 0;
+    return batch == null ? 0L : Long.parseLong(batch);
+  }
+
+  static String id() {
+    return property(current(), "id").toString();
+  }
+
+  /** The plan whose leaves have the query's streams. */
+  static LogicalPlan plan() {
+    return (LogicalPlan) property(current(), "logicalPlan");
+  }
+
+  /** Where a stream's next micro-batch starts, while Spark polls the sources. */
+  static Offset startOf(TopicStream stream) {
+    Object last = CollectionConverters.asJava((scala.collection.Map<?, ?>) property(current(), "availableOffsets")).get(stream);
+    return last == null ? stream.initialOffset() : stream.deserializeOffset(((Offset) last).json());
   }
 
   /** Whether later rows of the query replace earlier ones. */

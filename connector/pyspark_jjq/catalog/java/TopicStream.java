@@ -1,6 +1,7 @@
 package jjq.spark;
 
 import com.fasterxml.jackson.databind.JsonNode;
+import com.fasterxml.jackson.databind.node.ObjectNode;
 import java.io.IOException;
 import java.util.HashMap;
 import java.util.Iterator;
@@ -12,28 +13,32 @@ import org.apache.spark.sql.connector.read.PartitionReaderFactory;
 import org.apache.spark.sql.connector.read.streaming.AcceptsLatestSeenOffset;
 import org.apache.spark.sql.connector.read.streaming.MicroBatchStream;
 import org.apache.spark.sql.connector.read.streaming.Offset;
+import org.apache.spark.sql.connector.read.streaming.ReadAllAvailable;
 import org.apache.spark.sql.connector.read.streaming.ReadLimit;
 import org.apache.spark.sql.connector.read.streaming.ReportsSourceMetrics;
 import org.apache.spark.sql.connector.read.streaming.SupportsTriggerAvailableNow;
 import org.apache.spark.sql.types.StructType;
 
-/** A Python stream with a name, metrics and columnar reads. Offsets, and so checkpoints, are those of the Python stream. */
-class TopicStream implements MicroBatchStream, AcceptsLatestSeenOffset, ReportsSourceMetrics {
+/**
+ * A Python stream with a name, metrics, columnar reads and, on every Spark, limits. Offsets, and so checkpoints, are those
+ * of the Python stream.
+ */
+class TopicStream implements MicroBatchStream, AcceptsLatestSeenOffset, ReportsSourceMetrics, SupportsTriggerAvailableNow {
   private final String name;
   private final MicroBatchStream python;
   private final StructType columns; // null if Python sends rows
   private volatile Offset latest; // the ends of the partitions at the last poll
+  private final SupportsTriggerAvailableNow limits; // null before Spark 4.2
+  OrderedStreams group; // set at the first poll
 
   TopicStream(String name, MicroBatchStream python, StructType columns) {
     this.name = name;
     this.python = python;
     this.columns = columns;
+    limits = python instanceof SupportsTriggerAvailableNow ? (SupportsTriggerAvailableNow) python : null;
   }
 
   static MicroBatchStream of(String name, MicroBatchStream python, StructType columns) {
-    if (python instanceof SupportsTriggerAvailableNow) {
-      return new Limited(name, python, columns);
-    }
     return new TopicStream(name, python, columns);
   }
 
@@ -69,7 +74,7 @@ class TopicStream implements MicroBatchStream, AcceptsLatestSeenOffset, ReportsS
     return metrics;
   }
 
-  private static long offset(JsonNode topic, String partition) {
+  static long offset(JsonNode topic, String partition) {
     return topic.at("/" + partition + "/0").asLong();
   }
 
@@ -81,9 +86,56 @@ class TopicStream implements MicroBatchStream, AcceptsLatestSeenOffset, ReportsS
     }
   }
 
-  Offset keepAsLatest(Offset ends) {
-    latest = ends;
-    return ends;
+  @Override
+  public void prepareForTriggerAvailableNow() {
+    if (limits == null) {
+      ask(request("available_now"), null);
+    } else {
+      limits.prepareForTriggerAvailableNow();
+    }
+  }
+
+  /** Python applies its own limits, unless a trigger replaces this one with ReadAllAvailable. */
+  @Override
+  public ReadLimit getDefaultReadLimit() {
+    return limits == null ? ReadLimit.maxRows(Long.MAX_VALUE) : limits.getDefaultReadLimit();
+  }
+
+  @Override
+  public Offset reportLatestOffset() {
+    Offset ends = limits == null ? ask(request("latest"), null) : limits.reportLatestOffset();
+    latest = ends != null && parse(ends).has("topics") ? ends : null;
+    return latest;
+  }
+
+  @Override
+  public Offset latestOffset(Offset start, ReadLimit limit) {
+    return limit instanceof ReadAllAvailable ? ownEnd(start, limit) : OrderedStreams.of(this).end(this, start, limit);
+  }
+
+  /** The end of the next micro-batch, without regard to other streams. */
+  Offset ownEnd(Offset start, ReadLimit limit) {
+    if (limits != null) {
+      return limits.latestOffset(start, limit);
+    }
+    return ask(request("end").put("limited", !(limit instanceof ReadAllAvailable)), start);
+  }
+
+  Offset endBefore(Offset start, long eventTime) {
+    return ask(request("end_before").put("time", eventTime), start);
+  }
+
+  private static ObjectNode request(String kind) {
+    return Call.JSON.createObjectNode().put("request", kind);
+  }
+
+  /** See read/stream.py. Only commit takes any JSON to Python on every Spark. */
+  private Offset ask(ObjectNode request, Offset start) {
+    if (start != null) {
+      request.set("start", parse(start));
+    }
+    python.commit(deserializeOffset(request.toString()));
+    return limits == null ? python.latestOffset() : limits.latestOffset(start, ReadLimit.allAvailable());
   }
 
   @Override
@@ -95,24 +147,9 @@ class TopicStream implements MicroBatchStream, AcceptsLatestSeenOffset, ReportsS
 
   @Override public InputPartition[] planInputPartitions(Offset from, Offset to) { return python.planInputPartitions(from, to); }
   @Override public Offset initialOffset() { return python.initialOffset(); }
-  @Override public Offset latestOffset() { return keepAsLatest(python.latestOffset()); }
+  @Override public Offset latestOffset() { throw new UnsupportedOperationException("a poll needs its start"); }
   @Override public Offset deserializeOffset(String json) { return python.deserializeOffset(json); }
   @Override public void commit(Offset end) { python.commit(end); }
   @Override public void stop() { python.stop(); }
   @Override public String toString() { return "jjq[" + name + "]"; }
-
-  /** From Spark 4.2, a Python stream can limit its micro-batches. */
-  static class Limited extends TopicStream implements SupportsTriggerAvailableNow {
-    private final SupportsTriggerAvailableNow limits;
-
-    Limited(String name, MicroBatchStream python, StructType columns) {
-      super(name, python, columns);
-      limits = (SupportsTriggerAvailableNow) python;
-    }
-
-    @Override public void prepareForTriggerAvailableNow() { limits.prepareForTriggerAvailableNow(); }
-    @Override public ReadLimit getDefaultReadLimit() { return limits.getDefaultReadLimit(); }
-    @Override public Offset latestOffset(Offset start, ReadLimit limit) { return limits.latestOffset(start, limit); }
-    @Override public Offset reportLatestOffset() { return keepAsLatest(limits.reportLatestOffset()); }
-  }
 }

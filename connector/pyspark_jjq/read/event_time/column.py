@@ -11,28 +11,40 @@ import pyarrow as pa
 from jjq import InvalidArgument, Topic
 from jjq.integration import Column, filter_columns, has_bases, to_us
 from jjq.integration import compute as pc
+from pyspark_jjq.options.parse import SourceOptions
 
 RECORD_TIME = "_timestamp"
 NULL_TIME, LAST_TIME = -(2**63), 2**63 - 1  # nulls come before all times
 _DAY_US = 86_400 * 10**6
 _LAST_DAY = LAST_TIME // _DAY_US  # dates reach further than timestamps
+WITHOUT_LIMIT = "read the backlog in one micro-batch, without maxOffsetsPerTrigger and maxBytesPerTrigger"
 
 
-def has_ordered_changes(topic: Topic) -> bool:
-    """Return whether a later record of a key replaces an earlier one, so that the records must stay in order."""
-    return bool(topic.key) or has_bases(topic.row.config)
+def why_unordered(topic: Topic, name: str, options: SourceOptions) -> str | None:
+    """Return why the topic cannot be read in the order of this column, or None if it can.
+
+    Records with the same time keep their order. The order of `sequence_by` therefore keeps the winner of a tie, and
+    that of a key column keeps the order of each key.
+    """
+    column = find_column(topic, name)
+    if options.latest_by_key or (options.change_feed and topic.key):
+        return f"{'latestByKey' if options.latest_by_key else 'readChangeFeed'} needs its changes in their order"
+    if has_bases(topic.row.config):
+        return "the rows from before its history must be read together"
+    if topic.key and column.path[0] not in (*topic.key, topic.config.sequence_by):
+        return f"{name!r} is neither its sequence_by nor in its key, so an older row of a key could replace a newer one"
+    return None
 
 
-def check_topics(topics: Sequence[Topic], name: str) -> None:
+def check_topics(topics: Sequence[Topic], name: str, options: SourceOptions) -> None:
     """Raise InvalidArgument unless every topic can be read in the order of this column."""
     for topic in topics:
-        if has_ordered_changes(topic):
+        if reason := why_unordered(topic, name, options):
             raise InvalidArgument(
-                f"eventTimeOrder would reorder the changes of topic {topic.name!r}, so an older row of a key could "
-                "replace a newer one; remove the option",
+                f"eventTimeOrder cannot reorder topic {topic.name!r}, because {reason}. To lose no rows to a "
+                f"watermark, leave out eventTimeOrder and {WITHOUT_LIMIT}",
                 option="eventTimeOrder",
             )
-        find_column(topic, name)
 
 
 def find_column(topic: Topic, name: str) -> Column:

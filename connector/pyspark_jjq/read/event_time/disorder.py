@@ -13,8 +13,9 @@ import pyarrow as pa
 
 from jjq import JjqError, Slice, Topic
 from jjq.integration import counted
+from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.read.event_time.blocks import Block, TopicTimes
-from pyspark_jjq.read.event_time.column import NULL_TIME, RECORD_TIME, has_ordered_changes
+from pyspark_jjq.read.event_time.column import NULL_TIME, RECORD_TIME, WITHOUT_LIMIT, why_unordered
 from pyspark_jjq.read.offsets import Offsets
 
 log = logging.getLogger("jjq.spark")
@@ -31,7 +32,9 @@ _PAUSE_S = 60  # between two surveys, for a stream that is always a little behin
 class Disorder:
     """Compares the minimum and maximum times of a sample of the backlog, so it can miss a few old records."""
 
-    def __init__(self) -> None:
+    def __init__(self, options: SourceOptions) -> None:
+        self._options = options
+        self._refused: set[str] = set()  # the columns that eventTimeOrder does not accept
         self._blocks: dict[str, list[Block]] = {}  # by column
         self._next_survey = 0.0
 
@@ -54,24 +57,24 @@ class Disorder:
             if not unread:
                 del self._blocks[column]
             elif read and (gap := max(read) - min(unread)) > _HOUR_US:
-                log.warning(
+                advice = "to read the backlog in order of time, set the option eventTimeOrder to %r"
+                if column in self._refused:
+                    advice = f"if it has a watermark on %r, use a new checkpoint and target, and {WITHOUT_LIMIT}"
+                message = (
                     "this stream's limit leaves unread records whose %r is at least %s before that of records it has "
-                    "read, so a watermark on that time may drop them as late; to read the backlog in order of time, "
-                    "set the option eventTimeOrder to %r",
-                    column,
-                    counted(gap // _HOUR_US, "hour"),
-                    column,
+                    f"read, so a watermark on that time may drop them as late; {advice}"
                 )
+                log.warning(message, column, counted(gap // _HOUR_US, "hour"), column)
                 self._blocks, self._next_survey = {}, math.inf
                 return
 
     def _survey(self, backlog: Planned) -> None:
         topics = list(backlog)
-        if any(has_ordered_changes(topic) for topic, _ in topics):  # the option would be refused
-            return
         step = 1 + sum(len(own) for _, partitions in topics for own in partitions) // _FILES
         shared = set.intersection(*(_time_columns(topic) for topic, _ in topics)) if topics else set()
         for column in shared:
+            if any(why_unordered(topic, column, self._options) for topic, _ in topics):
+                self._refused.add(column)
             times = {topic.id: TopicTimes(topic, column) for topic, _ in topics}
             found = [
                 block
@@ -96,4 +99,5 @@ def _sample(blocks: Sequence[Block]) -> Sequence[Block]:
 
 def _time_columns(topic: Topic) -> set[str]:
     own = [each.name for each in topic.schema or () if pa.types.is_timestamp(each.type)]
-    return {RECORD_TIME, *(own if len(own) == 1 else ())}
+    others = [name for name in own if name != topic.config.sequence_by]
+    return {RECORD_TIME, *own} - set(others if len(others) > 1 else ())

@@ -46,11 +46,11 @@ class Replay:
         own = self._backlog
         return (own.column, own.until) == (backlog.column, backlog.until) and own.time <= backlog.time
 
-    def advance(self, backlog: Backlog) -> Offsets:
-        """Return the offsets after the range that starts at the backlog's time."""
+    def advance(self, backlog: Backlog, before: int | None = None) -> Offsets:
+        """Return the offsets after the range that starts at the backlog's time. `before` sets its end."""
         self._backlog = backlog
         self._blocks = [block for block in self._blocks if block.high >= backlog.time]
-        time = self._range_end(backlog.time)
+        time = self._range_end(backlog.time) if before is None else before
         if time is None or not (unread := self.spans(time, LAST_TIME)):
             return Offsets(backlog.until)
         starts = {}

@@ -1,0 +1,31 @@
+"""The read-only table `NAME$feed`, which is NAME with the option readChangeFeed.
+
+Before 4.3, Spark loads a table without its options, so only a name can change the columns. No topic's name has a `$`.
+"""
+
+from __future__ import annotations
+
+import json
+
+from jjq import InvalidArgument
+
+_SUFFIX = "$feed"
+_WRITES = ("write", "begin", "truncate", "delete", "real_time_sink")
+
+
+def with_feed_option(text: str) -> str:
+    """Translate a request about a feed's table. Raises InvalidArgument unless it only reads."""
+    request = json.loads(text)
+    if request.get("name", "").lower().endswith(_SUFFIX):
+        name = request["name"] = request["name"][: -len(_SUFFIX)]
+        is_read = request["operation"] == "load" and not request.get("privileges")
+        if "timestamp" in request:
+            raise InvalidArgument("a change feed cannot be read with TIMESTAMP AS OF; filter it by _timestamp")
+    elif request.get("table", {}).get("feed"):
+        name, is_read = request["table"]["topic"], request["operation"] not in _WRITES
+    else:
+        return text
+    if not is_read:
+        raise InvalidArgument(f"the change feed of {name!r} can only be read; name the table without {_SUFFIX}")
+    options = {option.lower(): value for option, value in request.get("options", {}).items()}
+    return json.dumps(request | {"options": options | {"readchangefeed": "true"}})

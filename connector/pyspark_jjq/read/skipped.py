@@ -1,0 +1,32 @@
+"""Tells a new query how much its default start skips. Kafka's source starts at the end, but Delta Lake's does not."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+
+from jjq import JjqError
+from jjq.integration import counted
+from pyspark_jjq.options.parse import SourceOptions
+from pyspark_jjq.read.offsets import Offsets
+from pyspark_jjq.stores import open_store, snapshot
+
+log = logging.getLogger("jjq.spark")
+
+
+def warn_of_skipped_records(options: SourceOptions, start: Offsets) -> None:
+    skipped = 0
+    with contextlib.suppress(JjqError):  # the read reports it
+        for name, view in snapshot(options.path, options.selection).items():
+            begin = start.topics[name].partitions if name in start.topics else {}
+            skipped += sum(max(0, begin[p].offset - now.start) for p, now in view.offsets.items() if p in begin)
+            if any(now.start for now in view.offsets.values()):
+                snapshots = open_store(options.path).topic_by_id(view.id).table_snapshots()
+                skipped += sum(base.rows for base in snapshots if base.is_base and base.partition in begin)
+    if skipped:
+        log.warning(
+            "this new stream of %s reads only new records, and skips %s; to read all records, set startingOffsets to "
+            "earliest and use a new checkpoint and target. Setting it to latest turns off this warning",
+            options.selection,
+            counted(skipped, "existing record"),
+        )

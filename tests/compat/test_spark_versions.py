@@ -23,11 +23,18 @@ def test_catalog(version: str) -> None:
         "tests/spark/test_catalog_changes.py",
         "tests/spark/test_catalog_columnar.py",
         "tests/spark/test_catalog_pruning.py",
+        "tests/spark/test_catalog_streams.py",
         "tests/spark/test_catalog_writes.py",
     ]
     output = python("-m", "pytest", *options, *files, path=(pyspark(version),))
     assert f"Spark {version}" in output
     assert " passed" in output
+
+
+@pytest.mark.parametrize("version", ["4.0.0", "4.1.0", "4.2.0"])
+def test_shipped_environment(version: str) -> None:
+    options = ["-q", "--all", "--tb=short", "-Wignore", "--noconftest"]
+    assert "2 passed" in python("-m", "pytest", *options, "tests/spark/test_archives.py", path=(pyspark(version),))
 
 
 def test_real_time_mode_on_its_oldest_spark() -> None:

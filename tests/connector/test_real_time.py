@@ -20,6 +20,8 @@ from tests.support import losses
 from tests.support.costs import counting
 from tests.support.readers import advance, drain, json_round_trip, location_option, stream
 from tests.support.tables import eager_snapshots, pass_history  # noqa: F401
+from tests.support.writers import micro_batch
+from tests.support.writers import sink as micro_batch_sink
 
 
 def request(store, options):
@@ -226,12 +228,12 @@ def test_sink_deletes_keys_and_adds_columns(store):
     assert store.topic("t").table().sort_by("id").to_pydict() == {"id": [1, 2], "n": [6, None]}
 
 
-def test_sink_keeps_headers_times_and_the_partition_of_its_task(store):
+def test_sink_keeps_headers_and_times_and_starts_in_the_partition_of_its_task(store):
     topic, at = store.create_topic("t", partitions=3, timestamps="producer"), datetime(2020, 1, 1, tzinfo=UTC)
     headers = [{"key": "h", "value": b"1"}]
     write(store, {"key": [None, "k"], "value": ["a", "b"], "headers": [headers] * 2, "timestamp": [at] * 2}, task=5)()
     rows = topic.read(metadata=["_partition", "_headers", "_timestamp"]).read_all().sort_by("value").to_pylist()
-    assert rows[:2] == [{"value": b"a", "_partition": 2, "_headers": headers, "_timestamp": at}] * 2
+    assert rows[:2] == [{"value": b"a", "_partition": p, "_headers": headers, "_timestamp": at} for p in (0, 2)]
 
 
 def test_sink_follows_a_replaced_table_but_creates_none(store):
@@ -289,3 +291,27 @@ def test_resumed_sink_warns_of_a_table_without_earlier_rows(store, caplog, resum
     schema = from_arrow_schema(pa.schema({"id": pa.int64()})).jsonValue()
     real_time.sink(request(store, {}) | {"schema": schema, "aggregates": False, "resumes": resumes})
     assert [each.args for each in caplog.records if each.name == "jjq.spark"] == [("t",)] * warnings
+
+
+def test_rows_without_keys_spread_over_the_partitions_across_batches(store):
+    topic = store.create_topic("t", schema={"id": int}, partitions=3)
+    sink = loaded(sink_for(store, batch := pa.record_batch({"id": [1]})))
+    for _ in range(6):
+        sink.begin(0)
+        sink.write(message(batch))
+    assert [each.end for each in topic.offsets()] == [2, 2, 2]
+
+
+@pytest.mark.parametrize(("query", "batch", "written"), [("query", 3, [1, 2]), ("query", 4, [1]), ("other", 3, [1])])
+def test_sink_frees_only_the_number_of_its_own_unfinished_micro_batch(store, query, batch, written):
+    topic = store.create_topic("t", schema={"id": int})
+    micro_batch(micro_batch_sink(store), [pa.record_batch({"id": [1]})], 3)
+    run = {
+        "schema": from_arrow_schema(topic.schema).jsonValue(),
+        "aggregates": False,
+        "query_id": query,
+        "batch": batch,
+    }
+    real_time.sink(request(store, {}) | run)
+    micro_batch(micro_batch_sink(store), [pa.record_batch({"id": [2]})], 3)
+    assert topic.read().read_all()["id"].to_pylist() == written

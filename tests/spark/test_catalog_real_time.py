@@ -199,3 +199,30 @@ def test_no_row_is_lost_when_a_child_an_executor_and_the_driver_are_killed(store
     send()
     with running("local[1]") as driver:  # no batch has ended, and "latest" has moved
         await_all()
+
+
+@pytest.mark.exhaustive
+def test_micro_batches_resume_after_real_time_mode_discarded_an_unfinished_one(session, store, checkpoint):
+    topic = store.create_topic("t", schema={"id": int})
+    rows = session.readStream.table("jjq.t")
+    catching_up = writer_of(rows, checkpoint).outputMode("append").trigger(availableNow=True)
+    for n in (0, 1):
+        push(topic, [n])
+        catching_up.toTable("jjq.out").awaitTermination()
+    for file in checkpoint.glob("commits/*1*"):
+        file.unlink()
+    query = writer_of(rows, checkpoint, "1 hour").toTable("jjq.out")
+    await_rows(query, store, 3)
+    query.stop()
+    wait_until(lambda: not descendants(os.getpid(), CHILD))
+    push(topic, [2])
+    catching_up.toTable("jjq.out").awaitTermination()
+    assert ids(store) == [0, 1, 1, 1, 2]
+
+
+@pytest.mark.exhaustive
+def test_settings_of_the_mode_allow_stateful_micro_batches(session, store, checkpoint):
+    push(store.create_topic("t", schema={"id": int}), [1, 1, 2])
+    writer = writer_of(session.readStream.table("jjq.t").distinct(), checkpoint).outputMode("append")
+    writer.trigger(availableNow=True).toTable("jjq.out").awaitTermination()
+    assert ids(store) == [1, 2]

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import base64
+import contextlib
 import pickle
 from collections.abc import Iterable, Mapping
 from typing import Any
 
 from pyspark.sql.types import StructType
 
-from jjq import InvalidArgument
+from jjq import Forbidden, InvalidArgument, Store
 from pyspark_jjq.catalog.names import Request
 from pyspark_jjq.catalog.options import Connection
 from pyspark_jjq.catalog.table import Table
@@ -59,7 +60,17 @@ def sink(request: Request) -> dict[str, Any]:
     target.warn()
     if request.get("resumes"):
         warn_if_new(open_store(options.path).topic(request["table"]["topic"]))
+    if "query_id" in request:
+        _forget_unfinished(open_store(options.path), request["query_id"], request["batch"])
     return {"role": _pickled(Sink(options, schema))}
+
+
+def _forget_unfinished(store: Store, query_id: str, batch: int) -> None:
+    """Real-time mode discards the offsets of an unfinished micro-batch, so a later one with its number is no repeat."""
+    with contextlib.suppress(Forbidden):  # that micro-batch's WriterConflict then advises the same reset
+        for writer in store.writers():
+            if (writer.query_id, writer.last_batch) == (query_id, batch):
+                store.reset_writer(writer.id)
 
 
 def _refuse(given: Mapping[str, str], names: Iterable[str], reason: str) -> None:

@@ -19,11 +19,12 @@ class Sink:
     def __init__(self, options: SinkOptions, schema: StructType) -> None:
         self._options, self._schema = options, schema
         self._driver_path = DriverPath.of(options.path)
+        self._task = -1  # chooses the partition of rows without a key, and advances with each append
 
     def begin(self, index: int) -> None:
         if self._driver_path is not None:
             self._driver_path.check_visible(self._options.path)
-        self._task = index
+        self._task = max(self._task, index)
         with_retries(self._find_target)
 
     def _find_target(self) -> None:
@@ -35,6 +36,7 @@ class Sink:
         """Return once the store has acknowledged the batch in an Arrow IPC stream."""
         batch = pa.ipc.open_stream(stream).read_next_batch()
         with_retries(lambda: self._append(batch))
+        self._task += 1
         if self._target.has_null_rows(batch):
             warn_of_null_rows(self._options.path, self._options.topic)
 

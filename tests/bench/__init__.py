@@ -43,6 +43,7 @@ MODULES = (
     "segments",
     "ageing",
     "consume",
+    "replays",
     "channels",
     "memory",
     "flight",

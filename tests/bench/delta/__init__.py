@@ -35,6 +35,7 @@ MEASURED = {
     "delta-tpch": "queries derived from TPC-H",
     "delta-tpch-10": "queries derived from TPC-H, at scale 10",
     "delta-tpch-shared": "queries derived from TPC-H, on a shared store",
+    "delta-history": "queries of a year's events in a bucket",
     "delta-columnar-stream": "a stream with and without columnar reads",
     "delta-queries": "SQL queries of a topic",
     "delta-keyed": "SQL queries and upserts of a keyed topic",
@@ -45,10 +46,15 @@ MEASURED = {
 }
 
 
-def delta_environment(cache: Path, with_kafka: bool = False, heap: str | None = None) -> dict[str, str]:
+def delta_environment(
+    cache: Path, with_kafka: bool = False, heap: str | None = None, with_s3: bool = False
+) -> dict[str, str]:
     # Delta Lake's other dependencies would shadow the newer versions that Spark has.
     own = [jar for jar in sorted(jars(cache, *DELTA, IN_SPARK).iterdir()) if jar.name.startswith(("delta", "unity"))]
     own += sorted(jars(cache, *CONNECTOR, SPARK, IN_SPARK).iterdir()) if with_kafka else []
+    if with_s3:
+        (hadoop,) = (spark(cache, SPARK) / "pyspark" / "jars").glob("hadoop-client-api-*.jar")
+        own += sorted(jars(cache, "org.apache.hadoop", "hadoop-aws", hadoop.stem.rpartition("-")[2]).iterdir())
     arguments = ["--driver-class-path", os.pathsep.join(map(str, own))]
     arguments += ["--driver-memory", heap] if heap else []
     arguments += [word for name, value in SETTINGS.items() for word in ("--conf", f"{name}={value}")]
@@ -61,7 +67,9 @@ def delta_environment(cache: Path, with_kafka: bool = False, heap: str | None = 
 def _apart(name: str, run: Run) -> list[Row]:
     module = "tests.bench.delta.pipes" if name == "delta-pipe" else "tests.bench.delta"
     try:
-        environment = delta_environment(run.cache, with_kafka=name == "delta-pipe", heap=HEAPS.get(name))
+        environment = delta_environment(
+            run.cache, with_kafka=name == "delta-pipe", heap=HEAPS.get(name), with_s3=name == "delta-history"
+        )
     except Missing as why:
         return [Row(MEASURED[name], PEER, "s", skipped=str(why))]
     with run.place() as place:

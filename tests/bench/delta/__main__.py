@@ -5,13 +5,14 @@ import sys
 from pathlib import Path
 
 from pyspark_jjq import register_catalog
-from tests.bench.delta import tpch, workloads
+from tests.bench.delta import history, tpch, workloads
 from tests.bench.spark_session import place, session
 
 MEASUREMENTS = {
     "delta-tpch": tpch.in_directory,
     "delta-tpch-10": tpch.at_scale_10,
     "delta-tpch-shared": tpch.in_shared_store,
+    "delta-history": history.compare,
     "delta-columnar-stream": workloads.columnar_stream,
     "delta-queries": workloads.queries,
     "delta-keyed": workloads.keyed,

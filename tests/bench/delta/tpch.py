@@ -108,7 +108,7 @@ def in_directory(run: Run, here: Place) -> list[Row]:
 
 
 def at_scale_10(run: Run, here: Place) -> list[Row]:
-    return compare(run, here, {"uncompressed": (here.store, None, 1.0)}, scale=10)
+    return compare(run, here, {"zstd": (here.store, "zstd", 1.0)}, scale=10)
 
 
 def in_shared_store(run: Run, here: Place) -> list[Row]:

@@ -58,6 +58,9 @@ _SOURCES: dict[str, tuple[Callable[[str, Path], None], str, str, str]] = {
     "promtool": (_from_debian, "prometheus", "usr/bin", "apt-get install prometheus"),
     "docker-compose": (_from_conda, "docker-compose", "bin", "micromamba install -c conda-forge docker-compose"),
     "python3.15": (_from_conda, "python=3.15", "bin", "micromamba install -c conda-forge python=3.15"),
+    "mysqld": (_from_conda, "mysql=9", "bin", "micromamba install -c conda-forge mysql=9"),
+    "node": (_from_conda, "nodejs=24", "bin", "micromamba install -c conda-forge nodejs=24"),
+    "@platformatic/kafka": (_from_npm, "@platformatic/kafka@2.15.0", "node_modules", "apt-get install npm"),
     "azurite-blob": (_from_npm, "azurite", "node_modules/.bin", "npm install --global azurite"),
 }
 
@@ -70,8 +73,13 @@ def find(program: str) -> Path:
         # Debian's redis-server is a link to redis-check-rdb.
         target = Path(found).resolve()
         return target if target.name == program else Path(found)
+    return cached(program)
+
+
+def cached(program: str) -> Path:
+    """Return the cache's copy of a program or library, for when one on PATH may be too old or of another make."""
     install, package, directory, advice = _SOURCES[program]
-    prefix = cache_directory() / package.replace("=", "-")
+    prefix = cache_directory() / re.sub("[=@/]", "-", package).lstrip("-")
     try:
         prefix.parent.mkdir(parents=True, exist_ok=True)
         with prefix.with_suffix(".lock").open("w") as lock:
@@ -83,5 +91,5 @@ def find(program: str) -> Path:
                 (prefix / ".installed").touch()
     except (OSError, subprocess.CalledProcessError) as error:
         reason = (getattr(error, "stderr", "") or str(error)).strip()[-300:]
-        raise MissingProgram(f"{program} is not on PATH and installing it failed ({reason}); run: {advice}") from error
+        raise MissingProgram(f"{program} is missing and installing it failed ({reason}); run: {advice}") from error
     return prefix / directory / program

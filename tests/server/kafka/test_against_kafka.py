@@ -4,11 +4,12 @@ import contextlib
 import json
 import shutil
 import sys
+from fnmatch import fnmatch
 from pathlib import Path
 
 import pytest
 from confluent_kafka import KafkaException, TopicPartition
-from confluent_kafka.admin import ConfigResource, NewPartitions, NewTopic
+from confluent_kafka.admin import AclOperation, ConfigResource, NewPartitions, NewTopic
 
 import jjq
 from jjq.server.kafka.codes import Code
@@ -17,11 +18,12 @@ from tests.bench import kafka as bench
 from tests.bench.kafka.artifacts import SERVER, Missing, fetch
 from tests.bench.kafka.broker import broker as kafka_broker
 from tests.bench.run import CACHE
+from tests.server.kafka.responses import HARMLESS, Responses
 from tests.server.kafka.test_groups import Member
-from tests.support.kafka import WAIT_S, Clients, batch, consume, deliver, records_in, until
+from tests.support.kafka import BY_NAME, WAIT_S, Clients, batch, consume, deliver, records_in, until
 from tests.support.kafka_admin import EVERY_SETTING, Admin
 from tests.support.kafka_tools import QUICK_START, TOOLS, create_topic, downloaded, java_command, output_of
-from tests.support.programs import MissingProgram
+from tests.support.programs import MissingProgram, cached
 from tests.support.service_fixtures import required
 from tests.support.tables import pass_history
 
@@ -102,6 +104,35 @@ def test_franz_go(on_both, tmp_path):
     assert read == sent
     assert [each["timestamp"] - START_MS for each in read] == list(range(1000))
     assert sum(offsets) == 1000
+
+
+def test_node_consumer_of_two_topics_reads_each_record_once(on_both, request):
+    command = [required(cached, "node"), HERE / "node_client.cjs", required(cached, "@platformatic/kafka")]
+    names = [request.node.name, "second-of-node"]
+
+    def scenario(clients, topic):
+        create_topic(clients.address, names[1], 3)
+        read = json.loads(output_of([*command, clients.address, 9, *names], timeout=3 * WAIT_S))
+        return sorted(read), [committed(clients, topic, name) for name in names]
+
+    assert on_both(scenario) == (sorted([name, f"{name} {n}"] for name in names for n in range(9)), [[3, 3, 3]] * 2)
+
+
+def test_fields_of_the_newest_responses_equal_kafkas(broker, kafka_address):
+    def fields(address):
+        clients = Clients(address, broker.opened)
+        create_topic(address, "fields", 1, **FOREVER)
+        wire = clients.wire()
+        until(lambda: not wire.fetch("fields", 0).error_code)
+        return Responses(clients, "fields").fields
+
+    ours, kafkas = fields(broker.address), fields(kafka_address)
+    assert BY_NAME.keys() - {path.partition("(")[0] for path in ours} == {"SaslHandshake", "SaslAuthenticate"}
+    different = {path: (value, kafkas[path]) for path, value in ours.items() if kafkas.get(path, value) != value}
+    for case in ("", "no group"):  # jjq's groups have no settings to describe or alter
+        own, others = different.pop(f"DescribeGroups({case}).groups.authorized_operations")
+        assert own == others - {AclOperation.DESCRIBE_CONFIGS.value, AclOperation.ALTER_CONFIGS.value}
+    assert {path: pair for path, pair in different.items() if not any(fnmatch(path, each) for each in HARMLESS)} == {}
 
 
 def spark_environment():

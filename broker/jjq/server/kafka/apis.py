@@ -1,6 +1,6 @@
 """The requests that the broker answers, with their versions and fields. `fields.parse` describes the notation.
 
-These versions identify topics by name. Some clients send a version without asking for the supported ones, so a few
+Only Metadata identifies topics by ID. Some clients send a version without asking for the supported ones, so a few
 are older than any in Kafka 4.
 """
 
@@ -34,18 +34,17 @@ def _api(name: str, key: int, versions: tuple[int, int], request: str, response:
 API_VERSIONS = _api("ApiVersions", 18, (0, 3), flexible=3,
     request="client_software_name@3:string client_software_version@3:string",
     response="error_code:int16 api_keys:[api_key:int16 min_version:int16 max_version:int16] throttle_time_ms@1:int32")
-# Clients ignore the leader epochs before version 9. Version 10 adds topic IDs, which are left at zero: librdkafka
-# parses a response into four times its size, and without them a list of short names does not fit.
-_api("Metadata", 3, (0, 10), flexible=9,
+# Clients ignore the leader epochs before version 9.
+_api("Metadata", 3, (0, 12), flexible=9,
     request="""topics?1:[topic_id@10:uuid name?10:string] allow_auto_topic_creation@4:bool=true
-        include_cluster_authorized_operations@8:bool include_topic_authorized_operations@8:bool""",
+        include_cluster_authorized_operations@8-10:bool include_topic_authorized_operations@8:bool""",
     response="""throttle_time_ms@3:int32 brokers:[node_id:int32 host:string port:int32 rack@1?:string=null]
         cluster_id@2?:string=null controller_id@1:int32=-1
-        topics:[error_code:int16 name:string topic_id@10:uuid is_internal@1:bool
+        topics:[error_code:int16 name?12:string topic_id@10:uuid is_internal@1:bool
             partitions:[error_code:int16 partition_index:int32 leader_id:int32 leader_epoch@7:int32=-1
                 replica_nodes:[]int32 isr_nodes:[]int32 offline_replicas@5:[]int32]
             authorized_operations@8:int32=-0x80000000]
-        authorized_operations@8:int32=-0x80000000""")
+        authorized_operations@8-10:int32=-0x80000000""")
 _api("SaslHandshake", 17, (0, 1),
     request="mechanism:string",
     response="error_code:int16 mechanisms:[]string")

@@ -6,7 +6,7 @@ the members of earlier ones.
 
 from __future__ import annotations
 
-from jjq.server.kafka import commits
+from jjq.server.kafka import commits, permissions
 from jjq.server.kafka.codes import Code, KafkaError, ProtocolError
 from jjq.server.kafka.commits import USE
 from jjq.server.kafka.group import EMPTY, STABLE, Application, Group
@@ -172,6 +172,8 @@ class Coordinator:
                 group = await self._admit(client, name)
                 stored = None if group.members else await self._call(self._catalog.protocol_type, name)
                 replies.append({"group_id": name} | _description(group, stored))
+                if request.body.include_authorized_operations:
+                    replies[-1]["authorized_operations"] = permissions.ON_GROUP
             except KafkaError as error:
                 replies.append({"group_id": name, "error_code": error.code})
         return {"groups": replies}

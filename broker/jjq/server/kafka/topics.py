@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import hashlib
 from collections.abc import Iterator
 from typing import Any
 
@@ -10,7 +11,7 @@ from jjq.config import MAX_PARTITIONS, TopicConfig
 from jjq.errors import JjqError, TopicExists, TopicNotFound
 from jjq.model import check_name
 from jjq.server.auth.guard import ANY, NEEDS
-from jjq.server.kafka import configs, replicas
+from jjq.server.kafka import configs, permissions, replicas
 from jjq.server.kafka.codes import Code, KafkaError, ProtocolError
 from jjq.server.kafka.epochs import epoch_of
 from jjq.server.kafka.messages import Reply, Request
@@ -19,24 +20,43 @@ from jjq.server.operations.internals import internals
 
 _TOPIC, _BROKER = 2, 4  # resource types
 _FROM_TOPIC, _FROM_DEFAULT = 1, 5  # sources of a configuration value
+_BY_ID_FROM = 12  # a version of Metadata
+
+
+def kafka_id(topic_id: str, created_at: int) -> bytes:
+    """Clients assume that an ID keeps its name and never returns, so a renamed or reverted topic gets a new one."""
+    digest = hashlib.blake2b(f"{topic_id} {created_at}".encode(), digest_size=16).digest()
+    return bytes([digest[0] & 0x7F]) + digest[1:]  # tools would take base64 with a leading dash for a flag
 
 
 def metadata(client: Client, request: Request) -> Reply:
-    store, nodes, asked = client.state.store, client.state.nodes(), request.body.topics
+    store, nodes, asked, caller = client.state.store, client.state.nodes(), request.body.topics, client.caller
     everything = asked is None or (not asked and request.version == 0)
-    names = None if everything else list(dict.fromkeys(each.name for each in asked))
-    if names and None in names:
-        raise ProtocolError("a metadata request must name its topics")
-    found = {} if names == [] else internals(store).lineages(names)
-    if names is None:
-        caller = client.caller
+    wanted = dict.fromkeys(
+        each.topic_id if request.version >= _BY_ID_FROM and any(each.topic_id) else each.name for each in asked or ()
+    )
+    if None in wanted:
+        raise ProtocolError("a metadata request must identify its topics")
+    names, ids = [each for each in wanted if type(each) is str], [each for each in wanted if type(each) is bytes]
+    found = internals(store).lineages(None if everything or ids else names) if everything or wanted else {}
+    if everything:
         names = [name for name in found if caller.can(ANY, name)]
-    topics, factors = [], replicas.factors(client.state, [each[0] for each in found.values()])
+    topics: list[Reply] = []
+    by_id = {kafka_id(*each[:2]): name for name, each in found.items()} if ids else {}
+    for each in ids:
+        if each not in by_id or not caller.can(ANY, by_id[each]):
+            code = Code.TOPIC_AUTHORIZATION_FAILED if each in by_id else Code.UNKNOWN_TOPIC_ID
+            topics.append({"name": None, "topic_id": each, "error_code": code})
+        elif by_id[each] not in wanted:
+            names.append(by_id[each])
+    factors = replicas.factors(client.state, [found[name][0] for name in names if name in found])
     for name in names:
         reply: Reply = {"name": name, "partitions": []}
         try:
             with client.translated():
-                client.caller.authorize("topic.describe", check_name(name, "topic"))
+                caller.authorize("topic.describe", check_name(name, "topic"))
+                if request.body.include_topic_authorized_operations:
+                    reply["authorized_operations"] = permissions.on_topic(caller, name)
                 if name not in found and request.body.allow_auto_topic_creation:
                     _create_on_first_use(client, name)
                     found |= internals(store).lineages([name])
@@ -44,18 +64,22 @@ def metadata(client: Client, request: Request) -> Reply:
                 raise KafkaError(Code.UNKNOWN_TOPIC_OR_PARTITION)
             topic_id, created_at, lineages = found[name]
             client.state.note_topic(name, topic_id, created_at)
+            reply["topic_id"] = kafka_id(topic_id, created_at)
             reply["partitions"] = [
                 _partition(nodes, topic_id, created_at, factors.get(topic_id, 1), *each) for each in enumerate(lineages)
             ]
         except KafkaError as error:
             reply["error_code"] = error.code
         topics.append(reply)
-    return {
+    reply = {
         "brokers": [{"node_id": each.id, "host": each.host, "port": each.port} for each in nodes.by_id.values()],
         "cluster_id": store.id,
         "controller_id": nodes.controller.id,
         "topics": topics,
     }
+    if request.body.include_cluster_authorized_operations:
+        reply["authorized_operations"] = permissions.on_cluster(caller)
+    return reply
 
 
 def _partition(nodes: Nodes, topic_id: str, created_at: int, factor: int, partition: int, lineage: int) -> Reply:
@@ -168,16 +192,18 @@ def describe_configs(client: Client, request: Request) -> Reply:
         replies.append({"resource_type": each.resource_type, "resource_name": each.resource_name})
         with outcome(client, replies[-1], Code.INVALID_REQUEST):
             replies[-1]["configs"] = [
-                {
-                    "name": name,
-                    "value": value,
-                    "config_source": _FROM_DEFAULT if default else _FROM_TOPIC,
-                    "is_default": default,
-                }
+                _setting(name, value, default, request) | {"read_only": each.resource_type == _BROKER}
                 for name, value, default in _configs_of(client, each)
                 if not each.configuration_keys or name in each.configuration_keys
             ]
     return {"results": replies}
+
+
+def _setting(name: str, value: str, default: bool, request: Request) -> Reply:
+    """No setting inherits from another, so each is its only synonym."""
+    own, source = {"name": name, "value": value}, _FROM_DEFAULT if default else _FROM_TOPIC
+    synonyms = [{**own, "source": source}] if request.body.include_synonyms else []
+    return {**own, "config_source": source, "is_default": default, "synonyms": synonyms}
 
 
 def _configs_of(client: Client, resource: Any) -> list[tuple[str, str, bool]]:

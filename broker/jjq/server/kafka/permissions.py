@@ -1,0 +1,21 @@
+"""A token's permissions as Kafka's authorised operations, from which consoles decide what to offer."""
+
+from __future__ import annotations
+
+from jjq.server.auth.guard import Caller
+
+_READ, _WRITE, _CREATE, _DELETE, _ALTER, _DESCRIBE = (1 << code for code in range(3, 9))
+_DESCRIBE_CONFIGS, _ALTER_CONFIGS, _IDEMPOTENT_WRITE = (1 << code for code in range(10, 13))
+_ON_TOPIC = {"read": _READ, "write": _WRITE, "admin": _CREATE | _DELETE | _ALTER | _ALTER_CONFIGS}
+
+ON_GROUP = _READ | _DELETE | _DESCRIBE  # one permission covers all three
+
+
+def on_topic(caller: Caller, name: str) -> int:
+    """For a caller that may see the topic."""
+    return _DESCRIBE | _DESCRIBE_CONFIGS | sum(bits for action, bits in _ON_TOPIC.items() if caller.can(action, name))
+
+
+def on_cluster(caller: Caller) -> int:
+    granted = _CREATE * caller.can("admin", None) | _IDEMPOTENT_WRITE * caller.can_somewhere("write")
+    return _DESCRIBE | _DESCRIBE_CONFIGS | granted

@@ -57,7 +57,7 @@ def parser() -> jobs.Parser:
     parser.add_argument(
         "--allow-new-columns",
         action="store_true",
-        help="continue if a column was renamed, replaced or added with a default; it is null in earlier rows",
+        help="continue if a column was renamed, replaced, rounded or added with a default; earlier rows need a snapshot",
     )
     parser.add_argument(
         "--skip-invalid",

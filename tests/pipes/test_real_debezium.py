@@ -117,4 +117,14 @@ def test_tables_equal_the_source_table(tmp_path):
         shop.sql("TRUNCATE orders")
         shop.change(10)
         compare(name for name in pipes if "flat" not in name)  # the transformation drops truncates
+
+        limits = [{"id": n, "day": text, "us": text, "ms": text} for n, text in enumerate(["infinity", "-infinity"])]
+        shop.sql("CREATE TABLE limits (id int PRIMARY KEY, day date, us timestamp, ms timestamp(3))")
+        for row in limits:
+            shop.sql("INSERT INTO limits VALUES (%s, %s, %s, %s)", list(row.values()))
+        wait_for(lambda: end_of(store, "envelope.public.limits") == 2)
+        texts = dict.fromkeys(["day", "us", "ms"], str)
+        store.create_pipe("envelope.public.limits", "limits", format="debezium", schema=texts)
+        wait_for(end_of, store, "limits")
+        assert store.topic("limits").table().select(list(limits[0])).sort_by("id").to_pylist() == limits
     assert_intact(path)

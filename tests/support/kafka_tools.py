@@ -18,6 +18,7 @@ CONNECT = ("org.apache.kafka", "connect-runtime", SERVER[2])
 MIRROR_MAKER = ("org.apache.kafka", "connect-mirror", SERVER[2])
 STREAMS_EXAMPLES = ("org.apache.kafka", "kafka-streams-examples", SERVER[2])
 DEBEZIUM = ("io.debezium", "debezium-connector-postgres", "3.7.1.Final")
+DEBEZIUM_MYSQL = ("io.debezium", "debezium-connector-mysql", DEBEZIUM[2])
 AVRO_CONVERTER = ("io.apicurio", "apicurio-registry-utils-converter", "2.1.5.Final")
 LOGGER = ("org.slf4j", "slf4j-simple", "1.7.36")  # without one, Kafka's programs hide their errors
 QUICK_START = ("-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC")

@@ -47,7 +47,10 @@ _OPTIONS = [
         ("dead-letter", "stop", "rescue"),
     ),
     option("--placeholder TEXT", "Debezium's unavailable.value.placeholder, if the connector sets one."),
-    option("--allow-new-columns", "For Debezium: continue if a column was renamed, replaced or added with a default."),
+    option(
+        "--allow-new-columns",
+        "For Debezium: continue past a renamed, replaced or rounded column, or a new one with a default.",
+    ),
     option("--decimals", "For Debezium without schemas: how the connector writes decimals.", DECIMALS),
 ]
 _dead_letter = option("--dead-letter TOPIC", "Topic for the records that do not fit.  [default: NAME.dead]")

@@ -14,13 +14,31 @@ from jjq.columns.declared_key import DELETED
 from jjq.debezium.events import SNAPSHOT, Event, layout_of
 from jjq.debezium.history import TABLE_HEADER, header
 from jjq.debezium.notes import Notes
+from jjq.debezium.positions import Position, precedes
 
 
 class Columns(NamedTuple):
     """A table's columns, and the log position of the first event that had them."""
 
     names: Sequence[str]
-    lsn: int | None = None
+    position: Position | None = None
+
+
+def in_log_order(events: Sequence[Event], *, is_ordered: bool) -> tuple[Sequence[Event], bool]:
+    """Sort the events of several partitions if all have positions. Also returns whether the result is in order."""
+    if is_ordered or not all(positions := [event.position for event in events]):
+        return events, is_ordered
+    numbers = [each.number for each in positions if each]
+    return [events[index] for index in sorted(range(len(events)), key=numbers.__getitem__)], True
+
+
+def require_consent(event: Event, problem: str, *, allowed: bool) -> None:
+    if not allowed:
+        raise event.error(
+            f"{problem}; take a new snapshot to correct them, and to continue, ",
+            job="pass --allow-new-columns",
+            pipe="alter the pipe with allow_new_columns (--allow-new-columns)",
+        )
 
 
 class Alterations:
@@ -42,8 +60,7 @@ class Alterations:
 
     def check(self, events: Sequence[Event], *, is_ordered: bool) -> None:
         """Note changed columns. Raises SchemaMismatch if earlier rows probably have values that the output lacks."""
-        if not is_ordered and all(event.lsn is not None for event in events):
-            events, is_ordered = sorted(events, key=lambda event: event.lsn or 0), True
+        events, is_ordered = in_log_order(events, is_ordered=is_ordered)
         earlier: list[Event] = []
         for (_, names), group in itertools.groupby(events, lambda event: (event.table, event.sent_columns)):
             run = list(group)
@@ -57,9 +74,9 @@ class Alterations:
             return
         unknown = [name for name in names if name not in self._known]
         self._known += unknown
-        if last.lsn is not None and not unknown:  # earlier events are repeated, or come from another partition
-            event = next((each for each in run if each.lsn is None or each.lsn >= last.lsn), None) or event
-            if event.lsn is not None and event.lsn < last.lsn:
+        if not unknown:  # earlier events are repeated, or come from another partition
+            event = next((each for each in run if not precedes(each.position, last.position)), event)
+            if precedes(event.position, last.position):
                 return
         if tuple(last.names) == names:
             return
@@ -73,7 +90,7 @@ class Alterations:
         for name in (name for name in names if name not in last.names or name in moved):
             if name in unknown or not (earlier is None or event.op == SNAPSHOT):  # a snapshot replaces the rows
                 problems[name] = self._added(name, run, earlier or (), bool(gone), is_followed)
-        self.tables[event.table] = Columns(names, last.lsn if event.lsn is None else event.lsn)
+        self.tables[event.table] = Columns(names, event.position or last.position)
         for name, problem in problems.items():
             self._notes.add("columns", event, f"column {name!r} {problem}", name, columns=names)
         if not problems:
@@ -86,9 +103,8 @@ class Alterations:
         event, layout = run[0], layout_of(run[0])
         own = [each for each in earlier if each.table == event.table and each.row.get(name) is not None]
         if own or any(map(len, self._rows_with(event.table, {name}))):
-            self._require_consent(
-                event, f"column {name!r} was replaced, so earlier rows would keep the old one's values"
-            )
+            problem = f"column {name!r} was replaced, so earlier rows would keep the old one's values"
+            require_consent(event, problem, allowed=self._allowed)
             if not is_followed:  # it may have been replaced under an earlier version, and have its new values
                 return "was replaced, and earlier rows may have the old one's values; take a new snapshot"
             self._outdated.setdefault(event.table, set()).add(name)
@@ -99,19 +115,12 @@ class Alterations:
         first = next((each for each in run if not each.is_delete), event)
         has_value = first.row.get(name) is not None or name in first.unchanged
         if may_be_renamed or name in layout.with_default or (has_value and name in layout.hides_default):
-            self._require_consent(
+            require_consent(
                 event,
                 f"column {name!r} is new and may have been renamed or added with a default, so earlier rows would lack their values",
+                allowed=self._allowed,
             )
         return "is new, and null in earlier rows; if it was renamed or added with a default, take a new snapshot"
-
-    def _require_consent(self, event: Event, problem: str) -> None:
-        if not self._allowed:
-            raise event.error(
-                f"{problem}; take a new snapshot to correct them, and to continue, ",
-                job="pass --allow-new-columns",
-                pipe="alter the pipe with allow_new_columns (--allow-new-columns)",
-            )
 
     def corrections(self) -> Iterator[tuple[pa.RecordBatch, pa.Array]]:
         """Yield the stored rows without the values of replaced columns, and their headers."""

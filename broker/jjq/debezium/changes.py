@@ -10,7 +10,7 @@ import pyarrow as pa
 
 from jjq.api.topic import Topic
 from jjq.columns.declared_key import DELETED
-from jjq.debezium.events import DELETE, TOMBSTONE, TRUNCATE, Event, Key, Layout
+from jjq.debezium.events import DELETE, ROUTED_TABLE, TOMBSTONE, TRUNCATE, Event, Key, Layout
 from jjq.debezium.history import TABLE_HEADER, History, Origin, header
 from jjq.debezium.notes import Notes
 from jjq.errors import SchemaMismatch
@@ -53,8 +53,10 @@ def plan(
 def check_key(output: str, key: Sequence[str], events: Sequence[Event]) -> None:
     for event in events:
         if event.op != TRUNCATE and set(event.key_names) != set(key):
+            is_routed = set(event.key_names) == {*key, ROUTED_TABLE}
+            cause = " (ByLogicalTableRouter adds a field unless key.enforce.uniqueness is false)" * is_routed
             raise event.error(
-                f"the key is {', '.join(event.key_names)}, but topic {output!r} is keyed by {', '.join(key)}; ",
+                f"the key is {', '.join(event.key_names)}{cause}, but topic {output!r} is keyed by {', '.join(key)}; ",
                 job="take a new snapshot into a new topic",
                 pipe="unset the pipe's key, or if the table's key has changed, take a new snapshot into a new topic",
             )

@@ -9,6 +9,17 @@ from jjq.decoding.connect_types import DECIMAL, PRIMITIVES, TEMPORALS, VARIABLE_
 from jjq.errors import InvalidArgument
 
 
+def converts(declared: ConnectSchema, sent: ConnectSchema) -> bool:
+    """Return whether a declared type is one to convert a field's values to, because its usual type lacks some."""
+    if declared["type"] == sent["type"] == "array":
+        return converts(declared["items"], sent["items"])
+    if declared.get("name") == sent.get("name") == DECIMAL:
+        return int(sent["parameters"].get("connect.decimal.precision", 0)) > MAX_DIGITS
+    wanted, unit = (temporal_name(each.get("name")) or "" for each in (declared, sent))
+    is_text = declared["type"] == "string" != sent["type"]
+    return bool(unit) and (is_text or (unit.endswith("Time") and wanted.endswith("Duration")))
+
+
 def contradicts(declared: ConnectSchema, sent: ConnectSchema) -> bool:
     """Return whether a declared type would read the values of a field with another unit or scale."""
     if declared["type"] == sent["type"] == "array":

@@ -14,18 +14,26 @@ import pyarrow as pa
 
 from jjq.base.checks import short_repr
 from jjq.columns.declared_key import DELETED
-from jjq.debezium.columns import contradicts
+from jjq.debezium.columns import contradicts, converts
 from jjq.debezium.placeholder import Placeholder
-from jjq.decoding.connect_types import DECODING_ERRORS, ConnectSchema, column_of
-from jjq.decoding.declared import Declared
+from jjq.debezium.positions import Position
+from jjq.decoding.connect_types import DECODING_ERRORS, ConnectSchema, column_of, type_name
+from jjq.decoding.declared import NEW, Declared
 from jjq.errors import SchemaMismatch
 
 SNAPSHOT, CREATE, UPDATE, DELETE, TRUNCATE = "rcudt"  # the values of an event's `op`
 TOMBSTONE, UNREADABLE = "tombstone", "unreadable"
+ROUTED_TABLE = "__dbz__physicalTableIdentifier"  # a field that ByLogicalTableRouter adds to keys, but not to rows
+_BOOLEAN_FORMS = ("boolean", "int8", "int16")  # MySQL's BOOLEAN is a number after a snapshot, and a boolean after DDL
 
 Key = tuple[Any, ...]  # the values of the key columns, ordered by name
 
+_STORED_AS = "jjq.column"  # in a field's schema: the Arrow type that its values are converted to
 _JSON = json.JSONDecoder(parse_float=Decimal)
+_OTHER_KEY_FIELD = (
+    "; if ByLogicalTableRouter adds it, unset its key.field.name or set key.enforce.uniqueness to false, and take a "
+    "new snapshot into a new topic"
+)
 # What Debezium sends for a NOT NULL column without a value: zero as text, a UUID, bytes, JSON, a time or an interval.
 _ZERO = re.compile(r"[0.:Z-]*|A+=+|\{\}|1970-01-01T[0:.]*Z|P(T?0[A-Z])+")
 # The element types of the arrays for which Debezium has a placeholder. Arrays of inet and others look like text ones.
@@ -47,7 +55,10 @@ class Layout:
         fields: Mapping[str, ConnectSchema],
         is_declared: bool = False,
         column: Callable[[str, ConnectSchema], Declared] = lambda _, schema: column_of(schema),
+        sent: Mapping[str, ConnectSchema] | None = None,
     ) -> None:
+        self.sent = sent or {}  # the fields of the event's own schema
+        self.sent_types = {name: type_name(each) for name, each in self.sent.items()}
         self.is_declared = is_declared  # by the user, in any order
         self.columns = {name: column(name, schema) for name, schema in fields.items()}
         self.schema = pa.schema([(name, column.type) for name, column in self.columns.items()])
@@ -101,6 +112,10 @@ class Event:
     @property
     def key(self) -> Key:
         return key_of(self.row, self.key_names)
+
+    @property
+    def position(self) -> Position | None:
+        return Position.of(self.source)
 
     @property
     def is_delete(self) -> bool:
@@ -177,6 +192,12 @@ class Decoder:
         is_plain = all(pa.types.is_integer(kind) or pa.types.is_string(kind) for kind in stored_key.types)
         self._last = Layout({each.name: {"type": str(each.type)} for each in stored_key}) if is_plain else Layout({})
         self._is_placeholder = Placeholder(placeholder).matches
+        self._table: dict[str, pa.DataType] = {}
+
+    def use_table(self, schema: pa.Schema | None) -> None:
+        """Booleans keep the form that they have in these columns of the output."""
+        if (table := {each.name: each.type for each in schema or ()}) != self._table:
+            self._table, self._layouts = table, []
 
     def decode(self, key: bytes | None, value: bytes | None, topic: str, partition: int, offset: int) -> Event:
         """Raises SchemaMismatch for a record that cannot be applied exactly."""
@@ -200,7 +221,7 @@ class Decoder:
         return unwrap_json(data)
 
     def _column(self, name: str, schema: ConnectSchema) -> Declared:
-        return column_of(schema)
+        return column_of(schema, schema.get(_STORED_AS, NEW))
 
     def _unreadable(self, event: Event, value: bytes | None, problem: str, advice: str) -> Event:
         problem += advice
@@ -235,7 +256,12 @@ class Decoder:
             event.layout = self._layout(event, key_schema and key_schema["fields"])
         else:
             structs = {each["field"]: each for each in schema["fields"]} if schema else None
-            event.layout = self._last = self._layout(event, structs and structs["after"]["fields"])
+            fields = structs and structs["after"]["fields"]
+            if ROUTED_TABLE in key_fields:
+                fields = fields and [*fields, {"field": ROUTED_TABLE, "type": "string"}]
+                for row in filter(None, map(payload.get, ("before", "after"))):
+                    row[ROUTED_TABLE] = key_fields[ROUTED_TABLE]
+            event.layout = self._last = self._layout(event, fields)
         layout = event.layout
         if payload is not None:
             event.before = payload.get("before") and dict(payload["before"])
@@ -255,7 +281,8 @@ class Decoder:
         # Debezium turns a changed primary key into a delete and a create, but other producers send one update.
         before = payload.get("before") if event.op == UPDATE else None
         if absent := [name for name in event.key_names if event.row.get(name) is None]:
-            raise _Unreadable(f"the key field {absent[0]!r} is null, or is not a column of the table")
+            advice = "" if absent[0] in layout.columns else _OTHER_KEY_FIELD
+            raise _Unreadable(f"the key field {absent[0]!r} is null, or is not a column of the table{advice}")
         if before and any(before.get(name) not in (None, payload["after"][name]) for name in event.key_names):
             old = {name: before.get(name) for name in event.key_names}
             event.old_key = None if None in old.values() else self._row(event, layout, old)
@@ -273,17 +300,29 @@ class Decoder:
         for known in self._layouts[::-1]:
             if known[0] == fields:
                 return known[1]
-        schemas = {each["field"]: each for each in fields}
-        for name in schemas.keys() & self._declared.keys():
-            sent, declared = schemas[name], self._declared[name]
-            if contradicts(declared, sent):
-                described = f"{sent.get('name') or sent['type']} {sent.get('parameters') or ''}".strip()
-                raise event.error(f"--columns contradicts the event, in which column {name!r} is {described}")
-            schemas[name] = {part: sent[part] for part in ("optional", "default") if part in sent} | dict(declared)
+        sent = {each["field"]: each for each in fields}
+        schemas = {name: self._field(event, name, each) for name, each in sent.items()}
         if DELETED in map(str.lower, schemas):
             raise event.error(f"a keyed topic reserves the column {DELETED}; add it to column.exclude.list")
-        self._layouts.append((fields, Layout(schemas, column=self._column)))
+        self._layouts.append((fields, Layout(schemas, column=self._column, sent=sent)))
         return self._layouts[-1][1]
+
+    def _field(self, event: Event, name: str, sent: dict[str, Any]) -> ConnectSchema:
+        """Return the schema with which to read a field."""
+        declared = self._declared.get(name)
+        if sent["type"] in _BOOLEAN_FORMS and event.lsn is None:
+            own = column_of(sent).type
+            kind = column_of(declared).type if declared else self._table.setdefault(name, own)
+            if pa.types.is_integer(kind) if own == pa.bool_() else kind == pa.bool_():
+                return sent | {_STORED_AS: kind}
+        if declared is None:
+            return sent
+        if converts(declared, sent):
+            return sent | {_STORED_AS: column_of(declared).type}
+        if contradicts(declared, sent):
+            described = f"{sent.get('name') or sent['type']} {sent.get('parameters') or ''}".strip()
+            raise event.error(f"--columns contradicts the event, in which column {name!r} is {described}")
+        return {part: sent[part] for part in ("optional", "default") if part in sent} | dict(declared)
 
     def _row(self, event: Event, layout: Layout, values: Mapping[str, Any]) -> dict[str, Any]:
         row = {}
@@ -291,7 +330,7 @@ class Decoder:
             if (column := layout.columns.get(name)) is None:
                 problem = f"the field {name!r} is not a known column; "
                 if layout is not self._bare:
-                    raise event.error(f"{problem}remove it from the record's key")
+                    raise event.error(f"{problem}remove it from the record's key{_OTHER_KEY_FIELD}")
                 advice = "declare it in the pipe's schema (--column), and take a new snapshot if it has a default"
                 raise event.error(problem, job="add it to --columns", pipe=advice)
             try:

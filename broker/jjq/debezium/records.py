@@ -11,7 +11,18 @@ from typing import Any
 import pyarrow as pa
 
 from jjq.debezium.avro import AvroRecords
-from jjq.debezium.events import CREATE, DELETE, UPDATE, Decoder, Event, Key, Layout, layout_of, unwrap_json
+from jjq.debezium.events import (
+    CREATE,
+    DELETE,
+    ROUTED_TABLE,
+    UPDATE,
+    Decoder,
+    Event,
+    Key,
+    Layout,
+    layout_of,
+    unwrap_json,
+)
 from jjq.decoding.connect_types import DEBEZIUM, DECIMAL, DECODING_ERRORS, UNTYPED, ConnectSchema, column_of
 from jjq.decoding.declared import Declared
 from jjq.decoding.values import Converters
@@ -42,7 +53,7 @@ class RecordDecoder(Decoder):
 
     def _column(self, name: str, schema: ConnectSchema) -> Declared:
         if (kind := self._types.get(name)) is None:
-            return column_of(schema)
+            return super()._column(name, schema)
         if schema["type"] == str(kind):  # such as text for times that can be `infinity`
             return column_of({"type": schema["type"]})
         if (sent := column_of(schema, kind)).type == kind:
@@ -114,6 +125,7 @@ class RecordDecoder(Decoder):
         event.op = CREATE
         with contextlib.suppress(*DECODING_ERRORS, AttributeError):
             old, columns = self._renamed(unwrap_json(header)[1]), layout_of(event).columns
+            old.setdefault(ROUTED_TABLE, event.row.get(ROUTED_TABLE))
             event.moved_from = {name: columns[name].fix(old[name]) for name in event.key_names}
 
 
@@ -155,4 +167,5 @@ def _encoding(kind: pa.DataType, settings: PipeSettings) -> ConnectSchema:
         return {"type": "array", "items": _encoding(kind.value_type, settings)}
     if is_.is_temporal(kind) or is_.is_map(kind):
         return {"type": UNTYPED}  # read as a plain pipe reads it
-    return {"type": {"bool": "boolean", "binary": "bytes"}.get(str(kind), str(kind))}
+    # MySQL's BOOLEAN can come in either form, and a converted column takes both.
+    return {"type": {"bool": "int8", "int8": "boolean", "binary": "bytes"}.get(str(kind), str(kind))}

@@ -19,6 +19,7 @@ import pyarrow as pa
 from jjq.columns.provisional import innermost
 from jjq.columns.schema import MAX_DIGITS, TIMESTAMP
 from jjq.decoding.declared import AS_IS, NEW, Declared, field_type, list_of, map_of, struct_of, unscaled
+from jjq.decoding.time_text import clock_text, date_text, timestamp_text
 from jjq.decoding.values import parse_time
 
 ConnectSchema = Mapping[str, Any]
@@ -45,6 +46,12 @@ def _integer(bits: int) -> Callable[[Any], int]:
         return int(value)
 
     return convert
+
+
+def _bit(value: Any) -> bool:
+    if _expect(value, int, bool) not in (0, 1):
+        raise ValueError("it is neither 0 nor 1")
+    return bool(value)
 
 
 def _float(value: Any) -> float:
@@ -117,13 +124,13 @@ def _number(value: Any, scale: int) -> Decimal:
     return unscaled(value if type(value) is bytes else _bytes(value), scale)
 
 
-def _decimal(precision: int, scale: int) -> Declared:
+def _decimal(precision: int, scale: int, sent_scale: int | None = None) -> Declared:
     places = min(max(scale, 0), MAX_DIGITS)  # PostgreSQL allows a negative scale, and one above the precision
     digits = min(max(precision - scale, 0) + places, MAX_DIGITS)
     unit = Decimal(1).scaleb(-places)
 
     def convert(value: Any) -> Decimal:
-        number = _number(value, scale)
+        number = _number(value, scale if sent_scale is None else sent_scale)
         if number and (number.adjusted() >= digits - places or -number.normalize(_EXACT).as_tuple().exponent > places):  # type: ignore[operator]
             raise ValueError("it has too many digits")
         return number.quantize(unit, context=_EXACT)
@@ -151,6 +158,16 @@ def temporal_name(name: str | None) -> str | None:
     """The key in `TEMPORALS` of a logical name."""
     package, dot, short = (name or "").rpartition(".")
     return short if package + dot in (CONNECT, DEBEZIUM) and short in TEMPORALS else None
+
+
+def type_name(schema: ConnectSchema) -> str:
+    """A name for the type of a field, or of an array's items, that shows its precision."""
+    if schema["type"] == "array":
+        return type_name(schema["items"])
+    if (name := schema.get("name")) == DECIMAL:
+        parameters = schema["parameters"]
+        return f"decimal({parameters.get('connect.decimal.precision', MAX_DIGITS)},{parameters['scale']})"
+    return "VariableScaleDecimal" if name == VARIABLE_DECIMAL else temporal_name(name) or schema["type"]
 
 
 def named_time(name: object) -> Declared | None:
@@ -198,6 +215,11 @@ def column_of(schema: ConnectSchema, column: pa.DataType = NEW, *, exact: bool =
         return struct_of(fields)._replace(
             fix=lambda row: {k: fields[k].decode(v) for k, v in _expect(row, dict).items()}
         )
+    if exact and kind == "boolean" and pa.types.is_integer(column):
+        in_range = _integer(column.bit_width)
+        return Declared(column, lambda value: int(value) if type(value) is bool else in_range(value))
+    if exact and kind.startswith("int") and pa.types.is_boolean(column):
+        return Declared(column, _bit)
     if exact and kind == UNTYPED:
         return Declared(NEW, AS_IS)
     return PRIMITIVES[kind] if exact or kind == "bytes" else PRIMITIVES[kind]._replace(fix=AS_IS)
@@ -207,20 +229,52 @@ def _checked(declared: Declared, *kinds: type) -> Declared:
     return declared._replace(fix=lambda value: declared.fix(_expect(value, *kinds)))
 
 
+def _time_as(name: str, usual: Declared, column: pa.DataType, exact: bool) -> Declared | None:
+    """A date or time for a column that holds more values than its usual type."""
+    unit_ns = 1 if name.startswith("Nano") else 1000 if name.startswith("Micro") else 1_000_000
+    is_zoned = name == "ZonedTimestamp"
+    if pa.types.is_integer(column) and not is_zoned:
+        return PRIMITIVES["int64"]
+    if pa.types.is_duration(column) and name.endswith("Time"):
+        return Declared(column, lambda value: _duration(value, unit_ns))
+    if column != pa.string():
+        return None
+
+    def text(value: Any) -> str:
+        if is_zoned or name == "Date":
+            return _text(value) if is_zoned else date_text(_expect(value, int))
+        return (timestamp_text if name.endswith("Timestamp") else clock_text)(_expect(value, int), unit_ns)
+
+    def usual_or_text(value: Any) -> Any:
+        try:
+            return usual.fix(value)
+        except DECODING_ERRORS:
+            return text(value)
+
+    return Declared(column, text) if exact and not is_zoned else usual._replace(fix=usual_or_text)
+
+
 def _logical(schema: ConnectSchema, column: pa.DataType, exact: bool) -> Declared | None:
     name = schema.get("name")
     if name == VARIABLE_DECIMAL:
         return variable_decimal(column, exact=exact)
     if name != DECIMAL:
-        return TEMPORALS.get(temporal_name(name) or "") if exact else named_time(name)
+        short = temporal_name(name) or ""
+        usual = TEMPORALS.get(short) if exact else named_time(name)
+        return usual and (_time_as(short, usual, column, exact) or usual)
     scale = int(schema["parameters"]["scale"])
     digits = int(schema["parameters"].get("connect.decimal.precision", MAX_DIGITS))
     if exact and (decimals := schema.get("decimals", "base64")) != "base64":
         kind, convert = _decimal(digits, scale)
         return Declared(kind, lambda value: convert(_from_text(value, decimals)))
-    if exact:
-        is_text = column == pa.string()  # which holds any number of digits
-        return Declared(column, lambda value: str(_number(value, scale))) if is_text else _decimal(digits, scale)
+    if exact and pa.types.is_decimal(column):
+        return _decimal(column.precision, column.scale, scale)
+    if exact and column == NEW:
+        return _decimal(digits, scale)
+    if exact and column == pa.string():  # which holds any number of digits
+        return Declared(column, lambda value: str(_number(value, scale)))
+    if exact:  # the caller converts it to the declared type
+        return Declared(NEW, lambda value: _number(value, scale))
     digits = min(digits, MAX_DIGITS)
     return Declared(
         pa.decimal128(digits, scale) if 0 <= scale <= digits else pa.string(), lambda value: _number(value, scale)

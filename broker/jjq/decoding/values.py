@@ -239,6 +239,8 @@ class Converters:
                 return found
         if is_.is_time(kind) and given in (time, str):
             return value if given is time else fitted(_EXTRA_DIGITS.sub("", value), kind)
+        if is_.is_duration(kind) and given is timedelta:
+            return value // _MICROSECOND
         if is_.is_duration(kind) and (number := as_number(value)) is not None:
             return self._microseconds(number)
         raise _unfit(value, kind)

@@ -40,12 +40,13 @@ class Notes(notes.Notes):
         self._store, self._name = store, "cdc-notes." + output.replace("#", ".")[:239]
         super().__init__()
 
-    def stored_columns(self, output: jjq.Topic) -> Iterator[tuple[str, list[str], int | None]]:
-        """Yield the table, its columns and the log position of each change that an earlier micro-batch noted."""
+    def stored_columns(self, output: jjq.Topic) -> Iterator[dict[str, Any]]:
+        """Yield the notes of earlier micro-batches on changed columns."""
         with contextlib.suppress(jjq.TopicNotFound):
-            for batch in self._store.topic(self._name).read(columns=["table", "columns", "lsn", "output_id"]):
+            names = ["table", "columns", "lsn", "partition", "offset", "output_id"]
+            for batch in self._store.topic(self._name).read(columns=names):
                 own = compute.and_(batch["columns"].is_valid(), compute.equal(batch["output_id"], output.id))
-                yield from ((row["table"], row["columns"], row["lsn"]) for row in batch.filter(own).to_pylist())
+                yield from batch.filter(own).to_pylist()
 
     def stage(self, stage: jjq.Stage, output: jjq.Topic | None) -> None:
         if self.all:

@@ -7,6 +7,7 @@ import hashlib
 import itertools
 import uuid
 from collections import deque
+from collections.abc import Iterator
 
 import pyarrow as pa
 
@@ -17,6 +18,8 @@ from jjq.debezium.columns import parse_columns
 from jjq.debezium.events import TRUNCATE, UNREADABLE, Decoder, Event, Key, layout_of
 from jjq.debezium.history import headers_of
 from jjq.debezium.placeholder import DEFAULT
+from jjq.debezium.positions import Position
+from jjq.debezium.type_changes import TypeChanges, Types
 from jjq.integration import DELETED, RunId
 from pyspark_jjq.debezium.notes import Notes
 
@@ -47,6 +50,7 @@ class Replica:
         self._store, self._source, self._output, self._partitions = store, source, output, partitions
         self._allow_new_columns, self._skip_lost, self._skip_invalid = allow_new_columns, skip_lost, skip_invalid
         self._tables: dict[str, Columns] | None = None  # after the last micro-batch
+        self._types: dict[str, Types] = {}
         events = store.topic(source)
         if events.schema is not None:
             raise jjq.InvalidArgument(f"topic {source!r} has a schema, but Debezium's events need a topic without one")
@@ -69,9 +73,12 @@ class Replica:
         if self._is_committed(topic, query_id, batch_id, run_id):
             return
         notes = Notes(self._store, self._output)
+        stored = None if topic is None else topic.schema
+        self._decoder.use_table(stored)
         queues = self._decode(records, batch_id, notes)
+        described = [event for queue in queues for event in queue if event.sent_columns]
         self._check_key(topic, queues)
-        alterations = self._check_columns(topic, queues, notes)
+        alterations = self._check_columns(topic, described, notes)
         changes = plan(topic, queues, notes, skip_invalid=self._skip_invalid, allow_new_columns=self._allow_new_columns)
         if topic is None:
             changes = list(itertools.dropwhile(lambda event: event.is_delete, changes))  # there is nothing to delete
@@ -91,9 +98,11 @@ class Replica:
                         f"the rows from here on do not fit topic {self._output!r}: {error}; if a column changed its "
                         "type, take a new snapshot into a new topic"
                     ) from None
+            types = self._check_types(stored, described, notes)  # a type that does not fit has another remedy
             notes.stage(stage, topic)
             self._store.commit(stage.finish(), _writer(topic, query_id), batch_id, run_id=run_id)
         self._tables = None if topic is None else alterations.tables
+        self._types = types
         notes.warn()
 
     def _find_output(self) -> jjq.Topic | None:
@@ -156,27 +165,38 @@ class Replica:
         key_names = topic.key if topic is not None else events[0].key_names if events else ()
         check_key(self._output, key_names or (), events)
 
-    def _check_columns(self, topic: jjq.Topic | None, queues: list[deque[Event]], notes: Notes) -> Alterations:
+    def _check_columns(self, topic: jjq.Topic | None, events: list[Event], notes: Notes) -> Alterations:
         tables = dict(self._tables or {})
-        events = [event for queue in queues for event in queue if event.sent_columns]
         if self._tables is None and topic is not None:
-            tables = self._columns_before(events[0], topic) if events else {}
-            tables |= {table: Columns(names, lsn) for table, names, lsn in notes.stored_columns(topic)}
+            stored = set(pa.schema(topic.schema).names) - {DELETED}
+            # The order of the columns is noted only when it changes.
+            earlier = self._events_before(events[0].partition, events[0].offset) if events else ()
+            tables = {each.table: Columns(each.sent_columns) for each in earlier if set(each.sent_columns) == stored}
+            for table, note in {each["table"]: each for each in notes.stored_columns(topic)}.items():
+                noted = None if note["lsn"] is None else Position(note["lsn"])
+                event = next(self._events_before(note["partition"], note["offset"] + 1, 1), None)
+                is_same = event is not None and (event.table, event.lsn) == (table, note["lsn"])
+                tables[table] = Columns(note["columns"], event.position if event and is_same else noted)
         alterations = Alterations(topic, tables, notes, allowed=self._allow_new_columns)
         alterations.check(events, is_ordered=self._store.topic(self._source).partitions == 1)
         return alterations
 
-    def _columns_before(self, event: Event, topic: jjq.Topic) -> dict[str, Columns]:
-        """Return the order of the topic's columns in the preceding events, because it is noted only when it changes."""
-        found, partition, stored = {}, event.partition, set(pa.schema(topic.schema).names) - {DELETED}
-        start, end = {partition: max(0, event.offset - 3)}, {partition: event.offset}
+    def _check_types(self, stored: pa.Schema | None, events: list[Event], notes: Notes) -> dict[str, Types]:
+        types = dict(self._types)
+        if events and not types and stored is not None:
+            types = {each.table: Types.of(each) for each in self._events_before(events[0].partition, events[0].offset)}
+        changes = TypeChanges(types, stored, pa.schema([]), notes, allowed=self._allow_new_columns)
+        changes.check(events, is_ordered=self._store.topic(self._source).partitions == 1)
+        return types
+
+    def _events_before(self, partition: int, offset: int, count: int = 3) -> Iterator[Event]:
+        """Yield those of the preceding events that can still be read, and that show their table's columns."""
+        start, end = {partition: max(0, offset - count)}, {partition: offset}
         with contextlib.suppress(jjq.DataLoss, jjq.InvalidArgument):
-            records = self._store.topic(self._source).read(start, end, partitions=[partition]).read_all()
-            for row in records.to_pylist():
-                earlier = self._decoder.decode(row["_key"], row["value"], self._source, partition, row["_offset"])
-                if set(earlier.sent_columns) == stored:
-                    found[earlier.table] = Columns(earlier.sent_columns)
-        return found
+            for row in self._store.topic(self._source).read(start, end, partitions=[partition]).read_all().to_pylist():
+                event = self._decoder.decode(row["_key"], row["value"], self._source, partition, row["_offset"])
+                if event.sent_columns:
+                    yield event
 
 
 def _digest(records: pa.Table) -> str:

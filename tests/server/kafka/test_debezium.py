@@ -90,7 +90,12 @@ def register(rest, database, name="shop", settings=()):
         "skipped.operations": "none",
         "topic.creation.default.partitions": 1,
         "topic.creation.default.replication.factor": 1,
-    } | dict(settings)
+    }
+    return configure(rest, name, config | dict(settings))
+
+
+def configure(rest, name, config):
+    """Create a connector. Returns False if the worker is not ready."""
     try:
         reply = httpx.put(f"http://127.0.0.1:{rest}/connectors/{name}/config", json=config, trust_env=False, timeout=60)
     except httpx.TransportError:

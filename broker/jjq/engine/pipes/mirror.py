@@ -23,7 +23,9 @@ from jjq.debezium.events import DELETE, TRUNCATE, Event, Key, layout_of
 from jjq.debezium.history import header, headers_of
 from jjq.debezium.notes import Notes
 from jjq.debezium.placeholder import Placeholder
+from jjq.debezium.positions import Position
 from jjq.debezium.records import OLD_KEY_HEADER, SOFT_DELETE, RecordDecoder
+from jjq.debezium.type_changes import TypeChanges, Types
 from jjq.decoding.avro_format import require_fastavro
 from jjq.decoding.inference import width
 from jjq.decoding.names import RESCUED, SOURCE, column_name
@@ -83,6 +85,7 @@ class Mirror:
         """`records` have the `SOURCE` columns, and are ordered if their topic has one partition. Raises Blocked."""
         if self._decoder is None or self._decoder[0] != declared:
             self._decoder = declared, RecordDecoder(self._settings, declared, changes.key_schema(target), self._avro)
+        self._decoder[1].use_table(None if target is None else target.schema)
         tables, truncates = state.get("tables", {}), dict(state.get("truncates", {}))
         rejected, notes = dict(refused), Notes()
         events = list(self._events(self._decoder[1], records, rejected))
@@ -92,7 +95,9 @@ class Mirror:
         key = (target.key if target else self._settings.key) or next((e.key_names for e in events if e.key_names), ())
         stored = target if tables or (target and any(each.end for each in target.offsets())) else None
         allowed, described = bool(self._settings.allow_new_columns), [each for each in events if each.sent_columns]
-        known = _last_columns(tables, described, stored, declared)
+        known = _last_columns(state, described, stored, declared)
+        types = {table: Types(names, at and Position(*at)) for table, (names, at) in state.get("types", {}).items()}
+        type_changes = TypeChanges(types, None if stored is None else stored.schema, declared, notes, allowed=allowed)
         alterations = Alterations(stored, known, notes, allowed=allowed, ignored=_OWN_COLUMNS)
         try:
             changes.check_key(self._settings.target, key, events)
@@ -100,6 +105,7 @@ class Mirror:
                 gaps.mark_after_losses(events, losses, target)
             schema = self._schema(declared if target is None else target.schema, events)
             alterations.check(described, is_ordered=is_ordered)
+            type_changes.check(described, is_ordered=is_ordered)
             queues = [deque(events)] if is_ordered else _queues(events, truncates)
             found = changes.plan(
                 stored,
@@ -118,7 +124,9 @@ class Mirror:
                 raise
             raise Blocked(error.details["index"], _reason(error)) from None
         state = {
-            "tables": {table: [list(each.names), each.lsn] for table, each in known.items()},
+            "tables": {table: [list(names), at and at.number] for table, (names, at) in known.items()},
+            "times": {table: each.position.time_ms for table, each in known.items() if each.position},
+            "types": {table: [names, at and list(at)] for table, (names, at) in types.items()},
             "truncates": truncates,
             "skipped": skipped,
         }
@@ -246,10 +254,13 @@ def _reason(error: SchemaMismatch) -> str:
 
 
 def _last_columns(
-    tables: Mapping[str, Any], events: Sequence[Event], stored: Topic | None, declared: pa.Schema
+    state: Mapping[str, Any], events: Sequence[Event], stored: Topic | None, declared: pa.Schema
 ) -> dict[str, Columns]:
     """For a source table that is new to the pipe, the target shows which columns it had, but not their order."""
-    known = {table: Columns(*each) for table, each in tables.items()}
+    known = {
+        table: Columns(names, None if number is None else Position(number, state.get("times", {}).get(table)))
+        for table, (names, number) in state.get("tables", {}).items()
+    }
     for event in (event for event in events if event.table not in known):
         sent = event.sent_columns
         had = sent if stored is None else pa.schema(stored.schema).names

@@ -1,0 +1,31 @@
+"""Text for the dates and times of Kafka Connect that no Arrow or Python type holds."""
+
+from __future__ import annotations
+
+from datetime import date, timedelta
+
+_DAY_NS = 86_400 * 10**9
+_CYCLE_DAYS, _CYCLE_YEARS = 146_097, 400  # after which the calendar repeats
+# What Debezium sends for PostgreSQL's infinite timestamps, in any unit, and for its infinite dates.
+_INFINITE_TIMESTAMPS = {9223372036825200000: "infinity", -9223372036832400000: "-infinity"}
+_INFINITE_DATES = {-2147472692: "infinity", -2147472691: "-infinity"}
+
+
+def date_text(days: int) -> str:
+    """As in ISO 8601, a year before 0 or after 9999 has a sign."""
+    cycles, rest = divmod(days, _CYCLE_DAYS)
+    day = date(1970, 1, 1) + timedelta(rest)
+    year = day.year + cycles * _CYCLE_YEARS
+    return _INFINITE_DATES.get(days) or f"{year:{'04' if 0 <= year <= 9999 else '+05'}}-{day:%m-%d}"
+
+
+def clock_text(count: int, unit_ns: int) -> str:
+    """The hours can be negative, or exceed a day."""
+    seconds, nanos = divmod(abs(count) * unit_ns, 10**9)
+    fraction = f".{nanos:09}".removesuffix("000") if nanos else ""
+    return f"{'-' * (count < 0)}{seconds // 3600:02}:{seconds // 60 % 60:02}:{seconds % 60:02}{fraction}"
+
+
+def timestamp_text(count: int, unit_ns: int) -> str:
+    days, nanos = divmod(count * unit_ns, _DAY_NS)
+    return _INFINITE_TIMESTAMPS.get(count) or f"{date_text(days)}T{clock_text(nanos, 1)}"

@@ -39,6 +39,7 @@ nav:
       - Tables:
           - guides/keyed-topics.md
           - guides/correcting-data.md
+          - guides/redaction.md
           - guides/change-feed.md
       - Spark:
           - guides/spark.md
@@ -75,6 +76,8 @@ nav:
           - reference/types.md
           - reference/tables.md
           - reference/corrections.md
+          - reference/overwrites.md
+          - reference/redaction.md
       - Python:
           - reference/python-api.md
           - reference/duckdb.md

@@ -10,8 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from jjq.api import table_names
 from jjq.api.appending_stage import AppendingStage
-from jjq.api.objects import digests_in
-from jjq.api.read_point import last_emptied
+from jjq.api.read_point import last_emptied, last_redacted
 from jjq.api.row_keys import record_keys
 from jjq.api.tables.as_of import ends_as_of
 from jjq.api.tables.change_feed import CHANGE_TYPE, INSERT, check_feed, read_feed
@@ -31,9 +30,12 @@ from jjq.api.tables.reading import read_latest, read_parts
 from jjq.api.tables.scan import Part, Scan
 from jjq.api.tables.source import LogAccess
 from jjq.api.writes.corrections import Correction
+from jjq.api.writes.losses import check_losses, warn_of_unknown_read
+from jjq.api.writes.overwrites import DeferredOverwrite, plan_overwrite
 from jjq.api.writes.partial_swap import PartialSwap
-from jjq.api.writes.plan import ALL_ROWS, Append, ChangeRows, Swap, WritePlan, WriterBatch, plan_append, plan_overwrite
+from jjq.api.writes.plan import ALL_ROWS, Append, ChangeRows, Swap, WritePlan, WriterBatch, plan_append
 from jjq.api.writes.preconditions import APPEND_ONLY, Precondition, check_may_change
+from jjq.api.writes.provenance import Provenance
 from jjq.api.writes.target import DATABASE_BYTES, Owner
 from jjq.base.background import overlapped
 from jjq.base.backoff import Backoff
@@ -100,6 +102,7 @@ __all__ = [
     "Compare",
     "Correction",
     "Decoding",
+    "DeferredOverwrite",
     "DetachedTopic",
     "Divided",
     "Filter",
@@ -116,6 +119,7 @@ __all__ = [
     "Precondition",
     "Predicate",
     "Probe",
+    "Provenance",
     "Rules",
     "RunId",
     "Scan",
@@ -132,6 +136,7 @@ __all__ = [
     "check_feed_start",
     "check_history",
     "check_keys_stay",
+    "check_losses",
     "check_may_change",
     "check_name",
     "check_parts",
@@ -147,7 +152,6 @@ __all__ = [
     "decoder",
     "describe_unknown_columns",
     "did_you_mean",
-    "digests_in",
     "divide",
     "emptied_at",
     "ends_as_of",
@@ -164,6 +168,7 @@ __all__ = [
     "is_hidden",
     "is_reserved",
     "last_emptied",
+    "last_redacted",
     "leaf_paths",
     "lookup_parts",
     "match_names",
@@ -197,6 +202,7 @@ __all__ = [
     "warn_of_inexact_feed",
     "warn_of_omitted_base",
     "warn_of_ordinary_marker",
+    "warn_of_unknown_read",
     "without_password",
 ]
 

@@ -57,8 +57,9 @@ def first_version(store):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("overwrites", [1, 2])
-def test_restore_is_complete_after_every_request(store, restored, tmp_path, monkeypatch, overwrites):
+@pytest.mark.parametrize(("overwrites", "kept", "deleted"), [(1, 2, 0), (2, 2, 0), (2, 0, 2)])
+def test_restore_is_complete_after_every_request(store, restored, tmp_path, monkeypatch, overwrites, kept, deleted):
+    monkeypatch.setattr("jjq.engine.hidden_topics._EARLIER_KEPT", kept)
     copies, lock = [], threading.RLock()
 
     def copying(request):
@@ -77,7 +78,7 @@ def test_restore_is_complete_after_every_request(store, restored, tmp_path, monk
         report = background_run(store)
     seen = [restored(copy.as_uri())["t"] for copy in copies]
     assert [rows for rows, _ in itertools.groupby(seen)] == [[0, 0], [overwrites] * 2]
-    assert (report.errors, report.archived, report.cold_deleted) == ([], 2 * overwrites, 2 * overwrites - 2)
+    assert (report.errors, report.archived, report.cold_deleted) == ([], 2 * overwrites, deleted)
 
 
 @pytest.mark.parametrize("then", ["erase", "rename", "alter"])

@@ -57,3 +57,9 @@ def test_random_statements(request, tmp_path, is_keyed, half):
             assert "delta" in step["errors"] or collides or step["kind"] in REFUSALS[is_keyed], step
         elif step["jjq"] != step["delta"] or step["errors"]:
             assert difference(step, is_keyed) in documented(), step
+
+
+def test_daily_loads_leave_the_same_rows_in_delta_lake(tmp_path):
+    environment = delta_environment(CACHE) | {"PYSPARK_PYTHON": sys.executable, "SPARK_LOCAL_IP": "127.0.0.1"}
+    command = [sys.executable, "-m", "tests.compat.daily_loads"]
+    assert subprocess.run(command, check=False, cwd=tmp_path, env=environment).returncode == 0

@@ -8,7 +8,8 @@ import sys
 import pytest
 
 import jjq
-from tests.compat.harness import RELEASES, V0_1, V0_3, V0_4, V0_5, broker
+from tests.compat.harness import RELEASES, V0_1, V0_3, V0_4, V0_5, V0_6, broker
+from tests.readers.model import moment
 from tests.support.cold import values
 from tests.support.stores import assert_intact
 
@@ -115,3 +116,12 @@ def test_an_older_broker_refuses_the_copies_that_it_cannot_keep_intact(tmp_path)
             with pytest.raises(jjq.InvalidArgument):
                 call()
         assert [topic.describe()["records"] for topic in store.topics()] == [2, 1]
+
+
+def test_a_topic_that_an_older_version_replaced_outlasts_the_next_replacement(tmp_path):
+    with jjq.open(tmp_path / "store", maintenance=False) as store:
+        store.create_topic("t").push(b"good")
+        before = moment()
+        V0_6.python("-c", "import jjq, sys; jjq.open(sys.argv[1]).overwrite_topic('t', [b'bad'])", tmp_path / "store")
+        store.overwrite_topic("t", [b"worse"])
+        assert values(store.restore_topic("t", before)) == [b"good"]

@@ -2,6 +2,7 @@
 
 import re
 from datetime import timedelta
+from itertools import pairwise
 
 import pyarrow as pa
 import pytest
@@ -9,6 +10,7 @@ import pytest
 import jjq
 from jjq.api.tables import source
 from jjq.api.writes import copies
+from jjq.base.clock import from_us
 from tests.readers.model import moment
 from tests.support.tables import eager_snapshots, pass_history  # noqa: F401
 
@@ -123,18 +125,96 @@ def test_a_restore_brings_back_the_definition_of_a_replaced_topic(store):
     assert (names(store), new.config, new.schema, new.partitions) == (OLD, old.config, old.schema, 2)
 
 
-def test_a_restore_reaches_back_one_replacement_or_revert(store):
+def test_a_restore_finds_the_topic_that_was_current_despite_reverts_and_renames(store):
     create(store)
     first = moment()
     store.delete_rows("t", "id = 1")
     second = moment()
-    store.delete_rows("t", "id = 2")
+    store.revert_topic("t").push({"id": 4, "name": "Di"})
     third = moment()
+    store.delete_rows("t", "true")
+    store.rename_topic("t", "u")
+    store.rename_topic("u", "t")
+    for time, expected in [(second, {2: "Bob", 3: None}), (third, OLD | {4: "Di"})]:
+        store.restore_topic("t", time)
+        assert names(store) == expected
+    assert store.erase_replaced("t")
+    assert store.stats()["hidden"] == []
     with pytest.raises(jjq.DataLoss):
         store.restore_topic("t", first)
-    assert store.revert_topic("t").id == store.restore_topic("t", second).id
-    store.restore_topic("t", third)
-    assert names(store) == {3: None}
+
+
+@pytest.mark.embedded
+def test_the_latest_replaced_topic_and_the_two_longest_lived_are_kept_for_a_day(store, monkeypatch):
+    context, ids, times = store.backend.context, [create(store).id], []
+    start = clock = context.now_us()
+    monkeypatch.setattr(context, "now_us", lambda: clock)
+    for minutes in (2, 50, 3, 40, 4, 1):
+        clock += minutes * 60_000_000
+        times.append(from_us(clock - 1))
+        ids.append(store.swap_topic(store.draft_topic("t", mode="overwrite")).id)
+    store.maintain()
+    described = store.topic("t").describe()
+    assert [kept["id"] for kept in (described["replaced"], *described["replaced_earlier"])] == [ids[5], ids[3], ids[1]]
+    with pytest.raises(jjq.DataLoss):  # an older topic must not stand in for a deleted one
+        store.restore_topic("t", times[2])
+    clock = start + 25 * 3_600_000_000
+    store.maintain()
+    assert {kept["id"] for kept in store.stats()["hidden"]} == {ids[3], ids[5]}
+
+
+@pytest.mark.embedded
+def test_a_restore_from_an_earlier_replaced_topic_keeps_its_large_objects(store):
+    create(store).push_file(b"photo", {"id": 4})
+    point, [photo] = jjq.ReadPoint.of(store.topic("t")), store.list_objects()
+    for number in (4, 1, 2):
+        store.delete_rows("t", f"id = {number}")
+    store.restore_topic("t", point)
+    store.erase_replaced("t")
+    store.maintain(grace_us=0)
+    assert names(store) == OLD | {4: None}
+    assert [found.references for found in store.list_objects()] == [photo.references]
+
+
+@with_and_without_key
+@pytest.mark.parametrize("pushes_first", [False, True])
+def test_a_restore_to_offsets_from_before_empty_is_refused(store, key, pushes_first):
+    topic = create(store, key=key)
+    before = topic.resolve("latest")
+    if pushes_first:
+        topic.push({"id": 4})
+    topic.empty()
+    topic.push({"id": 5})
+    after = topic.resolve("latest")
+    topic.push({"id": 6})
+    with pytest.raises(jjq.DataLoss):
+        store.restore_topic("t", before)
+    store.restore_topic("t", after)
+    assert names(store) == {5: None}
+
+
+@pytest.mark.parametrize("routing", [["_partition", "_key"], ["_key"]])
+def test_corrected_rows_stay_in_their_range_of_time(store, caplog, routing):
+    topic, limits = store.create_topic("t", schema=PEOPLE.schema, partitions=3, sync="none"), [moment()]
+    for step in range(4):
+        numbers = range(step * 10, step * 10 + 10)
+        topic.push_many([{"id": n, "name": "old" if n % 3 == 0 else "kept"} for n in numbers], keys=list(numbers))
+        limits.append(moment())
+    point = jjq.ReadPoint.of(topic)
+    rows = topic.read(where="name = 'old'", metadata=[*routing, "_timestamp"]).read_all().to_pylist()
+    topic = store.overwrite_topic("t", [row | {"name": "new"} for row in reversed(rows)], "name > 'l'", read_at=point)
+    found = [sorted(topic.read(*span).read_all()["id"].to_pylist()) for span in pairwise(limits)]
+    assert found == [list(range(step * 10, step * 10 + 10)) for step in range(4)]
+    assert (names(store), caplog.messages) == ({n: "kept" if n % 3 else "new" for n in range(40)}, [])
+
+
+def test_an_old_compacted_record_that_keeps_its_timestamp_is_corrected_in_place(store):
+    topic = create(store, cleanup_policy="compact")
+    moment()
+    topic.push({"id": 2, "name": "Rob"}, key="2")
+    [row] = topic.read(where="name = 'Bob'", metadata=["_key", "_timestamp"]).read_all().to_pylist()
+    topic = store.overwrite_topic("t", [row | {"name": "Bobby"}], "name IN ('Bob', 'Bobby')")
+    assert topic.read(where="id = 2").read_all()["name"].to_pylist() == ["Bobby", "Rob"]
 
 
 @pytest.mark.usefixtures("eager_snapshots")
@@ -232,8 +312,8 @@ def test_an_overwrite_does_not_detach_objects_silently(store, key, caplog):
     before = headers()
     with pytest.raises(jjq.InvalidArgument):
         rewrite("id > 2")
-    rewrite("id > 2", "_headers")
-    rewrite("id < 3")
+    rewrite("id > 2", "_headers", "_key", "_timestamp")
+    rewrite("id < 3", "_headers", "_key", "_timestamp")
     assert (headers(), caplog.records) == (before, [])
     store.overwrite_topic("t", PEOPLE)
     assert (names(store), [record.levelname for record in caplog.records]) == (OLD, ["WARNING"])
@@ -258,6 +338,6 @@ def test_broker_timestamps_of_new_rows_are_checked(store, caplog):
     create(store)
     with pytest.raises(jjq.InvalidArgument):
         overwrite(1)
-    assert [overwrite(-2, -1), overwrite(-1, -2), overwrite(-3, where="id = 1")] == [[], ["WARNING"], ["WARNING"]]
+    assert [overwrite(-2, -1), overwrite(-1, -2), overwrite(-3, where="id = 1")] == [[], ["WARNING"], []]
     assert store.delete_rows("t", f"_timestamp < '{(moment() - timedelta(hours=2.5)).isoformat()}'") == 1
     assert names(store) == {2: "Bob"}

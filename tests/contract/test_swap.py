@@ -192,12 +192,11 @@ def test_planned_reads_finish_and_new_ones_fail(store, reopen, topic):
         store.await_records([(topic.id, 0, 4)], 0.01)
 
 
-def test_only_the_last_replaced_topic_is_kept(store, topic):
+def test_a_revert_swaps_with_the_last_replaced_topic(store, topic):
     second = replace(store, b"x")
     kept = replace(store, b"y", b"z").describe()["replaced"]
     assert (kept["id"], kept["records"], kept["kept_until"] - kept["at"]) == (second.id, 1, 86_400 * 10**6)
-    with pytest.raises(jjq.TopicDeleted):
-        store.topic_by_id(topic.id)
+    assert [earlier["id"] for earlier in store.topic("letters").describe()["replaced_earlier"]] == [topic.id]
     store.revert_topic("letters").push(b"new")
     with pytest.raises(jjq.CommitConflict):
         store.revert_topic("letters")

@@ -285,7 +285,9 @@ def test_a_broker_releases_topics_that_another_process_has_overwritten(location,
             ids.append(replace(store, b"a").id)
             client.topic("t").push(b"b")
             assert values(client.topic("t")) == [b"a", b"b"]
+            if len(ids) == 12:
+                deleted = set(ids[:-1]) - {hidden["id"] for hidden in store.stats()["hidden"]}
         gc.collect()
         # Handles, readers and partition logs all refer to their topic's metadata.
         held = {found._topic_id for found in gc.get_objects() if type(found) is TopicMetadata}
-        assert (ids[-1] in held, held & set(ids[:10])) == (True, set())
+        assert (ids[-1] in held, len(deleted) >= 8, held & deleted) == (True, True, set())

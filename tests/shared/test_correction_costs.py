@@ -22,3 +22,20 @@ def test_a_delete_and_its_undoing_cost_the_same_at_any_width(shared, key):
         found.append((deleting.round_trips, restoring.round_trips))
         store.delete_topic("t")
     assert all(wide <= narrow + 10 for narrow, wide in zip(*found, strict=True)), found
+
+
+@pytest.mark.slow
+def test_loading_a_new_day_leaves_the_files_and_costs_the_same_at_any_width(shared):
+    store, found = shared.open(), []
+    for partitions in WIDTHS:
+        topic = store.create_topic(f"t{partitions}", schema={"id": int, "day": int}, partitions=partitions)
+        for day in (1, 2):
+            earlier = topic.segments()
+            with counting() as loading:
+                store.overwrite_topic(
+                    topic.name, [{"id": n, "day": day} for n in range(1000)], f"day = {day}", key="id"
+                )
+        assert {segment.id for segment in earlier} < {segment.id for segment in topic.segments()}
+        assert (topic.describe()["records"], loading.store_wide_locks) == (2000, 0)
+        found.append(loading.round_trips)
+    assert found[1] <= found[0] + 10, found

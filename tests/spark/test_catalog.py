@@ -220,7 +220,7 @@ def test_types_keep_their_comparisons(spark: SparkSession, store: jjq.Store) -> 
         ("SELECT * FROM jjq.flights VERSION AS OF 1", "InvalidArgument"),
         ("SELECT * FROM jjq.flights WITH (topic 'users')", "InvalidArgument"),
         ("CREATE TABLE jjq.flights (a INT)", "TABLE_OR_VIEW_ALREADY_EXISTS"),
-        ("CREATE TABLE jjq.new (a INT) PARTITIONED BY (a)", "InvalidArgument"),
+        ("CREATE TABLE jjq.new (a INT) PARTITIONED BY (bucket(4, a))", "InvalidArgument"),
         ("CREATE TABLE jjq.new (a INT DEFAULT 1)", "UNSUPPORTED_FEATURE"),
         ("CREATE TABLE jjq.new (a INT PRIMARY KEY)", "UNSUPPORTED_FEATURE|PARSE_SYNTAX_ERROR"),
         ("CREATE TABLE jjq.new (a INT, CONSTRAINT c CHECK (a > 0))", "UNSUPPORTED_FEATURE|PARSE_SYNTAX_ERROR"),

@@ -1,10 +1,14 @@
 """A statement changes only what it names, and Delta Lake's settings for writes take effect or are refused."""
 
+import re
+
 import pytest
 
 from pyspark_jjq.catalog.rewrites import AUTO_MERGE
 from pyspark_jjq.versions import SPARK
+from pyspark_jjq.write.partition_columns import PARTITIONED_BY, SESSION_MODE
 from pyspark_jjq.write.transactions import APP_ID, VERSION
+from tests.compat.daily_loads import check_loads
 from tests.spark.test_catalog_changes import ANN, BOB, CY, store, stored  # noqa: F401
 
 # ruff: noqa: F811
@@ -182,3 +186,35 @@ def test_overwrites_take_delta_lakes_options_and_dynamic_mode(spark, store, sett
     assert stored(store, name) == [BOB]
     assert save("5L id", overwriteSchema=False) == [(5, None)]
     assert save("6L id", overwriteSchema=True) == [(6,)]
+
+
+@pytest.mark.exhaustive
+def test_daily_loads_replace_only_their_partitions(spark, store):
+    check_loads(spark, "jjq.visits", "jjq")
+
+
+def test_a_dynamic_overwrite_is_refused_until_it_can_keep_the_other_partitions(spark, store, setting, tmp_path):
+    def writer():
+        return spark.sql("SELECT 4L id, 'Bob' name").write.format("jjq").mode("overwrite")
+
+    setting(SESSION_MODE, "dynamic")
+    refused(spark, "CREATE TABLE jjq.new (ts TIMESTAMP) PARTITIONED BY (days(ts))")
+    with pytest.raises(Exception, match="partition"):
+        writer().partitionBy("name").save(str(tmp_path / "store"), topic="log")
+    with pytest.raises(Exception, match=PARTITIONED_BY):
+        writer().partitionBy("name").saveAsTable("jjq.log")
+    spark.sql(f"ALTER TABLE jjq.log SET TBLPROPERTIES ('{PARTITIONED_BY}' 'name')")
+    with pytest.raises(Exception, match="InvalidArgument"):
+        writer().save(str(tmp_path / "store"), topic="log")
+    writer().partitionBy("name").saveAsTable("jjq.log")
+    assert stored(store, "log") == [ANN, CY, (4, "Bob")]
+
+
+@pytest.mark.exhaustive
+def test_a_merge_works_after_declaring_a_key_as_its_refusal_advises(spark, store):
+    merge = f"MERGE INTO jjq.log u USING (VALUES (1, 'A') s(id, name)) s ON u.id = s.id {UPSERT}"
+    with pytest.raises(Exception, match="InvalidArgument") as raised:
+        spark.sql(merge)
+    spark.sql(re.sub(r"\bt\b", "jjq.log", re.search("CREATE OR REPLACE[^;]*", str(raised.value))[0]))
+    spark.sql(merge)
+    assert stored(store, "log") == [(1, "A"), BOB, CY]

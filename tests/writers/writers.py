@@ -1,5 +1,6 @@
 """Every way to write to a topic, and what each should do to the model. Spark's writers run without a JVM."""
 
+import base64
 import pickle
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -12,6 +13,7 @@ from pyspark.sql.pandas.types import from_arrow_schema
 import jjq
 from jjq.base.clock import to_us
 from jjq.columns.schema import METADATA_TYPES
+from pyspark_jjq.write.partition_columns import PARTITIONED_BY
 from tests.connector.test_catalog import Adapter, call, literal
 from tests.readers.model import moment
 from tests.support.writers import LATE_TASK, run_task, run_tasks, sink, start_save
@@ -199,13 +201,31 @@ def stream_complete(write):
     run_tasks(write.sink, [write.rows], complete=True, query=write.model.topic.id)()
 
 
+@writer(races=False)
+def real_time(write):
+    options = {"keyColumn": write.key} if write.key else {}
+    real_time_write(write.catalog, write.rows, options)
+
+
+def real_time_write(catalog, rows, options):
+    schema = from_arrow_schema(rows.schema).jsonValue()
+    answer = catalog.ask("real_time_sink", table=catalog.table("t"), options=options, schema=schema, aggregates=False)
+    task = pickle.loads(base64.b64decode(answer["role"]))
+    task.begin(0)
+    task.write(rows.schema.serialize().to_pybytes() + rows.serialize().to_pybytes())
+
+
 def statement(write, rows, **arguments):
+    options = {"keyColumn": write.key} if write.key else {}
+    run_statement(write.catalog, rows, write.meanwhile, options=options, **arguments)
+
+
+def run_statement(catalog, rows, meanwhile=tuple, **arguments):
     """Sends the requests of the catalog's Java adapter for one write."""
-    catalog = write.catalog
-    arguments = {"table": catalog.table("t"), "options": {"keyColumn": write.key} if write.key else {}} | arguments
+    arguments = {"table": catalog.table("t"), "dynamic": False} | arguments
     if arguments.keys() & {"overwrite", "changes_rows"}:
         arguments |= catalog.ask("begin", moment={}, **arguments)
-    write.meanwhile()
+    meanwhile()
     job = pickle.loads(pickle.dumps(catalog.source("write", **arguments).writer(from_arrow_schema(rows.schema), False)))
     messages = []
     try:
@@ -229,6 +249,24 @@ def sql_overwrite(write):
 @writer(is_bob, refusals=IN_USE | NEEDS_SCHEMA)
 def sql_replace_where(write):
     statement(write, write.rows, overwrite=True, where=write.bobs)
+
+
+@writer(is_bob, refusals=IN_USE, kinds=ALL - NEEDS_SCHEMA.keys())
+def sql_dynamic_overwrite(write):
+    write.store.alter_topic("t", properties={PARTITIONED_BY: "name"})
+    write.model.definition = write.model.stored_definition()
+    statement(write, write.rows, overwrite=True, dynamic=True)
+
+
+@writer(adds=NEW[1:], kinds=ALL - NEEDS_SCHEMA.keys(), races=False)
+def overwrite_without_a_match(write):
+    write.store.overwrite_topic("t", write.rows[1:], "id = 20", key=write.key)
+
+
+@writer(adds=(), kinds=ALL - KEYED - {"piped"}, races=False)
+def revert_after_load(write):
+    write.store.overwrite_topic("t", write.rows[1:], "_key = '20'", key=write.key)
+    write.store.revert_topic("t")
 
 
 @writer(is_bob, NEW[1:], kinds=KEYED)

@@ -10,6 +10,7 @@ from jjq.api.read_point import ReadPoint
 from jjq.api.topic import Topic
 from jjq.api.writes.corrections import EVERY_ROW, Correction
 from jjq.api.writes.new_rows import tables_of
+from jjq.api.writes.provenance import read_point_of
 from jjq.api.writes.restoring import Restore
 from jjq.api.writes.target import WriteStore
 from jjq.base.checks import short_repr
@@ -21,10 +22,13 @@ class CorrectionMethods(ABC):
     @abstractmethod
     def _open(self, write: bool = False) -> Backend: ...
 
-    def _correction(self, name: str, read_at: ReadPoint | None = None) -> Correction:
+    def _correction(self, name: str, read_at: ReadPoint | None = None, rows: Any = None) -> Correction:
         if not isinstance(read_at, ReadPoint | None):
             raise InvalidArgument(f"read_at must be a point from ReadPoint.of, not {short_repr(read_at)}")
-        return Correction(cast(WriteStore, self), self._open(write=True).topic(check_name(name, "topic")), read_at)
+        topic = self._open(write=True).topic(check_name(name, "topic"))
+        if read_at is None:
+            read_at = read_point_of(rows, topic)
+        return Correction(cast(WriteStore, self), topic, read_at)
 
     def delete_rows(self, name: str, where: str) -> int:
         """Deletes the rows for which a SQL condition is true, in one transaction, and returns their number.
@@ -49,9 +53,10 @@ class CorrectionMethods(ABC):
 
         `rows` is a list of rows or anything that `push_table` takes, and `key` names a column of record keys. The rows
         need every column, and must match `where`. They may have the metadata columns of `Topic.read`.
-        If they come from the topic itself, pass a `read_at` from before reading, so that no later write is undone.
+        If they come from the topic itself, pass a `read_at` from before reading, so that no later write is undone. A
+        relation from `sql` brings its own. If `where` matches nothing, the rows are only appended.
         """
-        correction = self._correction(name, read_at)
+        correction = self._correction(name, read_at, rows)
         chosen = EVERY_ROW if where is None else correction.parse(where, for_new_rows=True)
         correction.overwrite(tables_of(correction.topic, rows), chosen, key)
         return self._open().topic(name)
@@ -60,7 +65,7 @@ class CorrectionMethods(ABC):
         """Undoes every write after a time, in the manner of `delete_rows`. Returns a new handle.
 
         `time` is an aware datetime, text such as `-10 minutes`, an earlier `ReadPoint`, or end offsets by partition. A
-        time or point may be before the last replacement, while the replaced topic is kept. Such a restore always
+        time or point may be before a replacement, while the replaced topic is kept. Such a restore always
         replaces the topic, as does one with `sequence_by`. Raises DataLoss if the history does not reach back that far.
         """
         Restore(self._correction(name), time).run()

@@ -33,8 +33,9 @@ class ReadPoint:
     topic: str
     places: tuple[Place, ...]
     emptied_at: int
-    # The sum of the start offsets, which shows a later trim. It is not in the JSON, whose form is fixed.
+    # The sum of the start offsets, and the time of the last redaction. They are not in the JSON, whose form is fixed.
     removed: int | None = field(default=None, kw_only=True, compare=False, repr=False)
+    redacted_at: int | None = field(default=None, kw_only=True, compare=False, repr=False)
 
     @classmethod
     def of(cls, topic: _Topic) -> ReadPoint:
@@ -47,7 +48,8 @@ class ReadPoint:
     @classmethod
     def _at(cls, row: TopicRow, offsets: Sequence[PartitionOffsets]) -> ReadPoint:
         places = tuple((each.end, each.lineage) for each in offsets)
-        return cls(row.id, row.name, places, last_emptied(row), removed=sum(each.start for each in offsets))
+        removed = sum(each.start for each in offsets)
+        return cls(row.id, row.name, places, last_emptied(row), removed=removed, redacted_at=last_redacted(row))
 
     @property
     def ends(self) -> dict[int, int]:
@@ -78,6 +80,10 @@ class OverwritePoint(ReadPoint):
     """The read point of an overwrite, which has compared the records of other overwrites up to these offsets."""
 
     compared: tuple[int, ...]
+
+
+def last_redacted(row: TopicRow) -> int:
+    return int(row.config.get("redacted", {}).get("at", 0))
 
 
 def last_emptied(row: TopicRow) -> int:

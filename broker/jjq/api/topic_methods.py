@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from abc import ABC, abstractmethod
+from collections.abc import Sequence
 from typing import Any
 
 from jjq.api.backend import Backend
@@ -14,7 +15,7 @@ from jjq.base.checks import flag, short_repr
 from jjq.columns.definitions import to_schema
 from jjq.config import check_partitions
 from jjq.errors import InvalidArgument
-from jjq.model import DRAFT, TopicOffsets, check_name, check_topic
+from jjq.model import DRAFT, StagedFile, TopicOffsets, check_name, check_topic
 
 
 class TopicMethods(ABC):
@@ -47,7 +48,7 @@ class TopicMethods(ABC):
         )
 
     def delete_topic(self, name: str) -> None:
-        """Deletes a topic with its records, consumers, drafts and replaced topic. Its users get TopicDeleted."""
+        """Deletes a topic with its records, consumers, drafts and replaced topics. Its users get TopicDeleted."""
         self._open(write=True).delete_topic(check_topic(name))
 
     def draft_topic(
@@ -78,32 +79,35 @@ class TopicMethods(ABC):
         batch_id: int | None = None,
         query_id: str | None = None,
         run_id: str | None = None,
+        staged: Sequence[StagedFile] = (),
     ) -> Topic:
         """Gives a draft its name in one transaction, and returns a new handle. The old topic is kept for a day.
 
         Raises CommitConflict if the old topic has changed since `draft_topic`, or since `offsets` returned `expected`,
         and TopicInUse if it has subscribers, channels, groups or pipes. If `writer_id` has committed `batch_id` before,
-        the draft is discarded instead; see `commit`.
+        the draft is discarded instead; see `commit`. The rows of files that were `staged` for the old topic are first
+        moved to the end of the draft; if the swap then fails, the draft is discarded.
         """
         name = check_topic(draft.name if isinstance(draft, Topic) else draft)
         if not name.startswith(DRAFT):
             raise InvalidArgument(f"topic {name!r} is not a draft; pass the result of draft_topic")
         if not isinstance(expected, TopicOffsets | None):
             raise InvalidArgument(f"expected must be a value from Store.offsets, not {short_repr(expected)}")
-        batch = check_commit([], writer_id, batch_id, query_id, run_id, rows_may_differ=True)
+        batch = check_commit(staged, writer_id, batch_id, query_id, run_id, rows_may_differ=True)
         with checking_columns(draft, self._open().topic) if isinstance(draft, Topic) else contextlib.nullcontext():
             return self._open(write=True).swap_topic(name, expected, batch)
 
     def revert_topic(self, name: str, *, force: bool = False) -> Topic:
         """Swaps a topic with the one that it replaced. A second call undoes that.
 
+        If the last overwrite of a topic without a key only appended, it is replaced by a copy of its earlier records.
         Raises TopicNotFound if none is kept, TopicInUse, or, without `force`, CommitConflict if the topic has gained
         records since it was swapped in.
         """
         return self._open(write=True).revert_topic(check_name(name, "topic"), flag(force, "force"))
 
     def erase_replaced(self, name: str) -> bool:
-        """Deletes the topic that this one replaced, and all its drafts. Returns False if there are none.
+        """Deletes all topics that this one replaced, and all its drafts. Returns False if there are none.
 
         An overwrite or rebuild that is still running fails, because its draft may hold the rows that are being erased.
         """

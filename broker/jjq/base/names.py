@@ -52,7 +52,7 @@ def visible_name(name: str) -> str:
 
 
 def replaced_name(name: str, topic_id: str = "") -> str:
-    """The name of the last replaced topic or, with its ID, of an earlier one that awaits deletion."""
+    """The name of the last replaced topic or, with its ID, of an earlier one."""
     return f"{_REPLACED}{topic_id and '-'}{topic_id}:{name}"
 
 

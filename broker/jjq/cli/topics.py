@@ -191,6 +191,7 @@ def describe(cli: Invocation, topic: str) -> None:
         "size": output.size(info["bytes"]),
         **({"snapshots": output.size(info["snapshot_bytes"])} if info.get("snapshot_bytes") else {}),
         **({"replaced topic": _replaced(info["replaced"])} if "replaced" in info else {}),
+        **{f"earlier topic {n}": _replaced(kept) for n, kept in enumerate(info.get("replaced_earlier", ()), 1)},
         **({"comment": config["comment"]} if config.get("comment") else {}),
         **{f"property {name}": value for name, value in config.get("properties", ())},
         "sync": config["sync"] + (f" {config['sync_interval_ms']} ms" if config["sync"] == "interval" else ""),
@@ -338,12 +339,12 @@ def revert(cli: Invocation, topic: str, force: bool) -> None:
 @_name
 @arguments.yes_option
 def erase_replaced(cli: Invocation, topic: str, yes: bool) -> None:
-    """Delete the topic that this one replaced, and all its drafts.
+    """Delete all topics that this one replaced, and all its drafts.
 
     An overwrite or rebuild that is still running fails. To delete one draft, pass its name to `jjq topic delete`.
     """
     with cli.open() as store:
-        confirm(yes, f"This deletes the earlier topic {output.plain(topic)} and all drafts. It cannot be reverted.")
+        confirm(yes, f"This deletes every earlier topic {output.plain(topic)} and all drafts. It cannot be reverted.")
         erased = store.erase_replaced(topic)
     text = f"the earlier topic {topic} and any drafts were erased" if erased else f"no earlier topic {topic} is kept"
     cli.show({"topic": topic, "erased": erased}, text)
@@ -371,8 +372,8 @@ def unpause(cli: Invocation, topic: str) -> None:
 
 def _document(topic: jjq.Topic) -> dict[str, Any]:
     info = output.with_instants(topic.describe(), "created_at")
-    if "replaced" in info:
-        info["replaced"] = output.with_instants(info["replaced"], "at", "kept_until")
+    for kept in filter(None, (info.get("replaced"), *info.get("replaced_earlier", ()))):
+        kept.update(output.with_instants(kept, "at", "kept_until"))
     if "drafts" in info:
         info["drafts"] = [output.with_instants(draft, "at") for draft in info["drafts"]]
     return info

@@ -2,6 +2,7 @@
 
 The records since the read point are compared with the staged keys before any lock is taken. Under the partition locks,
 only the records that arrived during that comparison remain. The staged keys are not read unless they are needed.
+In a topic without a key, an overwrite that appends is compared only with other overwrites.
 """
 
 from __future__ import annotations
@@ -98,8 +99,10 @@ class _Condition:
     def __init__(self, context: Context, point: ReadPoint, staged: Sequence[StagedFile]) -> None:
         self._context, self._point = context, point
         self._topic = topic = open_topic(context, context.topic_row(point.topic_id))
-        if not topic.key:
+        if not (topic.key or isinstance(point, OverwritePoint)):
             raise InvalidArgument(f"read_at compares keys, but topic {topic.name!r} has no declared key")
+        if not topic.key and len(point.places) < topic.partitions:
+            raise Precondition.SAME_DEFINITION.failed(topic.name)
         if len(point.places) != topic.partitions:
             raise InvalidArgument(f"the read point does not fit topic {topic.name!r}; create it with ReadPoint.of")
         self.files = [file for file in staged if file.topic_id == topic.id]
@@ -124,6 +127,8 @@ class _Condition:
         written, topic_id = positions[self.files[0].topic], self._topic.id
         if isinstance(self._point, OverwritePoint):
             overwrites.record(tx, self._point, written)
+            if not self._topic.key:
+                overwrites.record_load(tx, self._topic.row, self._point, written, self._context.now_us())
         for partition, digests in self._digests.items():
             if any(digests):
                 start = written[partition][0]
@@ -168,7 +173,7 @@ class _Condition:
             start = self._compared_to[now.partition]
             if now.lineage != self._point.places[now.partition][1] or now.end < start:
                 raise Precondition.SAME_LINEAGE.failed(self._topic.name)
-            if start < now.end:
+            if start < now.end and self._topic.key:
                 ranges.append(OffsetRange(now.partition, start, now.end))
         intact = reader.plan_intact(ranges)
         return [piece for each in ranges for piece in intact.get(each.partition) or reader.plan(*each)]

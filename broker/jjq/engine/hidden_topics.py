@@ -17,11 +17,12 @@ from jjq.storage.context import Context
 from jjq.storage.upkeep import STAGED_US
 
 KEPT_US = DAY_US  # how long a replaced topic is kept
+_EARLIER_KEPT = 2  # replaced topics of a name, besides the latest
 _DISCARDED, _MAX_DISCARDED = "discarded drafts", 200  # a key in the catalog's meta table, and the IDs that it holds
 
 
-def spare_name(row: TopicRow) -> str:
-    """The name of a replaced topic that awaits deletion."""
+def earlier_name(row: TopicRow) -> str:
+    """The name of a replaced topic other than the latest."""
     return replaced_name(visible_name(row.name), row.id)
 
 
@@ -53,21 +54,36 @@ def _reports(context: Context, found: list[tuple[TopicRow, int, int]]) -> list[d
 
 
 def describe(context: Context, name: str) -> dict[str, Any]:
-    """The entries `replaced` and `drafts` of `Topic.describe`, if it has them."""
+    """The entries `replaced`, `replaced_earlier` and `drafts` of `Topic.describe`, if it has them."""
     found = _find(context, name)
     drafts = [report for report in _reports(context, found) if report["kind"] == "draft"]
     entries: dict[str, Any] = {"drafts": drafts} if drafts else {}
-    for row, records, size in found:
+    for row, records, size in sorted(found, key=lambda entry: -_hidden_at(entry[0])):
+        at = _hidden_at(row)
+        kept = {"id": row.id, "at": at, "kept_until": at + KEPT_US, "records": records, "bytes": size}
         if row.name == replaced_name(name):
-            at = _hidden_at(row)
-            entries["replaced"] = {
-                "id": row.id,
-                "at": at,
-                "kept_until": at + KEPT_US,
-                "records": records,
-                "bytes": size,
-            }
+            entries["replaced"] = kept
+        elif is_replaced(row.name):
+            entries.setdefault("replaced_earlier", []).append(kept)
     return entries
+
+
+def replaced(context: Context, name: str) -> list[TopicRow]:
+    return [row for row, _, _ in _find(context, name) if is_replaced(row.name)]
+
+
+def surplus(context: Context, name: str, now: int) -> list[TopicRow]:
+    """The earlier replaced topics to delete. Those that were current for longest stay, as a bad job's are short-lived."""
+    rows = replaced(context, name)
+    origin = next((row.origin for row in rows if row.name == replaced_name(name)), None)
+    earlier = [row for row in rows if row.name == earlier_name(row)]
+    usable = [row for row in earlier if row.origin == origin and _current_us(row) and now - _hidden_at(row) < KEPT_US]
+    kept = sorted(usable, key=_current_us, reverse=True)[:_EARLIER_KEPT]
+    return [row for row in earlier if row not in kept]
+
+
+def _current_us(row: TopicRow) -> int:
+    return sum(end - start for start, end in row.config.get(SWAP, {}).get("current_during", ()))
 
 
 def _hidden_at(row: TopicRow) -> int:
@@ -120,7 +136,9 @@ def erase_after_rename(context: Context, old_name: str, renamed: TopicRow) -> No
 def reap(context: Context, row: TopicRow, now: int) -> None:
     """Deletes a hidden topic if it was replaced, or abandoned as a draft, long enough ago."""
     if is_replaced(row.name):
-        is_due = row.name == spare_name(row) or now - _hidden_at(row) >= KEPT_US
+        is_due = now - _hidden_at(row) >= KEPT_US or (
+            row.name == earlier_name(row) and row in surplus(context, visible_name(row.name), now)
+        )
     else:
         is_due = (
             now - row.created_at > STAGED_US

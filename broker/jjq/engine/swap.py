@@ -9,21 +9,23 @@ from __future__ import annotations
 import contextlib
 import logging
 import uuid
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
 import pyarrow as pa
 
 from jjq.api.stage import CommitRequest
+from jjq.api.writes.preconditions import Precondition
 from jjq.catalog.pipes import PipeRow, inherit_positions
 from jjq.catalog.rows import Driver, PartitionRow, Statements, topic_row, update_topic
 from jjq.catalog.writers import add_batch, known_batch
 from jjq.columns.declared_key import without_deleted
 from jjq.config import TopicConfig
-from jjq.engine import succession, topics
-from jjq.engine.hidden_topics import draft_to_swap, erase_after_rename, spare_name
-from jjq.engine.write import objects
+from jjq.engine import hidden_topics, succession, topics
+from jjq.engine.drafts import add_earlier, add_staged
+from jjq.engine.hidden_topics import KEPT_US, draft_to_swap, earlier_name, erase_after_rename
+from jjq.engine.write import objects, overwrites
 from jjq.engine.write.repeats import check_swap_in_effect, find_repeat
 from jjq.engine.write.swap_state import SwapState, check_state
 from jjq.errors import (
@@ -50,6 +52,7 @@ from jjq.model import (
 )
 from jjq.storage.context import Context
 
+_LATER_PERIODS = 15  # recorded after the first period in which a topic was current; each revert or rename adds one
 _log = logging.getLogger("jjq.topic")
 
 Plan = Callable[[Statements, Mapping[str, TopicRow]], Mapping[str, str]]
@@ -112,8 +115,8 @@ def swap(
 
     names = [visible_name(each.name) for each in drafts]
     for each, name in zip(drafts, names, strict=True):
-        for old in filter(None, map(context.catalog.topic, (name, replaced_name(name)))):  # a restore copies either
-            objects.share(context, old.id, each.id)
+        sources = context.catalog.topic(name), *hidden_topics.replaced(context, name)  # a restore copies any of them
+        objects.share(context, [old.id for old in sources if old], each.id)
     _move(context, [*(each.name for each in drafts), *names, *map(replaced_name, names)], plan, pipes)
 
 
@@ -148,6 +151,10 @@ class _Repeated(Exception):
 def swap_once(context: Context, name: str, expected: TopicOffsets | None, batch: CommitRequest) -> TopicRow:
     """See `Store.swap_topic`."""
     new, writer = draft_to_swap(context, name), batch.writer
+    if batch.staged:
+        with _discarding_on_error(context, new):  # or a retry would add the rows again
+            add_staged(context, new, batch.staged)
+            return swap_once(context, name, expected, batch._replace(staged=()))
 
     def record(tx: Statements) -> None:
         if writer is not None:
@@ -169,9 +176,21 @@ def swap_once(context: Context, name: str, expected: TopicOffsets | None, batch:
     return context.topic_row(new.id)
 
 
+@contextlib.contextmanager
+def _discarding_on_error(context: Context, new: TopicRow) -> Iterator[None]:
+    try:
+        yield
+    except BaseException:
+        with contextlib.suppress(JjqError):  # maintenance removes an abandoned draft
+            topics.delete(context, new)
+        raise
+
+
 def revert(context: Context, name: str, force: bool, authorize: Callable[[TopicRow], object] = bool) -> TopicRow:
     """See `Store.revert_topic`. `authorize` gets the replaced topic while it is locked, and may raise."""
-    kept = replaced_name(name)
+    kept, row = replaced_name(name), context.catalog.topic(name)
+    if row and (load := overwrites.last_load(context.catalog.driver, row)) and context.now_us() - load.at < KEPT_US:
+        return _revert_load(context, row, load, force)
 
     def plan(tx: Statements, found: Mapping[str, TopicRow]) -> dict[str, str]:
         if kept not in found:
@@ -179,18 +198,36 @@ def revert(context: Context, name: str, force: bool, authorize: Callable[[TopicR
         authorize(found[kept])
         current = found.get(name)
         if current and not force and _written(tx, current) > current.config.get(SWAP, {}).get("written", 0):
-            raise CommitConflict(
-                f"topic {name!r} has gained records since it was swapped in, and the earlier topic lacks them",
-                hint=Hint(
-                    "pass force=True to revert anyway",
-                    cli="add --force to revert anyway",
-                    http="add force=true to revert anyway",
-                ),
-                topic=name,
-            )
+            raise _gained_records(name)
         return {kept: name, name: kept}
 
     return _move(context, [name, kept], plan)[name]
+
+
+def _revert_load(context: Context, row: TopicRow, load: overwrites.LastLoad, force: bool) -> TopicRow:
+    """An overwrite that only appended has left no replaced topic, so its earlier records are copied now."""
+    new = draft(context, row.name, "overwrite", None, None, {})
+    with _discarding_on_error(context, new):
+        seen = SwapState.from_stored(new.config[SWAP])
+        if seen is None or seen.topic_id != row.id:
+            raise Precondition.SAME_TOPIC.failed(row.name)
+        if not force and seen.records > sum(load.before.ends.values()) + load.rows:
+            raise _gained_records(row.name)
+        add_earlier(context, new, load.before)
+        swap(context, [new])
+    return context.topic_row(new.id)
+
+
+def _gained_records(name: str) -> CommitConflict:
+    return CommitConflict(
+        f"topic {name!r} has gained records since it was overwritten or swapped in, and the earlier topic lacks them",
+        hint=Hint(
+            "pass force=True to revert anyway",
+            cli="add --force to revert anyway",
+            http="add force=true to revert anyway",
+        ),
+        topic=name,
+    )
 
 
 def rename(context: Context, name: str, new_name: str) -> TopicRow:
@@ -199,6 +236,7 @@ def rename(context: Context, name: str, new_name: str) -> TopicRow:
     _check_lasting(name, row.config)
     _check_lasting(new_name)
     moves = {name: new_name, replaced_name(name): replaced_name(new_name)}
+    moves |= {earlier_name(old): replaced_name(new_name, old.id) for old in hidden_topics.replaced(context, name)}
 
     def plan(_: Statements, found: Mapping[str, TopicRow]) -> dict[str, str]:
         if name not in found:
@@ -222,7 +260,7 @@ class _Stale(Exception):
 def _move(context: Context, names: Sequence[str], plan: Plan, pipes: Collection[str] = ()) -> dict[str, TopicRow]:
     """Locks the named topics, and gives them the new names that `plan` returns. Returns them by those names.
 
-    A replaced topic that is in the way is deleted.
+    A replaced topic that is in the way becomes an earlier one, and any surplus of those is deleted.
     """
     catalog = context.catalog
 
@@ -245,7 +283,7 @@ def _move(context: Context, names: Sequence[str], plan: Plan, pipes: Collection[
                 moves = {old: new for old, new in plan(tx, found).items() if old in found}
                 for name in moves:
                     _check_unused(tx, found[name], pipes)
-                moves |= {name: spare_name(found[name]) for name in found.keys() & moves.values() - moves.keys()}
+                moves |= {name: earlier_name(found[name]) for name in found.keys() & moves.values() - moves.keys()}
                 return _rename(tx, [(found[old], new) for old, new in moves.items()], context.now_us())
 
     context.check_open(write=True)
@@ -254,14 +292,14 @@ def _move(context: Context, names: Sequence[str], plan: Plan, pipes: Collection[
         with contextlib.suppress(_Stale):
             moved = catalog.retry(attempt)
     context.coordinator.notify_topic_list()
-    for row in moved:
+    for name in set(map(visible_name, names)):
         try:
-            if row.name == spare_name(row):
+            for row in hidden_topics.surplus(context, name, context.now_us()):
                 topics.delete(context, row)
         except TopicDeleted:  # maintenance was faster
             continue
         except JjqError as error:  # the swap has succeeded
-            _log.warning("maintenance will delete an earlier topic %r: %s", visible_name(row.name), error)
+            _log.warning("maintenance will delete an earlier topic %r: %s", name, error)
     return {row.name: row for row in moved}
 
 
@@ -274,6 +312,11 @@ def _rename(tx: Statements, moves: Sequence[tuple[TopicRow, str]], now: int) -> 
             state = {"history_from": now} if state["replaces"] else {}
             state |= {"origin": next((old.origin for old, _ in moves if old.name == name), row.id)}
         state = state | {"at": now, "names": names}
+        if not is_hidden(row.name):
+            periods = [*state.get("current_during", ()), [row.created_at, now]]
+            state["current_during"] = [periods[0], *periods[1:][-_LATER_PERIODS:]]
+        elif "swapped_at" in state:  # an older version may have replaced it
+            state.setdefault("current_during", [[row.created_at, state["swapped_at"]]])
         if is_hidden(row.name) != is_hidden(name):
             state |= {"swapped_at": now, "written": _written(tx, row)}
             state.pop("last_visible_as", None)

@@ -23,6 +23,16 @@ from pyspark_jjq.catalog.properties import settings_of
 from pyspark_jjq.catalog.table import Table
 from pyspark_jjq.schemas import DETAILS, check_details, spark_field
 from pyspark_jjq.write.columns import looks_like_kafka
+from pyspark_jjq.write.partition_columns import (
+    DECLARE,
+    PARTITIONED_BY,
+    SESSION_MODE,
+    declared_in,
+    is_dynamic,
+    is_partitioned,
+    partition_columns,
+    resolve_columns,
+)
 
 _REWRITE = (
     "In SQL, rewrite it with CREATE OR REPLACE TABLE … TBLPROPERTIES (…) AS SELECT from the same table. "
@@ -35,10 +45,31 @@ def _schema(request: Request) -> StructType:
 
 
 def _arguments(request: Request) -> dict[str, Any]:
-    partitioned, changes = request["partitioned"], is_changes(request["namespace"])
-    return topic_arguments(
-        _schema(request), request["properties"], request["options"], partitioned=partitioned, changes=changes
-    )
+    changes = is_changes(request["namespace"])
+    arguments = topic_arguments(_schema(request), request["properties"], request["options"], changes=changes)
+    properties = arguments.get("properties", {})
+    if columns := resolve_columns(_partition_clause(request) or declared_in(properties), arguments["schema"]):
+        arguments["properties"] = properties | {PARTITIONED_BY: ",".join(columns)}
+    return arguments
+
+
+def _partition_clause(request: Request) -> str:
+    """The columns of PARTITIONED BY or partitionBy, in the form of the property."""
+    if request.get("partitioned"):  # an older jar does not name the columns
+        raise InvalidArgument("this jar cannot create a partitioned table; write it again with `jjq spark-jar`")
+    transforms = request.get("partitioning", ())
+    for transform in transforms:
+        if transform["name"] in ("bucket", "sorted_bucket", "cluster_by"):
+            raise InvalidArgument(
+                "a topic is not clustered or bucketed; remove that clause. Filters still skip files, by their min/max "
+                "statistics"
+            )
+        if transform["name"] != "identity" or len(transform["column"]) > 1 or "," in transform["column"][0]:
+            raise InvalidArgument(
+                f"a table is partitioned only by plain columns, not by {transform['text']}; add a column with that "
+                "value, such as to_date(ts) AS day, and use PARTITIONED BY (day)"
+            )
+    return ",".join(transform["column"][0] for transform in transforms)
 
 
 def create(request: Request) -> dict[str, Any] | None:
@@ -54,15 +85,33 @@ def prepare(request: Request) -> dict[str, Any]:
     arguments, old = _arguments(request), topic_of(request)
     mode = "replace" if request.get("replace") else "create"
     options = {name.lower(): value.strip().lower() for name, value in request["options"].items()}
-    keeps_columns = "replacewhere" in options or options.get("overwriteschema") == "false"
-    if mode == "replace" and old is not None and ("replacewhere" in options or _is_save_as_table(request)):
-        if keeps_columns or _has_definition(old, request, arguments):
-            return describe(request, old) | {"write": {"overwrite": True}}
-        mode = "overwrite"
+    if mode == "replace" and old is not None:
+        is_save = _is_save_as_table(request)
+        of_session = request.get("session", {}).get(SESSION_MODE) if request["loaded"] else None
+        dynamic = is_dynamic(options.get("partitionoverwritemode", of_session))
+        declared = declared_in(arguments.get("properties", {}))
+        is_partial = "replacewhere" in options or (dynamic and (declared or is_partitioned(old)))
+        if is_partial or (
+            is_save and (options.get("overwriteschema") == "false" or _has_definition(old, request, arguments))
+        ):
+            _check_same_partitioning(old, declared)
+            of_jar = {"dynamic": dynamic} if "session" in request else {}  # an older jar does not send the session
+            return describe(request, old) | {"write": {"overwrite": True, **of_jar}}
+        if is_save:
+            resolve_columns(declared or declared_in(dict(old.config.properties)), arguments["schema"])
+            mode = "overwrite"
     name = name_of(request) if old is None else old.name
     store = store_of(request, create=True)
     plan = Swap.begin(store, name, mode, **arguments)
     return describe(request, store.topic(plan.draft), name) | {"write": {"draft": plan.draft}}
+
+
+def _check_same_partitioning(old: Topic, declared: str) -> None:
+    if declared and declared.lower() != (stored := ",".join(partition_columns(old))).lower():
+        raise InvalidArgument(
+            f"this write is partitioned by {declared}, but table {old.name!r} by {stored or 'no column'}; first "
+            f"declare the columns, as in {DECLARE}"
+        )
 
 
 def _is_save_as_table(request: Request) -> bool:
@@ -112,6 +161,8 @@ def alter(request: Request) -> dict[str, Any]:
         if [column.name] in request.get("retyped", ()):  # Spark leaves the length of the old type
             column.metadata.pop(LENGTH_KEY, None)
     old, new = stored_columns(table.schema, required), stored_columns(wanted, required)
+    declared = declared_in(dict(topic.config.properties) | settings.get("properties", {}))
+    resolve_columns(declared, new if table.typed else None)
     try:
         return describe(request, store.alter_topic(topic.name, **_column_changes(old, new), **settings))
     except SchemaMismatch as error:

@@ -27,14 +27,9 @@ _CLAUSES = {
 
 
 def topic_arguments(
-    schema: StructType, properties: Mapping[str, str], options: Mapping[str, str], *, partitioned: bool, changes: bool
+    schema: StructType, properties: Mapping[str, str], options: Mapping[str, str], *, changes: bool
 ) -> dict[str, Any]:
     """Return the arguments of `create_topic`. `options` are those of the write that follows. Raises InvalidArgument."""
-    if partitioned:
-        raise InvalidArgument(
-            "a topic is not partitioned or clustered by column values; remove PARTITIONED BY, CLUSTER BY or partitionBy. "
-            "Filters still skip files, by their min/max statistics"
-        )
     if not schema.fields:
         raise InvalidArgument("a new table needs a column list or AS SELECT; an existing topic is already a table")
     options = {name.lower(): value for name, value in options.items()}

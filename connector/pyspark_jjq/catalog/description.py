@@ -8,7 +8,7 @@ from typing import Any
 
 from pyspark.sql.types import BooleanType, StructField, StructType
 
-from jjq import Topic
+from jjq import InvalidArgument, Topic
 from jjq.integration import DELETED
 from pyspark_jjq.catalog.names import CHANGES, Request, is_changes, topic_of
 from pyspark_jjq.catalog.options import merges_schema, reads_change_feed
@@ -16,6 +16,7 @@ from pyspark_jjq.catalog.properties import properties_of
 from pyspark_jjq.catalog.scan import is_counted
 from pyspark_jjq.catalog.table import Table
 from pyspark_jjq.write.destination import CHANGE_COLUMNS
+from pyspark_jjq.write.partition_columns import partition_columns
 
 
 def load(request: Request) -> dict[str, Any] | None:
@@ -41,12 +42,20 @@ def describe(request: Request, topic: Topic, future_name: str | None = None) -> 
         "properties": [
             {"name": name, "value": value} for name, value in {**properties_of(topic), "provider": "jjq"}.items()
         ],
+        "partitioning": _partitioning(topic),
         "counted": is_counted(table, topic),
         "target": bool(privileges),
         # Spark then passes on the frame's own columns and types.
         "any_schema": privileges - {"DELETE"} == {"INSERT"} and merges_schema(request.get("options", {})),
         "row_changes": row_changes,
     }
+
+
+def _partitioning(topic: Topic) -> list[str]:
+    try:
+        return partition_columns(topic)
+    except InvalidArgument:  # the table must stay readable; `writes.begin` refuses an overwrite
+        return []
 
 
 def _row_changes(table: Table, topic: Topic) -> dict[str, Any]:

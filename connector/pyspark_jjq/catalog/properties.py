@@ -10,6 +10,7 @@ from jjq import InvalidArgument, Topic, TopicConfig
 from jjq.integration import APPEND_ONLY, did_you_mean, format_duration
 from pyspark_jjq.catalog.options import CONNECTION
 from pyspark_jjq.options.values import number, suggest_name
+from pyspark_jjq.write.partition_columns import PARTITIONED_BY
 
 INHERITED = ("key", "partitions", "sequence_by")  # what a copy of a keyed topic's changes takes from it
 INHERITED_KEY = "jjq.table"  # the metadata of the column `_deleted` that carries them
@@ -57,7 +58,7 @@ def _check_own_name(given: str) -> None:
     name = given.removeprefix("option.")
     means_key = _letters(name) in _KEY_SYNONYMS or sorted(name.lower()) == sorted("key")  # too short to compare
     suggestion = did_you_mean("key" if means_key else name, list(_TYPES))
-    if name.startswith("user.") and name == given:
+    if (name.startswith("user.") or name == PARTITIONED_BY) and name == given:
         return
     if suggestion or name != given or _letters(name) in map(_letters, _RESERVED):
         raise InvalidArgument(

@@ -36,8 +36,6 @@ def check_unchanged(request: Request, topic: Topic) -> None:
     for read in request.get("own_reads", ()):
         if read is not None and not current <= _columns(StructType.fromJson(json.loads(read))):
             raise Precondition.SAME_DEFINITION.failed(topic.name, _LOAD_AGAIN)
-    if not topic.key and request.get("removed") not in (None, sum(each.start for each in topic.offsets())):
-        raise Precondition.NOT_TRIMMED.failed(topic.name)
 
 
 def _columns(schema: StructType) -> set[str]:

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import json
+from dataclasses import replace
 from typing import Any
 
 from pyspark.sql.types import StructType
 
 from jjq import InvalidArgument, ReadPoint, Topic
-from jjq.integration import Predicate, WriterBatch, check_may_change
+from jjq.integration import Predicate, WriterBatch, check_may_change, last_redacted, warn_of_unknown_read
 from pyspark_jjq.catalog import rewrites
 from pyspark_jjq.catalog.filters import translate_exactly
 from pyspark_jjq.catalog.moment import point_in, removed_in
@@ -21,7 +22,7 @@ from pyspark_jjq.write import writer
 from pyspark_jjq.write.checkpoints import digest
 from pyspark_jjq.write.destination import Destination
 from pyspark_jjq.write.identity import QUERY_ID, RUN_ID, SOURCE_OPTION, run_id_of
-from pyspark_jjq.write.losses import warn_of_unknown_read
+from pyspark_jjq.write.partition_columns import partition_columns
 from pyspark_jjq.write.planning import Statement
 from pyspark_jjq.write.transactions import batch_owner
 
@@ -33,6 +34,8 @@ def begin(request: Request) -> dict[str, Any]:
     if "draft" in request or not (table.latest or request.get("overwrite")):
         return {"moment": request["moment"], "read_at": None}
     topic = target_of(request, table)
+    if request.get("overwrite") and partition_columns(topic) and "dynamic" not in request:
+        raise InvalidArgument("this jar cannot overwrite a partitioned table; write it again with `jjq spark-jar`")
     _replaced_rows(request)  # refuses a condition before the query runs
     if "changes_rows" in request:
         check_may_change(topic)
@@ -40,7 +43,12 @@ def begin(request: Request) -> dict[str, Any]:
     point, moment = point_in(request, table, topic, options)
     # The topic is loaded again, so that it has every column up to the point.
     rewrites.check_columns(table, target_of(request, table))
-    return {"moment": moment, "read_at": point.to_json(), "removed": removed_in(moment, table, options)}
+    return {
+        "moment": moment,
+        "read_at": point.to_json(),
+        "removed": removed_in(moment, table, options),
+        "redacted_at": last_redacted(topic.row),
+    }
 
 
 def batch_writer(text: str, schema: StructType) -> writer.BatchWriter:
@@ -57,21 +65,29 @@ def batch_writer(text: str, schema: StructType) -> writer.BatchWriter:
         )
     overwrite, own_reads = request.get("overwrite", False), request.get("own_reads", ())
     statement = Statement(
-        read_at=ReadPoint.from_json(request["read_at"]) if request.get("read_at") else None,
+        read_at=_read_point(request),
         where=None if "draft" in request else _replaced_rows(request),
         draft=request.get("draft"),
         has_change_columns="command" in request,
         # Spark turns a MERGE that only inserts into an append.
         is_merge=request.get("command") == "MERGE" if "changes_rows" in request else request.get("merges", False),
         source="itself" if own_reads else "elsewhere",
+        is_dynamic=request.get("dynamic", False),
     )
     found, store = writer.BatchWriter(_options(request), schema, overwrite, statement), store_of(request)
     with found.target.plan.aborting(store):
         if (overwrite or statement.draft) and (topic := find_topic(store, request["table"]["topic"])):
             rewrites.check_unchanged(request, topic)
             if None in own_reads:
-                warn_of_unknown_read(found.options.path, topic.name)
+                warn_of_unknown_read(topic.row.origin, topic.name)
     return found
+
+
+def _read_point(request: Request) -> ReadPoint | None:
+    if not request.get("read_at"):
+        return None
+    point = ReadPoint.from_json(request["read_at"])
+    return replace(point, removed=request.get("removed"), redacted_at=request.get("redacted_at"))
 
 
 def stream_writer(text: str, schema: StructType, complete: bool) -> writer.StreamWriter:

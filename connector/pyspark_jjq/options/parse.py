@@ -123,6 +123,7 @@ SINK_OPTIONS = (
     Option("mergeSchema", "false", "add the DataFrame's extra columns and fields to the topic, and widen types"),
     Option("overwriteSchema", "false", "an overwrite replaces the topic's columns with the DataFrame's"),
     Option("replaceWhere", "-", "a SQL predicate: an overwrite replaces only the rows that match it"),
+    Option("partitionOverwriteMode", "-", "dynamic: an overwrite replaces only the partition values that it writes"),
     Option("key", "-", "the key columns of a new keyed topic, separated by commas; an existing topic must match"),
     Option("sequenceBy", "-", "the column whose highest value wins among the records of a key, in a new keyed topic"),
     Option("deleteColumn", "-", "the boolean column that marks a row as the delete of its key"),
@@ -231,6 +232,7 @@ class SinkOptions:
     merge_schema: bool = False
     overwrite_schema: bool = False
     replace_where: str | None = None
+    partition_overwrite_mode: str | None = None
     partitions: int | None = None
     key: tuple[str, ...] | None = None
     delete_column: str | None = None
@@ -316,6 +318,8 @@ def parse_sink(options: Mapping[str, str]) -> SinkOptions:
         merge_schema=_bool(given, "mergeSchema", False),
         overwrite_schema=_bool(given, "overwriteSchema", False),
         replace_where=given.get("replacewhere"),
+        partition_overwrite_mode=given.get("partitionoverwritemode")
+        and _one_of(given, "partitionOverwriteMode", ("static", "dynamic"), "static"),
         partitions=_positive(given, "partitions", MAX_PARTITIONS),
         key=names_in(given, "key"),
         delete_column=given.get("deletecolumn"),

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pyarrow as pa
 from pyspark.sql.types import StructType
 
-from jjq import TopicDeleted
-from jjq.integration import AppendingStage
+from jjq import InvalidArgument, Topic, TopicDeleted
+from jjq.integration import DATABASE_BYTES, DELETED, Append, AppendingStage, conform, match_names
 from pyspark_jjq.options.parse import SinkOptions
 from pyspark_jjq.stores import DriverPath, open_store, with_retries
 from pyspark_jjq.write.destination import Staging, destination
@@ -42,7 +42,35 @@ class Sink:
 
     def _append(self, batch: pa.RecordBatch) -> None:
         try:
-            self._target.write(self._staging, batch, self._task)
+            self._write_by_plan(batch)
         except TopicDeleted:  # like micro-batches, continue in the topic that has replaced it
             self._find_target()
+            self._write_by_plan(batch)
+
+    def _write_by_plan(self, batch: pa.RecordBatch) -> None:
+        """A plan with preconditions, as for a keyed table with delta.appendOnly, needs a commit."""
+        store, plan = self._staging.store, self._target.plan
+        if isinstance(plan, Append):
             self._target.write(self._staging, batch, self._task)
+            return
+        with store.stage(inline_bytes=DATABASE_BYTES) as stage:
+            self._target.write(staging := Staging(store, stage), batch, self._task)
+            files = stage.finish()
+        try:
+            with plan.aborting(store, files):
+                plan.commit(store, files, keys=staging.keys)
+        except InvalidArgument:  # a repeated task collides with its own rows
+            new = _without_stored(staging.topic(str(self._options.topic)), self._target.wanted, batch)
+            if len(new) == len(batch):
+                raise
+            if len(new):
+                self._write_by_plan(new)
+
+
+def _without_stored(topic: Topic, wanted: pa.Schema, batch: pa.RecordBatch) -> pa.RecordBatch:
+    """Remove the rows that a keyed topic already has with the same values."""
+    schema = pa.schema(field for field in wanted if field.name != DELETED)
+    known = [i for i, name in enumerate(match_names(batch.schema.names, schema.names)) if name in schema.names]
+    rows = conform(pa.Table.from_batches([batch.select(known)]), schema)
+    stored = set(map(repr, conform(topic.get_many(rows.select(topic.key)), schema).to_pylist()))  # NaN equals NaN
+    return batch.filter([repr(row) not in stored for row in rows.to_pylist()])

@@ -18,6 +18,7 @@ from jjq.integration import (
     DELETED,
     Append,
     ChangeRows,
+    DeferredOverwrite,
     WritePlan,
     check_name,
     check_schema,
@@ -288,6 +289,7 @@ class Destination(abc.ABC):
     plan: WritePlan = field(default_factory=Append)
     replaces_schema: bool = False  # `wanted` need not hold the topic's rows
     has_change_columns: bool = False  # batches go on with CHANGE_COLUMNS after those of `schema`
+    needs_static_session: bool = False  # it replaces all partition values, and only its tasks see the session's mode
     topic_id: str = ""  # if the topic existed
     origin: str = ""  # see `TopicRow.origin`
     driver_path: DriverPath | None = None
@@ -308,7 +310,11 @@ class Destination(abc.ABC):
 
     def has_null_rows(self, batch: pa.RecordBatch) -> bool:
         """Return whether a row looks like a delete whose `_deleted` was not selected: it has only a key."""
-        if not self.key or isinstance(self.plan, ChangeRows) or DELETED in match_names(self.schema.names, [DELETED]):
+        if (
+            not self.key
+            or isinstance(self.plan, ChangeRows | DeferredOverwrite)
+            or DELETED in match_names(self.schema.names, [DELETED])
+        ):
             return False
         in_deletes = list(filter(None, (*self.key, self.options.sequence_by, self.options.timestamp_column)))
         ignored = match_names(in_deletes, self.schema.names)
@@ -413,7 +419,7 @@ class SchemaRows(Destination):
         merge = self.options.merge_schema and rows.schema != topic.schema
         times, route = self._timestamps(topic, batch), self._route(topic, batch, task)
         headers, inserted = map(batch.column, CHANGE_COLUMNS) if self.has_change_columns else (None, None)
-        staging.keys.extend(self.plan.admit(rows, self.key, inserted))
+        staging.keys.extend(self.plan.admit(rows, self.key or ([key] if key else []), inserted))
         staging.stage.write(topic, rows, key=key, headers=headers, timestamps=times, merge_schema=merge, **route)
 
 
@@ -426,6 +432,8 @@ class KafkaRows(Destination):
 
     def write(self, staging: Staging, batch: pa.RecordBatch, task: int) -> None:
         if self.options.topic is not None:
+            if "key" in self._names:
+                self.plan.admit(pa.table({"key": batch["key"]}), ["key"])
             self._write_topic(staging.topic(self.options.topic), staging.stage, batch, task)
             return
         for name, part in _by_value(batch, "topic"):

@@ -2,20 +2,44 @@
 
 from __future__ import annotations
 
+import logging
+from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from typing import Literal
 
 from pyspark.sql.types import StructType
 
-from jjq import InvalidArgument, ReadPoint, Topic
-from jjq.integration import ChangeRows, PartialSwap, Predicate, Swap, WritePlan, parse_where, paths, plan_overwrite
+from jjq import Forbidden, InvalidArgument, ReadPoint, Topic, TopicInUse
+from jjq.integration import (
+    ALL_ROWS,
+    ChangeRows,
+    DeferredOverwrite,
+    PartialSwap,
+    Predicate,
+    Provenance,
+    Swap,
+    WritePlan,
+    check_losses,
+    parse_where,
+    paths,
+    plan_overwrite,
+)
 from pyspark_jjq import versions
 from pyspark_jjq.options.parse import SinkOptions
 from pyspark_jjq.predicate_columns import ArrowFields
 from pyspark_jjq.schemas import spark_field
 from pyspark_jjq.stores import find_topic, open_store
-from pyspark_jjq.write import losses
 from pyspark_jjq.write.destination import CHANGE_COLUMNS, Destination, destination
+from pyspark_jjq.write.partition_columns import (
+    DECLARE,
+    declared_in,
+    is_dynamic,
+    is_partitioned,
+    partition_columns,
+    resolve_columns,
+)
+
+log = logging.getLogger("jjq.spark")
 
 
 @dataclass(frozen=True)
@@ -28,6 +52,7 @@ class Statement:
     has_change_columns: bool = False  # the rows end with CHANGE_COLUMNS
     is_merge: bool = False
     source: Literal["itself", "elsewhere", "unknown"] = "unknown"  # of an overwrite's rows
+    is_dynamic: bool | None = None  # by the statement or the session; None if only the tasks can see the session's mode
 
 
 def plan_batch(options: SinkOptions, schema: StructType, overwrite: bool, statement: Statement) -> Destination:
@@ -35,8 +60,8 @@ def plan_batch(options: SinkOptions, schema: StructType, overwrite: bool, statem
     if statement.draft is not None:
         target = destination(replace(options, topic=statement.draft), schema, streaming=False)
         if statement.source == "itself" and (old := find_topic(open_store(options.path), str(options.topic))):
-            _check_losses(old, target, None, statement)
-        return with_plan(target, Swap(statement.draft, statement.read_at), _condition(target, None))
+            check_losses(old, ALL_ROWS, _provenance(old, target, statement), keeps_key=bool(target.key))
+        return with_plan(target, PartialSwap(statement.draft, statement.read_at, _condition(target, None) or ALL_ROWS))
     if overwrite:
         return _overwrite(options, schema, statement)
     if options.replace_where is not None:
@@ -56,17 +81,46 @@ def _overwrite(options: SinkOptions, schema: StructType, statement: Statement) -
     target = destination(options, schema, streaming=False, overwrite=True)
     where, store = _condition(target, statement.where), open_store(options.path, create=target.new)
     if target.new:
-        return with_plan(target, Swap.begin(store, name, "create", **target.definition()), where)
+        draft = Swap.begin(store, name, "create", **target.definition()).draft
+        return with_plan(target, PartialSwap(draft, None, where or ALL_ROWS))
     old = store.topic_by_id(target.topic_id)
-    if where is not None:
-        _check_comparable(old, target, where)
-    if not target.replaces_schema:
-        _check_losses(old, target, where, statement)
-        return with_plan(target, plan_overwrite(store, old, where if old.key else None, statement.read_at), where)
-    if where is not None:
-        raise InvalidArgument("overwriteSchema replaces all rows, so it takes no condition; use mergeSchema instead")
-    _check_losses(old, target, None, statement)
-    return with_plan(target, Swap.begin(store, name, "overwrite", statement.read_at, schema=target.wanted))
+    rows, columns = _provenance(old, target, statement), _dynamic_columns(old, options, where, statement)
+    _check_comparable(old, target, columns or (path[0] for path in paths(where or ALL_ROWS)))
+    if where is None and statement.is_dynamic is None and not options.partition_overwrite_mode:
+        target = replace(target, needs_static_session=is_partitioned(old))
+    if target.replaces_schema:
+        if where is not None or columns:
+            raise InvalidArgument(
+                "overwriteSchema replaces all rows, so it takes no condition or dynamic mode; use mergeSchema instead"
+            )
+        resolve_columns(declared_in(dict(old.config.properties)), target.wanted)
+        return with_plan(target, plan_overwrite(store, old, None, rows, schema=target.wanted))
+    if columns:
+        return with_plan(target, DeferredOverwrite.of(old, rows, columns=columns))
+    try:
+        return with_plan(target, plan_overwrite(store, old, where, rows))
+    except (TopicInUse, Forbidden):
+        if where is None or old.key:
+            raise
+    # The matching rows may be this batch's own, from a commit that only appended. Only a commit recognises a repeat.
+    return with_plan(target, DeferredOverwrite.of(old, rows, where))
+
+
+def _dynamic_columns(old: Topic, options: SinkOptions, where: Predicate | None, statement: Statement) -> list[str]:
+    """The columns whose written values select the replaced rows, if the overwrite is dynamic."""
+    by_option = is_dynamic(options.partition_overwrite_mode)
+    if by_option and where is not None and is_partitioned(old):
+        raise InvalidArgument("an overwrite takes either a condition or partitionOverwriteMode=dynamic; remove one")
+    if where is not None or not (by_option or statement.is_dynamic):
+        return []
+    if not (columns := partition_columns(old)):
+        log.warning(
+            "table %r has no partition columns, so this dynamic overwrite replaces all its rows; `jjq topic restore` "
+            "undoes that. To replace only the values that are written, declare their columns with %s",
+            old.name,
+            DECLARE,
+        )
+    return columns
 
 
 def _condition(target: Destination, given: Predicate | None) -> Predicate | None:
@@ -80,10 +134,10 @@ def _condition(target: Destination, given: Predicate | None) -> Predicate | None
     return parse_where(sql, fields, limited=False, strict=True, doubled_quotes=versions.SPARK >= (4, 1))
 
 
-def _check_comparable(old: Topic, target: Destination, where: Predicate) -> None:
+def _check_comparable(old: Topic, target: Destination, columns: Iterable[str]) -> None:
     """One condition is applied to the old rows and the new ones."""
     before, after = ({each.name: each.type for each in schema or ()} for schema in (old.schema, target.wanted))
-    for name, *_ in paths(where):
+    for name in columns:
         if before.get(name) != after.get(name):
             raise InvalidArgument(
                 f"the condition of this overwrite uses the column {name!r}, which the write adds or changes; alter "
@@ -91,18 +145,16 @@ def _check_comparable(old: Topic, target: Destination, where: Predicate) -> None
             )
 
 
-def _check_losses(old: Topic, target: Destination, where: Predicate | None, statement: Statement) -> None:
-    losses.check_keeps_keys(old, target)
-    if statement.source != "elsewhere":
-        losses.check_keeps_objects(old, target, where)
-    if statement.source == "itself":
-        losses.warn_of_lost_metadata(old, target, where)
-    elif statement.source == "unknown":
-        losses.warn_of_unknown_read(target.options.path, old.name)
+def _provenance(old: Topic, target: Destination, statement: Statement) -> Provenance:
+    kafka_columns = target.schema.names if target.wanted is None else ()
+    written = {
+        "_key": "key" in kafka_columns or target.key or target.options.key_column,
+        "_headers": "headers" in kafka_columns,
+        "_timestamp": old.config.timestamps == "producer" and target.time_column,
+    }
+    return Provenance(statement.source, statement.read_at, frozenset(filter(written.get, written)))
 
 
-def with_plan(target: Destination, plan: WritePlan, where: Predicate | None = None) -> Destination:
-    if isinstance(plan, Swap) and where is not None:
-        plan = PartialSwap(plan.draft, plan.read_at, where)
+def with_plan(target: Destination, plan: WritePlan) -> Destination:
     options = replace(target.options, topic=plan.draft) if isinstance(plan, Swap) else target.options
     return replace(target, options=options, plan=plan)

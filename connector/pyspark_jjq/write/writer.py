@@ -37,6 +37,7 @@ from pyspark_jjq.versions import DataSourceStreamArrowWriter
 from pyspark_jjq.write.checkpoints import default_checkpoint, source_digest
 from pyspark_jjq.write.destination import Destination, destination
 from pyspark_jjq.write.identity import BATCH_ID, QUERY_ID, RUN_ID, RUN_OPTION, SOURCE_OPTION, Run, run_id_of
+from pyspark_jjq.write.partition_columns import SESSION_MODE, is_dynamic
 from pyspark_jjq.write.planning import Statement, plan_batch, with_plan
 from pyspark_jjq.write.task_output import Staged, files_of, stage_messages, write_task
 from pyspark_jjq.write.transactions import batch_owner
@@ -51,6 +52,11 @@ def run_task(target: Destination, batches: Iterator[pa.RecordBatch], streaming: 
     """
     context = TaskContext.get()
     assert context is not None
+    if target.needs_static_session and is_dynamic(context.getLocalProperty(SESSION_MODE)):
+        raise InvalidArgument(
+            f'format("jjq") cannot follow the setting {SESSION_MODE}, and would replace all rows; add '
+            '.option("partitionOverwriteMode", "dynamic"), or "static" to replace all rows'
+        )
     # A batch write inside foreachBatch also sees the query's properties. It must not count as the micro-batch itself,
     # but with a writerId it is attributed to the query.
     named = None if streaming else batch_owner(target.options, context.getLocalProperty)

@@ -12,6 +12,7 @@ from jjq.api.read_point import ReadPoint
 from jjq.api.sql.dataset import TopicDataset
 from jjq.api.sql.statement import Names
 from jjq.api.topic import Topic
+from jjq.api.writes.provenance import note_reads
 from jjq.columns.schema import METADATA_TYPES
 from jjq.errors import Forbidden, InvalidArgument, InvalidName, TopicNotFound
 from jjq.model import TopicOffsets
@@ -57,6 +58,7 @@ class Query:
             names = Names.of(self._connection, text)
             for path, name in self._resolve(sorted(names.tables)).items():
                 self._add_view(path, *self._points[name], names.columns)
+            note_reads(self._connection, self._points.values())
             return self._connection.sql(text, params=params)
         except self._duckdb.Error as error:
             raise InvalidArgument(str(error)) from error

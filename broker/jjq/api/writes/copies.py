@@ -4,21 +4,23 @@ from __future__ import annotations
 
 import contextlib
 import math
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 import pyarrow as pa
 
+from jjq.api.read_point import ReadPoint
+from jjq.api.stage import Stage
 from jjq.api.tables.dividing import plan_pieces
 from jjq.api.tables.reading import read_parts
 from jjq.api.tables.scan import Scan
 from jjq.api.tables.source import LogAccess
 from jjq.api.topic import Topic
-from jjq.api.writes.target import WriteStore
 from jjq.base.checks import counted
 from jjq.columns import compute as pc
 from jjq.columns.schema import METADATA_TYPES
 from jjq.errors import InvalidArgument
+from jjq.filters.predicates import Predicate, paths
 from jjq.filters.pruning import Filter
 from jjq.format.sealed import SEALED_BATCH_BYTES
 from jjq.model import DRAFT, Place, StagedFile
@@ -35,6 +37,11 @@ class Records(NamedTuple):
     ends: Mapping[int, Place]
     current: bool = False
     progress: Progress = no_progress
+
+    @classmethod
+    def at(cls, topic: Topic, point: ReadPoint, progress: Progress = no_progress) -> Records:
+        """The rows of the table at a point."""
+        return cls(topic, dict(enumerate(point.places)), bool(topic.key), progress)
 
     def read(self, names: Iterable[str], where: Filter | None = None) -> Iterator[pa.RecordBatch]:
         """At least these columns and metadata columns. `where` only skips the files that have no match."""
@@ -60,6 +67,14 @@ class Records(NamedTuple):
         batches = self.read((*where.stored.values(), *names), where)
         return filter(len, (batch.filter(matches(where, batch)) for batch in batches))
 
+    def has_match(self, where: Filter) -> bool:
+        return next(self.matching(where), None) is not None
+
+
+def filter_of(predicate: Predicate) -> Filter:
+    """The filter for a predicate that uses the topic's own column names."""
+    return Filter(predicate, {path[0]: path[0] for path in paths(predicate)})
+
 
 def matches(where: Filter, batch: pa.RecordBatch) -> pa.Array:
     """Whether the condition is true for each row. `where.stored` must have all of its columns."""
@@ -67,15 +82,22 @@ def matches(where: Filter, batch: pa.RecordBatch) -> pa.Array:
     return where.predicate.mask(named).fill_null(False)
 
 
-def stage_records(store: WriteStore, topic: Topic, batches: Iterable[pa.RecordBatch], files: list[StagedFile]) -> None:
+def stage_records(
+    new_stage: Callable[[], Stage],
+    topic: Topic,
+    batches: Iterable[pa.RecordBatch],
+    files: list[StagedFile],
+    *,
+    merge_schema: bool = False,
+) -> None:
     """Stages rows with those of the `CARRIED` columns that they have, and adds the result to `files`."""
     keeps_times = topic.config.timestamps == "producer" or topic.name.startswith(DRAFT)
     with contextlib.ExitStack() as stack:
-        stage, size, previous = stack.enter_context(store.stage()), 0, None
+        stage, size, previous = stack.enter_context(new_stage()), 0, None
         for partition, rows in (run for batch in batches for run in by_partition(batch)):
             if partition != previous and size > _STAGE_BYTES:  # a stage buffers rows for each of its partitions
                 files += stage.finish()
-                stage, size = stack.enter_context(store.stage()), 0
+                stage, size = stack.enter_context(new_stage()), 0
             given = {name: rows[name] for name in rows.schema.names if rows[name].null_count < len(rows)}
             stage.write(
                 topic,
@@ -84,6 +106,7 @@ def stage_records(store: WriteStore, topic: Topic, batches: Iterable[pa.RecordBa
                 keys=None if topic.key else given.get("_key"),
                 headers=given.get("_headers"),
                 timestamps=given.get("_timestamp") if keeps_times else None,
+                merge_schema=merge_schema,
             )
             size, previous = size + rows.nbytes, partition
         files += stage.finish()

@@ -71,8 +71,10 @@ def with_all_columns(topic: Topic, tables: Iterable[pa.Table]) -> Iterator[pa.Ta
         yield table
 
 
-def checking_times(topic: Topic, batches: Iterable[pa.RecordBatch], since: int) -> Iterator[pa.RecordBatch]:
-    """Checks broker timestamps, for records that follow others from up to the time `since`."""
+def checking_times(
+    topic: Topic, batches: Iterable[pa.RecordBatch], *, are_sorted_later: bool
+) -> Iterator[pa.RecordBatch]:
+    """Checks the timestamps that new records bring to a topic with broker timestamps."""
     last: dict[int | None, int] = {}
     is_ordered = True
     for batch in filter(len, batches):
@@ -83,12 +85,12 @@ def checking_times(topic: Topic, batches: Iterable[pa.RecordBatch], since: int) 
                     f"the _timestamp {iso(latest)} is in the future, and later records of topic {topic.name!r} could "
                     "have no earlier one; leave the column out"
                 )
-            is_ordered &= times[0].as_py() >= last.get(partition, since) and pc.cumulative_max(times).equals(times)
+            is_ordered &= times[0].as_py() >= last.get(partition, 0) and pc.cumulative_max(times).equals(times)
             last[partition] = latest
         yield batch
-    if not is_ordered:
+    if not (is_ordered or are_sorted_later):
         _log.warning(
             "the new rows' _timestamp may put topic %r out of time order, so that a start or end time selects other "
-            "records; filter by _timestamp instead",
+            "records; sort the rows by _timestamp, or select records with a filter on it",
             topic.name,
         )

@@ -1,4 +1,4 @@
-"""Commits an overwrite of a keyed topic, unless another overwrite has meanwhile written rows that it should replace.
+"""Commits an overwrite that only appends records, unless another one has meanwhile written rows that it should replace.
 
 The store knows which records came from overwrites, and the writer knows its condition. The store therefore refuses the
 commit with the offsets of each such overwrite, until the writer has compared them.
@@ -7,13 +7,14 @@ commit with the offsets of each such overwrite, until the writer has compared th
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 from jjq.api.read_point import OverwritePoint, ReadPoint
 from jjq.api.topic import Topic
 from jjq.api.writes.preconditions import Precondition
 from jjq.columns import compute as pc
 from jjq.columns.declared_key import DELETED
+from jjq.columns.schema import METADATA_TYPES
 from jjq.errors import CommitConflict, DataLoss, InvalidArgument
 from jjq.filters.predicates import Predicate, paths
 from jjq.model import Commit
@@ -25,25 +26,29 @@ def commit_overwrite(topic: Topic, point: ReadPoint, where: Predicate, commit: C
     compared = point.ends
     while True:
         try:
-            return commit(
-                OverwritePoint(point.topic_id, point.topic, point.places, point.emptied_at, (*compared.values(),))
-            )
+            return commit(as_overwrite(point, compared))
         except CommitConflict as error:
             if not (spans := error.details.pop("spans", None)) or _has_match(topic, spans, where):
                 raise
             compared |= {partition: end for partition, _, end in spans}
         except InvalidArgument as error:
-            if not error.message.startswith("invalid read point"):
+            if not (topic.key and error.message.startswith("invalid read point")):
                 raise
             _log.warning("the broker cannot detect two overwrites of topic %r at one time; upgrade it", topic.name)
             return commit(point)
 
 
+def as_overwrite(point: ReadPoint, compared: Mapping[int, int]) -> OverwritePoint:
+    return OverwritePoint(point.topic_id, point.topic, point.places, point.emptied_at, tuple(compared.values()))
+
+
 def _has_match(topic: Topic, spans: Sequence[Sequence[int]], where: Predicate) -> bool:
     starts, ends = {p: start for p, start, _ in spans}, {p: end for p, _, end in spans}
-    columns = sorted({DELETED, *(path[0] for path in paths(where))})
+    used = {"_partition", *(path[0] for path in paths(where))}  # a keyed topic's rows always have DELETED
+    columns, metadata = sorted(used - METADATA_TYPES.keys()), sorted(used & METADATA_TYPES.keys())
     try:
-        with topic.read(starts, ends, columns, partitions=list(starts)) as records:
-            return any(pc.and_not(where.mask(batch), batch[DELETED]).true_count for batch in records)
+        with topic.read(starts, ends, columns, metadata, partitions=list(starts)) as records:
+            rows = (batch.filter(pc.invert(batch[DELETED])) for batch in records) if topic.key else records
+            return any(where.mask(batch).true_count for batch in rows)
     except DataLoss as error:
         raise Precondition.HISTORY_KEPT.failed(topic.name) from error

@@ -1,18 +1,31 @@
-"""An overwrite by condition of a topic without a key, for a writer that stages only the new rows."""
+"""Replaces some or all records of a topic without a key. The writer stages only the new rows."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import logging
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
 import pyarrow as pa
 
-from jjq.api.writes.corrections import Correction
+from jjq.api.partitioning import split
+from jjq.api.topic import Topic
+from jjq.api.writes.copies import Records, by_partition, filter_of, matches, stage_records
+from jjq.api.writes.losses import is_compacted, missing_record_keys
 from jjq.api.writes.plan import ALL_ROWS, Swap, WriterBatch, check_within
-from jjq.api.writes.target import WriteStore
-from jjq.filters.predicates import Predicate, paths
+from jjq.api.writes.target import WriteStore, topic_at
+from jjq.base.checks import short_repr
+from jjq.columns import compute as pc
+from jjq.columns.keys import column_keys, key_bytes
+from jjq.errors import InvalidArgument
+from jjq.filters.predicates import Predicate
 from jjq.filters.pruning import Filter
-from jjq.model import Commit, StagedFile
+from jjq.model import Commit, StagedFile, visible_name
+from jjq.reports import Progress, no_progress
+
+_KEPT, _REMOVED, _NEW = range(3)  # what a correction does with a record
+_Marked = tuple[pa.RecordBatch, pa.Array]  # records, and one of those values for each
+_log = logging.getLogger("jjq.topic")
 
 
 @dataclass(frozen=True)
@@ -20,10 +33,12 @@ class PartialSwap(Swap):
     """Its commit copies the records at `read_at` that do not match `replaces`. A new topic has no `read_at`."""
 
     replaces: Predicate = ALL_ROWS
+    is_compacted: bool = False
 
     def admit(self, rows: pa.Table, key: Sequence[str], inserted: pa.Array | None = None) -> list[pa.Array]:
         check_within(rows, self.replaces)
-        return []
+        keys = required_keys(visible_name(self.draft), rows, key) if self.is_compacted else []
+        return [] if self.replaces == ALL_ROWS else keys
 
     def commit(
         self,
@@ -31,10 +46,124 @@ class PartialSwap(Swap):
         files: Sequence[StagedFile],
         batch: WriterBatch | None = None,
         keys: Sequence[pa.Array] = (),
+        *,
+        dated: Sequence[pa.RecordBatch] = (),
+        progress: Progress = no_progress,
     ) -> Commit:
+        """`dated` has new records that are not staged, because their timestamps place them among the copies."""
         copies: list[StagedFile] = []
         with self.aborting(store, copies):
-            if self.read_at is not None:
-                where = Filter(self.replaces, {path[0]: path[0] for path in paths(self.replaces)})
-                Correction(store, store.topic(self.read_at.topic), self.read_at).copy_remaining(self, where, copies)
+            if self.read_at is not None and self.replaces != ALL_ROWS:
+                records = Records.at(topic_at(store, self.read_at), self.read_at, progress)
+                copy_remaining(store, self, records, filter_of(self.replaces), copies, () if dated else keys, dated)
             return super().commit(store, [*copies, *files], batch)
+
+
+def required_keys(name: str, rows: pa.Table, key: Sequence[str]) -> list[pa.Array]:
+    """Return the record keys of new rows of a compacted topic. `key` has the name of their column."""
+    if not key or rows[key[0]].null_count:
+        raise missing_record_keys(name)
+    keys = key_bytes(column_keys(rows[key[0]], rows.schema.field(key[0])))
+    return list(keys.chunks) if isinstance(keys, pa.ChunkedArray) else [keys]
+
+
+def copy_remaining(
+    store: WriteStore,
+    plan: Swap,
+    records: Records,
+    where: Filter,
+    files: list[StagedFile],
+    appended_keys: Sequence[pa.Array] = (),
+    dated: Sequence[pa.RecordBatch] = (),
+) -> int:
+    """Stage the records that do not match for the draft, and add the result to `files`. Returns how many match."""
+    topic, removed = records.topic, 0
+    marked: Iterable[_Marked] = (
+        (batch, pc.if_else(matches(where, batch), _REMOVED, _KEPT))
+        for batch in records.read_whole(where.stored.values())
+    )
+    if dated:
+        marked = _merged_by_time(marked, _sorted_by_partition(topic, dated))
+    if is_compacted(topic):
+        matching = records._replace(progress=no_progress).matching(where, ["_key"])
+        keys = pa.chunked_array([batch["_key"] for batch in matching], pa.binary()).drop_null().unique()
+        marked = _checking_current(topic, marked, keys, appended_keys)
+
+    def remaining() -> Iterator[pa.RecordBatch]:
+        nonlocal removed
+        for batch, marks in marked:
+            stays = pc.not_equal(marks, _REMOVED)
+            removed += stays.false_count
+            yield batch.filter(stays) if stays.false_count else batch
+
+    stage_records(store.stage, store.topic(plan.draft), remaining(), files)
+    warn_of_retention(topic)
+    return removed
+
+
+def _sorted_by_partition(topic: Topic, batches: Sequence[pa.RecordBatch]) -> dict[int | None, pa.Table]:
+    routed: dict[int, list[pa.RecordBatch]] = {}
+    for given, rows in (run for batch in batches for run in by_partition(batch)):
+        table = pa.Table.from_batches([rows if given is None else rows.drop_columns("_partition")])
+        for partition, part in split(topic, table, None if given is None else topic.check_partition(given), 0):
+            column = pa.repeat(pa.scalar(partition, pa.int32()), len(part))
+            routed.setdefault(partition, []).append(part.append_column("_partition", column))
+    return {partition: pa.Table.from_batches(parts).sort_by("_timestamp") for partition, parts in routed.items()}
+
+
+def _merged_by_time(marked: Iterable[_Marked], pending: dict[int | None, pa.Table]) -> Iterator[_Marked]:
+    """Put each pending record before the first one of its partition with a later timestamp, as a time seek expects."""
+    for batch, all_marks in marked:
+        for partition, old in by_partition(batch):
+            marks = all_marks.filter(pc.equal(batch["_partition"], partition))
+            reached = pc.cumulative_max(old["_timestamp"].cast(pa.int64()))
+            new = pending.get(partition)
+            due = 0 if new is None else pc.sum(pc.less(new["_timestamp"].cast(pa.int64()), reached[-1])).as_py()
+            if new is None or not due:
+                yield old, marks
+                continue
+            new, pending[partition] = new[:due].select(old.schema.names).cast(old.schema), new[due:]
+            order = pc.sort_indices(pa.concat_arrays([reached, *new["_timestamp"].cast(pa.int64()).chunks]))  # stable
+            both = pa.concat_batches([old, *new.to_batches()])
+            yield both.take(order), pa.concat_arrays([marks, pa.repeat(_NEW, due)]).take(order)
+    yield from ((batch, pa.repeat(_NEW, len(batch))) for table in pending.values() for batch in table.to_batches())
+
+
+def _checking_current(
+    topic: Topic, marked: Iterable[_Marked], keys: pa.Array, appended: Sequence[pa.Array]
+) -> Iterator[_Marked]:
+    """Refuse to make an outdated value of one of these keys current.
+
+    That happens if a key's last record is removed and an older one ends up last, or if the correction of an older record
+    ends up after a last record that stays.
+    """
+    seen = []
+
+    def note(record_keys: pa.Array, marks: pa.Array) -> None:
+        before, after = (pc.if_else(pc.equal(marks, absent), None, marks) for absent in (_NEW, _REMOVED))
+        seen.append(
+            pa.table({"key": record_keys, "before": before, "after": after}).filter(pc.is_in(record_keys, keys))
+        )
+
+    for batch, marks in marked:
+        note(batch["_key"], marks)
+        yield batch, marks
+    for chunk in (*appended, keys[:0]):
+        note(chunk, pa.repeat(_NEW, len(chunk)))
+    last = pa.concat_tables(seen).group_by("key", use_threads=False).aggregate([("before", "last"), ("after", "last")])
+    if len(
+        stale := last["key"].filter(pc.xor(pc.equal(last["before_last"], _KEPT), pc.equal(last["after_last"], _KEPT)))
+    ):
+        raise InvalidArgument(
+            f"topic {topic.name!r} is compacted, and an older record of the key {short_repr(stale[0].as_py())} would "
+            "become current, so nothing was changed; let the condition match all records of that key, as in "
+            f"_key = X'{stale[0].as_py().hex()}'"
+        )
+
+
+def warn_of_retention(topic: Topic) -> None:
+    if topic.config.retention_us is not None:
+        _log.warning(
+            "the records of topic %r are copied, so their retention starts again; `jjq topic trim` removes them earlier",
+            topic.name,
+        )

@@ -1,4 +1,4 @@
-"""The three kinds of write: `Append`, `ChangeRows` and `Swap`.
+"""The three kinds of write: `Append`, `ChangeRows` and `Swap`. `overwrites.py` builds on them.
 
 A writer gets a plan before it reads or computes its rows, stages files, and gives them to the plan's `commit` or `abort`.
 Plans can be pickled, so each of these steps can run in another process.
@@ -21,14 +21,14 @@ from jjq.api.topic import Topic
 from jjq.api.writes.deletes import find_deletes, note_superseded
 from jjq.api.writes.inserts import find_collision, inserts_and_deletes, new_keys
 from jjq.api.writes.overlaps import commit_overwrite
-from jjq.api.writes.preconditions import APPEND_ONLY, check_may_change, is_append_only
+from jjq.api.writes.preconditions import APPEND_ONLY, Precondition, check_may_change, is_append_only, was_trimmed
 from jjq.api.writes.target import DATABASE_BYTES, Owner, WriteStore
 from jjq.base.checks import counted, short_repr
 from jjq.columns import compute as pc
 from jjq.columns.declared_key import DELETED, KeyFormat
 from jjq.errors import CommitConflict, InvalidArgument, JjqError, TopicNotFound
 from jjq.filters.predicates import Junction, Predicate, paths
-from jjq.model import Commit, PartitionOffsets, StagedFile, TopicOffsets
+from jjq.model import Commit, PartitionOffsets, StagedFile, TopicOffsets, is_hidden
 
 ALL_ROWS: Predicate = Junction(True)
 _log = logging.getLogger("jjq.topic")
@@ -56,7 +56,7 @@ class WriterBatch:
 
 class WritePlan(abc.ABC):
     def admit(self, rows: pa.Table, key: Sequence[str], inserted: pa.Array | None = None) -> list[pa.Array]:
-        """Call this for all staged rows, in the schema of a topic with this key. Returns the `keys` for `commit`.
+        """Call this for all staged rows, with the columns that give their record keys. Returns the `keys` for `commit`.
 
         `inserted` tells the inserts of a merge from its updates. Raises InvalidArgument for a row that the plan forbids.
         """
@@ -101,7 +101,7 @@ class Append(WritePlan):
         batch: WriterBatch | None = None,
         keys: Sequence[pa.Array] = (),
     ) -> Commit:
-        return _commit(store, files, batch)
+        return commit_files(store, files, batch)
 
 
 @dataclass(frozen=True)
@@ -137,15 +137,15 @@ class ChangeRows(WritePlan):
         keys: Sequence[pa.Array] = (),
     ) -> Commit:
         if self.replaces is None and not self.checks_inserts:
-            return _commit(store, files, batch, self.read_at)
+            return commit_files(store, files, batch, self.read_at)
         topic = store.topic(self.topic) if self.read_at is None else store.topic_by_id(self.read_at.topic_id)
         point = self.read_at or ReadPoint.of(topic)
         if (error := self._collision(topic, point, keys)) is not None:
-            return _skip_if_repeated(store, files, batch, point, error)
+            return skip_if_repeated(store, files, batch, point, error)
         if self.replaces is None:
-            return _commit(store, files, batch, point)
+            return commit_files(store, files, batch, point)
         deletes = _stage(store, topic, find_deletes(topic, point, self.replaces, keys), batch)
-        commit = functools.partial(_commit, store, [*files, *deletes], batch)
+        commit = functools.partial(commit_files, store, [*files, *deletes], batch)
         with self.aborting(store, deletes):
             is_load = files and self.read_at is not None
             done = commit_overwrite(topic, point, self.replaces, commit) if is_load else commit(self.read_at)
@@ -183,10 +183,15 @@ class Swap(WritePlan):
         cls, store: WriteStore, name: str, mode: str, read_at: ReadPoint | None = None, **definition: Any
     ) -> Swap:
         """Create the draft; see `Store.draft_topic`."""
+        old = None
         if mode != "create":
             with contextlib.suppress(TopicNotFound):
-                check_may_change(store.topic(name))
-        return cls(store.draft_topic(name, mode=mode, **definition).name, read_at)
+                check_may_change(old := store.topic(name))
+        plan = cls(store.draft_topic(name, mode=mode, **definition).name, read_at)
+        with plan.aborting(store):
+            if old is not None and read_at is not None and was_trimmed(old, read_at):  # the swap notices later trims
+                raise Precondition.NOT_TRIMMED.failed(name)
+        return plan
 
     def commit(
         self,
@@ -195,12 +200,13 @@ class Swap(WritePlan):
         batch: WriterBatch | None = None,
         keys: Sequence[pa.Array] = (),
     ) -> Commit:
-        filled = store.commit(files)
+        for_topic = [file for file in files if not is_hidden(file.topic)]
+        filled = store.commit([file for file in files if is_hidden(file.topic)])
         draft, expected = store.topic(self.draft), None
         if self.read_at is not None:
             offsets = tuple(PartitionOffsets(p, 0, *place) for p, place in enumerate(self.read_at.places))
             expected = TopicOffsets(self.read_at.topic_id, self.read_at.topic, offsets)
-        topic = store.swap_topic(self.draft, expected=expected, **(batch.ids if batch else {}))
+        topic = store.swap_topic(self.draft, expected=expected, staged=for_topic, **(batch.ids if batch else {}))
         if topic.id != draft.id:
             return Commit(duplicate=True)
         return Commit({topic.name: filled.positions.get(self.draft, {})}, transaction=filled.transaction)
@@ -221,22 +227,6 @@ def plan_append(topic: Topic) -> Append | ChangeRows:
     return Append()
 
 
-def plan_overwrite(
-    store: WriteStore, topic: Topic, where: Predicate | None = None, read_at: ReadPoint | None = None
-) -> ChangeRows | Swap:
-    """Plan to replace all rows of a topic, or those that match `where`. The topic keeps its definition."""
-    point = read_at or ReadPoint.of(topic)
-    check_may_change(topic)
-    if topic.key:
-        return ChangeRows(point, where or ALL_ROWS)
-    if where is not None:
-        raise InvalidArgument(
-            f"an overwrite by condition needs a declared key, which topic {topic.name!r} lacks; overwrite all of it, "
-            "with the new rows and those that should stay"
-        )
-    return Swap.begin(store, topic.name, "overwrite", point)
-
-
 def check_within(rows: pa.Table, where: Predicate) -> None:
     """A new row outside the condition would replace a row that the write does not name, or be added by each repeat."""
     for batch in rows.to_batches() if where != ALL_ROWS else ():
@@ -249,13 +239,14 @@ def check_within(rows: pa.Table, where: Predicate) -> None:
             )
 
 
-def _skip_if_repeated(
+def skip_if_repeated(
     store: WriteStore, files: Sequence[StagedFile], batch: WriterBatch | None, point: ReadPoint, error: JjqError
 ) -> Commit:
     """Raise `error` unless the batch is a repeat, which may collide with the rows of its own first commit."""
     if batch is not None:
+        stale = replace(point, emptied_at=point.emptied_at + 1)
         with contextlib.suppress(CommitConflict):  # the store recognises a repeat first, and this point never holds
-            return _commit(store, files, batch, replace(point, emptied_at=point.emptied_at + 1))
+            return commit_files(store, files, batch, stale)
     raise error
 
 
@@ -267,7 +258,7 @@ def _stage(store: WriteStore, topic: Topic, rows: pa.Table, batch: WriterBatch |
         return stage.finish()
 
 
-def _commit(
+def commit_files(
     store: WriteStore, files: Sequence[StagedFile], batch: WriterBatch | None, read_at: ReadPoint | None = None
 ) -> Commit:
     points = [] if read_at is None else [read_at]

@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import enum
 
+from jjq.api.read_point import ReadPoint, last_emptied
+from jjq.api.topic import Topic
 from jjq.api.topic_state import TopicState
+from jjq.config import has_bases
 from jjq.errors import CommitConflict, Hint, InvalidArgument
 
 APPEND_ONLY = "delta.appendOnly"  # a topic property
@@ -18,6 +21,7 @@ class Precondition(enum.Enum):
     SAME_TOPIC = "was created, deleted or replaced"
     NO_NEW_RECORDS = "gained records"
     NOT_TRIMMED = "had records removed"
+    NOT_REDACTED = "had records redacted"
     # ChangeRows
     NO_OVERLAPPING_OVERWRITE = "had rows that this write replaces overwritten by another writer"
     KEYS_UNCHANGED = "had its key {key} changed by another writer"
@@ -34,6 +38,23 @@ class Precondition(enum.Enum):
             topic=topic,
             precondition=self.name.lower(),
         )
+
+
+def check_same_table(topic: Topic, point: ReadPoint) -> None:
+    """Raises CommitConflict if the topic has been replaced or emptied, or has gained partitions, since the point."""
+    if point.topic_id != topic.id:
+        raise Precondition.SAME_TOPIC.failed(topic.name)
+    if point.emptied_at != last_emptied(topic.row):
+        raise Precondition.NOT_EMPTIED.failed(topic.name)
+    if len(point.places) != topic.partitions:
+        raise Precondition.SAME_DEFINITION.failed(topic.name)
+
+
+def was_trimmed(topic: Topic, point: ReadPoint) -> bool:
+    """Whether a topic without a key has lost records since a point. Those that moved to a base are not lost."""
+    if topic.key or point.removed is None or has_bases(topic.row.config):
+        return False
+    return point.removed < sum(bounds.start for bounds in topic.offsets())
 
 
 def is_append_only(topic: TopicState) -> bool:

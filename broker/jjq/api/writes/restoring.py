@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Iterator, Mapping
 from typing import Any
 
@@ -12,13 +13,15 @@ from jjq.api.tables import history
 from jjq.api.tables.as_of import ends_as_of
 from jjq.api.topic import Topic
 from jjq.api.writes.copies import Records, stage_records
-from jjq.api.writes.corrections import Correction, noting_keys, warn_of_retention, was_trimmed
+from jjq.api.writes.corrections import Correction
+from jjq.api.writes.partial_swap import warn_of_retention
 from jjq.api.writes.plan import ChangeRows, Swap
-from jjq.api.writes.preconditions import check_may_change
+from jjq.api.writes.preconditions import check_may_change, was_trimmed
 from jjq.base.checks import short_repr
 from jjq.base.clock import format_duration, iso
 from jjq.columns import compute as pc
 from jjq.columns.declared_key import DELETED, without_deleted
+from jjq.config import has_bases
 from jjq.errors import DataLoss, InvalidArgument, TopicDeleted
 from jjq.format.sealed import rebatch
 from jjq.model import SWAP, PartitionOffsets, StagedFile, visible_name
@@ -52,7 +55,7 @@ class _Replaced(Topic):
 
 
 class Restore:
-    """The earlier state is that of `source`, the topic itself or the one that it replaced, at the offsets `ends`."""
+    """The earlier state is that of `source`, the topic itself or one that it replaced, at the offsets `ends`."""
 
     def __init__(self, correction: Correction, time: Any) -> None:
         self._store, self._topic, self._point = correction.store, correction.topic, correction.point
@@ -61,7 +64,7 @@ class Restore:
             self.source = self._topic_of(time)
             self.ends = dict.fromkeys(range(self.source.partitions), 0) | time.ends
         elif isinstance(time, Mapping) and all(type(offset) is int for offset in time.values()):
-            self.source, self.ends = topic, topic.resolve(time, end=True)
+            self.source, self.ends = topic, _checked_ends(topic, time)
         elif not isinstance(at := parse(time, "time", now), At):
             raise InvalidArgument(f"restore to a time or to end offsets by partition, not to {short_repr(time)}")
         elif at.us > now:
@@ -72,7 +75,7 @@ class Restore:
         offsets = self.source.offsets()
         for bounds in offsets:
             if (end := self.ends[bounds.partition]) < bounds.start:
-                raise _too_early(
+                raise too_early(
                     topic, f"offset {bounds.start} of partition {bounds.partition}", bounds.partition, end, bounds.start
                 )
         self._places = {bounds.partition: (self.ends[bounds.partition], bounds.lineage) for bounds in offsets}
@@ -89,28 +92,40 @@ class Restore:
     def _topic_of(self, point: ReadPoint) -> Topic:
         topic = self._topic
         if point.topic_id != topic.id:
-            if point.topic_id != topic.describe().get("replaced", {}).get("id"):
+            if point.topic_id not in _replaced_ids(topic):
                 raise InvalidArgument(
-                    f"the read point is neither of topic {topic.name!r} nor of the one that it replaced"
+                    f"the read point is neither of topic {topic.name!r} nor of a replaced one that is still kept"
                 )
             topic = _Replaced(self._store.topic_by_id(point.topic_id))
         if point.emptied_at != last_emptied(topic.row) or was_trimmed(topic, point):
-            raise _too_early(topic, "records were removed from it")
+            raise too_early(topic, "records were removed from it")
         for bounds, (end, lineage) in zip(topic.offsets(), point.places, strict=False):
             if lineage != bounds.lineage and topic.reader.check_lineage(bounds.partition, end, lineage) is not None:
-                raise _too_early(topic, "it lost records in a failover, restore or power cut", bounds.partition)
+                raise too_early(topic, "it lost records in a failover, restore or power cut", bounds.partition)
         return topic
 
     def _topic_at(self, time_us: int) -> Topic:
-        """The topic that had the name. After a revert, the replaced topic is the newer of the two."""
+        """The topic that had the name at that time."""
         topic = self._topic
-        if time_us < topic.row.config.get(SWAP, {}).get("swapped_at", 0) and (kept := topic.describe().get("replaced")):
-            both = [topic, _Replaced(self._store.topic_by_id(kept["id"]))]
-        else:
-            both = [topic]
-        if not (begun := [candidate for candidate in both if history.replaced_at(candidate) <= time_us]):
-            raise _too_early(topic, f"its replacement at {iso(min(map(history.replaced_at, both)))}")
-        return max(begun, key=history.replaced_at)
+        if time_us >= (since := topic.row.config.get(SWAP, {}).get("swapped_at", 0)):
+            return topic
+        possible = []  # topics that are older than their recorded periods, which earlier versions did not store
+        for candidate in itertools.chain([topic], map(self._store.topic_by_id, _replaced_ids(topic))):
+            state = candidate.row.config.get(SWAP, {})
+            periods = state.get("current_during", [])
+            if any(start <= time_us < end for start, end in periods):
+                possible = [candidate]
+                break
+            if (
+                history.replaced_at(candidate)
+                <= time_us
+                < (periods[0][0] if periods else state.get("swapped_at", since))
+            ):
+                possible.append(candidate)
+        if not possible:
+            raise too_early(topic, f"its replacement at {iso(since)}, as the topic of that time is no longer kept")
+        found = max(possible, key=history.replaced_at)
+        return topic if found is topic else _Replaced(found)
 
     def run(self, progress: Progress = no_progress) -> None:
         if self.changes_nothing:
@@ -121,9 +136,9 @@ class Restore:
         with plan.aborting(store, files):
             if isinstance(plan, Swap):
                 records = Records(self.source, self._places, False, progress).read_whole()
-                stage_records(store, store.topic(plan.draft), records, files)
+                stage_records(store.stage, store.topic(plan.draft), records, files)
             else:
-                stage_records(store, self._topic, self._reversed_changes(progress), files)
+                stage_records(store.stage, self._topic, self._reversed_changes(progress), files)
             plan.commit(store, files)
         if self.replaces_topic:
             warn_of_retention(self._topic)
@@ -148,10 +163,33 @@ class Restore:
         topic, now, restored = self._topic, self._point.ends, list[pa.Array]()
         changed = topic.read(self.ends, now, [], ["_key"]).read_all()["_key"].unique()
         earlier = rebatch(Records(topic, self._places, True, progress).read_whole(), _CHUNK_BYTES)
-        yield from noting_keys((batch.filter(pc.is_in(batch["_key"], changed)) for batch in earlier), restored)
+        for batch in earlier:
+            wanted = batch.filter(pc.is_in(batch["_key"], changed))
+            restored.append(wanted["_key"])
+            yield wanted
         rows = topic.read(self.ends, now, topic.key, ["_key"], latest_by_key=True).read_all()
         added = rows.filter(pc.invert(pc.is_in(rows["_key"], pa.chunked_array(restored, pa.binary()))))
         yield from added.append_column(DELETED, pa.repeat(True, len(added))).to_batches()
+
+
+def _replaced_ids(topic: Topic) -> list[str]:
+    described = topic.describe()
+    return [kept["id"] for kept in (described.get("replaced"), *described.get("replaced_earlier", ())) if kept]
+
+
+def _checked_ends(topic: Topic, given: Mapping[Any, int]) -> dict[int, int]:
+    """Refuses offsets up to which all records are gone, since they may have been taken before the removal."""
+    ends = topic.resolve(given, end=True)
+    named = {int(partition): offset for partition, offset in given.items() if offset >= 0}
+    starts = {
+        bounds.partition: history.emptied_at(topic.row, bounds.partition)
+        if has_bases(topic.row.config)
+        else bounds.start
+        for bounds in topic.offsets()
+    }
+    if any(named.values()) and all(offset <= starts[partition] for partition, offset in named.items()):
+        raise too_early(topic, "records were removed from it")
+    return ends | {partition: min(offset, ends[partition]) for partition, offset in named.items()}
 
 
 def _ends_at(topic: Topic, time_us: int) -> dict[int, int]:
@@ -162,11 +200,11 @@ def _ends_at(topic: Topic, time_us: int) -> dict[int, int]:
             "written; restore it to its end offsets at that time, or delete the wrong rows by a condition"
         )
     if not any(ends) and time_us < topic.created_at:
-        raise _too_early(topic, f"its creation at {iso(topic.created_at)}")
+        raise too_early(topic, f"its creation at {iso(topic.created_at)}")
     return dict(enumerate(ends))
 
 
-def _too_early(topic: Topic, limit: str, partition: int = 0, asked: int = 0, earliest: int = 0) -> DataLoss:
+def too_early(topic: Topic, limit: str, partition: int = 0, asked: int = 0, earliest: int = 0) -> DataLoss:
     name = visible_name(topic.name)
     return DataLoss(
         f"topic {name!r} cannot be restored to a state before {limit}; nothing was changed",

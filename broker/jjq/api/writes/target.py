@@ -9,7 +9,9 @@ from jjq.api.backend import Backend
 from jjq.api.read_point import ReadPoint
 from jjq.api.stage import Stage
 from jjq.api.topic import Topic
-from jjq.model import Commit, StagedFile, TopicOffsets
+from jjq.api.writes.preconditions import Precondition, check_same_table
+from jjq.errors import TopicDeleted
+from jjq.model import Commit, StagedFile, TopicOffsets, is_hidden
 
 DATABASE_BYTES = 8 << 20  # of one commit; a shared store gets larger ones as objects
 
@@ -47,4 +49,17 @@ class WriteStore(Protocol):
         batch_id: int | None = None,
         query_id: str | None = None,
         run_id: str | None = None,
+        staged: Sequence[StagedFile] = (),
     ) -> Topic: ...
+
+
+def topic_at(store: WriteStore, point: ReadPoint) -> Topic:
+    """Opens the topic of a read point. Raises CommitConflict if its rows can no longer be those of that point."""
+    try:
+        topic = store.topic_by_id(point.topic_id)
+    except TopicDeleted as error:
+        raise Precondition.SAME_TOPIC.failed(point.topic) from error
+    if is_hidden(topic.name):
+        raise Precondition.SAME_TOPIC.failed(point.topic)
+    check_same_table(topic, point)
+    return topic

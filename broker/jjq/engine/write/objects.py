@@ -129,9 +129,10 @@ def find_references(context: Context, digests: set[str]) -> list[dict[str, Any]]
     ]
 
 
-def share(context: Context, source_id: str, target_id: str) -> None:
-    """Adds references for the records that were copied to another topic, so that their objects outlive the source."""
-    if digests := {digest for (digest,) in context.catalog.driver.rows("objects_of_topic", topic_id=source_id)}:
+def share(context: Context, source_ids: list[str], target_id: str) -> None:
+    """Adds references for the records that were copied to another topic, so that their objects outlive the sources."""
+    rows = (row for source in source_ids for row in context.catalog.driver.rows("objects_of_topic", topic_id=source))
+    if digests := {digest for (digest,) in rows}:
         found = list(_find_records(context, target_id, digests))
         context.catalog.objects.resolve_orphans(target_id, [], found, context.now_us())
 

@@ -10,6 +10,7 @@ from jjq.base.checks import check_int, flag
 from jjq.errors import InvalidArgument
 from jjq.model import PartitionOffsets, TopicOffsets, check_name
 from jjq.server.flight.actions import Call, action, listed, named_values, pack_topic
+from jjq.server.flight.staging import staged_files
 from jjq.server.operations import rights
 
 
@@ -40,6 +41,7 @@ def swap_topic(
     batch_id: Any = None,
     query_id: Any = None,
     run_id: Any = None,
+    staged: Any = None,
 ) -> dict[str, Any]:
     """Give a draft its name. `expected` has the old topic's `partition, start, end, lineage`."""
     call.caller.authorize("topic.replace", name)
@@ -51,7 +53,8 @@ def swap_topic(
             raise InvalidArgument("expected must be a list of partition, start, end, lineage")
         seen = TopicOffsets(expected_id, name, tuple(PartitionOffsets(*each) for each in rows))
     batch = {"writer_id": writer_id, "batch_id": batch_id, "query_id": query_id, "run_id": run_id}
-    return _renamed(call, call.store.swap_topic(name, expected=seen, **batch))
+    files = [] if staged is None else staged_files(call, staged)
+    return _renamed(call, call.store.swap_topic(name, expected=seen, staged=files, **batch))
 
 
 @action

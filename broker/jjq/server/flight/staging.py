@@ -91,7 +91,7 @@ def commit(
     read_at: Sequence[str] | None = None,
 ) -> dict[str, Any]:
     """Make staged files visible atomically, once per writer and batch ID."""
-    files = _staged(call, staged)
+    files = staged_files(call, staged)
     if (result := _earlier_commit(call, files)) is None:
         options = {"batch_id": batch_id, "query_id": query_id, "run_id": run_id, "rows_may_differ": rows_may_differ}
         if read_at is not None:
@@ -120,10 +120,10 @@ def _earlier_commit(call: Call, files: list[StagedFile]) -> dict[str, Any] | Non
 
 @action
 def discard(call: Call, staged: Sequence[str]) -> None:
-    call.store.discard(_staged(call, staged))
+    call.store.discard(staged_files(call, staged))
 
 
-def _staged(call: Call, staged: Sequence[str]) -> list[StagedFile]:
+def staged_files(call: Call, staged: Sequence[str]) -> list[StagedFile]:
     """Parse and authorize a client's staged files."""
     files = [StagedFile.from_json(each) for each in listed(staged, "staged")]
     for each in files:

@@ -1,6 +1,7 @@
 package jjq.spark;
 
 import com.fasterxml.jackson.databind.JsonNode;
+import com.fasterxml.jackson.databind.node.ArrayNode;
 import com.fasterxml.jackson.databind.node.ObjectNode;
 import java.util.Arrays;
 import java.util.HashSet;
@@ -30,7 +31,14 @@ final class NewTable implements StagedTable, SupportsWrite {
       Identifier id, ObjectNode arguments, StructType schema, Transform[] partitioning, Map<String, String> properties) {
     this.id = id;
     this.schema = schema;
-    this.arguments = arguments.put("schema", schema.json()).put("partitioned", partitioning.length > 0);
+    this.arguments = Session.describe(arguments).put("schema", schema.json());
+    ArrayNode transforms = arguments.putArray("partitioning");
+    for (Transform transform : partitioning) {
+      ObjectNode described = transforms.addObject().put("name", transform.name()).put("text", transform.describe());
+      if (transform.name().equals("identity")) {
+        described.putPOJO("column", transform.references()[0].fieldNames());
+      }
+    }
     arguments.putPOJO("properties", properties).put("loaded", id.equals(OVERWRITTEN.get())).putObject("options");
     OVERWRITTEN.remove();
   }

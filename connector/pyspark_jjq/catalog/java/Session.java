@@ -9,12 +9,13 @@ final class Session {
   static final String APP_ID = "spark.databricks.delta.write.txnAppId";
   static final String QUERY_ID = "sql.streaming.queryId";
   private static final String VERSION = "spark.databricks.delta.write.txnVersion";
+  private static final String OVERWRITE_MODE = "spark.sql.sources.partitionOverwriteMode";
 
   private Session() {}
 
   static ObjectNode describe(ObjectNode arguments) {
     ObjectNode session = arguments.putObject("session");
-    for (String name : new String[] {APP_ID, VERSION, "spark.databricks.delta.schema.autoMerge.enabled"}) {
+    for (String name : new String[] {APP_ID, VERSION, OVERWRITE_MODE, "spark.databricks.delta.schema.autoMerge.enabled"}) {
       if (SQLConf.get().contains(name)) {
         session.put(name, SQLConf.get().getConfString(name));
       }

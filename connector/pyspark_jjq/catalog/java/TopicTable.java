@@ -17,6 +17,8 @@ import org.apache.spark.sql.connector.catalog.SupportsRowLevelOperations;
 import org.apache.spark.sql.connector.catalog.SupportsWrite;
 import org.apache.spark.sql.connector.catalog.TableCapability;
 import org.apache.spark.sql.connector.catalog.TableChange;
+import org.apache.spark.sql.connector.expressions.Expressions;
+import org.apache.spark.sql.connector.expressions.Transform;
 import org.apache.spark.sql.connector.expressions.filter.AlwaysTrue;
 import org.apache.spark.sql.connector.expressions.filter.Predicate;
 import org.apache.spark.sql.connector.read.ScanBuilder;
@@ -73,6 +75,16 @@ final class TopicTable implements SupportsRead, SupportsWrite, SupportsMetadataC
       };
     }
     return columns;
+  }
+
+  @Override
+  public Transform[] partitioning() {
+    String[] names = (String[]) (Object) Call.JSON.convertValue(description.get("partitioning"), String[].class);
+    Transform[] transforms = new Transform[names.length];
+    for (int i = 0; i < transforms.length; i++) {
+      transforms[i] = Expressions.identity("`" + names[i].replace("`", "``") + "`");
+    }
+    return transforms;
   }
 
   @Override

@@ -34,7 +34,7 @@ final class TopicWrite implements SupportsOverwriteV2, SupportsDynamicOverwrite,
 
   @Override
   public WriteBuilder truncate() {
-    arguments.put("overwrite", true);
+    arguments.put("overwrite", true).put("dynamic", arguments.path("dynamic").asBoolean());
     return this;
   }
 
@@ -46,7 +46,8 @@ final class TopicWrite implements SupportsOverwriteV2, SupportsDynamicOverwrite,
 
   @Override
   public WriteBuilder overwriteDynamicPartitions() {
-    return truncate(); // a table has no partition columns
+    arguments.put("dynamic", true);
+    return truncate();
   }
 
   @Override

@@ -94,8 +94,8 @@ async def create_topic(request: Request) -> Response:
 
 def described(topic: Topic) -> dict[str, Any]:
     found = topic.describe()
-    if kept := found.get("replaced"):
-        kept |= {name: instant(kept[name]) for name in ("at", "kept_until")}
+    for kept in filter(None, (found.get("replaced"), *found.get("replaced_earlier", ()))):
+        kept.update({name: instant(kept[name]) for name in ("at", "kept_until")})
     for draft in found.get("drafts", ()):
         draft["at"] = instant(draft["at"])
     # `schema` is an object, and JavaScript reorders keys that look like numbers.

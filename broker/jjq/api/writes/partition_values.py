@@ -1,0 +1,52 @@
+"""Turns the values that a dynamic overwrite writes to its partition columns into the condition of the replaced rows."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import pyarrow as pa
+
+from jjq.columns import compute as pc
+from jjq.columns.declared_key import DELETED
+from jjq.filters.columns import comparable
+from jjq.filters.predicates import NEVER, Column, IsNull, Junction, OneOf, Predicate
+
+
+def distinct_values(rows: pa.Table, columns: Sequence[str], is_keyed: bool) -> pa.Array:
+    """Return each combination of the columns' values as a struct. A keyed topic's deletes have no such values."""
+    values = rows.select(columns)
+    if is_keyed:
+        values = values.filter(pc.invert(rows[DELETED].fill_null(False)))
+    distinct = values.group_by(list(columns), use_threads=False).aggregate([])
+    return pa.StructArray.from_arrays([distinct[name].combine_chunks() for name in columns], list(columns))
+
+
+def matching_values(arrays: Sequence[pa.Array]) -> Predicate:
+    """Return the condition that a row has one of the combinations from `distinct_values`. Null equals null."""
+    if not arrays:
+        return NEVER
+    columns = [comparable([field.name], {field.name: field}) for field in arrays[0].type]
+    combinations = {tuple(map(_constant, row.values())) for array in arrays for row in array.to_pylist()}
+    return _any_of(columns, list(combinations))
+
+
+def _constant(value: Any) -> Any:
+    return value.encode() if isinstance(value, str) else value
+
+
+def _any_of(columns: Sequence[Column], combinations: Sequence[tuple[Any, ...]]) -> Predicate:
+    first, *others = columns
+    groups: dict[Any, list[tuple[Any, ...]]] = {}
+    for combination in combinations:
+        groups.setdefault(combination[0], []).append(combination[1:])
+    if not others:
+        return _is_in(first, list(groups))
+    parts = (Junction(True, (_is_in(first, [value]), _any_of(others, rest))) for value, rest in groups.items())
+    return Junction(False, tuple(parts))
+
+
+def _is_in(column: Column, values: Sequence[Any]) -> Predicate:
+    constants = tuple(value for value in values if value is not None)
+    parts: list[Predicate] = [OneOf(column, constants)] if constants else []
+    return Junction(False, (*parts, IsNull(column)) if None in values else tuple(parts))

@@ -1,0 +1,123 @@
+"""An overwrite that matches no row only appends, and a dynamic one replaces the values that it writes."""
+
+import math
+from concurrent.futures import ThreadPoolExecutor
+from datetime import UTC, date, datetime
+from decimal import Decimal
+
+import pyarrow as pa
+import pytest
+
+import jjq
+from jjq.api.writes.partition_values import distinct_values, matching_values
+from jjq.integration import DeferredOverwrite, Provenance, WriterBatch
+from tests.contract.test_write_plans import create, failed_precondition, start, table
+from tests.contract.test_write_plans import load as static
+
+
+def dynamic(store, day, *pairs, batch=None):
+    return start(store, DeferredOverwrite.of(store.topic("t"), Provenance(), columns=["day"]), pairs, batch=batch)
+
+
+both_plans = pytest.mark.parametrize("load", [static, dynamic])
+
+
+@pytest.fixture
+def days(store):
+    topic = create(store, key=None, sync="none")
+    topic.push({"id": 1, "day": 1}, partition=1)
+    return topic
+
+
+@both_plans
+def test_a_new_day_is_appended_beside_producers_and_consumers(store, days, load):
+    subscriber = store.create_subscriber("t", "s", start="latest")
+    commit = load(store, 2, (2, 2))
+    days.push({"id": 3, "day": 1}, partition=0)
+    commit()
+    assert [subscriber.pop().value["id"] for _ in range(2)] == [3, 2]
+    assert (table(days), store.stats()["hidden"]) == ([(1, 1), (2, 2), (3, 1)], [])
+
+
+@both_plans
+def test_only_one_of_several_simultaneous_loads_of_a_day_remains(store, days, load):
+    commits = [load(store, day, (n, day)) for n, day in enumerate([2, 2, 2, 3])]
+    with ThreadPoolExecutor(4) as pool:
+        failures = list(filter(None, pool.map(failed_precondition, commits)))
+    assert failures == ["no_overlapping_overwrite"] * 2
+    assert sorted(day for _, day in table(days)) == [1, 2, 3]
+
+
+@both_plans
+def test_a_load_and_a_replacement_exclude_each_other(store, days, load):
+    appending, replacing = load(store, 2, (2, 2)), load(store, 1, (3, 1))
+    appending()
+    assert failed_precondition(replacing) == "no_new_records"
+    appending, replacing = load(store, 3, (4, 3)), load(store, 1, (5, 1))
+    replacing()
+    assert failed_precondition(appending) == "same_topic"
+    assert table(store.topic("t")) == [(2, 2), (5, 1)]
+    assert [found["kind"] for found in store.stats()["hidden"]] == ["replaced"]
+
+
+def test_a_revert_undoes_the_last_load_and_a_second_revert_redoes_it(store, days):
+    for day in (1, 2, 3):
+        store.overwrite_topic("t", [{"id": 0, "day": day}], f"day = {day}")
+    before, after = [(0, 1), (0, 2)], [(0, 1), (0, 2), (0, 3)]
+    assert [table(store.revert_topic("t")) for _ in range(3)] == [before, after, before]
+
+
+def test_a_revert_of_a_load_needs_force_to_drop_later_records(store, days):
+    static(store, 2, (2, 2))()
+    store.alter_topic("t", partitions=3).push({"id": 3, "day": 3}, partition=2)
+    with pytest.raises(jjq.CommitConflict):
+        store.revert_topic("t")
+    assert store.stats()["hidden"] == []
+    assert table(store.revert_topic("t", force=True)) == [(1, 1)]
+
+
+def test_a_load_cannot_be_reverted_after_the_topic_was_emptied(store, days):
+    static(store, 2, (2, 2))()
+    days.empty()
+    with pytest.raises(jjq.DataLoss):
+        store.revert_topic("t")
+
+
+@pytest.mark.parametrize("has_consumer", [True, False])
+def test_a_repeated_batch_is_skipped_although_its_day_now_exists(store, days, has_consumer):
+    if has_consumer:
+        store.create_subscriber("t", "s")
+    assert [dynamic(store, 2, (n, 2), batch=WriterBatch("w", 1))().duplicate for n in (2, 3)] == [False, True]
+    if has_consumer:
+        with pytest.raises(jjq.TopicInUse):
+            dynamic(store, 2, (4, 2), batch=WriterBatch("w", 2))()
+    assert (table(days), store.stats()["hidden"]) == ([(1, 1), (2, 2)], [])
+
+
+def test_a_swap_refuses_files_that_were_staged_for_another_topic(store, days):
+    with store.stage() as stage:
+        stage.write(create(store, "other", key=None), pa.table({"id": [2]}))
+        files = stage.finish()
+    with pytest.raises(jjq.CommitConflict):
+        store.swap_topic(store.draft_topic("t", mode="overwrite"), staged=files)
+    assert (table(days), store.commit(files).rows) == ([(1, 1)], 1)
+
+
+@pytest.mark.parametrize(
+    "values",
+    [
+        ["", "é'"],
+        [b"\xff", b""],
+        [True, False],
+        [date(2024, 5, 1), date(1, 1, 1)],
+        [datetime(2024, 5, 1, tzinfo=UTC), datetime(2024, 5, 1, microsecond=1, tzinfo=UTC)],
+        [Decimal("1.10"), Decimal("1.11")],
+        pa.array([0.1, math.nan], pa.float32()),
+    ],
+)
+def test_the_condition_matches_exactly_the_written_combinations(values):
+    column = pa.array(values)
+    rows = pa.record_batch({"a": column.take([0, 1, None] * 3), "b": column.take([0] * 3 + [1] * 3 + [None] * 3)})
+    for written in ([], [0, 4], [1, 2, 8], [0, 3, 6]):
+        arrays = [distinct_values(pa.table(rows.take([i, i])), ["a", "b"], False) for i in written]
+        assert [i for i, match in enumerate(matching_values(arrays).mask(rows).to_pylist()) if match] == written

@@ -175,6 +175,7 @@ class Redaction:
 
     def _finish(self) -> None:
         """Keeps the drafts, pipes and consumers that have read the values from passing them on."""
+        self._mark(finished=False)  # an overwrite that has no draft yet sees this instead
         hidden_topics.erase(self._context, self._topic.name, lambda row: not is_replaced(row.name))
         pipes = PipeCatalog(self._context.catalog.driver)
         for pipe in (pipe for pipe in pipes.all() if pipe.source_id == self._topic.id):

@@ -40,6 +40,15 @@ def test_pages_have_each_match_once_and_the_newest_of_all_partitions_first(front
     assert found == [f"needle {n}" for n in range(198, -1, -9)]
 
 
+def test_a_late_record_does_not_delay_the_matches_of_its_partition(front, monkeypatch):
+    monkeypatch.setattr(search, "_FIRST_ROWS", 2)
+    topic = front.store.create_topic("t", partitions=2, timestamps="producer", sync="none")
+    for value, partition, time in (("needle 1", 1, 1), ("needle 2", 0, 2), ("late", 0, 0), ("hay", 0, 3)):
+        topic.push(value, partition=partition, timestamp=1_700_000_000_000_000 + time)
+    found = [match["value"] for page in pages(front, contains="needle", order="newest") for match in page]
+    assert found == ["needle 2", "needle 1"]
+
+
 def push_avro(store, registry):
     rows = [{"title": "<b>Hat</b>", "price": Decimal("9.50")}]
     (value,) = serialized(registry.url, record("Item", title="string", price=PRICE), rows, topic="t")

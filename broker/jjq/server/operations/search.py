@@ -80,7 +80,7 @@ class _Scan:
             yield _Step(0, partition, high)
 
     def backwards(self, partition: int, start: int, end: int) -> Iterator[_Step]:
-        rows = _FIRST_ROWS
+        rows, is_ordered = _FIRST_ROWS, self._topic.config.timestamps == "broker"
         while start < end:
             low = max(start, end - rows)
             for piece in reversed(self._topic.plan(partition, low, end, skip_lost=True)):
@@ -92,17 +92,19 @@ class _Scan:
                         for index in reversed(range(len(matches))):
                             (record,) = self._records(matches.slice(index, 1))
                             yield _Step(record.timestamp, partition, record.offset, record)
-                    yield _Step(batches[0][0], partition, part.start)
+                    # The merge resumes this partition at that time, which one late record must not set back.
+                    times = pa.chunked_array([times for times, _ in batches])
+                    yield _Step((times[0] if is_ordered else pc.max(times)).as_py(), partition, part.start)
             end, rows = low, min(4 * rows, _SEARCH_ROWS)
 
-    def _read(self, slices: list[Slice]) -> Iterator[tuple[int, pa.RecordBatch]]:
-        """Yield the first timestamp and the matching rows of each batch."""
+    def _read(self, slices: list[Slice]) -> Iterator[tuple[pa.Array, pa.RecordBatch]]:
+        """Yield the timestamps and the matching rows of each batch."""
         user = RAW if self._topic.schema is None else self._topic.schema
         for batch in filter(len, self._topic.reader.read(slices, user, METADATA, _BATCH_BYTES)):
             metadata = dict(zip(METADATA, batch.columns[len(user) :], strict=True))
             columns = [*batch.columns[: len(user)], metadata["_key"], metadata["_headers"]]
             mask = _in_any(columns, len(batch), self._text, self._ignore_case)
-            yield metadata["_timestamp"].cast(pa.int64())[0].as_py(), batch.filter(mask)
+            yield metadata["_timestamp"].cast(pa.int64()), batch.filter(mask)
 
     def _records(self, rows: pa.RecordBatch) -> list[Record]:
         return list(to_records(self._topic.name, rows, self._topic.schema is None))

@@ -166,9 +166,9 @@ def test_complete_mode_with_a_struct_key_and_a_new_column(store):
 
 
 def test_complete_mode_reads_only_since_its_last_result(store, monkeypatch):
-    starts, read = [], jjq.Topic.read
+    starts, scan = [], deletes.Scan
     monkeypatch.setattr(
-        jjq.Topic, "read", lambda topic, start, *a, **k: starts.append(start) or read(topic, start, *a, **k)
+        deletes, "Scan", lambda topic, start, *a, **k: starts.append(start) or scan(topic, start, *a, **k)
     )
     for batch_id in range(4):
         micro_batch(sink(store, key="id"), [users(1, 2)], batch_id, complete=True)

@@ -147,6 +147,8 @@ LARGE = [
     (MILLIS, 253402300800000, "string", "string", "+10000-01-01T00:00:00"),
     (MICROS, -1, "string", "string", "1969-12-31T23:59:59.999999"),
     (NANOS, 1700000000123456700, "string", "string", "2023-11-14T22:13:20.123456700"),
+    (array(MICROS), [2**63 - 1, -(2**63)], pa.list_(pa.string()), None, ["infinity", "-infinity"]),
+    (array(DATE), [2146033979, -2147472691], pa.list_(pa.string()), None, ["infinity", "-infinity"]),
     (DATE, -719529, "string", "string", "-0001-12-31"),
     (DATE, -719529, "int64", "int64", -719529),
 ]

@@ -6,9 +6,14 @@ from datetime import date, timedelta
 
 _DAY_NS = 86_400 * 10**9
 _CYCLE_DAYS, _CYCLE_YEARS = 146_097, 400  # after which the calendar repeats
-# What Debezium sends for PostgreSQL's infinite timestamps, in any unit, and for its infinite dates.
-_INFINITE_TIMESTAMPS = {9223372036825200000: "infinity", -9223372036832400000: "-infinity"}
-_INFINITE_DATES = {-2147472692: "infinity", -2147472691: "-infinity"}
+# What Debezium sends for PostgreSQL's infinities depends on its version and on the unit.
+_INFINITE_TIMESTAMPS = {
+    9223372036825200000: "infinity",
+    2**63 - 1: "infinity",
+    -9223372036832400000: "-infinity",
+    -(2**63): "-infinity",
+}
+_INFINITE_DATES = {2146033979: "infinity", -2147472692: "infinity", -2147472691: "-infinity"}
 
 
 def date_text(days: int) -> str:

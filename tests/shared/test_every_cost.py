@@ -227,7 +227,7 @@ def overwrite_one_key(t):
     assert written.get_many([7]).to_pylist() == rows([7], 1).to_pylist()
 
 
-@costs(TABLE)
+@costs(CONSTANT)
 def restore_one_key(t):
     point = jjq.ReadPoint.of(written := t.create())
     written.delete(7)
@@ -253,6 +253,12 @@ def overwrite_all(t):
 def delete_without_a_key(t):
     with t.measuring(t.create(key=None)) as (store, topic):
         assert store.delete_rows(topic.name, "id = 7") == 1
+
+
+@costs(TABLE)  # it rewrites one segment, which here has the whole table
+def redact_one_record(t):
+    with t.measuring(t.create(key=None)) as (store, topic):
+        assert store.redact(topic.name, "id = 7") == 1
 
 
 @costs(TABLE, 5)

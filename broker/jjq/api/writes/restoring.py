@@ -11,8 +11,9 @@ import pyarrow as pa
 from jjq.api.read_point import ReadPoint, last_emptied
 from jjq.api.tables import history
 from jjq.api.tables.as_of import ends_as_of
+from jjq.api.tables.planning import lookup_parts
 from jjq.api.topic import Topic
-from jjq.api.writes.copies import Records, stage_records
+from jjq.api.writes.copies import CARRIED, Records, stage_records
 from jjq.api.writes.corrections import Correction
 from jjq.api.writes.partial_swap import warn_of_retention
 from jjq.api.writes.plan import ChangeRows, Swap
@@ -24,11 +25,12 @@ from jjq.columns.declared_key import DELETED, without_deleted
 from jjq.config import has_bases
 from jjq.errors import DataLoss, InvalidArgument, TopicDeleted
 from jjq.format.sealed import rebatch
-from jjq.model import SWAP, PartitionOffsets, StagedFile, visible_name
+from jjq.model import SWAP, PartitionOffsets, StagedFile, TableRead, visible_name
 from jjq.reports import Progress, no_progress
 from jjq.start import At, parse
 
 _CHUNK_BYTES = 64 << 20  # each comparison with the changed keys visits all of them
+_LOOKUP_KEYS = 1000  # more keys are found by a scan
 _STRUCTURE = ("key", "sequence_by", "cleanup_policy", "timestamps")
 
 
@@ -158,11 +160,22 @@ class Restore:
             self._store, topic.name, mode, self._point, schema=schema, partitions=source.partitions, **settings
         )
 
+    def _earlier_rows(self, keys: pa.Array, progress: Progress) -> Iterator[pa.RecordBatch]:
+        """The earlier rows of at least these record keys."""
+        topic = self._topic
+        if len(keys) > _LOOKUP_KEYS or not topic.uses_snapshots():
+            return Records(topic, self._places, True, progress).read_whole()
+        parts = [
+            part._replace(end=self.ends[part.partition], lineage=self._places[part.partition][1])
+            for part in lookup_parts(topic, keys.to_pylist())
+        ]
+        return topic.read_table(TableRead(parts, topic.select(None), CARRIED))
+
     def _reversed_changes(self, progress: Progress) -> Iterator[pa.RecordBatch]:
         """For each key that has changed, its earlier row or else a delete."""
         topic, now, restored = self._topic, self._point.ends, list[pa.Array]()
         changed = topic.read(self.ends, now, [], ["_key"]).read_all()["_key"].unique()
-        earlier = rebatch(Records(topic, self._places, True, progress).read_whole(), _CHUNK_BYTES)
+        earlier = rebatch(self._earlier_rows(changed, progress), _CHUNK_BYTES)
         for batch in earlier:
             wanted = batch.filter(pc.is_in(batch["_key"], changed))
             restored.append(wanted["_key"])

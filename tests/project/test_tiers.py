@@ -36,13 +36,19 @@ def test_range(n): ...
 """
 
 
-def collect(directory: Path, *arguments: str) -> dict[str, list[str]]:
-    """Return the IDs of the selected cases of each test."""
+def run(directory: Path, *arguments: str, expected: int = pytest.ExitCode.OK) -> str:
     (directory / "test_suite.py").write_text(SUITE)
     environment = os.environ | {"PYTHONPATH": str(Path(__file__).parents[2]), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
-    command = [sys.executable, "-m", "pytest", "-p", "tests.support.tiers", "--collect-only", "-q", *arguments]
+    command = [sys.executable, "-m", "pytest", "-p", "tests.support.tiers", "-q", *arguments]
+    result = subprocess.run(command, cwd=directory, env=environment, text=True, stdout=subprocess.PIPE, check=False)
+    assert result.returncode == expected, result.stdout
+    return result.stdout
+
+
+def collect(directory: Path, *arguments: str) -> dict[str, list[str]]:
+    """Return the IDs of the selected cases of each test."""
     selected: dict[str, list[str]] = {}
-    for line in subprocess.check_output(command, cwd=directory, env=environment, text=True).splitlines():
+    for line in run(directory, "--collect-only", *arguments).splitlines():
         if "::test_" in line:
             name, _, case = line.partition("::test_")[2].partition("[")
             selected.setdefault(name, []).append(case.rstrip("]"))
@@ -96,6 +102,23 @@ def test_each_commit_has_its_own_sample_except_in_the_core_tier(tmp_path: Path) 
         core.append(collect(tmp_path, "--core"))
     assert core[0] == core[1]
     assert samples[0] != samples[1] == collect(tmp_path, f"--sample-seed={commit_seed(tmp_path)}")
+
+
+def test_failures_are_repeated_with_their_tier_and_seed(tmp_path: Path) -> None:
+    (tmp_path / "test_failing.py").write_text(
+        "from tests.support.tiers import is_quick\n"
+        "def test_it(pytestconfig): assert (is_quick(), pytestconfig.option.sample_seed) != (True, 7)"
+    )
+    run(tmp_path, "--core", "--sample-seed=7", expected=pytest.ExitCode.TESTS_FAILED)
+    run(tmp_path, "--lf", expected=pytest.ExitCode.TESTS_FAILED)
+    run(tmp_path, "--lf", "--extended")
+
+
+def test_repeating_a_failed_test_that_was_renamed_runs_nothing(tmp_path: Path) -> None:
+    (tmp_path / "test_failing.py").write_text("def test_it(): assert False")
+    run(tmp_path, expected=pytest.ExitCode.TESTS_FAILED)
+    (tmp_path / "test_failing.py").write_text("def test_renamed(): ...")
+    run(tmp_path, "--lf", expected=pytest.ExitCode.NO_TESTS_COLLECTED)
 
 
 def test_a_part_selects_only_its_files(tmp_path: Path) -> None:

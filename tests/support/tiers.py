@@ -13,9 +13,11 @@
 
 Samples depend only on `--sample-seed`. It is 0 in the first two tiers, and otherwise comes from the commit.
 A test selected by its node ID runs in any tier, as do tests selected with `-m exhaustive` or `-m soak`, and the failures
-that `--lf` repeats. `--long-soak` gives the soak tests more seeds and rounds, and takes hours.
+that `--lf` repeats, by default with the tier and seed of the last run that failed.
+`--long-soak` gives the soak tests more seeds and rounds, and takes hours.
 """
 
+import json
 import random
 import re
 import subprocess
@@ -36,6 +38,7 @@ EXCLUDED_MARKERS = {
     "all": set(),
 }
 SHARED_SAMPLE = 0.2
+FAILED_RUN = "tiers/failed_run"  # a key in pytest's cache
 # A test belongs to the first part that has a prefix of its path below `tests/`.
 PARTS = {
     "jobs": ("jobs/", *(f"spark/test_{name}" for name in ("jobs", "ingest", "cdc", "demo", "notebooks", "docs"))),
@@ -127,10 +130,21 @@ def pytest_configure(config: pytest.Config) -> None:
     if len(chosen) > 1:
         raise pytest.UsageError(f"--{chosen[0]} and --{chosen[1]} cannot be combined")
     _tier = chosen[0] if chosen and not config.option.rest else "extended"
+    seed = 0 if is_quick() else commit_seed(config.rootpath)
+    if config.getoption("lf", False) and not chosen:
+        saved = config.rootpath / config.getini("cache_dir") / "v" / FAILED_RUN  # `config.cache` is not set yet
+        if saved.exists():
+            _tier, seed = json.loads(saved.read_bytes())
     if config.option.sample_seed is None:
-        config.option.sample_seed = 0 if is_quick() else commit_seed(config.rootpath)
+        config.option.sample_seed = seed
     _seed = config.option.sample_seed
     _long_soak = config.option.long_soak
+
+
+def pytest_sessionfinish(session: pytest.Session) -> None:
+    config = session.config
+    if session.testsfailed and hasattr(config, "cache") and not hasattr(config, "workerinput"):
+        config.cache.set(FAILED_RUN, [_tier, _seed])
 
 
 def pytest_report_header() -> str:
@@ -155,6 +169,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             markers -= {"slow", "spark"}
         if (
             (config.option.rest and is_core and not _varies_by_tier(item, markers))
+            # pytest would run every test if the failed ones are gone. A file is listed if its import failed.
+            or (failed and item.nodeid.partition("::")[0] not in failed)
             or markers & excluded
             or part_of(item.nodeid) not in (config.option.part or PARTS)
         ):

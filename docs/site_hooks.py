@@ -13,6 +13,7 @@ from mkdocs.structure.files import File, Files
 DOCS = Path(__file__).resolve().parent
 ROOT = DOCS.parent
 _CODE_OR_LINK = re.compile(r"(?ms)^(`{3,}).*?^\1|\]\((?!\w+:)(?P<path>[^)#\s]+)")
+_TABLE_CELL = re.compile(r"<t[dh]\b.*?</t[dh]>")
 _NOT_SEARCHED = "---\nsearch:\n  exclude: true\n---\n"
 
 
@@ -29,6 +30,11 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
         pending += [target for target in linked - seen if not target.is_relative_to(DOCS)]
         seen |= linked
     return files
+
+
+def on_page_content(html: str, **_: object) -> str:
+    """GitHub needs a backslash before a pipe in a table's code, which Python-Markdown would show."""
+    return _TABLE_CELL.sub(lambda cell: cell[0].replace("\\|", "|"), html)
 
 
 def _site_path(path: Path) -> str:

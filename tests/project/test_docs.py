@@ -334,3 +334,4 @@ def test_every_segment_file_and_every_table_of_the_catalog_is_described() -> Non
 def test_site_has_every_page_in_its_navigation_and_no_broken_link(tmp_path: Path) -> None:
     subprocess.run([sys.executable, "-m", "mkdocs", "build", "--strict", "--site-dir", tmp_path], cwd=ROOT, check=True)
     assert "eventTimeOrder" in (tmp_path / "search/search_index.json").read_text(encoding="utf-8")
+    assert "[lines|json|" in (tmp_path / "reference/cli/index.html").read_text(encoding="utf-8")

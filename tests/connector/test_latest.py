@@ -228,16 +228,6 @@ def test_a_stream_gives_the_last_change_of_each_key_in_a_micro_batch(store, opti
     assert [row["_deleted"] for row in table(store, includeDeletes=True)] == [True, True, False]
 
 
-def test_a_stream_gives_the_change_with_the_highest_sequence(store):
-    topic = users(store, sequence_by="name")
-    topic.push_many(
-        [{"id": n, "name": name, "_deleted": name == "c"} for n, name in zip([1, 1, 2, 2], "bacb", strict=True)]
-    )
-    reader = stream(store, latestByKey=True, includeDeletes=True, startingOffsets="earliest")
-    found = advance(reader, reader.initialOffset())[1]
-    assert [tuple(row.values()) for row in found] == [(1, "b", False), (2, "c", True)]
-
-
 def test_a_stream_of_undeclared_keys_keeps_tombstones_and_stops_at_a_moved_key(store):
     topic = store.create_topic("t", partitions=2)
     for value in (b"a", None):

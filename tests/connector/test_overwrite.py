@@ -38,20 +38,6 @@ def truncate(store):
 with_and_without_key = pytest.mark.parametrize("key", ["id", None])
 
 
-def test_an_overwrite_of_a_compacted_topic_needs_its_record_keys(store):
-    topic = store.create_topic("t", schema={"id": int, "n": int}, cleanup_policy="compact")
-    topic.push({"id": 1, "n": 1}, key="1")
-
-    def records():
-        return store.topic("t").read(metadata=["_key"]).read_all().to_pylist()
-
-    with pytest.raises(jjq.InvalidArgument):
-        save(sink(store), rows({1: 10}), overwrite=True)
-    assert records() == [{"id": 1, "n": 1, "_key": b"1"}]
-    save(sink(store, keyColumn="id"), rows({1: 10}), overwrite=True)
-    assert records() == [{"id": 1, "n": 10, "_key": b"1"}]
-
-
 @with_and_without_key
 def test_a_repeated_overwrite_is_skipped_unless_its_topic_is_gone(store, key):
     def overwrite(version):

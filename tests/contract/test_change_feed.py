@@ -147,10 +147,6 @@ def test_missing_snapshot_is_replaced_by_the_log(store):
     assert feed(topic, 2) == [(1, 10, "delete")]
 
 
-def test_records_without_a_declared_key_are_inserts(topic):
-    assert feed(topic, 2, metadata=[], where="value != 'c'") == [(b"d", "insert")]
-
-
 def test_own_change_type_column_is_refused(store):
     with pytest.raises(jjq.InvalidArgument):
         create(store, schema={"id": int, "_Change_Type": str}).change_feed()

@@ -80,6 +80,12 @@ def definitions_and_overwrites(spark, store, _):
     assert "ids" not in store.offsets()
 
 
+def daily_loads(spark, store, _):
+    spark.sql("CREATE TABLE jjq.days PARTITIONED BY (id) AS SELECT * FROM jjq.log")
+    spark.sql("SELECT 2L AS id, 'Bo' AS name").writeTo("jjq.days").overwritePartitions()
+    assert stored(store, "days") == [ANN, (2, "Bo"), CY]
+
+
 def change_feed_in_update_mode(spark, store, checkpoint):
     store.create_topic("kinds", schema={"kind": str, "count": int}, key="kind")
     feed = spark.readStream.option("readChangeFeed", True).table("jjq.users").selectExpr("_change_type AS kind")
@@ -115,6 +121,7 @@ STEPS = (
     queries,
     changes_and_time_travel,
     definitions_and_overwrites,
+    daily_loads,
     change_feed_in_update_mode,
     ordered_replay_with_write_batches,
     real_time_mode,

@@ -1,9 +1,13 @@
 """`Store.redact`. tests/crash searches the files for the values."""
 
+import contextlib
+
+import pyarrow as pa
 import pytest
 
 import jjq
 from tests.support.redaction import (
+    email,
     records,
     short_recheck,  # noqa: F401
     visits,
@@ -114,3 +118,17 @@ def test_a_subscriber_does_not_continue_in_a_replaced_active_file(store):
         topic.push(b"secret")
     store.redact("t", "value = 'secret'")
     assert {record.value for record in subscriber.poll(300)} == {None}
+
+
+@pytest.mark.parametrize("from_itself", [True, False])
+def test_a_running_load_fails_only_if_it_has_read_the_redacted_topic(store, from_itself):
+    read_at, new = jjq.ReadPoint.of(visits(store)), pa.record_batch({"user": [500], "email": [email(17)]})
+
+    def batches():
+        yield new
+        store.redact("visits", "user = 17")
+
+    rows = pa.RecordBatchReader.from_batches(new.schema, batches())
+    with pytest.raises(jjq.CommitConflict) if from_itself else contextlib.nullcontext():
+        store.overwrite_topic("visits", rows, "user = 500", read_at=read_at if from_itself else None)
+    assert [row["user"] for row in records(store) if row["email"] == email(17)] == ([] if from_itself else [500])

@@ -132,6 +132,10 @@ class Backend(Protocol):
     def begin_maintenance(self) -> None: ...
     def verify(self, progress: Progress | None, sample: float | None) -> VerifyReport: ...
 
+    def accepts_loads(self) -> bool:
+        """Whether an overwrite of a topic without a key can be committed as an append."""
+        return True
+
     def topic_on_first_use(self, name: str, use: Callable[[Topic], object], **settings: Any) -> Topic:
         try:
             return self.topic(name)

@@ -129,6 +129,8 @@ class Client(Backend):
             offsets = [[each.partition, each.start, each.end, each.lineage] for each in expected.partitions]
             given |= {"expected_id": expected.id, "expected": offsets}
         if batch.staged:
+            if not self.accepts_loads():
+                raise InvalidArgument("this broker is too old to add staged files in a swap; upgrade it")
             given |= {"staged": [file.to_json() for file in batch.staged], "answer_s": _COPY_S}
         return self._topic(self._name_action("swap_topic", name=name, run_id=batch.run_id, **given))
 
@@ -137,6 +139,9 @@ class Client(Backend):
 
     def erase_replaced(self, name: str) -> bool:
         return bool(self._name_action("erase_replaced", name=name))
+
+    def accepts_loads(self) -> bool:
+        return bool(self.connection.ask("hello").get("loads"))
 
     def redact(self, name: str, where: str, columns: list[str] | None, only_count: bool) -> Iterator[RedactionStep]:
         """A restarted broker begins again, and so finishes the work."""

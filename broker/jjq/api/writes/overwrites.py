@@ -48,9 +48,9 @@ def plan_overwrite(
     check_losses(topic, where, replace(rows, read_at=point))
     if topic.key and not definition:
         return ChangeRows(point, where)
-    may_append = where != ALL_ROWS and not has_broker_times(topic, rows)
+    may_append = where != ALL_ROWS and not has_broker_times(topic, rows) and store.backend.accepts_loads()
     if may_append and not Records.at(topic, point).has_match(filter_of(where)):
-        return Load(point, where, is_compacted(topic))
+        return Load(point, where, is_compacted(topic), rows)
     draft = Swap.begin(store, topic.name, "overwrite", point, **definition).draft
     return PartialSwap(draft, point, where, is_compacted(topic))
 
@@ -61,6 +61,10 @@ def check_may_overwrite(topic: Topic, point: ReadPoint, rows: Provenance) -> Non
     check_same_table(topic, point)
     if rows.source == "itself" and was_trimmed(topic, point):
         raise Precondition.NOT_TRIMMED.failed(topic.name)
+    _check_not_redacted(topic, point, rows)
+
+
+def _check_not_redacted(topic: Topic, point: ReadPoint, rows: Provenance) -> None:
     if rows.source == "itself" and point.redacted_at is not None:
         topic.refresh()  # once there is a draft, a redaction discards it
         if point.redacted_at != last_redacted(topic.row):
@@ -79,6 +83,7 @@ class Load(WritePlan):
     read_at: ReadPoint
     replaces: Predicate
     is_compacted: bool
+    rows: Provenance
 
     def admit(self, rows: pa.Table, key: Sequence[str], inserted: pa.Array | None = None) -> list[pa.Array]:
         check_within(rows, self.replaces)
@@ -95,7 +100,9 @@ class Load(WritePlan):
     ) -> Commit:
         commit = functools.partial(commit_files, store, files, batch)
         try:
-            return commit_overwrite(topic_at(store, self.read_at), self.read_at, self.replaces, commit)
+            topic = topic_at(store, self.read_at)
+            _check_not_redacted(topic, self.read_at, self.rows)
+            return commit_overwrite(topic, self.read_at, self.replaces, commit)
         except TopicDeleted as error:
             raise Precondition.SAME_TOPIC.failed(self.read_at.topic) from error
         except InvalidArgument as error:

@@ -232,6 +232,7 @@ def hello(call: Call) -> dict[str, Any]:
         "change_feeds": True,
         "swaps": True,
         "redacts": True,
+        "loads": True,
         "table_writers": True,
         "parts": call.state.cluster is not None,
         "now_us": store_time_us(call.store),

@@ -8,7 +8,7 @@ import jjq
 from jjq.integration import Column, Compare, plan_overwrite
 from pyspark_jjq.write.writer import StreamWriter
 from tests.support.shared import wait_until
-from tests.support.writers import micro_batch, save, sink
+from tests.support.writers import LATE_TASK, micro_batch, run_task, save, sink
 
 OLD = {1: 1, 2: 2, 3: 3}
 IS_LARGE = Compare(Column(("n",), pa.int64()), "greater", 1)
@@ -106,10 +106,42 @@ def test_complete_mode_deletes_the_rows_of_a_base(store):
 
 
 @pytest.mark.embedded
-def test_replacements_that_need_a_key_or_a_topic_are_refused(store):
+def test_overwrite_without_a_topic_is_refused(store):
     create(store)
     with pytest.raises(jjq.InvalidArgument):
-        StreamWriter(sink(store).options, from_arrow_schema(rows({}).schema), True, is_table=True)
-    with pytest.raises(jjq.InvalidArgument):
         save(sink(store, topic=None), pa.record_batch({"topic": ["u"], "value": ["x"]}), overwrite=True)
+    assert table(store) == OLD
+
+
+def write_complete_result(store, values, batch, task=0):
+    def writer():
+        return StreamWriter(sink(store).options, from_arrow_schema(rows({}).schema), True, is_table=True, is_first=True)
+
+    properties = {"sql.streaming.queryId": "query", "streaming.sql.batchId": str(batch)}
+    messages = [run_task(writer(), [rows(values)], task, properties)]
+    writer().commit(messages, batch)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("task", [0, LATE_TASK], ids=["rows", "files"])
+def test_complete_mode_replaces_a_table_without_a_key_once(store, task):
+    create(store)
+    for batch, result in enumerate([{None: 1, 1: 2}, {}, {None: 3}]):
+        write_complete_result(store, result, batch, task)
+        first = store.topic("t").id
+        write_complete_result(store, result, batch, task)
+        assert (table(store), store.topic("t").id) == (result, first)
+    assert "drafts" not in store.topic("t").describe()
+
+
+@pytest.mark.embedded
+def test_complete_mode_keeps_a_table_that_is_in_use_or_append_only(store):
+    create(store)
+    store.create_subscriber("t", "s")
+    with pytest.raises(jjq.TopicInUse):
+        write_complete_result(store, {1: 5}, 0)
+    store.delete_subscriber("s")
+    store.alter_topic("t", properties={"delta.appendOnly": "true"})
+    with pytest.raises(jjq.InvalidArgument):
+        write_complete_result(store, {1: 5}, 0)
     assert table(store) == OLD

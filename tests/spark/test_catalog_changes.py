@@ -311,5 +311,3 @@ def test_streams_merge_and_replace_but_never_pile_up_results(spark, store, tmp_p
     writer = log.selectExpr("count(*) id", "max(name) name").writeStream.outputMode("complete")
     writer.trigger(availableNow=True).toTable("jjq.users", checkpointLocation=str(tmp_path / "b")).awaitTermination()
     assert stored(store) == [CY]
-    with pytest.raises(Exception, match="InvalidArgument"):
-        writer.toTable("jjq.totals", checkpointLocation=str(tmp_path / "c")).awaitTermination()

@@ -120,3 +120,11 @@ def test_null_group_in_update_mode_continues_with_a_placeholder(session, store, 
         catch_up(counts, tmp_path, mode="update")
     catch_up(counts.fillna({"id": -1}), tmp_path, mode="update")
     assert out.table().sort_by("id").to_pydict() == {"id": [-1, 1, 2], "count": [1, 6, 2]}
+
+
+def test_complete_mode_keeps_a_null_group_in_a_table_without_a_key(session, store, tmp_path):
+    counts = session.readStream.option("maxOffsetsPerTrigger", 5).table("streams.clicks").groupBy("id").count()
+    for nulls in (1, 2):
+        store.topic("clicks").push({"id": None})
+        catch_up(counts, tmp_path, mode="complete")
+        assert session.table("streams.out").sort("id").collect() == [(None, nulls), (1, 6), (2, 2)]

@@ -22,6 +22,8 @@ from jjq.integration import (
     ALL_ROWS,
     Append,
     ChangeRows,
+    DeferredOverwrite,
+    Provenance,
     RunId,
     Swap,
     WriterBatch,
@@ -270,11 +272,10 @@ class StreamWriter(DataSourceStreamArrowWriter):
             if not isinstance(self.target.plan, Append):  # see `plan_append`
                 check_may_change(open_store(options.path).topic_by_id(self.target.topic_id))
             self.target = with_plan(self.target, ChangeRows(None, ALL_ROWS, topic=str(options.topic)))
-        elif overwrite and is_table:
-            raise InvalidArgument(
-                f"complete mode needs a key to replace the earlier results, but table {options.topic!r} has none; "
-                "write to a new table that is created with the grouping columns as its key"
-            )
+        elif overwrite and is_table:  # Spark plans the commit again, so the tasks cannot know a draft
+            topic = open_store(options.path).topic_by_id(self.target.topic_id)
+            self.target = with_plan(self.target, DeferredOverwrite.of(topic, Provenance()))
+            self.is_first = False  # each result has all rows, so a recreated table lacks none
 
     @message_first()
     def write(self, iterator: Iterator[pa.RecordBatch]) -> Staged:

@@ -241,6 +241,18 @@ def test_lower_position_of_a_new_server_is_not_a_repeat(store, reader, change):
     assert output.rows()[-1] == (3, Decimal(2))
 
 
+@either
+@pytest.mark.parametrize(("old", "new"), [(4, 2), (2, 4)])
+def test_new_server_follows_the_old_one_in_a_batch_of_several_partitions(store, reader, old, new):
+    table, output = mysql_table(store, 3), reader(store)
+    send(table, 1, decimal(8 + old, old), unscaled(10**old))
+    table.first_file = 1
+    send(table, 2, decimal(8 + new, new), unscaled(2 * 10**new))
+    if new < old:
+        output.consent()
+    assert output.rows() == [(1, 1), (2, 2)]
+
+
 class Shard(Table):
     key_field = ROUTED
 

@@ -29,7 +29,20 @@ def in_log_order(events: Sequence[Event], *, is_ordered: bool) -> tuple[Sequence
     if is_ordered or not all(positions := [event.position for event in events]):
         return events, is_ordered
     numbers = [each.number for each in positions if each]
-    return [events[index] for index in sorted(range(len(events)), key=numbers.__getitem__)], True
+    order = sorted(range(len(events)), key=numbers.__getitem__)
+    count = _from_new_server([each for index in order if (each := positions[index])])
+    if any(events[index].op != SNAPSHOT for index in order[:count]):  # a snapshot can outlast later changes
+        order = order[count:] + order[:count]
+    return [events[index] for index in order], True
+
+
+def _from_new_server(positions: Sequence[Position]) -> int:
+    """Count the lowest of the sorted positions that are later than all others, because their log started again."""
+    times = [each.time_ms for each in positions if each.time_ms is not None]
+    if len(times) < len(positions):
+        return 0
+    earliest, latest = list(itertools.accumulate(times, min)), list(itertools.accumulate(reversed(times), max))[::-1]
+    return next((count for count in range(1, len(times)) if earliest[count - 1] > latest[count]), 0)
 
 
 def require_consent(event: Event, problem: str, *, allowed: bool) -> None:

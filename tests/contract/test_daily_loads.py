@@ -121,3 +121,25 @@ def test_the_condition_matches_exactly_the_written_combinations(values):
     for written in ([], [0, 4], [1, 2, 8], [0, 3, 6]):
         arrays = [distinct_values(pa.table(rows.take([i, i])), ["a", "b"], False) for i in written]
         assert [i for i, match in enumerate(matching_values(arrays).mask(rows).to_pylist()) if match] == written
+
+
+@both_plans
+def test_a_revert_of_an_empty_load_keeps_the_load_before_it(store, days, load):
+    load(store, 2, (2, 2))()
+    load(store, 3)()
+    assert table(store.revert_topic("t")) == [(1, 1), (2, 2)]
+
+
+def test_a_revert_keeps_a_simultaneous_load_that_committed_first(store, days):
+    point = jjq.ReadPoint.of(days)
+    for day, partitions in ((2, [0, 1]), (3, [0])):
+        rows = pa.Table.from_pylist([{"id": p, "day": day, "_partition": p} for p in partitions])
+        store.overwrite_topic("t", rows, f"day = {day}", read_at=point)
+    assert table(store.revert_topic("t", force=True)) == [(0, 2), (1, 1), (1, 2)]
+
+
+def test_an_empty_batch_that_cannot_remove_its_rows_is_refused(store, days):
+    store.create_subscriber("t", "s")
+    with pytest.raises(jjq.TopicInUse):
+        start(store, DeferredOverwrite.of(days, Provenance()), [], batch=WriterBatch("w", 1))()
+    assert (table(days), store.writers()) == ([(1, 1)], [])

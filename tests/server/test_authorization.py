@@ -18,6 +18,7 @@ import pytest
 from pyarrow import flight
 
 import jjq
+from jjq.api.writes.overlaps import as_overwrite
 from jjq.errors import Forbidden, InvalidArgument, JjqError, Unauthorized
 from jjq.server.auth.guard import NEEDS
 from jjq.server.auth.tokens import TokenFile
@@ -537,6 +538,15 @@ def test_a_conditional_commit_requires_read_permission(world: World) -> None:
             assert store.commit(files, read_at=[point]).rows == 1
     finally:
         world.store.delete_topic("conditional")
+
+
+def test_an_empty_load_requires_write_permission(world: World) -> None:
+    point = jjq.ReadPoint.of(world.store.create_topic("loaded", schema={"id": int}))
+    try:
+        with jjq.connect(world.broker.flight, token=world.tokens["read all"]) as store, pytest.raises(jjq.Forbidden):
+            store.commit([], read_at=[as_overwrite(point, point.ends)])
+    finally:
+        world.store.delete_topic("loaded")
 
 
 def test_writer_id_requires_write_permission_on_its_topics(world: World) -> None:

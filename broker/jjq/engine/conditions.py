@@ -58,7 +58,7 @@ def commit(context: Context, request: CommitRequest) -> Commit:
         # The changes may be those of another attempt at this commit.
         if (repeated := repeats.find_repeat(context, request)) is not None:
             return repeated
-        if context.sink.are_committed(request.staged):
+        if request.staged and context.sink.are_committed(request.staged):
             raise committed_before(request.staged[0].uuid, request.staged[0].uuid) from None
         if "spans" not in error.details:  # otherwise the writer compares those, and may commit the files again
             context.sink.discard(request.staged)
@@ -68,6 +68,7 @@ def commit(context: Context, request: CommitRequest) -> Commit:
 def _commit_if_unchanged(context: Context, request: CommitRequest) -> Commit:
     given = [_Condition(context, point, request.staged) for point in request.read_at]
     conditions = [each for each in given if each.files]
+    empty_loads = [each for each in given if each.is_empty_load]
     scope = next(filter(None, [each.scope() for each in conditions]), None)
 
     def record(tx: Statements, positions: Positions) -> None:
@@ -79,11 +80,14 @@ def _commit_if_unchanged(context: Context, request: CommitRequest) -> Commit:
             for each in conditions:
                 each.check_unchanged(only_if_quick=not is_last)
 
-        for each in conditions:
+        for each in (*conditions, *empty_loads):
             each.check_unchanged()
-        return staging.commit(
+        done = staging.commit(
             context, request, record if scope else None, scope, check=check_locked if conditions else None
         )
+        for each in () if done.duplicate else empty_loads:
+            each.record_empty_load()
+        return done
 
     for each in conditions:
         each.check_sequence()
@@ -106,6 +110,7 @@ class _Condition:
         if len(point.places) != topic.partitions:
             raise InvalidArgument(f"the read point does not fit topic {topic.name!r}; create it with ReadPoint.of")
         self.files = [file for file in staged if file.topic_id == topic.id]
+        self.is_empty_load = not (topic.key or self.files)
         if any(file.topic == point.topic and file.topic_id != topic.id for file in staged):
             raise TopicDeleted(f"topic {point.topic!r} was replaced after it was read; read it again")
         self._compared_to = {file.partition: point.places[file.partition][0] for file in self.files}
@@ -133,6 +138,19 @@ class _Condition:
             if any(digests):
                 start = written[partition][0]
                 copy_references(tx, topic_id, topic_id, partition, start, digests, self._context.now_us())
+
+    def record_empty_load(self) -> None:
+        """Otherwise a revert would undo the overwrite before this one."""
+        context, point = self._context, self._point
+        assert isinstance(point, OverwritePoint)
+
+        def attempt() -> None:
+            with context.catalog.driver.scoped(overwrites.key_of(point)).write(durable=True) as tx:
+                overwrites.check_compared(tx, point)
+                overwrites.record_load(tx, self._topic.row, point, {}, context.now_us())
+
+        with contextlib.suppress(CommitConflict):  # a later load has been recorded
+            context.catalog.retry(attempt)
 
     def _changes(self, partition: int) -> pa.Table:
         """The staged keys and sequence values of a partition. The first call reads those of all partitions."""

@@ -58,10 +58,10 @@ class LastLoad(NamedTuple):
 
 
 def record_load(
-    tx: Statements, topic: TopicRow, point: ReadPoint, written: Mapping[int, tuple[int, int]], now: int
+    tx: Statements, topic: TopicRow, point: OverwritePoint, written: Mapping[int, tuple[int, int]], now: int
 ) -> None:
-    """Stores what `revert_topic` needs to undo a load."""
-    places = tuple((written.get(p, (end,))[0], lineage) for p, (end, lineage) in enumerate(point.places))
+    """Stores what `revert_topic` needs to undo a load. Every overwrite that it has compared came before it."""
+    places = tuple((written.get(p, (point.compared[p],))[0], lineage) for p, (_, lineage) in enumerate(point.places))
     before = ReadPoint(topic.id, topic.name, places, point.emptied_at).to_json()
     value = [before, sum(end - start for start, end in written.values()), now, _swapped_at(topic)]
     tx.run("set_meta", key=f"last load {topic.id}", value=json.dumps(value))

@@ -6,7 +6,7 @@ import threading
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from jjq.api.read_point import ReadPoint
+from jjq.api.read_point import OverwritePoint, ReadPoint
 from jjq.api.stage import Stage
 from jjq.errors import JjqError, StoreError
 from jjq.model import StagedFile
@@ -98,6 +98,8 @@ def commit(
             options["read_at"] = [ReadPoint.from_json(each) for each in listed(read_at, "read_at")]
             for point in options["read_at"]:  # a refusal reveals keys and sequence values
                 call.topic("read", point.topic_id)
+                if isinstance(point, OverwritePoint):  # even without files, it decides what a revert undoes
+                    call.topic("commit", point.topic_id)
         try:
             result = staging.commit(call.store, call.caller, files, call.state.staged, writer_id=writer_id, **options)
         except JjqError:

@@ -33,7 +33,7 @@ class MySqlTable(Table):
     first_file = 999_998
 
     def emit(self, op, after, before=None):
-        count = len(self.sent)
+        count = self.sent_ms = len(self.sent)
         self.source |= {"lsn": None, "file": f"bin.{self.first_file + count:06}", "pos": 900 - count, "ts_ms": count}
         super().emit(op, after, before)
 
@@ -251,6 +251,61 @@ def test_new_server_follows_the_old_one_in_a_batch_of_several_partitions(store, 
     if new < old:
         output.consent()
     assert output.rows() == [(1, 1), (2, 2)]
+
+
+class PlacedTable(Table):
+    """Event `key` goes to that partition, and Debezium sends it at that time."""
+
+    def __init__(self, store):
+        super().__init__(store.create_topic("events", partitions=3, sync="none"), {})
+
+    def place(self, key, kind, offset, time, op="c"):
+        self.source |= {"lsn": None, "file": "bin.000001", "pos": offset, "ts_ms": time}
+        self.sent_ms = key
+        send(self, key, kind, 0, op)
+
+    def send(self, key, value):
+        self.topic.push(value, key=key, partition=self.sent_ms)
+
+
+# The binlog offset and time of an event before ALTER TABLE, and of two after it.
+LOGS = {
+    "overlapping servers": [(50, 1), (10, 2), (60, 3)],
+    "statements that waited": [(10, 2), (20, 1), (30, 1)],
+    "new server's snapshot": [(50, 1), (10, 2, "r"), (10, 2, "r")],
+}
+
+
+@either
+@pytest.mark.parametrize("log", LOGS)
+@pytest.mark.parametrize("rounds", [True, False])
+def test_several_partitions_show_the_direction_of_a_changed_type(store, reader, caplog, log, rounds):
+    table, output = PlacedTable(store), reader(store)
+    old, new = (MICROS, MILLIS) if rounds else (MILLIS, MICROS)
+    for key, place in enumerate(LOGS[log]):
+        table.place(key, new if key else old, *place)
+    if rounds and "snapshot" not in log:
+        output.consent()
+    caplog.clear()
+    assert (len(output.rows()), len(caplog.messages)) == (3, rounds)
+
+
+@pytest.mark.parametrize(("old", "new", "warnings"), [(MICROS, MILLIS, 1), (MILLIS, MICROS, 0)])
+def test_late_event_of_the_old_server_warns_only_of_rounding(store, caplog, old, new, warnings):
+    table, output = PlacedTable(store), Pipe(store)
+    table.place(1, new, 10, 2)
+    output.rows()
+    table.place(0, old, 50, 1)
+    assert (len(output.rows()), len(caplog.messages)) == (2, warnings)
+
+
+def test_restarted_job_finds_the_earlier_type_in_another_partition(store):
+    table, output = PlacedTable(store), Job(store)
+    table.place(0, MICROS, 10, 1)
+    output.rows()
+    table.place(1, MILLIS, 20, 2)
+    output.consent()
+    assert len(output.rows()) == 2
 
 
 class Shard(Table):

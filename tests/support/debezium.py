@@ -27,6 +27,8 @@ def unscaled(number):
 class Table:
     """Pushes the events of one table to a topic. `sent` has each record as (key, value)."""
 
+    sent_ms = 1
+
     def __init__(
         self, topic, columns, key=("id",), *, name="orders", value_schema=True, key_schema=True, flattened=False
     ):
@@ -68,7 +70,7 @@ class Table:
         self.lsn += 8
         source = {"schema": "public", "table": self.name, "lsn": self.lsn, "txId": self._transaction or self.lsn}
         source |= self.source
-        value = {"before": before, "after": after, "source": source, "op": op, "ts_ms": 1}
+        value = {"before": before, "after": after, "source": source, "op": op, "ts_ms": self.sent_ms}
         if self.flattened:
             value, schema = (after or before) | {"__deleted": json.dumps(op == "d")}, self._struct(self.columns)
             schema["fields"].append(TEXT | {"field": "__deleted"})

@@ -14,7 +14,7 @@ from jjq.columns.declared_key import DELETED
 from jjq.debezium.events import SNAPSHOT, Event, layout_of
 from jjq.debezium.history import TABLE_HEADER, header
 from jjq.debezium.notes import Notes
-from jjq.debezium.positions import Position, precedes
+from jjq.debezium.positions import Position, log_order, precedes
 
 
 class Columns(NamedTuple):
@@ -28,21 +28,7 @@ def in_log_order(events: Sequence[Event], *, is_ordered: bool) -> tuple[Sequence
     """Sort the events of several partitions if all have positions. Also returns whether the result is in order."""
     if is_ordered or not all(positions := [event.position for event in events]):
         return events, is_ordered
-    numbers = [each.number for each in positions if each]
-    order = sorted(range(len(events)), key=numbers.__getitem__)
-    count = _from_new_server([each for index in order if (each := positions[index])])
-    if any(events[index].op != SNAPSHOT for index in order[:count]):  # a snapshot can outlast later changes
-        order = order[count:] + order[:count]
-    return [events[index] for index in order], True
-
-
-def _from_new_server(positions: Sequence[Position]) -> int:
-    """Count the lowest of the sorted positions that are later than all others, because their log started again."""
-    times = [each.time_ms for each in positions if each.time_ms is not None]
-    if len(times) < len(positions):
-        return 0
-    earliest, latest = list(itertools.accumulate(times, min)), list(itertools.accumulate(reversed(times), max))[::-1]
-    return next((count for count in range(1, len(times)) if earliest[count - 1] > latest[count]), 0)
+    return [events[index] for index in log_order([each for each in positions if each])], True
 
 
 def require_consent(event: Event, problem: str, *, allowed: bool) -> None:

@@ -108,6 +108,7 @@ class Event:
     is_stale: bool = False  # it deletes or needs a row that may have missed a change
     moved_from: dict[str, Any] | None = None  # the former key of a flattened event's row
     index: int = 0  # of the record in a pipe's batch
+    sent_ms: int | None = None  # the envelope's time
 
     @property
     def key(self) -> Key:
@@ -115,7 +116,7 @@ class Event:
 
     @property
     def position(self) -> Position | None:
-        return Position.of(self.source)
+        return Position.of(self.source, self.sent_ms)
 
     @property
     def is_delete(self) -> bool:
@@ -244,6 +245,7 @@ class Decoder:
                 raise _Unreadable(f"the operation {short_repr(event.op)} is not a change to a table")
             event.table = ".".join(source[part] for part in ("db", "schema", "table") if source.get(part))
             event.lsn = source["lsn"] if type(source.get("lsn")) is int else None
+            event.sent_ms = payload["ts_ms"] if type(payload.get("ts_ms")) is int else None
             event.source, event.transaction = source, "" if event.lsn is None else str(source.get("txId") or 0)
             if event.op == TRUNCATE:
                 return

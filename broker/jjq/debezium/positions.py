@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 _BINLOG_FILE = re.compile(r"\.([0-9]{1,10})$")
@@ -11,20 +11,40 @@ _BINLOG_FILE = re.compile(r"\.([0-9]{1,10})$")
 
 class Position(NamedTuple):
     number: int
-    time_ms: int | None = None
+    time_ms: int | None = None  # of the change in the database
+    sent_ms: int | None = None  # when Debezium processed it, which is later for a repeat
 
     @classmethod
-    def of(cls, source: Mapping[str, Any]) -> Position | None:
+    def of(cls, source: Mapping[str, Any], sent_ms: int | None) -> Position | None:
         """From PostgreSQL's LSN, or from the binlog file and offset of MySQL and MariaDB."""
         lsn, offset, time = (each if type(each) is int else None for each in map(source.get, ("lsn", "pos", "ts_ms")))
         if lsn is not None:
-            return cls(lsn, time)
+            return cls(lsn, time, sent_ms)
         file = _BINLOG_FILE.search(str(source.get("file")))
-        return cls((int(file[1]) << 40) + offset, time) if file and offset is not None else None
+        return cls((int(file[1]) << 40) + offset, time, sent_ms) if file and offset is not None else None
 
 
 def precedes(first: Position | None, second: Position | None) -> bool:
-    """A lower number with a later time is from a new server, whose log starts again."""
-    if first is None or second is None or first.number >= second.number:
+    """A new server's log starts again, so the numbers decide only if the times do not contradict them."""
+    if first is None or second is None:
         return False
-    return first.time_ms is None or second.time_ms is None or first.time_ms <= second.time_ms
+    was_sent_earlier = _is_earlier(first.sent_ms, second.sent_ms)
+    if first.number < second.number:
+        return was_sent_earlier or not _is_earlier(second.time_ms, first.time_ms)
+    return was_sent_earlier and _is_earlier(first.time_ms, second.time_ms)
+
+
+def log_order(positions: Sequence[Position]) -> list[int]:
+    """Return the indices by server and number. In the order of sending, a step back is a repeat or a new server."""
+    places: list[tuple[int, int, int]] = []
+    server, last = 0, None
+    for index, position in sorted(enumerate(positions), key=lambda each: (each[1].sent_ms or 0, each[1].number)):
+        if last is not None and position.number < last.number and not precedes(position, last):
+            server += 1
+        places.append((server, position.number, index))
+        last = position
+    return [index for _, _, index in sorted(places)]
+
+
+def _is_earlier(first: int | None, second: int | None) -> bool:
+    return first is not None and second is not None and first < second

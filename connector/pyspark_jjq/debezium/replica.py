@@ -18,7 +18,7 @@ from jjq.debezium.columns import parse_columns
 from jjq.debezium.events import TRUNCATE, UNREADABLE, Decoder, Event, Key, layout_of
 from jjq.debezium.history import headers_of
 from jjq.debezium.placeholder import DEFAULT
-from jjq.debezium.positions import Position
+from jjq.debezium.positions import Position, precedes
 from jjq.debezium.type_changes import TypeChanges, Types
 from jjq.integration import DELETED, RunId
 from pyspark_jjq.debezium.notes import Notes
@@ -184,9 +184,25 @@ class Replica:
     def _check_types(self, stored: pa.Schema | None, events: list[Event], notes: Notes) -> dict[str, Types]:
         types = dict(self._types)
         if events and not types and stored is not None:
-            types = {each.table: Types.of(each) for each in self._events_before(events[0].partition, events[0].offset)}
+            types = self._earlier_types(events)
         changes = TypeChanges(types, stored, pa.schema([]), notes, allowed=self._allow_new_columns)
         changes.check(events, is_ordered=self._store.topic(self._source).partitions == 1)
+        return types
+
+    def _earlier_types(self, events: list[Event]) -> dict[str, Types]:
+        """Return the types of the latest events before this micro-batch, from any partition."""
+        first = events[0]
+        types = {each.table: Types.of(each) for each in self._events_before(first.partition, first.offset)}
+        starts = {each.partition: each for each in reversed(events)}
+        for other in self._store.topic(self._source).offsets():
+            if other.partition == first.partition or first.position is None:
+                continue
+            start = starts.get(other.partition)
+            for event in self._events_before(other.partition, start.offset if start else other.end):
+                last = types.get(event.table)
+                is_earlier = all(precedes(event.position, each.position) for each in starts.values())
+                if is_earlier and (last is None or precedes(last.position, event.position)):
+                    types[event.table] = Types.of(event)
         return types
 
     def _events_before(self, partition: int, offset: int, count: int = 3) -> Iterator[Event]:

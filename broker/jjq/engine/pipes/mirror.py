@@ -126,6 +126,7 @@ class Mirror:
         state = {
             "tables": {table: [list(names), at and at.number] for table, (names, at) in known.items()},
             "times": {table: each.position.time_ms for table, each in known.items() if each.position},
+            "sent": {table: each.position.sent_ms for table, each in known.items() if each.position},
             "types": {table: [names, at and list(at)] for table, (names, at) in types.items()},
             "truncates": truncates,
             "skipped": skipped,
@@ -257,8 +258,9 @@ def _last_columns(
     state: Mapping[str, Any], events: Sequence[Event], stored: Topic | None, declared: pa.Schema
 ) -> dict[str, Columns]:
     """For a source table that is new to the pipe, the target shows which columns it had, but not their order."""
+    times, sent = state.get("times", {}), state.get("sent", {})
     known = {
-        table: Columns(names, None if number is None else Position(number, state.get("times", {}).get(table)))
+        table: Columns(names, None if number is None else Position(number, times.get(table), sent.get(table)))
         for table, (names, number) in state.get("tables", {}).items()
     }
     for event in (event for event in events if event.table not in known):

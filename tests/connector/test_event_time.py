@@ -337,3 +337,13 @@ def test_adapter_can_end_micro_batches_at_the_times_of_another_source(store):
         batches.append(ids([batch]))
     assert batches == [[], list(range(10, 40)), [], [40], list(range(41, 100)), []]
     assert start["v"] == 1
+
+
+def test_adapter_can_end_the_wait_for_a_minimum(store):
+    load(store, SORTED[:3])
+    reader = ordered(store, minOffsetsPerTrigger=4)
+    start, _ = advance(reader, reader.initialOffset())
+    store.topic("t").push({"id": 3})
+    assert advance(reader, start) == (start, [])
+    reader.commit({"request": "end_now", "start": start})
+    assert ids([advance(reader, start)[1]]) == [3]

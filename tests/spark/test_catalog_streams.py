@@ -86,6 +86,26 @@ def test_ordered_tables_under_one_watermark_lose_no_rows_across_a_restart(sessio
 
 
 @pytest.mark.exhaustive
+def test_ordered_table_below_its_minimum_is_read_with_the_others(session, store):
+    def rows(*days):
+        return pa.table({"day": days, "at": [datetime(2026, 1, day, tzinfo=UTC) for day in days]})
+
+    web, app = (store.create_topic(name, schema=rows(1).schema) for name in ("web", "app"))
+    app.push_table(rows(1))
+    reader = session.readStream.options(minOffsetsPerTrigger=2, maxOffsetsPerTrigger=9, eventTimeOrder="at")
+    both = reader.table("streams.app").union(reader.table("streams.web")).withWatermark("at", "1 hour")
+    query = both.dropDuplicates().writeStream.format("memory").queryName("days").start()
+    try:
+        query.processAllAvailable()  # the first micro-batch never waits
+        app.push_table(rows(2))
+        web.push_table(rows(3, 4))
+        query.processAllAvailable()
+    finally:
+        query.stop()
+    assert sorted(row.day for row in session.table("days").collect()) == [1, 2, 3, 4]
+
+
+@pytest.mark.exhaustive
 def test_table_continues_a_checkpoint_of_the_format_up_to_an_ending(session, store, tmp_path):
     catch_up(session.readStream.format("jjq").load(store.location, topic="clicks"), tmp_path)
     store.topic("clicks").push_many([{"id": n} for n in range(3, 7)], partition=1)

@@ -142,7 +142,7 @@ class BaseStreamReader(DataSourceStreamReader):
             return start
         return end.to_json()
 
-    def _advance(self, start: Offsets, limited: bool, before: int | None = None) -> Offsets:
+    def _advance(self, start: Offsets, limited: bool, before: int | None = None, *, waits: bool = True) -> Offsets:
         """With `before`, the micro-batch ends at that event time, which another source of the query has chosen."""
         if self.options.ending is not None and self._target is None:
             raise InvalidArgument(
@@ -156,7 +156,7 @@ class BaseStreamReader(DataSourceStreamReader):
         if start.backlog is None:
             if self.options.change_feed:
                 self._emptied.check(start, views)
-            return self._admit(start, views, limited and before is None, before)
+            return self._admit(start, views, limited and before is None, before, waits=waits)
         until = Offsets(start.backlog.until)
         self._check_backlog_selected(start, until)
         if before is not None and before <= start.backlog.time:
@@ -191,7 +191,13 @@ class BaseStreamReader(DataSourceStreamReader):
         return renamed
 
     def _admit(
-        self, start: Offsets, views: Mapping[str, TopicView], limited: bool, before: int | None = None
+        self,
+        start: Offsets,
+        views: Mapping[str, TopicView],
+        limited: bool,
+        before: int | None = None,
+        *,
+        waits: bool = True,
     ) -> Offsets:
         """Return the end of a micro-batch that starts after all records before `start`."""
         gone = self._deleted_topics(start, views)
@@ -216,7 +222,7 @@ class BaseStreamReader(DataSourceStreamReader):
                 backlog[name, p] = max(0, last - at.offset)
         shares: Mapping[limits.TopicPartition, int] = backlog
         if limited:
-            if self._target is None and self._limits.should_wait(sum(backlog.values())):
+            if waits and self._target is None and self._limits.should_wait(sum(backlog.values())):
                 return start
             if any(backlog.values()):
                 read = sum(at.offset for begin in reached.values() for at in begin.values())
@@ -357,9 +363,11 @@ class BaseStreamReader(DataSourceStreamReader):
                 return {} if self._seen is None else self._seen.to_json()
             case "end":
                 return self._next_end(start, limited=request["limited"])
-            case "end_before":
+            case "end_now" if self.options.min_offsets_per_trigger is None:
+                return start
+            case "end_before" | "end_now":
                 at = self._parse_start(start)
-                end = with_retries(lambda: self._advance(at, True, request["time"]))
+                end = with_retries(lambda: self._advance(at, True, request.get("time"), waits=False))
                 return start if end == at else end.to_json()
         raise InvalidArgument("the catalog's jar is from another version of jjq; write it again with `jjq spark-jar`")
 

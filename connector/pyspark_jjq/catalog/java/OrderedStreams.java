@@ -1,6 +1,7 @@
 package jjq.spark;
 
 import java.util.ArrayList;
+import java.util.Arrays;
 import java.util.List;
 import org.apache.spark.sql.catalyst.plans.logical.EventTimeWatermark;
 import org.apache.spark.sql.catalyst.plans.logical.LogicalPlan;
@@ -102,6 +103,13 @@ final class OrderedStreams {
     for (int i = 0; i < ends.length; i++) {
       waits[i] = isReplaying && time(starts[i]) == NO_BACKLOG;
       ends[i] = waits[i] ? starts[i] : ((TopicStream) streams.get(i)).ownEnd(starts[i], limit);
+    }
+    if (!isReplaying && !Arrays.equals(starts, ends)) { // records that wait for a minimum would become late
+      for (int i = 0; i < ends.length; i++) {
+        if (ends[i].equals(starts[i])) {
+          ends[i] = ((TopicStream) streams.get(i)).endNow(starts[i]);
+        }
+      }
     }
     long time = earliest(ends);
     for (int i = 0; i < ends.length; i++) {

@@ -121,6 +121,11 @@ class TopicStream implements MicroBatchStream, AcceptsLatestSeenOffset, ReportsS
     return ask(request("end").put("limited", !(limit instanceof ReadAllAvailable)), start);
   }
 
+  /** Includes the records that minOffsetsPerTrigger has just held back. */
+  Offset endNow(Offset start) {
+    return ask(request("end_now"), start);
+  }
+
   Offset endBefore(Offset start, long eventTime) {
     return ask(request("end_before").put("time", eventTime), start);
   }

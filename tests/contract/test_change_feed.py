@@ -202,3 +202,17 @@ def test_read_point_follows_a_rename_and_new_partitions(store):
         store.create_topic("other").change_feed(point)
     with pytest.raises(jjq.DataLoss):
         topic.change_feed(replace(point, places=((5, 0),)))
+
+
+@pytest.mark.parametrize("change", ["recreate", "rename"])
+def test_time_before_a_topic_got_its_name_warns(store, caplog, change):
+    store.create_topic("u", schema={"id": int, "n": int}, key="id")
+    point, before = jjq.ReadPoint.of(create(store, (1, 10))), moment()
+    store.delete_topic("t")
+    topic = create(store) if change == "recreate" else store.rename_topic("u", "t")
+    after = moment()
+    topic.push({"id": 2, "n": 20})
+    assert (feed(topic), feed(topic, after), caplog.text) == ([(2, 20, "insert")], [(2, 20, "insert")], "")
+    assert (feed(topic, before), caplog.text.count("ReadPoint")) == ([(2, 20, "insert")], 1)
+    with pytest.raises(jjq.DataLoss):
+        topic.change_feed(point)

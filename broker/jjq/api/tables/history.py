@@ -88,18 +88,32 @@ def feed_gap(topic: TopicState, event: str, partition: int = 0) -> DataLoss:
 
 def warn_of_inexact_feed(topic: TopicState, start: Any, end: Any) -> None:
     """Warns of positions at which consecutive reads of a feed can miss changes."""
-    starts, ends = parse_for(start, topic.partitions).values(), parse_for(end, topic.partitions, "end").values()
+    starts = parse_for(start, topic.partitions, "start", topic._source.now_us()).values()
+    ends, replaced, named = (
+        parse_for(end, topic.partitions, "end").values(),
+        _last_replaced_at(topic.row),
+        topic.row.named_at,
+    )
     if topic.config.timestamps == "producer" and any(isinstance(at, At) for at in (*starts, *ends)):
         _log.warning(
             "topic %r has producer timestamps, so a range of time in its feed can miss changes that arrive late; %s",
             topic.name,
             _EVERY_CHANGE,
         )
-    elif (time := _last_replaced_at(topic.row)) and any(isinstance(at, int) and at > 0 for at in starts):
+    elif replaced and any(isinstance(at, int) and at > 0 for at in starts):
         _log.warning(
             "topic %r was corrected or replaced at %s, so offsets from before then give the wrong changes; %s",
             topic.name,
-            iso(time),
+            iso(replaced),
+            _EVERY_CHANGE,
+        )
+    # A deleted topic leaves no lasting trace. A time before a replacement is a loss, which `check_feed_start` reports.
+    if any(isinstance(at, At) and at.us < named and not (replaced and at.us <= replaced) for at in starts):
+        _log.warning(
+            "topic %r was created or got its name at %s, after the start of this feed. If another topic had that name, "
+            "the feed lacks the change from its rows to these: discard what was computed, and start at 'earliest'; %s",
+            topic.name,
+            iso(named),
             _EVERY_CHANGE,
         )
 

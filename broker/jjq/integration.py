@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from jjq.api import table_names
 from jjq.api.appending_stage import AppendingStage
+from jjq.api.erased_times import erased_times
 from jjq.api.read_point import last_emptied, last_redacted
 from jjq.api.row_keys import record_keys
 from jjq.api.tables.as_of import ends_as_of
@@ -155,6 +156,7 @@ __all__ = [
     "divide",
     "emptied_at",
     "ends_as_of",
+    "erased_times",
     "file_identity",
     "filter_columns",
     "following_bases",

@@ -36,6 +36,7 @@ class DetachedTopic(TopicState):
         super().__init__(_Fixed(row), row)
         self._fallback, self.reader = fallback, DirectReader()
         self.reader.use_bucket = True
+        self.has_fallen_back = False
 
     def read_slices(
         self,
@@ -47,6 +48,7 @@ class DetachedTopic(TopicState):
         schema: pa.Schema | None = None,
     ) -> Iterator[pa.RecordBatch]:
         def fetch(rest: Sequence[Slice], schema: pa.Schema, *_: object) -> Iterator[pa.RecordBatch]:
+            self.has_fallen_back = True
             return self._fallback(rest, metadata=metadata, schema=schema, target_bytes=target_bytes)
 
         user = self.select(columns) if schema is None else schema

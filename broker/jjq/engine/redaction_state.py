@@ -8,8 +8,11 @@ from __future__ import annotations
 
 import contextlib
 import time
+from collections.abc import Iterable
 from dataclasses import replace
 
+from jjq.api.erased_times import ErasedTimes, with_erased_times
+from jjq.api.read_point import last_redacted
 from jjq.api.topic import Topic
 from jjq.engine.topic_log import context_of
 from jjq.errors import StoreError, TopicDeleted
@@ -19,8 +22,10 @@ REDACTED = "redacted"  # an entry beside a topic's stored settings
 RECHECK_S = 1.0
 
 
-def marked(row: TopicRow, now: int, *, finished: bool) -> TopicRow:
-    return replace(row, config=row.config | {REDACTED: {"at": now, "finished": finished}})
+def marked(row: TopicRow, now: int, erased: Iterable[ErasedTimes], *, finished: bool) -> TopicRow:
+    now = max(now, last_redacted(row) + 1)  # streams rely on the order, even if the clock steps back
+    times = with_erased_times(row, erased, now if finished else None)
+    return replace(row, config=row.config | {REDACTED: {"at": now, "finished": finished, "times": times}})
 
 
 def is_finished(row: TopicRow) -> bool:

@@ -17,12 +17,14 @@ from jjq.integration import (
     divide,
     following_bases,
     intersect,
+    last_redacted,
     plan_first_batch,
 )
 from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.read import ranges, scans, table_tasks
 from pyspark_jjq.read.emptied import report_if_emptied
 from pyspark_jjq.read.event_time.column import LAST_TIME, NULL_TIME, TimeRange
+from pyspark_jjq.read.event_time.redactions import report_erased_times
 from pyspark_jjq.read.event_time.replay import Replay
 from pyspark_jjq.read.new_columns import NewColumns
 from pyspark_jjq.read.offsets import Backlog, Offsets, Position
@@ -50,6 +52,15 @@ class MicroBatches:
         self._replay = None
         return self._plan_offsets(start, end)
 
+    def last_redactions(self, views: Sequence[TopicView]) -> dict[str, int]:
+        """Return the `redacted` of a new backlog."""
+        found = {}
+        for view in views:
+            with self._unless_deleted(view):
+                if at := last_redacted(open_store(self.options.path).topic_by_id(view.id).row):
+                    found[view.id] = at
+        return found
+
     def replay(self, start: Offsets, until: Offsets, backlog: Backlog) -> Replay:
         """Return the plan of a backlog, which is made on first use."""
         if self._replay is None or not self._replay.covers(backlog):
@@ -63,6 +74,7 @@ class MicroBatches:
 
     def _plan_times(self, start: Offsets, until: Offsets, backlog: Backlog, last: int) -> list[InputPartition]:
         spans = self.replay(start, until, backlog).spans(backlog.time, last)
+        times = TimeRange(backlog.column, backlog.time, last, backlog.redacted)
         slices: list[list[Slice]] = []
         for view, wanted in self._ranges(start, until):
             narrowed = {
@@ -73,8 +85,12 @@ class MicroBatches:
             planned = ranges.plan_all(view, narrowed, self.policy)
             records = [intersect(pieces, spans[view.id, p]) for p, pieces in planned.items()]
             slices += prune_slices(self.options, self.rows, view, records)
+            if times.first != NULL_TIME:
+                with self._unless_deleted(view):
+                    unread = [(p, first.offset, end.offset) for p, (first, end) in wanted.items()]
+                    report_erased_times(open_store(self.options.path).topic_by_id(view.id), times, unread, self.policy)
         self._new_columns.check(piece for own in slices for piece in own)
-        return input_partitions(self.options, slices, times=TimeRange(backlog.column, backlog.time, last))
+        return input_partitions(self.options, slices, times=times)
 
     def _plan_offsets(self, start: Offsets, end: Offsets) -> list[InputPartition]:
         slices: list[list[Slice]] = []

@@ -13,6 +13,7 @@ instead of `"since"`: the offsets at which a new query would start, or null if t
 
 While eventTimeOrder reads a backlog, the offsets have version 2 and `"backlog":{"column":"at","time":…,"until":{…}}`.
 The stream has then read all records before `topics`, and those before `until` whose time is null or below `time`.
+If any topics had been redacted when the backlog was fixed, its `"redacted"` has the time of that by topic ID.
 """
 
 from __future__ import annotations
@@ -53,6 +54,7 @@ class Backlog:
     column: str
     time: int
     until: Mapping[str, TopicPositions]
+    redacted: Mapping[str, int] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,6 +77,8 @@ class Offsets:
         if self.backlog is None:
             return plain
         backlog = {"column": self.backlog.column, "time": self.backlog.time, "until": _to_json(self.backlog.until)}
+        if self.backlog.redacted:
+            backlog["redacted"] = dict(sorted(self.backlog.redacted.items()))
         return plain | {"v": BACKLOG_VERSION, "backlog": backlog}
 
     @classmethod
@@ -108,7 +112,10 @@ def _renamed(topics: Mapping[str, TopicPositions], names: Mapping[str, str]) -> 
 def _backlog(value: Any) -> Backlog:
     if type(time := value["time"]) is not int or abs(time) > LONG_MAX:
         raise ValueError(time)
-    return Backlog(_text(value["column"]), time, _topics(value["until"]))
+    redacted = value.get("redacted", {})
+    if not all(type(at) is int for at in redacted.values()):
+        raise ValueError(redacted)
+    return Backlog(_text(value["column"]), time, _topics(value["until"]), redacted)
 
 
 def _to_json(topics: Mapping[str, TopicPositions]) -> dict[str, Any]:

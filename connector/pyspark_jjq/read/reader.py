@@ -36,7 +36,8 @@ from pyspark_jjq.options.parse import SharedUrl, SourceOptions
 from pyspark_jjq.read import ranges, scans, table_tasks
 from pyspark_jjq.read.columnar import messages
 from pyspark_jjq.read.conversion import Converter
-from pyspark_jjq.read.event_time.column import TimeRange, find_column, selection
+from pyspark_jjq.read.event_time.column import NULL_TIME, TimeRange, find_column, selection
+from pyspark_jjq.read.event_time.redactions import report_erased_times
 from pyspark_jjq.read.offsets import TopicPositions
 from pyspark_jjq.read.planning import PACKED_BYTES, tasks
 from pyspark_jjq.read.rows import Rows
@@ -153,7 +154,7 @@ def _read_topic(
         read = read_feed if parts[0].changes else read_parts
         found = read(log, parts, columns, converter.metadata, SEALED_BATCH_BYTES)
     elif task.times is not None:
-        found = _read_times(log, slices, converter, task.times)
+        found = _read_times(options, policy, log, slices, converter, task.times)
     else:
         found = log.read(slices, columns, converter.metadata)
     for batch in found:
@@ -162,13 +163,23 @@ def _read_topic(
 
 
 def _read_times(
-    log: scans.SparkLog, slices: list[Slice], converter: Converter, times: TimeRange
+    options: SourceOptions,
+    policy: ranges.LossPolicy,
+    log: scans.SparkLog,
+    slices: list[Slice],
+    converter: Converter,
+    times: TimeRange,
 ) -> Iterator[pa.RecordBatch]:
     column = find_column(log.topic, times.column)
     columns, metadata = selection(column)
     user = log.topic.select(list(dict.fromkeys([*converter.columns, *columns])))
+    skips_nulls = False
     for batch in log.read(slices, user, list(dict.fromkeys([*converter.metadata, *metadata]))):
+        skips_nulls |= times.first != NULL_TIME and column.values(batch).null_count > 0
         yield times.filter(column, batch)
+    if skips_nulls and log.may_have_replanned():  # a redaction may have replaced the planned files
+        read = [(piece.partition, piece.start, piece.end) for piece in slices]
+        report_erased_times(_open_in_task(options).topic_by_id(slices[0].topic_id), times, read, policy)
 
 
 def _open_in_task(options: SourceOptions) -> Store:

@@ -94,6 +94,10 @@ class SparkLog(LogAccess):
         store = open_store(options.path)
         return cls(store, store.topic_by_id(view.id), policy)
 
+    def may_have_replanned(self) -> bool:
+        """Return whether a read may have used other files than the planned ones."""
+        return not isinstance(self._store, DetachedTopic) or self._store.has_fallen_back
+
     def strict(self) -> SparkLog:
         return SparkLog(self._store, self.topic, ranges.LossPolicy(True))
 

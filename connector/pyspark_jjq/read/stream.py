@@ -237,7 +237,8 @@ class BaseStreamReader(DataSourceStreamReader):
         now = {name: TopicPositions(views[name].id, at) for name, at in reached.items()}
         end = Offsets({**start.topics, **gone, **now}, since)
         if column is not None:
-            fixed = Backlog(column, NULL_TIME, end.topics)
+            unread = [views[name] for name in {name for (name, _), rows in backlog.items() if rows}]
+            fixed = Backlog(column, NULL_TIME, end.topics, self._batches.last_redactions(unread))
             return replace(self._batches.replay(start, end, fixed).advance(fixed, before), since=since)
         if shares != backlog:
             self._disorder.check(end, lambda: self._planned(views, bases, backlog))

@@ -13,6 +13,7 @@ from dataclasses import replace
 import pyarrow as pa
 
 from jjq.api.backend import RedactionStep
+from jjq.api.erased_times import ErasedTimes
 from jjq.api.objects import digests_in
 from jjq.api.topic import Topic
 from jjq.api.writes.copies import by_partition
@@ -47,6 +48,7 @@ class Redaction:
         self._ranges = [OffsetRange(bounds.partition, bounds.start, bounds.end) for bounds in topic.offsets()]
         topic.refresh()  # after the offsets, so that the schema covers their records
         self._selection = Selection(topic, where, columns)
+        self._erased_times: list[ErasedTimes] = []
 
     def steps(self, only_count: bool) -> Iterator[RedactionStep]:
         """The search ends before the first change, so that a refused condition changes nothing."""
@@ -96,10 +98,14 @@ class Redaction:
 
     def _rewrite_all(self, found: Sequence[OffsetRange]) -> Iterator[RedactionStep]:
         if found:
+            if columns := self._selection.time_columns():
+                self._erased_times = [ErasedTimes(None, columns, found)]
             self._mark(finished=False)
         reached: dict[int, int] = {}
         for done, (partition, start, end) in enumerate(found, 1):
             while (start := max(start, reached.get(partition, 0))) < end:
+                if self._erased_times and redaction_state.is_finished(self._context.topic_row(self._topic.id)):
+                    self._mark(finished=False)  # another redaction has finished meanwhile
                 with claims.hold_topic(self._context, self._topic.row, WAIT_S) as held:
                     if not held:
                         raise StoreError(
@@ -169,7 +175,8 @@ class Redaction:
                 self._topic.refresh()
                 check_topic(self._topic)
                 lock.close_active("altered")
-                lock.save(redaction_state.marked(self._topic.row, self._context.now_us(), finished=finished))
+                now = self._context.now_us()
+                lock.save(redaction_state.marked(self._topic.row, now, self._erased_times, finished=finished))
 
         self._context.catalog.retry(attempt)
 

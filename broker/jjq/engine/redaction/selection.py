@@ -43,6 +43,11 @@ class Selection:
                 "a record with a key or headers but no value is read as a delete; omit the columns to erase all three"
             )
 
+    def time_columns(self) -> list[str]:
+        """The erased columns that are times or may have one as a field."""
+        erased = (field for field in self._schema if field.name in self.erased)
+        return [field.name for field in erased if pa.types.is_temporal(field.type) or pa.types.is_struct(field.type)]
+
     def projection(self, also: Collection[str] = ()) -> tuple[pa.Schema, list[str]]:
         """The columns and metadata columns to read for `matches`."""
         names = {*self.filter.stored, *also, "_offset"}

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, date, datetime
 
@@ -90,11 +90,12 @@ def time_of(bound: date) -> int:
 
 @dataclass(frozen=True, slots=True)
 class TimeRange:
-    """The times of one micro-batch. Both limits are inclusive."""
+    """The times of one micro-batch. Both limits are inclusive. `redacted` is that of the backlog."""
 
     column: str
     first: int
     last: int
+    redacted: Mapping[str, int]
 
     def filter(self, column: Column, batch: pa.RecordBatch) -> pa.RecordBatch:
         times = times_of(column, batch)

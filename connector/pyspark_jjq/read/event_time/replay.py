@@ -44,7 +44,7 @@ class Replay:
 
     def covers(self, backlog: Backlog) -> bool:
         own = self._backlog
-        return (own.column, own.until) == (backlog.column, backlog.until) and own.time <= backlog.time
+        return replace(own, time=backlog.time) == backlog and own.time <= backlog.time
 
     def advance(self, backlog: Backlog, before: int | None = None) -> Offsets:
         """Return the offsets after the range that starts at the backlog's time. `before` sets its end."""

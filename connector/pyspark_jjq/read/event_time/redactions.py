@@ -1,0 +1,43 @@
+"""Reports the records of a backlog whose time was erased after its first range, which has the null times.
+
+Only the erased time could tell whether such a record has been read, so delivering it might repeat it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from jjq import Topic
+from jjq.integration import erased_times
+from pyspark_jjq.read.event_time.blocks import TopicTimes
+from pyspark_jjq.read.event_time.column import NULL_TIME, TimeRange, find_column
+from pyspark_jjq.read.ranges import LossPolicy
+
+
+def report_erased_times(
+    topic: Topic, times: TimeRange, unread: Sequence[tuple[int, int, int]], policy: LossPolicy
+) -> None:
+    """`unread` has partitions, starts and ends. `topic` must have been opened after they were planned or read."""
+    for entry in erased_times(topic.row, find_column(topic, times.column).path[0], times.redacted.get(topic.id, 0)):
+        spans = {partition: (low, high) for partition, low, high in entry.spans}
+        for partition, start, end in unread:
+            low, high = spans.get(partition, (0, 0))
+            if _has_null(topic, times.column, partition, max(start, low), min(end, high)):
+                finish = "" if entry.finished_at else "let the redaction finish, or repeat it if it has stopped. Then "
+                policy.lost(
+                    f"a redaction erased {times.column!r} in topic {topic.name!r} while eventTimeOrder was reading its "
+                    f"backlog, so any redacted records that were unread are skipped. To get each record once, {finish}"
+                    "run the query with a new checkpoint and startingOffsets=earliest into a new or emptied target",
+                    topic=topic.name,
+                    redacted_at=entry.finished_at,
+                )
+                break
+
+
+def _has_null(topic: Topic, column: str, partition: int, start: int, end: int) -> bool:
+    if start >= end:
+        return False
+    source = TopicTimes(topic, column)
+    blocks = source.blocks([topic.reader.plan(partition, start, end, skip_lost=True)])
+    found = source.read([block for block in blocks if block.overlaps(NULL_TIME, NULL_TIME)])
+    return any(times is not None and NULL_TIME in times for _, times in found)

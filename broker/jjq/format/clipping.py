@@ -22,6 +22,8 @@ def _clipped(column: pa.Array) -> pa.Array:
         size = int.from_bytes(buffers[1].slice(4 * end, 4), "little")
     elif len(buffers) == 2 and not pa.types.is_nested(kind):
         size = -(-end * kind.bit_width // 8)
+    elif pa.types.is_list(kind) and not len(column.values):  # a copy of empty headers would only be larger
+        return column
     else:
         return column if column.get_total_buffer_size() == column.nbytes else pa.concat_arrays([column])
     if buffers[-1] is None or buffers[-1].size == size:

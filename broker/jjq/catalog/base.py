@@ -226,6 +226,7 @@ class Catalog:
             raise self.deleted(topic_id)
         return [PartitionRow(*row) for row in rows]
 
+    @transaction
     def partitions_by_topic(self, names: Iterable[str] | None = None) -> list[tuple[str, PartitionRow]]:
         """Returns (topic name, partition) pairs from one snapshot: for all topics in order, or for the named ones."""
         if names is None:

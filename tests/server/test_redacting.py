@@ -32,6 +32,7 @@ def served(tmp_path, monkeypatch):
         urls = broker.start()
         yield SimpleNamespace(
             store=store,
+            as_admin={"Authorization": f"Bearer {admin}"},
             admin=stack.enter_context(jjq.connect(urls.flight, token=admin)),
             user=stack.enter_context(jjq.connect(urls.flight, token=user)),
             http=stack.enter_context(
@@ -71,3 +72,19 @@ def test_a_new_event_stream_gets_no_cached_values(served, path):
         assert "Bob" in replay()
         served.store.redact("events", "contains(body, 'Bob')")
         assert "Bob" not in replay()
+
+
+def test_http_route_needs_admin_and_is_audited_without_the_condition(served, caplog):
+    topic, body = visits(served.store), {"where": f"email = '{email(117)}'", "columns": ["email"]}
+    assert served.http.post("/api/topics/visits/redact", json=body).status_code == 403
+    caplog.clear()
+    with caplog.at_level("INFO", "jjq.audit"):
+        answer = served.http.post("/api/topics/visits/redact", json=body, headers=served.as_admin)
+        invalid = served.http.post(
+            "/api/topics/visits/redact", json={"where": body["where"] + " AND"}, headers=served.as_admin
+        )
+    assert (answer.json(), invalid.status_code) == ({"records": 2, "copies": []}, 400)
+    assert email(117) not in topic.read().read_all()["email"].to_pylist()
+    lines = [(line.message, line.fields) for line in caplog.records if line.name == "jjq.audit"]
+    assert lines[0][0] == "topic.redact"
+    assert email(117) not in str(lines)

@@ -46,7 +46,7 @@ BY_HTTP = {
         "delete_group": "DELETE /api/groups/{group}",
         "writers": "GET /api/writers", "reset_writer": "DELETE /api/writers/{writer}", "maintain": "POST /api/maintain",
         "topic_on_first_use": f"POST {TOPIC}/records", "cold_status": "GET /api/stats",
-        "stats": "GET /api/stats", "verify": "POST /api/verify",
+        "stats": "GET /api/stats", "verify": "POST /api/verify", "redact": f"POST {TOPIC}/redact",
     },
     "Topic": {
         "push": f"POST {TOPIC}/records", "push_many": f"POST {TOPIC}/records", "push_table": f"POST {TOPIC}/records",

@@ -92,6 +92,13 @@ class Rename(Body):
     name: TopicName
 
 
+class Redaction(Body):
+    """`where` is a SQL condition. Without `columns`, all values, the key, the headers and any large object are erased."""
+
+    where: str
+    columns: list[str] | UnsetType = UNSET
+
+
 class TopicChanges(TopicSettings):
     """At least one field is required."""
 

@@ -1,12 +1,18 @@
-"""Routes for maintenance and verification."""
+"""Routes for maintenance, verification and redaction."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from typing import Any
 
+from jjq.api.redaction import check_request, run_steps
+from jjq.server.auth.guard import NEEDS
+from jjq.server.http.bodies import Redaction
+from jjq.server.http.parameters import TOPIC
 from jjq.server.http.requests import Request
+from jjq.server.http.responses import shape
 from jjq.server.http.routing import Table, query
+from jjq.server.operations.internals import internals
 from jjq.server.operations.reports import hide_location
 
 table = Table("Maintenance")
@@ -28,6 +34,24 @@ async def maintain_store(request: Request) -> dict[str, Any]:
 async def verify_store(request: Request) -> dict[str, Any]:
     sample = request.arguments["sample"]
     return await _reported(request, lambda: request.store.verify(sample=sample).to_dict())
+
+
+@table.operation(
+    "POST",
+    "/api/topics/{topic}/redact",
+    "topic.redact",
+    "Set the values of matching records to null. This cannot be undone, and can take a long time.",
+    parameters=[TOPIC],
+    body=Redaction,
+    returns=shape("Redacted", "`copies` names other topics that may have the values.", records=int, copies=list),
+)
+async def redact_records(request: Request) -> dict[str, Any]:
+    given = await request.document()
+    checked = check_request(request.arguments["topic"], given["where"], given.get("columns"))
+    async with request.state.searches:
+        result = await request.run(lambda: run_steps(internals(request.store).redact(*checked, False), None))
+    copies = [copy for copy in result.copies or () if request.caller.can(NEEDS["topic.list"], copy["topic"])]
+    return {"records": result.records, "copies": copies}
 
 
 async def _reported(request: Request, act: Callable[[], dict[str, Any]]) -> dict[str, Any]:

@@ -92,9 +92,9 @@ def _map_key(key: Any, kind: pa.DataType) -> Any:
     return fitted(key, kind)
 
 
-def decode_base64(value: dict[str, Any]) -> bytes:
+def decode_base64(value: Any) -> bytes:
     """The bytes of `{"base64": ...}`; raises ValueError for anything else."""
-    if set(value) != {"base64"} or not isinstance(value["base64"], str):
+    if not isinstance(value, dict) or set(value) != {"base64"} or not isinstance(value["base64"], str):
         raise ValueError('bytes must be text, or {"base64": "..."} if they are not UTF-8')
     try:
         return base64.b64decode(value["base64"], validate=True)

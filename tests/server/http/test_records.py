@@ -568,3 +568,10 @@ def test_large_bodies_are_parsed_outside_the_event_loop(front: RunningServer, mo
     assert front.store.topic("t").offsets()[0].end == 105
     assert len(names) >= 104
     assert {name.rpartition("_")[0] for name in names} == {"jjq-http-call"}
+
+
+def test_delete_refuses_a_key_that_is_neither_bytes_nor_an_integer(front: RunningServer) -> None:
+    front.store.create_topic("t")
+    for key in (True, 1.5, ["base64"]):
+        assert front.client.post("/api/topics/t/deletes", json={"keys": [key]}).status_code == 400
+    assert front.client.post("/api/topics/t/deletes", json={"keys": [1]}).is_success

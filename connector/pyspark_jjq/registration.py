@@ -61,7 +61,10 @@ def _register_source(spark: SparkSession) -> bool:
 
 
 def _task_python(spark: SparkSession) -> str:
-    """Spark's default interpreter may lack jjq. Use this one instead in local mode, or if only it was configured."""
+    """Choose the Python interpreter for tasks.
+
+    Spark's default may lack jjq, so use the driver's in local mode, or if only the driver's was configured.
+    """
     context, driver = spark.sparkContext, shutil.which(os.environ.get("PYSPARK_DRIVER_PYTHON", ""))
     if context.pythonExec == "python3" and context._jsc.isLocal():
         return sys.executable

@@ -1,4 +1,4 @@
-"""A release's Debezium pipe, corrected topics and compressed nested columns work on, in both kinds of store."""
+"""A release's Debezium pipe, corrected topics and compressed nested columns keep working in both kinds of store."""
 
 import pyarrow as pa
 import pytest

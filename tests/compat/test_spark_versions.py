@@ -32,7 +32,7 @@ def test_catalog(version: str) -> None:
 
 
 @pytest.mark.parametrize("version", ["4.0.0", "4.1.0", "4.2.0"])
-def test_shipped_environment(version: str) -> None:
+def test_tasks_run_in_the_shipped_environment(version: str) -> None:
     options = ["-q", "--all", "--tb=short", "-Wignore", "--noconftest"]
     assert "2 passed" in python("-m", "pytest", *options, "tests/spark/test_archives.py", path=(pyspark(version),))
 

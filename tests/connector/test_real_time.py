@@ -303,7 +303,7 @@ def test_rows_without_keys_spread_over_the_partitions_across_batches(store):
 
 
 @pytest.mark.parametrize(("query", "batch", "written"), [("query", 3, [1, 2]), ("query", 4, [1]), ("other", 3, [1])])
-def test_sink_frees_only_the_number_of_its_own_unfinished_micro_batch(store, query, batch, written):
+def test_sink_resets_a_writer_only_for_its_own_unfinished_micro_batch(store, query, batch, written):
     topic = store.create_topic("t", schema={"id": int})
     micro_batch(micro_batch_sink(store), [pa.record_batch({"id": [1]})], 3)
     run = {

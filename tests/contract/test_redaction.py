@@ -64,7 +64,7 @@ def test_consumers_drop_what_they_have_read_ahead(store, reopen):
         assert [take().value["user"] for take in takes * 2] == [None] * 3 + [2] * 3
 
 
-def test_a_large_object_goes_with_its_last_record(store):
+def test_a_large_object_is_deleted_with_its_last_record(store):
     topic = store.create_topic("t")
     for key in "ab":
         topic.push_file(b"photo", key=key)

@@ -41,7 +41,7 @@ def served(tmp_path, monkeypatch):
         )
 
 
-def test_it_needs_admin_and_logs_neither_values_nor_hidden_names(served, caplog):
+def test_redaction_needs_admin_and_logs_neither_values_nor_hidden_names(served, caplog):
     topic, where = visits(served.store), f"email = '{email(117)}'"
     for name in ("visits.failed", "private"):
         served.store.create_topic(name, schema=topic.schema)

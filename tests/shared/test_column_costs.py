@@ -1,4 +1,4 @@
-"""A read fetches the fields that it uses, and fetches those that it does not test only around its matches."""
+"""A read fetches only the fields that it uses. Those outside its filter are fetched only for batches with a match."""
 
 from unittest import mock
 

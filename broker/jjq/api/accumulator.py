@@ -181,7 +181,7 @@ class Batch:
         return list(parts.values())
 
     def move_to(self, topic: Topic) -> None:
-        """Readdresses the batch to its topic's replacement. Raises the error of a push that does not fit that."""
+        """Moves the batch to its topic's replacement. If the rows do not fit it, raises the same error as a push."""
         old, new, values, keys = self.row_format, topic._row_format, self.values, self.keys
         if old is not None and (new is None or (old.schema, self.topic.key) != (new.schema, topic.key)):
             rows = pa.array(values, with_doubles(pa.struct(old.schema)))

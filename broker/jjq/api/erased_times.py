@@ -1,4 +1,7 @@
-"""Where redactions may have erased times, for streams that read in order of time. The times themselves are not kept."""
+"""The offset ranges in which redactions may have erased a time column, for streams that read in order of time.
+
+The erased values are not kept.
+"""
 
 from __future__ import annotations
 

@@ -49,7 +49,7 @@ def check_request(name: object, where: object, columns: object) -> tuple[str, st
 
 
 def run_steps(steps: Iterable[RedactionStep], progress: Progress | None) -> RedactionStep:
-    """Returns the last step, with the records of all."""
+    """Runs all steps, and returns the last one with `records` set to their total."""
     records, step = 0, RedactionStep()
     for step in steps:
         records += step.records

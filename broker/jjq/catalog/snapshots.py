@@ -1,4 +1,4 @@
-"""Catalog rows of the snapshots of tables. A partition has at most a base and a cache that are current.
+"""Catalog rows of the snapshots of tables. A partition has at most one current base and one current cache.
 
 Earlier caches stay for a while, for change feeds and other reads of the recent past.
 """

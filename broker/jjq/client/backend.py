@@ -144,7 +144,7 @@ class Client(Backend):
         return bool(self.connection.ask("hello").get("loads"))
 
     def redact(self, name: str, where: str, columns: list[str] | None, only_count: bool) -> Iterator[RedactionStep]:
-        """A restarted broker begins again, and so finishes the work."""
+        """Runs the steps on the broker. If the broker restarts, the redaction starts again and still finishes."""
         if not self.connection.ask("hello").get("redacts"):
             raise InvalidArgument("this broker is too old to redact; upgrade it")
         handle, step = next(self._session.handle_numbers), RedactionStep()

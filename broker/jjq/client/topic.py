@@ -291,7 +291,7 @@ class RemoteReader:
         columns = sorted({each.column for each in tests})
         if not slices or not columns:
             return list(slices)
-        # The statistics of entire files decide most of them.
+        # File statistics keep or drop most slices. Only the others need the statistics of their batches.
         ruled_out, undecided = self._decide(slices, tests, columns, batches=False)
         if opened := [part for each in slices for part in _inside(each, undecided.get(each.partition, ()))]:
             for partition, spans in self._decide(opened, tests, columns, batches=True)[0].items():

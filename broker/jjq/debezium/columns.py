@@ -10,7 +10,7 @@ from jjq.errors import InvalidArgument
 
 
 def converts(declared: ConnectSchema, sent: ConnectSchema) -> bool:
-    """Return whether a declared type is one to convert a field's values to, because its usual type lacks some."""
+    """Return whether to convert a field to its declared type, because its usual type cannot hold every value."""
     if declared["type"] == sent["type"] == "array":
         return converts(declared["items"], sent["items"])
     if declared.get("name") == sent.get("name") == DECIMAL:

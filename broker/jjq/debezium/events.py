@@ -196,7 +196,7 @@ class Decoder:
         self._table: dict[str, pa.DataType] = {}
 
     def use_table(self, schema: pa.Schema | None) -> None:
-        """Booleans keep the form that they have in these columns of the output."""
+        """Note the output's column types, so that each boolean column keeps its stored form: boolean or integer."""
         if (table := {each.name: each.type for each in schema or ()}) != self._table:
             self._table, self._layouts = table, []
 

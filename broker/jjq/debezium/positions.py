@@ -25,7 +25,10 @@ class Position(NamedTuple):
 
 
 def precedes(first: Position | None, second: Position | None) -> bool:
-    """A new server's log starts again, so the numbers decide only if the times do not contradict them."""
+    """Return whether `first` is earlier in the database's log than `second`.
+
+    A new server numbers its log from the start, so the numbers decide only if the times do not contradict them.
+    """
     if first is None or second is None:
         return False
     was_sent_earlier = _is_earlier(first.sent_ms, second.sent_ms)
@@ -35,7 +38,10 @@ def precedes(first: Position | None, second: Position | None) -> bool:
 
 
 def log_order(positions: Sequence[Position]) -> list[int]:
-    """Return the indices by server and number. In the order of sending, a step back is a repeat or a new server."""
+    """Return the indices of the positions, sorted by server and then by number.
+
+    An event with a lower number than the one sent before it is a repeat, or comes from a new server.
+    """
     places: list[tuple[int, int, int]] = []
     server, last = 0, None
     for index, position in sorted(enumerate(positions), key=lambda each: (each[1].sent_ms or 0, each[1].number)):

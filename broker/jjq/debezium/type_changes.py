@@ -1,4 +1,4 @@
-"""Notices a change of type for which the database has converted its rows, since it sends no events for those."""
+"""Detects type changes that made the database convert its existing rows. It sends no events for those rows."""
 
 from __future__ import annotations
 
@@ -95,7 +95,10 @@ class TypeChanges:
                         self._compare(event, layout.sent_types, last.names, stops=False)
 
     def _begin(self, event: Event) -> None:
-        """Only the output hints at the earlier types, and another table may have widened its columns."""
+        """Save a table's first types, and compare them with the output's, the only evidence of earlier types.
+
+        A difference only adds a note, because another table may have widened the output's columns.
+        """
         self._tables[event.table] = types = Types.of(event)
         for field in layout_of(event).schema:
             stored, sent = innermost(self._stored.get(field.name, field.type)), types.names.get(field.name)
@@ -118,7 +121,7 @@ class TypeChanges:
                 self._note(event, name, change)
 
     def _holds_declared(self, event: Event, name: str, new: str) -> bool:
-        """Earlier values fit the declared type, so a type that holds it leaves them unchanged."""
+        """Whether the new type holds every value of the declared type, and so leaves all earlier values unchanged."""
         layout, is_milliseconds = layout_of(event), new in ("Timestamp", "Time")
         if name not in self._declared or layout.sent_types[name] != new or is_milliseconds or new == "string":
             return False

@@ -230,7 +230,7 @@ def _checked(declared: Declared, *kinds: type) -> Declared:
 
 
 def _time_as(name: str, usual: Declared, column: pa.DataType, exact: bool) -> Declared | None:
-    """A date or time for a column that holds more values than its usual type."""
+    """How to read a date or time into a column whose type holds more values than the usual type."""
     unit_ns = 1 if name.startswith("Nano") else 1000 if name.startswith("Micro") else 1_000_000
     is_zoned = name == "ZonedTimestamp"
     if pa.types.is_integer(column) and not is_zoned:

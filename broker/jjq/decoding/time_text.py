@@ -17,7 +17,7 @@ _INFINITE_DATES = {2146033979: "infinity", -2147472692: "infinity", -2147472691:
 
 
 def date_text(days: int) -> str:
-    """As in ISO 8601, a year before 0 or after 9999 has a sign."""
+    """Format a date. As in ISO 8601, a year before 0 or after 9999 has a sign."""
     cycles, rest = divmod(days, _CYCLE_DAYS)
     day = date(1970, 1, 1) + timedelta(rest)
     year = day.year + cycles * _CYCLE_YEARS
@@ -25,7 +25,7 @@ def date_text(days: int) -> str:
 
 
 def clock_text(count: int, unit_ns: int) -> str:
-    """The hours can be negative, or exceed a day."""
+    """Format a time. Its hours can be negative, or exceed a day."""
     seconds, nanos = divmod(abs(count) * unit_ns, 10**9)
     fraction = f".{nanos:09}".removesuffix("000") if nanos else ""
     return f"{'-' * (count < 0)}{seconds // 3600:02}:{seconds // 60 % 60:02}:{seconds % 60:02}{fraction}"

@@ -140,7 +140,7 @@ class _Condition:
                 copy_references(tx, topic_id, topic_id, partition, start, digests, self._context.now_us())
 
     def record_empty_load(self) -> None:
-        """Otherwise a revert would undo the overwrite before this one."""
+        """Records a load that wrote no rows, so that a revert does not undo the overwrite before it."""
         context, point = self._context, self._point
         assert isinstance(point, OverwritePoint)
 

@@ -73,7 +73,10 @@ def replaced(context: Context, name: str) -> list[TopicRow]:
 
 
 def surplus(context: Context, name: str, now: int) -> list[TopicRow]:
-    """The earlier replaced topics to delete. Those that were current for longest stay, as a bad job's are short-lived."""
+    """Returns the earlier replaced topics to delete.
+
+    Those that were current for longest are kept, because a faulty job replaces a topic many times in a row.
+    """
     rows = replaced(context, name)
     origin = next((row.origin for row in rows if row.name == replaced_name(name)), None)
     earlier = [row for row in rows if row.name == earlier_name(row)]

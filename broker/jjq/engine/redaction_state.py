@@ -46,7 +46,7 @@ class RedactionWatch:
         """Returns whether the buffers must be dropped. Without any, it needs no query."""
         began, before = time.monotonic(), self.seen
         if has_buffers:
-            with contextlib.suppress(StoreError, TopicDeleted):  # these do not withhold buffered records
+            with contextlib.suppress(StoreError, TopicDeleted):  # buffered records are still delivered
                 self.seen = str(context_of(self._topic).topic_row(self._topic.id).config.get(REDACTED))
         self._due_at = began + RECHECK_S
         return self.seen != before

@@ -205,7 +205,7 @@ def revert(context: Context, name: str, force: bool, authorize: Callable[[TopicR
 
 
 def _revert_load(context: Context, row: TopicRow, load: overwrites.LastLoad, force: bool) -> TopicRow:
-    """An overwrite that only appended has left no replaced topic, so its earlier records are copied now."""
+    """Reverts an overwrite that only appended. It left no replaced topic, so the earlier records are copied."""
     new = draft(context, row.name, "overwrite", None, None, {})
     with _discarding_on_error(context, new):
         seen = SwapState.from_stored(new.config[SWAP])
@@ -260,7 +260,7 @@ class _Stale(Exception):
 def _move(context: Context, names: Sequence[str], plan: Plan, pipes: Collection[str] = ()) -> dict[str, TopicRow]:
     """Locks the named topics, and gives them the new names that `plan` returns. Returns them by those names.
 
-    A replaced topic that is in the way becomes an earlier one, and any surplus of those is deleted.
+    A replaced topic that is in the way gets its `earlier_name`. Earlier topics beyond the limit are deleted.
     """
     catalog = context.catalog
 

@@ -18,7 +18,7 @@ Selection = tuple[pa.Schema, Sequence[str]]  # columns and metadata
 
 
 class Probe(NamedTuple):
-    """A filter, which `mask` applies to batches of the `tested` columns, in a read of the `wanted` ones."""
+    """A filtered read of the `wanted` columns. `mask` evaluates the filter on a batch of the `tested` columns."""
 
     tested: Selection
     wanted: Selection

@@ -68,7 +68,7 @@ class Filter(NamedTuple):
         return _prune(self.predicate, list(slices), reader, self.stored)
 
     def prune_all(self, partitions: Iterable[Sequence[Slice]], reader: Statistics) -> list[list[Slice]]:
-        """`prune` for the slices of several partitions, with the round trips of one."""
+        """`prune` for the slices of several partitions, in as many round trips as for one partition."""
         given = list(partitions)
         numbers = [own[0].partition for own in given if own]
         if len(set(numbers)) < len(numbers):

@@ -51,7 +51,8 @@ def values_at(batch: pa.RecordBatch, path: Sequence[str]) -> pa.Array:
 def narrowed(schema: Iterable[pa.Field], paths: Iterable[FieldPath], tested: Iterable[FieldPath] = ()) -> pa.Schema:
     """The schema with only the columns and fields at these paths. Names match in any case, as they do in conversions.
 
-    A filter can only test a struct for null, so a struct in `tested` keeps just one field, as does one without a match.
+    A filter can only test a struct for null, so a struct in `tested` keeps just one field. So does a struct that has
+    none of the requested fields.
     """
     below: dict[str, tuple[list[FieldPath], list[FieldPath]]] = {}
     for kind, own in enumerate((paths, tested)):
@@ -68,5 +69,5 @@ def narrowed(schema: Iterable[pa.Field], paths: Iterable[FieldPath], tested: Ite
 
 
 def leaf_paths(schema: Iterable[pa.Field]) -> list[FieldPath]:
-    """The paths with which `narrowed` gives another schema the fields of this one."""
+    """The paths of all fields that are not structs. Pass them to `narrowed` to select these fields in another schema."""
     return [path for path, field in walk(schema) if not pa.types.is_struct(field.type)]

@@ -135,7 +135,10 @@ def buffer_starts(head: Any, layout: BatchLayout) -> tuple[int, ...]:
 
 
 def selected(head: bytes, nodes: Sequence[int], groups: Sequence[range], lengths: Sequence[int]) -> bytearray:
-    """A verified head with only some nodes and groups of buffers. The groups have `lengths` and adjoin in its body."""
+    """Copy a verified head, keeping only some nodes and groups of buffers.
+
+    The copy describes a body in which the groups are contiguous and have the given `lengths`.
+    """
     layout, found = batch_layout(head), bytearray(head)
     spans = struct.unpack_from(f"<{2 * layout.buffer_count}q", head, layout.buffers)
     moved: list[int] = []

@@ -1,7 +1,7 @@
 """Where the fields of a sealed batch are, which bytes to fetch for some of them, and how to decode only those.
 
-Fields are numbered in the order of `fields.walk`. A struct's own bytes are its validity. A choice of `Columns` is
-ascending, and has the structs around each of its fields.
+Fields are numbered in the order of `fields.walk`. A struct's own bytes are its validity bitmap. A `Columns` value lists
+field numbers in ascending order, including those of each field's parent structs.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from jjq.format import codec, flatbuffers
 from jjq.format.fields import name_of, walk
 
 KEY = b"jjq-layout"  # in the footer's custom metadata
-SMALL_FILE_BYTES = 256 << 10  # a smaller file is fetched at once, so it does without the key
+SMALL_FILE_BYTES = 256 << 10  # a smaller file is fetched in one request, so its footer omits KEY
 
 Columns = tuple[int, ...]
 Range = tuple[int, int]

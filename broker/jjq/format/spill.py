@@ -1,6 +1,6 @@
 """Divides more rows than fit in memory into groups, through an unnamed temporary file.
 
-Groups by hash bring equal keys together, and groups by range sort numbers. Small inputs never reach the disk.
+Grouping by hash brings equal keys together, and grouping by range sorts numbers. Small inputs never reach the disk.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ _log = logging.getLogger("jjq.topic")
 
 
 def group_by_hash(keys: pa.Array) -> pa.Array:
-    """The group of each int64 or binary value. None may be null."""
+    """The group of each int64 or binary value. The values must not be null."""
     if not pa.types.is_integer(keys.type):
         checksums = array("Q", map(crc32c, keys.to_pylist()))
         keys = pa.Array.from_buffers(pa.uint64(), len(keys), [None, pa.py_buffer(checksums)])
@@ -40,7 +40,10 @@ def group_by_hash(keys: pa.Array) -> pa.Array:
 
 
 class Spill:
-    """Takes batches of one schema, and gives them to `parts`. A group keeps the order of its rows. Raises StoreError."""
+    """Collects batches of one schema, which `parts` yields by group. A group keeps the order of its rows.
+
+    Raises StoreError.
+    """
 
     def __init__(self, group_of: Callable[[pa.RecordBatch], pa.Array]) -> None:
         self._group_of = group_of

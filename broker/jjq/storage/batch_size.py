@@ -11,7 +11,7 @@ from jjq.format import type_index
 from jjq.format.sealed import COMPRESSED_ROWS, SEALED_BATCH_BYTES, rebatch
 from jjq.model import TopicRow
 
-TOPIC_BYTES = 96 << 20  # of one compressed batch of each partition, which a consumer decodes side by side
+TOPIC_BYTES = 96 << 20  # the total for one compressed batch per partition, since a consumer reads them side by side
 _LARGEST_BYTES = 16 << 20
 
 

@@ -77,7 +77,7 @@ class Access:
     """Reads through the cache for one caller at a time.
 
     With `keeps`, decompressed batches are added to the cache. `missed` records whether anything had to be loaded.
-    A consumer gives the `parts` of `LargeBatches.rows`.
+    Only consumers set `parts`, which is passed on to `LargeBatches.rows`.
     """
 
     def __init__(self, hot: HotStore, *, keeps: bool, parts: int = 0) -> None:

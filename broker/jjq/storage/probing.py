@@ -29,7 +29,7 @@ def matching(slices: Sequence[Slice], probe: Probe, open_file: OpenFile) -> list
 
 
 class _Search:
-    """Fetches no more than a sample until it is known that probing pays."""
+    """Finds the batches with a match. It fetches only a sample until that shows that probing saves work."""
 
     def __init__(self, probe: Probe) -> None:
         self._probe, self._output = probe, output_schema(*probe.tested)

@@ -40,7 +40,7 @@ from pyspark_jjq.read.rows import METADATA_TYPES, Rows
 
 # These bound the driver's work: the orders of one scan, the rows of a limit, and the batches to read for each.
 _MAX_ORDERS, _MAX_ROWS, _MAX_BATCHES = 8, 100_000, 32
-_OVERLAPPING_BATCHES = 8  # more of those whose values overlap would hardly improve the cutoff
+_OVERLAPPING_BATCHES = 8  # reading more batches with overlapping values would hardly improve the cutoff
 
 
 class FirstRows(NamedTuple):
@@ -69,7 +69,7 @@ def cutoff(
     divided: Sequence[Divided],
 ) -> Predicate | None:
     """Return a filter that keeps all the wanted rows of a plan, or None if none is cheap to find."""
-    # Without a snapshot, finding any current row takes all later keys.
+    # Without a snapshot, finding any current row means reading all later keys.
     if any(own.part.log is not None or own.part.rows.keys is not None for own in divided):
         return None
     if len(wanted) > _MAX_ORDERS or not all(0 < first.limit <= _MAX_ROWS for first in wanted):

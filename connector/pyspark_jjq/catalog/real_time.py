@@ -66,7 +66,10 @@ def sink(request: Request) -> dict[str, Any]:
 
 
 def _forget_unfinished(store: Store, query_id: str, batch: int) -> None:
-    """Real-time mode discards the offsets of an unfinished micro-batch, so a later one with its number is no repeat."""
+    """Reset the query's writer if it has committed the unfinished micro-batch.
+
+    Real-time mode discards that micro-batch's offsets, so a later one with the same number is not a repeat.
+    """
     with contextlib.suppress(Forbidden):  # that micro-batch's WriterConflict then advises the same reset
         for writer in store.writers():
             if (writer.query_id, writer.last_batch) == (query_id, batch):

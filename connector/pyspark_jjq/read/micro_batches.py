@@ -53,7 +53,7 @@ class MicroBatches:
         return self._plan_offsets(start, end)
 
     def last_redactions(self, views: Sequence[TopicView]) -> dict[str, int]:
-        """Return the `redacted` of a new backlog."""
+        """Return the time of each redacted topic's last redaction, by topic ID, for a new `Backlog`."""
         found = {}
         for view in views:
             with self._unless_deleted(view):

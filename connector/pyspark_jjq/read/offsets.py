@@ -13,7 +13,7 @@ instead of `"since"`: the offsets at which a new query would start, or null if t
 
 While eventTimeOrder reads a backlog, the offsets have version 2 and `"backlog":{"column":"at","time":…,"until":{…}}`.
 The stream has then read all records before `topics`, and those before `until` whose time is null or below `time`.
-If any topics had been redacted when the backlog was fixed, its `"redacted"` has the time of that by topic ID.
+If any topics had been redacted when the backlog was fixed, its `"redacted"` has their last redaction times by topic ID.
 """
 
 from __future__ import annotations

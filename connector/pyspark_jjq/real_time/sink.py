@@ -48,7 +48,7 @@ class Sink:
             self._write_by_plan(batch)
 
     def _write_by_plan(self, batch: pa.RecordBatch) -> None:
-        """A plan with preconditions, as for a keyed table with delta.appendOnly, needs a commit."""
+        """Append a batch, or commit it if the plan has preconditions, as for a keyed table with delta.appendOnly."""
         store, plan = self._staging.store, self._target.plan
         if isinstance(plan, Append):
             self._target.write(self._staging, batch, self._task)

@@ -43,7 +43,7 @@ def check_feed(topic: TableSource) -> None:
 
 
 def _offsets_at(topic: TableSource, point: ReadPoint, log: LogAccess) -> dict[int, int] | str:
-    """Converts a read point to a position. After a loss that `log` accepts, that is the first change that may be new."""
+    """Converts a read point to a position. If `log` accepts a data loss, returns the first possibly unread position."""
     if point.topic_id not in (topic.id, topic.row.origin) and point.topic != topic.name:
         raise InvalidArgument(f"the read point is of topic {point.topic!r}, not {topic.name!r}", topic=topic.name)
     if (point.topic_id, point.emptied_at) != (topic.id, last_emptied(topic.row)):

@@ -119,7 +119,7 @@ def warn_of_inexact_feed(topic: TopicState, start: Any, end: Any) -> None:
 
 
 def check_feed_start(topic: TopicState, start: Any, partitions: Iterable[int]) -> None:
-    """Raises DataLoss if `start` is a time since which the topic's rows were removed without deletes."""
+    """Raises DataLoss if `start` is a time, and rows were removed after it without delete records."""
     starts, since = parse_for(start, topic.partitions, "start", topic._source.now_us()), _last_replaced_at(topic.row)
     if since and any(isinstance(at, At) and at.us <= since for at in starts.values()):
         raise feed_gap(topic, f"was corrected or replaced at {iso(since)}")

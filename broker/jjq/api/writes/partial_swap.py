@@ -50,7 +50,7 @@ class PartialSwap(Swap):
         dated: Sequence[pa.RecordBatch] = (),
         progress: Progress = no_progress,
     ) -> Commit:
-        """`dated` has new records that are not staged, because their timestamps place them among the copies."""
+        """`dated` holds new records that are not staged yet, because they are sorted among the copies by timestamp."""
         copies: list[StagedFile] = []
         with self.aborting(store, copies):
             if self.read_at is not None and self.replaces != ALL_ROWS:

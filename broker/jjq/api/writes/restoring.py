@@ -161,7 +161,7 @@ class Restore:
         )
 
     def _earlier_rows(self, keys: pa.Array, progress: Progress) -> Iterator[pa.RecordBatch]:
-        """The earlier rows of at least these record keys."""
+        """Reads the earlier rows of these record keys. The result may include other keys."""
         topic = self._topic
         if len(keys) > _LOOKUP_KEYS or not topic.uses_snapshots():
             return Records(topic, self._places, True, progress).read_whole()
@@ -191,7 +191,7 @@ def _replaced_ids(topic: Topic) -> list[str]:
 
 
 def _checked_ends(topic: Topic, given: Mapping[Any, int]) -> dict[int, int]:
-    """Refuses offsets up to which all records are gone, since they may have been taken before the removal."""
+    """Resolves end offsets. Refuses them if all earlier records are gone, since they may predate that removal."""
     ends = topic.resolve(given, end=True)
     named = {int(partition): offset for partition, offset in given.items() if offset >= 0}
     starts = {

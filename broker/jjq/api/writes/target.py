@@ -54,7 +54,7 @@ class WriteStore(Protocol):
 
 
 def topic_at(store: WriteStore, point: ReadPoint) -> Topic:
-    """Opens the topic of a read point. Raises CommitConflict if its rows can no longer be those of that point."""
+    """Opens the topic of a read point. Raises CommitConflict if it is gone or fails `check_same_table`."""
     try:
         topic = store.topic_by_id(point.topic_id)
     except TopicDeleted as error:

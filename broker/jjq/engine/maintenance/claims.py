@@ -17,7 +17,7 @@ def partition_name(topic_id: str, partition: int) -> str:
 
 @contextlib.contextmanager
 def hold_topic(context: Context, topic: TopicRow, wait_s: float) -> Iterator[bool]:
-    """Keeps merges and other callers away from a topic. Yields False if they have not left it within `wait_s`.
+    """Locks a topic against merges and other callers of this function. Yields False after a timeout of `wait_s`.
 
     In a shared store, segments are still sealed and expired. The caller must plan again if one of its inputs is gone.
     """

@@ -103,7 +103,7 @@ class Compactor:
                     self._report.busy = True
                     self._postpone(taken)
                 own = [job for job in group if job.name in held]
-                # Only the first group has just been planned.
+                # After the first group, the plan may be stale, so check that each job's input still exists.
                 self._run([job for job in own if number == 0 or catalog.segment(job.run.inputs[0].uuid)])
 
     def _postpone(self, jobs: Sequence[_Job]) -> None:

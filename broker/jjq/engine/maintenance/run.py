@@ -192,7 +192,7 @@ class Maintenance:
             return False
 
     def _due(self) -> int:
-        """`_collect_garbage` allows for a shorter period than the default, so it must not be subtracted here too."""
+        """When replaced files may be deleted. `_collect_garbage` applies a grace period shorter than the default."""
         return self._context.now_us() + (max(GRACE_US, self._grace_us) if self._grace_us > 0 else 0)
 
     # Retention

@@ -46,7 +46,7 @@ class _Ages(NamedTuple):
 class Tombstones:
     """The ages of the deletes in the bases of a store.
 
-    If two processes save at once, the earlier ages of one of them return, which only keeps its deletes for longer.
+    If two processes save at once, one update is lost. The only effect is that some deletes are kept for longer.
     """
 
     def __init__(self, context: Context) -> None:

@@ -118,7 +118,10 @@ def _has_moved_back(context: Context, pipe: PipeRow, source: Topic) -> bool:
 
 
 def _check_not_redacted(context: Context, settings: PipeSettings, accept_loss: bool) -> None:
-    """Comparing the tables is not enough, because that ignores record keys, headers and the values of dead letters."""
+    """Requires `accept_loss` if the pipe's table or dead letters were redacted.
+
+    Comparing the tables is not enough, because that ignores record keys, headers and the values of dead letters.
+    """
     for row in filter(None, map(context.catalog.topic, (settings.target, str(settings.dead_letter)))):
         if REDACTED in row.config:
             problem = (

@@ -51,7 +51,7 @@ class Redaction:
         self._erased_times: list[ErasedTimes] = []
 
     def steps(self, only_count: bool) -> Iterator[RedactionStep]:
-        """The search ends before the first change, so that a refused condition changes nothing."""
+        """Searches the whole topic and only then rewrites segments, so that a refused condition changes nothing."""
         reader, found = self._reader.pinned(self._ranges), list[OffsetRange]()
         plans = [self._selection.filter.prune(reader.plan(*span, skip_lost=True), reader) for span in self._ranges]
         done, total = 0, sum(part.end - part.start for plan in plans for part in plan)
@@ -168,7 +168,7 @@ class Redaction:
         return records
 
     def _mark(self, *, finished: bool) -> None:
-        """Also closes the active segments. Raises TopicDeleted if a copy has replaced the topic."""
+        """Saves the redaction's state and closes the active segments. Raises TopicDeleted if the topic was replaced."""
 
         def attempt() -> None:
             with self._context.storage.topics.lock(self._topic.id) as lock:

@@ -63,7 +63,10 @@ class Selection:
         return functools.reduce(pc.or_, valid, pa.repeat(False, len(batch)))
 
     def erase(self, batch: pa.RecordBatch, rows: pa.Array) -> pa.RecordBatch:
-        """Builds new buffers, even for no rows, because the old ones may have later rows' values in their padding."""
+        """Sets the erased columns to null in the marked rows.
+
+        It builds new buffers even if no row is marked, because the old ones may have later rows' values as padding.
+        """
         kept = pc.if_else(rows, None, pc.arange(0, len(batch)))
         columns = [batch[name].take(kept) if name in self.erased else batch[name] for name in batch.schema.names]
         return pa.RecordBatch.from_arrays(columns, schema=batch.schema)

@@ -51,7 +51,7 @@ class _Admitted:
                     return
 
     def _is_stale(self, uuid: str, used_at: float) -> bool:
-        """A recent use needs no query, because its reader has just found the file in the catalog."""
+        """Whether to evict a file. After a recent use, no query is needed: the reader just found it in the catalog."""
         context, idle = self._context(), time.monotonic() - used_at
         try:
             return context is None or idle > _IDLE_S or (idle > CHECK_S and not context.catalog.uploads.live(uuid))

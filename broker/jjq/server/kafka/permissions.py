@@ -12,7 +12,7 @@ ON_GROUP = _READ | _DELETE | _DESCRIBE  # one permission covers all three
 
 
 def on_topic(caller: Caller, name: str) -> int:
-    """For a caller that may see the topic."""
+    """The bit mask of a caller's operations on a topic. The caller must be allowed to see the topic."""
     return _DESCRIBE | _DESCRIBE_CONFIGS | sum(bits for action, bits in _ON_TOPIC.items() if caller.can(action, name))
 
 

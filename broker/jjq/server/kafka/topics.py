@@ -24,7 +24,10 @@ _BY_ID_FROM = 12  # a version of Metadata
 
 
 def kafka_id(topic_id: str, created_at: int) -> bytes:
-    """Clients assume that an ID keeps its name and never returns, so a renamed or reverted topic gets a new one."""
+    """Derive a topic's ID in Kafka's protocol.
+
+    Clients assume that an ID keeps its name and is never reused, so a renamed or reverted topic gets a new one.
+    """
     digest = hashlib.blake2b(f"{topic_id} {created_at}".encode(), digest_size=16).digest()
     return bytes([digest[0] & 0x7F]) + digest[1:]  # tools would take base64 with a leading dash for a flag
 
@@ -200,7 +203,7 @@ def describe_configs(client: Client, request: Request) -> Reply:
 
 
 def _setting(name: str, value: str, default: bool, request: Request) -> Reply:
-    """No setting inherits from another, so each is its only synonym."""
+    """Describe a setting. No setting inherits from another, so its only synonym is itself."""
     own, source = {"name": name, "value": value}, _FROM_DEFAULT if default else _FROM_TOPIC
     synonyms = [{**own, "source": source}] if request.body.include_synonyms else []
     return {**own, "config_source": source, "is_default": default, "synonyms": synonyms}

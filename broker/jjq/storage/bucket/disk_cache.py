@@ -28,7 +28,7 @@ LIMIT_VARIABLE = "JJQ_DISK_CACHE_BYTES"
 _DEFAULT_BYTES = 2 << 30
 _FREE_BYTES = 1 << 30  # left for the temporary files that writes need
 _EXTENT_BYTES = 256 << 10  # an extent is read and verified as a unit
-_PROTECTED_S = 60  # a file in use is not evicted, or a cycle through more than the limit would never hit
+_PROTECTED_S = 60  # a file used this recently is not evicted; otherwise repeated scans over the limit always miss
 _OFF_S = 600
 _log = logging.getLogger("jjq.topic")
 

@@ -134,7 +134,7 @@ class TopicStream implements MicroBatchStream, AcceptsLatestSeenOffset, ReportsS
     return Call.JSON.createObjectNode().put("request", kind);
   }
 
-  /** See read/stream.py. Only commit takes any JSON to Python on every Spark. */
+  /** Sends a request to read/stream.py through commit, the only call that carries arbitrary JSON on every Spark. */
   private Offset ask(ObjectNode request, Offset start) {
     if (start != null) {
       request.set("start", parse(start));

@@ -90,7 +90,7 @@ def time_of(bound: date) -> int:
 
 @dataclass(frozen=True, slots=True)
 class TimeRange:
-    """The times of one micro-batch. Both limits are inclusive. `redacted` is that of the backlog."""
+    """The times of one micro-batch. Both limits are inclusive. `redacted` is copied from the `Backlog`."""
 
     column: str
     first: int

@@ -1,4 +1,4 @@
-"""Reports the records of a backlog whose time was erased after its first range, which has the null times.
+"""Reports the records of a backlog whose time was erased too late for its first range, which reads all null times.
 
 Only the erased time could tell whether such a record has been read, so delivering it might repeat it.
 """

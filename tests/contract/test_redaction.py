@@ -132,3 +132,22 @@ def test_a_running_load_fails_only_if_it_has_read_the_redacted_topic(store, from
     with pytest.raises(jjq.CommitConflict) if from_itself else contextlib.nullcontext():
         store.overwrite_topic("visits", rows, "user = 500", read_at=read_at if from_itself else None)
     assert [row["user"] for row in records(store) if row["email"] == email(17)] == ([] if from_itself else [500])
+
+
+def test_saved_read_point_from_before_a_redaction_cannot_write_the_values_back(store):
+    topic = store.create_topic("people", schema={"name": str}, sync="none")
+    topic.push_many([{"name": "Ann"}, {"name": "Bob"}])
+
+    def read():
+        return jjq.ReadPoint.from_json(jjq.ReadPoint.of(topic).to_json()), topic.read().read_all()
+
+    for name in ("Ann", "Bob"):
+        point, rows = read()
+        store.redact("people", f"name = '{name}'")
+        with pytest.raises(jjq.CommitConflict):
+            store.overwrite_topic("people", rows, read_at=point)
+    point, rows = read()
+    assert store.overwrite_topic("people", rows, read_at=point).read().read_all()["name"].to_pylist() == [None, None]
+    store.topic("people").push({"name": "Cy"})
+    store.redact("people", "name = 'Cy'")
+    assert len(store.overwrite_topic("people", [{"name": "Di"}], "name = 'Di'").read().read_all()) == 4

@@ -33,7 +33,8 @@ class ReadPoint:
     topic: str
     places: tuple[Place, ...]
     emptied_at: int
-    # The sum of the start offsets, and the time of the last redaction. They are not in the JSON, whose form is fixed.
+    # The sum of the start offsets, and the time of the last redaction. The JSON has only that time, and only for a
+    # redacted topic, so that it otherwise keeps the form that older versions read.
     removed: int | None = field(default=None, kw_only=True, compare=False, repr=False)
     redacted_at: int | None = field(default=None, kw_only=True, compare=False, repr=False)
 
@@ -57,7 +58,8 @@ class ReadPoint:
         return {partition: end for partition, (end, _) in enumerate(self.places)}
 
     def to_json(self) -> str:
-        return json.dumps([getattr(self, each.name) for each in fields(self) if each.compare])
+        values = [getattr(self, each.name) for each in fields(self) if each.compare]
+        return json.dumps([*values, {"redacted_at": self.redacted_at}] if self.redacted_at else values)
 
     @classmethod
     def from_json(cls, text: str) -> ReadPoint:
@@ -68,9 +70,12 @@ class ReadPoint:
                 raise ValueError("malformed topic ID or name")
             checked = tuple((check_int(end, "offset"), check_int(lineage, "lineage")) for end, lineage in places)
             values = topic_id, name, checked, check_int(emptied_at, "emptied_at")
+            extra = rest.pop() if rest and isinstance(rest[-1], dict) else {"redacted_at": 0}
+            redacted_at = check_int(extra.get("redacted_at"), "redacted_at")
             if not rest:
-                return ReadPoint(*values)
-            return OverwritePoint(*values, tuple(check_int(n, "offset") for _, n in zip(checked, *rest, strict=True)))
+                return ReadPoint(*values, redacted_at=redacted_at)
+            compared = tuple(check_int(n, "offset") for _, n in zip(checked, *rest, strict=True))
+            return OverwritePoint(*values, compared, redacted_at=redacted_at)
         except (TypeError, ValueError, RecursionError) as error:
             raise InvalidArgument(f"invalid read point: {error}; pass the text from to_json unchanged") from error
 

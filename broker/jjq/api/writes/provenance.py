@@ -27,7 +27,7 @@ class Provenance:
 
 def note_reads(connection: Any, reads: Iterable[tuple[Topic, ReadPoint]]) -> None:
     """Record where a query of `Store.sql` reads its topics, for `read_point_of`."""
-    points = {topic.row.origin: [point.to_json(), point.removed, point.redacted_at] for topic, point in reads}
+    points = {topic.row.origin: [point.to_json(), point.removed] for topic, point in reads}
     connection.execute(f"SET VARIABLE {_VARIABLE} = ?", [json.dumps(points)])
 
 
@@ -38,5 +38,5 @@ def read_point_of(rows: Any, topic: Topic) -> ReadPoint | None:
     ((text,),) = rows.query(_VARIABLE, f"SELECT getvariable('{_VARIABLE}')").fetchall()
     if (found := json.loads(text or "{}").get(topic.row.origin)) is None:
         return None
-    point, removed, redacted_at = found
-    return replace(ReadPoint.from_json(point), removed=removed, redacted_at=redacted_at)
+    point, removed = found
+    return replace(ReadPoint.from_json(point), removed=removed)

@@ -120,8 +120,9 @@ def overwrite(
     with _correcting(cli, topic) as correction, open_sources(files, reading, notifier(as_json=cli.json)) as sources:
         chosen, handle = EVERY_ROW if where is None else correction.parse(where, for_new_rows=True), correction.topic
         if not yes:
-            rows = output.count(_count(cli, correction, chosen), "row")
-            _ask(f"This overwrites {rows} of topic {topic}.", replaces=not handle.key)
+            count = _count(cli, correction, chosen)
+            only_appends = bool(handle.key) or (where is not None and not count)
+            _ask(f"This overwrites {output.count(count, 'row')} of topic {topic}.", replaces=not only_appends)
         with progress_bar(f"overwrite {topic}", quiet=cli.json, in_bytes=False) as report:
             load = Load(handle, sources, Conventions(sources), report, key, None, None, (), False)
             correction.overwrite(tables(), chosen, None if handle.schema is None else key, report)

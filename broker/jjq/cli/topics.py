@@ -329,7 +329,8 @@ def rename(cli: Invocation, topic: str, new_name: str) -> None:
 def revert(cli: Invocation, topic: str, force: bool) -> None:
     """Swap a topic with the one that it replaced.
 
-    An overwritten or replaced topic is kept for a day. Reverting again undoes this.
+    An overwritten or replaced topic is kept for a day. Reverting again undoes this. If the last overwrite only appended,
+    the topic is replaced by a copy of its earlier records.
     """
     with cli.open() as store:
         _summarize(cli, store.revert_topic(topic, force=force), "reverted")

@@ -8,10 +8,12 @@ import pyarrow as pa
 import pytest
 
 import jjq
+from pyspark_jjq.debezium.saved_types import SavedTypes
 from tests.compat.harness import V0_6
 from tests.jobs.test_cdc import VARIABLE
 from tests.pipes.decoding import decode
 from tests.pipes.test_debezium import follow, mirror, rows
+from tests.support.brokers import create_token_secret, serving
 from tests.support.debezium import INT, TEXT, Query, Table, current, decimal, logical, table_of, unscaled
 
 pytestmark = pytest.mark.embedded
@@ -290,9 +292,10 @@ def test_several_partitions_show_the_direction_of_a_changed_type(store, reader, 
     assert (len(output.rows()), len(caplog.messages)) == (3, rounds)
 
 
+@either
 @pytest.mark.parametrize(("old", "new", "warnings"), [(MICROS, MILLIS, 1), (MILLIS, MICROS, 0)])
-def test_late_event_of_the_old_server_warns_only_of_rounding(store, caplog, old, new, warnings):
-    table, output = PlacedTable(store), Pipe(store)
+def test_late_event_of_the_old_server_warns_only_of_rounding(store, reader, caplog, old, new, warnings):
+    table, output = PlacedTable(store), reader(store)
     table.place(1, new, 10, 2)
     output.rows()
     table.place(0, old, 50, 1)
@@ -341,3 +344,38 @@ def test_routed_key_that_a_pipe_cannot_use_names_the_remedy(store):
     table.key_field = "shard"
     table.insert(id=2)
     assert "key.field.name" in store.run_pipes()[0].problem
+
+
+@either
+@pytest.mark.parametrize("partitions", [1, 3])
+def test_rounding_of_a_routed_table_that_was_idle_needs_consent(store, reader, partitions):
+    events, output = store.create_topic("events", partitions=partitions, sync="none"), reader(store)
+    idle, busy = (Shard(events, {}, name=name) for name in "ab")
+    send(idle, 1, MICROS, 700_001)
+    output.rows()
+    for key in range(30):
+        send(busy, key, MICROS, 0)
+    output.rows()
+    send(idle, 2, MILLIS, 0)
+    output.consent()
+    assert len(output.rows()) == 32
+
+
+def test_job_saves_types_only_when_they_change_and_not_for_a_recreated_output(store):
+    table, output = PlacedTable(store), Job(store)
+    for key in range(2):
+        table.place(key, MICROS, 10 + key, key)
+        output.rows()
+    assert len(store.topic("cdc-types.orders").read().read_all()) == 1
+    store.delete_topic("orders")
+    assert SavedTypes(store, store.create_topic("orders")).read() == {}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("topics", "warnings"), [("*orders", 0), ("orders", 1)])
+def test_job_warns_if_its_token_cannot_save_the_types(tmp_path, caplog, topics, warnings):
+    token = create_token_secret(path := tmp_path / "served", "job", read="*", admin=topics)
+    with jjq.open(path, maintenance=False) as store:
+        PlacedTable(store).place(0, MICROS, 10, 1)
+    with serving(path) as broker, jjq.connect(broker.flight, token=token) as client:
+        assert (len(Job(client).rows()), len(caplog.messages)) == (1, warnings)

@@ -6,7 +6,7 @@ import itertools
 import math
 import re
 from collections.abc import Mapping, Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import pyarrow as pa
 
@@ -28,6 +28,14 @@ class Types(NamedTuple):
     @classmethod
     def of(cls, event: Event) -> Types:
         return cls(layout_of(event).sent_types, event.position)
+
+
+def types_to_json(tables: Mapping[str, Types]) -> dict[str, Any]:
+    return {table: [names, at and list(at)] for table, (names, at) in tables.items()}
+
+
+def types_from_json(saved: Mapping[str, Any]) -> dict[str, Types]:
+    return {table: Types(names, at and Position(*at)) for table, (names, at) in saved.items()}
 
 
 class _Capacity(NamedTuple):

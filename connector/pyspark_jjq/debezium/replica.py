@@ -22,6 +22,7 @@ from jjq.debezium.positions import Position, precedes
 from jjq.debezium.type_changes import TypeChanges, Types
 from jjq.integration import DELETED, RunId
 from pyspark_jjq.debezium.notes import Notes
+from pyspark_jjq.debezium.saved_types import SavedTypes
 
 _HEADERS = pa.list_(pa.struct([("key", pa.string()), ("value", pa.binary())]))
 
@@ -98,7 +99,8 @@ class Replica:
                         f"the rows from here on do not fit topic {self._output!r}: {error}; if a column changed its "
                         "type, take a new snapshot into a new topic"
                     ) from None
-            types = self._check_types(stored, described, notes)  # a type that does not fit has another remedy
+            types = self._check_types(topic, stored, described, notes)  # a type that does not fit has another remedy
+            self._save_types(stage, topic, types)
             notes.stage(stage, topic)
             self._store.commit(stage.finish(), _writer(topic, query_id), batch_id, run_id=run_id)
         self._tables = None if topic is None else alterations.tables
@@ -181,13 +183,21 @@ class Replica:
         alterations.check(events, is_ordered=self._store.topic(self._source).partitions == 1)
         return alterations
 
-    def _check_types(self, stored: pa.Schema | None, events: list[Event], notes: Notes) -> dict[str, Types]:
+    def _check_types(
+        self, topic: jjq.Topic | None, stored: pa.Schema | None, events: list[Event], notes: Notes
+    ) -> dict[str, Types]:
         types = dict(self._types)
-        if events and not types and stored is not None:
-            types = self._earlier_types(events)
+        if events and not types and topic is not None and stored is not None:
+            types = self._earlier_types(events) | SavedTypes(self._store, topic).read()
         changes = TypeChanges(types, stored, pa.schema([]), notes, allowed=self._allow_new_columns)
         changes.check(events, is_ordered=self._store.topic(self._source).partitions == 1)
         return types
+
+    def _save_types(self, stage: jjq.Stage, topic: jjq.Topic | None, types: dict[str, Types]) -> None:
+        """One table in one partition needs no saved types, because the events before a micro-batch show them."""
+        is_changed = types != self._types or self._tables is None  # or the output is new
+        if topic is not None and is_changed and (len(types) > 1 or self._store.topic(self._source).partitions > 1):
+            SavedTypes(self._store, topic).stage(stage, types)
 
     def _earlier_types(self, events: list[Event]) -> dict[str, Types]:
         """Return the types of the latest events before this micro-batch, from any partition."""

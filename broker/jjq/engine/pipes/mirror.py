@@ -25,7 +25,7 @@ from jjq.debezium.notes import Notes
 from jjq.debezium.placeholder import Placeholder
 from jjq.debezium.positions import Position
 from jjq.debezium.records import OLD_KEY_HEADER, SOFT_DELETE, RecordDecoder
-from jjq.debezium.type_changes import TypeChanges, Types
+from jjq.debezium.type_changes import TypeChanges, types_from_json, types_to_json
 from jjq.decoding.avro_format import require_fastavro
 from jjq.decoding.inference import width
 from jjq.decoding.names import RESCUED, SOURCE, column_name
@@ -96,7 +96,7 @@ class Mirror:
         stored = target if tables or (target and any(each.end for each in target.offsets())) else None
         allowed, described = bool(self._settings.allow_new_columns), [each for each in events if each.sent_columns]
         known = _last_columns(state, described, stored, declared)
-        types = {table: Types(names, at and Position(*at)) for table, (names, at) in state.get("types", {}).items()}
+        types = types_from_json(state.get("types", {}))
         type_changes = TypeChanges(types, None if stored is None else stored.schema, declared, notes, allowed=allowed)
         alterations = Alterations(stored, known, notes, allowed=allowed, ignored=_OWN_COLUMNS)
         try:
@@ -127,7 +127,7 @@ class Mirror:
             "tables": {table: [list(names), at and at.number] for table, (names, at) in known.items()},
             "times": {table: each.position.time_ms for table, each in known.items() if each.position},
             "sent": {table: each.position.sent_ms for table, each in known.items() if each.position},
-            "types": {table: [names, at and list(at)] for table, (names, at) in types.items()},
+            "types": types_to_json(types),
             "truncates": truncates,
             "skipped": skipped,
         }

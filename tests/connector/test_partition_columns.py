@@ -88,3 +88,12 @@ def test_a_repeated_load_is_skipped_while_the_topic_has_a_consumer(store):
     for _ in range(2):
         save(sink(store, replaceWhere="id = 1", txnAppId="daily", txnVersion=1), ROW, overwrite=True)
     assert rows(store) == [(1, 1), (7, 1), (8, 2), (9, None)]
+
+
+@pytest.mark.embedded
+def test_a_dynamic_overwrite_refuses_a_date_after_the_year_9999(store):
+    new = pa.record_batch({"day": pa.array([3_000_000], pa.date32())})
+    topic = store.create_topic("t", schema=new.schema, properties={PARTITIONED_BY: "day"})
+    with pytest.raises(jjq.InvalidArgument):
+        save(sink(store, partitionOverwriteMode="dynamic"), new, overwrite=True)
+    assert topic.offsets()[0].end == 0

@@ -9,6 +9,7 @@ import pyarrow as pa
 
 from jjq.columns import compute as pc
 from jjq.columns.declared_key import DELETED
+from jjq.errors import InvalidArgument
 from jjq.filters.columns import comparable
 from jjq.filters.predicates import NEVER, Column, IsNull, Junction, OneOf, Predicate
 
@@ -27,7 +28,13 @@ def matching_values(arrays: Sequence[pa.Array]) -> Predicate:
     if not arrays:
         return NEVER
     columns = [comparable([field.name], {field.name: field}) for field in arrays[0].type]
-    combinations = {tuple(map(_constant, row.values())) for array in arrays for row in array.to_pylist()}
+    try:
+        combinations = {tuple(map(_constant, row.values())) for array in arrays for row in array.to_pylist()}
+    except OverflowError as error:
+        names = ", ".join(field.name for field in arrays[0].type)
+        raise InvalidArgument(
+            f"a dynamic overwrite by {names} has a year outside 1 to 9999, so nothing was written; correct those rows"
+        ) from error
     return _any_of(columns, list(combinations))
 
 

@@ -122,6 +122,20 @@ def test_a_rewrite_undoes_no_later_change(store, overwrite, key, change, precond
     assert (failed, stored(store)) == (precondition, rows)
 
 
+@pytest.mark.parametrize("write", ["overwrite", "restore"])
+@pytest.mark.parametrize("trimmed", [0, 1])
+def test_a_saved_read_point_warns_that_it_cannot_detect_a_trim(store, caplog, write, trimmed):
+    topic = create(store)
+    topic.push_many([{"id": 1, "day": 1}, {"id": 2, "day": 1}])
+    point, rows = jjq.ReadPoint.from_json(jjq.ReadPoint.of(topic).to_json()), topic.read().read_all()
+    topic.trim({0: trimmed})
+    if write == "overwrite":
+        store.overwrite_topic("t", rows, read_at=point)
+    else:
+        store.restore_topic("t", point)
+    assert sum("from_json" in message for message in caplog.messages) == trimmed
+
+
 @every_overwrite
 def test_a_rewrite_does_not_bring_redacted_values_back(store, overwrite):
     create(store).push({"id": 1, "day": 1})

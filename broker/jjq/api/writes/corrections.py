@@ -19,7 +19,7 @@ from jjq.api.writes.new_rows import checking_times, with_all_columns
 from jjq.api.writes.overwrites import check_may_overwrite, has_broker_times, plan_overwrite
 from jjq.api.writes.partial_swap import PartialSwap, copy_remaining
 from jjq.api.writes.plan import ALL_ROWS, Append, Swap, WriterBatch
-from jjq.api.writes.preconditions import check_same_table
+from jjq.api.writes.preconditions import check_same_table, warn_of_unknown_trim
 from jjq.api.writes.provenance import Provenance
 from jjq.api.writes.target import WriteStore
 from jjq.columns.frames import check_arrays
@@ -91,6 +91,7 @@ class Correction:
         """Writes rows in place of those that match. `key` names the column of their record keys."""
         store, topic = self.store, self.topic
         check_may_overwrite(topic, self.point, self._provenance)
+        warn_of_unknown_trim(topic, self.point)
         remaining = with_all_columns(topic, tables)
         if self._provenance.source == "itself":
             remaining = checking_nan(remaining, topic.select(None), lambda names: self._rows().matching(where, names))

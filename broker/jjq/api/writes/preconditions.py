@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import enum
+import logging
+from dataclasses import replace
 
 from jjq.api.read_point import ReadPoint, last_emptied
 from jjq.api.topic import Topic
 from jjq.api.topic_state import TopicState
 from jjq.config import has_bases
 from jjq.errors import CommitConflict, Hint, InvalidArgument
+
+_log = logging.getLogger("jjq.topic")
 
 APPEND_ONLY = "delta.appendOnly"  # a topic property
 _READ_AGAIN = Hint("read the topic again, and repeat the write", spark="run the statement again")
@@ -55,6 +59,16 @@ def was_trimmed(topic: Topic, point: ReadPoint) -> bool:
     if topic.key or point.removed is None or has_bases(topic.row.config):
         return False
     return point.removed < sum(bounds.start for bounds in topic.offsets())
+
+
+def warn_of_unknown_trim(topic: Topic, point: ReadPoint) -> None:
+    """A point's JSON has no start offsets, so it cannot tell whether records were removed before or after it."""
+    if point.removed is None and was_trimmed(topic, replace(point, removed=0)):
+        _log.warning(
+            "topic %r has had records removed, and a read point from from_json cannot tell when; if that was after the "
+            "point, an overwrite brings them back and a restore lacks them. A point from ReadPoint.of detects this",
+            topic.name,
+        )
 
 
 def is_append_only(topic: TopicState) -> bool:

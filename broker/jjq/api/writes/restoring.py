@@ -17,7 +17,7 @@ from jjq.api.writes.copies import CARRIED, Records, stage_records
 from jjq.api.writes.corrections import Correction
 from jjq.api.writes.partial_swap import warn_of_retention
 from jjq.api.writes.plan import ChangeRows, Swap
-from jjq.api.writes.preconditions import check_may_change, was_trimmed
+from jjq.api.writes.preconditions import check_may_change, warn_of_unknown_trim, was_trimmed
 from jjq.base.checks import short_repr
 from jjq.base.clock import format_duration, iso
 from jjq.columns import compute as pc
@@ -101,6 +101,7 @@ class Restore:
             topic = _Replaced(self._store.topic_by_id(point.topic_id))
         if point.emptied_at != last_emptied(topic.row) or was_trimmed(topic, point):
             raise too_early(topic, "records were removed from it")
+        warn_of_unknown_trim(topic, point)
         for bounds, (end, lineage) in zip(topic.offsets(), point.places, strict=False):
             if lineage != bounds.lineage and topic.reader.check_lineage(bounds.partition, end, lineage) is not None:
                 raise too_early(topic, "it lost records in a failover, restore or power cut", bounds.partition)

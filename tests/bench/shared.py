@@ -12,6 +12,7 @@ import sys
 import time
 from collections import deque
 from collections.abc import Callable, Iterator
+from pathlib import Path
 from typing import Any
 
 import psycopg
@@ -190,13 +191,22 @@ with jjq.open(sys.argv[1], maintenance=False) as store:
 @needs_servers
 def compaction(run: Run) -> list[Row]:
     """Moves a backlog of JSON records to the bucket. The servers share the machine's cores with the processes."""
+    return _sealing(run, shared_store, "on loopback") + _sealing(run, distant_store, "with latency")
+
+
+def _idle_seconds() -> float:
+    """The idle time of all cores since the machine started. Linux only."""
+    return float(Path("/proc/uptime").read_text().split()[1])
+
+
+def _sealing(run: Run, new_store: Callable[..., Any], where: str) -> list[Row]:
     partitions, pushes, rng = run.amount(32, 2), run.scaled(64, 2), random.Random(0)
     event = b'{"user": %d, "session": "%032x", "page": "/products/%d", "ok": true}'
     batches = [
         [event % (rng.getrandbits(20), rng.getrandbits(128), rng.getrandbits(10)) for _ in range(1000)]
         for _ in range(pushes)
     ]
-    with shared_store(maintenance=False) as (created, _), contextlib.ExitStack() as stack:
+    with new_store(maintenance=False) as (created, _), contextlib.ExitStack() as stack:
         store = stack.enter_context(jjq.open(f"{created.location}?max_backlog_bytes=1000GB", maintenance=False))
         command, pipe = [sys.executable, "-c", MAINTAINER, created.location], subprocess.PIPE
         workers = [stack.enter_context(subprocess.Popen(command, 0, stdin=pipe, stdout=pipe)) for _ in range(2)]
@@ -207,12 +217,14 @@ def compaction(run: Run) -> list[Row]:
                 topic.push_many(batch, partition=partition)
             store.context.storage.appender.roll(topic.row, 1 << 60)
             size, began = topic.describe()["bytes"], time.perf_counter()
+            idle = _idle_seconds()
             for worker in workers[:processes]:
                 worker.stdin.write(b"\n")
             sizes, cpu = zip(
                 *(map(float, worker.stdout.readline().split()) for worker in workers[:processes]), strict=True
             )
             took = time.perf_counter() - began
+            print(f"{processes} {where}: {(_idle_seconds() - idle) / took:.2f} cores were idle", file=sys.stderr)
             assert sum(sizes) == size
             store.delete_topic("t")
             return size / took, size / sum(cpu)
@@ -220,8 +232,8 @@ def compaction(run: Run) -> list[Row]:
         sides = run.interleave({"two": lambda: measure(2), "one": lambda: measure(1)}, 3).values()
     wall, cpu = ([[figures[index] for figures in side] for side in sides] for index in range(2))
     return [
-        Row("shared store, sealing by two processes, per second", "one process", "B", *wall, at_least(1.6)),
-        Row("shared store, sealing by two processes, per CPU second", "one process", "B", *cpu),
+        Row(f"sealing by two processes {where}, per second", "one process", "B", *wall, at_least(1.6)),
+        Row(f"sealing by two processes {where}, per CPU second", "one process", "B", *cpu),
     ]
 
 

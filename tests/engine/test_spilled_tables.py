@@ -4,6 +4,7 @@ import errno
 import io
 import random
 import tempfile
+from unittest import mock
 
 import pyarrow as pa
 import pytest
@@ -108,3 +109,10 @@ def test_full_temporary_directory_is_an_error_and_loses_nothing(store, topic, mo
 def test_process_without_a_temporary_directory_uses_memory(topic, monkeypatch, tmp_path):
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "missing"))
     assert topic.table()["id"].to_pylist() == list(range(50))
+
+
+@pytest.mark.parametrize(("records", "releases"), [(1, 0), (50, 1)])
+def test_only_a_merge_that_spills_returns_freed_memory_to_the_system(topic, records, releases):
+    with mock.patch.object(pa, "default_memory_pool") as pool:
+        assert len(topic.table({0: records})) == records
+    assert pool().release_unused.call_count == releases

@@ -134,6 +134,7 @@ def merged(
         surviving = SortedNumbers(tail[0].start if file is None else file.snapshot.start, tail[-1].end, pa.int64())
         unread = itertools.chain(iter([held]), unread)
         del held
+        pa.default_memory_pool().release_unused()  # the allocator keeps the freed hash table, which raises the peak
         _spill_winners(unread if file is None else _after_snapshot(topic, file, rivals, unread, surviving), surviving)
         for offsets in kept_keyless():
             surviving.add(offsets)

@@ -45,6 +45,17 @@ def test_updates_keep_headers_and_objects(spark, store):
 
 
 @pytest.mark.exhaustive
+def test_changes_keep_empty_and_null_headers_distinct(spark, store):
+    topic = store.topic("users")
+    topic.push({"id": 1, "name": "Ann"}, headers={})
+    start = topic.resolve("latest")
+    source = "(VALUES (1, 'A'), (2, 'B'), (3, 'C'), (4, 'D') s(id, name)) s"
+    spark.sql(f"MERGE INTO jjq.users u USING {source} ON u.id = s.id WHEN MATCHED AND s.id = 3 THEN DELETE {UPSERT}")
+    changes = topic.read(start=start, metadata=["_headers"]).read_all().sort_by("id")
+    assert changes["_headers"].to_pylist() == [[], None, None, None]
+
+
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", ["users", "log"])
 def test_a_rewrite_that_would_detach_objects_is_refused(spark, store, name):
     store.topic(name).push_file(b"photo", {"id": 4, "name": "Di"})

@@ -418,7 +418,7 @@ class SchemaRows(Destination):
         key = self.options.key_column and match_names([self.options.key_column], rows.schema.names)[0]
         merge = self.options.merge_schema and rows.schema != topic.schema
         times, route = self._timestamps(topic, batch), self._route(topic, batch, task)
-        headers, inserted = map(batch.column, CHANGE_COLUMNS) if self.has_change_columns else (None, None)
+        headers, inserted = _change_columns(batch) if self.has_change_columns else (None, None)
         staging.keys.extend(self.plan.admit(rows, self.key or ([key] if key else []), inserted))
         staging.stage.write(topic, rows, key=key, headers=headers, timestamps=times, merge_schema=merge, **route)
 
@@ -521,6 +521,13 @@ def _warn_timestamps_ignored(path: str, topic: str) -> None:
         "times by writing to a topic created with `jjq topic create --timestamps producer`",
         topic,
     )
+
+
+def _change_columns(batch: pa.RecordBatch) -> tuple[pa.Array | None, pa.Array]:
+    """Decode CHANGE_COLUMNS. A row has no headers if its flag is true or null; ChangeWriter.java gives the reason."""
+    headers, inserted = map(batch.column, CHANGE_COLUMNS)
+    own = pc.if_else(inserted, pa.scalar(None, headers.type), headers) if inserted.false_count else None
+    return own, inserted.fill_null(False)
 
 
 def _mark_deletes(batch: pa.RecordBatch, column: str) -> pa.RecordBatch:

@@ -13,12 +13,14 @@ import org.apache.spark.sql.catalyst.expressions.JoinedRow;
 import org.apache.spark.sql.catalyst.expressions.Literal;
 import org.apache.spark.sql.catalyst.expressions.UnsafeProjection;
 import org.apache.spark.sql.catalyst.expressions.UnsafeRow;
+import org.apache.spark.sql.catalyst.util.GenericArrayData;
 import org.apache.spark.sql.connector.write.DataWriter;
 import org.apache.spark.sql.connector.write.DataWriterFactory;
 import org.apache.spark.sql.connector.write.DeltaWriter;
 import org.apache.spark.sql.connector.write.DeltaWriterFactory;
 import org.apache.spark.sql.connector.write.WriterCommitMessage;
 import org.apache.spark.sql.types.DataType;
+import org.apache.spark.sql.types.DataTypes;
 import org.apache.spark.sql.types.StructField;
 import org.apache.spark.sql.types.StructType;
 import scala.jdk.javaapi.CollectionConverters;
@@ -32,6 +34,9 @@ final class ChangeWriter implements DeltaWriter {
   private static final long BUFFER_BYTES = 32L << 20;
   private static final int ROW_OVERHEAD_BYTES = 64;
   private static final int ADDED_COLUMNS = 3; // _deleted, _headers, and whether the row is an insert
+  // Spark's Arrow writer takes quadratic time for a run of null arrays, so a row without headers has an empty array.
+  // Python restores the null unless the row's last column is false.
+  private static final GenericArrayData NO_HEADERS = new GenericArrayData(new Object[0]);
 
   private final Factory factory;
   private final int partition;
@@ -40,6 +45,7 @@ final class ChangeWriter implements DeltaWriter {
   private final int[] rowId;
   private final UnsafeProjection toDelete;
   private final UnsafeProjection toUpdate;
+  private final UnsafeProjection toUpdateWithHeaders;
   private final UnsafeProjection toInsert;
   private final JoinedRow withHeaders = new JoinedRow();
   private final UnsafeProjection oldKey;
@@ -53,8 +59,9 @@ final class ChangeWriter implements DeltaWriter {
     StructType schema = Call.schema(factory.rules.get("columns"));
     fields = schema.fields();
     toDelete = UnsafeProjection.create(schema);
-    toUpdate = toUpsert(false);
-    toInsert = toUpsert(true);
+    toUpdate = toUpsert(null);
+    toUpdateWithHeaders = toUpsert(Boolean.FALSE);
+    toInsert = toUpsert(Boolean.TRUE);
     rowId = rowId(factory.rules);
     List inId = new ArrayList();
     List inRow = new ArrayList();
@@ -66,16 +73,17 @@ final class ChangeWriter implements DeltaWriter {
     newKey = projection(inRow);
   }
 
-  /** An update's row comes after its headers. Spark's rows go on with metadata columns if the statement names one. */
-  private UnsafeProjection toUpsert(boolean isInsert) {
+  /** A row with headers comes after them. Spark's rows go on with metadata columns if the statement names one. */
+  private UnsafeProjection toUpsert(Boolean lastColumn) {
+    boolean hasHeaders = Boolean.FALSE.equals(lastColumn);
     List columns = new ArrayList();
     for (int i = 0; i < fields.length - ADDED_COLUMNS; i++) {
-      columns.add(new BoundReference(isInsert ? i : i + 1, fields[i].dataType(), true));
+      columns.add(new BoundReference(hasHeaders ? i + 1 : i, fields[i].dataType(), true));
     }
     DataType headers = fields[fields.length - 2].dataType();
     columns.add(Literal.FalseLiteral());
-    columns.add(isInsert ? (Object) new Literal(null, headers) : (Object) new BoundReference(0, headers, true));
-    columns.add(isInsert ? Literal.TrueLiteral() : Literal.FalseLiteral());
+    columns.add(hasHeaders ? (Object) new BoundReference(0, headers, true) : (Object) new Literal(NO_HEADERS, headers));
+    columns.add(new Literal(lastColumn, DataTypes.BooleanType));
     return projection(columns);
   }
 
@@ -106,7 +114,7 @@ final class ChangeWriter implements DeltaWriter {
       values[rowId[i]] = ((InternalRow) id).get(i, fields[rowId[i]].dataType());
     }
     values[fields.length - ADDED_COLUMNS] = Boolean.TRUE;
-    values[fields.length - 1] = Boolean.FALSE;
+    values[fields.length - 2] = NO_HEADERS;
     add(output.deletes, toDelete.apply((InternalRow) new GenericInternalRow(values)));
   }
 
@@ -115,7 +123,12 @@ final class ChangeWriter implements DeltaWriter {
     if (!oldKey.apply((InternalRow) id).equals(newKey.apply((InternalRow) row))) {
       throw new IllegalArgumentException(factory.rules.get("changed_key_error").asText());
     }
-    add(output.upserts, toUpdate.apply((InternalRow) withHeaders.apply((InternalRow) metadata, (InternalRow) row)));
+    if (((InternalRow) metadata).isNullAt(0)) {
+      add(output.upserts, toUpdate.apply((InternalRow) row));
+    } else {
+      InternalRow joined = withHeaders.apply((InternalRow) metadata, (InternalRow) row);
+      add(output.upserts, toUpdateWithHeaders.apply(joined));
+    }
   }
 
   @Override

@@ -78,6 +78,22 @@ def test_a_large_partition_is_split_and_pruned(store, monkeypatch):
     assert [row["n"] for row in rows(*plan(store))] == list(range(360, 400))
 
 
+@pytest.mark.parametrize(("changed", "tasks"), [(80, 3), (400, 1)])
+def test_a_longer_tail_is_read_by_fewer_tasks(store, monkeypatch, changed, tasks):
+    topic = create(store)
+    topic.push_many([{"id": n % 400, "n": 0} for n in range(800)])
+    maintain(store)
+    topic.push_many([{"id": n, "n": 1} for n in range(changed)])
+    monkeypatch.setattr(planning, "TASK_BYTES_MAX", topic.table_snapshots()[0].length // 10)
+    monkeypatch.setattr(table_tasks, "TASK_BYTES_MIN", 1)
+    assert len(plan(store)[1]) >= 10
+    monkeypatch.setattr(table_tasks, "_LONG_TAIL_ROWS", 50)
+    assert len(plan(store)[1]) == tasks
+    assert len(plan(store, minPartitions=8)[1]) >= 8
+    assert table(store) == scanned(topic, METADATA)
+    assert table(store, where="n = 0") == [row for row in scanned(topic, METADATA) if row["n"] == 0]
+
+
 def test_a_task_gets_the_same_rows_after_its_snapshot_is_replaced(store):
     change(topic := create(store), 200)
     maintain(store)

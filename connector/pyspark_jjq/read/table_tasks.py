@@ -13,6 +13,7 @@ from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.read.planning import FILE_OPEN_BYTES, OBJECT_OPEN_BYTES, TASK_BYTES_MIN, cut_rows, tasks
 
 ByPartition = Mapping[tuple[str, int], Divided]  # by topic ID and partition
+_LONG_TAIL_ROWS = 1_000_000  # the keys of a shorter tail are usually compared in memory
 
 
 def open_bytes(piece: Slice) -> int:
@@ -28,11 +29,21 @@ def group(options: SourceOptions, divided: Sequence[Divided]) -> Iterator[tuple[
     """Yield the pieces and parts of each task."""
     every = {_partition(each.pieces[0]): each for each in divided if each.pieces}
     whole = {key: each for key, each in every.items() if _stays_whole(options, each.part)}
-    divisible = [each.pieces for key, each in every.items() if key not in whole]
-    sized = tasks(divisible, lambda each: open_bytes(each) if each.segment else 0, options.min_partitions or 1)
+    is_split = options.min_partitions or options.max_records_per_partition
+    tails = {key: rows for key, each in every.items() if not is_split and (rows := _tail_rows(each)) > _LONG_TAIL_ROWS}
+    divisible = [each.pieces for key, each in every.items() if key not in whole and key not in tails]
+    sized = [*tasks(divisible, lambda each: open_bytes(each) if each.segment else 0, options.min_partitions or 1)]
+    # Every task compares all keys of the tail, so tasks of a fixed size would take quadratic time in total.
+    sized += [tuple(task) for key, rows in tails.items() for task in _limited(every[key].pieces, every, 2 * rows)]
     most = options.max_records_per_partition or math.inf
     for task in (*(each for large in sized for each in _limited(large, every, most)), *_by_partition(options, whole)):
         yield task, [every[key].only(list(own)) for key, own in itertools.groupby(task, _partition)]
+
+
+def _tail_rows(divided: Divided) -> int:
+    """The records after the snapshot, if the part scans one."""
+    part = divided.part
+    return part.rows.end - divided.log_start if part.current and part.log is None and part.rows.keys is None else 0
 
 
 def _stays_whole(options: SourceOptions, part: Part) -> bool:
@@ -47,7 +58,7 @@ def _stays_whole(options: SourceOptions, part: Part) -> bool:
 
 
 def _limited(task: Sequence[Slice], divided: ByPartition, most: float) -> list[list[Slice]]:
-    """Apply maxRecordsPerPartition."""
+    """Split a task into tasks of at most `most` rows."""
     groups, room = list[list[Slice]](), 0.0
     for piece in task:
         if (rows := divided[_partition(piece)].rows_in(piece)) > most:

@@ -65,5 +65,6 @@ MODULES = (
     "kafka",
     "kafka.rows",
     "kafka.port",
+    "services",
     "delta",
 )

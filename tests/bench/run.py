@@ -99,6 +99,11 @@ def seconds(action: Callable[[], object]) -> float:
     return time.perf_counter() - started
 
 
+def cpu_s(pid: int) -> float:
+    """The CPU time of all threads of a process, from the clock that Linux derives from its ID."""
+    return time.clock_gettime(~pid << 3 | 2)
+
+
 def percentile(values: Sequence[float], percent: float) -> float:
     ordered = sorted(values)
     return ordered[min(len(ordered) - 1, int(len(ordered) * percent / 100))]

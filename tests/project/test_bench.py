@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.bench import HEADLINE, MODULES, Benchmark, kafka
+from tests.bench import HEADLINE, MODULES, Benchmark, kafka, services
 from tests.bench import __main__ as command
 from tests.bench.__main__ import main
 from tests.bench.kafka import MEASURED, environment
@@ -20,7 +20,7 @@ from tests.bench.table import Row, at_least, at_most_more, plain
 # Spark benchmarks take at least Spark's startup time, and Kafka comparisons download Kafka.
 BENCHMARKS: dict[str, Benchmark] = {}
 for module in MODULES:
-    if not module.startswith(("spark", "kafka", "delta", "release")):
+    if not module.startswith(("spark", "kafka", "delta", "release", "services")):
         BENCHMARKS |= importlib.import_module(f"tests.bench.{module}").BENCHMARKS
 
 
@@ -33,6 +33,14 @@ def test_runs_and_leaves_nothing_behind(name: str, tmp_path: Path) -> None:
     for row in rows:
         assert row.skipped or (len(row.ours) == len(row.peers) > 0 and min(row.ours) > 0 and min(row.peers) > 0)
     assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("name", services.SIDES)
+def test_every_side_of_services_delivers_its_records(name: str, tmp_path: Path) -> None:
+    idle, busy = services.measure(Run(tmp_path, quick=True), services.SIDES[name], (0, 50), 1)
+    assert idle.keys() == {"rate", "cores"}
+    assert 0 < busy["median_s"] <= busy["p99_s"]
 
 
 def test_the_command_prints_a_row_and_writes_every_figure(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

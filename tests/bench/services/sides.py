@@ -1,0 +1,126 @@
+"""The brokers that `services` compares, and how each is started."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import shutil
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import jjq
+from tests.bench.kafka.artifacts import SERVER
+from tests.bench.kafka.broker import formatted, free_ports, listens
+from tests.bench.run import Run
+from tests.bench.shared import shared_store
+from tests.support.brokers import create_token_secret, serving
+from tests.support.certificates import create_certificates
+from tests.support.kafka_tools import create_topic, downloaded, output_of, running
+from tests.support.nsq import port_of, until
+from tests.support.programs import MissingProgram
+
+NSQ_VERSION = "v1.3.0"
+
+
+@dataclass(frozen=True)
+class Side:
+    label: str
+    clients: str = "kafka"
+    broker: str = "jjq"
+    rates: tuple[int, ...] = (0, 100, 500, 2000)
+    peers: tuple[str, ...] = ("kafka",)
+    warm_up: tuple[int, int] = (200, 3)  # records a second, and seconds
+    topics: int = 20
+    partitions: int = 6
+    sync: str = "interval"  # neither peer syncs
+    pipes: int = 0
+    shared: bool = False
+    secure: bool = False
+
+
+SIDES = {
+    "kafka": Side("Kafka", broker="kafka", peers=(), warm_up=(2000, 30)),  # for Java's compiler
+    "jjq-kafka": Side("Kafka's clients"),
+    "jjq-synced": Side("Kafka's clients, synced", rates=(500,), sync="always"),
+    "jjq-shared": Side("Kafka's clients, shared store", rates=(500,), sync="always", shared=True),
+    "jjq-tls": Side("Kafka's clients, tokens and TLS", rates=(500,), secure=True),
+    "jjq-pipes": Side("Kafka's clients, five pipes", rates=(100, 500), pipes=5),
+    "nsqd": Side("nsqd", "nsq", broker="nsqd", peers=()),
+    "jjq-nsq": Side("NSQ's clients", "nsq", peers=("kafka", "nsqd"), partitions=1),
+    "jjq-subscribers": Side("subscribers", "subscribers"),
+    "jjq-channels": Side("channels", "channels"),
+}
+
+
+class Endpoint(NamedTuple):
+    """A running broker. `config` has further settings for Kafka's clients."""
+
+    clients: str
+    topics: list[str]
+    pid: int
+    port: int
+    config: dict[str, Any]
+
+
+def started(run: Run, side: Side, directory: Path) -> contextlib.AbstractContextManager[Endpoint]:
+    topics = [f"t{number}" for number in range(side.topics)]
+    return _jjq(side, topics, directory) if side.broker == "jjq" else _peer(run, side, topics, directory)
+
+
+@contextlib.contextmanager
+def _jjq(side: Side, topics: list[str], directory: Path) -> Iterator[Endpoint]:
+    path, config = directory / "store", {}
+    protocol = side.clients if side.clients in ("kafka", "nsq") else "flight"
+    flags = [f"--{protocol}-port", "0"]
+    with contextlib.ExitStack() as stack:
+        if side.shared:
+            store, _ = stack.enter_context(shared_store(maintenance=False))
+            flags += ["--store", store.location]
+        else:
+            store = stack.enter_context(jjq.open(path, maintenance=False))
+        for name in topics:
+            store.create_topic(name, partitions=side.partitions, sync=side.sync)
+        for name in topics[: side.pipes]:
+            store.create_pipe(name, f"{name}_table")
+        if side.secure:
+            files = create_certificates(directory / "tls")
+            flags += ["--tls-cert", files.server, "--tls-key", files.server_key]
+            config = {"security.protocol": "SASL_SSL", "ssl.ca.location": str(files.authority)}
+            secret = create_token_secret(path, "services", read="*", write="*")
+            config |= {"sasl.mechanism": "PLAIN", "sasl.username": "services", "sasl.password": secret}
+        served = stack.enter_context(serving(path, *flags))
+        yield Endpoint(side.clients, topics, served.process.pid, port_of(served.ready[protocol]), config)
+
+        def count(name: str) -> int:
+            return store.topic(name).read().read_all().num_rows
+
+        until(lambda: all(count(name) == count(f"{name}_table") for name in topics[: side.pipes]))
+
+
+@contextlib.contextmanager
+def _peer(run: Run, side: Side, topics: list[str], directory: Path) -> Iterator[Endpoint]:
+    port, other = free_ports(2)
+    if side.broker == "kafka":
+        command = formatted(directory, downloaded(SERVER, run.cache), port, other, port)
+    else:
+        command = [_nsqd(run.cache), f"-tcp-address=127.0.0.1:{port}", f"-http-address=127.0.0.1:{other}"]
+        command += ["-mem-queue-size=0", f"-data-path={directory}"]
+    with running(command, directory / "broker.log") as process:
+        until(lambda: listens(port))
+        if side.broker == "kafka":
+            for name in topics:
+                create_topic(f"127.0.0.1:{port}", name, side.partitions)
+        yield Endpoint(side.clients, topics, process.pid, port, {})
+
+
+def _nsqd(cache: Path) -> Path:
+    """Build nsqd inside its own module, because `go install` refuses modules that replace a dependency."""
+    program = cache.resolve() / f"nsqd-{NSQ_VERSION}"
+    if not program.exists():
+        if shutil.which("go") is None:
+            raise MissingProgram("Go, which builds nsqd, is missing; run: apt-get install golang-go")
+        module = json.loads(output_of(["go", "mod", "download", "-json", f"github.com/nsqio/nsq@{NSQ_VERSION}"]))
+        output_of(["go", "build", "-buildvcs=false", "-o", program, "./apps/nsqd"], cwd=module["Dir"])
+    return program

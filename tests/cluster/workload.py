@@ -180,7 +180,7 @@ class Workload:
             self._linger()
 
     def lose_commit_replies(self, node: Node) -> None:
-        node.back.lose_reply_to = self._random.choice([b"COMMIT\0", b"append_batch"])
+        node.back.lose_reply_to = self._random.choice([b"COMMIT\0", b"append_topic"])
         self._linger()
 
     def restart_database(self, _: Node) -> None:

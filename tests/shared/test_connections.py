@@ -134,7 +134,7 @@ def cut(monkeypatch):
 def test_a_lost_reply_neither_repeats_nor_skips_a_record(shared, cut, applied):
     store = shared.open()
     topic, subscriber = store.create_topic("t"), store.create_subscriber("t", "s")
-    cut("append_batch", applied)
+    cut("append_topic", applied)
     assert [topic.push(value).offset for value in (b"a", b"b")] == [0, 1]
     cut("COMMIT;", applied)
     assert [subscriber.pop().value, subscriber.pop().value, subscriber.pop()] == [b"a", b"b", None]
@@ -154,7 +154,7 @@ def test_a_lost_reply_neither_repeats_nor_skips_a_record(shared, cut, applied):
 def test_the_outcome_is_unknown_only_if_the_append_was_sent(shared, cut, database_proxy):
     topic = shared.open(database_proxy.port, retry_s=0, pool_size=1).create_topic("t")
     database_proxy.refusing = True
-    cut("append_batch", True)
+    cut("append_topic", True)
     for outcome in ("unknown", None):
         with pytest.raises(jjq.StoreError) as caught:
             topic.push(b"a")

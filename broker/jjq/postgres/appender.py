@@ -1,6 +1,6 @@
 """Appends to a shared store. Small batches become rows, and larger ones become objects.
 
-The pushes to one topic that wait together share a statement, whatever their partitions. Every append has a request ID
+Pushes that wait together share a statement, whatever their topics and partitions. Every append has a request ID
 and leaves a receipt, so that any process can repeat it safely.
 """
 
@@ -25,6 +25,7 @@ from jjq.format.sequences import OutOfSequence, StaleEpoch, UnknownProducer
 from jjq.model import StagedFile, TopicRow, is_replaced
 from jjq.postgres.definitions import Backlog, Definition, Definitions
 from jjq.postgres.driver import PostgresDriver
+from jjq.postgres.shared_appends import SharedAppends
 from jjq.postgres.tails import Tails
 from jjq.storage.bucket.cold import staged_key
 from jjq.storage.contracts import SegmentSink
@@ -52,6 +53,16 @@ class _Push:
     error: BaseException | None = None
 
 
+@dataclass(slots=True)
+class _Batch:
+    """Adjacent requests for one partition, encoded as one message."""
+
+    partition: int
+    requests: list[Request]
+    message: Encoded
+    receipt: str
+
+
 class PostgresAppender:
     """Implements `Appender`."""
 
@@ -73,6 +84,7 @@ class PostgresAppender:
 
     def after_fork(self) -> None:
         self._groups: dict[str, tuple[threading.Lock, GroupCommit[_Push]]] = {}  # by topic ID
+        self._statements = SharedAppends(self._driver)
 
     def close(self) -> None:
         for mutex, _ in self._groups.copy().values():
@@ -193,31 +205,42 @@ class PostgresAppender:
             for partition, request in push.requests:
                 if request.offset < 0:
                     by_partition.setdefault(partition, []).append(request)
-        groups: list[list[Request]] = []
-        batches, bodies = [], bytearray()
+        batches, bodies = list[_Batch](), bytearray()
         for partition, requests in sorted(by_partition.items()):
             encoded = encode_all(requests, self._metadata.of(topic.id), topic.schema_version)
-            groups += encoded[0]
-            batches += [_describe(topic.id, partition, *each, bodies) for each in zip(*encoded, strict=True)]
+            for group, message in zip(*encoded, strict=True):
+                producer = b"" if group[0].sequenced else message.producer
+                receipt = receipt_id(topic.id, partition, producer, message.sequence)
+                batches.append(_Batch(partition, group, message, receipt))
         if not batches:
             return
-        reply = self._driver.call(
-            "append_sequenced_batches" if any(group[0].sequenced for group in groups) else "append_batches",
-            definition=json.dumps(definition.fields),
-            may_roll=may_roll,
-            batches=json.dumps(batches),
-            bodies=bodies,
-        )
-        for group, result in zip(groups, reply["results"], strict=True):
-            for request in group if result and not _refuse(group[0], result) else ():
-                request.timestamp = result[1] if request is group[0] or request.stamps is None else request.stamps[0]
-                request.offset = result[0]
-                result[0] += request.rows
+        fields = {
+            "definition": definition.fields,
+            "may_roll": may_roll,
+            "sequenced": any(batch.requests[0].sequenced for batch in batches),
+            "resendable": [batch.receipt for batch in batches if batch.message.producer],
+            "batches": [_describe(batch, bodies) for batch in batches],
+        }
+        sent = self._statements.send(fields, bodies)
+        reply, new = sent["reply"], set(sent["new"])
+        for batch, result in zip(batches, reply["results"], strict=True):
+            if result and not _refuse(batch.requests[0], result):
+                is_new = reply["current"] and (not batch.message.producer or batch.receipt in new)
+                new.discard(batch.receipt)  # a resend may be in the same statement as its original
+                self._committed(definition, batch, result[0], result[1], is_new=is_new)
         self._backlog.may_have_grown |= reply["rolled"] and not definition.is_ephemeral
         if not reply["current"]:
             self._definitions.forget(topic.id)
         if any(reply["results"]):
             self._notify(topic.id)
+
+    def _committed(self, definition: Definition, batch: _Batch, offset: int, timestamp: int, *, is_new: bool) -> None:
+        """Settles an inline batch that all readers can now see. Unless `is_new`, the log may hold an earlier copy."""
+        for request in batch.requests:
+            is_first = request is batch.requests[0]
+            request.timestamp = timestamp if is_first or request.stamps is None else request.stamps[0]
+            request.offset = offset
+            offset += request.rows
 
     # Large appends
 
@@ -272,16 +295,15 @@ class PostgresAppender:
         return batch_for(request, schema, topic.schema_version).add_column(0, schema.field(0), stamps.view(TIMESTAMP))
 
 
-def _describe(
-    topic_id: str, partition: int, group: list[Request], message: Encoded, bodies: bytearray
-) -> dict[str, object]:
-    """Adds a message to `bodies`, and returns its entry for the SQL function `append_batches`."""
-    body, stamps, at = b"".join((message.head, *message.body)), group[0].stamps, len(bodies)
+def _describe(batch: _Batch, bodies: bytearray) -> dict[str, object]:
+    """Adds a batch's message to `bodies`, and returns its entry for the SQL function `append_batches`."""
+    message, first = batch.message, batch.requests[0]
+    body, stamps, at = b"".join((message.head, *message.body)), first.stamps, len(bodies)
     bodies += body
     return {
-        "partition": partition,
-        "request": receipt_id(topic_id, partition, b"" if group[0].sequenced else message.producer, message.sequence),
-        "sequenced": _sequenced(group[0]),
+        "partition": batch.partition,
+        "request": batch.receipt,
+        "sequenced": _sequenced(first),
         "rows": message.rows,
         "times": None if stamps is None else [stamps[0], message.min_ts, message.max_ts],
         "crc": crc32c(body),

@@ -253,15 +253,24 @@ class PostgresDriver:
         return self.retry(transaction)
 
     def call(self, name: str, /, **values: Any) -> dict[str, Any]:
-        """Runs a function that takes its own locks, is safe to repeat and returns a JSON object. One round trip."""
+        """Runs a function that takes its own locks, is safe to repeat and returns a JSON object. One round trip.
+
+        The result's `attempts` is above 1 if the statement was repeated, so that it may have taken effect earlier.
+        """
         self._check_writable()
         checks = f"check_store('{self.store_id}', {sql.FORMAT}), {replication.SHOW_WARNINGS} || {_USE_INDEXES}"
         text = sql.qualify(self.schema, f"SELECT {checks}, ") + sql.query(self.schema, name)
         text += f', "{self.schema}".ensure_written()'
         if (tx := self._enclosing.transaction) is not None:
-            return dict(tx.send(text, values).fetchall()[0][2])
+            return dict(tx.send(text, values).fetchall()[0][2], attempts=1)
         self.upgrade()
-        return dict(self.database.call(lambda each: self._checked(each, text, values).fetchall()[0][2], writes=True))
+        attempts = itertools.count(1)
+
+        def work(connection: Connection) -> dict[str, Any]:
+            attempt = next(attempts)
+            return dict(self._checked(connection, text, values).fetchall()[0][2], attempts=attempt)
+
+        return self.database.call(work, writes=True)
 
     def _check_writable(self) -> None:
         if self.read_only:

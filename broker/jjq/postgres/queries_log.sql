@@ -1,7 +1,10 @@
 -- Appends, commits and reads. The statements that call a function are for `PostgresDriver.call`.
 
--- name: append_batches
-append_batches(:definition::json, :may_roll, :batches::json, :bodies)
+-- name: append_topic
+append_topic(:part::json, :bodies)
+
+-- name: append_topics
+append_topics(:parts::json, :bodies)
 
 -- name: append_uploads
 append_uploads(:topic_id, :partition_count, :requests::json)
@@ -77,9 +80,6 @@ FROM partitions p LEFT JOIN tails t ON t.uuid = p.active LEFT JOIN LATERAL (
         ORDER BY prefix_max_ts, base LIMIT 1)
     ORDER BY base LIMIT 1) s ON true
 WHERE p.topic_id = :topic_id AND p.partition = ANY(:partitions::bigint[])
-
--- name: append_sequenced_batches
-append_sequenced_batches(:definition::json, :batches::json, :bodies)
 
 -- name: append_sequenced_uploads
 append_sequenced_uploads(:topic_id, :partition_count, :requests::json)

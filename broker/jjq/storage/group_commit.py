@@ -10,6 +10,7 @@ from __future__ import annotations
 import copy
 import threading
 from collections.abc import Callable
+from contextlib import AbstractContextManager
 from typing import Generic, Protocol, TypeVar
 
 from jjq.errors import JjqError, StoreError
@@ -21,6 +22,10 @@ class _Submitted(Protocol):
     size: int
     offset: int  # negative until it is written
     error: BaseException | None
+
+
+class _Mutex(AbstractContextManager[object, None], Protocol):
+    def locked(self) -> bool: ...
 
 
 Request = TypeVar("Request", bound=_Submitted)
@@ -38,8 +43,8 @@ class _Group(Generic[Request]):
 class GroupCommit(Generic[Request]):
     """Groups the concurrent requests for one log: a partition of a directory, or a topic of a shared store."""
 
-    def __init__(self, mutex: threading.Lock) -> None:
-        self._mutex = mutex
+    def __init__(self, mutex: _Mutex, max_size: int | None = None) -> None:
+        self._mutex, self._max_size = mutex, max_size
         self._lock = threading.Lock()  # guards `_open` and the members of groups
         self._open: _Group[Request] | None = None
 
@@ -73,7 +78,7 @@ class GroupCommit(Generic[Request]):
         try:
             with own.lock:
                 with self._lock:
-                    if self._open is None or self._open.size + request.size > _GROUP_BYTES:
+                    if self._open is None or self._open.size + request.size > (self._max_size or _GROUP_BYTES):
                         self._open = own
                     group = self._open
                     group.size += request.size

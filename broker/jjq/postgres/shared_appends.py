@@ -1,0 +1,102 @@
+"""Lets the concurrent appends to different topics share a statement.
+
+An append that finds no statement in flight is sent at once. The others wait briefly for that statement, and are then
+sent together. The database skips a topic that fails or is locked. That topic's thread sends it again alone, and so waits
+for the lock or gets the error by itself. Receipts make this repetition safe.
+"""
+
+from __future__ import annotations
+
+import json
+import threading
+import time
+from dataclasses import dataclass
+from typing import Any
+
+from jjq.errors import JjqError, StoreError
+from jjq.postgres.driver import PostgresDriver
+from jjq.storage.group_commit import GroupCommit
+
+_WAIT_S = 0.01  # a statement that takes longer no longer holds back the next one
+_MAX_BYTES = 64 << 10  # a larger append would delay the others, and gains little
+_MAX_TOPICS = 48  # each is a subtransaction, and PostgreSQL slows down above 64 in a transaction
+
+
+@dataclass(eq=False, slots=True)
+class _Part:
+    """One topic's arguments for the SQL function `append_topic`. `offset` becomes 0 once its group has been sent."""
+
+    fields: dict[str, Any]
+    bodies: bytearray
+    result: dict[str, Any] | None = None
+    may_be_written: bool = False
+    size: int = 1
+    offset: int = -1
+    error: BaseException | None = None
+
+
+class _ExpiringLock:
+    """A lock that the next thread takes over once it has been held for `_WAIT_S`."""
+
+    def __init__(self) -> None:
+        self._released = threading.Condition()
+        self._holder: int | None = None
+        self._expires_at = 0.0
+
+    def locked(self) -> bool:
+        return self._holder is not None
+
+    def __enter__(self) -> None:
+        with self._released:
+            self._released.wait_for(lambda: not self.locked(), self._expires_at - time.monotonic())
+            self._holder, self._expires_at = threading.get_ident(), time.monotonic() + _WAIT_S
+
+    def __exit__(self, *_: object) -> None:
+        with self._released:
+            if self._holder == threading.get_ident():
+                self._holder = None
+                self._released.notify_all()
+
+
+class SharedAppends:
+    """Thread-safe. To keep their order, callers send one append at a time for each topic."""
+
+    def __init__(self, driver: PostgresDriver) -> None:
+        self._driver = driver
+        self._groups: GroupCommit[_Part] = GroupCommit(_ExpiringLock(), _MAX_TOPICS)
+
+    def send(self, fields: dict[str, Any], bodies: bytearray) -> dict[str, Any]:
+        """Returns the committed result of the SQL function `append_topic`."""
+        part = _Part(fields, bodies)
+        if len(bodies) <= _MAX_BYTES:
+            self._groups.submit(part, self._send_together)
+        try:
+            return part.result or self._send_alone(part)
+        except JjqError as error:
+            if not part.may_be_written or error.details.get("outcome") == "unknown":
+                raise
+            message = f"{error.message}; check whether an earlier attempt took effect before repeating the write"
+            raise StoreError(message, outcome="unknown") from error
+
+    def _send_alone(self, part: _Part) -> dict[str, Any]:
+        return self._driver.call("append_topic", part=json.dumps(part.fields), bodies=part.bodies)
+
+    def _send_together(self, parts: list[_Part]) -> None:
+        if len(parts) == 1:
+            parts[0].result, parts[0].offset = self._send_alone(parts[0]), 0
+            return
+        parts = sorted(parts, key=lambda part: part.fields["definition"]["id"])  # all processes lock in this order
+        for part in parts:  # if this thread is interrupted, the others send their parts again
+            part.offset, part.may_be_written = 0, True
+        try:
+            reply = self._driver.call(
+                "append_topics",
+                parts=json.dumps([part.fields | {"length": len(part.bodies)} for part in parts]),
+                bodies=b"".join(part.bodies for part in parts),
+            )
+        except JjqError:  # it concerns the whole store, and the driver has already retried
+            for part in parts:
+                part.offset = -1
+            raise
+        for part, result in zip(parts, reply["results"], strict=True):
+            part.result, part.may_be_written = result, reply["attempts"] > 1

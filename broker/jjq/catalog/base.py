@@ -473,7 +473,7 @@ class Catalog:
         return [channel_row(row) for row in self.driver.rows("channels")]
 
     def channel_state(self, row: ChannelRow) -> ChannelState:
-        return ChannelState(self.driver.scoped(channel_scope(row.id)), row)
+        return ChannelState(self.driver, row)
 
     def channel_positions(self, channel_id: int) -> dict[int, Place]:
         """Returns (fetch offset, lineage) by partition, or nothing if the channel was deleted."""
@@ -520,8 +520,3 @@ def _cursor_values(subscriber_id: str, cursors: Mapping[int, Place]) -> list[dic
         {"subscriber_id": subscriber_id, "partition": partition, "next_offset": offset, "lineage": lineage}
         for partition, (offset, lineage) in cursors.items()
     ]
-
-
-def channel_scope(channel_id: int) -> str:
-    """The scope of a channel's writes; see `Driver.scoped`."""
-    return f"channel {channel_id}"

@@ -15,13 +15,15 @@ from jjq.catalog.rows import Statements
 NEVER = 1 << 62  # due time of a parked record, which waits for an earlier record with the same key
 MAX_SCAN = 4096  # offsets examined per partition and transaction, which also limits the bitmap size
 MAX_PARKED = 100_000  # a channel stops fetching when this many records are parked
+COUNTERS = ("delivered", "acked", "requeued", "timed_out", "returned", "dead", "lost")
+_UNCHANGED = {"fetch_offset": None, **dict.fromkeys(COUNTERS, 0)}
 
 Place = tuple[int, int]  # (next offset, lineage)
 Address = tuple[int, int]  # (partition, offset)
 
 
 class SizesNeeded(Exception):
-    """Rolls back a leasing transaction. The caller must measure these due records, in this order, and try again."""
+    """Nothing was leased. The caller must measure these due records, in this order, and try again."""
 
     def __init__(self, addresses: list[Address]) -> None:
         super().__init__()
@@ -119,17 +121,31 @@ class Offer:
 
 
 @dataclass(slots=True)
+class State:
+    """A channel as one consumer sees it. `ready` means that a lease is due, and `next_due` is when another will be."""
+
+    paused: bool
+    max_attempts: int | None
+    ordered: bool
+    is_registered: bool
+    in_flight: int
+    ready: bool
+    next_due: int
+    places: dict[int, Place]
+
+
+@dataclass(slots=True)
 class Grant:
     """The result of a lease request. `again` means that the state changed, so a retry may return more.
 
     `fresh` leases come from the offers, `redelivered` ones from any offset. `dead` ones have no attempts left.
+    `state` is from before the request, except for its `places`, `in_flight` and `next_due`.
     """
 
+    state: State
     fresh: list[Lease] = field(default_factory=list)
     redelivered: list[Lease] = field(default_factory=list)
     dead: list[Lease] = field(default_factory=list)
-    places: dict[int, Place] = field(default_factory=dict)
-    unknown_consumer: bool = False
     again: bool = False
 
 
@@ -144,8 +160,6 @@ class Leasing:
         room: int,
         now: int,
         deadline: int,
-        max_attempts: int | None,
-        ordered: bool,
         grant: Grant,
         budget: ByteBudget | None,
     ) -> None:
@@ -153,7 +167,7 @@ class Leasing:
         self._channel_id, self._consumer = channel_id, consumer
         self.room = room
         self._now, self._deadline = now, deadline
-        self._max_attempts, self._ordered = max_attempts, ordered
+        self._max_attempts, self._ordered = grant.state.max_attempts, grant.state.ordered
         self._grant = grant
         self._budget = budget
         self._keys: set[int] = set()  # keys leased by this request
@@ -161,14 +175,13 @@ class Leasing:
         self._first_of_key: dict[int, Lease | None] = {}  # by key: the next waiting record, or None if it is held
         self._lookup_rows = min(MAX_SCAN, room)
         self._may_park: int | None = None
-        self.counts: dict[int, dict[str, int]] = {}
-        self.fetched: dict[int, int] = {}  # positions that moved
 
-    def take(self, offers: Sequence[Offer]) -> None:
-        """Leases due records, and then offered ones. Raises SizesNeeded."""
-        self._take_due()
+    def take(self, offers: Sequence[Offer]) -> LeaseChanges:
+        """Leases due records, then offered ones, and returns the changes to flush. Raises SizesNeeded before any write."""
+        if self._grant.state.ready:
+            self._take_due()
         self._take_offered(offers)
-        self._changes.flush()
+        return self._changes
 
     # Due records
 
@@ -182,7 +195,7 @@ class Leasing:
             if lease.id in taken:
                 continue
             if lease.consumer is not None:
-                add(self.counts, lease.partition, "timed_out", lease.pending)
+                self._changes.count(lease.partition, "timed_out", lease.pending)
                 lease.consumer, lease.due, lease.reason = None, self._now, "timed out"
                 self._changes.save(lease)
             if self._max_attempts is not None and lease.attempts >= self._max_attempts:
@@ -272,8 +285,10 @@ class Leasing:
         return head
 
     def _count_delivery(self, lease: Lease) -> None:
+        state = self._grant.state
+        state.in_flight, state.next_due = state.in_flight + lease.pending, min(state.next_due, lease.due)
         self.room -= lease.pending
-        add(self.counts, lease.partition, "delivered", lease.pending)
+        self._changes.count(lease.partition, "delivered", lease.pending)
 
     # New records
 
@@ -290,7 +305,7 @@ class Leasing:
         return self._budget is None or self._budget.admit(offer.size(offset))
 
     def _take_offer(self, offer: Offer, offers: Sequence[Offer], following: int) -> None:
-        fetch, lineage = self._grant.places[offer.partition]
+        fetch, lineage = self._grant.state.places[offer.partition]
         if lineage != offer.lineage or not offer.start <= fetch < offer.end:
             self._grant.again = True
             return
@@ -302,8 +317,8 @@ class Leasing:
             end = self._walk(offer, fetch, limit, offers[following:])
         if end > fetch:
             self._grant.again = True
-            self._grant.places[offer.partition] = (end, lineage)
-            self.fetched[offer.partition] = end
+            self._grant.state.places[offer.partition] = (end, lineage)
+            self._changes.fetch_to(offer.partition, end)
 
     def _lease_range(self, partition: int, start: int, end: int, done: int, pending: int) -> None:
         lease = Lease(0, partition, start, end, done, pending, 1, self._consumer, self._deadline)
@@ -353,13 +368,14 @@ class Leasing:
         if pending:
             self._lease_range(offer.partition, fetch, at, done, pending)
         for start, end, due, key in waiting:
+            self._grant.state.next_due = min(self._grant.state.next_due, due)
             self._changes.add(waiting_lease(offer.partition, start, end, due, key, "deferred" if due < NEVER else None))
         return at
 
     def _park(self) -> bool:
         """Counts one more parked record, unless the channel has too many."""
         if self._may_park is None:
-            self._changes.flush()
+            self._changes.flush(counters=False)
             row = self._tx.row("count_parked", channel_id=self._channel_id, never=NEVER, most=MAX_PARKED)
             self._may_park = MAX_PARKED - (row[0] if row else 0)
         self._may_park -= 1
@@ -370,7 +386,7 @@ class Leasing:
         if key in self._keys:
             return True
         if key not in self._busy:
-            starts = [(offer, offset), *((each, self._grant.places[each.partition][0]) for each in later)]
+            starts = [(offer, offset), *((each, self._grant.state.places[each.partition][0]) for each in later)]
             upcoming = (each.key(at) for each, start in starts for at in range(max(start, each.start), each.end))
             count = self._lookup_rows
             self._lookup_rows = min(MAX_SCAN, 2 * count)
@@ -380,13 +396,37 @@ class Leasing:
 
 
 class LeaseChanges:
-    """Collects a transaction's changes to leases, so that each kind of change costs one round trip."""
+    """Collects a transaction's changes to leases and counters, so that each kind of change costs one round trip."""
 
     def __init__(self, tx: Statements, channel_id: int) -> None:
         self._tx, self._channel_id = tx, channel_id
         self._added: list[Lease] = []
         self._changed: dict[int, Lease] = {}
         self._woken: list[dict[str, int]] = []
+        self._partitions: dict[int, dict[str, Any]] = {}
+
+    def count(self, partition: int, counter: str, records: int) -> None:
+        if records:
+            self._partition(partition)[counter] += records
+
+    def fetch_to(self, partition: int, offset: int) -> None:
+        self._partition(partition)["fetch_offset"] = offset
+
+    def _partition(self, partition: int) -> dict[str, Any]:
+        if partition not in self._partitions:
+            self._partitions[partition] = {**_UNCHANGED, "channel_id": self._channel_id, "partition": partition}
+        return self._partitions[partition]
+
+    def finish(self, lease: Lease, mark: Mark, now: int) -> int:
+        """Finishes records of a lease. Returns the bits of the mark that were unfinished."""
+        bits = mark.within(lease)
+        finished = part_of(mark, bits, lease.start - mark.base).bits
+        lease.done |= bits
+        lease.pending -= bits.bit_count()
+        self.save(lease)
+        if not lease.pending:
+            self.wake(lease.key, now)
+        return finished
 
     def add(self, lease: Lease) -> None:
         """`flush` sets the ID of the new lease."""
@@ -408,21 +448,8 @@ class LeaseChanges:
         if key is not None:
             self._woken.append({"channel_id": self._channel_id, "key_hash": key, "now": now, "never": NEVER})
 
-    def flush(self) -> None:
-        tx = self._tx
-        if self._changed:
-            changed, self._changed = self._changed.values(), {}
-            if finished := [{"id": each.id} for each in changed if not each.pending]:
-                tx.run_many("drop_lease", finished)
-            if unfinished := [self._values(each) for each in changed if each.pending]:
-                tx.run_many("set_lease", unfinished)
-        if self._added:
-            added, self._added = self._added, []
-            for lease, number in zip(added, tx.insert_each("add_lease", map(self._values, added)), strict=True):
-                lease.id = number
-        if self._woken:
-            woken, self._woken = self._woken, []
-            tx.run_many("wake_key", woken)
+    def flush(self, *, counters: bool = True) -> None:
+        flush_all(self._tx, [self], counters=counters)
 
     def _values(self, lease: Lease) -> dict[str, Any]:
         return {
@@ -441,9 +468,28 @@ class LeaseChanges:
         }
 
 
-def add(counts: dict[int, dict[str, int]], partition: int, name: str, count: int) -> None:
-    each = counts.setdefault(partition, {})
-    each[name] = each.get(name, 0) + count
+def flush_all(tx: Statements, channels: Iterable[LeaseChanges], *, counters: bool = True) -> None:
+    """Writes the changes of several channels. Without `counters`, those and the fetch positions stay pending."""
+    writes: dict[str, list[dict[str, Any]]] = {"drop_lease": [], "set_lease": [], "wake_key": [], "count_channel": []}
+    added: list[tuple[Lease, dict[str, Any]]] = []
+    for changes in channels:
+        added += [(lease, changes._values(lease)) for lease in changes._added]
+        for lease in changes._changed.values():
+            if lease.pending:
+                writes["set_lease"].append(changes._values(lease))
+            else:
+                writes["drop_lease"].append({"id": lease.id})
+        writes["wake_key"] += changes._woken
+        changes._added, changes._changed, changes._woken = [], {}, []
+        if counters:
+            writes["count_channel"] += changes._partitions.values()
+            changes._partitions = {}
+    if added:
+        for (lease, _), number in zip(added, tx.insert_each("add_lease", [row for _, row in added]), strict=True):
+            lease.id = number
+    for name, values in writes.items():
+        if values:
+            tx.run_many(name, values)
 
 
 def runs(bits: int) -> Iterator[tuple[int, int]]:

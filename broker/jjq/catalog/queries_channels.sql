@@ -70,13 +70,6 @@ AND channel_id IN (SELECT id FROM channels WHERE topic_id = :topic_id)
 DELETE FROM channel_leases WHERE partition = :partition AND end_offset <= :next_offset
 AND channel_id IN (SELECT id FROM channels WHERE topic_id = :topic_id)
 
--- name: channel_status
-SELECT c.paused + t.paused, c.max_attempts, c.ordered,
-(SELECT COUNT(*) FROM channel_consumers k WHERE k.id = :consumer_id AND k.channel_id = c.id),
-(SELECT COALESCE(SUM(l.pending), 0) FROM channel_leases l
- WHERE l.channel_id = c.id AND l.consumer_id = :consumer_id AND l.due_at > :now)
-FROM channels c JOIN topics t ON t.id = c.topic_id WHERE c.id = :channel_id
-
 -- name: channel_places
 SELECT partition, fetch_offset, lineage FROM channel_partitions WHERE channel_id = :channel_id ORDER BY partition
 
@@ -106,11 +99,15 @@ COALESCE(SUM(CASE WHEN due_at <= :now OR (consumer_id IS NULL AND due_at = :neve
 FROM channel_leases WHERE channel_id = :channel_id
 
 -- name: channel_state
-SELECT p.partition, p.fetch_offset, p.lineage, c.paused + t.paused,
+SELECT c.paused + t.paused, c.max_attempts, c.ordered,
+EXISTS (SELECT 1 FROM channel_consumers WHERE id = :consumer_id AND channel_id = :channel_id),
+(SELECT COALESCE(SUM(pending), 0) FROM channel_leases
+ WHERE channel_id = :channel_id AND consumer_id = :consumer_id AND due_at > :now),
 EXISTS (SELECT 1 FROM channel_leases WHERE channel_id = :channel_id AND due_at <= :now),
-(SELECT MIN(due_at) FROM channel_leases WHERE channel_id = :channel_id AND due_at > :now)
-FROM channels c JOIN topics t ON t.id = c.topic_id JOIN channel_partitions p ON p.channel_id = c.id
-WHERE c.id = :channel_id ORDER BY p.partition
+(SELECT MIN(due_at) FROM channel_leases WHERE channel_id = :channel_id AND due_at > :now),
+(SELECT group_concat(p.partition || ' ' || p.fetch_offset || ' ' || p.lineage, ' ')
+ FROM channel_partitions p WHERE p.channel_id = :channel_id)
+FROM channels c JOIN topics t ON t.id = c.topic_id WHERE c.id = :channel_id
 
 -- name: leases_due
 SELECT id, partition, start_offset, end_offset, done, pending, attempts, consumer_id, due_at, key_hash, reason

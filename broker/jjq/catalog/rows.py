@@ -46,6 +46,9 @@ class Statements(Protocol):
     def insert_each(self, name: str, values: Iterable[dict[str, Any]], /) -> list[int]:
         """The generated `id` of each inserted row."""
 
+    def try_lock(self, scopes: set[str], /) -> set[str]:
+        """Extends a write to those of the scopes that no other write holds, and returns them; see `Driver.scoped`."""
+
 
 class Driver(Protocol):
     """A database. `rows`, `row` and `run` are single-statement transactions. Writes are serialised store-wide."""

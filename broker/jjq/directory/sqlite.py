@@ -131,6 +131,9 @@ class Transaction:
     def insert_each(self, name: str, values: Iterable[dict[str, Any]], /) -> list[int]:
         return [self.connection.execute(QUERIES[name], each).lastrowid or 0 for each in values]
 
+    def try_lock(self, scopes: set[str], /) -> set[str]:
+        return scopes
+
     @property
     def connection(self) -> sqlite3.Connection:
         if self._driver._transaction is not self:  # later statements would otherwise autocommit

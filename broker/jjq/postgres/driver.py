@@ -51,6 +51,10 @@ def _adapted(values: dict[str, Any]) -> dict[str, Any]:
     return values | {"reason": reason.encode()} if (reason := values.get("reason")) else values
 
 
+def _lock_key(scope: str) -> int:
+    return zlib.crc32(scope.encode()) >> 1 or 1
+
+
 class Transaction:
     """Implements `Statements`.
 
@@ -99,6 +103,10 @@ class Transaction:
     def insert_each(self, name: str, values: Iterable[dict[str, Any]], /) -> list[int]:
         return [cursor.fetchall()[0][0] for cursor in self._results(name, values, " RETURNING id")]
 
+    def try_lock(self, scopes: set[str], /) -> set[str]:
+        locked = {key for (key,) in self.rows("try_lock_scopes", scopes=list(map(_lock_key, scopes)))}
+        return {scope for scope in scopes if _lock_key(scope) in locked}
+
     def _results(self, name: str, values: Iterable[dict[str, Any]], suffix: str = "") -> Iterator[psycopg.Cursor[Row]]:
         """Yields a cursor at the result of each execution in turn. Not for `replication.PROOFS`."""
         text, remaining = sql.query(self._database.url.schema, name) + suffix, map(_adapted, values)
@@ -136,7 +144,7 @@ class PostgresDriver:
     def scoped(self, name: str) -> PostgresDriver:
         """A driver whose writes run concurrently with those of other scopes, but not with unscoped ones."""
         driver = copy.copy(self)
-        driver._scope = zlib.crc32(name.encode()) >> 1 or 1
+        driver._scope = _lock_key(name)
         return driver
 
     # Opening

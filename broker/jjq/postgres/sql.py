@@ -56,7 +56,7 @@ def query(schema: str, name: str) -> str:
     first, _, second = name.partition("+")
     if second:
         return f"WITH first_write AS ({query(schema, first)}) {query(schema, second)}"
-    text = re.sub(r"--[^\n]*", "", _QUERIES[name]).replace("%", "%%")
+    text = re.sub(r"--[^\n]*", "", _QUERIES[name]).replace("%", "%%").replace("group_concat(", "string_agg(")
     return qualify(schema, re.sub(r"(?<![:\w]):(\w+)", r"%(\1)s", text))
 
 

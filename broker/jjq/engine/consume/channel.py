@@ -15,11 +15,13 @@ from jjq.api.channel import MAX_IN_FLIGHT, Channel, Delivery
 from jjq.api.topic import Topic
 from jjq.base.checks import MAX_INT
 from jjq.base.clock import host, now_us, parse_duration
-from jjq.catalog.leases import NEVER, Address, ByteBudget, Grant, Lease, Mark, Offer, SizesNeeded
+from jjq.catalog.channel_requests import FinishRequest, LeaseRequest
+from jjq.catalog.leases import NEVER, Address, Grant, Lease, Mark, Offer, SizesNeeded
 from jjq.columns.deferral import delay_us
 from jjq.engine.consume import dead_letters, ephemeral_channels
 from jjq.engine.consume.channel_reader import FATAL_ERRORS, READ_ERRORS, ChannelReader
 from jjq.engine.consume.cursors import lags_of
+from jjq.engine.consume.open_channels import open_channels
 from jjq.engine.topic_log import all_topics
 from jjq.model import ChannelCounts, ChannelRow, ConsumerInfo, Record
 from jjq.storage.context import Context
@@ -50,7 +52,8 @@ class EngineChannel(Channel):
     def _begin(self) -> None:
         """Initialises the state that a fork resets."""
         self._mutex = threading.RLock()
-        self._reader = ChannelReader(self._topic, self.row, self._state)
+        self._shared = open_channels(self._context.catalog.driver)
+        self._reader = ChannelReader(self._topic, self.row, self._state, self._shared.requests)
         self._listener = self._context.listen(lambda: [self._topic], channel=self.id)
         self._ahead.clear()
         self._idle = False  # the last attempt found nothing
@@ -95,7 +98,7 @@ class EngineChannel(Channel):
                 now = self._clock()  # after the read, which must not use up the ack timeout
                 if self._idle or not offers:
                     # A read is cheaper than a lease transaction, and most checks find nothing.
-                    state = self._state.state(now)
+                    state = self._state.state(consumer, now)
                     more = self._reader.learn(state.places)
                     if state.paused:
                         return self._nothing(NEVER)
@@ -108,8 +111,8 @@ class EngineChannel(Channel):
                             continue
                         return self._nothing(state.next_due)
                 grant, measured = self._lease(consumer, most, most_bytes, now, offers)
-                self._reader.learn(grant.places)
-                if grant.unknown_consumer:  # another consumer declared this one dead
+                self._reader.learn(grant.state.places)
+                if not grant.state.is_registered:  # another consumer declared this one dead
                     self._leave()
                     continue
                 if grant.dead:
@@ -126,7 +129,7 @@ class EngineChannel(Channel):
                         self._ahead.clear()
                     return found
                 if not grant.again and not grant.dead and not grant.redelivered:
-                    return self._nothing(self._state.state(now).next_due)
+                    return self._nothing(grant.state.next_due)
 
     def _lease(
         self, consumer: str, most: int, most_bytes: int, now: int, offers: Sequence[Offer]
@@ -140,10 +143,21 @@ class EngineChannel(Channel):
         # With object storage they are always read first, so that an outage costs no delivery attempt.
         read_first = (most > 1 and most_bytes < MAX_INT) or self._context.cold.is_set()
         while True:
-            budget = ByteBudget(most_bytes, sizes) if read_first else None
             deadline = now + self.row.ack_timeout_us
+            request = LeaseRequest(
+                self._state,
+                now,
+                consumer,
+                most,
+                self._max_in_flight,
+                deadline,
+                offers,
+                most_bytes,
+                sizes if read_first else None,
+            )
             try:
-                return self._state.lease(consumer, most, self._max_in_flight, now, deadline, offers, budget), measured
+                self._shared.requests.serve(request)
+                return request.grant, measured
             except SizesNeeded as needed:
                 addresses = needed.addresses
             sizes, measured = self._reader.measure(addresses, most_bytes)
@@ -166,7 +180,8 @@ class EngineChannel(Channel):
     def _settle(self, deliveries: list[Delivery], how: str, **options: Any) -> None:
         now, marks = self._clock(), _marks(deliveries)
         if how == "acknowledged":
-            late = self._state.ack(marks, now)
+            self._shared.requests.serve(request := FinishRequest(self._state, now, marks))
+            late = request.late
         elif how == "requeued":
             leases, late = self._state.requeue(marks, now + delay_us(options["delay"]), options["reason"] or how, now)
             if dead := [
@@ -243,7 +258,7 @@ class EngineChannel(Channel):
     def _join(self) -> str:
         """Registers this consumer with the coordinator and in the catalog."""
         now = self._clock()
-        self._reader.learn(self._state.state(now).places)
+        self._reader.learn(self._state.places())
         consumer = uuid.uuid4().hex
         self._membership = self._coordinator.join_channel(self.id, consumer)
         try:

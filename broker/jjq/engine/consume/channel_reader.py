@@ -9,6 +9,7 @@ import pyarrow as pa
 
 from jjq.api.topic import Topic
 from jjq.base.checks import counted
+from jjq.catalog.channel_requests import ChannelRequests, FinishRequest
 from jjq.catalog.channels import ChannelState
 from jjq.catalog.leases import Address, Grant, Lease, Mark, Offer, Place
 from jjq.columns.records import bytes_of, to_records
@@ -30,8 +31,8 @@ _log = logging.getLogger("jjq.channel")
 class ChannelReader:
     """For one thread at a time. Records lost to retention or a power cut are skipped, counted and logged."""
 
-    def __init__(self, topic: Topic, channel: ChannelRow, state: ChannelState) -> None:
-        self._topic, self._channel, self._state = topic, channel, state
+    def __init__(self, topic: Topic, channel: ChannelRow, state: ChannelState, requests: ChannelRequests) -> None:
+        self._topic, self._channel, self._state, self._requests = topic, channel, state, requests
         self._lookaheads: list[Lookahead] = []
         self._places: dict[int, Place] = {}  # as last read from the catalog
         self._first = 0  # the partition to try first; rotates for fairness
@@ -258,7 +259,7 @@ class ChannelReader:
             for offset, lease in holders.items():
                 mark = marks.setdefault(lease.id, Mark(lease.id, lease.attempts, partition, lease.start, 0))
                 mark.bits |= 1 << (offset - lease.start)
-            self._state.lose(list(marks.values()), now)
+            self._requests.serve(FinishRequest(self._state, now, list(marks.values()), "lost"))
             self._warn(partition, len(holders))
         return found
 

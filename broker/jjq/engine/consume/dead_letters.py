@@ -16,7 +16,6 @@ from jjq.api import objects
 from jjq.api.stage import CommitRequest
 from jjq.api.topic import Topic
 from jjq.base.checks import counted
-from jjq.catalog.base import channel_scope
 from jjq.catalog.channels import ChannelState
 from jjq.catalog.leases import Lease, Mark
 from jjq.catalog.objects import copy_references
@@ -124,7 +123,7 @@ def _move(
         )
         files = stage.finish()
     try:
-        staging.commit(context, CommitRequest(files), also, channel_scope(channel.id))
+        staging.commit(context, CommitRequest(files), also, state.scope)
     except _BuriedByAnother:
         context.sink.discard(files)
         return

@@ -1,18 +1,42 @@
 """Brokers with a Kafka port. Each test ends by checking the store, and that the broker logged no error."""
 
 import contextlib
+import functools
 import logging
 import socket
 
 import pytest
 
-from tests.support.kafka import kafka_serving
+from tests.support.kafka import Wire, kafka_serving, until
 from tests.support.stores import assert_intact
 
 
 class SelfClosingSocket(socket.socket):
     def __del__(self):
         self.close()
+
+
+class RoutedWire(Wire):
+    """Sends each request to its group's coordinator, or else to the leader of partition 0 of the topic `t`."""
+
+    def __init__(self, connectors):
+        self._wires = {wire.socket.getpeername()[1]: wire for wire in (connect() for connect in connectors)}
+        self._current = next(iter(self._wires.values()))
+
+    def send(self, api, version=None, /, **fields):
+        if "group_id" in fields:
+            self._current = self._wires[self._current.call("FindCoordinator", key=fields["group_id"]).port]
+        else:
+            # The other broker is asked, because the request refreshes the topic's cached handle.
+            other = next(wire for wire in self._wires.values() if wire is not self._current)
+            found = other.call("Metadata", topics=[{"name": "t"}])
+            if partitions := found.topics[0].partitions:
+                ports = {broker.node_id: broker.port for broker in found.brokers}
+                self._current = self._wires[ports[partitions[0].leader_id]]
+        self._current.send(api, version, **fields)
+
+    def receive(self):
+        return self._current.receive()
 
 
 @pytest.fixture(autouse=True)
@@ -52,3 +76,21 @@ def location(request, tmp_path):
 def each_broker(location, serve):
     """A broker on each kind of store."""
     return serve(location)
+
+
+@pytest.fixture
+def two_brokers(shared, serve, monkeypatch):
+    """One of two brokers on a shared store. Its `wire` is connected to both."""
+    monkeypatch.setattr("jjq.server.kafka.state._NODES_FRESH_S", 0)
+    first, second = (serve(shared.url, auto_create=False) for _ in range(2))
+    for wire in (first.wire(), second.wire()):
+        until(lambda wire=wire: len(wire.call("Metadata", topics=[]).brokers) == 2)
+    first.wire = functools.partial(RoutedWire, [first.wire, second.wire])
+    return first
+
+
+@pytest.fixture(params=["directory", pytest.param("two brokers", marks=pytest.mark.slow)])
+def cluster(request):
+    if request.param == "directory":
+        return request.getfixturevalue("serve")(auto_create=False)
+    return request.getfixturevalue("two_brokers")

@@ -54,7 +54,7 @@ def test_second_batch_does_not_overtake_the_first_on_another_connection(each_bro
     each_broker.store.create_topic("t")
     old, new = each_broker.wire(), each_broker.wire()
     assert send(new, 1, [b"b"]) == Code.KAFKA_STORAGE_ERROR
-    assert send(new, 2, [b"c"]) == Code.OUT_OF_ORDER_SEQUENCE_NUMBER
+    assert send(new, 2, [b"c"]) == Code.KAFKA_STORAGE_ERROR
     assert send(old, 0, [b"a"]) == ("at", 0)
     assert [send(new, i, [each]) for i, each in enumerate([b"a", b"b", b"c"])] == [("at", 0), ("at", 1), ("at", 2)]
     assert each_broker.values("t") == [b"a", b"b", b"c"]
@@ -67,7 +67,7 @@ def test_unknown_producer_resumes_at_its_first_failed_batch(broker, first):
     broker.store.create_topic("t")
     broker.store.create_topic("other")
     assert send(wire, 0, [b"c"], topic="other") == ("at", 0)
-    assert send(wire, second + 1, [b"c"]) == Code.OUT_OF_ORDER_SEQUENCE_NUMBER
+    assert send(wire, second + 1, [b"c"]) == Code.KAFKA_STORAGE_ERROR
     assert [send(wire, first, [b"a"]), send(wire, second, [b"b"])] == [("at", 0), ("at", 1)]
     assert broker.values("t") == [b"a", b"b"]
 
@@ -101,7 +101,7 @@ def test_pipelined_batches_keep_their_order_after_a_refusal(each_broker):
     )
     replies = [wire.receive().responses[0].partition_responses[0] for _ in rows]
     assert [(each.error_code, each.base_offset) for each in replies] == [
-        (87, -1), (45, -1), (0, 0), (0, 0), (45, -1), (0, 1)
+        (87, -1), (56, -1), (0, 0), (0, 0), (45, -1), (0, 1)
     ]  # fmt: skip
     assert topic.read().read_all()["n"].to_pylist() == [2, 3]
 
@@ -225,22 +225,22 @@ def end_of_epoch(wire, epoch):
     return wire.call("OffsetForLeaderEpoch", topics=asked).topics[0].partitions[0].end_offset
 
 
-def test_recreated_topic_is_noticed_with_and_without_epochs(broker):
-    old = broker.store.create_topic("t")
+def test_recreated_topic_is_noticed_with_and_without_epochs(cluster):
+    old = cluster.store.create_topic("t")
     old.push(b"old")
-    wire = broker.wire()
+    wire = cluster.wire()
     epoch = wire.epoch("t")
     assert len(records_in(wire.fetch("t", 0).records)) == 1
     assert wire.commit("g", "t", 1, epoch=epoch) == 0
     until(lambda: time.time() > old.created_at / 1e6 + 1)  # epochs count seconds
-    broker.store.delete_topic("t")
-    broker.store.create_topic("t").push_many([b"a", b"b"])
+    cluster.store.delete_topic("t")
+    cluster.store.create_topic("t").push_many([b"a", b"b"])
     assert wire.fetch("t", 1, epoch=epoch).error_code == Code.FENCED_LEADER_EPOCH
     assert (end_of_epoch(wire, epoch), end_of_epoch(wire, wire.epoch("t"))) == (0, 2)
     assert wire.fetch("t", 1).error_code == Code.OFFSET_OUT_OF_RANGE
     assert wire.committed("g", "t") == -1
     assert (wire.commit("g", "t", 1, epoch=epoch), wire.committed("g", "t")) == (Code.FENCED_LEADER_EPOCH, -1)
-    member = Member(broker).settle()
+    member = Member(cluster).settle()
     assert (wire.commit("g", "t", 1, member.id, member.generation, epoch), wire.committed("g", "t")) == (0, 0)
 
 

@@ -3,12 +3,13 @@
 import time
 from dataclasses import replace
 
+import kafka
 import pytest
 
 from jjq.catalog.rows import start_lineage, update_partition
 from jjq.server.kafka.codes import Code
 from tests.server.kafka.test_records import end_of_epoch, send
-from tests.support.kafka import records_in, until
+from tests.support.kafka import deliver, poll, records_in, until
 
 
 def begin_lineage(store, number, offset):
@@ -19,8 +20,8 @@ def begin_lineage(store, number, offset):
         update_partition(tx, start_lineage(tx, row, offset))
 
 
-def test_idempotent_producer_continues_after_a_revert(each_broker):
-    store, wire = each_broker.store, each_broker.wire()
+def test_idempotent_producer_continues_after_a_revert(cluster):
+    store, wire = cluster.store, cluster.wire()
 
     def send_with_retries(sequence):
         replies = [send(wire, sequence, [b"%d" % sequence]) for _ in range(4)]
@@ -32,12 +33,12 @@ def test_idempotent_producer_continues_after_a_revert(each_broker):
     for sequence in (1, 2, 3):
         send_with_retries(sequence)
         store.revert_topic("t", force=True)
-    assert each_broker.values("t") == [b"0", b"2"]
+    assert cluster.values("t") == [b"0", b"2"]
 
 
 @pytest.mark.parametrize("after", ["restore", "repair"])
-def test_epoch_grows_with_every_swap_and_later_lineage(each_broker, after):
-    store, wire = each_broker.store, each_broker.wire()
+def test_epoch_grows_with_every_swap_and_later_lineage(cluster, after):
+    store, wire = cluster.store, cluster.wire()
     store.create_topic("t").push_many([b"a", b"b"])
     begin_lineage(store, int(time.time()) + 5 if after == "restore" else 1000, 2)
     epochs = [wire.epoch("t")]
@@ -51,8 +52,8 @@ def test_epoch_grows_with_every_swap_and_later_lineage(each_broker, after):
     assert [end_of_epoch(wire, epoch) for epoch in epochs] == [0, 0, 1, 2]
 
 
-def test_revert_long_after_a_restore_does_not_move_the_epoch_back(broker):
-    store, wire = broker.store, broker.wire()
+def test_revert_long_after_a_restore_does_not_move_the_epoch_back(cluster):
+    store, wire = cluster.store, cluster.wire()
     store.create_topic("t").push(b"a")
     begin_lineage(store, int(time.time()) - 3600, 1)
     new, epoch = store.swap_topic(store.draft_topic("t")), wire.epoch("t")
@@ -62,21 +63,88 @@ def test_revert_long_after_a_restore_does_not_move_the_epoch_back(broker):
     assert len(records_in(wire.fetch("t", 0, epoch=wire.epoch("t")).records)) == 1
 
 
-def test_truncation_between_a_counted_and_a_restored_lineage_is_reported(broker):
-    broker.store.create_topic("t").push_many([b"a"] * 9)
-    wire, epochs = broker.wire(), []
+def test_truncation_between_a_counted_and_a_restored_lineage_is_reported(cluster):
+    cluster.store.create_topic("t").push_many([b"a"] * 9)
+    wire, epochs = cluster.wire(), []
     for number, offset in [(1, 2), (2, 4), (int(time.time()) + 60, 6)]:
         epochs.append(wire.epoch("t"))
-        begin_lineage(broker.store, number, offset)
+        begin_lineage(cluster.store, number, offset)
     assert [end_of_epoch(wire, epoch) for epoch in [*epochs, epochs[-1] + 1]] == [2, 4, 6, 6]
     assert (wire.commit("g", "t", 5, epoch=epochs[1]), wire.committed("g", "t")) == (0, 4)
 
 
-def test_fetch_follows_the_name_at_once(each_broker, monkeypatch):
+def test_fetch_follows_the_name_at_once(cluster, monkeypatch):
     monkeypatch.setattr("jjq.server.operations.topics._FRESH_S", 600)
-    store, wire = each_broker.store, each_broker.wire()
+    store, wire = cluster.store, cluster.wire()
     store.create_topic("t").push(b"public")
     assert len(records_in(wire.fetch("t", 0).records)) == 1
     store.rename_topic("t", "u").push(b"private")
     reply = wire.fetch("t", 1)
     assert (reply.error_code, reply.high_watermark) == (Code.UNKNOWN_TOPIC_OR_PARTITION, -1)
+
+
+@pytest.mark.slow
+def test_partitions_keep_their_leaders_when_their_topic_is_replaced(two_brokers):
+    store, wire, leaders = two_brokers.store, two_brokers.wire(), set()
+    for change in (
+        lambda: store.create_topic("t", partitions=32),
+        lambda: store.swap_topic(store.draft_topic("t", partitions=32)),
+        lambda: (store.rename_topic("t", "u"), store.create_topic("t", partitions=32)),
+    ):
+        change()
+        (topic,) = wire.call("Metadata", topics=[{"name": "t"}]).topics
+        leaders.add(tuple(partition.leader_id for partition in topic.partitions))
+    assert [len(set(ids)) for ids in leaders] == [2]
+
+
+def test_batch_that_was_stored_through_another_connection_does_not_block_its_producer(broker):
+    store, first, second = broker.store, broker.wire(), broker.wire()
+    store.create_topic("t")
+    assert send(first, 1, [b"a"]) == send(second, 1, [b"a"]) == Code.KAFKA_STORAGE_ERROR
+    assert send(second, 1, [b"a"]) == ("at", 0)
+    store.swap_topic(store.draft_topic("t"))
+    replies = [send(first, sequence, [b"%d" % sequence]) for sequence in (2, 3) * 3]
+    assert Code.OUT_OF_ORDER_SEQUENCE_NUMBER not in replies
+    assert broker.values("t") == [b"2", b"3"]
+
+
+@pytest.mark.slow
+def test_librdkafka_producer_continues_in_every_partition_after_a_revert(two_brokers):
+    store, producer = two_brokers.store, two_brokers.producer()
+    for value, change in (
+        (b"a", lambda: store.create_topic("t", partitions=16)),
+        (b"b", lambda: store.swap_topic(store.draft_topic("t", partitions=16))),
+        (b"c", lambda: store.revert_topic("t", force=True)),
+    ):
+        change()
+        sent = deliver(producer, "t", [{"value": value, "partition": number} for number in range(16)])
+        assert [error for error, _ in sent] == [None] * 16
+    assert sorted(two_brokers.values("t")) == [b"a"] * 16 + [b"c"] * 16
+
+
+@pytest.mark.slow
+def test_idle_kafka_python_consumer_notices_a_swap_while_it_was_disconnected(serve, monkeypatch):
+    monkeypatch.setattr("jjq.server.kafka.epochs.MAX_HOLD_S", 2.0)  # the default, which gives each topic a new epoch
+    broker = serve()
+    broker.store.create_topic("t").push(b"old")
+    consumer = broker.python_consumer()
+    consumer.assign([kafka.TopicPartition("t", 0)])
+    assert (poll(consumer, 1)[0].value, consumer.poll(700)) == (b"old", {})
+    broker.broker.stop()
+    (draft := broker.store.draft_topic("t")).push_many([b"a", b"b"])
+    broker.store.swap_topic(draft)
+    serve(kafka_port=int(broker.address.rpartition(":")[2]))
+    assert poll(consumer, 1)[0].value == b"a"
+
+
+@pytest.mark.parametrize(
+    ("name", "version", "repeated"),
+    [("kafka-python", "3.0.13", True), ("kafka-python", "2.2.0", False), ("librdkafka", "3.0.0", False)],
+)
+def test_empty_fetch_repeats_the_epoch_only_for_a_client_that_would_forget_it(broker, name, version, repeated):
+    broker.store.create_topic("t").push(b"a")
+    wire = broker.wire()
+    wire.call("ApiVersions", client_software_name=name, client_software_version=version)
+    found = kafka.record.MemoryRecords(wire.fetch("t", 1, epoch=wire.epoch("t")).records).next_batch()
+    expected = (wire.epoch("t"), 1, []) if repeated else None
+    assert (found and (found.leader_epoch, found.next_offset, list(found))) == expected

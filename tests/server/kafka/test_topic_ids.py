@@ -41,8 +41,8 @@ def test_each_topic_has_its_own_id_on_every_broker(each_broker, location, serve)
     assert [by_id(wire, first["t"]), by_id(wire, first["u"], "")] == [(0, "t", 3), (0, "u", 1)]
 
 
-def test_id_never_returns_or_moves_to_another_name(each_broker):
-    store, wire, seen = each_broker.store, each_broker.wire(), [uuid.UUID(int=7)]
+def test_id_never_returns_or_moves_to_another_name(cluster):
+    store, wire, seen = cluster.store, cluster.wire(), [uuid.UUID(int=7)]
     for change in (
         lambda: store.create_topic("t"),
         lambda: store.swap_topic(store.draft_topic("t")),
@@ -113,13 +113,12 @@ def librdkafka(clients, refresh_ms):
 @pytest.mark.parametrize(
     "client", [pytest.param(librdkafka, marks=pytest.mark.slow), pytest.param(java, marks=pytest.mark.exhaustive)]
 )
-def test_clients_follow_a_swap_a_revert_and_a_rename(serve, client, refresh_ms, monkeypatch):
+def test_clients_follow_a_swap_a_revert_and_a_rename(cluster, client, refresh_ms, monkeypatch):
     monkeypatch.setattr("jjq.server.kafka.epochs.MAX_HOLD_S", 2.0)  # the default, which gives each topic a new epoch
-    broker = serve(auto_create=False)
-    store = broker.store
+    store = cluster.store
     for name in "tu":
         store.create_topic(name)
-    round_trip = client(broker, refresh_ms)
+    round_trip = client(cluster, refresh_ms)
     assert round_trip("t", "a") + round_trip("u", "b") == ["t:a", "u:b"]
     (draft := store.draft_topic("t")).push_many([b"c", b"d"])
     store.swap_topic(draft)

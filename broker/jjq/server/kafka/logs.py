@@ -31,7 +31,7 @@ def describe_log_dirs(client: Client, request: Request) -> Reply:
                     {"partition_index": each["partition"], "partition_size": each["bytes"]}
                     for each in topic.describe()["partitions"]
                     if (wanted is None or (topic.name, each["partition"]) in wanted)
-                    and replicas.leader(nodes, topic.id, each["partition"]) == nodes.own.id
+                    and replicas.leader(nodes, topic.name, each["partition"]) == nodes.own.id
                 ]
                 topics += [{"name": topic.name, "partitions": sizes}] if sizes else []
     return {"results": [{"log_dir": _LOG_DIR, "topics": topics}]}

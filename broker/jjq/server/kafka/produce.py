@@ -36,7 +36,7 @@ from jjq.server.kafka.records import (
     open_batch,
     sequence_of,
 )
-from jjq.server.kafka.state import Client, check_partition
+from jjq.server.kafka.state import Client, Failed, check_partition
 from jjq.server.memory import Hold
 from jjq.server.operations.internals import internals, store_time_us
 from jjq.server.operations.limits import check_limit
@@ -275,8 +275,8 @@ class Round:
         """
         client, topic, failure = self._client, writes[0].topic, None
         for write in writes:
-            if (sequenced := write.request.sequenced) and sequenced == client.failed_batches.get(write.key):
-                write.request.sequenced = sequenced._replace(resumes=True)
+            if (failed := client.failed_batches.get(write.key)) and write.request.sequenced == failed.first:
+                write.request.sequenced = failed.first._replace(resumes=True)
         try:
             internals(client.state.store).append(topic, [(each.partition, each.request) for each in writes])
         except JjqError as error:
@@ -287,12 +287,11 @@ class Round:
         for write in writes:
             request, sequenced = write.request, write.request.sequenced
             failed = client.failed_batches.get(write.key)
-            overtakes = bool(sequenced and failed and sequenced.follows(failed))
-            if (refusal := _error_of(request, failure, overtakes)) is not None:
+            if (refusal := _error_of(request, failure)) is not None:
                 for _, reply in write.replies:
                     self._refuse(topic.name, reply, sequenced, refusal)
                 continue
-            if sequenced and failed and not failed.follows(sequenced):
+            if sequenced and failed and not failed.first.follows(sequenced):
                 del client.failed_batches[write.key]
             append_time = request.timestamp // 1000 if request.stamps is None else NO_TIMESTAMP
             offset = request.offset
@@ -310,8 +309,8 @@ class Round:
         if batch is None:
             return
         failed, key = client.failed_batches, (name, partition, batch.producer)
-        if key not in failed or not batch.follows(failed[key]):
-            failed[key] = batch._replace(resumes=False)
+        continues = key in failed and batch.follows(failed[key].last)
+        failed[key] = Failed(failed[key].first if continues else batch._replace(resumes=False), batch)
         if len(failed) > _MAX_FAILED_BATCHES:
             raise ProtocolError("too many batches have failed on this connection")
 
@@ -337,11 +336,11 @@ def _joinable(batches: Sequence[_Received]) -> deque[list[_Received]]:
     return groups
 
 
-def _error_of(request: Append, failure: KafkaError | None, overtakes: bool) -> KafkaError | None:
-    """Why a batch was not appended. `failure` is that of the whole call, and `overtakes` says an earlier one failed."""
+def _error_of(request: Append, failure: KafkaError | None) -> KafkaError | None:
+    """Why a batch was not appended. `failure` is that of the whole call."""
     if isinstance(request.refusal, StaleEpoch):
         return KafkaError(Code.INVALID_PRODUCER_EPOCH, "the producer has moved on to a later epoch")
-    if isinstance(request.refusal, UnknownProducer) and not overtakes:
+    if isinstance(request.refusal, UnknownProducer):
         return KafkaError(Code.KAFKA_STORAGE_ERROR, "the partition has no earlier batch of this producer; retry")
     if request.refusal is not None:
         return KafkaError(Code.OUT_OF_ORDER_SEQUENCE_NUMBER, "the batch does not follow its producer's last one")

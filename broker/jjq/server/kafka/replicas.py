@@ -70,8 +70,9 @@ def factors(state: State, ids: Sequence[str]) -> dict[str, int]:
     return found
 
 
-def leader(nodes: Nodes, topic_id: str, partition: int) -> int:
-    return nodes.owner(f"{topic_id} {partition}").id
+def leader(nodes: Nodes, name: str, partition: int) -> int:
+    """Choose by the topic's name, so that clients meet a replacement on the connection that knows what they read."""
+    return nodes.owner(f"{name} {partition}").id
 
 
 def listed(nodes: Nodes, first: int, factor: int) -> list[int]:

@@ -139,6 +139,16 @@ class Served(NamedTuple):
     turn: int  # the number of that fetch, or 0
 
 
+class Failed(NamedTuple):
+    """The refused batches of a producer's latest attempt in a partition.
+
+    A producer retries from its oldest pending batch, so any before `first` were stored elsewhere or given up.
+    """
+
+    first: Sequenced
+    last: Sequenced
+
+
 @dataclass(eq=False, slots=True)
 class Client:
     """Used by one request at a time."""
@@ -149,8 +159,7 @@ class Client:
     authenticated: bool = False
     _caller: Caller | None = None
     served: dict[tuple[str, int], Served] = field(default_factory=dict)
-    # The first failed batch that has not been stored since, by topic, partition and producer.
-    failed_batches: dict[tuple[str, int, int], Sequenced] = field(default_factory=dict)
+    failed_batches: dict[tuple[str, int, int], Failed] = field(default_factory=dict)  # by topic, partition and producer
     fetches: int = 0
     withheld: tuple[str, int, int] | None = None  # the topic, partition and offset of a record that waits for memory
     # The start of the current hour of each group's audited commits, and their number.

@@ -69,7 +69,7 @@ def metadata(client: Client, request: Request) -> Reply:
             client.state.note_topic(name, topic_id, created_at)
             reply["topic_id"] = kafka_id(topic_id, created_at)
             reply["partitions"] = [
-                _partition(nodes, topic_id, created_at, factors.get(topic_id, 1), *each) for each in enumerate(lineages)
+                _partition(nodes, name, created_at, factors.get(topic_id, 1), *each) for each in enumerate(lineages)
             ]
         except KafkaError as error:
             reply["error_code"] = error.code
@@ -85,8 +85,8 @@ def metadata(client: Client, request: Request) -> Reply:
     return reply
 
 
-def _partition(nodes: Nodes, topic_id: str, created_at: int, factor: int, partition: int, lineage: int) -> Reply:
-    leader = replicas.leader(nodes, topic_id, partition)
+def _partition(nodes: Nodes, name: str, created_at: int, factor: int, partition: int, lineage: int) -> Reply:
+    leader = replicas.leader(nodes, name, partition)
     listed = replicas.listed(nodes, leader, factor)
     return {
         "partition_index": partition,

@@ -1,0 +1,26 @@
+"""Keeps the leader epoch in the position of an idle kafka-python consumer.
+
+That client takes the epoch from each response's last batch, and forgets it after a response without one. After
+reconnecting, it would then continue at its old offset in a replaced topic.
+"""
+
+from __future__ import annotations
+
+from jjq.server.kafka.epochs import is_own
+from jjq.server.kafka.messages import Reply, Request
+from jjq.server.kafka.records import encode_gap
+
+
+def is_needed(api_versions: Request) -> bool:
+    """Whether the client is kafka-python 3. Earlier versions do not validate their positions."""
+    body = api_versions.body
+    return bool(body and body.client_software_name == "kafka-python" and body.client_software_version.startswith("3."))
+
+
+def add(fetch: Request, reply: Reply) -> None:
+    """Give each idle partition an empty batch. The request's epoch is current, or the partition would have an error."""
+    for topic, answered in zip(fetch.body.topics, reply.get("responses", ()), strict=False):
+        for asked, partition in zip(topic.partitions, answered["partitions"], strict=True):
+            is_idle = not (partition.get("error_code") or partition.get("records"))
+            if is_idle and asked.fetch_offset > 0 and is_own(asked.current_leader_epoch):
+                partition["records"] = encode_gap(asked.fetch_offset, asked.current_leader_epoch, marked=False)

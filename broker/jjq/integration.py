@@ -32,9 +32,8 @@ from jjq.api.tables.scan import Part, Scan
 from jjq.api.tables.source import LogAccess
 from jjq.api.writes.corrections import Correction
 from jjq.api.writes.losses import check_losses, warn_of_unknown_read
-from jjq.api.writes.overwrites import DeferredOverwrite, plan_overwrite
-from jjq.api.writes.partial_swap import PartialSwap
-from jjq.api.writes.plan import ALL_ROWS, Append, ChangeRows, Swap, WritePlan, WriterBatch, plan_append
+from jjq.api.writes.overwrites import Overwrite, plan_overwrite
+from jjq.api.writes.plan import ALL_ROWS, Admitted, Append, ChangeRows, Swap, WritePlan, WriterBatch, plan_append
 from jjq.api.writes.preconditions import APPEND_ONLY, Precondition, check_may_change
 from jjq.api.writes.provenance import Provenance
 from jjq.api.writes.target import DATABASE_BYTES, Owner
@@ -94,6 +93,7 @@ __all__ = [
     "PER_TABLE",
     "RESCUED",
     "SEALED_BATCH_BYTES",
+    "Admitted",
     "Append",
     "AppendingStage",
     "Backoff",
@@ -103,7 +103,6 @@ __all__ = [
     "Compare",
     "Correction",
     "Decoding",
-    "DeferredOverwrite",
     "DetachedTopic",
     "Divided",
     "Filter",
@@ -114,9 +113,9 @@ __all__ = [
     "LogAccess",
     "Matches",
     "OneOf",
+    "Overwrite",
     "Owner",
     "Part",
-    "PartialSwap",
     "Precondition",
     "Predicate",
     "Probe",

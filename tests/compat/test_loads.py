@@ -4,7 +4,7 @@ import pyarrow as pa
 import pytest
 
 import jjq
-from jjq.integration import DeferredOverwrite, Provenance
+from jjq.integration import Overwrite, Provenance
 from tests.compat.harness import V0_6, broker
 
 pytestmark = pytest.mark.slow
@@ -23,10 +23,10 @@ def test_an_older_broker_refuses_a_dynamic_overwrite_and_keeps_the_rows(tmp_path
     with broker(tmp_path / "store", release=V0_6) as urls, jjq.connect(urls["flight"]) as store:
         (topic := store.create_topic("t", schema={"day": int})).push({"day": 1})
         for day in (1, 2):
-            plan, rows = DeferredOverwrite.of(topic, Provenance(), columns=["day"]), pa.table({"day": [day]})
+            plan, rows = Overwrite.of(topic, Provenance(), columns=["day"]), pa.table({"day": [day]})
             with store.stage() as stage:
                 stage.write(topic, rows)
-                files, keys = stage.finish(), plan.admit(rows, ())
+                files, admitted = stage.finish(), plan.admit(rows, ())
                 with pytest.raises(jjq.InvalidArgument, match="upgrade"):
-                    plan.commit(store, files, keys=keys)
+                    plan.commit(store, files, admitted=[admitted])
             assert store.topic("t").read().read_all().to_pydict() == {"day": [1]}

@@ -10,13 +10,13 @@ import pytest
 
 import jjq
 from jjq.api.writes.partition_values import distinct_values, matching_values
-from jjq.integration import DeferredOverwrite, Provenance, WriterBatch
+from jjq.integration import Overwrite, Provenance, WriterBatch
 from tests.contract.test_write_plans import create, failed_precondition, start, table
 from tests.contract.test_write_plans import load as static
 
 
 def dynamic(store, day, *pairs, batch=None):
-    return start(store, DeferredOverwrite.of(store.topic("t"), Provenance(), columns=["day"]), pairs, batch=batch)
+    return start(store, Overwrite.of(store.topic("t"), Provenance(), columns=["day"]), pairs, batch=batch)
 
 
 both_plans = pytest.mark.parametrize("load", [static, dynamic])
@@ -141,5 +141,5 @@ def test_a_revert_keeps_a_simultaneous_load_that_committed_first(store, days):
 def test_an_empty_batch_that_cannot_remove_its_rows_is_refused(store, days):
     store.create_subscriber("t", "s")
     with pytest.raises(jjq.TopicInUse):
-        start(store, DeferredOverwrite.of(days, Provenance()), [], batch=WriterBatch("w", 1))()
+        start(store, Overwrite.of(days, Provenance()), [], batch=WriterBatch("w", 1))()
     assert (table(days), store.writers()) == ([(1, 1)], [])

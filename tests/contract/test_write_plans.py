@@ -22,14 +22,14 @@ def start(store, plan, pairs, name="t", batch=None):
     """Stages rows, of which those without a day are deletes. Returns their commit."""
     topic = store.topic(getattr(plan, "draft", name))
     rows = pa.Table.from_pylist([{"id": n, "day": day, "_deleted": day is None} for n, day in pairs], topic.schema)
-    keys = plan.admit(rows, topic.key)
+    admitted = plan.admit(rows, topic.key)
     with store.stage() as stage:
         stage.write(topic, rows)
         files = stage.finish()
 
     def commit():
         with plan.aborting(store, files):
-            return plan.commit(store, files, batch, keys)
+            return plan.commit(store, files, batch, [admitted])
 
     return commit
 

@@ -11,6 +11,7 @@ import pyarrow as pa
 
 from jjq.api.channel import Channel
 from jjq.api.dry_run import DryRunTopic
+from jjq.api.features import Features
 from jjq.api.groups import GroupInfo
 from jjq.api.handle import StoreState
 from jjq.api.pipes import Pipes
@@ -132,9 +133,8 @@ class Backend(Protocol):
     def begin_maintenance(self) -> None: ...
     def verify(self, progress: Progress | None, sample: float | None) -> VerifyReport: ...
 
-    def accepts_loads(self) -> bool:
-        """Whether an overwrite of a topic without a key can be committed as an append."""
-        return True
+    def features(self) -> Features:
+        return Features()
 
     def topic_on_first_use(self, name: str, use: Callable[[Topic], object], **settings: Any) -> Topic:
         try:

@@ -11,6 +11,7 @@ import pyarrow as pa
 from jjq import wire
 from jjq.api.backend import Backend, RedactionStep
 from jjq.api.channel import MAX_IN_FLIGHT, Channel
+from jjq.api.features import Features, require
 from jjq.api.groups import GroupInfo, unpack_group
 from jjq.api.handle import embedded_only
 from jjq.api.pubsub import PubSub
@@ -129,8 +130,7 @@ class Client(Backend):
             offsets = [[each.partition, each.start, each.end, each.lineage] for each in expected.partitions]
             given |= {"expected_id": expected.id, "expected": offsets}
         if batch.staged:
-            if not self.accepts_loads():
-                raise InvalidArgument("this broker is too old to add staged files in a swap; upgrade it")
+            require(self.features().loads, "add staged files in a swap")
             given |= {"staged": [file.to_json() for file in batch.staged], "answer_s": _COPY_S}
         return self._topic(self._name_action("swap_topic", name=name, run_id=batch.run_id, **given))
 
@@ -140,13 +140,12 @@ class Client(Backend):
     def erase_replaced(self, name: str) -> bool:
         return bool(self._name_action("erase_replaced", name=name))
 
-    def accepts_loads(self) -> bool:
-        return bool(self.connection.ask("hello").get("loads"))
+    def features(self) -> Features:
+        return self._session.current_features()
 
     def redact(self, name: str, where: str, columns: list[str] | None, only_count: bool) -> Iterator[RedactionStep]:
         """Runs the steps on the broker. If the broker restarts, the redaction starts again and still finishes."""
-        if not self.connection.ask("hello").get("redacts"):
-            raise InvalidArgument("this broker is too old to redact; upgrade it")
+        require(self.features().redacts, "redact")
         handle, step = next(self._session.handle_numbers), RedactionStep()
         given: dict[str, Any] = {"name": name, "where": where, "columns": columns, "only_count": only_count}
         try:
@@ -160,14 +159,13 @@ class Client(Backend):
         return self._topic(self._name_action("rename_topic", name=name, new_name=new_name))
 
     def namespaces(self) -> list[str]:
-        return list(self.connection.ask("namespaces")) if self._session.swaps else []
+        return list(self.connection.ask("namespaces")) if self.features().swaps else []
 
     def set_namespace(self, name: str, declared: bool) -> bool:
         return bool(self._name_action("set_namespace", name=name, declared=declared))
 
     def _name_action(self, action: str, **args: Any) -> Any:
-        if not self._session.swaps:
-            raise InvalidArgument("this broker is too old to replace or rename topics or keep namespaces; upgrade it")
+        require(self.features().swaps, "replace or rename topics or keep namespaces")
         return self.connection.act(action, once=True, **args)
 
     def reader(self, topic_id: str, name: str) -> TopicReader:
@@ -335,7 +333,7 @@ class Client(Backend):
         return found
 
     def maintain(self, progress: Progress | None, grace_us: int | None) -> MaintenanceReport:
-        more = self._session.cold_fields | ({"tables": True} if self._session.reads_tables else {})
+        more = self._session.cold_fields | ({"tables": True} if self.features().tables else {})
         return MaintenanceReport(**self.connection.ask("maintain", answer_s=_LONG_S, grace_us=grace_us, **more))
 
     def set_cold_store(self, url: object, adopt: bool) -> None:

@@ -7,6 +7,7 @@ from collections import deque
 from concurrent.futures import ThreadPoolExecutor
 
 from jjq import wire
+from jjq.api.features import Features
 from jjq.api.topic_log import TopicLog
 from jjq.base.clock import now_us
 from jjq.base.run_ids import PER_TABLE
@@ -34,13 +35,9 @@ class Session:
         self.default_partitions = int(hello.get("default_partitions", 1))
         self.append_bytes: int = min(TopicLog.append_bytes, hello["max_request_bytes"])
         self.takes_parts = bool(hello.get("parts"))  # whether one append can go to several partitions
-        self.swaps = bool(hello.get("swaps"))
-        self._has_table_writers = bool(hello.get("table_writers"))
-        self.reads_tables = bool(hello.get("tables"))
-        self.extends_tables = bool(hello.get("table_filters"))
-        self.reads_change_feeds = bool(hello.get("change_feeds"))
+        self.features, self._announced_by = Features.announced(hello), connection.broker
         self.direct = DirectReader()
-        self.cold_fields = {"cold": True} if hello.get("cold") else {}  # an argument that older brokers reject
+        self.cold_fields = {"cold": True} if self.features.cold else {}  # an argument that older brokers reject
         self.handle_numbers = itertools.count(1)
         self.abandoned: deque[int] = deque()  # handles that were garbage collected without being closed
         self.streams = Streams(connection)
@@ -48,9 +45,16 @@ class Session:
         connection.idle.append(self._close_abandoned)
         connection.start()
 
+    def current_features(self) -> Features:
+        """Asks again after a restart or failover, and whenever an older broker may have been upgraded."""
+        if self._announced_by != self.connection.broker or not all(self.features):
+            hello = self.connection.ask("hello")
+            self.features, self._announced_by = Features.announced(hello), hello["broker"]
+        return self.features
+
     def writer_name(self, name: str) -> str:
         """An older broker knows the batches of a `txnAppId` only under its plain name."""
-        return name if self._has_table_writers else name.partition(PER_TABLE)[0]
+        return name if self.features.table_writers else name.partition(PER_TABLE)[0]
 
     def _close_abandoned(self) -> None:
         while self.abandoned:

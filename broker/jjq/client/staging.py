@@ -10,6 +10,7 @@ import pyarrow as pa
 from pyarrow import flight
 
 from jjq import wire
+from jjq.api.features import require
 from jjq.api.stage import CommitRequest, Stage
 from jjq.base.backoff import Backoff
 from jjq.client.brokers import Link
@@ -20,7 +21,7 @@ from jjq.columns.coercion import has_list_view
 from jjq.columns.frames import check_arrays
 from jjq.columns.schema import NO_LIST_VIEWS
 from jjq.columns.views import buffer_bytes, materialize, without_views
-from jjq.errors import BrokerUnavailable, InvalidArgument, JjqError, SchemaMismatch
+from jjq.errors import BrokerUnavailable, JjqError, SchemaMismatch
 from jjq.format.codec import tight
 from jjq.model import Commit, StagedFile
 
@@ -149,22 +150,19 @@ class RemoteStage(Stage):
 def commit(session: Session, request: CommitRequest) -> Commit:
     writer_id, batch_id, query_id = request.writer or (None, None, None)
     condition: dict[str, Any] = {"read_at": [each.to_json() for each in request.read_at]} if request.read_at else {}
-    try:
-        reply = session.connection.act(
-            "commit",
-            once=writer_id is None and not session.connection.brokers.clustered,  # a cluster keeps receipts
-            staged=[each.to_json() for each in request.staged],
-            writer_id=writer_id and session.writer_name(writer_id),
-            batch_id=batch_id,
-            query_id=query_id,
-            run_id=request.run_id,
-            rows_may_differ=request.rows_may_differ,
-            **condition,
-        )
-    except InvalidArgument as error:
-        if "unexpected keyword argument 'read_at'" not in error.message:
-            raise
-        raise InvalidArgument("this write needs a conditional commit, which the broker lacks; upgrade it") from None
+    if request.read_at:
+        require(session.current_features().conditional_commits, "make the conditional commit that this write needs")
+    reply = session.connection.act(
+        "commit",
+        once=writer_id is None and not session.connection.brokers.clustered,  # a cluster keeps receipts
+        staged=[each.to_json() for each in request.staged],
+        writer_id=writer_id and session.writer_name(writer_id),
+        batch_id=batch_id,
+        query_id=query_id,
+        run_id=request.run_id,
+        rows_may_differ=request.rows_may_differ,
+        **condition,
+    )
     positions = {name: {p: (start, end) for p, start, end in spans} for name, spans in reply["positions"]}
     return Commit(positions, reply["duplicate"], reply["transaction"])
 

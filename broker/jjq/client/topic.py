@@ -79,7 +79,7 @@ def _messages(requests: Sequence[tuple[int, Append]], max_bytes: int) -> Iterato
 class RemoteTopicLog(TopicLog):
     def __init__(self, session: Session, row: TopicRow) -> None:
         self._session, self._id, self._name = session, row.id, row.name
-        self._checked_name = row.name if session.swaps else None
+        self._checked_name = row.name if session.features.swaps else None
         self.append_bytes = session.append_bytes
 
     def _ask(self, name: str, **args: Any) -> Any:
@@ -156,15 +156,12 @@ class RemoteTopicLog(TopicLog):
         return dict(self._ask("resolve", position=wire.pack_start(position), end=end, partitions=chosen, **more))
 
     def past_state(self, topic: TopicState, ts_us: int) -> PastState:
-        try:
-            found = self._ask("past_state", ts_us=ts_us)
-        except InvalidArgument as error:
-            if "unknown action" not in error.message:
-                raise
+        if not self._session.current_features().past_states:
             raise InvalidArgument(
                 f"this broker is too old to read the records of topic {self._name!r} as of a time; upgrade it, or filter "
                 "on the records' timestamps, which can select part of a commit"
-            ) from None
+            )
+        found = self._ask("past_state", ts_us=ts_us)
         return PastState(*(found[name] for name in PastState._fields))
 
     def read_range(self, start: Any, end: Any, **selection: Any) -> tuple[dict[int, int], pa.RecordBatchReader]:
@@ -177,13 +174,13 @@ class RemoteTopicLog(TopicLog):
         return starts, pa.RecordBatchReader.from_batches(schema, read_ticket(connection, ticket, schema))
 
     def reads_tables(self, *, skip: bool) -> bool:
-        return self._session.reads_tables and not skip  # a scan logs what it skips in the caller's process
+        return self._session.features.tables and not skip  # a scan logs what it skips in the caller's process
 
     def extends_tables(self) -> bool:
-        return self._session.extends_tables
+        return self._session.features.table_filters
 
     def reads_change_feeds(self) -> bool:
-        return self._session.reads_change_feeds
+        return self._session.features.change_feeds
 
     def snapshots(self) -> list[TableSnapshot]:
         known = [each.name for each in fields(TableSnapshot)]

@@ -58,7 +58,7 @@ class Sink:
             files = stage.finish()
         try:
             with plan.aborting(store, files):
-                plan.commit(store, files, keys=staging.keys)
+                plan.commit(store, files, admitted=staging.admitted)
         except InvalidArgument:  # a repeated task collides with its own rows
             new = _without_stored(staging.topic(str(self._options.topic)), self._target.wanted, batch)
             if len(new) == len(batch):

@@ -16,9 +16,10 @@ from pyspark.sql.types import BooleanType, StructField, StructType
 from jjq import Forbidden, InvalidArgument, SchemaMismatch, Stage, Store, StoreNotFound, Topic, TopicNotFound
 from jjq.integration import (
     DELETED,
+    Admitted,
     Append,
     ChangeRows,
-    DeferredOverwrite,
+    Overwrite,
     WritePlan,
     check_name,
     check_schema,
@@ -263,11 +264,11 @@ def _schema_after_write(topic: Topic, schema: StructType, options: SinkOptions) 
 
 @dataclass(frozen=True)
 class Staging:
-    """A stage, with the handles of the topics that it has written to, and the keys of a complete result."""
+    """A stage, with the handles of the topics that it has written to, and what the commit needs to know."""
 
     store: Store
     stage: Stage
-    keys: list[pa.Array] = field(default_factory=list)
+    admitted: list[Admitted] = field(default_factory=list)
     topics: dict[str, Topic] = field(default_factory=dict)
 
     def topic(self, name: str) -> Topic:
@@ -312,7 +313,7 @@ class Destination(abc.ABC):
         """Return whether a row looks like a delete whose `_deleted` was not selected: it has only a key."""
         if (
             not self.key
-            or isinstance(self.plan, ChangeRows | DeferredOverwrite)
+            or isinstance(self.plan, ChangeRows | Overwrite)
             or DELETED in match_names(self.schema.names, [DELETED])
         ):
             return False
@@ -419,7 +420,8 @@ class SchemaRows(Destination):
         merge = self.options.merge_schema and rows.schema != topic.schema
         times, route = self._timestamps(topic, batch), self._route(topic, batch, task)
         headers, inserted = _change_columns(batch) if self.has_change_columns else (None, None)
-        staging.keys.extend(self.plan.admit(rows, self.key or ([key] if key else []), inserted))
+        if any(admitted := self.plan.admit(rows, self.key or ([key] if key else []), inserted)):
+            staging.admitted.append(admitted)
         staging.stage.write(topic, rows, key=key, headers=headers, timestamps=times, merge_schema=merge, **route)
 
 

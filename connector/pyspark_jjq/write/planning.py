@@ -13,8 +13,7 @@ from jjq import Forbidden, InvalidArgument, ReadPoint, Topic, TopicInUse
 from jjq.integration import (
     ALL_ROWS,
     ChangeRows,
-    DeferredOverwrite,
-    PartialSwap,
+    Overwrite,
     Predicate,
     Provenance,
     Swap,
@@ -61,7 +60,7 @@ def plan_batch(options: SinkOptions, schema: StructType, overwrite: bool, statem
         target = destination(replace(options, topic=statement.draft), schema, streaming=False)
         if statement.source == "itself" and (old := find_topic(open_store(options.path), str(options.topic))):
             check_losses(old, ALL_ROWS, _provenance(old, target, statement), keeps_key=bool(target.key))
-        return with_plan(target, PartialSwap(statement.draft, statement.read_at, _condition(target, None) or ALL_ROWS))
+        return with_plan(target, Swap(statement.draft, statement.read_at, _condition(target, None) or ALL_ROWS))
     if overwrite:
         return _overwrite(options, schema, statement)
     if options.replace_where is not None:
@@ -82,7 +81,7 @@ def _overwrite(options: SinkOptions, schema: StructType, statement: Statement) -
     where, store = _condition(target, statement.where), open_store(options.path, create=target.new)
     if target.new:
         draft = Swap.begin(store, name, "create", **target.definition()).draft
-        return with_plan(target, PartialSwap(draft, None, where or ALL_ROWS))
+        return with_plan(target, Swap(draft, None, where or ALL_ROWS))
     old = store.topic_by_id(target.topic_id)
     rows, columns = _provenance(old, target, statement), _dynamic_columns(old, options, where, statement)
     _check_comparable(old, target, columns or (path[0] for path in paths(where or ALL_ROWS)))
@@ -96,14 +95,14 @@ def _overwrite(options: SinkOptions, schema: StructType, statement: Statement) -
         resolve_columns(declared_in(dict(old.config.properties)), target.wanted)
         return with_plan(target, plan_overwrite(store, old, None, rows, schema=target.wanted))
     if columns:
-        return with_plan(target, DeferredOverwrite.of(old, rows, columns=columns))
+        return with_plan(target, Overwrite.of(old, rows, columns=columns))
     try:
         return with_plan(target, plan_overwrite(store, old, where, rows))
     except (TopicInUse, Forbidden):
         if where is None or old.key:
             raise
     # The matching rows may be this batch's own, from a commit that only appended. Only a commit recognises a repeat.
-    return with_plan(target, DeferredOverwrite.of(old, rows, where))
+    return with_plan(target, Overwrite.of(old, rows, where))
 
 
 def _dynamic_columns(old: Topic, options: SinkOptions, where: Predicate | None, statement: Statement) -> list[str]:

@@ -14,7 +14,7 @@ import pyarrow as pa
 from pyspark.sql.datasource import WriterCommitMessage
 
 from jjq import StagedFile, Store
-from jjq.integration import DATABASE_BYTES, Owner
+from jjq.integration import DATABASE_BYTES, Admitted, Owner
 from pyspark_jjq.write.destination import Destination, Staging
 
 # A task does not know how many others there are, so its allowance shrinks with its number. Tasks of equal size send at
@@ -33,7 +33,7 @@ class Staged(WriterCommitMessage):
     task: int = 0
     owner: Owner = None  # of a batch write, which may take it from the session
     rows: bytes = field(default=b"", repr=False)  # an Arrow IPC stream in the frame's schema
-    keys: tuple[pa.Array, ...] = field(default=(), repr=False)  # of the files, if they are part of a complete result
+    admitted: tuple[Admitted, ...] = field(default=(), repr=False)  # about the rows of the files
     checkpoint: str = ""  # by the session's setting
     micro_batch: int | None = None  # Spark's number, also in foreachBatch
     has_null_rows: bool = False  # see `Destination.has_null_rows`
@@ -62,7 +62,7 @@ def write_task(
         staging = Staging(opened, stage)
         for batch in itertools.chain(held, remaining):
             target.write(staging, batch, task)
-        return Staged(tuple(stage.finish()), task=task, keys=tuple(staging.keys))
+        return Staged(tuple(stage.finish()), task=task, admitted=tuple(staging.admitted))
 
 
 def _serialised(batches: Sequence[pa.RecordBatch]) -> bytes:
@@ -76,21 +76,21 @@ def _serialised(batches: Sequence[pa.RecordBatch]) -> bytes:
 
 
 def stage_messages(
-    target: Destination, store: Store, messages: Sequence[Staged], owner: Owner, keys: list[pa.Array]
+    target: Destination, store: Store, messages: Sequence[Staged], owner: Owner, admitted: list[Admitted]
 ) -> Iterator[StagedFile]:
     """Yield the files of all tasks in task order, so that a replay gives the same records the same offsets.
 
-    The keys of a complete result are added to `keys`.
+    What the plan needs to know about the rows is added to `admitted`.
     """
     inline_bytes = DATABASE_BYTES
-    keys.extend(each for message in messages for each in message.keys)
+    admitted.extend(part for message in messages for part in message.admitted)
     written = (message for message in messages if message.rows or message.files)
     for has_rows, neighbours in itertools.groupby(written, key=lambda message: bool(message.rows)):
         if not has_rows:
             yield from files_of(neighbours)
             continue
         with store.stage(owner=owner, inline_bytes=inline_bytes) as stage:
-            staging = Staging(store, stage, keys)
+            staging = Staging(store, stage, admitted)
             for task, batch in _merged(target, neighbours):
                 target.write(staging, batch, task)
             files = stage.finish()

@@ -20,9 +20,10 @@ from pyspark.sql.types import StructType
 from jjq import Commit, Forbidden, InvalidArgument, JjqError, StagedFile, Store, StoreNotFound, Topic, TopicNotFound
 from jjq.integration import (
     ALL_ROWS,
+    Admitted,
     Append,
     ChangeRows,
-    DeferredOverwrite,
+    Overwrite,
     Provenance,
     RunId,
     Swap,
@@ -146,13 +147,18 @@ def commit_messages(
 ) -> None:
     """Stage the rows in the messages, and commit them with the tasks' files."""
     files: list[StagedFile] = []
-    keys: list[pa.Array] = []
+    admitted: list[Admitted] = []
     staged = [each for each in messages if isinstance(each, Staged)]
+    if len(staged) < len(messages):
+        raise JjqError(
+            f"{counted(len(messages) - len(staged), 'task')} of this write reported no result, so rows may be missing "
+            "and nothing was written; a writer that wraps jjq's must return the message from its write method"
+        )
     if any(each.has_null_rows for each in staged):
         warn_of_null_rows(target.options.path, target.options.topic)
     try:
-        files.extend(stage_messages(target, store, staged, batch.owner if batch else None, keys))
-        done = target.plan.commit(store, files, batch, keys)
+        files.extend(stage_messages(target, store, staged, batch.owner if batch else None, admitted))
+        done = target.plan.commit(store, files, batch, admitted)
     except BaseException:
         Append().abort(store, list(set(files) - set(files_of(messages))))  # Spark's abort knows only the tasks' files
         raise
@@ -162,7 +168,7 @@ def commit_messages(
 
 def abort_messages(target: Destination, messages: Sequence[WriterCommitMessage | None]) -> None:
     """Maintenance removes whatever remains."""
-    if (files := files_of(messages)) or isinstance(target.plan, Swap):
+    if (files := files_of(messages)) or target.plan.hidden_topic:
         try:
             target.plan.abort(open_store(target.options.path), files)
         except JjqError as error:  # do not mask the error that failed the write
@@ -274,7 +280,7 @@ class StreamWriter(DataSourceStreamArrowWriter):
             self.target = with_plan(self.target, ChangeRows(None, ALL_ROWS, topic=str(options.topic)))
         elif overwrite and is_table:  # Spark plans the commit again, so the tasks cannot know a draft
             topic = open_store(options.path).topic_by_id(self.target.topic_id)
-            self.target = with_plan(self.target, DeferredOverwrite.of(topic, Provenance()))
+            self.target = with_plan(self.target, Overwrite.of(topic, Provenance()))
             self.is_first = False  # each result has all rows, so a recreated table lacks none
 
     @message_first()

@@ -13,11 +13,11 @@ from jjq.api.partitioning import prepare
 from jjq.api.read_point import ReadPoint
 from jjq.api.topic import Topic
 from jjq.api.writes.blanks import checking_nan
-from jjq.api.writes.copies import Records, filter_of, stage_records
+from jjq.api.writes.copies import Records, filter_of
 from jjq.api.writes.losses import check_losses
-from jjq.api.writes.new_rows import checking_times, with_all_columns
-from jjq.api.writes.overwrites import check_may_overwrite, has_broker_times, plan_overwrite
-from jjq.api.writes.partial_swap import PartialSwap, copy_remaining
+from jjq.api.writes.new_rows import with_all_columns
+from jjq.api.writes.overwrites import check_may_overwrite, plan_overwrite
+from jjq.api.writes.partial_swap import copy_remaining
 from jjq.api.writes.plan import ALL_ROWS, Append, Swap, WriterBatch
 from jjq.api.writes.preconditions import check_same_table, warn_of_unknown_trim
 from jjq.api.writes.provenance import Provenance
@@ -65,25 +65,28 @@ class Correction:
                 Append().commit(self.store, [], batch)
             return 0
         copied = Provenance(read_at=replace(self.point, removed=None))  # the copy is read after any trim so far
-        plan = plan_overwrite(self.store, self.topic, where.predicate if self.topic.key else None, copied)
-        files: list[StagedFile] = []
+        if self.topic.key:
+            return self._delete_keys(where, copied, batch)
+        check_may_overwrite(self.topic, self.point, copied)
+        plan, files = Swap.begin(self.store, self.topic.name, "overwrite", copied.read_at), list[StagedFile]()
         with plan.aborting(self.store, files):
-            if not isinstance(plan, Swap):
-                removed = plan.commit(self.store, files, batch).rows
-                if removed and where.predicate == ALL_ROWS and self.topic.config.sequence_by:
-                    _log.warning(
-                        "the deletes in topic %r hide later rows of their keys with a lower %r; to accept any value "
-                        "again, run TRUNCATE TABLE in Spark SQL",
-                        self.topic.name,
-                        self.topic.config.sequence_by,
-                    )
-                return removed
             if where.predicate == ALL_ROWS:
                 removed = self.count(where, progress)
             else:
-                removed = copy_remaining(self.store, plan, self._rows(progress), where, files)
+                removed = copy_remaining(self.store, plan.draft, self._rows(progress), where, files)
             plan.commit(self.store, files, batch)
             return removed
+
+    def _delete_keys(self, where: Filter, rows: Provenance, batch: WriterBatch | None) -> int:
+        removed = plan_overwrite(self.store, self.topic, where.predicate, rows).commit(self.store, [], batch).rows
+        if removed and where.predicate == ALL_ROWS and self.topic.config.sequence_by:
+            _log.warning(
+                "the deletes in topic %r hide later rows of their keys with a lower %r; to accept any value "
+                "again, run TRUNCATE TABLE in Spark SQL",
+                self.topic.name,
+                self.topic.config.sequence_by,
+            )
+        return removed
 
     def overwrite(
         self, tables: Iterable[pa.Table], where: Filter, key: str | None, progress: Progress = no_progress
@@ -97,29 +100,16 @@ class Correction:
             remaining = checking_nan(remaining, topic.select(None), lambda names: self._rows().matching(where, names))
         first = list(itertools.islice(remaining, 1))
         provenance = self._provenance_of(first[0], key) if first else Provenance(read_at=self.point)
-        plan = plan_overwrite(store, topic, where.predicate, provenance)
-        files, keys = list[StagedFile](), list[pa.Array]()
 
-        def admitted() -> Iterator[pa.RecordBatch]:
+        def records() -> Iterator[pa.Table]:
             checked = {provenance}
             for table in itertools.chain(first, remaining):
                 if (own := self._provenance_of(table, key)) not in checked:  # files can differ in their columns
                     check_losses(topic, where.predicate, own)
                     checked.add(own)
-                records = self._as_records(table, key)
-                keys.extend(plan.admit(records, topic.key or ("_key",)))
-                yield from records.to_batches()
+                yield self._as_records(table, key)
 
-        with plan.aborting(store, files):
-            rows, is_merged = admitted(), has_broker_times(topic, provenance) and where.predicate != ALL_ROWS
-            if has_broker_times(topic, provenance):
-                rows = checking_times(topic, rows, are_sorted_later=is_merged)
-            dated = list(rows) if is_merged else []
-            stage_records(store.stage, store.topic(plan.draft) if isinstance(plan, Swap) else topic, rows, files)
-            if isinstance(plan, PartialSwap):
-                plan.commit(store, files, keys=keys, dated=dated, progress=progress)
-            else:
-                plan.commit(store, files, keys=keys)
+        plan_overwrite(store, topic, where.predicate, provenance).write(store, topic, records(), progress)
 
     def _provenance_of(self, table: pa.Table, key: str | None) -> Provenance:
         names = {*table.schema.names, *(["_key"] if key else [])}

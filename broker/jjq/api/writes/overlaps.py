@@ -12,17 +12,23 @@ from collections.abc import Callable, Mapping, Sequence
 from jjq.api.read_point import OverwritePoint, ReadPoint
 from jjq.api.topic import Topic
 from jjq.api.writes.preconditions import Precondition
+from jjq.api.writes.target import WriteStore
 from jjq.columns import compute as pc
 from jjq.columns.declared_key import DELETED
 from jjq.columns.schema import METADATA_TYPES
-from jjq.errors import CommitConflict, DataLoss, InvalidArgument
+from jjq.errors import CommitConflict, DataLoss
 from jjq.filters.predicates import Predicate, paths
 from jjq.model import Commit
 
 _log = logging.getLogger("jjq.topic")
 
 
-def commit_overwrite(topic: Topic, point: ReadPoint, where: Predicate, commit: Callable[[ReadPoint], Commit]) -> Commit:
+def commit_overwrite(
+    store: WriteStore, topic: Topic, point: ReadPoint, where: Predicate, commit: Callable[[ReadPoint], Commit]
+) -> Commit:
+    if not store.backend.features().detects_overlaps:
+        _log.warning("the broker cannot detect two overwrites of topic %r at one time; upgrade it", topic.name)
+        return commit(point)
     compared = point.ends
     while True:
         try:
@@ -31,11 +37,6 @@ def commit_overwrite(topic: Topic, point: ReadPoint, where: Predicate, commit: C
             if not (spans := error.details.pop("spans", None)) or _has_match(topic, spans, where):
                 raise
             compared |= {partition: end for partition, _, end in spans}
-        except InvalidArgument as error:
-            if not (topic.key and error.message.startswith("invalid read point")):
-                raise
-            _log.warning("the broker cannot detect two overwrites of topic %r at one time; upgrade it", topic.name)
-            return commit(point)
 
 
 def as_overwrite(point: ReadPoint, compared: Mapping[int, int]) -> OverwritePoint:

@@ -1,62 +1,28 @@
-"""Replaces some or all records of a topic without a key. The writer stages only the new rows."""
+"""Copies the records that a swap keeps to its draft, so that the writer stages only the new rows."""
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
 
 import pyarrow as pa
 
 from jjq.api.partitioning import split
 from jjq.api.topic import Topic
-from jjq.api.writes.copies import Records, by_partition, filter_of, matches, stage_records
+from jjq.api.writes.copies import Records, by_partition, matches, stage_records
 from jjq.api.writes.losses import is_compacted, missing_record_keys
-from jjq.api.writes.plan import ALL_ROWS, Swap, WriterBatch, check_within
-from jjq.api.writes.target import WriteStore, topic_at
+from jjq.api.writes.target import WriteStore
 from jjq.base.checks import short_repr
 from jjq.columns import compute as pc
 from jjq.columns.keys import column_keys, key_bytes
 from jjq.errors import InvalidArgument
-from jjq.filters.predicates import Predicate
 from jjq.filters.pruning import Filter
-from jjq.model import Commit, StagedFile, visible_name
-from jjq.reports import Progress, no_progress
+from jjq.model import StagedFile
+from jjq.reports import no_progress
 
 _KEPT, _REMOVED, _NEW = range(3)  # what a correction does with a record
 _Marked = tuple[pa.RecordBatch, pa.Array]  # records, and one of those values for each
 _log = logging.getLogger("jjq.topic")
-
-
-@dataclass(frozen=True)
-class PartialSwap(Swap):
-    """Its commit copies the records at `read_at` that do not match `replaces`. A new topic has no `read_at`."""
-
-    replaces: Predicate = ALL_ROWS
-    is_compacted: bool = False
-
-    def admit(self, rows: pa.Table, key: Sequence[str], inserted: pa.Array | None = None) -> list[pa.Array]:
-        check_within(rows, self.replaces)
-        keys = required_keys(visible_name(self.draft), rows, key) if self.is_compacted else []
-        return [] if self.replaces == ALL_ROWS else keys
-
-    def commit(
-        self,
-        store: WriteStore,
-        files: Sequence[StagedFile],
-        batch: WriterBatch | None = None,
-        keys: Sequence[pa.Array] = (),
-        *,
-        dated: Sequence[pa.RecordBatch] = (),
-        progress: Progress = no_progress,
-    ) -> Commit:
-        """`dated` holds new records that are not staged yet, because they are sorted among the copies by timestamp."""
-        copies: list[StagedFile] = []
-        with self.aborting(store, copies):
-            if self.read_at is not None and self.replaces != ALL_ROWS:
-                records = Records.at(topic_at(store, self.read_at), self.read_at, progress)
-                copy_remaining(store, self, records, filter_of(self.replaces), copies, () if dated else keys, dated)
-            return super().commit(store, [*copies, *files], batch)
 
 
 def required_keys(name: str, rows: pa.Table, key: Sequence[str]) -> list[pa.Array]:
@@ -69,7 +35,7 @@ def required_keys(name: str, rows: pa.Table, key: Sequence[str]) -> list[pa.Arra
 
 def copy_remaining(
     store: WriteStore,
-    plan: Swap,
+    draft: str,
     records: Records,
     where: Filter,
     files: list[StagedFile],
@@ -96,7 +62,7 @@ def copy_remaining(
             removed += stays.false_count
             yield batch.filter(stays) if stays.false_count else batch
 
-    stage_records(store.stage, store.topic(plan.draft), remaining(), files)
+    stage_records(store.stage, store.topic(draft), remaining(), files)
     warn_of_retention(topic)
     return removed
 

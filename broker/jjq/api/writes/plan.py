@@ -1,4 +1,4 @@
-"""The three kinds of write: `Append`, `ChangeRows` and `Swap`. `overwrites.py` builds on them.
+"""The three kinds of write: `Append`, `ChangeRows` and `Swap`. Other plans choose one of them in their commit.
 
 A writer gets a plan before it reads or computes its rows, stages files, and gives them to the plan's `commit` or `abort`.
 Plans can be pickled, so each of these steps can run in another process.
@@ -10,25 +10,29 @@ import abc
 import contextlib
 import functools
 import logging
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import Any, NamedTuple
 
 import pyarrow as pa
 
 from jjq.api.read_point import ReadPoint
 from jjq.api.topic import Topic
+from jjq.api.writes.copies import Records, filter_of, stage_records
 from jjq.api.writes.deletes import find_deletes, note_superseded
 from jjq.api.writes.inserts import find_collision, inserts_and_deletes, new_keys
+from jjq.api.writes.new_rows import checking_times
 from jjq.api.writes.overlaps import commit_overwrite
+from jjq.api.writes.partial_swap import copy_remaining, required_keys
 from jjq.api.writes.preconditions import APPEND_ONLY, Precondition, check_may_change, is_append_only, was_trimmed
-from jjq.api.writes.target import DATABASE_BYTES, Owner, WriteStore
+from jjq.api.writes.target import DATABASE_BYTES, Owner, WriteStore, topic_at
 from jjq.base.checks import counted, short_repr
 from jjq.columns import compute as pc
 from jjq.columns.declared_key import DELETED, KeyFormat
 from jjq.errors import CommitConflict, InvalidArgument, JjqError, TopicNotFound
 from jjq.filters.predicates import Junction, Predicate, paths
-from jjq.model import Commit, PartitionOffsets, StagedFile, TopicOffsets, is_hidden
+from jjq.model import Commit, PartitionOffsets, StagedFile, TopicOffsets, is_hidden, visible_name
+from jjq.reports import Progress, no_progress
 
 ALL_ROWS: Predicate = Junction(True)
 _log = logging.getLogger("jjq.topic")
@@ -54,13 +58,46 @@ class WriterBatch:
         return {name: getattr(self, name) for name in ("writer_id", "batch_id", "query_id", "run_id")}
 
 
+class Admitted(NamedTuple):
+    """What a commit needs to know about some staged rows."""
+
+    keys: Sequence[pa.Array] = ()  # their record keys
+    changes: Sequence[pa.Array] = ()  # from `inserts_and_deletes`
+    partition_values: Sequence[pa.Array] = ()  # from `distinct_values`
+
+    @classmethod
+    def joined(cls, parts: Sequence[Admitted]) -> Admitted:
+        return cls(*([array for arrays in field for array in arrays] for field in zip(*parts, strict=True)))
+
+
 class WritePlan(abc.ABC):
-    def admit(self, rows: pa.Table, key: Sequence[str], inserted: pa.Array | None = None) -> list[pa.Array]:
-        """Call this for all staged rows, with the columns that give their record keys. Returns the `keys` for `commit`.
+    def admit(self, rows: pa.Table, key: Sequence[str], inserted: pa.Array | None = None) -> Admitted:
+        """Call this for all staged rows, with the columns that give their record keys. Give the results to `commit`.
 
         `inserted` tells the inserts of a merge from its updates. Raises InvalidArgument for a row that the plan forbids.
         """
-        return []
+        return Admitted()
+
+    @property
+    def hidden_topic(self) -> str | None:
+        """The topic that the plan has created, which `abort` deletes."""
+        return None
+
+    def write(
+        self, store: WriteStore, topic: Topic, records: Iterable[pa.Table], progress: Progress = no_progress
+    ) -> Commit:
+        """Admit, stage and commit records in this process. They have the columns that `stage_records` takes."""
+        files, admitted = list[StagedFile](), list[Admitted]()
+        with self.aborting(store, files):
+            stage_records(store.stage, topic, self._admitting(topic, records, admitted), files)
+            return self.commit(store, files, None, admitted)
+
+    def _admitting(
+        self, topic: Topic, records: Iterable[pa.Table], admitted: list[Admitted]
+    ) -> Iterator[pa.RecordBatch]:
+        for table in records:
+            admitted.append(self.admit(table, topic.key or ("_key",)))
+            yield from table.to_batches()
 
     @abc.abstractmethod
     def commit(
@@ -68,7 +105,7 @@ class WritePlan(abc.ABC):
         store: WriteStore,
         files: Sequence[StagedFile],
         batch: WriterBatch | None = None,
-        keys: Sequence[pa.Array] = (),
+        admitted: Sequence[Admitted] = (),
     ) -> Commit:
         """Make the write visible in one transaction. Raises CommitConflict if a precondition fails."""
 
@@ -79,6 +116,12 @@ class WritePlan(abc.ABC):
                 store.discard(files)
         except JjqError as error:
             _log.warning("%s of a failed write left for maintenance: %s", counted(len(files), "staged file"), error)
+        try:
+            if self.hidden_topic is not None:
+                with contextlib.suppress(TopicNotFound):
+                    store.delete_topic(self.hidden_topic)
+        except JjqError as error:
+            _log.warning("the draft of a write was left for maintenance: %s", error)
 
     @contextlib.contextmanager
     def aborting(self, store: WriteStore, files: Sequence[StagedFile] = ()) -> Iterator[None]:
@@ -99,7 +142,7 @@ class Append(WritePlan):
         store: WriteStore,
         files: Sequence[StagedFile],
         batch: WriterBatch | None = None,
-        keys: Sequence[pa.Array] = (),
+        admitted: Sequence[Admitted] = (),
     ) -> Commit:
         return commit_files(store, files, batch)
 
@@ -117,50 +160,50 @@ class ChangeRows(WritePlan):
     checks_inserts: bool = False  # an insert must not replace a row
     may_delete: bool = True
 
-    def admit(self, rows: pa.Table, key: Sequence[str], inserted: pa.Array | None = None) -> list[pa.Array]:
+    def admit(self, rows: pa.Table, key: Sequence[str], inserted: pa.Array | None = None) -> Admitted:
         if self.replaces is None and not self.checks_inserts:
-            return []
+            return Admitted()
         keys, _ = KeyFormat(rows.schema, tuple(key)).apply(rows.columns)
         if self.replaces is not None:
             check_within(rows, self.replaces)
-            return list(keys.chunks)
+            return Admitted(keys.chunks)
         deleted = rows[DELETED].fill_null(False)
         if not self.may_delete and pc.any(deleted).as_py():
             raise InvalidArgument(f"a topic with the property {APPEND_ONLY} takes no deletes; set it to false first")
-        return [inserts_and_deletes(keys, deleted, inserted)]
+        return Admitted(changes=[inserts_and_deletes(keys, deleted, inserted)])
 
     def commit(
         self,
         store: WriteStore,
         files: Sequence[StagedFile],
         batch: WriterBatch | None = None,
-        keys: Sequence[pa.Array] = (),
+        admitted: Sequence[Admitted] = (),
     ) -> Commit:
         if self.replaces is None and not self.checks_inserts:
             return commit_files(store, files, batch, self.read_at)
         topic = store.topic(self.topic) if self.read_at is None else store.topic_by_id(self.read_at.topic_id)
-        point = self.read_at or ReadPoint.of(topic)
-        if (error := self._collision(topic, point, keys)) is not None:
+        point, rows = self.read_at or ReadPoint.of(topic), Admitted.joined(admitted)
+        if (error := self._collision(topic, point, rows)) is not None:
             return skip_if_repeated(store, files, batch, point, error)
         if self.replaces is None:
             return commit_files(store, files, batch, point)
-        deletes = _stage(store, topic, find_deletes(topic, point, self.replaces, keys), batch)
+        deletes = _stage(store, topic, find_deletes(topic, point, self.replaces, rows.keys), batch)
         commit = functools.partial(commit_files, store, [*files, *deletes], batch)
         with self.aborting(store, deletes):
             is_load = files and self.read_at is not None
-            done = commit_overwrite(topic, point, self.replaces, commit) if is_load else commit(self.read_at)
+            done = commit_overwrite(store, topic, point, self.replaces, commit) if is_load else commit(self.read_at)
         if self.read_at is None and self.replaces == ALL_ROWS and not done.duplicate:
             note_superseded(point)
         return done
 
-    def _collision(self, topic: Topic, point: ReadPoint, keys: Sequence[pa.Array]) -> InvalidArgument | None:
+    def _collision(self, topic: Topic, point: ReadPoint, rows: Admitted) -> InvalidArgument | None:
         if self.replaces == ALL_ROWS:
             return None
         if self.replaces is None:
-            key = find_collision(topic, point, new_keys(keys))
+            key = find_collision(topic, point, new_keys(rows.changes))
             advice = "match that row and update it" if self.may_delete else f"set the property {APPEND_ONLY} to false"
         else:
-            written = pa.chunked_array(keys, pa.binary()).cast(pa.large_binary())
+            written = pa.chunked_array(rows.keys, pa.binary()).cast(pa.large_binary())
             key, advice = find_collision(topic, point, written, self.replaces), "include that row in the condition"
         if key is None:
             return None
@@ -173,10 +216,16 @@ class ChangeRows(WritePlan):
 
 @dataclass(frozen=True)
 class Swap(WritePlan):
-    """Fills the hidden topic `draft`, which replaces its topic unless that has changed since `begin` or `read_at`."""
+    """Fills the hidden topic `draft`, which replaces its topic unless that has changed since `begin` or `read_at`.
+
+    The commit copies the records at `read_at` that do not match `replaces`. A new topic has no `read_at`.
+    """
 
     draft: str
     read_at: ReadPoint | None = None
+    replaces: Predicate = ALL_ROWS
+    is_compacted: bool = False
+    brings_times: bool = False  # the new records have timestamps, although the topic assigns its own
 
     @classmethod
     def begin(
@@ -193,13 +242,54 @@ class Swap(WritePlan):
                 raise Precondition.NOT_TRIMMED.failed(name)
         return plan
 
+    @property
+    def hidden_topic(self) -> str:
+        return self.draft
+
+    def admit(self, rows: pa.Table, key: Sequence[str], inserted: pa.Array | None = None) -> Admitted:
+        check_within(rows, self.replaces)
+        keys = required_keys(visible_name(self.draft), rows, key) if self.is_compacted else []
+        return Admitted(() if self.replaces == ALL_ROWS else keys)
+
+    def write(
+        self, store: WriteStore, topic: Topic, records: Iterable[pa.Table], progress: Progress = no_progress
+    ) -> Commit:
+        files, admitted = list[StagedFile](), list[Admitted]()
+        with self.aborting(store, files):
+            rows, is_partial = self._admitting(topic, records, admitted), self.replaces != ALL_ROWS
+            if self.brings_times:
+                rows = checking_times(topic, rows, are_sorted_later=is_partial)
+                if is_partial:
+                    files += self._copy(store, (), list(rows), progress)
+                    return self._swap(store, files)
+            stage_records(store.stage, store.topic(self.draft), rows, files)
+            files[:0] = self._copy(store, admitted, (), progress)
+            return self._swap(store, files)
+
     def commit(
         self,
         store: WriteStore,
         files: Sequence[StagedFile],
         batch: WriterBatch | None = None,
-        keys: Sequence[pa.Array] = (),
+        admitted: Sequence[Admitted] = (),
     ) -> Commit:
+        copies = self._copy(store, admitted, (), no_progress)
+        with self.aborting(store, copies):
+            return self._swap(store, [*copies, *files], batch)
+
+    def _copy(
+        self, store: WriteStore, admitted: Sequence[Admitted], dated: Sequence[pa.RecordBatch], progress: Progress
+    ) -> list[StagedFile]:
+        """`dated` holds new records that are not staged yet, because they are sorted among the copies by timestamp."""
+        copies: list[StagedFile] = []
+        with self.aborting(store, copies):
+            if self.read_at is not None and self.replaces != ALL_ROWS:
+                records = Records.at(topic_at(store, self.read_at), self.read_at, progress)
+                keys = Admitted.joined(admitted).keys
+                copy_remaining(store, self.draft, records, filter_of(self.replaces), copies, keys, dated)
+        return copies
+
+    def _swap(self, store: WriteStore, files: Sequence[StagedFile], batch: WriterBatch | None = None) -> Commit:
         for_topic = [file for file in files if not is_hidden(file.topic)]
         filled = store.commit([file for file in files if is_hidden(file.topic)])
         draft, expected = store.topic(self.draft), None
@@ -210,14 +300,6 @@ class Swap(WritePlan):
         if topic.id != draft.id:
             return Commit(duplicate=True)
         return Commit({topic.name: filled.positions.get(self.draft, {})}, transaction=filled.transaction)
-
-    def abort(self, store: WriteStore, files: Sequence[StagedFile] = ()) -> None:
-        super().abort(store, files)
-        try:
-            with contextlib.suppress(TopicNotFound):
-                store.delete_topic(self.draft)
-        except JjqError as error:
-            _log.warning("the draft of a failed write was left for maintenance: %s", error)
 
 
 def plan_append(topic: Topic) -> Append | ChangeRows:

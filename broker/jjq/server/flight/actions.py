@@ -12,6 +12,7 @@ from typing import Any
 
 import jjq
 from jjq import wire
+from jjq.api.features import Features
 from jjq.api.topic import Topic
 from jjq.base.checks import check_int, flag, short_repr
 from jjq.config import stored_settings
@@ -226,14 +227,7 @@ def hello(call: Call) -> dict[str, Any]:
         "read_only": call.store.read_only,
         "create_topics": call.store.create_topics,
         "default_partitions": call.state.settings.default_partitions,
-        "cold": True,
-        "tables": True,
-        "table_filters": True,
-        "change_feeds": True,
-        "swaps": True,
-        "redacts": True,
-        "loads": True,
-        "table_writers": True,
+        **Features()._asdict(),
         "parts": call.state.cluster is not None,
         "now_us": store_time_us(call.store),
         "silence_s": SILENCE_S,

@@ -1,0 +1,44 @@
+"""What a store supports. Only the store of an older broker lacks anything."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+from jjq.errors import InvalidArgument
+
+
+class Features(NamedTuple):
+    """Each field is a key of the broker's reply to `hello`."""
+
+    cold: bool = True
+    tables: bool = True
+    table_filters: bool = True
+    swaps: bool = True
+    change_feeds: bool = True
+    table_writers: bool = True
+    redacts: bool = True
+    loads: bool = True  # an overwrite of a topic without a key can be committed as an append
+
+    @classmethod
+    def announced(cls, hello: Mapping[str, Any]) -> Features:
+        return cls(*(bool(hello.get(name)) for name in cls._fields))
+
+    # Brokers do not announce the following, but each was released together with a feature that they do.
+
+    @property
+    def conditional_commits(self) -> bool:
+        return self.swaps
+
+    @property
+    def past_states(self) -> bool:
+        return self.swaps
+
+    @property
+    def detects_overlaps(self) -> bool:
+        return self.table_writers
+
+
+def require(is_supported: bool, purpose: str) -> None:
+    if not is_supported:
+        raise InvalidArgument(f"this broker is too old to {purpose}; upgrade it")

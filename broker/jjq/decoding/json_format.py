@@ -25,6 +25,7 @@ from jjq.errors import SchemaMismatch
 _PARSER = json.JSONDecoder(parse_float=Decimal, object_pairs_hook=unique)
 _FIRST_ROWS = 10_000  # from which a new schema is inferred
 _CHUNK_ROWS = 500  # that are converted one by one because of an unusual record
+_BULK_BYTES = 4096  # fewer are converted one by one in less time than the bulk parser takes to start
 _MAX_EMPTY = 1000
 # Matches each fraction that an inferred double may refuse: one with over 17 digits, or a large or tiny one.
 _LONG_FRACTION = r"[:,\[]\s*-?(?:{})".format(
@@ -49,7 +50,7 @@ class JsonFormat:
 
     def read(self, values: pa.Array, indices: pa.Array, rows: Rows) -> None:
         self._connect.use_table(rows.schema)
-        if self._read_in_bulk(values, indices, rows):
+        if values.nbytes >= _BULK_BYTES and self._read_in_bulk(values, indices, rows):
             return
         start = 0
         while start < len(values):

@@ -217,7 +217,7 @@ class DirectorySink:
         with files.translated("write", path):
             fd = files.create(path)
             try:
-                files.pwrite(fd, layout.to_json(body), 0)
+                files.pwrite(fd, layout.to_json(body, indent=None), 0)
                 files.datasync(fd)
             finally:
                 files.close(fd)

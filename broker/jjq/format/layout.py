@@ -51,6 +51,7 @@ class Layout:
         own = [pa.struct([]) if pa.types.is_struct(field.type) else field.type for _, field in walked]
         self._first_nodes = tuple(accumulate(map(_nodes_of, own), initial=0))
         self._first_buffers = tuple(accumulate(map(codec.buffers_of, own), initial=0))
+        self.column_buffers = codec.first_buffers(self._schema)
         self.has_structs = len(walked) > len(self._schema)
         self._crcs = struct.Struct(f"<{len(walked) * self.has_structs}I")  # otherwise the head has them
         self._stream_head = functools.lru_cache(maxsize=8)(self._make_stream_head)

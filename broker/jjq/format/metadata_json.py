@@ -10,10 +10,10 @@ from jjq.format.codec import crc32c
 _CHECKSUM = "crc32c"
 
 
-def to_json(body: dict[str, Any]) -> bytes:
+def to_json(body: dict[str, Any], indent: int | None = 1) -> bytes:
     """Encodes a metadata file with a checksum, since a flipped bit in a number would still be valid JSON."""
     plain = json.loads(json.dumps(body))  # convert keys to strings, so that they sort as they do after reading
-    return json.dumps(plain | {_CHECKSUM: _checksum(plain)}, indent=1, sort_keys=True).encode()
+    return json.dumps(plain | {_CHECKSUM: _checksum(plain)}, indent=indent, sort_keys=True).encode()
 
 
 def _checksum(body: dict[str, Any]) -> str:

@@ -91,7 +91,6 @@ class SealedWriter:
         self.path = sealed_path(directory, uuid)
         self.uuid = uuid
         self.schema = schema
-        self._first_buffers = fmt.first_buffers(schema)
         self._options = pa.ipc.IpcWriteOptions(compression=compression)
         self._placeholder = fmt.sealed_placeholder(len(schema))
         self._blocks: list[tuple[int, int, int]] = []
@@ -113,9 +112,9 @@ class SealedWriter:
             raise
 
     def write(self, batch: pa.RecordBatch) -> None:
-        stamps = pc.min_max(batch.column(0).cast(pa.int64())).as_py()
+        stamps = pc.min_max(batch.column(0).view(pa.int64())).as_py()
         message = fmt.encode(batch, stamps["min"], stamps["max"], self._placeholder, self._options)
-        fmt.fill_sealed_field(message, self.rows, self._first_buffers)
+        fmt.fill_sealed_field(message, self.rows, self._layout.column_buffers)
         head = bytes(message.head)
         body = message.body[-1]
         files.pwrite_all(self._descriptor(), [head, body], self.length)
@@ -199,7 +198,7 @@ def make_footer(
     pyarrow builds the flatbuffer for as many empty batches; the blocks are then patched in.
     """
     sink = pa.BufferOutputStream()
-    empty = pa.RecordBatch.from_arrays([pa.array([], field.type) for field in schema], schema=schema)
+    empty = pa.RecordBatch.from_arrays([pa.nulls(0, field.type) for field in schema], schema=schema)
     with pa.ipc.new_file(sink, schema) as writer:
         for _ in blocks:
             writer.write_batch(empty)

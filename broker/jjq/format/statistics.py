@@ -68,16 +68,15 @@ def of_record_times(low_us: int, high_us: int, rows: int) -> Bounds:
 
 
 def _min_max(column: pa.Array) -> tuple[Any, Any]:
-    found = pc.min_max(column)
-    return (found["min"], found["max"]) if found["min"].is_valid else (None, None)
+    low, high = (column[0],) * 2 if len(column) == 1 else pc.min_max(column).values()
+    return (low, high) if low.is_valid else (None, None)
 
 
 def _of_text(column: pa.Array) -> tuple[Any, Any] | None:
-    values = len(column) - column.null_count
-    length = pc.sum(pc.binary_length(column)).as_py() or 0
-    if length > values * TEXT_BYTES:
+    limit = (len(column) - column.null_count) * TEXT_BYTES
+    if column.get_total_buffer_size() > limit and (pc.sum(pc.binary_length(column)).as_py() or 0) > limit:
         return None
-    low, high = _min_max(column.cast(pa.binary()))
+    low, high = _min_max(column.view(pa.binary()))
     if low is None:
         return None, None
     least, most = low.as_py()[:TEXT_BYTES], above(high.as_py())
@@ -117,16 +116,14 @@ class Collected:
         columns, fields = [], []
         for field, found in zip(self._fields, self._found, strict=True):
             if any(each is not None for each in found):
-                form = _form(field.type)
-                each = [(None, None, None) if one is None else one for one in found]
-                parts = [pa.array(part, form.field(i).type) for i, part in enumerate(zip(*each, strict=True))]
-                columns.append(pa.StructArray.from_arrays(parts, fields=list(form)))
-                fields.append(pa.field(field.name, columns[-1].type))
+                columns.append([one or (None, None, None) for one in found])
+                fields.append(pa.field(field.name, _form(field.type)))
         if not columns:
             return None
+        batch = pa.RecordBatch.from_struct_array(pa.array(list(zip(*columns, strict=True)), pa.struct(fields)))
         sink = pa.BufferOutputStream()
-        with pa.ipc.new_stream(sink, pa.schema(fields)) as writer:
-            writer.write_batch(pa.RecordBatch.from_arrays(columns, schema=pa.schema(fields)))
+        with pa.ipc.new_stream(sink, batch.schema) as writer:
+            writer.write_batch(batch)
         return {KEY: base64.b64encode(sink.getvalue().to_pybytes())}
 
 

@@ -26,10 +26,16 @@ class PartitionWriter:
     """Writes one partition's staged files. Full files go to `done` immediately, so a later failure removes them."""
 
     def __init__(
-        self, sink: SegmentSink, topic: TopicRow, partition: int, owner: tuple[str, int] | None, done: list[StagedFile]
+        self,
+        sink: SegmentSink,
+        topic: TopicRow,
+        partition: int,
+        owner: tuple[str, int] | None,
+        done: list[StagedFile],
+        config: TopicConfig | None = None,
     ) -> None:
         self._sink, self.topic, self.partition = sink, topic, partition
-        self._config = TopicConfig.from_dict(topic.config)
+        self._config = config or TopicConfig.from_dict(topic.config)
         self._owner, self._done = owner, done
         self.schema_version, self._schema = topic.schema_version, physical(topic.schema)
         self._batch_size = BatchSize(topic, self._config)

@@ -17,6 +17,7 @@ from jjq.columns import compute as pc
 from jjq.model import Place
 
 _DISORDER_US = 1_000_000  # batching and retries can put correct timestamps this far out of order
+_FEW_RECORDS = 64  # Python counts this many faster than Arrow does
 _LOOKAHEAD = 8  # the last eighth of a partial read is held back; it shows whether earlier timestamps are wrong
 
 
@@ -28,6 +29,8 @@ class Batch(NamedTuple):
 
     def first(self, count: int) -> Batch:
         """Leaves the records after the first `count` to a later batch."""
+        if count >= len(self.records):
+            return self
         rest = self.records.slice(count)
         partitions = pc.unique(rest["_partition"])
         offsets = rest["_offset"].take(pc.index_in(partitions, rest["_partition"]))
@@ -43,6 +46,10 @@ def merged(batch: Batch, unfinished: Collection[int], earlier_ends: Mapping[int,
     that the second pass has missed.
     """
     records = batch.records
+    if len(batch.ends) == 1 and not unfinished:
+        [(partition, (end, _))] = batch.ends.items()
+        if earlier_ends is None or end <= earlier_ends[partition]:
+            return batch
     runs = pc.run_end_encode(records["_partition"])
     bounds = list(itertools.pairwise([0, *runs.run_ends.to_pylist()]))
     spans = dict(zip(runs.values.to_pylist(), bounds, strict=True))
@@ -97,4 +104,6 @@ def _longest_rising(values: list[int]) -> list[int]:
 
 def counts(records: pa.RecordBatch) -> Counter[int]:
     """By partition, in order of appearance."""
+    if len(records) <= _FEW_RECORDS:
+        return Counter(records["_partition"].to_pylist())
     return Counter({each["values"]: each["counts"] for each in pc.value_counts(records["_partition"]).to_pylist()})

@@ -28,8 +28,8 @@ def without_superseded(
 
     With `sequence_by`, two rows with different values in that column are not compared, because the column orders them.
     """
-    is_retry = pc.not_equal(records[SOURCE.names[0]].take(decoded.indices), source)
-    if not is_retry.true_count:
+    is_retry = pc.not_equal(records[SOURCE.names[0]], pa.scalar(source, pa.string()))
+    if not is_retry.true_count or not (is_retry := is_retry.take(decoded.indices)).true_count:
         return decoded
     letters = records.select([*SOURCE.names, "_timestamp"]).take(decoded.indices)
     if not target.key:

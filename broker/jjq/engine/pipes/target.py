@@ -223,6 +223,7 @@ def compress_if_sparse(context: Context, target: Topic, schema: pa.Schema, value
     is_wasteful = target.config.compression is None and sum(fixed_bytes(schema)) > limit
     if is_wasteful and all(map(has_origins, context.catalog.schemas(target.id).values())):
         topics.alter(context, topics.state_of(context, target.row), None, None, {"compression": "zstd"})
+        target.refresh()
 
 
 def create_target(context: Context, settings: PipeSettings, schema: pa.Schema, source: TopicRow) -> None:
@@ -271,7 +272,7 @@ def large_objects(records: pa.RecordBatch) -> dict[int, str]:
 
 def with_origins(records: pa.RecordBatch, source: str) -> pa.RecordBatch:
     """Adds the `SOURCE` columns. A pipe's dead letter gets back the origin and headers of the record that it was."""
-    origins = [pa.repeat(source, len(records)), records["_partition"], records["_offset"]]
+    origins = [pa.repeat(pa.scalar(source, pa.string()), len(records)), records["_partition"], records["_offset"]]
     headers = records["_headers"]
     if _has_header(headers, PREFIX + "pipe"):
         rows = [list(each) for each in zip(*(each.to_pylist() for each in (*origins, headers)), strict=True)]

@@ -55,6 +55,14 @@ class _Result(NamedTuple):
     warnings: list[str]
 
 
+class _Columns(NamedTuple):
+    """The columns that were declared, and those to decode, for one version of the target's schema."""
+
+    version: tuple[str, int] | None  # with the topic's ID
+    declared: pa.Schema
+    own: pa.Schema
+
+
 class Worker:
     """`progress` is what this process last saw. Every change raises Overtaken if that is out of date."""
 
@@ -62,7 +70,8 @@ class Worker:
         self._context, self.pipe, self._settings = context, pipe, pipe.settings
         self.progress: dict[int, Progress] = {}
         self._decoder = Decoder(self._settings, rescue=self._settings.on_error == "rescue", wait_s=registry_wait_s)
-        self._declared: tuple[int, pa.Schema] | None = None  # with the version of the target's schema
+        self._opened: Topic | None = None  # the target, until its settings or schema change
+        self._columns: _Columns | None = None
         self._mirror = Mirror(self._settings, registry_wait_s) if self._settings.mirrors else None
         self._placeholder = Placeholder(self._settings.placeholder)
         self._letter_keys = LetterKeys()
@@ -124,7 +133,9 @@ class Worker:
             raise InvalidArgument(
                 f"the target {self._settings.target!r} was deleted; `jjq pipe rebuild {pipe.visible_name}` fills it again"
             )
-        return open_topic(context, row)
+        if self._opened is None or self._opened.row != row:
+            self._opened = open_topic(context, row)
+        return self._opened
 
     def _attempt(self, batch: Batch, refused: dict[tuple[int, int], str]) -> bool:
         """Returns False if it must be repeated, having created the target or added to `refused`."""
@@ -139,12 +150,13 @@ class Worker:
             kept = kept.append_column("_headers", decoded.columns[-1])
             decoded = decoded._replace(schema=pa.schema(list(decoded.schema)[:-1]), columns=decoded.columns[:-1])
         else:
-            kept = records if len(decoded.indices) == len(records) else records.take(decoded.indices)
+            kept = _taken(records, decoded.indices)
         if len(kept) and not self._prepare_target(target, decoded, kept):
             return False
         if len(kept) + len(decoded.rejected) < len(records) and not (self._mirror and target):
             decoded.rejected.update(self._deletes_to_keep(records, decoded))
-        move = self._move(batch, stop, kept, records.take(pa.array(decoded.rejected, pa.int64())), target)
+        dead = records.take(pa.array(decoded.rejected, pa.int64())) if decoded.rejected else records.slice(0, 0)
+        move = self._move(batch, stop, kept, dead, target)
         if notes and (notes := self.pipe.notes | notes) != self.pipe.notes:
             move = replace(move, notes=notes)
         if self._settings.on_error == "rescue":
@@ -204,10 +216,12 @@ class Worker:
             else:
                 targets.create_target(context, self._settings, decoded.schema, self._source())
             return False
+        is_first = not any(each.rows for each in self.progress.values())
+        if not is_first and decoded.schema.equals(target.schema, check_metadata=True):
+            return True
         if wanted := replacements(target.schema or (), decoded.schema):
             replace_types(context, target, wanted)
             raise Overtaken
-        is_first = not any(each.rows for each in self.progress.values())
         if not self._mirror and (is_first or not holds_fields(target.schema or (), decoded.schema)):
             targets.compress_if_sparse(context, target, decoded.schema, kept["value"])
         return True
@@ -229,12 +243,16 @@ class Worker:
             return open_topic(context, context.topic_row(draft.dead_id))
         return open_topic(context, targets.dead_letter_topic(context, self._settings, self._source()))
 
-    def _declared_columns(self, target: Topic | None) -> pa.Schema:
-        if target is None:
-            return targets.declared_columns(self._settings)
-        if self._declared is None or self._declared[0] != target.schema_version:
-            self._declared = target.schema_version, targets.declared_in(self._context, self._settings, target.id)
-        return self._declared[1]
+    def _columns_of(self, target: Topic | None) -> _Columns:
+        settings, version = self._settings, None if target is None else (target.id, target.schema_version)
+        if self._columns is None or self._columns.version != version:
+            if target is None:
+                declared = targets.declared_columns(settings)
+            else:
+                declared = targets.declared_in(self._context, settings, target.id)
+            own = targets.with_inferred_times(targets.own_columns(settings, target), declared)
+            self._columns = _Columns(version, declared, own)
+        return self._columns
 
     def _source(self) -> TopicRow:
         return self._context.topic_row(self.pipe.source_id)
@@ -249,7 +267,7 @@ class Worker:
             records,
             rejected,
             target,
-            self._declared_columns(target),
+            self._columns_of(target).declared,
             self.pipe.notes,
             is_ordered=self.pipe.partitions == 1,
             letters=lambda: self._letter_keys.latest(self._dead_letter_topic()) if self._may_have_letters() else {},
@@ -266,15 +284,15 @@ class Worker:
         settings = self._settings
         key = settings.key if target is None else target.key or ()
         sequence_by = settings.sequence_by if target is None else target.config.sequence_by
-        rules, topics = Rules(key, sequence_by, self._declared_columns(target)), records[SOURCE.names[0]]
-        own = targets.with_inferred_times(targets.own_columns(settings, target), rules.declared)
+        _, declared, own = self._columns_of(target)
+        rules, topics = Rules(key, sequence_by, declared), records[SOURCE.names[0]]
         decode = functools.partial(self._decoder.decode, records["value"], topics=topics, max_bytes=_DECODED_BYTES)
         decoded = decode(own, rules, records["_key"])
         if target is None and sequence_by and (numeric := targets.with_numeric_sequence(decoded, sequence_by, own)):
             decoded = decode(numeric, rules, records["_key"])
         if key:
             decoded = without_placeholders(decoded, self._placeholder)
-        origins = [records[name].take(decoded.indices) for name in SOURCE.names]
+        origins = _taken(records.select(SOURCE.names), decoded.indices).columns
         decoded = decoded._replace(schema=pa.schema([*decoded.schema, *SOURCE]), columns=decoded.columns + origins)
         if target is not None:
             decoded = without_superseded(self._context, target, decoded, records, settings.source)
@@ -333,6 +351,10 @@ class Worker:
         return keep_objects if any(digests) else None
 
 
+def _taken(records: pa.RecordBatch, ascending: pa.Array) -> pa.RecordBatch:
+    return records if len(ascending) == len(records) else records.take(ascending)
+
+
 def _without_redacted(records: pa.RecordBatch) -> pa.RecordBatch:
     if not records["value"].null_count:
         return records
@@ -342,7 +364,7 @@ def _without_redacted(records: pa.RecordBatch) -> pa.RecordBatch:
 
 
 def _stage_rows(
-    stage: Stage,
+    stage: staging.EngineStage,
     target: Topic,
     decoded: Decoded,
     records: pa.RecordBatch,
@@ -352,17 +374,20 @@ def _stage_rows(
     table = pa.Table.from_arrays(decoded.columns, schema=decoded.schema)
     runs: Mapping[Any, int] = {None: len(table)}
     if not target.key:
-        sources = records["_partition"]
-        partitions = pc.subtract(sources, pc.multiply(pc.divide(sources, target.partitions), target.partitions))
-        runs = dict(sorted(counts(pa.record_batch({"_partition": partitions})).items()))
+        partitions, runs = records["_partition"], counts(records)
+        if max(runs) >= target.partitions:
+            width = pa.scalar(target.partitions, partitions.type)
+            partitions = pc.subtract(partitions, pc.multiply(pc.divide(partitions, width), width))
+            runs = counts(pa.record_batch({"_partition": partitions}))
         if len(runs) > 1:
             order = pc.sort_indices(partitions)
             table, records = table.take(order), records.drop_columns("value").take(order)
     extra = {"headers": records["_headers"]} | ({} if target.key else {"keys": records["_key"]})
     if target.config.timestamps == "producer":
         extra["timestamps"] = records["_timestamp"]
+    stage.use(target)
     start = 0
-    for partition, count in runs.items():
+    for partition, count in sorted(runs.items()):
         try:
             stage.write(
                 target,

@@ -39,6 +39,10 @@ class EngineStage(Stage):
         self._proposed: dict[int, pa.Schema] = {}  # merged schemas, by provisional (negative) version
         self._merged: dict[str, TopicRow] = {}  # each topic with its latest proposed schema
 
+    def use(self, topic: TopicState) -> None:
+        """Spares the stage a lookup of this topic. The handle must be current, and no other thread may use it."""
+        self._topics[topic.id] = topic
+
     def _find_topic(self, name: str) -> tuple[str, pa.Schema | None]:
         row = topics.find(self._context, name)
         return row.id, row.schema
@@ -76,15 +80,14 @@ class EngineStage(Stage):
                     writer.finish()  # a file has only one schema
                     writer = None
                 if writer is None:
-                    writer = PartitionWriter(self._context.sink, row, index, self._owner, self._done)
+                    writer = PartitionWriter(self._context.sink, row, index, self._owner, self._done, topic.config)
                     self._writers[topic_id, index] = writer
                 writer.add(batch)
 
     def _merge(self, topic: TopicState, given: pa.Schema) -> TopicRow:
         """The topic with a schema that also holds `given` and this stage's earlier merged writes."""
         row = self._merged.get(topic.id, topic.row)
-        schema = merge_schemas(row.schema, given)
-        if schema == row.schema:
+        if given == row.schema or (schema := merge_schemas(row.schema, given)) == row.schema:
             return row
         version = -1 - len(self._proposed)
         self._proposed[version] = schema

@@ -9,12 +9,15 @@ from pathlib import Path
 
 from mkdocs.config.defaults import MkDocsConfig
 from mkdocs.structure.files import File, Files
+from mkdocs.structure.pages import Page
 
 DOCS = Path(__file__).resolve().parent
 ROOT = DOCS.parent
 _CODE_OR_LINK = re.compile(r"(?ms)^(`{3,}).*?^\1|\]\((?!\w+:)(?P<path>[^)#\s]+)")
 _TABLE_CELL = re.compile(r"<t[dh]\b.*?</t[dh]>")
 _NOT_SEARCHED = "---\nsearch:\n  exclude: true\n---\n"
+# A search multiplies a page's score by the factor for its folder or file.
+_SEARCH_BOOSTS = {"guides": 3, "quickstart.md": 2, "decisions": 0.05, "upgrading.md": 0.3, "project": 0.3}
 
 
 def on_files(files: Files, config: MkDocsConfig) -> Files:
@@ -30,6 +33,12 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
         pending += [target for target in linked - seen if not target.is_relative_to(DOCS)]
         seen |= linked
     return files
+
+
+def on_page_markdown(markdown: str, page: Page, **_: object) -> str:
+    """Ranks the guides first in a search, and the project's history last."""
+    page.meta.setdefault("search", {})["boost"] = _SEARCH_BOOSTS.get(page.file.src_uri.partition("/")[0], 1)
+    return markdown
 
 
 def on_page_content(html: str, **_: object) -> str:

@@ -1,10 +1,11 @@
 """The saved benchmark results, and the tables of `docs/benchmarks.md` that are generated from them."""
 
+import itertools
 import json
 import re
 import subprocess
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import jjq
 from tests.bench.table import Row
@@ -12,10 +13,60 @@ from tests.bench.table import Row
 ROOT = Path(__file__).resolve().parents[2]
 RESULTS = Path(__file__).with_name("results.json")
 PAGE = ROOT / "docs" / "benchmarks.md"
-# A comment that names benchmarks, and the table after it.
-TABLE = re.compile(r"^(<!-- results: (.+) -->\n)(?:\n(?:\|.*\n)+)?", re.MULTILINE)
-HEADER = ("Workload", "jjq", "Baseline", "Its result", "Ratio", "Benchmark")
+# A comment that names benchmarks, and the table and source line after it.
+TABLE = re.compile(r"^(<!-- results: (.+) -->\n)(?:\n(?:\|.*\n)+)?(?:\nSource: .*\n)?", re.MULTILINE)
 MODIFIED = "+modified"
+
+
+class Grid(NamedTuple):
+    """A table with one column for each variant of a workload.
+
+    `pattern` finds the `row` and `column` in a workload's name. Without a column, the previous one continues.
+    """
+
+    title: str
+    pattern: str
+    cell: str = "{result} ({ratio})"
+    has_baseline: bool = False  # in the last column, so it must be the same for all variants
+
+    def lines(self, rows: list[list[str]]) -> list[list[str]]:
+        cells: dict[str, dict[str, list[str]]] = {}
+        baselines, column = {}, ""
+        for what, result, baseline, other, ratio in rows:
+            (what, download), (baseline, other_download) = _split_download(what), _split_download(baseline)
+            found = re.fullmatch(self.pattern, what.strip("*"))
+            column = found["column"] or column
+            cell = self.cell.format(result=result, other=other, ratio=ratio) + download
+            cells.setdefault(found["row"], {}).setdefault(column, []).append(cell)
+            baselines[found["row"]] = {baseline: [other + other_download]} if self.has_baseline else {}
+        cells = {name: row | baselines[name] for name, row in cells.items()}
+        columns = list(dict.fromkeys(column for row in cells.values() for column in row))
+        body = ([name, *(", ".join(row.get(column, ())) for column in columns)] for name, row in cells.items())
+        return [[self.title, *columns], *body]
+
+
+GRIDS = {
+    "compressed-replays": Grid("Consumer", r".*: (?P<row>.*), 24 partitions, (?P<column>.*)", "{result}"),
+    "delta-history": Grid("Query", r"(?P<row>.*?)(, (?P<column>\d+ partitions?))?", has_baseline=True),
+    "kafka-latency": Grid("Stream", r"(?P<row>.*), (?P<column>p\d+)", "{result} against {other} ({ratio})"),
+    "table-large": Grid("Step", r"(?P<column>.*) of a (?P<row>.*), [\d,]+ keys"),
+}
+
+
+def _split_download(name: str) -> tuple[str, str]:
+    found = re.fullmatch(r"(.*) \((.* MB, .*) requests?\)", name)
+    return (found[1], f", {found[2]}") if found else (name, "")
+
+
+def _comparisons(rows: list[list[str]]) -> list[list[str]]:
+    """One line for each comparison. A baseline that all of them share becomes a heading."""
+    lines = [["Workload", "jjq", "Baseline", "Its result", "Ratio"]]
+    for previous, row in itertools.pairwise([[], *rows]):
+        lines.append(["", "", *row[2:]] if row[:2] == previous[:2] else row)
+    if len({row[2] for row in rows}) != 1:
+        return lines
+    lines[0][3] = rows[0][2]
+    return [line[:2] + line[3:] for line in lines]
 
 
 def measured_commit() -> str:
@@ -57,21 +108,25 @@ class Results:
 
     def render(self, page: str) -> str:
         """Return the page with current tables."""
-        return TABLE.sub(lambda found: f"{found[1]}\n{self._table(found[2].split())}", page)
+        return TABLE.sub(lambda found: found[1] + self._table(found[2].split()), page)
 
     def _table(self, names: list[str]) -> str:
-        lines = []
+        rows, sources = [], []
         for name in filter(self.entries.__contains__, names):
-            entry, previous = self.entries[name], None
+            entry = self.entries[name]
             cores = entry["machine"]["cores"]
             processor = next(iter(re.findall("EPYC|Xeon", cores)), cores)
-            source = f"`{name.partition('@')[0]}`, {entry['version']}, {processor}"
-            for what, result, *rest in entry["rows"]:
-                repeated = (what, result) == previous
-                lines.append((*(("", "") if repeated else (what, result)), *rest, "" if previous else source))
-                previous = what, result
-        header, *body = (f"| {' | '.join(line)} |\n" for line in (HEADER, *lines))
-        return "".join([header, "|---" * len(HEADER), "|\n", *body])
+            sources.append((f"{entry['version']}, {processor}", f"`{name.partition('@')[0]}`"))
+            rows += entry["rows"]
+        if not rows:
+            return ""
+        grid = GRIDS.get(" ".join(names))
+        fits = grid and all(re.fullmatch(grid.pattern, row[0]) for row in rows)
+        lines = grid.lines(rows) if fits else _comparisons(rows)
+        header, *body = (f"| {' | '.join(line)} |\n" for line in lines)
+        runs = itertools.groupby(sources, lambda source: source[0])
+        source = "; ".join(f"{', '.join(name for _, name in group)} ({run})" for run, group in runs)
+        return "".join(["\n", header, "|---" * len(lines[0]), "|\n", *body, f"\nSource: {source}.\n"])
 
     def publish(self) -> None:
         PAGE.write_text(self.render(PAGE.read_text(encoding="utf-8")), encoding="utf-8")

@@ -13,8 +13,6 @@ from tests.support.cold import maintain
 from tests.support.readers import rows
 from tests.support.tables import eager_snapshots  # noqa: F401
 
-pytestmark = pytest.mark.slow
-
 COUNT = 120
 SHUFFLED = random.Random(0).sample(range(COUNT), COUNT)
 VALUES = {

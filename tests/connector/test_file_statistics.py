@@ -18,8 +18,6 @@ from tests.connector.test_broker import batch, broker  # noqa: F401 - a fixture
 from tests.support.costs import counting
 from tests.support.readers import advance, drain, rows, stream
 
-pytestmark = pytest.mark.slow
-
 FILES, ROWS = 20, 10
 TIMES = [datetime(2026, 1, 1, tzinfo=UTC) + timedelta(days=n) for n in range(FILES * ROWS)]
 EVENTS = pa.Table.from_pylist(

@@ -58,3 +58,12 @@ def test_a_row_that_the_replacement_cannot_hold_fails(store, producer, schema):
     producer.flush()
     assert isinstance(future.exception(), jjq.SchemaMismatch)
     assert not len(topic.read().read_all())
+
+
+def test_pending_records_do_not_go_to_a_recreated_topic(store, producer):
+    future = producer.push("t", {"id": 1})
+    store.delete_topic("t")
+    topic = store.create_topic("t", schema=SCHEMA, partitions=3)
+    producer.flush()
+    assert isinstance(future.exception(), jjq.TopicDeleted)
+    assert not len(topic.read().read_all())

@@ -14,8 +14,6 @@ from tests.support.redaction import (
     without,
 )
 
-pytestmark = pytest.mark.slow
-
 
 def test_only_segments_with_a_match_are_rewritten_and_keep_their_age(store):
     topic, reports = visits(store), []

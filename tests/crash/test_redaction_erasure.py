@@ -21,8 +21,6 @@ from tests.support.redaction import (
 )
 from tests.support.stores import assert_intact
 
-pytestmark = pytest.mark.slow
-
 
 def rebuilt(path):
     for file in path.glob("catalog.*"):
@@ -79,6 +77,7 @@ def test_recovery_within_the_grace_period_takes_the_last_copy(tmp_path):
         assert records(repaired) == records(restored) == expected
 
 
+@pytest.mark.slow
 def test_a_killed_redaction_is_atomic_for_each_segment_and_can_be_finished(tmp_path):
     def redact():
         with jjq.open(path, maintenance=False) as store:

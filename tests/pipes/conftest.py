@@ -48,3 +48,10 @@ def registry():
 @pytest.fixture(autouse=True)
 def short_registry_lag(monkeypatch):
     monkeypatch.setattr("jjq.decoding.registry._LAG_S", 0.05)
+
+
+@pytest.fixture(autouse=True)
+def bulk_parsing(request, monkeypatch):
+    """The tests of type rules offer even their small batches to the bulk parser, which must decline the unusual ones."""
+    if request.path.stem in ("test_json", "test_inference", "test_rescue"):
+        monkeypatch.setattr("jjq.decoding.json_format._BULK_BYTES", 0)

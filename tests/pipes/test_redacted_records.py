@@ -11,7 +11,6 @@ from tests.support.redaction import (
     without,
 )
 
-pytestmark = pytest.mark.slow
 PEOPLE = [b'{"id": 1, "name": "Ann"}', b'{"id": 2, "name": "Bob"}']
 
 

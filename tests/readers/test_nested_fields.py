@@ -20,7 +20,6 @@ from tests.support.cold import evict_everything
 from tests.support.layouts import old_files
 from tests.support.tables import small_snapshots
 
-pytestmark = pytest.mark.slow
 NARROW = pa.struct({"later": pa.int64(), "geo": pa.struct({"zip": pa.int64()})})
 FILTERS = {
     "id >= 0": lambda n: True,
@@ -75,7 +74,7 @@ def matching(where):
     return ROWS.filter([bool(FILTERS[where](n)) for n in range(len(ROWS))])
 
 
-@pytest.mark.parametrize("way", ["embedded", "remote"])
+@pytest.mark.parametrize("way", ["embedded", pytest.param("remote", marks=pytest.mark.slow)])
 def test_library_filters_by_nested_fields(stores, way):
     topic = stores[way].topic("t")
     for where, columns in itertools.product(FILTERS, (["id"], ["id", "context"])):
@@ -83,7 +82,7 @@ def test_library_filters_by_nested_fields(stores, way):
         assert found.to_pylist() == matching(where).select(columns).to_pylist(), where
 
 
-@pytest.mark.parametrize("way", ["embedded", "remote", "feed"])
+@pytest.mark.parametrize("way", ["embedded", pytest.param("remote", marks=pytest.mark.slow), "feed"])
 def test_spark_reads_some_fields_of_a_struct(stores, way):
     store = stores["embedded"]
     options = {"broker": stores["remote"].location} if way == "remote" else spark.location_option(store)

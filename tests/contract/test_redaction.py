@@ -91,7 +91,7 @@ def test_refusals_change_nothing(store):
     for where in (None, "", "missing = 1", "score < 0.7", "contains(user, '1')"):
         with pytest.raises(jjq.InvalidArgument):
             store.redact("t", where)
-    for columns in ([], "user", [1], ["missing"], ["_timestamp"]):
+    for columns in ([], "user", [1], ["missing"], ["user.id"], ["_timestamp"]):
         with pytest.raises(jjq.InvalidArgument):
             store.redact("t", "true", columns=columns)
     assert records(store, "t") == before

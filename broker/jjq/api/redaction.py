@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import logging
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any
 
 from jjq.api.backend import Backend, RedactionStep
 from jjq.base.checks import counted, list_of, short_repr
@@ -58,11 +59,30 @@ def run_steps(steps: Iterable[RedactionStep], progress: Progress | None) -> Reda
     return step._replace(records=records)
 
 
-def describe_copies(copies: Iterable[dict[str, str]]) -> str:
-    places = (
+def describe_copies(copies: Sequence[dict[str, Any]]) -> str:
+    places = ", ".join(
         f"the topics that {copy['topic']!r} has replaced (`jjq topic erase-replaced {copy['topic']}` deletes them)"
         if copy["kind"] == "replaced"
         else f"{copy['topic']!r} ({copy['kind'].replace('_', ' ')})"
         for copy in copies
+        if "records" not in copy
     )
-    return f"copies of the values may remain in {', '.join(places)}"
+    return "; ".join(
+        filter(None, [places and f"copies of the values may remain in {places}", *describe_effects(copies)])
+    )
+
+
+def describe_effects(copies: Iterable[dict[str, Any]]) -> Iterator[str]:
+    """Describes the entries for rows that the erased records had replaced or deleted."""
+    for copy in copies:
+        if copy["kind"] == "older_values":
+            positions = ", ".join(f"{partition}:{offset}" for partition, offset in copy["positions"])
+            yield (
+                f"an older record becomes current for {counted(copy['records'], 'key')} of {copy['topic']!r} "
+                f"(partition:offset {positions}), so if you read the topic by key, redact or delete those keys"
+            )
+        elif copy["kind"] == "unread_changes":
+            yield (
+                f"the pipe into {copy['topic']!r} has not read {copy['records']:,} of the records, so that table keeps "
+                "the rows that they would delete or replace until you remove those with delete_rows"
+            )

@@ -4,3 +4,6 @@ DELETE FROM object_references WHERE topic_id = :topic_id AND partition = :partit
 -- name: erase_old_pages
 -- The write-ahead log keeps deleted rows, such as the statistics of a replaced file.
 PRAGMA wal_checkpoint(TRUNCATE)
+
+-- name: letter_sources
+SELECT key, value FROM meta WHERE key LIKE 'letters %' OR key LIKE 'dead letters %'

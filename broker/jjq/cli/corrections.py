@@ -12,7 +12,7 @@ import click
 import pyarrow as pa
 
 from jjq.api.backend import RedactionStep
-from jjq.api.redaction import check_request, describe_copies, run_steps
+from jjq.api.redaction import check_request, describe_copies, describe_effects, run_steps
 from jjq.api.writes.copies import Records
 from jjq.api.writes.corrections import EVERY_ROW, Correction
 from jjq.api.writes.restoring import Restore
@@ -174,10 +174,10 @@ def redact(cli: Invocation, topic: str, where: str, columns: str | None, yes: bo
     request = check_request(topic, where, None if columns is None else [name.strip() for name in columns.split(",")])
     with interrupt_on_sigterm(), cli.open() as store:
         if not yes:
-            records = output.count(run("count", only_count=True).records, "record")
-            confirm(
-                False, f"This erases {columns or 'all values'} of {records} of topic {topic}, and cannot be undone."
-            )
+            found = run("count", only_count=True)
+            erased = f"{columns or 'all values'} of {output.count(found.records, 'record')} of topic {topic}"
+            effects = "".join(f" Also, {effect}." for effect in describe_effects(found.copies or ()))
+            confirm(False, f"This erases {erased}, and cannot be undone.{effects}")
         result = run(f"redact {topic}", only_count=False)
     text = f"{output.count(result.records, 'record')} of {topic} redacted"
     cli.show(

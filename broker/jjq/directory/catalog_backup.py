@@ -15,13 +15,20 @@ from jjq.directory.sqlite import SqliteDriver
 from jjq.system import files
 
 _INTERVAL_US = 3_600_000_000
+_COPYING_US = 30_000_000  # how much older than its file a copy's contents may be
 
 
-def refresh(root: Path, catalog: Catalog) -> bool:
-    """Brings the copy up to date if it is an hour old, and returns whether it was. Needs the maintenance lock."""
+def refresh(root: Path, catalog: Catalog, redacted_at: int = 0) -> bool:
+    """Brings the copy up to date if it is an hour old, and returns whether it was. Needs the maintenance lock.
+
+    A copy from before the last redaction is replaced at once, because a stopped pipe's problem may quote a value.
+    """
     target, now, saved_at = root / layout.BACKUP, now_us(), None
     with contextlib.suppress(FileNotFoundError):
-        if 0 <= now - (saved_at := layout.modified_us(target)) < _INTERVAL_US:
+        saved_at = layout.modified_us(target)
+        if redacted_at and saved_at - _COPYING_US < redacted_at:
+            saved_at = None  # an update would leave the value in a free page
+        elif 0 <= now - saved_at < _INTERVAL_US:
             return False
     with files.translated("back up the catalog to", target):
         if saved_at is None or not _update(root, check=saved_at // DAY_US != now // DAY_US):

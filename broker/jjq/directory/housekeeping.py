@@ -11,6 +11,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from jjq.api.read_point import last_redacted
 from jjq.base.clock import now_us
 from jjq.catalog.base import Catalog
 from jjq.catalog.rows import PartitionRow
@@ -76,7 +77,7 @@ class DirectoryHousekeeping:
     def steps(self, topics: list[TopicRow], *, thorough: bool) -> Iterator[tuple[str, Callable[[], None]]]:
         if self._run.stop is None or not self._run.stop.is_set():
             yield "cold store", partial(self._archiver.run, self._now(), self._run.grace_us, thorough)
-        yield "catalog backup", self._back_up_catalog
+        yield "catalog backup", partial(self._back_up_catalog, topics)
         if thorough:
             yield from ((topic.name, partial(self._remove_leftovers, topic)) for topic in topics)
             yield "deleted topics", self._mark_deleted_topics
@@ -106,8 +107,9 @@ class DirectoryHousekeeping:
                     layout.write_json(path, body | {"deleted": True})
                     self._report.topic_files += 1
 
-    def _back_up_catalog(self) -> None:
-        self._report.backup |= catalog_backup.refresh(self._root, self._catalog)
+    def _back_up_catalog(self, topics: Sequence[TopicRow]) -> None:
+        redacted_at = max(map(last_redacted, topics), default=0)
+        self._report.backup |= catalog_backup.refresh(self._root, self._catalog, redacted_at)
 
     # Garbage
 

@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
+from typing import Any
 
 from jjq.api.erased_times import ErasedTimes, with_erased_times
 from jjq.api.read_point import last_redacted
@@ -22,10 +23,28 @@ REDACTED = "redacted"  # an entry beside a topic's stored settings
 RECHECK_S = 1.0
 
 
-def marked(row: TopicRow, now: int, erased: Iterable[ErasedTimes], *, finished: bool) -> TopicRow:
+def marked(
+    row: TopicRow,
+    now: int,
+    erased: Iterable[ErasedTimes],
+    keys_end: Mapping[str, int],
+    effects: Sequence[Mapping[str, Any]],
+    *,
+    finished: bool,
+) -> TopicRow:
+    """`keys_end` has, by partition, the offset after the last record that loses its key but keeps values."""
     now = max(now, last_redacted(row) + 1)  # streams rely on the order, even if the clock steps back
-    times = with_erased_times(row, erased, now if finished else None)
-    return replace(row, config=row.config | {REDACTED: {"at": now, "finished": finished, "times": times}})
+    entry = {"at": now, "finished": finished, "times": with_erased_times(row, erased, now if finished else None)}
+    if ends := [*row.config.get(REDACTED, {}).get("keys_end", {}).items(), *keys_end.items()]:
+        entry["keys_end"] = dict(sorted(ends))  # the highest of each partition
+    if effects and not finished:
+        entry["effects"] = effects
+    return replace(row, config=row.config | {REDACTED: entry})
+
+
+def unreported_effects(row: TopicRow) -> list[dict[str, Any]]:
+    """The effects of an interrupted redaction. A later one cannot find them again, because the keys are gone."""
+    return list(row.config.get(REDACTED, {}).get("effects", ()))
 
 
 def is_finished(row: TopicRow) -> bool:

@@ -24,6 +24,7 @@ from jjq.columns.declared_key import without_deleted
 from jjq.config import TopicConfig
 from jjq.engine import hidden_topics, succession, topics
 from jjq.engine.drafts import add_earlier, add_staged
+from jjq.engine.early_closes import close_early
 from jjq.engine.hidden_topics import KEPT_US, draft_to_swap, earlier_name, erase_after_rename
 from jjq.engine.write import objects, overwrites
 from jjq.engine.write.repeats import check_swap_in_effect, find_repeat
@@ -266,14 +267,15 @@ def _move(context: Context, names: Sequence[str], plan: Plan, pipes: Collection[
 
     def attempt() -> list[TopicRow]:
         # During another swap, two of these reads can find the same topic.
-        ids = {name: row.id for name in names if (row := catalog.topic(name))}
+        known = {name: row for name in names if (row := catalog.topic(name))}
+        ids = {name: row.id for name, row in known.items()}
         with contextlib.ExitStack() as stack:
             try:
                 locks = stack.enter_context(context.storage.topics.lock_all(set(ids.values())))
             except TopicDeleted:
                 raise _Stale from None
-            for lock in locks.values():
-                lock.close_active("altered")
+            for topic_id, lock in locks.items():
+                close_early(context, lock, next(row for row in known.values() if row.id == topic_id))
                 stack.enter_context(lock.renaming())
             with catalog.driver.write(durable=True) as tx:
                 rows = tx.row_each("topic_by_name", [{"name": name} for name in names])

@@ -19,6 +19,7 @@ from jjq.columns.declared_key import declare, declare_sequence, without_deleted
 from jjq.columns.evolution import add_columns, change_columns
 from jjq.config import EMPTIED, GRACE_US, TopicConfig, normalise, written
 from jjq.decoding.names import with_declarations
+from jjq.engine.early_closes import close_early
 from jjq.errors import (
     Hint,
     InvalidArgument,
@@ -173,8 +174,12 @@ def alter(
                 f"sequence_by of topic {topic.name!r} cannot change, because other rows would become current; "
                 f"{_copy_advice(topic)}"
             )
-        lock.close_active("altered")
-        stored = topic.row.config | config.to_dict()
+        row = topic.row
+        if config.retention_segments and config.retention_segments < (topic.config.retention_segments or 0):
+            lock.close_active("altered")  # like a new limit, a lower one is meant to remove records
+        else:
+            row = close_early(context, lock, row)
+        stored = row.config | config.to_dict()
         lock.save(replace(topic.row, partitions=count, config=stored, schema_version=version, schema=schema))
 
     _change(context, topic, change)

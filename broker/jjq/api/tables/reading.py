@@ -11,7 +11,7 @@ from typing import Any
 import pyarrow as pa
 
 from jjq.api import row_keys
-from jjq.api.tables import latest, planning
+from jjq.api.tables import erased_keys, latest, planning
 from jjq.api.tables.merging import merged
 from jjq.api.tables.scan import Part, Scan
 from jjq.api.tables.source import LogAccess, TableSource
@@ -167,7 +167,7 @@ def read_latest(
     chosen = itertools.groupby(slices if candidates is None else candidates, lambda each: each.partition)
     spans, stored = {p: spans_of(own) for p, own in chosen}, tuple(dict.fromkeys((*metadata, "_offset")))
     for own, read_own in latest.by_partition(slices, read, columns, (*metadata, "_key")):
-        report = functools.partial(latest.report_keyless, topic, own[0].partition, skip=skip_keyless)
+        report = functools.partial(erased_keys.report_keyless, topic, own, read, skip=skip_keyless)
         rows = merged(topic, None, own, read_own, spans.get(own[0].partition, ()), marked, stored, on_keyless=report)
         kept = (each if keep_deletes else latest.without_deletes(topic, each) for each in rows)
         yield from rebatch((each.select([*user.names, *metadata]) for each in kept), target_bytes)

@@ -140,8 +140,16 @@ def find_or_create(context: Context, topic: Topic, channel: ChannelRow) -> Topic
         dead = find_topic(context, channel.dead_letter)
         if context.catalog.meta(key := f"channel letters {dead.id}") is None:
             context.catalog.set_meta(key, "")
+        record_source(context, topic.row, dead.row)
         return dead
     context.catalog.driver.run(
         "set_meta", durable=True, key=f"dead letters {row.id}", value=f"{topic.name} {channel.name}"
     )
+    record_source(context, topic.row, row)
     return open_topic(context, row)
+
+
+def record_source(context: Context, source: TopicRow, dead: TopicRow) -> None:
+    """Lets a redaction find a topic's dead letters after their channel or pipe has been deleted."""
+    if context.catalog.meta(key := f"letters {source.id} {dead.id}") is None:
+        context.catalog.set_meta(key, source.name)

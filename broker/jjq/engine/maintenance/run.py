@@ -15,7 +15,7 @@ from jjq.base.activity import SNAPSHOTS
 from jjq.base.checks import check_int
 from jjq.catalog.rows import PartitionRow
 from jjq.config import GRACE_US, TopicConfig
-from jjq.engine import hidden_topics
+from jjq.engine import early_closes, hidden_topics
 from jjq.engine.consume import ephemeral_channels
 from jjq.engine.maintenance import retention, time_travel
 from jjq.engine.maintenance.compactor import STEP_ERRORS, Compactor
@@ -216,7 +216,8 @@ class Maintenance:
         floors = self._catalog.history.floors({topic_id: limited[topic_id][1].retention_waits for topic_id in due})
 
         def drop(topic: TopicRow) -> None:
-            if retention.drop(self._catalog, topic, due[topic.id], floors, self._due(), self.report):
+            expired = early_closes.still_expired(self._context, topic, due[topic.id], self._now())
+            if retention.drop(self._catalog, topic, expired, floors, self._due(), self.report):
                 self._housekeeping.save_topic(topic)
 
         before = self.report.expired

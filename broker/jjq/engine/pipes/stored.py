@@ -13,6 +13,7 @@ from jjq.columns import compute as pc
 from jjq.columns.provisional import Path, can_replace, replaced
 from jjq.columns.schema import check_schema
 from jjq.decoding.names import SOURCE
+from jjq.engine.early_closes import close_early
 from jjq.engine.snapshots.files import SnapshotFile
 from jjq.storage.context import Context
 
@@ -47,7 +48,7 @@ def replace_types(context: Context, topic: Topic, wanted: Mapping[Path, pa.Field
         with context.storage.topics.lock(topic.id) as lock:
             if (row := context.topic_row(topic.id)).schema_version != version:
                 return
-            lock.close_active("altered")
+            row = close_early(context, lock, row)
             if {each.partition: each.end_offset for each in context.catalog.partitions(topic.id)} != ends:
                 check(topic.read(ends, columns=columns))
             lock.save(

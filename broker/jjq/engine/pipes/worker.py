@@ -25,6 +25,7 @@ from jjq.decoding.names import RESCUED, SOURCE, Rules
 from jjq.decoding.rows import Decoded
 from jjq.decoding.sizes import TooLarge
 from jjq.decoding.values import reason_of
+from jjq.engine.consume.dead_letter_topics import record_source
 from jjq.engine.pipes import gaps, rebuild
 from jjq.engine.pipes import target as targets
 from jjq.engine.pipes.mirror import Blocked, Mirror, without_placeholders
@@ -339,6 +340,7 @@ class Worker:
     ) -> Callable[[Statements, Positions], None] | None:
         """Returns what the commit must do to keep the letters' large objects, if they have any."""
         dead = self._dead_letter_topic()
+        record_source(self._context, self._source(), dead.row)
         letters = targets.dead_letters(records, rejected, self.pipe.visible_name)
         if dead.config.timestamps != "producer":
             del letters["timestamp"]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from jjq.catalog.pipes import PipeCatalog
 from jjq.engine import hidden_topics
-from jjq.model import TopicRow
+from jjq.model import TopicRow, visible_name
 from jjq.storage.context import Context
 
 
@@ -21,6 +21,11 @@ def find_copies(context: Context, topic: TopicRow) -> list[dict[str, str]]:
     for source, _, target in (key.partition(" ") for key in pipes.progress()):  # as left by deleted pipes
         if source in names and target in names:
             links.append((names[source], names[target], "table"))
+            links.append((names[source], f"{names[target]}.dead", "dead_letters"))  # 0.7.0 recorded no source
+    for key, value in catalog.driver.rows("letter_sources"):
+        _, source, dead = key.split()
+        if dead in names:  # the stored name stands in for a source that a correction has replaced
+            links.append((visible_name(names.get(source, value.split()[0])), visible_name(names[dead]), "dead_letters"))
     links += [(target, source, "source") for source, target, _ in links]
     kinds, existing = {topic.name: ""}, set(names.values())
     while new := {to: kind for source, to, kind in links if source in kinds and to not in kinds and to in existing}:

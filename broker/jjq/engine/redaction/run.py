@@ -23,7 +23,9 @@ from jjq.catalog.rows import Statements
 from jjq.columns import compute as pc
 from jjq.config import GRACE_US
 from jjq.engine import hidden_topics, redaction_state
+from jjq.engine.early_closes import close_early
 from jjq.engine.maintenance import claims
+from jjq.engine.redaction import effects
 from jjq.engine.redaction.copies import find_copies
 from jjq.engine.redaction.selection import Selection, check_topic
 from jjq.errors import DamagedSegment, DataLoss, JjqError, StoreError
@@ -49,31 +51,50 @@ class Redaction:
         topic.refresh()  # after the offsets, so that the schema covers their records
         self._selection = Selection(topic, where, columns)
         self._erased_times: list[ErasedTimes] = []
+        self._keys_end: dict[str, int] = {}
+        self._effects = redaction_state.unreported_effects(topic.row)
 
     def steps(self, only_count: bool) -> Iterator[RedactionStep]:
         """Searches the whole topic and only then rewrites segments, so that a refused condition changes nothing."""
         reader, found = self._reader.pinned(self._ranges), list[OffsetRange]()
         plans = [self._selection.filter.prune(reader.plan(*span, skip_lost=True), reader) for span in self._ranges]
         done, total = 0, sum(part.end - part.start for plan in plans for part in plan)
-        for batch in self._read([part for plan in plans for part in plan], ["_partition"]):
+        matches: dict[int, list[pa.Array]] = {}
+        for batch in self._read([part for plan in plans for part in plan], *self._selection.projection(["_partition"])):
             for partition, rows in by_partition(batch):
                 assert partition is not None
-                offsets = self._search(partition, rows)
+                if len(offsets := self._search(partition, rows)):
+                    matches.setdefault(partition, []).append(offsets)
                 found += _by_slice(plans[partition], offsets)
                 done += len(rows)
                 yield RedactionStep(len(offsets) if only_count else 0, done, total)
+        if matches and "_key" in self._selection.erased:
+            yield from self._find_effects({partition: pa.concat_arrays(own) for partition, own in matches.items()})
         if not only_count:
             yield from self._rewrite_all(found)
             self._topic.refresh()
             if found or not redaction_state.is_finished(self._topic.row):
                 self._finish()
-        yield RedactionStep(0, 1, 1, find_copies(self._context, self._topic.row))
+        yield RedactionStep(0, 1, 1, [*find_copies(self._context, self._topic.row), *self._effects])
 
-    def _read(self, plan: Sequence[Slice], also: Sequence[str] = ()) -> Iterator[pa.RecordBatch]:
+    def _find_effects(self, matches: dict[int, pa.Array]) -> Iterator[RedactionStep]:
+        """Notes what follows from erasing the record keys at these offsets, which are given by partition."""
+        topic, positions = self._topic, list[list[int]]()
+        for done, (partition, offsets) in enumerate(matches.items(), 1):
+            if not self._selection.is_everything:
+                self._keys_end[str(partition)] = offsets[-1].as_py() + 1
+            if set(self._selection.filter.stored) - {"_key"}:  # otherwise all records of a key match, or none
+                plan = self._reader.plan(*self._ranges[partition], skip_lost=True)
+                positions += [[partition, at] for at in effects.uncovered_offsets(topic, plan, self._read, offsets)]
+                yield RedactionStep(0, done, len(matches))
+        found = effects.older_values(topic, positions) + effects.unread_changes(self._context, topic, matches)
+        self._effects += [effect for effect in found if effect not in self._effects]
+
+    def _read(self, plan: Sequence[Slice], user: pa.Schema, metadata: Sequence[str]) -> Iterator[pa.RecordBatch]:
         """Reads slices in order of partition and offset, and skips the records that expire meanwhile."""
         while plan:
             try:
-                yield from self._reader.read(plan, *self._selection.projection(also), BATCH_BYTES)
+                yield from self._reader.read(plan, user, metadata, BATCH_BYTES)
                 return
             except DataLoss as loss:
                 if loss.earliest <= loss.asked or self._reader.offsets(loss.partition).start < loss.earliest:
@@ -93,7 +114,8 @@ class Redaction:
             return offsets
         plan = self._reader.plan(partition, offsets[0].as_py(), offsets[-1].as_py() + 1, skip_lost=True)
         plan = intersect(plan, [(span.start, span.end) for span in _by_slice(plan, offsets)])
-        filled = [rows["_offset"].filter(selection.has_values(rows)) for rows in self._read(plan, [*selection.erased])]
+        batches = self._read(plan, *selection.projection(selection.erased))
+        filled = [rows["_offset"].filter(selection.has_values(rows)) for rows in batches]
         return offsets.filter(pc.is_in(offsets, pa.chunked_array(filled, pa.int64())))
 
     def _rewrite_all(self, found: Sequence[OffsetRange]) -> Iterator[RedactionStep]:
@@ -174,9 +196,9 @@ class Redaction:
             with self._context.storage.topics.lock(self._topic.id) as lock:
                 self._topic.refresh()
                 check_topic(self._topic)
-                lock.close_active("altered")
-                now = self._context.now_us()
-                lock.save(redaction_state.marked(self._topic.row, now, self._erased_times, finished=finished))
+                row = close_early(self._context, lock, self._topic.row)
+                state = self._erased_times, self._keys_end, self._effects
+                lock.save(redaction_state.marked(row, self._context.now_us(), *state, finished=finished))
 
         self._context.catalog.retry(attempt)
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 
 import pyarrow as pa
 
@@ -13,6 +13,7 @@ from jjq.columns import compute as pc
 from jjq.columns.schema import METADATA_TYPES
 from jjq.config import has_bases
 from jjq.decoding.names import SOURCE
+from jjq.engine.redaction.own_headers import only_own
 from jjq.errors import InvalidArgument
 from jjq.filters.language import parse_where
 from jjq.filters.predicates import paths
@@ -21,6 +22,8 @@ from jjq.format.projection import output_schema
 
 _MAX_CHARACTERS = 1_000_000  # 25,000 UUIDs
 _METADATA = ("_key", "_headers")
+
+Path = tuple[str, ...]  # a column, and the struct fields within it
 
 
 class Selection:
@@ -34,7 +37,9 @@ class Selection:
         self.filter = Filter(predicate, {path[0]: path[0] for path in paths(predicate)})
         # Without its rows' positions in the source, a pipe would write those rows again.
         kept = {*METADATA_TYPES, *SOURCE.names}.difference(_METADATA)
-        self.erased = set(fields) - kept if columns is None else set(columns)
+        self._paths = {_path_of(name, self._schema) for name in (set(fields) - kept if columns is None else columns)}
+        self.erased = {path[0] for path in self._paths}  # the top-level columns that change
+        self.is_everything = all((name,) in self._paths for name in set(fields) - kept)
         if fixed := sorted(self.erased & kept):
             raise InvalidArgument(f"a redacted record keeps its position and time; leave out {', '.join(fixed)}")
         topic.select(sorted(self.erased.difference(_METADATA)))
@@ -45,8 +50,8 @@ class Selection:
 
     def time_columns(self) -> list[str]:
         """The erased columns that are times or may have one as a field."""
-        erased = (field for field in self._schema if field.name in self.erased)
-        return [field.name for field in erased if pa.types.is_temporal(field.type) or pa.types.is_struct(field.type)]
+        erased = ((path, kind) for path, kind in _all_paths(self._schema) if path in self._paths)
+        return sorted({path[0] for path, kind in erased if pa.types.is_temporal(kind) or pa.types.is_struct(kind)})
 
     def projection(self, also: Collection[str] = ()) -> tuple[pa.Schema, list[str]]:
         """The columns and metadata columns to read for `matches`."""
@@ -59,8 +64,17 @@ class Selection:
 
     def has_values(self, batch: pa.RecordBatch) -> pa.Array:
         """Marks the rows that have something to erase in the columns of this batch."""
-        valid = (batch[name].is_valid() for name in batch.schema.names if name in self.erased)
+        valid = (self._is_set(batch[path[0]], path) for path in self._paths if path[0] in batch.schema.names)
         return functools.reduce(pc.or_, valid, pa.repeat(False, len(batch)))
+
+    def _is_set(self, column: pa.Array, path: Path) -> pa.Array:
+        if path == ("_headers",) and not self.is_everything:
+            return only_own(column)[1]
+        for name in path[1:]:
+            if not pa.types.is_struct(column.type) or (index := column.type.get_field_index(name)) < 0:
+                return pa.repeat(False, len(column))  # the segment is older than the field
+            column = column.flatten()[index]
+        return column.is_valid()
 
     def erase(self, batch: pa.RecordBatch, rows: pa.Array) -> pa.RecordBatch:
         """Sets the erased columns to null in the marked rows.
@@ -68,14 +82,54 @@ class Selection:
         It builds new buffers even if no row is marked, because the old ones may have later rows' values as padding.
         """
         kept = pc.if_else(rows, None, pc.arange(0, len(batch)))
-        columns = [batch[name].take(kept) if name in self.erased else batch[name] for name in batch.schema.names]
+        columns = [self._erased(batch[name], (name,), kept) for name in batch.schema.names]
         return pa.RecordBatch.from_arrays(columns, schema=batch.schema)
+
+    def _erased(self, column: pa.Array, path: Path, kept: pa.Array) -> pa.Array:
+        """`kept` has each row's index, or null for a row to erase."""
+        if path in self._paths:
+            if path != ("_headers",) or self.is_everything or not kept.null_count:
+                return column.take(kept)
+            both = pa.concat_arrays([column, only_own(column)[0]])
+            return both.take(pc.coalesce(kept, pc.arange(len(column), len(both))))
+        if not (pa.types.is_struct(column.type) and any(other[: len(path)] == path for other in self._paths)):
+            return column
+        fields = list(column.type)
+        children = [self._erased(column.field(i), (*path, field.name), kept) for i, field in enumerate(fields)]
+        return pa.StructArray.from_arrays(children, fields=fields, mask=column.is_null())
+
+
+def _all_paths(fields: Iterable[pa.Field], parent: Path = ()) -> Iterator[tuple[Path, pa.DataType]]:
+    for field in fields:
+        yield (path := (*parent, field.name)), field.type
+        if pa.types.is_struct(field.type):
+            yield from _all_paths(field.type, path)
+
+
+def _path_of(name: str, schema: pa.Schema) -> Path:
+    """A column whose name has dots takes precedence over a struct's field. The caller reports unknown columns."""
+    if name in schema.names:
+        return (name,)
+    known = [path for path, _ in _all_paths(schema) if name.startswith(f"{path[0]}.")]
+    found = [path for path in known if ".".join(path) == name]
+    if known and len(found) != 1:
+        raise InvalidArgument(
+            f"{name!r} does not name one field of a struct, and a list or map is erased as a whole; "
+            f"choose from {', '.join(map('.'.join, known))}"
+        )
+    return found[0] if found else (name,)
 
 
 def check_topic(topic: Topic) -> None:
     if topic.key or topic.config.cleanup_policy == "compact" or has_bases(topic.row.config):
+        if topic.key:
+            remedy = "remove the rows with delete_rows (`jjq topic delete-rows`)"
+        elif topic.schema is None:
+            remedy = "push a null value for each key, as Topic.delete does"
+        else:
+            remedy = "push a record without the values for each key"
         raise InvalidArgument(
             f"topic {topic.name!r} {'has a key' if topic.key else 'is or was compacted'}, so it cannot be redacted; "
-            "remove the rows with delete_rows (`jjq topic delete-rows`), and set a history so that earlier records expire"
+            f"{remedy}, and set a history so that earlier records expire"
         )
     check_may_change(topic)

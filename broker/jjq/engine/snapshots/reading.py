@@ -111,7 +111,8 @@ def _visible(topic: Topic, request: TableRead, found: Iterator[tuple[int, pa.Rec
     names = output_schema(request.user, request.metadata).names
     for partition, rows in found:
         if not topic.key and not request.unfiltered and rows["_key"].null_count:
-            latest.report_keyless(topic, partition, rows["_offset"].filter(rows["_key"].is_null()), skip=request.skip)
+            skip = request.skip or "redacted" in topic.row.config  # before the topic was compacted
+            latest.report_keyless(topic, partition, rows["_offset"].filter(rows["_key"].is_null()), skip=skip)
             rows = rows.filter(rows["_key"].is_valid())
         if request.deletes and topic.key:  # a base keeps some deletes for their sequence, with the key erased
             rows = rows.filter(rows[topic.key[0]].is_valid())

@@ -1,0 +1,51 @@
+"""Remembers where changes to a topic closed its segments early, so that `retention_segments` does not count the pieces."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+from jjq.config import TopicConfig
+from jjq.model import TopicRow
+from jjq.storage.context import Context
+from jjq.storage.contracts import OffsetRange, TopicLock
+from jjq.storage.retention import expired
+from jjq.storage.upkeep import Expired
+
+_ENTRY = "closed_early"  # beside a topic's stored settings: the partition and end offset of each such segment
+
+
+def close_early(context: Context, lock: TopicLock, topic: TopicRow) -> TopicRow:
+    """Closes a locked topic's active segments without bringing any expiry forward. Returns the topic's updated row."""
+    if topic.config.get("retention_segments") is None:
+        lock.close_active("altered")
+        return topic
+    before = {(row.partition, row.end_offset) for row in context.catalog.partitions(topic.id)}
+    lock.close_active("altered")
+    after = {(row.partition, row.end_offset) for row in context.catalog.partitions(topic.id)}
+    if closed := after - before:
+        source = context.reader(topic.id, topic.name).source
+        covered = source.cover([OffsetRange(partition, 0, end) for partition, end in sorted(after)])
+        remaining = {(offsets.partition, segment.end) for offsets, segments in covered for segment in segments}
+        topic = context.topic_row(topic.id)
+        ends = closed | remaining.intersection(map(tuple, topic.config.get(_ENTRY, ())))
+        topic = replace(topic, config=topic.config | {_ENTRY: sorted(map(list, ends))})
+        lock.save(topic)
+    return topic
+
+
+def still_expired(context: Context, topic: TopicRow, due: Sequence[Expired], now: int) -> Sequence[Expired]:
+    """Shortens the expired prefixes that a backend has found by counting every segment."""
+    config = TopicConfig.from_dict(topic.config)
+    if config.retention_segments is None or _ENTRY not in topic.config:
+        return due
+    found, source = [], context.reader(topic.id, topic.name).source
+    listings = source.listing([prefix.partition for prefix in due])
+    stored = context.topic_row(topic.id).config.get(_ENTRY, ())  # read last, so that it covers the listed segments
+    for prefix, (segments, active_id) in zip(due, listings, strict=True):
+        closed = [segment for segment in segments if segment.uuid != active_id]
+        active_bytes = next((segment.length for segment in segments[len(closed) :] if segment.rows), None)
+        ends = {end for partition, end in stored if partition == prefix.partition}
+        if gone := expired(closed, active_bytes, config, now, ends):
+            found.append(Expired(topic.id, prefix.partition, len(gone), gone[0].end, min(prefix.end, gone[-1].end)))
+    return found

@@ -1,0 +1,54 @@
+"""Finds the rows that a redaction leaves outdated, because it erases the records that replaced or deleted them."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import pyarrow as pa
+
+from jjq.api.tables import latest
+from jjq.api.topic import Topic
+from jjq.catalog.pipes import PipeCatalog, Progress
+from jjq.columns import compute as pc
+from jjq.decoding.names import NO_COLUMNS
+from jjq.model import Slice
+from jjq.storage.context import Context
+
+_LISTED = 100  # positions; they are stored with the topic until the redaction ends
+
+
+def uncovered_offsets(topic: Topic, plan: Sequence[Slice], read: latest.Read, erased: pa.Array) -> list[int]:
+    """The records of a partition that become their keys' latest once those at the offsets `erased` lose their keys."""
+    matches = latest.records_at(erased, plan, read, NO_COLUMNS, ["_key", "_offset"])
+    keys = pa.chunked_array([rows["_key"].cast(pa.large_binary()) for rows in matches], pa.large_binary())
+    if not len(keys := keys.drop_null().unique()):
+        return []
+    last_erased, last_kept, gone = dict[bytes, int](), dict[bytes, int](), set(erased.to_pylist())
+    for changes in latest.changes_in(topic, plan, read, []):
+        affected = pc.is_in(changes[0], keys)
+        for key, offset in zip(*(column.filter(affected).to_pylist() for column in changes), strict=True):
+            (last_erased if offset in gone else last_kept)[key] = offset
+    return sorted(offset for key, offset in last_kept.items() if offset < last_erased.get(key, -1))
+
+
+def older_values(topic: Topic, positions: Sequence[list[int]]) -> list[dict[str, Any]]:
+    """The entry of a redaction's `copies` for the partitions and offsets from `uncovered_offsets`."""
+    entry = {"topic": topic.name, "kind": "older_values", "records": len(positions), "positions": positions[:_LISTED]}
+    return [entry] if positions else []
+
+
+def unread_changes(context: Context, topic: Topic, erased: Mapping[int, pa.Array]) -> list[dict[str, Any]]:
+    """An entry of `copies` for each keyed table whose pipe has not read all of these offsets, given by partition."""
+    pipes, found = PipeCatalog(context.catalog.driver), []
+    for pipe in (pipe for pipe in pipes.all() if pipe.source_id == topic.id and not pipe.rebuild):
+        target = context.catalog.topic(pipe.settings.target)
+        if pipe.is_keyed or pipe.settings.mirrors or (target is not None and target.config.get("key")):
+            progress = pipes.progress().get(pipe.id, {})
+            unread = sum(
+                pc.greater_equal(offsets, progress.get(partition, Progress()).offset).true_count
+                for partition, offsets in erased.items()
+            )
+            if unread:
+                found.append({"topic": pipe.settings.target, "kind": "unread_changes", "records": unread})
+    return found

@@ -1,0 +1,36 @@
+"""The headers that jjq needs to defer a record or revive a dead letter. They outlive the erasure of the others."""
+
+from __future__ import annotations
+
+import re
+
+import pyarrow as pa
+
+from jjq.columns import compute as pc
+from jjq.columns.deferral import NOT_BEFORE, Pairs
+from jjq.columns.headers import headers_array, null_headers
+from jjq.engine.consume.dead_letter_topics import PREFIX
+
+# Producers can set these headers too, so a value is kept only if it has the form that jjq writes.
+_NUMBER, _NAME = re.compile(rb"-?\d{1,19}"), re.compile(rb"[\w.#-]+")
+_FORMS = {NOT_BEFORE: _NUMBER}
+_FORMS |= {PREFIX + name: _NUMBER for name in ("partition", "offset", "timestamp", "attempts")}
+_FORMS |= {PREFIX + name: _NAME for name in ("topic", "topic-id", "channel", "pipe")}
+_REASON = PREFIX + "reason"  # it may quote a value, but a letter is incomplete without it
+
+
+def only_own(headers: pa.Array) -> tuple[pa.Array, pa.Array]:
+    """Returns the column `_headers` without the producers' headers, and a mask of the rows that this changes."""
+    if not pc.is_in(headers.flatten().field("key"), pa.array([*_FORMS, _REASON])).true_count:
+        return null_headers(len(headers)), headers.is_valid()
+    old = [row and [(header["key"], header["value"]) for header in row] for row in headers.to_pylist()]
+    new = [_kept(pairs or []) or None for pairs in old]
+    return headers_array(new), pa.array([before != after for before, after in zip(old, new, strict=True)])
+
+
+def _kept(pairs: Pairs) -> Pairs:
+    return [
+        (name, b"redacted" if name == _REASON else value)
+        for name, value in pairs
+        if name == _REASON or (name in _FORMS and _FORMS[name].fullmatch(value or b""))
+    ]

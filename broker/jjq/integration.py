@@ -31,6 +31,7 @@ from jjq.api.tables.reading import read_latest, read_parts
 from jjq.api.tables.scan import Part, Scan
 from jjq.api.tables.source import LogAccess
 from jjq.api.writes.corrections import Correction
+from jjq.api.writes.edits import EditRecords
 from jjq.api.writes.losses import check_losses, warn_of_unknown_read
 from jjq.api.writes.overwrites import Overwrite, plan_overwrite
 from jjq.api.writes.plan import ALL_ROWS, Admitted, Append, ChangeRows, Swap, WritePlan, WriterBatch, plan_append
@@ -105,6 +106,7 @@ __all__ = [
     "Decoding",
     "DetachedTopic",
     "Divided",
+    "EditRecords",
     "Filter",
     "Hint",
     "IsNull",

@@ -22,6 +22,7 @@ def test_catalog(version: str) -> None:
         "tests/spark/test_catalog.py",
         "tests/spark/test_catalog_changes.py",
         "tests/spark/test_catalog_columnar.py",
+        "tests/spark/test_catalog_edits.py",
         "tests/spark/test_catalog_pruning.py",
         "tests/spark/test_catalog_streams.py",
         "tests/spark/test_catalog_writes.py",

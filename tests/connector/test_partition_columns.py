@@ -1,10 +1,14 @@
 """PARTITIONED BY and dynamic overwrites, without a JVM."""
 
+import itertools
+import random
+
 import pyarrow as pa
 import pytest
 from pyspark.sql import types as t
 
 import jjq
+from jjq.api.writes.partition_values import distinct_values, matching_values
 from pyspark_jjq.write.partition_columns import PARTITIONED_BY, SESSION_MODE
 from tests.connector.test_catalog import ID, NAME, Adapter
 from tests.connector.test_rewrites import ROW, SCHEMA, rows
@@ -97,3 +101,22 @@ def test_a_dynamic_overwrite_refuses_a_date_after_the_year_9999(store):
     with pytest.raises(jjq.InvalidArgument):
         save(sink(store, partitionOverwriteMode="dynamic"), new, overwrite=True)
     assert topic.offsets()[0].end == 0
+
+
+@pytest.mark.embedded
+def test_a_dynamic_overwrite_needs_the_partition_column_and_keeps_the_schema(store):
+    create(store)
+    with pytest.raises(jjq.SchemaMismatch):
+        save(sink(store), ROW.select(["id"]), overwrite=True, is_dynamic=True)
+    with pytest.raises(jjq.InvalidArgument):
+        save(sink(store, overwriteSchema=True), ROW, overwrite=True, is_dynamic=True)
+    assert rows(store) == [(7, 1), (8, 2), (9, None)]
+
+
+def test_the_condition_of_many_partition_values_is_exact_and_has_few_terms():
+    shops, prices = [None, *map(str, range(300))], [None, 0.0, 1.5, float("nan")]
+    table = pa.table(list(zip(*itertools.product(shops, prices), strict=True)), ["shop", "price"])
+    written = sorted(random.Random(1).sample(range(len(table)), 500))
+    where = matching_values([distinct_values(table.take(written), table.schema.names, False)])
+    assert [n for n, found in enumerate(where.mask(table.to_batches()[0]).to_pylist()) if found] == written
+    assert len(where.parts) == 3

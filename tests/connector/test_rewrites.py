@@ -2,6 +2,7 @@
 
 import pyarrow as pa
 import pytest
+from pyspark.sql.pandas.types import from_arrow_schema
 
 import jjq
 from tests.support.tables import eager_snapshots, pass_history  # noqa: F401
@@ -128,3 +129,12 @@ def test_a_rewrite_warns_that_earlier_rows_return_without_their_objects(store, c
     save(sink(store), ROW, overwrite=True, source="itself")
     assert "restore_topic" in caplog.text
     assert store.restore_topic("t", before).table(metadata=["_headers"]) == original
+
+
+@pytest.mark.embedded
+def test_a_task_without_a_message_fails_the_commit(store):
+    store.create_topic("t", schema=SCHEMA).push_table(ROW)
+    writer = sink(store).writer(from_arrow_schema(ROW.schema), True)
+    with pytest.raises(jjq.JjqError):
+        writer.commit([None])
+    assert rows(store) == [(1, 1)]

@@ -57,11 +57,9 @@ def test_a_delete_without_a_key_keeps_the_other_records(spark, store):
 
 
 @pytest.mark.exhaustive
-def test_a_delete_without_a_key_needs_an_exact_condition(spark, store):
+def test_a_delete_without_a_key_keeps_the_topic_unless_a_row_matches(spark, store):
     topic = store.topic("log")
-    for condition in ("id > 0 AND lower(name) = 'bob'", "id > 0 AND hash(id) = 0", "id IN (SELECT id FROM jjq.users)"):
-        with pytest.raises(Exception, match="InvalidArgument"):
-            spark.sql(f"DELETE FROM jjq.log WHERE {condition}")
+    spark.sql("DELETE FROM jjq.log WHERE id > 0 AND hash(id) = 0")
     spark.sql("DELETE FROM jjq.log WHERE name = NULL")
     assert topic.read().read_all() == PEOPLE
     store.create_topic("raw").push_many(["x", "y"], keys=["a", "b"])

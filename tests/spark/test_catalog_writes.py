@@ -1,9 +1,9 @@
 """A statement changes only what it names, and Delta Lake's settings for writes take effect or are refused."""
 
-import re
-
+import pyarrow as pa
 import pytest
 
+from pyspark_jjq import register_catalog
 from pyspark_jjq.catalog.rewrites import AUTO_MERGE
 from pyspark_jjq.versions import SPARK
 from pyspark_jjq.write.partition_columns import PARTITIONED_BY, SESSION_MODE
@@ -222,10 +222,47 @@ def test_a_dynamic_overwrite_is_refused_until_it_can_keep_the_other_partitions(s
 
 
 @pytest.mark.exhaustive
-def test_a_merge_works_after_declaring_a_key_as_its_refusal_advises(spark, store):
-    merge = f"MERGE INTO jjq.log u USING (VALUES (1, 'A') s(id, name)) s ON u.id = s.id {UPSERT}"
-    with pytest.raises(Exception, match="InvalidArgument") as raised:
-        spark.sql(merge)
-    spark.sql(re.sub(r"\bt\b", "jjq.log", re.search("CREATE OR REPLACE[^;]*", str(raised.value))[0]))
-    spark.sql(merge)
-    assert stored(store, "log") == [(1, "A"), BOB, CY]
+def test_a_dynamic_overwrite_needs_the_partition_column_unless_it_replaces_the_schema(spark, store):
+    session = spark.newSession()
+    register_catalog(session, path=store.location)
+    session.conf.set("spark.sql.sources.partitionOverwriteMode", "dynamic")
+    session.sql("CREATE TABLE jjq.t PARTITIONED BY (city) AS FROM VALUES (1, 'Oslo'), (2, NULL) v(id, city) SELECT *")
+    lacking, new = session.sql("SELECT 9 AS id"), session.sql("SELECT 9 AS id, string(NULL) AS city")
+    for write in (
+        lambda: lacking.write.saveAsTable("jjq.t", mode="overwrite"),
+        lacking.writeTo("jjq.t").overwritePartitions,
+        lambda: new.write.saveAsTable("jjq.t", mode="overwrite", partitionBy="city", overwriteSchema=True),
+    ):
+        with pytest.raises(Exception, match=r"SchemaMismatch|CANNOT_FIND_DATA|overwriteSchema"):
+            write()
+    assert stored(store, "t") == [(1, "Oslo"), (2, None)]
+    for frame in (new, lacking.selectExpr("id", "NULL AS city")):
+        frame.writeTo("jjq.t").overwritePartitions()
+    assert stored(store, "t") == [(1, "Oslo"), (9, None)]
+    new.write.saveAsTable("jjq.t", mode="overwrite", overwriteSchema=True)
+    assert stored(store, "t") == [(9, None)]
+
+
+@pytest.mark.exhaustive
+def test_defaults_apply_to_new_rows_and_survive_show_create_table(spark, store):
+    spark.sql("CREATE TABLE jjq.first (id INT, n INT, word STRING DEFAULT 'new')")
+    spark.sql("ALTER TABLE jjq.first ALTER COLUMN n SET DEFAULT 7")
+    spark.sql(spark.sql("SHOW CREATE TABLE jjq.first").first()[0].replace("first", "t"))
+    spark.sql("INSERT INTO jjq.t VALUES (1, DEFAULT, NULL)")
+    spark.sql("INSERT INTO jjq.t (id) VALUES (2)")
+    spark.sql("ALTER TABLE jjq.t ALTER COLUMN n DROP DEFAULT")
+    spark.sql("MERGE INTO jjq.t USING (SELECT 3 id) s ON false WHEN NOT MATCHED THEN INSERT (id) VALUES (s.id)")
+    with pytest.raises(Exception, match="SchemaMismatch"):
+        spark.sql("SELECT 4 AS id").write.saveAsTable("jjq.t", mode="overwrite", replaceWhere="id = 4")
+    assert sorted(spark.table("jjq.t").collect()) == [(1, 7, None), (2, 7, "new"), (3, None, "new")]
+
+
+@pytest.mark.exhaustive
+def test_one_of_two_fields_that_differ_in_case_can_be_selected(spark, store):
+    rows = pa.table({"s": [{"n": 0, "candle": {"t": 100, "T": 159, "price": 2.5}}]})
+    store.create_topic("t", schema=rows.schema).push_table(rows)
+    session = spark.newSession()
+    register_catalog(session, path=store.location)
+    session.conf.set("spark.sql.caseSensitive", True)
+    assert session.sql("SELECT s.candle.T FROM jjq.t WHERE s.candle.T > 150").collect() == [(159,)]
+    assert session.sql("SELECT max(s.candle.t) FROM jjq.t").collect() == [(100,)]

@@ -86,6 +86,11 @@ def daily_loads(spark, store, _):
     assert stored(store, "days") == [ANN, (2, "Bo"), CY]
 
 
+def merge_without_a_key(spark, store, _):
+    spark.sql(f"MERGE INTO jjq.days d USING (VALUES (2, 'Bob'), (4, 'Di') s(id, name)) s ON d.id = s.id {UPSERT}")
+    assert stored(store, "days") == [ANN, BOB, CY, (4, "Di")]
+
+
 def change_feed_in_update_mode(spark, store, checkpoint):
     store.create_topic("kinds", schema={"kind": str, "count": int}, key="kind")
     feed = spark.readStream.option("readChangeFeed", True).table("jjq.users").selectExpr("_change_type AS kind")
@@ -122,6 +127,7 @@ STEPS = (
     changes_and_time_travel,
     definitions_and_overwrites,
     daily_loads,
+    merge_without_a_key,
     change_feed_in_update_mode,
     ordered_replay_with_write_batches,
     real_time_mode,

@@ -156,6 +156,43 @@ class CompareColumns:
 
 
 @dataclass(frozen=True)
+class OneOfRows:
+    """Equality with any of some rows of constants, at a cost that does not grow with their number. Null equals null."""
+
+    columns: tuple[Column, ...]
+    rows: tuple[tuple[Any, ...], ...]
+
+    def mask(self, batch: pa.RecordBatch) -> pa.Array:
+        found = pa.repeat(0, batch.num_rows)
+        for column, (constants, prefixes) in zip(self.columns, self._levels, strict=True):
+            found = pc.index_in(self._paired(found, column.values(batch), constants), prefixes)
+        return found.is_valid()
+
+    @functools.cached_property
+    def _levels(self) -> list[tuple[pa.Array, pa.Array]]:
+        """For each column, its distinct constants, and a number for each distinct start of a row up to that column."""
+        levels, found = [], pa.repeat(0, len(self.rows))
+        for column, values in zip(self.columns, zip(*self.rows, strict=True), strict=True):
+            array = pa.array(values, column.type)
+            pairs = self._paired(found, array, constants := _canonical(array).unique())
+            levels.append((constants, prefixes := pairs.unique()))
+            found = pc.index_in(pairs, prefixes)
+        return levels
+
+    @staticmethod
+    def _paired(found: pa.Array, values: pa.Array, constants: pa.Array) -> pa.Array:
+        return pc.add(pc.multiply(found.cast(pa.int64()), len(constants)), pc.index_in(_canonical(values), constants))
+
+    def may_hold(self, bounds: Bounds) -> bool:
+        return True
+
+
+def _canonical(values: pa.Array) -> pa.Array:
+    """Give equal numbers equal bits."""
+    return pc.if_else(pc.is_nan(values), float("nan"), pc.add(values, 0.0)) if values.type == pa.float64() else values
+
+
+@dataclass(frozen=True)
 class Junction:
     """The AND of `parts` if `every` is true, otherwise their OR. Without parts, it is the constant `every`."""
 
@@ -192,7 +229,7 @@ class Junction:
         return (all if self.every else any)(part.may_hold(bounds) for part in self.parts)
 
 
-Predicate = IsNull | OneOf | Compare | Matches | CompareColumns | Junction
+Predicate = IsNull | OneOf | Compare | Matches | CompareColumns | OneOfRows | Junction
 NEVER = Junction(False)
 
 
@@ -202,12 +239,14 @@ def paths(predicate: Predicate) -> set[tuple[str, ...]]:
         return {path for part in predicate.parts for path in paths(part)}
     if isinstance(predicate, CompareColumns):
         return {predicate.column.path, predicate.other.path}
+    if isinstance(predicate, OneOfRows):
+        return {column.path for column in predicate.columns}
     return {predicate.column.path}
 
 
 def _is_costly(term: Predicate) -> bool:
     """Whether testing a row costs clearly more than copying its values."""
-    return isinstance(term, Junction | Matches) or (isinstance(term, OneOf) and len(term.constants) > 1)
+    return isinstance(term, Junction | Matches | OneOfRows) or (isinstance(term, OneOf) and len(term.constants) > 1)
 
 
 def _compare(function: str, left: pa.Array, right: pa.Array | pa.Scalar) -> pa.Array:

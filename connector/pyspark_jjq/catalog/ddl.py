@@ -16,10 +16,11 @@ from jjq import (
     TopicExists,
 )
 from jjq.integration import Swap, merge_schemas
-from pyspark_jjq.catalog.definition import LENGTH_KEY, own_properties, stored_columns, topic_arguments
+from pyspark_jjq.catalog.definition import LENGTH_KEY, accepted_format, own_properties, stored_columns, topic_arguments
 from pyspark_jjq.catalog.description import describe
 from pyspark_jjq.catalog.names import Request, is_changes, name_of, store_of, topic_of
-from pyspark_jjq.catalog.properties import settings_of
+from pyspark_jjq.catalog.options import Connection
+from pyspark_jjq.catalog.properties import PROVIDER, settings_of
 from pyspark_jjq.catalog.table import Table
 from pyspark_jjq.schemas import DETAILS, check_details, spark_field
 from pyspark_jjq.write.columns import looks_like_kafka
@@ -53,6 +54,16 @@ def _arguments(request: Request) -> dict[str, Any]:
     return arguments
 
 
+def _provider(request: Request) -> dict[str, str]:
+    """The property that makes a table report the format that it was created as."""
+    name = accepted_format(request["properties"], Connection(request["store"]).formats)
+    return {} if name is None else {PROVIDER: name}
+
+
+def _with_properties(arguments: dict[str, Any], added: dict[str, str]) -> dict[str, Any]:
+    return arguments | {"properties": arguments.get("properties", {}) | added} if added else arguments
+
+
 def _partition_clause(request: Request) -> str:
     """The columns of PARTITIONED BY or partitionBy, in the form of the property."""
     if request.get("partitioned"):  # an older jar does not name the columns
@@ -73,7 +84,7 @@ def _partition_clause(request: Request) -> str:
 
 
 def create(request: Request) -> dict[str, Any] | None:
-    name, arguments = name_of(request), _arguments(request)
+    name, arguments = name_of(request), _with_properties(_arguments(request), _provider(request))
     try:
         return describe(request, store_of(request, create=True).create_topic(name, **arguments))
     except TopicExists:
@@ -82,7 +93,7 @@ def create(request: Request) -> dict[str, Any] | None:
 
 def prepare(request: Request) -> dict[str, Any]:
     """Describe the table that AS SELECT fills, with further arguments for that write."""
-    arguments, old = _arguments(request), topic_of(request)
+    arguments, provider, old = _arguments(request), _provider(request), topic_of(request)
     mode = "replace" if request.get("replace") else "create"
     options = {name.lower(): value.strip().lower() for name, value in request["options"].items()}
     if mode == "replace" and old is not None:
@@ -90,6 +101,8 @@ def prepare(request: Request) -> dict[str, Any]:
         of_session = request.get("session", {}).get(SESSION_MODE) if request["loaded"] else None
         dynamic = is_dynamic(options.get("partitionoverwritemode", of_session))
         declared = declared_in(arguments.get("properties", {}))
+        if options.get("overwriteschema") == "true" and not declared and "partitionoverwritemode" not in options:
+            dynamic = False  # as in Delta Lake, where such a write defines a table without partitions
         is_partial = "replacewhere" in options or (dynamic and (declared or is_partitioned(old)))
         if is_partial or (
             is_save and (options.get("overwriteschema") == "false" or _has_definition(old, request, arguments))
@@ -102,7 +115,7 @@ def prepare(request: Request) -> dict[str, Any]:
             mode = "overwrite"
     name = name_of(request) if old is None else old.name
     store = store_of(request, create=True)
-    plan = Swap.begin(store, name, mode, **arguments)
+    plan = Swap.begin(store, name, mode, **_with_properties(arguments, provider))
     return describe(request, store.topic(plan.draft), name) | {"write": {"draft": plan.draft}}
 
 

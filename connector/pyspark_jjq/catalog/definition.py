@@ -52,10 +52,18 @@ def stored_columns(schema: StructType, required: Collection[str]) -> pa.Schema:
     return topic_schema(StructType([_column(each, [name.lower() for name in required]) for each in schema]))
 
 
+def accepted_format(properties: Mapping[str, str], formats: Collection[str]) -> str | None:
+    """Return the format of USING if it is among those of acceptFormats. Raises InvalidArgument for a foreign one."""
+    if (provider := (properties.get("provider") or "jjq").lower()) not in (*_PROVIDERS, *formats):
+        raise InvalidArgument(
+            f'the catalog stores tables as topics, not as {provider}; use USING jjq or format("jjq"), or give the '
+            f"catalog the option acceptFormats='{provider}' to create a topic under that format's name"
+        )
+    return provider if provider in formats else None
+
+
 def own_properties(properties: Mapping[str, str]) -> dict[str, str]:
     """Return TBLPROPERTIES and OPTIONS, after checking the other clauses, which Spark also passes as properties."""
-    if (provider := properties.get("provider") or "jjq").lower() not in _PROVIDERS:
-        raise InvalidArgument(f'the catalog stores tables as topics, not as {provider}; use USING jjq or format("jjq")')
     for name, clause in _CLAUSES.items():
         if name in properties:
             raise InvalidArgument(f"remove {clause}")

@@ -11,10 +11,7 @@ from pyspark_jjq.catalog.table import Table
 from pyspark_jjq.catalog.writes import batch_of, target_of
 from pyspark_jjq.read.rows import METADATA_TYPES
 
-NOT_EXACT = (
-    "without a key, DELETE takes only comparisons of columns with constants; for other conditions, write the rows to "
-    "keep, as in INSERT OVERWRITE t SELECT * FROM t WHERE (condition) IS NOT TRUE"
-)
+NOT_EXACT = "this jar cannot run such a DELETE on a table without a key; write it again with `jjq spark-jar`"
 
 
 def truncate(request: Request) -> None:
@@ -29,9 +26,21 @@ def delete(request: Request) -> None:
     table = Table.from_json(request["table"])
     correction = Correction(store_of(request), target_of(request, table))
     check_columns(table, correction.topic)
+    if (where := _condition(request)) is None:
+        raise InvalidArgument(NOT_EXACT)
+    correction.delete(where, batch=batch_of(request))
+
+
+def can_delete(request: Request) -> bool:
+    return _condition(request) is not None
+
+
+def _condition(request: Request) -> Filter | None:
+    """Return None if only Spark can evaluate the condition exactly."""
+    table = Table.from_json(request["table"])
     predicate = translate_exactly(request["where"], {field.name: field for field in (*table.schema, *table.metadata)})
-    stored = {name: name for name in correction.topic.select(None).names}
+    stored = {name: name for name in (table.schema.names if table.typed else ["value"])}
     stored |= {table.metadata_name(name): name for name in METADATA_TYPES}
     if predicate is None or not (used := {path[0] for path in paths(predicate)}) <= stored.keys():
-        raise InvalidArgument(NOT_EXACT)
-    correction.delete(Filter(predicate, {name: stored[name] for name in used}), batch=batch_of(request))
+        return None
+    return Filter(predicate, {name: stored[name] for name in used})

@@ -11,11 +11,12 @@ from pyspark.sql.types import BooleanType, StructField, StructType
 from jjq import InvalidArgument, Topic
 from jjq.integration import DELETED
 from pyspark_jjq.catalog.names import CHANGES, Request, is_changes, topic_of
-from pyspark_jjq.catalog.options import merges_schema, reads_change_feed
-from pyspark_jjq.catalog.properties import properties_of
+from pyspark_jjq.catalog.options import Connection, merges_schema, reads_change_feed
+from pyspark_jjq.catalog.properties import PROVIDER, properties_of
 from pyspark_jjq.catalog.scan import is_counted
 from pyspark_jjq.catalog.table import Table
 from pyspark_jjq.write.destination import CHANGE_COLUMNS
+from pyspark_jjq.write.edits import EDIT_COLUMNS, ROW_ID
 from pyspark_jjq.write.partition_columns import partition_columns
 
 
@@ -34,20 +35,26 @@ def describe(request: Request, topic: Topic, future_name: str | None = None) -> 
     if row_changes is not None and privileges & {"UPDATE", "DELETE"}:
         for index in row_changes["row_id"]:  # Spark refuses a nullable row ID
             columns[index].nullable = False
+    metadata, edits_rows = table.metadata, not topic.key and bool(privileges)
+    if edits_rows:
+        row_id = {field.name: StructField(field.name, field.dataType, nullable=False) for field in ROW_ID}
+        metadata = StructType(list(({field.name: field for field in metadata} | row_id).values()))
+    properties = properties_of(topic)
+    stored = properties.pop(PROVIDER, None)
+    properties["provider"] = stored if stored in Connection(request["store"]).formats else "jjq"
     return {
         "name": ".".join([request["catalog"], *([CHANGES] if table.changes else []), name]),
         "table": table.to_json(),
         "columns": columns.jsonValue(),
-        "metadata": table.metadata.jsonValue(),
-        "properties": [
-            {"name": name, "value": value} for name, value in {**properties_of(topic), "provider": "jjq"}.items()
-        ],
+        "metadata": metadata.jsonValue(),
+        "properties": [{"name": name, "value": value} for name, value in properties.items()],
         "partitioning": _partitioning(topic),
         "counted": is_counted(table, topic),
         "target": bool(privileges),
         # Spark then passes on the frame's own columns and types.
         "any_schema": privileges - {"DELETE"} == {"INSERT"} and merges_schema(request.get("options", {})),
         "row_changes": row_changes,
+        "edit_columns": StructType([*table.schema, *EDIT_COLUMNS]).jsonValue() if edits_rows else None,
     }
 
 

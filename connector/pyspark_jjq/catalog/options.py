@@ -34,12 +34,20 @@ _TIME_TRAVEL = "timestampasof"  # Spark has already loaded the table as of that 
 
 
 class Connection:
-    """A catalog's options, which name its store."""
+    """A catalog's options, which name its store and the formats that it accepts."""
 
     def __init__(self, given: Mapping[str, str]) -> None:
         self._options = {name.lower(): value for name, value in given.items()}
+        listed = self._options.pop("acceptformats", "")
+        self.formats = {name.strip().lower() for name in listed.split(",")} - {""}  # other names for USING jjq
+        if not all(name.replace(".", "_").isidentifier() for name in self.formats):
+            raise InvalidArgument(
+                f"acceptFormats takes names with commas between them, such as 'delta,iceberg', not {listed!r}"
+            )
         for name in self._options.keys() - map(str.lower, CONNECTION):
-            raise InvalidArgument(f"a catalog has no option {name!r}; {suggest_name(name, CONNECTION)}")
+            raise InvalidArgument(
+                f"a catalog has no option {name!r}; {suggest_name(name, (*CONNECTION, 'acceptFormats'))}"
+            )
         if not self._options.keys() & {"path", "url", "broker"}:
             raise InvalidArgument("the catalog names no store; set path, url or broker")
 

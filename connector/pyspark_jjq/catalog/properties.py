@@ -14,6 +14,7 @@ from pyspark_jjq.write.partition_columns import PARTITIONED_BY
 
 INHERITED = ("key", "partitions", "sequence_by")  # what a copy of a keyed topic's changes takes from it
 INHERITED_KEY = "jjq.table"  # the metadata of the column `_deleted` that carries them
+PROVIDER = "jjq.provider"  # the property with the format that a table was created as, by acceptFormats
 
 # An ephemeral topic would not outlive the statement, and kafka_settings apply nothing.
 _LEFT_OUT = ("ephemeral", "max_records", "when_full", "boot_id", "kafka_settings", "properties")

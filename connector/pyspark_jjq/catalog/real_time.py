@@ -14,7 +14,7 @@ from jjq import Forbidden, InvalidArgument, Store
 from pyspark_jjq.catalog.names import Request
 from pyspark_jjq.catalog.options import Connection
 from pyspark_jjq.catalog.table import Table
-from pyspark_jjq.catalog.writes import check_update_mode
+from pyspark_jjq.catalog.writes import check_defaults, check_update_mode
 from pyspark_jjq.options.parse import parse_sink, parse_source
 from pyspark_jjq.read import columnar
 from pyspark_jjq.read.rows import Rows
@@ -54,6 +54,7 @@ def sink(request: Request) -> dict[str, Any]:
     given = Connection(request["store"]).write(request["table"]["topic"], request["options"])
     _refuse(given, _MICRO_BATCH_WRITES, "writes at least once")
     options, schema = parse_sink(given), StructType.fromJson(request["schema"])
+    check_defaults(request, schema)
     target = destination(options, schema, streaming=True)
     if request["aggregates"]:  # Spark requires update mode even of a query that only appends
         check_update_mode(target)

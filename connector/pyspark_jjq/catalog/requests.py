@@ -26,10 +26,10 @@ _REFUSALS = {
     "version": "topics have no versions; use TIMESTAMP AS OF, or filter by _offset",
     "changes": "topics have no commit versions, which CHANGES needs; read the change feed with the option "
     "readChangeFeed (from Spark 4.3), or as the table `NAME$feed`",
-    "row_changes": "UPDATE and MERGE need a table with a key, outside the schema changes. Declare the columns that "
-    "identify a row, as in CREATE OR REPLACE TABLE t TBLPROPERTIES (key 'id') AS SELECT * FROM t; also repeat the other "
-    "settings from SHOW TBLPROPERTIES. That keeps one row for each key, and stops the table's streams. If no columns are "
-    "unique, write the corrected rows with INSERT OVERWRITE",
+    "row_changes": "the changes of a keyed table can only be appended to, so name it outside the schema changes. For a "
+    "table without a key, write the jar again with `jjq spark-jar`",
+    "default": "a new column is null in the existing rows, so add it without DEFAULT, and then run ALTER TABLE … ALTER "
+    "COLUMN … SET DEFAULT",
     "delete": deletes.NOT_EXACT,
     "metadata": "MERGE cannot use the metadata columns of its target; select them from that table in the USING query",
     "constraint": "a table has no constraints or clustering; ALTER TABLE changes columns and properties",
@@ -140,6 +140,7 @@ _STATEMENTS: dict[str, Callable[[Request], Any]] = {
     "rename": ddl.rename,
     "drop": ddl.drop,
     "begin": writes.begin,
+    "can_delete": deletes.can_delete,
     "truncate": deletes.truncate,
     "delete": deletes.delete,
     "real_time_source": real_time.source,

@@ -19,6 +19,7 @@ from pyspark_jjq.catalog.properties import INHERITED, INHERITED_KEY, properties_
 from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.options.selection import Selection
 from pyspark_jjq.read.rows import METADATA_TYPES, spark_schema
+from pyspark_jjq.write.edits import ROW_ID
 
 
 @dataclass(frozen=True)
@@ -66,7 +67,7 @@ class Table:
 
     def select(self, names: Sequence[str]) -> StructType:
         """These columns and metadata columns, each once."""
-        fields = {each.name: each for each in (*self.schema, *self.metadata)}
+        fields = {each.name: each for each in (*ROW_ID, *self.schema, *self.metadata)}
         return StructType([fields[name] for name in dict.fromkeys(names)])
 
     def following(self, topic: Topic, columns: Sequence[str]) -> Table:

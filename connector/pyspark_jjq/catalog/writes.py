@@ -8,7 +8,7 @@ from typing import Any
 
 from pyspark.sql.types import StructType
 
-from jjq import InvalidArgument, ReadPoint, Topic
+from jjq import InvalidArgument, ReadPoint, SchemaMismatch, Topic
 from jjq.integration import Predicate, WriterBatch, check_may_change, last_redacted, warn_of_unknown_read
 from pyspark_jjq.catalog import rewrites
 from pyspark_jjq.catalog.filters import translate_exactly
@@ -31,7 +31,7 @@ def begin(request: Request) -> dict[str, Any]:
     """Fix the positions after which other writers' records conflict with a statement, before it runs."""
     table = Table.from_json(request["table"])
     rewrites.check_evolution(request, table)
-    if "draft" in request or not (table.latest or request.get("overwrite")):
+    if "draft" in request or not (table.latest or request.get("overwrite") or "edits_rows" in request):
         return {"moment": request["moment"], "read_at": None}
     topic = target_of(request, table)
     if request.get("overwrite") and partition_columns(topic) and "dynamic" not in request:
@@ -63,12 +63,15 @@ def batch_writer(text: str, schema: StructType) -> writer.BatchWriter:
             "mergeSchema cannot widen a column here, because Spark first casts the values to the table's types; use "
             'ALTER TABLE … ALTER COLUMN … TYPE, or write with format("jjq").save()'
         )
+    check_defaults(request, schema)
     overwrite, own_reads = request.get("overwrite", False), request.get("own_reads", ())
     statement = Statement(
         read_at=_read_point(request),
         where=None if "draft" in request else _replaced_rows(request),
         draft=request.get("draft"),
         has_change_columns="command" in request,
+        has_edit_columns="edits_rows" in request,
+        filled_columns=request.get("filled_columns", ()),
         # Spark turns a MERGE that only inserts into an append.
         is_merge=request.get("command") == "MERGE" if "changes_rows" in request else request.get("merges", False),
         source="itself" if own_reads else "elsewhere",
@@ -83,6 +86,18 @@ def batch_writer(text: str, schema: StructType) -> writer.BatchWriter:
     return found
 
 
+def check_defaults(request: Request, schema: StructType) -> None:
+    """Spark fills in no defaults in a stream, or if it does not match the query's columns with the table's."""
+    given = set(map(str.lower, schema.names))
+    for column in request["table"]["schema"]["fields"]:
+        default = column["metadata"].get("CURRENT_DEFAULT", "NULL")
+        if default.upper() != "NULL" and column["name"].lower() not in given:
+            raise SchemaMismatch(
+                f"Spark does not apply the default of column {column['name']!r} in this kind of write; add the column "
+                f"to the query, as in {default} AS `{column['name']}`"
+            )
+
+
 def _read_point(request: Request) -> ReadPoint | None:
     if not request.get("read_at"):
         return None
@@ -92,6 +107,7 @@ def _read_point(request: Request) -> ReadPoint | None:
 
 def stream_writer(text: str, schema: StructType, complete: bool) -> writer.StreamWriter:
     request = json.loads(text)
+    check_defaults(request, schema)
     overwrite, is_first = request.get("overwrite", complete), request.get("is_first", False)
     found = writer.StreamWriter(_options(request), schema, overwrite, is_table=True, is_first=is_first)
     if request.get("output_mode") == "Update":

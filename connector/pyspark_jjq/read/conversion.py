@@ -23,7 +23,7 @@ class Converter:
         self._stored = rows.stored_names(topic)
         self._timestamp_type = _TIMESTAMP_TYPES[topic.config.timestamps]
         self._constants: dict[str, pa.Array] = {}
-        names = list(self._stored.values()) or ["_offset"]  # one column is needed for the row count
+        names = list(dict.fromkeys(self._stored.values())) or ["_offset"]  # one column is needed for the row count
         self.columns = [name for name in names if name not in METADATA_TYPES]
         self.metadata = [name for name in names if name in METADATA_TYPES]
         self.user = narrowed(topic.select(self.columns), leaf_paths(rows.arrow_schema))

@@ -217,6 +217,8 @@ class Rows:
         available: Mapping[str, StructField] = _Columns(topics, options.change_feed)
         if topics:
             kafka = topics[0].schema is None
+            if kafka and pruned:  # the target of an UPDATE also has metadata columns, which identify its rows
+                available = {**available, **{name: StructField(name, kind) for name, kind in METADATA_TYPES.items()}}
             _check(schema, available, _name(topics), table=pruned or is_table(schema))
         else:
             kafka = all(
@@ -290,7 +292,7 @@ class Rows:
     def stored_names(self, topic: Topic) -> dict[str, str]:
         """Map the names of the columns that this topic supplies to their names in it."""
         if topic.schema is None:
-            known = {"value": "value", **_KAFKA_TO_ENGINE}
+            known = {"value": "value", "_partition": "_partition", "_offset": "_offset", **_KAFKA_TO_ENGINE}
         else:
             known = {name.lower(): name for name in (*topic.schema.names, *METADATA_TYPES)}
         return {name: known[name.lower()] for name in self.arrow_schema.names if name.lower() in known}

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import Literal
 
 from pyspark.sql.types import StructType
 
-from jjq import Forbidden, InvalidArgument, ReadPoint, Topic, TopicInUse
+from jjq import Forbidden, InvalidArgument, ReadPoint, SchemaMismatch, Topic, TopicInUse
 from jjq.integration import (
     ALL_ROWS,
     ChangeRows,
@@ -19,6 +19,7 @@ from jjq.integration import (
     Swap,
     WritePlan,
     check_losses,
+    match_names,
     parse_where,
     paths,
     plan_overwrite,
@@ -29,6 +30,7 @@ from pyspark_jjq.predicate_columns import ArrowFields
 from pyspark_jjq.schemas import spark_field
 from pyspark_jjq.stores import find_topic, open_store
 from pyspark_jjq.write.destination import CHANGE_COLUMNS, Destination, destination
+from pyspark_jjq.write.edits import EditedRows
 from pyspark_jjq.write.partition_columns import (
     DECLARE,
     declared_in,
@@ -49,6 +51,8 @@ class Statement:
     where: Predicate | None = None  # the rows that an overwrite replaces
     draft: str | None = None  # the hidden topic that AS SELECT fills
     has_change_columns: bool = False  # the rows end with CHANGE_COLUMNS
+    has_edit_columns: bool = False  # they end with EDIT_COLUMNS
+    filled_columns: Sequence[str] = ()  # those that the query lacks, and that Spark has filled with nulls
     is_merge: bool = False
     source: Literal["itself", "elsewhere", "unknown"] = "unknown"  # of an overwrite's rows
     is_dynamic: bool | None = None  # by the statement or the session; None if only the tasks can see the session's mode
@@ -65,6 +69,8 @@ def plan_batch(options: SinkOptions, schema: StructType, overwrite: bool, statem
         return _overwrite(options, schema, statement)
     if options.replace_where is not None:
         raise InvalidArgument('replaceWhere chooses the rows that an overwrite replaces; add .mode("overwrite")')
+    if statement.has_edit_columns and statement.read_at is not None:
+        return EditedRows.of(options, schema, statement.read_at)
     if statement.has_change_columns:
         schema = StructType(schema.fields[: -len(CHANGE_COLUMNS)])
     target = destination(options, schema, streaming=False)
@@ -87,14 +93,21 @@ def _overwrite(options: SinkOptions, schema: StructType, statement: Statement) -
     _check_comparable(old, target, columns or (path[0] for path in paths(where or ALL_ROWS)))
     if where is None and statement.is_dynamic is None and not options.partition_overwrite_mode:
         target = replace(target, needs_static_session=is_partitioned(old))
+    if (target.replaces_schema and where is not None) or (options.overwrite_schema and columns):
+        raise InvalidArgument(
+            "overwriteSchema replaces all rows, so it takes no condition or dynamic mode; use mergeSchema instead, or "
+            "set partitionOverwriteMode to static"
+        )
     if target.replaces_schema:
-        if where is not None or columns:
-            raise InvalidArgument(
-                "overwriteSchema replaces all rows, so it takes no condition or dynamic mode; use mergeSchema instead"
-            )
         resolve_columns(declared_in(dict(old.config.properties)), target.wanted)
         return with_plan(target, plan_overwrite(store, old, None, rows, schema=target.wanted))
     if columns:
+        given = set(match_names(schema.names, columns)).difference(statement.filled_columns)
+        if missing := [name for name in columns if name not in given]:
+            raise SchemaMismatch(
+                f"table {old.name!r} is partitioned by {', '.join(missing)}, which the rows of this dynamic overwrite "
+                "lack; add that column with the value to replace"
+            )
         return with_plan(target, Overwrite.of(old, rows, columns=columns))
     try:
         return with_plan(target, plan_overwrite(store, old, where, rows))

@@ -20,8 +20,8 @@ from jjq.filters.pruning import Filter
 from jjq.model import StagedFile
 from jjq.reports import no_progress
 
-_KEPT, _REMOVED, _NEW = range(3)  # what a correction does with a record
-_Marked = tuple[pa.RecordBatch, pa.Array]  # records, and one of those values for each
+KEPT, REMOVED, _NEW = range(3)  # what a correction does with a record
+Marked = tuple[pa.RecordBatch, pa.Array]  # records, and one of those values for each
 _log = logging.getLogger("jjq.topic")
 
 
@@ -43,22 +43,29 @@ def copy_remaining(
     dated: Sequence[pa.RecordBatch] = (),
 ) -> int:
     """Stage the records that do not match for the draft, and add the result to `files`. Returns how many match."""
-    topic, removed = records.topic, 0
-    marked: Iterable[_Marked] = (
-        (batch, pc.if_else(matches(where, batch), _REMOVED, _KEPT))
-        for batch in records.read_whole(where.stored.values())
+    topic = records.topic
+    marked: Iterable[Marked] = (
+        (batch, pc.if_else(matches(where, batch), REMOVED, KEPT)) for batch in records.read_whole(where.stored.values())
     )
     if dated:
         marked = _merged_by_time(marked, _sorted_by_partition(topic, dated))
     if is_compacted(topic):
         matching = records._replace(progress=no_progress).matching(where, ["_key"])
         keys = pa.chunked_array([batch["_key"] for batch in matching], pa.binary()).drop_null().unique()
-        marked = _checking_current(topic, marked, keys, appended_keys)
+        marked = checking_current(topic, marked, keys, appended_keys)
+    return stage_remaining(store, draft, topic, marked, files)
+
+
+def stage_remaining(
+    store: WriteStore, draft: str, topic: Topic, marked: Iterable[Marked], files: list[StagedFile]
+) -> int:
+    """Stage the records of `topic` that are not marked as removed, and return the number of the others."""
+    removed = 0
 
     def remaining() -> Iterator[pa.RecordBatch]:
         nonlocal removed
         for batch, marks in marked:
-            stays = pc.not_equal(marks, _REMOVED)
+            stays = pc.not_equal(marks, REMOVED)
             removed += stays.false_count
             yield batch.filter(stays) if stays.false_count else batch
 
@@ -77,7 +84,7 @@ def _sorted_by_partition(topic: Topic, batches: Sequence[pa.RecordBatch]) -> dic
     return {partition: pa.Table.from_batches(parts).sort_by("_timestamp") for partition, parts in routed.items()}
 
 
-def _merged_by_time(marked: Iterable[_Marked], pending: dict[int | None, pa.Table]) -> Iterator[_Marked]:
+def _merged_by_time(marked: Iterable[Marked], pending: dict[int | None, pa.Table]) -> Iterator[Marked]:
     """Put each pending record before the first one of its partition with a later timestamp, as a time seek expects."""
     for batch, all_marks in marked:
         for partition, old in by_partition(batch):
@@ -95,9 +102,9 @@ def _merged_by_time(marked: Iterable[_Marked], pending: dict[int | None, pa.Tabl
     yield from ((batch, pa.repeat(_NEW, len(batch))) for table in pending.values() for batch in table.to_batches())
 
 
-def _checking_current(
-    topic: Topic, marked: Iterable[_Marked], keys: pa.Array, appended: Sequence[pa.Array]
-) -> Iterator[_Marked]:
+def checking_current(
+    topic: Topic, marked: Iterable[Marked], keys: pa.Array, appended: Sequence[pa.Array]
+) -> Iterator[Marked]:
     """Refuse to make an outdated value of one of these keys current.
 
     That happens if a key's last record is removed and an older one ends up last, or if the correction of an older record
@@ -106,7 +113,7 @@ def _checking_current(
     seen = []
 
     def note(record_keys: pa.Array, marks: pa.Array) -> None:
-        before, after = (pc.if_else(pc.equal(marks, absent), None, marks) for absent in (_NEW, _REMOVED))
+        before, after = (pc.if_else(pc.equal(marks, absent), None, marks) for absent in (_NEW, REMOVED))
         seen.append(
             pa.table({"key": record_keys, "before": before, "after": after}).filter(pc.is_in(record_keys, keys))
         )
@@ -118,7 +125,7 @@ def _checking_current(
         note(chunk, pa.repeat(_NEW, len(chunk)))
     last = pa.concat_tables(seen).group_by("key", use_threads=False).aggregate([("before", "last"), ("after", "last")])
     if len(
-        stale := last["key"].filter(pc.xor(pc.equal(last["before_last"], _KEPT), pc.equal(last["after_last"], _KEPT)))
+        stale := last["key"].filter(pc.xor(pc.equal(last["before_last"], KEPT), pc.equal(last["after_last"], KEPT)))
     ):
         raise InvalidArgument(
             f"topic {topic.name!r} is compacted, and an older record of the key {short_repr(stale[0].as_py())} would "

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from typing import Any
 
@@ -11,7 +12,7 @@ from jjq.columns import compute as pc
 from jjq.columns.declared_key import DELETED
 from jjq.errors import InvalidArgument
 from jjq.filters.columns import comparable
-from jjq.filters.predicates import NEVER, Column, IsNull, Junction, OneOf, Predicate
+from jjq.filters.predicates import NEVER, Column, IsNull, Junction, OneOf, OneOfRows, Predicate
 
 
 def distinct_values(rows: pa.Table, columns: Sequence[str], is_keyed: bool) -> pa.Array:
@@ -43,14 +44,14 @@ def _constant(value: Any) -> Any:
 
 
 def _any_of(columns: Sequence[Column], combinations: Sequence[tuple[Any, ...]]) -> Predicate:
-    first, *others = columns
-    groups: dict[Any, list[tuple[Any, ...]]] = {}
-    for combination in combinations:
-        groups.setdefault(combination[0], []).append(combination[1:])
-    if not others:
-        return _is_in(first, list(groups))
-    parts = (Junction(True, (_is_in(first, [value]), _any_of(others, rest))) for value, rest in groups.items())
-    return Junction(False, tuple(parts))
+    """Statistics can prune by the values of each column. Combinations are compared only if some are absent."""
+    if not combinations:
+        return NEVER
+    distinct = [list(dict.fromkeys(values)) for values in zip(*combinations, strict=True)]
+    terms = list(map(_is_in, columns, distinct))
+    if len(combinations) < math.prod(map(len, distinct)):
+        terms.append(OneOfRows(tuple(columns), tuple(combinations)))
+    return Junction(True, tuple(terms))
 
 
 def _is_in(column: Column, values: Sequence[Any]) -> Predicate:

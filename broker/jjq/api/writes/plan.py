@@ -64,10 +64,11 @@ class Admitted(NamedTuple):
     keys: Sequence[pa.Array] = ()  # their record keys
     changes: Sequence[pa.Array] = ()  # from `inserts_and_deletes`
     partition_values: Sequence[pa.Array] = ()  # from `distinct_values`
+    edit_counts: Sequence[int] = ()  # from `EditRecords.stage_edits`
 
     @classmethod
     def joined(cls, parts: Sequence[Admitted]) -> Admitted:
-        return cls(*([array for arrays in field for array in arrays] for field in zip(*parts, strict=True)))
+        return cls(*([item for items in field for item in items] for field in zip(*parts, strict=True)))
 
 
 class WritePlan(abc.ABC):

@@ -4,6 +4,7 @@ import com.fasterxml.jackson.databind.JsonNode;
 import com.fasterxml.jackson.databind.node.ArrayNode;
 import com.fasterxml.jackson.databind.node.ObjectNode;
 import java.util.Arrays;
+import java.util.Collections;
 import java.util.HashMap;
 import java.util.HashSet;
 import java.util.Map;
@@ -19,6 +20,7 @@ import org.apache.spark.sql.connector.catalog.StagedTable;
 import org.apache.spark.sql.connector.catalog.StagingTableCatalog;
 import org.apache.spark.sql.connector.catalog.SupportsNamespaces;
 import org.apache.spark.sql.connector.catalog.Table;
+import org.apache.spark.sql.connector.catalog.TableCatalogCapability;
 import org.apache.spark.sql.connector.catalog.TableChange;
 import org.apache.spark.sql.connector.catalog.TableWritePrivilege;
 import org.apache.spark.sql.connector.expressions.Transform;
@@ -55,6 +57,11 @@ public final class Catalog implements StagingTableCatalog, SupportsNamespaces {
   @Override
   public String name() {
     return name;
+  }
+
+  @Override
+  public Set<TableCatalogCapability> capabilities() {
+    return Collections.singleton(TableCatalogCapability.SUPPORT_COLUMN_DEFAULT_VALUE);
   }
 
   @Override
@@ -169,6 +176,8 @@ public final class Catalog implements StagingTableCatalog, SupportsNamespaces {
         properties.putNull(((TableChange.RemoveProperty) change).property());
       } else if (change instanceof TableChange.UpdateColumnType) {
         retyped.addPOJO(((TableChange.UpdateColumnType) change).fieldNames());
+      } else if (change instanceof TableChange.AddColumn && ((TableChange.AddColumn) change).defaultValue() != null) {
+        throw Call.refuse("default");
       } else if (!(change instanceof TableChange.ColumnChange)) {
         throw Call.refuse("constraint");
       }

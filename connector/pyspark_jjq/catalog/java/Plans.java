@@ -6,9 +6,11 @@ import java.lang.reflect.InvocationTargetException;
 import java.lang.reflect.Method;
 import java.util.ArrayList;
 import java.util.List;
+import org.apache.spark.sql.catalyst.expressions.Alias;
 import org.apache.spark.sql.catalyst.expressions.Attribute;
 import org.apache.spark.sql.catalyst.expressions.Cast;
 import org.apache.spark.sql.catalyst.expressions.Expression;
+import org.apache.spark.sql.catalyst.expressions.Literal;
 import org.apache.spark.sql.catalyst.plans.logical.Join;
 import org.apache.spark.sql.catalyst.plans.logical.LogicalPlan;
 import org.apache.spark.sql.catalyst.plans.logical.V2WriteCommand;
@@ -39,6 +41,7 @@ final class Plans {
       if (node instanceof V2WriteCommand) {
         V2WriteCommand write = (V2WriteCommand) node;
         arguments.put("by_name", write.isByName()).put("narrows", narrows(write)).put("merges", readsTarget(write));
+        describeFilled(arguments.putArray("filled_columns"), write);
         describeOwnReads(arguments.putArray("own_reads"), write, table);
         if (readsTarget(write) && arguments.path("command").asText("MERGE").equals("MERGE")) {
           describeMerge(arguments, write);
@@ -58,6 +61,18 @@ final class Plans {
           }
         } else if (read.table().name().equals("jjq") && read.options().containsValue(target.topic())) {
           reads.addNull();
+        }
+      }
+    }
+  }
+
+  /** Adds the columns that Spark has filled with nulls, because the query lacks them. A query's own NULL gets a cast. */
+  private static void describeFilled(ArrayNode names, V2WriteCommand write) {
+    for (Object column : list(write.query().expressions())) {
+      Object value = column instanceof Alias ? (Object) ((Expression) column).children().apply(0) : null;
+      if (write.isByName() && value instanceof Literal && ((Literal) value).value() == null) {
+        if (!((Literal) value).dataType().typeName().equals("void")) {
+          names.add(((Alias) column).name());
         }
       }
     }

@@ -2,8 +2,13 @@ package jjq.spark;
 
 import com.fasterxml.jackson.databind.JsonNode;
 import com.fasterxml.jackson.databind.node.ObjectNode;
+import org.apache.spark.sql.connector.distributions.Distribution;
+import org.apache.spark.sql.connector.distributions.Distributions;
+import org.apache.spark.sql.connector.expressions.Expression;
 import org.apache.spark.sql.connector.expressions.Expressions;
 import org.apache.spark.sql.connector.expressions.NamedReference;
+import org.apache.spark.sql.connector.expressions.SortDirection;
+import org.apache.spark.sql.connector.expressions.SortOrder;
 import org.apache.spark.sql.connector.read.ScanBuilder;
 import org.apache.spark.sql.connector.write.BatchWrite;
 import org.apache.spark.sql.connector.write.DeltaBatchWrite;
@@ -12,13 +17,14 @@ import org.apache.spark.sql.connector.write.DeltaWriteBuilder;
 import org.apache.spark.sql.connector.write.DeltaWriterFactory;
 import org.apache.spark.sql.connector.write.LogicalWriteInfo;
 import org.apache.spark.sql.connector.write.PhysicalWriteInfo;
+import org.apache.spark.sql.connector.write.RequiresDistributionAndOrdering;
 import org.apache.spark.sql.connector.write.RowLevelOperation;
 import org.apache.spark.sql.connector.write.RowLevelOperationBuilder;
 import org.apache.spark.sql.connector.write.SupportsDelta;
 import org.apache.spark.sql.connector.write.WriterCommitMessage;
 import org.apache.spark.sql.util.CaseInsensitiveStringMap;
 
-/** DELETE, UPDATE or MERGE, as one write of the table's columns and those that ChangeWriter adds. */
+/** DELETE, UPDATE or MERGE, as one write of the table's columns and those that a ChunkWriter adds. */
 final class RowChanges implements SupportsDelta, RowLevelOperationBuilder {
   private final TopicTable table;
   private final RowLevelOperation.Command command;
@@ -40,9 +46,12 @@ final class RowChanges implements SupportsDelta, RowLevelOperationBuilder {
     return command;
   }
 
-  /** The columns that a delete carries: the key, and then any sequence column. */
+  /** The columns that a delete carries: the key, and then any sequence column. Without a key, the record's position. */
   @Override
   public NamedReference[] rowId() {
+    if (!rules.has("row_id")) {
+      return new NamedReference[] {Expressions.column("_partition"), Expressions.column("_offset")};
+    }
     int[] positions = ChangeWriter.rowId(rules);
     NamedReference[] columns = new NamedReference[positions.length];
     for (int i = 0; i < columns.length; i++) {
@@ -54,7 +63,7 @@ final class RowChanges implements SupportsDelta, RowLevelOperationBuilder {
 
   @Override
   public NamedReference[] requiredMetadataAttributes() {
-    boolean updates = command != RowLevelOperation.Command.DELETE;
+    boolean updates = command != RowLevelOperation.Command.DELETE && rules.has("row_id");
     return updates ? new NamedReference[] {Expressions.column("_headers")} : new NamedReference[0];
   }
 
@@ -69,10 +78,13 @@ final class RowChanges implements SupportsDelta, RowLevelOperationBuilder {
       throw Call.refuse("metadata"); // Spark would fail with an internal error
     }
     ObjectNode arguments = table.arguments(info.options()).put("changes_rows", true).put("command", command.name());
+    if (!rules.has("row_id")) {
+      arguments.put("edits_rows", true);
+    }
     return new Builder(new TopicWrite(table, arguments, info.queryId(), Call.schema(rules.get("columns"))), rules);
   }
 
-  private static final class Builder implements DeltaWriteBuilder, DeltaWrite {
+  private static final class Builder implements DeltaWriteBuilder, DeltaWrite, RequiresDistributionAndOrdering {
     private final TopicWrite write;
     private final JsonNode rules;
 
@@ -84,6 +96,24 @@ final class RowChanges implements SupportsDelta, RowLevelOperationBuilder {
     @Override public DeltaWrite build() { return this; }
     @Override public DeltaBatchWrite toBatch() { return new Job(write.toBatch(), rules); }
     @Override public String toString() { return write.toString(); }
+
+    /** Without a key, the commit merges each partition with its edits, which one task must therefore write in order. */
+    @Override
+    public Distribution requiredDistribution() {
+      if (rules.has("row_id")) {
+        return Distributions.unspecified();
+      }
+      return Distributions.clustered(new Expression[] {Expressions.column("_partition")});
+    }
+
+    @Override
+    public SortOrder[] requiredOrdering() {
+      return rules.has("row_id") ? new SortOrder[0] : new SortOrder[] {ascending("_partition"), ascending("_offset")};
+    }
+
+    private static SortOrder ascending(String column) {
+      return Expressions.sort(Expressions.column(column), SortDirection.ASCENDING);
+    }
   }
 
   private static final class Job implements DeltaBatchWrite {
@@ -97,10 +127,10 @@ final class RowChanges implements SupportsDelta, RowLevelOperationBuilder {
 
     @Override
     public DeltaWriterFactory createBatchWriterFactory(PhysicalWriteInfo info) {
-      return new ChangeWriter.Factory(python.createBatchWriterFactory(info), rules);
+      return new ChunkWriter.Factory(python.createBatchWriterFactory(info), rules);
     }
 
-    @Override public void commit(WriterCommitMessage[] messages) { python.commit(ChangeWriter.inOrder(messages)); }
-    @Override public void abort(WriterCommitMessage[] messages) { python.abort(ChangeWriter.inOrder(messages)); }
+    @Override public void commit(WriterCommitMessage[] messages) { python.commit(ChunkWriter.inOrder(messages)); }
+    @Override public void abort(WriterCommitMessage[] messages) { python.abort(ChunkWriter.inOrder(messages)); }
   }
 }

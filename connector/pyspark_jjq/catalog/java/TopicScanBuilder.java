@@ -3,7 +3,10 @@ package jjq.spark;
 import com.fasterxml.jackson.databind.node.ArrayNode;
 import com.fasterxml.jackson.databind.node.ObjectNode;
 import com.fasterxml.jackson.databind.node.POJONode;
+import java.util.HashSet;
+import java.util.Locale;
 import java.util.Map;
+import java.util.Set;
 import org.apache.spark.sql.catalyst.InternalRow;
 import org.apache.spark.sql.catalyst.expressions.GenericInternalRow;
 import org.apache.spark.sql.connector.expressions.Expression;
@@ -80,7 +83,11 @@ final class TopicScanBuilder
       return whole;
     }
     StructType kept = new StructType();
+    Set<String> names = new HashSet<String>();
     for (StructField field : ((StructType) whole.dataType()).fields()) {
+      if (!names.add(field.name().toLowerCase(Locale.ROOT))) {
+        return whole; // Python matches names in any case, so it would take two fields for the one that is kept
+      }
       for (StructField usedField : ((StructType) used.dataType()).fields()) {
         if (usedField.name().equals(field.name())) {
           kept = kept.add(narrowed(field, usedField));

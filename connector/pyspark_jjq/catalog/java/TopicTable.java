@@ -23,7 +23,6 @@ import org.apache.spark.sql.connector.expressions.filter.AlwaysTrue;
 import org.apache.spark.sql.connector.expressions.filter.Predicate;
 import org.apache.spark.sql.connector.read.ScanBuilder;
 import org.apache.spark.sql.connector.write.LogicalWriteInfo;
-import org.apache.spark.sql.connector.write.RowLevelOperation;
 import org.apache.spark.sql.connector.write.RowLevelOperationBuilder;
 import org.apache.spark.sql.connector.write.RowLevelOperationInfo;
 import org.apache.spark.sql.connector.write.WriteBuilder;
@@ -72,6 +71,7 @@ final class TopicTable implements SupportsRead, SupportsWrite, SupportsMetadataC
       columns[i] = new MetadataColumn() {
         @Override public String name() { return field.name(); }
         @Override public DataType dataType() { return field.dataType(); }
+        @Override public boolean isNullable() { return field.nullable(); }
       };
     }
     return columns;
@@ -127,26 +127,33 @@ final class TopicTable implements SupportsRead, SupportsWrite, SupportsMetadataC
 
   @Override
   public RowLevelOperationBuilder newRowLevelOperationBuilder(RowLevelOperationInfo info) {
+    if (description.hasNonNull("edit_columns")) {
+      ObjectNode rules = Call.JSON.createObjectNode();
+      rules.set("columns", description.get("edit_columns"));
+      return new RowChanges(this, info.command(), rules);
+    }
     if (description.get("row_changes").isNull()) {
-      if (info.command() == RowLevelOperation.Command.DELETE) {
-        return new DeleteWithoutKey();
-      }
       throw Call.refuse("row_changes");
     }
     return new RowChanges(this, info.command(), description.get("row_changes"));
   }
 
-  /** With a key, a condition is left to a Spark job. */
+  /** A condition is left to a Spark job if the table has a key, or if Python cannot evaluate it. */
   @Override
   public boolean canDeleteWhere(Predicate[] predicates) {
-    return description.get("row_changes").isNull() || (predicates.length == 1 && predicates[0] instanceof AlwaysTrue);
+    return (predicates.length == 1 && predicates[0] instanceof AlwaysTrue)
+        || (description.get("row_changes").isNull() && new Call("can_delete", where(predicates)).answer().asBoolean());
   }
 
   @Override
   public void deleteWhere(Predicate[] predicates) {
+    change("delete", where(predicates));
+  }
+
+  private ObjectNode where(Predicate[] predicates) {
     ObjectNode arguments = arguments(CaseInsensitiveStringMap.empty());
     TopicScanBuilder.encode(predicates, arguments.putArray("where"));
-    change("delete", arguments);
+    return arguments;
   }
 
   @Override

@@ -1,0 +1,55 @@
+"""The target of DELETE, UPDATE and MERGE in a table without a key."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+import pyarrow as pa
+from pyspark.sql.types import BooleanType, IntegerType, LongType, StructField, StructType
+
+from jjq import ReadPoint
+from jjq.integration import EditRecords, conform
+from pyspark_jjq.options.parse import SinkOptions
+from pyspark_jjq.stores import open_store
+from pyspark_jjq.write.destination import Destination, Staging, destination
+
+ROW_ID = (StructField("_partition", IntegerType()), StructField("_offset", LongType()))
+# EditWriter.java adds these to the table's columns. An insert has no ID.
+EDIT_COLUMNS = (*ROW_ID, StructField("_jjq_is_delete", BooleanType()))
+_KAFKA_METADATA = ("headers", "key", "timestamp", "partition", "offset")
+
+
+@dataclass(frozen=True, kw_only=True)
+class EditedRows(Destination):
+    inserts: Destination
+    plan: EditRecords
+
+    @classmethod
+    def of(cls, options: SinkOptions, schema: StructType, read_at: ReadPoint) -> EditedRows:
+        rows = destination(options, StructType(schema.fields[: -len(EDIT_COLUMNS)]), streaming=False)
+        metadata = [f"_{name}" for name in _KAFKA_METADATA if rows.wanted is None]
+        plan = EditRecords.begin(open_store(options.path), read_at, metadata)
+        return cls(
+            rows.options,
+            rows.schema,
+            rows.wanted,
+            inserts=rows,
+            plan=plan,
+            origin=rows.origin,
+            driver_path=rows.driver_path,
+        )
+
+    def _routing_columns(self, batch: pa.RecordBatch) -> list[pa.Array]:
+        return [batch["_partition"]]
+
+    def write(self, staging: Staging, batch: pa.RecordBatch, task: int) -> None:
+        if batch["_offset"].null_count:
+            self.inserts.write(staging, batch.filter(batch["_offset"].is_null()), task)
+            batch = batch.filter(batch["_offset"].is_valid())
+        if len(batch):
+            if self.wanted is None:
+                values = batch.select(["value", *_KAFKA_METADATA])
+            else:  # an error names the table's own column
+                (values,) = conform(pa.table(batch.select(self.schema.names)), self.wanted).to_batches()
+            columns = [*batch.columns[-len(EDIT_COLUMNS) :], *values.columns]
+            staging.admitted.append(self.plan.stage_edits(staging.stage, staging.topic, columns))

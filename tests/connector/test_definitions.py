@@ -1,0 +1,30 @@
+"""The catalog's accepted formats and column defaults, without a JVM."""
+
+import pytest
+from pyspark.sql.types import LongType, StructField, StructType
+
+import jjq
+from tests.connector.test_catalog import ID, Adapter
+
+pytestmark = pytest.mark.embedded
+
+
+def test_a_table_reports_the_accepted_format_that_it_was_created_as(store):
+    plain, accepting = Adapter(store), Adapter(store)
+    accepting.store = plain.store | {"acceptFormats": "Delta, iceberg"}
+    for adapter, provider in ((plain, "delta"), (accepting, "hudi")):
+        with pytest.raises(jjq.InvalidArgument, match="acceptFormats"):
+            adapter.create("t", ID, properties={"provider": provider})
+    accepting.create("t", ID, properties={"provider": "DELTA"})
+    store.overwrite_topic("t", [{"id": 1}])
+    for adapter, provider in ((plain, "jjq"), (accepting, "delta")):
+        properties = {entry["name"]: entry["value"] for entry in adapter.ask("load", name="t")["properties"]}
+        assert (properties["provider"], adapter.scan(adapter.table("t"))) == (provider, [(1,)])
+
+
+def test_a_stream_must_have_the_columns_with_defaults(store):
+    adapter, column = Adapter(store), StructField("n", LongType(), metadata={"CURRENT_DEFAULT": "7"})
+    source = adapter.source("write", table=adapter.create("t", ID, column)["table"])
+    with pytest.raises(jjq.SchemaMismatch):
+        source.streamWriter(StructType([ID]), False)
+    assert source.streamWriter(StructType([ID, column]), False).target.wanted.names == ["id", "n"]

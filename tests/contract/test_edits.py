@@ -1,0 +1,105 @@
+"""The plan behind UPDATE, MERGE and DELETE on a topic without a key."""
+
+import pickle
+import random
+
+import pyarrow as pa
+import pytest
+
+import jjq
+from jjq.integration import EditRecords, WriterBatch
+
+METADATA = ["_partition", "_key", "_headers", "_timestamp"]
+
+
+def start(store, edits, inserts=(), batch=None):
+    """Stages edits of (partition, offset, new value or None to delete), and returns their commit."""
+    topic = store.topic("t")
+    plan, files, admitted = pickle.loads(pickle.dumps(EditRecords.begin(store, jjq.ReadPoint.of(topic)))), [], []
+    for first in range(0, len(edits), 7):
+        partitions, offsets, values = map(pa.array, zip(*edits[first : first + 7], strict=True))
+        with store.stage() as stage:
+            admitted.append(plan.stage_edits(stage, store.topic, [partitions, offsets, values.is_null(), values]))
+            files += stage.finish()
+    with store.stage() as stage:
+        stage.write(topic, pa.table({"n": inserts}))
+        files += stage.finish()
+
+    def commit():
+        with plan.aborting(store, files):
+            return plan.commit(store, files, batch, admitted)
+
+    return commit
+
+
+def numbers(store):
+    assert "drafts" not in store.topic("t").describe()
+    return store.topic("t").read().read_all()["n"].to_pylist()
+
+
+def create(store, **settings):
+    topic = store.create_topic("t", schema={"n": int}, **settings)
+    topic.push_many([{"n": n} for n in range(3)], keys=["a", "b", "a"])
+    return topic
+
+
+def test_edited_records_keep_their_order_metadata_and_objects(store):
+    topic, draw = store.create_topic("t", schema={"n": int}, partitions=3), random.Random(1)
+    topic.push_file(b"photo", {"n": 0}, partition=0)
+    for n in range(6):
+        topic.push_table(pa.table({"n": range(n * 5, n * 5 + 5)}), key="n", partition=n % 3, writer_id="w", batch_id=n)
+    edits, expected = [], []
+    for row in topic.read(metadata=[*METADATA, "_offset"]).read_all().to_pylist():
+        offset, new = row.pop("_offset"), draw.choice([row["n"], row["n"] + 100, None]) if edits else -1
+        edits += [(row["_partition"], offset, new)] * (new != row["n"])
+        expected += [row | {"n": new}] * (new is not None)
+    start(store, edits)()
+    assert store.topic("t").read(metadata=METADATA).read_all().to_pylist() == expected
+    store.erase_replaced("t")
+    store.maintain(grace_us=0)
+    with store.open_object(expected[0]["_headers"][0]["value"]) as file:
+        assert file.read() == b"photo"
+
+
+def test_without_edits_rows_are_appended_once_even_beside_a_consumer(store):
+    topic, batch = create(store), WriterBatch("w", 1)
+    first, concurrent = start(store, [], [3]), start(store, [], [3])
+    first()
+    with pytest.raises(jjq.CommitConflict):
+        concurrent()
+    store.create_subscriber("t", "s")
+    start(store, [], [4], batch)()
+    assert start(store, [(0, 4, 9)], [], batch)().duplicate
+    with pytest.raises(jjq.TopicInUse):
+        start(store, [(0, 4, 9)], [5])()
+    assert (numbers(store), store.topic("t").id) == ([0, 1, 2, 3, 4], topic.id)
+
+
+@pytest.mark.embedded
+@pytest.mark.parametrize(
+    ("change", "left"),
+    [
+        (lambda store: store.topic("t").push({"n": 3}), [0, 1, 2, 3]),
+        (lambda store: store.topic("t").trim({0: 1}), [1, 2]),
+        (lambda store: store.delete_rows("t", "n = 0"), [1, 2]),
+        (lambda store: store.redact("t", "n = 1"), [0, None, 2]),
+        (lambda store: store.alter_topic("t", add_columns={"m": int}), [0, 1, 2]),
+    ],
+)
+def test_a_change_since_the_read_is_a_conflict(store, change, left):
+    create(store)
+    commit = start(store, [(0, 1, 9)], [7])
+    change(store)
+    with pytest.raises(jjq.CommitConflict):
+        commit()
+    assert numbers(store) == left
+
+
+@pytest.mark.embedded
+def test_misplaced_edits_and_the_return_of_a_compacted_value_are_refused(store):
+    create(store, cleanup_policy="compact")
+    for edits in ([(0, 1, 9), (0, 0, 9)], [(0, 1, 9), (0, 1, 8)], [(0, 3, 9)], [(0, 2, None)]):
+        with pytest.raises((jjq.InvalidArgument, jjq.CommitConflict)):
+            start(store, edits)()
+    start(store, [(0, 0, None), (0, 2, 9)])()
+    assert numbers(store) == [1, 9]

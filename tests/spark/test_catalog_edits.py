@@ -1,0 +1,70 @@
+"""UPDATE, MERGE and DELETE without a key. tests/compat/test_spark_versions.py repeats these on older versions."""
+
+import pyarrow as pa
+import pyarrow.compute as pc
+import pytest
+
+from tests.spark.test_catalog_changes import ANN, BOB, CY, store, stored  # noqa: F401
+from tests.spark.test_catalog_writes import UPSERT, refused
+
+# ruff: noqa: F811
+pytestmark = [pytest.mark.spark, pytest.mark.exhaustive]
+
+METADATA = ["_partition", "_key", "_headers", "_timestamp"]
+
+
+def records(store, name="t"):
+    return store.topic(name).read(metadata=METADATA).read_all().to_pylist()
+
+
+def merge(rows):
+    return f"MERGE INTO jjq.log t USING (VALUES {rows} s(id, name)) s ON t.id = s.id {UPSERT}"
+
+
+def test_records_keep_their_order_and_metadata(spark, store):
+    spark.sql("CREATE TABLE jjq.t (id INT, at STRUCT<x: INT, y: INT>, tags ARRAY<STRING>) TBLPROPERTIES (partitions 3)")
+    topic = store.topic("t")
+    for n in range(6):
+        topic.push({"id": n, "at": {"x": n}, "tags": ["a"]}, key=f"k{n}", headers={"n": str(n)}, partition=n // 3)
+    expected = records(store)
+    spark.sql("UPDATE jjq.t SET at.y = id * 10 WHERE _offset = 1")
+    spark.sql("DELETE FROM jjq.t WHERE id IN (SELECT id FROM jjq.users WHERE id > 1) AND _partition >= 0")
+    expected[1]["at"]["y"], expected[4]["at"]["y"] = 10, 40
+    assert records(store) == [expected[n] for n in (0, 1, 4, 5)]
+
+
+def test_a_merge_changes_each_duplicate_and_refuses_two_matches(spark, store):
+    store.topic("log").push({"id": 2, "name": "Bob"})
+    refused(spark, merge("(2, 'a'), (2, 'b')"), "MERGE_CARDINALITY_VIOLATION")
+    assert (stored(store, "log"), "drafts" in store.topic("log").describe()) == ([ANN, BOB, BOB, CY], False)
+    spark.sql(merge("(2, 'Bo'), (4, 'Di'), (4, 'Di')") + " WHEN NOT MATCHED BY SOURCE AND t.id = 1 THEN DELETE")
+    assert [row["name"] for row in records(store, "log")] == ["Bo", "Cy", "Bo", "Di", "Di"]
+
+
+def test_a_merge_that_matches_nothing_appends_beside_a_consumer(spark, store):
+    store.create_subscriber("log", "s")
+    spark.sql(merge("(4, 'Di')"))
+    refused(spark, merge("(4, 'x'), (5, 'x')"), "TopicInUse")
+    assert stored(store, "log") == [ANN, BOB, CY, (4, "Di")]
+
+
+def test_a_topic_without_a_schema_takes_new_values_but_no_new_keys(spark, store):
+    store.create_topic("t").push_many(["a", "b", "c"], keys=["1", "2", "3"])
+    first, second, _ = records(store)
+    refused(spark, "UPDATE jjq.t SET key = value")
+    spark.sql(
+        "MERGE INTO jjq.t USING (VALUES 1, 2, 3 s(id)) ON offset = id WHEN MATCHED AND id = 2 THEN DELETE "
+        "WHEN MATCHED THEN UPDATE SET value = X'42' WHEN NOT MATCHED THEN INSERT (value) VALUES (X'64')"
+    )
+    *kept, added = records(store)
+    assert (kept, added["value"]) == ([first, second | {"value": b"B"}], b"d")
+
+
+def test_a_shuffled_merge_of_many_chunks_keeps_the_order(spark, store):
+    topic, ids = store.create_topic("t", schema={"id": int, "text": str}, partitions=2), pa.arange(0, 40_000)
+    for partition in range(2):
+        topic.push_table(pa.table({"id": ids[partition * 20_000 :][:20_000]}), partition=partition)
+    source = "SELECT id, rpad(string(id), 2000, ' ') AS text FROM range(40000)"
+    spark.sql(f"MERGE INTO jjq.t USING ({source}) s ON t.id = s.id {UPSERT} WHEN NOT MATCHED BY SOURCE THEN DELETE")
+    found = store.topic("t").read().read_all()
+    assert found["id"] == pc.utf8_rtrim_whitespace(found["text"]).cast(pa.int64()) == pa.chunked_array([ids])

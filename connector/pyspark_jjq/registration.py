@@ -14,6 +14,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
+    from pyspark import SparkContext
     from pyspark.sql import SparkSession
 
 CATALOG_CLASS = "jjq.spark.Catalog"
@@ -36,17 +37,33 @@ def register(spark: SparkSession) -> None:
     with _activated(spark):
         configured, context.pythonExec = context.pythonExec, _task_python(spark)
         try:
-            if not _register_source(spark):  # Spark has no public way to change a source that it has discovered
-                found = spark._jsparkSession.sessionState().dataSourceManager().lookupDataSource("jjq").dataSourceCls()
-                field = found.getClass().getDeclaredField("pythonExec")
-                field.setAccessible(True)
-                field.set(found, context.pythonExec)
+            sources = spark._jsparkSession.sessionState().dataSourceManager()
+            if sources.dataSourceExists("jjq"):
+                _configure(sources.lookupDataSource("jjq").dataSourceCls(), context)
+            else:
+                _register_source(spark)
         finally:
             context.pythonExec = configured
 
 
-def _register_source(spark: SparkSession) -> bool:
-    """Return False if this Spark refuses the name of a source that it has discovered."""
+def _configure(function: Any, context: SparkContext) -> None:
+    """Give a source that Spark already has the settings that registering it would give it.
+
+    Spark 4.0 refuses to replace a source that it has discovered. Later versions warn again in every copy of the session.
+    """
+    settings = {
+        "pythonExec": context.pythonExec,
+        "pythonVer": context.pythonVer,
+        "pythonIncludes": context._python_includes,
+        "envVars": context.environment,
+    }
+    for name, value in settings.items():
+        field = function.getClass().getDeclaredField(name)
+        field.setAccessible(True)
+        field.set(function, value)
+
+
+def _register_source(spark: SparkSession) -> None:
     from pyspark.errors import AnalysisException
 
     from pyspark_jjq.source import DefaultSource
@@ -56,8 +73,6 @@ def _register_source(spark: SparkSession) -> bool:
     except AnalysisException as error:
         if error.getCondition() != "DATA_SOURCE_ALREADY_EXISTS":
             raise
-        return False
-    return True
 
 
 def _task_python(spark: SparkSession) -> str:

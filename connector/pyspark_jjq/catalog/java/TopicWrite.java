@@ -12,7 +12,6 @@ import org.apache.spark.sql.connector.write.SupportsOverwriteV2;
 import org.apache.spark.sql.connector.write.Write;
 import org.apache.spark.sql.connector.write.WriteBuilder;
 import org.apache.spark.sql.connector.write.WriterCommitMessage;
-import org.apache.spark.sql.connector.write.streaming.StreamingDataWriterFactory;
 import org.apache.spark.sql.connector.write.streaming.StreamingWrite;
 import org.apache.spark.sql.internal.connector.SupportsStreamingUpdateAsAppend;
 import org.apache.spark.sql.types.StructType;
@@ -70,13 +69,13 @@ final class TopicWrite implements SupportsOverwriteV2, SupportsDynamicOverwrite,
       }
     }
     arguments.remove(Arrays.asList("moment", "sql")); // every task gets the request
-    StructType named = arguments.get("by_name").asBoolean() ? schema : table.nameByPosition(schema);
+    final StructType named = arguments.get("by_name").asBoolean() ? schema : table.nameByPosition(schema);
     final BatchWrite python = new Call("write", arguments).write(queryId, named).toBatch();
     final String changed = table.topic();
     return new BatchWrite() {
       @Override
       public DataWriterFactory createBatchWriterFactory(PhysicalWriteInfo info) {
-        return python.createBatchWriterFactory(info);
+        return new SizedBatches(python.createBatchWriterFactory(info), named);
       }
 
       @Override
@@ -100,29 +99,7 @@ final class TopicWrite implements SupportsOverwriteV2, SupportsDynamicOverwrite,
       return RealTimeWrite.of(arguments, schema, table.topic());
     }
     // end
-    RunningQuery.describe(arguments);
-    arguments.put("is_first", !table.hasStreamed);
-    final TopicTable target = table;
-    final StreamingWrite python = new Call("write", arguments).write(queryId, schema).toStreaming();
-    final String changed = table.topic();
-    return new StreamingWrite() {
-      @Override
-      public StreamingDataWriterFactory createStreamingWriterFactory(PhysicalWriteInfo info) {
-        return python.createStreamingWriterFactory(info);
-      }
-
-      @Override
-      public void commit(long batch, WriterCommitMessage[] messages) {
-        python.commit(batch, messages);
-        target.hasStreamed = true;
-        Plans.refreshCaches(changed);
-      }
-
-      @Override
-      public void abort(long batch, WriterCommitMessage[] messages) {
-        python.abort(batch, messages);
-      }
-    };
+    return MicroBatchWrite.of(table, arguments, queryId, schema);
   }
 
   @Override

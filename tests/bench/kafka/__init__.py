@@ -31,6 +31,7 @@ MEASURED = {
     "kafka-latest": "Spark latestByKey",
     "kafka-shared": "Spark typed read of a shared store",
     "kafka-wide": "Spark stream from 24 partitions to 24",
+    "kafka-ten-streams": "ten streams in one driver",
     "kafka-sink": "Spark stream write, exactly once",
     "kafka-port-json": "CPU for JSON from confluent-kafka to a Spark aggregate",
     "kafka-latency": "latency through a stream at 200 rows/s",

@@ -12,7 +12,7 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 
-from tests.bench.kafka import keyed, latency, port, throughput, where, wide
+from tests.bench.kafka import keyed, latency, many_streams, port, throughput, where, wide
 from tests.bench.kafka.broker import Kafka, broker
 from tests.bench.run import Run
 from tests.bench.shared import DATABASE_LATENCY_S
@@ -26,6 +26,7 @@ MEASUREMENTS: dict[str, Callable[[Run, Kafka], list[Row]]] = {
     "kafka-latest": keyed.latest,
     "kafka-shared": throughput.shared,
     "kafka-wide": wide.stream,
+    "kafka-ten-streams": many_streams.ten_streams,
     "kafka-sink": throughput.sink,
     "kafka-port-json": port.json_to_aggregate,
     "kafka-latency": functools.partial(latency.end_to_end, 200),

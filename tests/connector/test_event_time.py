@@ -251,6 +251,16 @@ def test_plain_limit_warns_once_of_older_unread_records(store, caplog, order, se
     assert advised == ([] if order in ("sorted", "nulls") else ["at"])
 
 
+@pytest.mark.parametrize(("limit", "has_watermark", "warnings"), [(1, True, 1), (3, True, 0), (1, False, 0)])
+def test_watermark_on_a_divided_raw_backlog_warns_once(store, caplog, limit, has_watermark, warnings):
+    store.create_topic("t").push_many([b"{}"] * 3)
+    reader = ordered(store, eventTimeOrder=None, maxOffsetsPerTrigger=limit, columns="value")
+    if has_watermark:
+        reader.commit({"request": "watermark"})
+    assert sum(map(len, replay(reader))) == 3
+    assert sum(record.module == "disorder" for record in caplog.records) == warnings
+
+
 @pytest.mark.parametrize(("later", "expected"), [(0, []), (10_000 * MINUTE, ["at"])])
 def test_warning_samples_every_topic_of_a_large_backlog(store, caplog, monkeypatch, later, expected):
     size = load(store, [START] * 1000, "a", sealed=0).describe()["bytes"]

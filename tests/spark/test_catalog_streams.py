@@ -3,11 +3,13 @@
 tests/compat/test_spark_versions.py repeats these on older versions.
 """
 
+import fcntl
 from datetime import UTC, datetime, timedelta
 
 import pyarrow as pa
 import pytest
 from pyspark.errors import AnalysisException, StreamingQueryException
+from pyspark.sql.functions import window
 
 import jjq
 from pyspark_jjq import register_catalog
@@ -62,14 +64,14 @@ def catch_up(rows, tmp_path, table="out", mode="append"):
     return query
 
 
-def test_ordered_tables_under_one_watermark_lose_no_rows_across_a_restart(session, store, tmp_path):
+def test_ordered_tables_with_one_watermark_lose_no_rows_across_a_restart(session, store, tmp_path):
     for name, count in (("web", 400), ("app", 40)):
         times = [datetime(2026, 1, 1, tzinfo=UTC) - timedelta(days=30) * n / count for n in range(count)]
         rows = pa.table({"id": [f"{name}{n}" for n in range(count)], "at": times})
         store.create_topic(name, schema=rows.schema).push_table(rows)
     reader = session.readStream.options(maxOffsetsPerTrigger=100, eventTimeOrder="at")
-    both = reader.table("streams.app").union(reader.table("streams.web"))
-    unique, batches, failing = both.withWatermark("at", "1 hour").dropDuplicates(["id", "at"]), {}, {1}
+    both = reader.table("streams.app").withWatermark("at", "1 hour").union(reader.table("streams.web"))
+    unique, batches, failing = both.dropDuplicates(["id", "at"]), {}, {1}
 
     def keep(rows, number):
         assert number not in failing, "interrupted"
@@ -148,3 +150,77 @@ def test_complete_mode_keeps_a_null_group_in_a_table_without_a_key(session, stor
         store.topic("clicks").push({"id": None})
         catch_up(counts, tmp_path, mode="complete")
         assert session.table("streams.out").sort("id").collect() == [(None, nulls), (1, 6), (2, 2)]
+
+
+@pytest.mark.exhaustive
+def test_ending_applies_beside_a_source_of_the_format(session, store, tmp_path):
+    """Before 4.2, that source makes Spark replace availableNow with a single micro-batch."""
+    other = session.readStream.format("jjq").load(store.location, topic="clicks", startingOffsets="earliest")
+    ended = session.readStream.option("endingOffsets", '{"clicks":{"0":1,"1":1}}').table("streams.clicks")
+    catch_up(ended.union(other.selectExpr("0L")), tmp_path)
+    assert sorted(store.topic("out").read().read_all()["id"].to_pylist()) == [0] * 8 + [1, 2]
+
+
+@pytest.mark.exhaustive
+def test_format_closes_its_windows_with_process_all_available(session, store):
+    store.create_topic("t", schema={"at": datetime}).push_many(
+        [{"at": datetime(2026, 1, n, tzinfo=UTC)} for n in (1, 5)]
+    )
+    rows = session.readStream.format("jjq").load(store.location, topic="t", startingOffsets="earliest")
+    counts = rows.withWatermark("at", "1 hour").groupBy(window("at", "1 day")).count()
+    query = counts.writeStream.format("memory").queryName("closed").start()
+    query.processAllAvailable()
+    query.stop()
+    assert session.table("closed").select("count").collect() == [(1,)]
+
+
+@pytest.mark.exhaustive
+def test_reused_writer_follows_the_changes_of_its_table(session, store, tmp_path):
+    store.create_topic("out", schema={"id": "int8", "text": str})
+    rows = session.readStream.table("streams.clicks").selectExpr("id", "repeat('x', id) AS text")
+    query = rows.writeStream.toTable("streams.out", checkpointLocation=str(tmp_path / "out"))
+
+    def write(*ids):
+        store.topic("clicks").push_many([{"id": n} for n in ids], partition=0)
+        query.processAllAvailable()
+
+    try:
+        write(3)
+        write(4)
+        store.alter_topic("out", change_columns={"id": "int64"})
+        write(*[500_000] * 10)  # enough for the task to write files
+        assert store.topic("out").read().read_all()["id"].to_pylist()[9:] == [4, *[500_000] * 10]
+        store.swap_topic(store.draft_topic("out", schema={"id": int}))
+        with pytest.raises(StreamingQueryException) as raised:
+            write(5)
+        assert "SchemaMismatch" in raised.value.getMessage()
+    finally:
+        query.stop()
+
+
+@pytest.mark.exhaustive
+def test_stuck_commit_does_not_stop_another_stream(session, store, tmp_path):
+    session.conf.set("spark.jjq.concurrentStreamCalls", 1)
+    stuck = store.create_topic("stuck", schema={"id": int})
+    stuck.push({"id": 0})
+    directory = store.partition_dir(stuck.id, 0)
+    before, rows = set(directory.iterdir()), session.readStream.table("streams.clicks")
+    [lock] = directory.glob("*lock")
+    with lock.open() as held:
+        fcntl.flock(held, fcntl.LOCK_EX)
+        writer = rows.writeStream.trigger(availableNow=True)
+        query = writer.toTable("streams.stuck", checkpointLocation=str(tmp_path / "stuck"))
+        while set(directory.iterdir()) == before:  # the commit stages its rows, and then waits for the lock
+            assert not query.awaitTermination(0.05)
+        catch_up(rows, tmp_path)
+        assert (len(store.topic("out").read().read_all()), query.isActive) == (8, True)
+    query.awaitTermination()
+    assert len(stuck.read().read_all()) == 9
+
+
+@pytest.mark.parametrize("max_bytes", [1, pytest.param(1000, marks=pytest.mark.exhaustive)])
+def test_rows_with_arrays_are_all_written_across_arrow_batches(session, store, max_bytes):
+    session.conf.set("spark.sql.execution.arrow.maxBytesPerBatch", max_bytes)
+    topic = store.create_topic("t", schema={"ids": pa.list_(pa.int64())})
+    session.range(0, 100, 1, 1).selectExpr("if(id % 3 = 0, array(id), null) AS ids").writeTo("streams.t").append()
+    assert topic.read().read_all()["ids"].to_pylist() == [None if n % 3 else [n] for n in range(100)]

@@ -113,7 +113,7 @@ def _size(request: Request) -> Answer:
 def _stream(request: Request) -> Answer:
     table = Table.from_json(request["table"])
     options = Connection(request["store"]).stream(table.topic, request["options"])
-    table.check_feed(parse_source(options))
+    table.check_feed(parsed := parse_source(options))
     if table.latest or table.as_of_us is not None:
         raise InvalidArgument(
             f"a stream reads changes, not the rows at one time; read the table {CHANGES}.`{table.topic}` of this catalog, "
@@ -121,7 +121,8 @@ def _stream(request: Request) -> Answer:
         )
     # Before 4.2, Spark does not say whether it expects the metadata columns after the others.
     expected = request.get("columns", [*table.schema.names, *table.metadata.names])
-    return Answer(_read_format(request, table.select([*expected, *table.schema.names])), options=options)
+    reply = _read_format(request, table.select([*expected, *table.schema.names]))
+    return Answer(reply | {"ordered": parsed.event_time_order is not None}, options=options)
 
 
 _READS = {"scan": _scan, "count": _count, "size": _size, "stream": _stream}

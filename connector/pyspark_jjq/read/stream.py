@@ -146,7 +146,8 @@ class BaseStreamReader(DataSourceStreamReader):
         """With `before`, the micro-batch ends at that event time, which another source of the query has chosen."""
         if self.options.ending is not None and self._target is None:
             raise InvalidArgument(
-                "an ending option on a stream requires .trigger(availableNow=True); add the trigger or remove the option"
+                "an ending option on a stream requires .trigger(availableNow=True), and that all sources of the query "
+                "support it; add the trigger, or if it is set, read this topic through jjq's catalog"
             )
         views = snapshot(self.options.path, self.options.selection)
         self._idle.watch(views.values())
@@ -353,13 +354,16 @@ class BaseStreamReader(DataSourceStreamReader):
         fixed = self._target.topics[view.name].partitions
         return min(now.end, fixed[now.partition].offset) if now.partition in fixed else 0
 
-    def _answer(self, request: Mapping[str, Any]) -> dict[str, object]:
-        """Answer a request of `TopicStream.java`."""
+    def _answer(self, request: Mapping[str, Any]) -> dict[str, object] | None:
+        """Answer a request of `TopicStream.java`, or return None if it expects no answer."""
         start: dict[str, object] = request.get("start", {})
         match request["request"]:
             case "available_now":
                 self._fix_target()
                 return {}
+            case "watermark":
+                self._disorder.has_watermark = True
+                return None
             case "latest":
                 return {} if self._seen is None else self._seen.to_json()
             case "end":

@@ -3,18 +3,13 @@ package jjq.spark;
 import java.util.ArrayList;
 import java.util.Arrays;
 import java.util.List;
-import org.apache.spark.sql.catalyst.plans.logical.EventTimeWatermark;
-import org.apache.spark.sql.catalyst.plans.logical.LogicalPlan;
 import org.apache.spark.sql.connector.read.streaming.Offset;
 import org.apache.spark.sql.connector.read.streaming.ReadLimit;
-import org.apache.spark.sql.execution.datasources.v2.StreamingDataSourceV2ScanRelation;
-import org.apache.spark.sql.internal.SQLConf;
 import org.slf4j.LoggerFactory;
-import scala.jdk.javaapi.CollectionConverters;
 
 /**
- * The streams with eventTimeOrder that share a watermark. They advance like the topics of one source: they fix their
- * backlogs in the same trigger, and end each micro-batch at the earliest time that one of them proposes.
+ * A query's streams with eventTimeOrder. They advance like the topics of one source: they fix their backlogs in the same
+ * trigger, and end each micro-batch at the earliest time that one of them proposes. That is safe for any plan.
  */
 @SuppressWarnings("cast") // Janino has no generics
 final class OrderedStreams {
@@ -27,55 +22,21 @@ final class OrderedStreams {
 
   static OrderedStreams of(TopicStream stream) {
     if (stream.group == null) {
-      stream.group = new OrderedStreams();
-      String policy = SQLConf.get().getConfString("spark.sql.streaming.multipleWatermarkPolicy");
-      stream.group.join(stream, RunningQuery.plan(), policy.equalsIgnoreCase("max"));
+      OrderedStreams group = new OrderedStreams();
+      for (Object source : RunningQuery.sources()) {
+        if (!isOrdered(source)) {
+          group.hasOtherSources = Watermarks.mixSources();
+        } else if (!group.streams.contains(source)) {
+          group.streams.add((TopicStream) source);
+          ((TopicStream) source).group = group;
+        }
+      }
     }
     return stream.group;
   }
 
-  /** Adds a stream, and all that are linked to it by a watermark. */
-  private void join(TopicStream stream, LogicalPlan plan, boolean sharesAll) {
-    streams.add(stream);
-    stream.group = this;
-    for (Object other : sharing(stream, plan, sharesAll)) {
-      if (other == null) {
-        hasOtherSources = true;
-      } else if (!streams.contains(other)) {
-        join((TopicStream) other, plan, sharesAll);
-      }
-    }
-  }
-
-  /** The sources under the watermarks of an ordered stream. Null stands for one that is not ordered. */
-  private static List<TopicStream> sharing(TopicStream stream, LogicalPlan plan, boolean sharesAll) {
-    List<TopicStream> found = new ArrayList<TopicStream>();
-    if (sharesAll || plan instanceof EventTimeWatermark) {
-      for (Object leaf : list(plan.collectLeaves())) {
-        if (((LogicalPlan) leaf).isStreaming()) {
-          found.add(ordered(leaf));
-        }
-      }
-      return found.contains(stream) ? found : (List<TopicStream>) new ArrayList<TopicStream>();
-    }
-    for (Object child : list(plan.children())) {
-      found.addAll(sharing(stream, (LogicalPlan) child, false));
-    }
-    return found;
-  }
-
-  private static List<?> list(scala.collection.Seq<?> values) {
-    return CollectionConverters.asJava(values);
-  }
-
-  private static TopicStream ordered(Object leaf) {
-    if (leaf instanceof StreamingDataSourceV2ScanRelation) {
-      StreamingDataSourceV2ScanRelation read = (StreamingDataSourceV2ScanRelation) leaf;
-      if (read.stream() instanceof TopicStream && read.relation().options().containsKey("eventTimeOrder")) {
-        return (TopicStream) read.stream();
-      }
-    }
-    return null;
+  static boolean isOrdered(Object source) {
+    return source instanceof TopicStream && ((TopicStream) source).isOrdered;
   }
 
   /** Spark asks each stream once in a trigger. The first of these calls chooses all ends. */
@@ -119,7 +80,7 @@ final class OrderedStreams {
     }
     if (hasOtherSources && time != NO_BACKLOG) {
       hasOtherSources = false;
-      LoggerFactory.getLogger("jjq.spark").warn("the watermark of " + streams + " also follows a source that is not a"
+      LoggerFactory.getLogger("jjq.spark").warn("the watermark of " + streams + " is shared with a source that is not a"
           + " catalog's table with eventTimeOrder, so it may drop rows as late; call withWatermark on each source before"
           + " the union or join, and leave multipleWatermarkPolicy at min");
     }

@@ -151,7 +151,7 @@ final class Plans {
   }
 
   /** All nodes of a plan with its subqueries, or of an expression. */
-  private static List<Object> nodes(Object root) {
+  static List<Object> nodes(Object root) {
     List<Object> found = new ArrayList<Object>();
     found.add(root);
     for (int i = 0; i < found.size(); i++) {

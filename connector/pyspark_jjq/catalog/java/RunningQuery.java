@@ -4,6 +4,7 @@ import com.fasterxml.jackson.databind.node.ObjectNode;
 import java.io.IOException;
 import java.io.InputStream;
 import java.nio.charset.StandardCharsets;
+import java.util.List;
 import java.util.UUID;
 import org.apache.hadoop.fs.Path;
 import org.apache.spark.sql.catalyst.plans.logical.Aggregate;
@@ -24,8 +25,16 @@ final class RunningQuery {
   }
 
   static boolean isRealTime() {
+    return hasTrigger("RealTimeTrigger");
+  }
+
+  static boolean isAvailableNow() {
+    return hasTrigger("AvailableNowTrigger$");
+  }
+
+  private static boolean hasTrigger(String name) {
     Object query = current();
-    return query != null && property(query, "trigger").getClass().getSimpleName().equals("RealTimeTrigger");
+    return query != null && property(query, "trigger").getClass().getSimpleName().equals(name);
   }
 
   static long batch() {
@@ -40,6 +49,11 @@ final class RunningQuery {
   /** The plan whose leaves have the query's streams. */
   static LogicalPlan plan() {
     return (LogicalPlan) property(current(), "logicalPlan");
+  }
+
+  /** The sources that Spark polls. One that the plan uses twice is listed twice. */
+  static List<?> sources() {
+    return CollectionConverters.asJava((scala.collection.Seq<?>) property(current(), "sources"));
   }
 
   /** Where a stream's next micro-batch starts, while Spark polls the sources. */

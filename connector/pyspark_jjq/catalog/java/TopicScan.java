@@ -77,13 +77,20 @@ final class TopicScan implements SupportsReportStatistics, SupportsRuntimeV2Filt
   public MicroBatchStream toMicroBatchStream(String checkpoint) {
     isStream = true;
     Call call = new Call("stream", withSetting(arguments));
-    JsonNode answer = call.answer();
+    JsonNode answer = null;
+    CallLimit.DESCRIBE.enter();
+    try {
+      answer = call.answer();
+    } finally {
+      CallLimit.DESCRIBE.leave();
+    }
     MicroBatchStream python = call.scan(Call.schema(answer.get("schema"))).toMicroBatchStream(checkpoint);
     StructType columns = answer.has("columns") ? Call.schema(answer.get("columns")) : null;
-    MicroBatchStream stream = TopicStream.of(name, python, columns);
+    TopicStream stream = new TopicStream(name, python, columns);
     // since Spark 4.2
     stream = new RealTimeStream(name, python, columns, arguments, schema, checkpoint);
     // end
+    stream.isOrdered = answer.get("ordered").asBoolean();
     return stream;
   }
 

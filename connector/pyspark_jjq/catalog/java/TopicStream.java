@@ -18,6 +18,7 @@ import org.apache.spark.sql.connector.read.streaming.ReadLimit;
 import org.apache.spark.sql.connector.read.streaming.ReportsSourceMetrics;
 import org.apache.spark.sql.connector.read.streaming.SupportsTriggerAvailableNow;
 import org.apache.spark.sql.types.StructType;
+import org.slf4j.LoggerFactory;
 
 /**
  * A Python stream with a name, metrics, columnar reads and, on every Spark, limits. Offsets, and so checkpoints, are those
@@ -29,6 +30,10 @@ class TopicStream implements MicroBatchStream, AcceptsLatestSeenOffset, ReportsS
   private final StructType columns; // null if Python sends rows
   private volatile Offset latest; // the ends of the partitions at the last poll
   private final SupportsTriggerAvailableNow limits; // null before Spark 4.2
+  private boolean isReadPlanned;
+  private boolean isPolled;
+  private boolean hasTarget; // where an availableNow query ends
+  boolean isOrdered; // by eventTimeOrder
   OrderedStreams group; // set at the first poll
 
   TopicStream(String name, MicroBatchStream python, StructType columns) {
@@ -38,12 +43,17 @@ class TopicStream implements MicroBatchStream, AcceptsLatestSeenOffset, ReportsS
     limits = python instanceof SupportsTriggerAvailableNow ? (SupportsTriggerAvailableNow) python : null;
   }
 
-  static MicroBatchStream of(String name, MicroBatchStream python, StructType columns) {
-    return new TopicStream(name, python, columns);
-  }
-
   @Override
   public PartitionReaderFactory createReaderFactory() {
+    if (!isReadPlanned) { // Spark keeps the plan for the later micro-batches
+      CallLimit.PLAN_READ.enter();
+      try {
+        python.createReaderFactory();
+      } finally {
+        CallLimit.PLAN_READ.leave();
+      }
+      isReadPlanned = true;
+    }
     PartitionReaderFactory rows = python.createReaderFactory();
     return columns == null ? rows : (PartitionReaderFactory) new ColumnarReads(rows, columns);
   }
@@ -88,6 +98,7 @@ class TopicStream implements MicroBatchStream, AcceptsLatestSeenOffset, ReportsS
 
   @Override
   public void prepareForTriggerAvailableNow() {
+    hasTarget = true;
     if (limits == null) {
       ask(request("available_now"), null);
     } else {
@@ -110,7 +121,24 @@ class TopicStream implements MicroBatchStream, AcceptsLatestSeenOffset, ReportsS
 
   @Override
   public Offset latestOffset(Offset start, ReadLimit limit) {
-    return limit instanceof ReadAllAvailable ? ownEnd(start, limit) : OrderedStreams.of(this).end(this, start, limit);
+    if (!isPolled) {
+      isPolled = true;
+      prepareFirstPoll();
+    }
+    boolean isAlone = !isOrdered || limit instanceof ReadAllAvailable;
+    return isAlone ? ownEnd(start, limit) : OrderedStreams.of(this).end(this, start, limit);
+  }
+
+  private void prepareFirstPoll() {
+    if (RunningQuery.isAvailableNow() && !hasTarget) {
+      prepareForTriggerAvailableNow(); // an ending option still applies
+      LoggerFactory.getLogger("jjq.spark").warn("another source of this query does not support availableNow, so Spark"
+          + " reads " + this + " in one micro-batch without limits, and runs no closing batch for windows; if that source"
+          + " is format(\"jjq\"), read its table in the catalog instead");
+    }
+    if (Watermarks.exist()) {
+      tell(request("watermark"));
+    }
   }
 
   /** The end of the next micro-batch, without regard to other streams. */
@@ -135,11 +163,15 @@ class TopicStream implements MicroBatchStream, AcceptsLatestSeenOffset, ReportsS
   }
 
   /** Sends a request to read/stream.py through commit, the only call that carries arbitrary JSON on every Spark. */
+  private void tell(ObjectNode request) {
+    python.commit(deserializeOffset(request.toString()));
+  }
+
   private Offset ask(ObjectNode request, Offset start) {
     if (start != null) {
       request.set("start", parse(start));
     }
-    python.commit(deserializeOffset(request.toString()));
+    tell(request);
     return limits == null ? python.latestOffset() : limits.latestOffset(start, ReadLimit.allAvailable());
   }
 

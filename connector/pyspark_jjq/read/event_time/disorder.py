@@ -1,4 +1,4 @@
-"""Warns when a limit leaves records unread that are far older than those that the stream reads."""
+"""Warns when a limit leaves records unread that a watermark may drop as late."""
 
 from __future__ import annotations
 
@@ -33,6 +33,7 @@ class Disorder:
     """Compares the minimum and maximum times of a sample of the backlog, so it can miss a few old records."""
 
     def __init__(self, options: SourceOptions) -> None:
+        self.has_watermark = False  # only the catalog can tell
         self._options = options
         self._refused: set[str] = set()  # the columns that eventTimeOrder does not accept
         self._blocks: dict[str, list[Block]] = {}  # by column
@@ -67,6 +68,18 @@ class Disorder:
                 log.warning(message, column, counted(gap // _HOUR_US, "hour"), column)
                 self._blocks, self._next_survey = {}, math.inf
                 return
+        if self.has_watermark and self._next_survey != math.inf:  # its time may be computed, or inside a raw value
+            advice = (
+                "set the option eventTimeOrder to the watermark's column. If that is not a column of the topic, first "
+                "decode the records into a table with a pipe, or "
+            )
+            log.warning(
+                "this query has a watermark, and a limit divides the backlog of %s by offsets, so Spark may drop rows "
+                "as late; %s. To recover dropped rows, use a new checkpoint and target",
+                self._options.selection,
+                ("" if self._refused else advice) + WITHOUT_LIMIT,
+            )
+            self._blocks, self._next_survey = {}, math.inf
 
     def _survey(self, backlog: Planned) -> None:
         topics = list(backlog)

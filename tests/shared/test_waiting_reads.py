@@ -1,11 +1,13 @@
 """Statements of reads that span many topics, and of many reads that wait."""
 
 import threading
+import time
 
 import pytest
 
 from jjq.engine.read import WaitingRead, Wanted, read
 from jjq.postgres import notifications
+from jjq.storage.following.follower import Wait
 from tests.support.costs import counting
 
 pytestmark = pytest.mark.slow
@@ -14,6 +16,14 @@ pytestmark = pytest.mark.slow
 def values(part):
     batch = part.read()
     return [] if batch is None else batch["value"].to_pylist()
+
+
+def following(store, wanted):
+    """Returns the listener that keeps the positions' partitions followed."""
+    listener = store.context.listen(lambda: [each.topic for each in wanted])
+    listener.arm()
+    assert all(part.is_live for part in read(wanted, wait=Wait(time.monotonic())))
+    return listener
 
 
 def test_a_read_of_many_topics_takes_two_statements(shared):
@@ -33,7 +43,7 @@ def test_idle_reads_share_one_statement(shared, monkeypatch):
     wanted = [Wanted(store.create_topic(f"t{number}"), 0, 0, 0) for number in range(20)]
     monkeypatch.setattr(notifications.Notifications, "add", lambda *_: None)  # LISTEN would wake them all once
     monkeypatch.setattr(store.context.coordinator.notifications, "poll_s", 3600)
-    read(wanted, since=0.0)
+    _listener = following(store, wanted)
     readings = [WaitingRead(store.context, 3600) for _ in wanted]
     with counting() as costs:
         for reading, each in zip(readings, wanted, strict=True):
@@ -50,7 +60,7 @@ def test_the_last_poll_sees_an_earlier_change_whose_notification_was_lost(shared
     store, other = shared.open(), shared.open()
     wanted = [Wanted(store.create_topic("t"), 0, 0, 0)]
     monkeypatch.setattr(notifications.Notifications, "_flush", lambda _: None)
-    read(wanted, since=0.0)
+    _listener = following(store, wanted)
     other.topic("t").push(b"a") if change == "push" else other.delete_topic("t")
     with WaitingRead(store.context, 0.001) as reading:
         (part,) = reading.parts(wanted, 1 << 20)
@@ -62,7 +72,7 @@ def test_the_last_poll_sees_an_earlier_change_whose_notification_was_lost(shared
 def test_a_push_from_another_process_ends_the_wait(shared):
     store, other = shared.open(), shared.open()
     wanted = [Wanted(store.create_topic(name), 0, 0, 0) for name in "ab"]
-    read(wanted, since=0.0)
+    _listener = following(store, wanted)
     pushing = threading.Timer(0.05, other.topic("b").push, [b"x"])
     pushing.start()
     with WaitingRead(store.context, 200) as reading:

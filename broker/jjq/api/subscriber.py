@@ -37,7 +37,9 @@ class Subscriber(HidesInternals, Handle):
     """
 
     _factory = "subscriber"
-    _internal = frozenset({"commit_to", "cursors", "hold_lock", "poll_from", "polled", "row", "seeks", "shared_reads"})
+    _internal = frozenset(
+        {"commit_to", "cursors", "hold_lock", "poll_from", "polled", "row", "seeks", "shares_records"}
+    )
 
     def __init__(self, store: StoreState, topic: Topic, row: SubscriberRow) -> None:
         super().__init__(store)

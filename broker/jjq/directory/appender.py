@@ -10,6 +10,7 @@ from pathlib import Path
 from jjq.catalog.base import Catalog
 from jjq.config import GRACE_US
 from jjq.directory import layout
+from jjq.directory.log.active import AppendObserver
 from jjq.directory.log.partition import PartitionLog
 from jjq.directory.outdated import WriteGuard
 from jjq.directory.syncer import Syncer
@@ -28,6 +29,7 @@ class DirectoryAppender:
         self._boot_id, self._lifecycle = boot_id, lifecycle
         self._guard = WriteGuard(root, catalog)
         self.partitions = OnFirstUse(self._open_log)
+        self.observers: dict[str, AppendObserver] = {}  # by active file
         self._closing: list[PartitionLog] = []
         self._mutex = threading.RLock()
         self._syncer: Syncer | None = None
@@ -47,6 +49,7 @@ class DirectoryAppender:
                 lambda: self._guard.check(*key),
                 self._unsynced,
             )
+            log.observers = self.observers
             return self.partitions.setdefault(key, log)
 
     def append(self, topic_id: str, requests: Sequence[tuple[int, Append]], partition_count: int) -> None:

@@ -21,8 +21,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from pathlib import Path
 
 from jjq.base.patterns import glob
-from jjq.errors import TopicDeleted
-from jjq.storage.coordinator import Duty, Subscription, TopicPartition
+from jjq.storage.coordinator import Duty, Subscription
 from jjq.system import files
 from jjq.system.liveness import LivenessLock, is_locked
 from jjq.system.notification import Listener
@@ -134,30 +133,17 @@ class LocalCoordinator:
     """Implements `Coordinator` for a store directory.
 
     `check_store` raises if the directory has been replaced; it runs first so that no file is created in another store.
-    `partition_files` names the files that an append to a partition writes, or None if they cannot be watched.
     """
 
     shares_maintenance = False
 
-    def __init__(
-        self, root: Path, check_store: Callable[[], None], partition_files: Callable[[str, str, int], list[Path] | None]
-    ) -> None:
-        self._root, self._check_store, self._partition_files = root, check_store, partition_files
+    def __init__(self, root: Path, check_store: Callable[[], None]) -> None:
+        self._root, self._check_store = root, check_store
 
-    def listener(
-        self, partitions: Callable[[], Iterable[TopicPartition]], channel: int | None, topic_list: bool
-    ) -> Listener:
-        def paths() -> list[Path] | None:
-            found = [self._root / "catalog.lock"] if topic_list else []
-            for partition in partitions():
-                with contextlib.suppress(*[TopicDeleted] if topic_list else []):
-                    more = self._partition_files(*partition)
-                    if more is None:
-                        return None
-                    found += more
-            return found if channel is None else [*found, self._channel(channel) / "ring"]
-
-        return Listener(paths)
+    def listener(self, follow: Callable[[], bool], channel: int | None, topic_list: bool) -> Listener:
+        paths = [self._root / "catalog.lock"] if topic_list else []
+        paths += [] if channel is None else [self._channel(channel) / "ring"]
+        return Listener(lambda: paths if follow() else None)
 
     def notify_topic(self, topic_id: str) -> None:
         files.wake_watchers(self._root / f"topics/{topic_id}/0/lock")

@@ -134,7 +134,7 @@ class DirectorySource:
                 if visible > row.end_offset:
                     if (length := self._active_length(row)) is None:
                         continue
-                    segments.append(_active_segment(row, visible, length))
+                    segments.append(active_segment(row, visible, length))
             return Coverage(PartitionOffsets(partition, row.start_offset, visible, row.lineage), segments)
 
     def _active_length(self, row: PartitionRow) -> int | None:
@@ -159,7 +159,7 @@ class DirectorySource:
             segment = self._catalog.first_segment_with(self.topic_id, partition, ts)
         if segment is not None or row is None or end <= row.end_offset:
             return segment
-        return _active_segment(row, end, 0)
+        return active_segment(row, end, 0)
 
     def await_writes(self, partitions: Sequence[int], ts: int) -> None:
         """Writers read the clock while they hold the partition's lock."""
@@ -199,7 +199,7 @@ class DirectorySource:
         if self._active_length(row) is None:
             return self._listing(partition)
         active = replace(
-            _active_segment(row, end, last.end_position),
+            active_segment(row, end, last.end_position),
             crc=last.file_crc,
             min_ts=lowest,
             max_ts=last.run_max_ts,
@@ -306,7 +306,7 @@ class DirectorySource:
         return None
 
 
-def _active_segment(row: PartitionRow, end: int, length: int) -> Segment:
+def active_segment(row: PartitionRow, end: int, length: int) -> Segment:
     """The active file has no catalog row, so its checksums and times are left at zero."""
     assert row.active is not None
     return Segment(row.active, "arrows", row.end_offset, end, length, 0, 0, row.active_schema, 0, 0, 0, 0)

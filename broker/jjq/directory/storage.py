@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import os
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from pathlib import Path
 from typing import IO, Self
 
@@ -20,13 +20,13 @@ from jjq.directory.sink import DirectorySink
 from jjq.directory.source import DirectorySource
 from jjq.directory.sqlite import SqliteDriver
 from jjq.directory.topics import DirectoryTopics
+from jjq.directory.watch import DirectoryWatch
 from jjq.errors import InvalidArgument, JjqError
 from jjq.model import TopicRow
 from jjq.reports import VerifyReport
 from jjq.storage.bucket import object_url
 from jjq.storage.bucket.cold import ColdStore
-from jjq.storage.contracts import WatchedTopic
-from jjq.storage.coordinator import TopicPartition
+from jjq.storage.following.followers import Followers
 from jjq.storage.lifecycle import Lifecycle
 from jjq.storage.topic_cache import TopicCache
 from jjq.storage.upkeep import Housekeeping, Inspection, MaintenanceRun
@@ -61,7 +61,8 @@ class DirectoryStorage:
         self.topics = DirectoryTopics(self.path, self.catalog, self.metadata, self.logs, self.boot_id, self.source)
         self.sink = DirectorySink(self.path, self.catalog, self.metadata, self.logs)
         self.objects = ObjectFiles(self.path)
-        self.coordinator = LocalCoordinator(self.path, self.catalog.check_not_replaced, self._watched_files)
+        self.coordinator = LocalCoordinator(self.path, self.catalog.check_not_replaced)
+        self.followers = Followers(self._watch)
 
     def _open(self, create: bool, read_only: bool | None, lock_fd: int | None) -> None:
         self._lock_fd = -1 if lock_fd is None else lock_fd
@@ -142,20 +143,9 @@ class DirectoryStorage:
             directory, topic_id, name, self.catalog, metadata, self.boot_id, recover, self.cold.objects
         )
 
-    def watched(self, topic: WatchedTopic) -> Iterable[TopicPartition]:
-        topic.catch_up()
-        return [(topic.row.id, topic.row.name, each) for each in range(topic.row.partitions)]
-
-    def _watched_files(self, topic_id: str, name: str, partition: int) -> list[Path] | None:
-        """The files to watch for new records, or None if the caller has to poll."""
-        self.lifecycle.check_open()
-        if self.lifecycle.read_only:
-            return None  # another machine may be writing
-        row, directory = self.catalog.partition(topic_id, partition), self.partition_dir(topic_id, partition)
-        lock = directory / "lock"
-        if not lock.exists():
-            lock.touch()
-        return [lock] if row.active is None else [lock, directory / f"{row.active}{layout.INDEX}"]
+    def _watch(self, followers: Followers) -> DirectoryWatch:
+        parts = self.catalog, self.metadata, self.source, self.boot_id, self.appender.observers
+        return DirectoryWatch(followers, *parts, read_only=self.lifecycle.read_only)
 
     def segments(self, topic: TopicRow, partition: int) -> PartitionFiles:
         directory, metadata = self.partition_dir(topic.id, partition), self.metadata.of(topic.id)

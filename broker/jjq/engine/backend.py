@@ -182,9 +182,7 @@ class Engine(Backend):
                 raise context.catalog.deleted(missing[0])
             return any(now[topic, partition] != end for topic, partition, end in ends)
 
-        with contextlib.closing(
-            context.listen_to(lambda: [(topic, names[topic], p) for topic, p, _ in ends])
-        ) as listener:
+        with contextlib.closing(context.listen_to(lambda: [(topic, p) for topic, p, _ in ends])) as listener:
             return await_change(changed, seconds, listener)
 
     def follow(

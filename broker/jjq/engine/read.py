@@ -4,7 +4,8 @@
 and gives a batch, nothing at the end of the log, or a `Loss`. `WaitingRead` repeats a read until something arrives.
 A caller that accepts gaps in the offsets can have a partition's base too, as the beginning of its log.
 
-A shared store answers for all positions in two statements. A directory does nothing until a part is used.
+A shared store answers for all positions in two statements. A directory does nothing until a part is used. A read that
+waits gets the ends of followed partitions, and their newest records, from memory.
 """
 
 from __future__ import annotations
@@ -29,6 +30,7 @@ from jjq.model import PartitionOffsets, Slice, TableSnapshot, is_replaced
 from jjq.storage.cache import SegmentPins
 from jjq.storage.context import Context
 from jjq.storage.contracts import OffsetRange
+from jjq.storage.following.follower import Tail, Wait
 from jjq.storage.many_topics import fetch_streams, pin_readers
 from jjq.storage.reader import LogReader
 from jjq.system.notification import Listener
@@ -70,6 +72,7 @@ class Part:
     """The result for one position. Its members raise TopicDeleted, DamagedSegment or StoreError for it alone."""
 
     __slots__ = ("_bases", "_name", "_offsets", "_slices", "max_bytes", "position", "reader", "wanted")
+    is_live = False
 
     def __init__(self, wanted: Wanted, pinned: LogReader | None = None) -> None:
         self.wanted, self.max_bytes = wanted, wanted.max_bytes
@@ -233,6 +236,41 @@ class Part:
         return self.reader.read(slices, self.schema(slices), METADATA, max_bytes, cache=cache)
 
 
+class LivePart(Part):
+    """A part whose offsets and records come from the partition's follower. Only its `slices` need the store."""
+
+    __slots__ = ("recent",)
+    is_live = True
+
+    def __init__(self, wanted: Wanted, tail: Tail) -> None:
+        super().__init__(wanted)
+        self._offsets, self._name, self.recent = tail.offsets, tail.name, tail.after(wanted.offset) or ()
+
+    def batches(
+        self,
+        columns: Sequence[str] | None = None,
+        metadata: Sequence[str] = METADATA,
+        *,
+        max_objects: int = MAX_INT,
+        pins: SegmentPins | None = None,
+    ) -> Iterator[pa.RecordBatch] | Loss:
+        _, partition, offset, _, rows, *_ = self.wanted
+        user, stop = self.schema((), columns), offset + rows
+        pieces = (
+            batch.columns(self.reader.topic, partition, user, metadata)[max(0, offset - batch.base) : stop - batch.base]
+            for batch in self.recent
+            if batch.base < stop and rows
+        )
+        return self._taken(None, rebatch(pieces, self.max_bytes), None)
+
+
+def is_readable(tail: Tail, topic: Topic, lineage: int | None) -> bool:
+    """Whether a handle may read a follower's records. A planned read deals with a new name, lineage or schema."""
+    row = topic.row
+    is_known = not tail.batches or tail.batches[-1].version <= row.schema_version
+    return is_known and tail.name == row.name and lineage in (None, tail.offsets.lineage)
+
+
 def rewound(topic: Topic, partition: int, offset: int, resume: int) -> Loss:
     message = (
         f"partition {partition} of topic {topic.name!r} lost its end in a power cut, failover or restore: offsets from "
@@ -243,15 +281,18 @@ def rewound(topic: Topic, partition: int, offset: int, resume: int) -> Loss:
 
 
 def read(
-    wanted: Sequence[Wanted], max_bytes: int = MAX_INT, *, max_rows: int = MAX_INT, since: float | None = None
+    wanted: Sequence[Wanted], max_bytes: int = MAX_INT, *, max_rows: int = MAX_INT, wait: Wait | None = None
 ) -> list[Part]:
     """A part for each position, all in one store. Raises StoreError.
 
     Where records are fetched at once, the parts that have any share `max_bytes`, and those after the first `max_rows`
-    records are left until they are read. With `since`, positions at the end of the log may get the result of another
-    reader's check, if that began after this `time.monotonic` and no change has been announced since.
+    records are left until they are read. With `wait`, followed partitions answer from memory where they can. Their
+    ends are then not those of one moment.
     """
-    parts = list(map(Part, wanted, pin_readers([(log_reader(each.topic), _range(each)) for each in wanted], since)))
+    live = {} if wait is None else _live_parts(wanted, wait)
+    stored = [each for number, each in enumerate(wanted) if number not in live]
+    others = map(Part, stored, pin_readers([(log_reader(each.topic), _range(each)) for each in stored]))
+    parts = [live.get(number) or next(others) for number in range(len(wanted))]
     due = []
     for part in parts:
         part._bases = parts[0]._bases
@@ -261,10 +302,22 @@ def read(
     planned = []
     for part in due:
         part.max_bytes = max(1, min(part.max_bytes, max_bytes // len(due)))
+        if part.is_live:
+            continue
         with contextlib.suppress(DataLoss):  # the part reports it
             planned.append((part.reader, list(itertools.takewhile(lambda each: not each.cold_url, part.slices))))
     fetch_streams(planned)
     return parts
+
+
+def _live_parts(wanted: Sequence[Wanted], wait: Wait) -> dict[int, Part]:
+    positions = [(each.topic.id, each.partition, each.offset) for each in wanted]
+    tails = context_of(wanted[0].topic).followers.poll(positions, wait) if wanted else ()
+    return {
+        number: LivePart(each, tail)
+        for number, (each, tail) in enumerate(zip(wanted, tails, strict=True))
+        if tail is not None and is_readable(tail, each.topic, each.lineage)
+    }
 
 
 def _range(wanted: Wanted) -> OffsetRange:
@@ -282,7 +335,7 @@ def batches_of(parts: Sequence[Part], metadata: Sequence[str]) -> Iterator[Itera
             return error
 
     archived = 0
-    for part in parts:
+    for part in (part for part in parts if not part.is_live):
         with contextlib.suppress(JjqError):
             archived += bool(base.key) if (base := part.base) else any(each.cold_url for each in part.slices)
     return overlapped(start, parts) if archived > 1 else map(start, parts)
@@ -292,7 +345,8 @@ class WaitingRead:
     """Repeats `read` for up to `seconds`, whenever one of its partitions may have changed. Close it afterwards.
 
     Use `parts`, or call `poll` until it has enough or `wait` returns False. The last poll sees every write that was
-    acknowledged before the wait began. All the waiting reads of a shared store check their ends in one statement.
+    acknowledged before the wait began. The partitions are followed from the first `wait` on. To keep them followed
+    between reads, hold an armed listener for them.
     """
 
     def __init__(self, context: Context, seconds: float) -> None:
@@ -320,11 +374,9 @@ class WaitingRead:
     def poll(self, wanted: Sequence[Wanted], max_bytes: int) -> list[Part]:
         self._wanted = wanted
         if self._listener is not None:
-            with contextlib.suppress(TopicDeleted):  # the part reports it
-                self._armed = self._listener.arm()
+            self._armed = self._listener.arm()
         self._is_over = time.monotonic() >= self._deadline
-        since = self._began if self._is_over else float("-inf")
-        return read(wanted, max_bytes, since=since if self._waits else None)
+        return read(wanted, max_bytes, wait=Wait(self._began, self._is_over) if self._waits else None)
 
     def wait(self) -> bool:
         """Sleeps until the next poll is due. Returns False if the last one has been made."""
@@ -342,9 +394,7 @@ class WaitingRead:
         if self._is_over:
             return None
         if self._listener is None:  # only now, because most reads never wait; it must be armed before a sleep
-            self._listener = self._context.listen_to(
-                lambda: [(each.topic.id, each.topic.name, each.partition) for each in self._wanted]
-            )
+            self._listener = self._context.listen_to(lambda: [(each.topic.id, each.partition) for each in self._wanted])
             return None
         longest = _LONGEST_SLEEP_S if self._listener.is_notified else _POLL_S
         return self._listener, min(longest, self.left_s)

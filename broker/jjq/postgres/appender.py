@@ -11,7 +11,8 @@ import itertools
 import json
 import os
 import threading
-from collections.abc import Callable, Collection, Sequence
+import time
+from collections.abc import Collection, Sequence
 from dataclasses import asdict, dataclass
 
 import pyarrow as pa
@@ -25,10 +26,13 @@ from jjq.format.sequences import OutOfSequence, StaleEpoch, UnknownProducer
 from jjq.model import StagedFile, TopicRow, is_replaced
 from jjq.postgres.definitions import Backlog, Definition, Definitions
 from jjq.postgres.driver import PostgresDriver
+from jjq.postgres.notifications import Notifications
 from jjq.postgres.shared_appends import SharedAppends
 from jjq.postgres.tails import Tails
 from jjq.storage.bucket.cold import staged_key
 from jjq.storage.contracts import SegmentSink
+from jjq.storage.following.followers import Followers
+from jjq.storage.following.recent import MAX_BYTES, from_message
 from jjq.storage.group_commit import GroupCommit
 from jjq.storage.lifecycle import Lifecycle, OnFirstUse
 from jjq.storage.stage_writer import PartitionWriter
@@ -74,11 +78,13 @@ class PostgresAppender:
         backlog: Backlog,
         metadata: TopicCache,
         sink: SegmentSink,
-        notify: Callable[[str], None],
+        notifications: Notifications,
+        followers: Followers,
         lifecycle: Lifecycle,
     ) -> None:
         self._driver, self._tails, self._definitions, self._backlog = driver, tails, definitions, backlog
-        self._metadata, self._sink, self._notify, self._lifecycle = metadata, sink, notify, lifecycle
+        self._metadata, self._sink, self._lifecycle = metadata, sink, lifecycle
+        self._notifications, self._followers = notifications, followers
         self.partitions: OnFirstUse[tuple[str, int], _PartitionAppender] = OnFirstUse(self._partition)
         self.after_fork()
 
@@ -221,26 +227,37 @@ class PostgresAppender:
             "resendable": [batch.receipt for batch in batches if batch.message.producer],
             "batches": [_describe(batch, bodies) for batch in batches],
         }
+        sent_at, appended, unread = time.monotonic(), set(), set()
         sent = self._statements.send(fields, bodies)
         reply, new = sent["reply"], set(sent["new"])
         for batch, result in zip(batches, reply["results"], strict=True):
             if result and not _refuse(batch.requests[0], result):
                 is_new = reply["current"] and (not batch.message.producer or batch.receipt in new)
                 new.discard(batch.receipt)  # a resend may be in the same statement as its original
-                self._committed(definition, batch, result[0], result[1], is_new=is_new)
+                _settle(batch, result[0], result[1])
+                appended.add(batch.partition)
+                # For a resend, the log holds an earlier copy, which may differ.
+                if not (is_new and self._hand_over(definition, batch, sent_at)):
+                    unread.add(batch.partition)
         self._backlog.may_have_grown |= reply["rolled"] and not definition.is_ephemeral
         if not reply["current"]:
             self._definitions.forget(topic.id)
-        if any(reply["results"]):
-            self._notify(topic.id)
+        if appended:
+            self._notifications.on_change(topic.id, unread)
+            self._notifications.announce_to_others(topic.id, appended)
 
-    def _committed(self, definition: Definition, batch: _Batch, offset: int, timestamp: int, *, is_new: bool) -> None:
-        """Settles an inline batch that all readers can now see. Unless `is_new`, the log may hold an earlier copy."""
-        for request in batch.requests:
-            is_first = request is batch.requests[0]
-            request.timestamp = timestamp if is_first or request.stamps is None else request.stamps[0]
-            request.offset = offset
-            offset += request.rows
+    def _hand_over(self, definition: Definition, batch: _Batch, sent_at: float) -> bool:
+        """Gives a committed batch to its partition's follower. Returns False if there is none, or it is too large."""
+        topic, first = definition.row, batch.requests[0]
+        if (follower := self._followers.get(topic.id, batch.partition)) is None:
+            return False
+        message = batch.message.stamped(first.timestamp) if first.stamps is None else batch.message
+        if len(data := b"".join((message.head, *message.body))) > MAX_BYTES:
+            return False
+        metadata, version = self._metadata.of(topic.id), topic.schema_version
+        recent = from_message(first.offset, message.rows, data, message.layout, message.min_ts, metadata, version)
+        self._followers.add(follower, (topic.name, definition.fields["tag"]), [recent], sent_at)
+        return True
 
     # Large appends
 
@@ -282,7 +299,7 @@ class PostgresAppender:
             if not _refuse(request, result):
                 request.offset, request.timestamp = result
         self._backlog.may_have_grown = True
-        self._notify(topic_id)
+        self._notifications.announce(topic_id, {partition for partition, _ in requests})
 
     def _stamped(self, topic: TopicRow, request: Append, prefix_max_ts: int) -> pa.RecordBatch:
         """The request's physical columns. Also sets its timestamp."""
@@ -310,6 +327,13 @@ def _describe(batch: _Batch, bodies: bytearray) -> dict[str, object]:
         "at": at,
         "length": len(body),
     }
+
+
+def _settle(batch: _Batch, offset: int, timestamp: int) -> None:
+    for request in batch.requests:
+        request.timestamp = timestamp if request is batch.requests[0] or request.stamps is None else request.stamps[0]
+        request.offset = offset
+        offset += request.rows
 
 
 def _sequenced(request: Request) -> list[int] | None:

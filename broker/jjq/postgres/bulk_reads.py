@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Sequence
 
 from jjq.model import Segment
 from jjq.postgres.driver import PostgresDriver, Row
-from jjq.postgres.idle_ends import IdleEnds
 from jjq.postgres.inline import InlineReader
 from jjq.postgres.tails import End, Tails, array
 from jjq.storage.contracts import Coverage, OffsetRange, StreamRange
@@ -18,18 +16,12 @@ from jjq.storage.upkeep import Batches
 class PostgresBulkReads:
     """Implements `BulkReads`."""
 
-    def __init__(self, driver: PostgresDriver, tails: Tails, metadata: TopicCache, idle: IdleEnds) -> None:
-        self._driver, self._tails, self._metadata, self._idle = driver, tails, metadata, idle
+    def __init__(self, driver: PostgresDriver, tails: Tails, metadata: TopicCache) -> None:
+        self._driver, self._tails, self._metadata = driver, tails, metadata
 
-    def cover(
-        self, ranges: Sequence[tuple[str, OffsetRange]], since: float | None
-    ) -> tuple[list[Coverage | None], dict[str, str]]:
-        if since is not None and (ends := self._idle.unchanged(ranges, since)) is not None:
-            return [Coverage(each, []) for each in ends], {}
-        began, rows = time.monotonic(), self._tails.cover_all(ranges)
+    def cover(self, ranges: Sequence[tuple[str, OffsetRange]]) -> tuple[list[Coverage | None], dict[str, str]]:
+        rows = self._tails.cover_all(ranges)
         found = [row and coverage(each, *row) for (_, each), row in zip(ranges, rows, strict=True)]
-        if since is not None:
-            self._idle.note([(t, each.offsets) for (t, _), each in zip(ranges, found, strict=True) if each], began)
         return found, {topic_id: str(row[0].name) for (topic_id, _), row in zip(ranges, rows, strict=True) if row}
 
     def reader(self, topic_id: str, segment: Segment) -> InlineReader:

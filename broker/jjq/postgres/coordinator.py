@@ -13,7 +13,7 @@ from jjq.errors import JjqError
 from jjq.postgres.driver import PostgresDriver
 from jjq.postgres.heartbeats import Heartbeat, Heartbeats
 from jjq.postgres.notifications import DatabaseListener, Notifications
-from jjq.storage.coordinator import Duty, Subscription, TopicPartition
+from jjq.storage.coordinator import Duty, Subscription
 
 
 class _Registration:
@@ -66,11 +66,8 @@ class PostgresCoordinator:
         self._driver = driver
         self.heartbeats, self.notifications = Heartbeats(driver), Notifications(driver)
 
-    def listener(
-        self, partitions: Callable[[], Iterable[TopicPartition]], channel: int | None, topic_list: bool
-    ) -> DatabaseListener:
-        others = [f"channel {channel}", *["topics"] * topic_list]
-        return DatabaseListener(self.notifications, lambda: [*others, *(each[0] for each in partitions())])
+    def listener(self, follow: Callable[[], bool], channel: int | None, topic_list: bool) -> DatabaseListener:
+        return DatabaseListener(self.notifications, follow, [f"channel {channel}", *["topics"] * topic_list])
 
     def notify_topic(self, topic_id: str) -> None:
         self.notifications.announce(topic_id)

@@ -1,4 +1,8 @@
-"""Wakes waiting readers through LISTEN and NOTIFY. Readers also poll, so a lost notification only delays them."""
+"""Wakes waiting readers through LISTEN and NOTIFY. Readers also poll, so a lost notification only delays them.
+
+A payload is `ORIGIN SUBJECT`, or `ORIGIN:PARTITIONS TOPIC_ID` after appends. Releases before 0.8.0 take the partitions
+for a part of the origin, and so check the whole topic.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +11,7 @@ import threading
 import time
 import uuid
 import weakref
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 
 import psycopg
 
@@ -20,22 +24,21 @@ SAFETY_POLL_S = 2.0
 _POLL_S = 0.1  # while notifications cannot be received
 _SEND_INTERVAL_S = 0.01
 _IDLE_S = 1.0
-_MAX_SUBJECTS = 10_000
+_MAX_PARTITIONS = 1000  # a payload has less than 8,000 bytes
 
 
 class DatabaseListener(Listener):
     """Sleeps until one of its subjects is announced or it is time to poll."""
 
-    def __init__(self, notifications: Notifications, subjects: Callable[[], Iterable[str]]) -> None:
+    def __init__(self, notifications: Notifications, follow: Callable[[], object], subjects: Iterable[str]) -> None:
         super().__init__(lambda: None)
-        self._notifications, self._subjects = notifications, subjects
-        self.subjects: frozenset[str] = frozenset()
+        self._notifications, self._follow, self.subjects = notifications, follow, frozenset(subjects)
         self.is_notified = True  # callers need not poll, because `sleep` returns early
 
     def arm(self) -> int:
         armed = self._wakes
         if not self._closed:
-            self.subjects = frozenset(self._subjects())
+            self._follow()
             self._notifications.add(self)
         return armed
 
@@ -53,6 +56,8 @@ class Notifications:
     def __init__(self, driver: PostgresDriver) -> None:
         self._driver, self._database = driver, driver.database
         self._channel = f"jjq_{driver.store_id}"
+        # Gets a topic's ID, or None for all, and the partitions that were appended to, or None for any change.
+        self.on_change: Callable[[str | None, Collection[int] | None], None] = lambda *_: None
         self.after_fork()
 
     def after_fork(self) -> None:
@@ -60,31 +65,30 @@ class Notifications:
         self._mutex = threading.Lock()
         self._send_mutex = threading.Lock()
         self._listeners: weakref.WeakSet[DatabaseListener] = weakref.WeakSet()
-        self._pending: set[str] = set()
+        self._pending: dict[str, set[int] | None] = {}
         self._has_pending = threading.Event()
         self._sending = self._receiving = False
         self.poll_s = _POLL_S
-        self._announced: dict[str | None, float] = {None: time.monotonic()}  # None stands for all subjects
 
-    def announced_at(self, subject: str) -> float:
-        """The monotonic time after which this process has learnt of no change to a subject."""
-        announced = self._announced
-        return max(announced[None], announced.get(subject, announced[None]))
-
-    def announce(self, subject: str) -> None:
+    def announce(self, subject: str, appended: Collection[int] | None = None) -> None:
         """Call this after the commit. Inside a transaction, NOTIFY holds a server-wide lock through the disk flush."""
-        self._wake(subject)
-        with self._mutex:
-            if subject not in self._pending:
-                self._pending.add(subject)
-                self._has_pending.set()
-                self._sending = self._sending or _start(self._send, "jjq-notify")
+        self._wake(subject, appended)
+        self.announce_to_others(subject, appended)
 
-    def _wake(self, subject: str | None = None) -> None:
-        if len(self._announced) >= _MAX_SUBJECTS:
-            self._announced = {None: time.monotonic()}
-        self._announced[subject] = time.monotonic()
-        for listener in live_members(self._listeners) if self._listeners else ():
+    def announce_to_others(self, subject: str, appended: Collection[int] | None) -> None:
+        with self._mutex:
+            if not self._pending:
+                self._has_pending.set()
+            known = self._pending.setdefault(subject, set())
+            if known is None or appended is None or len(known) + len(appended) > _MAX_PARTITIONS:
+                self._pending[subject] = None
+            else:
+                known.update(appended)
+            self._sending = self._sending or _start(self._send, "jjq-notify")
+
+    def _wake(self, subject: str | None = None, appended: Collection[int] | None = None) -> None:
+        self.on_change(subject, appended)
+        for listener in live_members(self._listeners) if appended is None and self._listeners else ():
             if subject is None or subject in listener.subjects:
                 listener.wake()
 
@@ -101,9 +105,9 @@ class Notifications:
     def _flush(self) -> None:
         with self._send_mutex, contextlib.suppress(JjqError):
             with self._mutex:
-                subjects, self._pending = self._pending, set()
+                subjects, self._pending = self._pending, {}
                 self._has_pending.clear()
-            if payloads := [f"{self._origin} {subject}" for subject in subjects]:
+            if payloads := [_payload(self._origin, *each) for each in subjects.items()]:
                 self._driver.rows("notify", channel=self._channel, payloads=payloads)
 
     def add(self, listener: DatabaseListener) -> None:
@@ -124,8 +128,9 @@ class Notifications:
                 while self._is_needed():
                     for each in connection.notifies(timeout=_IDLE_S):
                         origin, _, subject = each.payload.partition(" ")
+                        origin, _, partitions = origin.partition(":")
                         if origin != self._origin:
-                            self._wake(subject)
+                            self._wake(subject, [int(n) for n in partitions.split(",") if n.isdecimal()] or None)
             self.poll_s = _POLL_S
             self._wake()
             with self._mutex:
@@ -137,6 +142,10 @@ class Notifications:
     def close(self) -> None:
         self._flush()
         self._has_pending.set()
+
+
+def _payload(origin: str, subject: str, appended: Collection[int] | None) -> str:
+    return f"{origin}:{','.join(map(str, appended))} {subject}" if appended else f"{origin} {subject}"
 
 
 def _start(target: Callable[[], None], name: str) -> bool:

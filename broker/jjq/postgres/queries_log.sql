@@ -39,12 +39,15 @@ SELECT n.id, n.name, p.partition, p.start_offset, COALESCE(t.end_offset, p.end_o
 FROM topics n JOIN partitions p ON p.topic_id = n.id LEFT JOIN tails t ON t.uuid = p.active
 WHERE :names::text[] IS NULL OR n.name = ANY(:names::text[]) ORDER BY n.name, p.partition
 
--- name: partition_ends
-SELECT p.topic_id, p.partition, p.start_offset, COALESCE(t.end_offset, p.end_offset), p.lineage
+-- The next four statements start with the columns that `Tails` reads. A segment's columns may follow.
+
+-- name: followed_partitions
+SELECT p.partition, p.start_offset, p.end_offset, p.lineage, p.prefix_max_ts, p.active, p.active_schema,
+t.end_offset, t.length, t.min_ts, t.max_ts, t.prefix_max_ts, t.appended_at, n.id, n.name, n.partitions,
+concat_ws(' ', n.partitions, n.schema_version, z.lineage, hashtextextended(n.config, 0))
 FROM unnest(:topic_ids::text[], :partitions::bigint[]) r(topic_id, partition)
 JOIN partitions p ON p.topic_id = r.topic_id AND p.partition = r.partition LEFT JOIN tails t ON t.uuid = p.active
-
--- The next three statements start with the columns that `Tails` reads. A segment's columns may follow.
+JOIN topics n ON n.id = p.topic_id JOIN partitions z ON z.topic_id = p.topic_id AND z.partition = 0
 
 -- name: ends
 SELECT p.partition, p.start_offset, p.end_offset, p.lineage, p.prefix_max_ts, p.active, p.active_schema,

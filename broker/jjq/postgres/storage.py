@@ -6,7 +6,7 @@ import contextlib
 import os
 import tempfile
 import uuid
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from pathlib import Path
 from typing import IO
 
@@ -20,7 +20,6 @@ from jjq.postgres.coordinator import PostgresCoordinator
 from jjq.postgres.database import Database
 from jjq.postgres.definitions import Backlog, Definitions
 from jjq.postgres.driver import PostgresDriver
-from jjq.postgres.idle_ends import IdleEnds
 from jjq.postgres.maintenance import PostgresHousekeeping, PostgresInspection
 from jjq.postgres.objects import PostgresObjects
 from jjq.postgres.ownership import CloneDetector
@@ -31,12 +30,12 @@ from jjq.postgres.statistics import figures
 from jjq.postgres.tails import Tails
 from jjq.postgres.topics import BOOT_ID, PostgresTopics
 from jjq.postgres.url import DatabaseUrl
+from jjq.postgres.watch import PostgresWatch
 from jjq.reports import VerifyReport
 from jjq.storage.bucket.cold import ColdStore
 from jjq.storage.bucket.object_url import check_url
 from jjq.storage.cluster import Cluster
-from jjq.storage.contracts import WatchedTopic
-from jjq.storage.coordinator import TopicPartition
+from jjq.storage.following.followers import Followers
 from jjq.storage.lifecycle import Lifecycle
 from jjq.storage.statistics import Figures
 from jjq.storage.topic_cache import TopicCache
@@ -68,8 +67,8 @@ class PostgresStorage:
         catalog, notify = self.catalog, self.coordinator.notify_topic
         self.metadata = metadata = TopicCache(catalog)
         self._tails, self._backlog = Tails(driver, catalog, metadata), Backlog(driver)
-        self._idle_ends = IdleEnds(driver, self.coordinator.notifications)
-        self._bulk = PostgresBulkReads(driver, self._tails, metadata, self._idle_ends)
+        self._bulk, notifications = PostgresBulkReads(driver, self._tails, metadata), self.coordinator.notifications
+        self.followers = Followers(lambda own: PostgresWatch(own, self._tails, self._bulk, metadata, notifications))
         definitions = Definitions(driver, catalog, self._tails)
         commits = Commits(driver, catalog, metadata, definitions, self._backlog, notify)
         self.cluster = Cluster(self.coordinator.heartbeats, commits)
@@ -78,7 +77,15 @@ class PostgresStorage:
         self.objects = PostgresObjects(driver, catalog.uploads, self.bucket)
         self.topics = PostgresTopics(driver, catalog, self._tails, notify)
         self.appender = PostgresAppender(
-            driver, self._tails, definitions, self._backlog, metadata, self.sink, notify, self.lifecycle
+            driver,
+            self._tails,
+            definitions,
+            self._backlog,
+            metadata,
+            self.sink,
+            notifications,
+            self.followers,
+            self.lifecycle,
         )
         self.database.retries = True
 
@@ -122,17 +129,12 @@ class PostgresStorage:
     def after_fork(self) -> None:
         for part in (self.appender, self.database, self.coordinator.heartbeats, self.coordinator.notifications):
             part.after_fork()
-        self._idle_ends.after_fork()
 
     def now_us(self) -> int:
         return self.database.now_us()
 
     def source(self, topic_id: str, name: str) -> PostgresSource:
         return PostgresSource(self.driver, self._tails, topic_id, self.metadata.of(topic_id), self.cold, self._bulk)
-
-    def watched(self, topic: WatchedTopic) -> Iterable[TopicPartition]:
-        """Notifications name entire topics, so waiting needs no query, which could block an event loop."""
-        return [(topic.row.id, topic.row.name, 0)]
 
     def segments(self, topic: TopicRow, partition: int) -> PostgresSegments:
         source = self.source(topic.id, topic.name)

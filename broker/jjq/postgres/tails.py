@@ -10,6 +10,7 @@ from jjq.format.codec import NO_TS
 from jjq.model import PartitionOffsets, Segment
 from jjq.postgres.driver import PostgresDriver, Row
 from jjq.storage.contracts import OffsetRange
+from jjq.storage.following.follower import Key, Tail
 from jjq.storage.topic_cache import TopicCache
 
 _END_COLUMNS = 13
@@ -67,6 +68,14 @@ class Tails:
             if segment[0] is not None:
                 found[number][1].append(Segment(*segment))
         return [found.get(number) for number in range(1, len(ranges) + 1)]
+
+    def followed(self, keys: Sequence[Key]) -> list[Tail | None]:
+        """See `LogWatch.check`. The tag is the topic's name with the tag of its `Definition`."""
+        (topic_ids, partitions), found = map(array, zip(*keys, strict=True)), {}
+        for row in self._driver.rows("followed_partitions", topic_ids=topic_ids, partitions=partitions):
+            end, (topic_id, name, count, tag) = self._end(row), row[_END_COLUMNS:]
+            found[topic_id, row[0]] = Tail(end.offsets, name, count, (name, tag), end.active)
+        return list(map(found.get, keys))
 
     def _by_partition(self, query: str, topic_id: str, partitions: Sequence[int], **values: int) -> list[Row]:
         rows = self._driver.rows(query, topic_id=topic_id, partitions=array(partitions), **values) if partitions else []

@@ -15,7 +15,7 @@ from typing import Any, Generic, Protocol, TypeVar
 
 from jjq.server.auth.certificates import reload_certificates, tls_context
 from jjq.server.settings import ServerSettings
-from jjq.server.workers import Workers
+from jjq.server.workers import Workers, new_loop
 
 _WORKERS = 64  # threads for each kind of call to the store; waiting clients do not occupy one
 _BACKLOG = 1024
@@ -87,8 +87,8 @@ class TcpServer(ABC, Generic[Connection, Session]):
 
     def _run(self, listening: socket.socket, context: ssl.SSLContext | None) -> None:
         try:
-            with listening:
-                asyncio.run(self._serve(listening, context))
+            with listening, asyncio.Runner(loop_factory=new_loop) as runner:
+                runner.run(self._serve(listening, context))
         except Exception:
             logging.getLogger(f"jjq.server.{self._name}").exception("the %s server ended", self._name)
             self._ended()
@@ -131,3 +131,24 @@ class TcpServer(ABC, Generic[Connection, Session]):
             del self._sessions[oldest]
             oldest.transport.abort()
         return oldest is not None
+
+
+async def start_tls(
+    transport: asyncio.Transport, protocol: asyncio.Protocol, context: ssl.SSLContext, received: bytes, timeout_s: float
+) -> asyncio.Transport | None:
+    """The server's side of a TLS handshake on a paused transport, from which some bytes have already been `received`."""
+    loop = asyncio.get_running_loop()
+
+    def replay(rest: bytes) -> None:
+        while rest and not transport.is_closing():
+            tls: Any = transport.get_protocol()
+            size = min(len(rest), len(buffer := tls.get_buffer(len(rest))))
+            buffer[:size], rest = rest[:size], rest[size:]
+            tls.buffer_updated(size)
+
+    async def replay_after_start() -> None:
+        loop.call_soon(replay, received)
+
+    # Tasks and callbacks run in order, so `replay` follows those of `start_tls` before the loop reads any socket.
+    upgrading = loop.start_tls(transport, protocol, context, server_side=True, ssl_handshake_timeout=timeout_s)
+    return (await asyncio.gather(upgrading, replay_after_start()))[0]

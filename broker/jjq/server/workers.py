@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import enum
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -11,6 +12,14 @@ from typing import Any, TypeVar
 Result = TypeVar("Result")
 
 LARGE_WRITE_BYTES = 128 << 10  # a shared store may upload such a batch, once it is encoded
+
+
+def new_loop() -> asyncio.AbstractEventLoop:
+    try:
+        import uvloop
+    except ImportError:  # not in the core install, nor on every platform
+        return asyncio.new_event_loop()
+    return uvloop.new_event_loop()
 
 
 class Work(enum.Enum):

@@ -9,7 +9,7 @@ import pyarrow as pa
 from jjq.config import TopicConfig, has_snapshots
 from jjq.format import type_index
 from jjq.format.sealed import COMPRESSED_ROWS, SEALED_BATCH_BYTES, rebatch
-from jjq.model import TopicRow
+from jjq.model import Segment, TopicRow
 
 TOPIC_BYTES = 96 << 20  # the total for one compressed batch per partition, since a consumer reads them side by side
 _LARGEST_BYTES = 16 << 20
@@ -33,3 +33,8 @@ class BatchSize:
                 yield from rebatch([batch], SEALED_BATCH_BYTES)  # readers recognise a large batch by its rows
             else:
                 yield batch
+
+
+def estimate_bytes(segment: Segment, start: int, end: int) -> int:
+    """The stored size of a segment's records `[start, end)`."""
+    return int(segment.length * (end - start) / max(1, segment.rows))

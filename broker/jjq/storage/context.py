@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import threading
 import weakref
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable
 from typing import Protocol, Self
 
 from jjq.base.checks import live_members
-from jjq.errors import TopicDeleted
 from jjq.model import TopicRow, visible_name
 from jjq.storage.cache import HotStore
 from jjq.storage.contracts import Storage, WatchedTopic
-from jjq.storage.coordinator import TopicPartition
+from jjq.storage.following.follower import Key
 from jjq.storage.reader import LogReader
 from jjq.system.notification import Listener
 from jjq.system.posix import register_at_fork
@@ -40,6 +40,7 @@ class Context:
         self.catalog, self.coordinator, self.cluster = storage.catalog, storage.coordinator, storage.cluster
         self.cold, self.objects, self.sink = storage.cold, storage.objects, storage.sink
         self.logs, self.metadata, self.now_us = storage.appender.partitions, storage.metadata.of, storage.now_us
+        self.followers = storage.followers
         self.handles: weakref.WeakSet[Handle] = weakref.WeakSet()
         self.scheduler: Worker | None = None
         self.is_live = False  # known to be served, written to, or not a backup
@@ -70,6 +71,7 @@ class Context:
             for reader in list(self._readers.values()):
                 stack.callback(reader.close)
             stack.callback(self.hot.close)
+            stack.callback(self.followers.close)
             if self.scheduler is not None:
                 stack.callback(self.scheduler.stop)
             for handle in live_members(self.handles):
@@ -91,6 +93,7 @@ class Context:
         self._mutex = threading.RLock()
         self.scheduler = None  # its thread stayed with the parent
         self.storage.after_fork()
+        self.followers.after_fork()
         for reader in self._readers.values():
             reader.after_fork()
         self.hot.after_fork()
@@ -123,24 +126,37 @@ class Context:
     ) -> Listener:
         """A listener woken by changes to the topics, which it asks for before each wait, and by `close`.
 
-        It can also watch a channel and the list of topics. With `topic_list`, deleted topics are ignored.
+        It can also watch a channel and the list of topics. From its first `arm` on, the topics are followed.
         """
-        watched = self.storage.watched
+        followers = self.followers
 
-        def partitions() -> Iterator[TopicPartition]:
-            for topic in topics():
-                with contextlib.suppress(*[TopicDeleted] if topic_list else []):
-                    yield from watched(topic)
+        def keys_of(row: TopicRow) -> tuple[Key, ...]:
+            first = followers.get(row.id, 0)  # it may know of new partitions before the handle does
+            return _keys(row.id, max(row.partitions, tail.partitions if first and (tail := first.tail) else 0))
 
-        return self.listen_to(partitions, channel, topic_list)
+        return self.listen_to(lambda: [key for topic in topics() for key in keys_of(topic.row)], channel, topic_list)
 
     def listen_to(
-        self, partitions: Callable[[], Iterable[TopicPartition]], channel: int | None = None, topic_list: bool = False
+        self, partitions: Callable[[], Collection[Key]], channel: int | None = None, topic_list: bool = False
     ) -> Listener:
         """Like `listen`, for individual partitions."""
-        listener = self.coordinator.listener(partitions, channel, topic_list)
+
+        def follow() -> bool:
+            self.check_open()
+            own, keys = reference(), partitions()
+            assert own is not None
+            is_notified = self.followers.follow(own, keys)
+            return is_notified if partitions() == keys else follow()
+
+        listener = self.coordinator.listener(follow, channel, topic_list)
+        reference, listener.on_close = weakref.ref(listener), self.followers.leave
         self._listeners.add(listener)
         return listener
+
+
+@functools.lru_cache(maxsize=1024)
+def _keys(topic_id: str, partitions: int) -> tuple[Key, ...]:
+    return tuple((topic_id, partition) for partition in range(partitions))
 
 
 _contexts: weakref.WeakSet[Context] = weakref.WeakSet()

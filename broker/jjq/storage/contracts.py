@@ -24,7 +24,8 @@ from jjq.model import PartitionOffsets, Segment, Slice, StagedFile, TableSnapsho
 from jjq.reports import VerifyReport
 from jjq.storage.bucket.cold import ColdStore
 from jjq.storage.cluster import Cluster
-from jjq.storage.coordinator import Coordinator, TopicPartition
+from jjq.storage.coordinator import Coordinator
+from jjq.storage.following.followers import Followers
 from jjq.storage.lifecycle import Lifecycle
 from jjq.storage.objects import Upload
 from jjq.storage.statistics import Figures
@@ -163,15 +164,10 @@ class LiveSegments(Protocol):
 class BulkReads(Protocol):
     """Answers for any number of topics and partitions in one round trip. Ranges come with their topics' IDs."""
 
-    def cover(
-        self, ranges: Sequence[tuple[str, OffsetRange]], since: float | None
-    ) -> tuple[list[Coverage | None], dict[str, str]]:
+    def cover(self, ranges: Sequence[tuple[str, OffsetRange]]) -> tuple[list[Coverage | None], dict[str, str]]:
         """Like `SegmentSource.cover`, at one moment and with exact ends. A deleted topic gives None.
 
-        If all ranges start at their partitions' ends, the result may be that of a recent check that began after the
-        monotonic time `since`.
-
-        Also returns the current names by topic ID, unless an earlier check answers.
+        Also returns the current names by topic ID.
         """
 
     def scan(self, ranges: Sequence[tuple[str, StreamRange]]) -> list[Batches]:
@@ -373,7 +369,6 @@ class Objects(Protocol):
 class WatchedTopic(Protocol):
     @property
     def row(self) -> TopicRow: ...
-    def catch_up(self) -> None: ...
 
 
 class Storage(Protocol):
@@ -387,6 +382,7 @@ class Storage(Protocol):
     catalog: Catalog
     metadata: TopicCache
     cold: ColdStore
+    followers: Followers
 
     @property
     def coordinator(self) -> Coordinator: ...
@@ -408,9 +404,6 @@ class Storage(Protocol):
 
     def now_us(self) -> int:
         """The time on the clock that all users of the store share. Every decision about time uses it."""
-
-    def watched(self, topic: WatchedTopic) -> Iterable[TopicPartition]:
-        """What a listener must watch to notice any new record of a topic."""
 
     def segments(self, topic: TopicRow, partition: int) -> PartitionSegments: ...
 

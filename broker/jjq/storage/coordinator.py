@@ -11,7 +11,6 @@ from typing import Literal, NamedTuple, Protocol
 from jjq.system.notification import Listener
 
 RETRY_S = 0.05  # between attempts to take a lock
-TopicPartition = tuple[str, str, int]  # topic ID, topic name, partition
 # "seal" and "merge" are claimed by partition, "table" and "rewrite" by topic, and "cleanup" for the whole store.
 Duty = Literal["seal", "merge", "table", "rewrite", "cleanup"]
 
@@ -79,10 +78,11 @@ class Coordinator(Protocol):
 
     shares_maintenance: bool  # whether several processes maintain the store at once; see `claim`
 
-    def listener(
-        self, partitions: Callable[[], Iterable[TopicPartition]], channel: int | None, topic_list: bool
-    ) -> Listener:
-        """A listener woken by changes to these partitions and, optionally, to a channel or the list of topics."""
+    def listener(self, follow: Callable[[], bool], channel: int | None, topic_list: bool) -> Listener:
+        """A listener that is woken by its followers and, optionally, by changes to a channel or the list of topics.
+
+        It calls `follow` whenever it is armed, and polls if that returns False.
+        """
 
     def notify_topic(self, topic_id: str) -> None:
         """Wakes a topic's listeners after a change other than an append."""

@@ -9,14 +9,14 @@ from jjq.storage.contracts import Coverage, OffsetRange, StreamRange
 from jjq.storage.reader import LogReader
 
 
-def pin_readers(ranges: Sequence[tuple[LogReader, OffsetRange]], since: float | None) -> list[LogReader | None]:
-    """`LogReader.pinned` for ranges of any topics of a store, in one round trip. See `BulkReads.cover` for `since`.
+def pin_readers(ranges: Sequence[tuple[LogReader, OffsetRange]]) -> list[LogReader | None]:
+    """`LogReader.pinned` for ranges of any topics of a store, in one round trip.
 
     A range gets None if its reader needs no pinning, or its topic was deleted.
     """
     if not ranges or (bulk := ranges[0][0].source.bulk) is None:
         return [None] * len(ranges)
-    covered, names = bulk.cover([(reader.topic_id, each) for reader, each in ranges], since)
+    covered, names = bulk.cover([(reader.topic_id, each) for reader, each in ranges])
     by_reader: dict[LogReader, list[tuple[OffsetRange, Coverage]]] = {}
     for (reader, each), found in zip(ranges, covered, strict=True):
         if found is not None:

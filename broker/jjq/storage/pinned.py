@@ -6,7 +6,7 @@ import functools
 from collections.abc import Sequence
 
 from jjq.catalog.base import Catalog
-from jjq.model import PartitionOffsets, Segment
+from jjq.model import PartitionOffsets
 from jjq.storage.contracts import Coverage, OffsetRange, StreamRange
 from jjq.storage.upkeep import Batches
 
@@ -41,7 +41,3 @@ class PinnedState:
         for partition, number, start in self._catalog.driver.rows("topic_lineage_starts", topic_id=self._topic_id):
             found.setdefault(partition, []).append((number, start))
         return found
-
-
-def estimate_bytes(segment: Segment, start: int, end: int) -> int:
-    return int(segment.length * (end - start) / max(1, segment.rows))

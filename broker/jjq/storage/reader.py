@@ -26,11 +26,12 @@ from jjq.format.statistics import Bounds, Test
 from jjq.format.stream import StreamReader
 from jjq.format.type_index import Matcher
 from jjq.model import PartitionOffsets, Segment, SegmentInfo, Slice
+from jjq.storage.batch_size import estimate_bytes
 from jjq.storage.bucket.object_store import ObjectStore
 from jjq.storage.bucket.reader import SLICES_AHEAD, ColdReader, OpenFile, read_ahead
 from jjq.storage.contracts import Coverage, OffsetRange, Storage, StreamRange
 from jjq.storage.file_statistics import FileStatistics, for_each_file, narrow
-from jjq.storage.pinned import PinnedState, estimate_bytes
+from jjq.storage.pinned import PinnedState
 from jjq.storage.probing import matching
 from jjq.storage.segment_infos import describe
 from jjq.storage.upkeep import Batches

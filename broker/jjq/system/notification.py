@@ -41,8 +41,9 @@ class _Watcher:
 
     def __init__(self) -> None:
         self._inotify = Inotify()
-        self._mutex = threading.Lock()
-        self._listeners: dict[int, weakref.WeakSet[Listener]] = {}
+        self._mutex = threading.RLock()  # garbage collection can close a listener at any point
+        self._dispatching = threading.RLock()
+        self._listeners: dict[int, weakref.WeakSet[Listener | FileWatch]] = {}
         self._poll = select.poll()
         for fd in (self._inotify.fd, self._inotify.interrupt_fd):
             self._poll.register(fd, select.POLLIN)
@@ -51,7 +52,7 @@ class _Watcher:
         self._waiters: dict[object, Listener] = {}  # the other waiting threads, by token
         self._reads_always = False
 
-    def add(self, path: Path, listener: Listener) -> int:
+    def add(self, path: Path, listener: Listener | FileWatch) -> int:
         """Return the watch number, or -1 if the file is gone or no watches are left."""
         with self._mutex:
             number = self._inotify.add(path)
@@ -59,7 +60,7 @@ class _Watcher:
                 self._listeners.setdefault(number, weakref.WeakSet()).add(listener)
             return number
 
-    def remove(self, number: int, listener: Listener) -> None:
+    def remove(self, number: int, listener: Listener | FileWatch) -> None:
         with self._mutex:
             listeners = self._listeners.get(number)
             if listeners is not None:
@@ -118,7 +119,7 @@ class _Watcher:
             if fd == self._inotify.interrupt_fd:
                 self._inotify.clear_interrupt()
             elif self._waiters or not listener.is_notified:  # or this thread reads for coroutines
-                self._dispatch()
+                self.dispatch()
             else:
                 left = self._unread = True
         return left
@@ -127,11 +128,21 @@ class _Watcher:
         """Dispatch the events that were left unread."""
         if self._unread:
             self._unread = False
-            self._dispatch()
+            self.dispatch()
 
-    def _dispatch(self) -> None:
-        events = list(self._inotify.events())
-        woken: set[Listener] = set()
+    def dispatch(self) -> None:
+        """On return, every event that the kernel had queued has been delivered, by this thread or another."""
+        with self._dispatching:
+            try:
+                while len(events := list(self._inotify.events())) == Inotify.MAX_EVENTS:
+                    self._deliver(events)
+                self._deliver(events)
+            except BaseException:  # the events that were read are lost
+                self._deliver([(-1, Inotify.OVERFLOW)])
+                raise
+
+    def _deliver(self, events: list[tuple[int, int]]) -> None:
+        woken: set[Listener | FileWatch] = set()
         with self._mutex:
             for number, mask in events:
                 if mask & Inotify.OVERFLOW:
@@ -170,6 +181,38 @@ def _get_watcher() -> _Watcher | None:
         return _watcher
 
 
+def dispatch_unread() -> None:
+    """Delivers the events that ended a lone waiter's sleep."""
+    if _watcher is not None:
+        _watcher.dispatch_unread()
+
+
+def dispatch_all() -> None:
+    """Delivers the events of all the writes that have returned."""
+    if _watcher is not None:
+        _watcher.dispatch()
+
+
+def safety_s() -> float:
+    return _SAFETY_S
+
+
+class FileWatch:
+    """Calls `wake` after a write to one file, in the thread that reads events. `path` is empty if it watches none."""
+
+    def __init__(self, wake: Callable[[], None]) -> None:
+        self.wake, self.path, self._number = wake, "", -1
+
+    def move(self, path: Path | None) -> bool:
+        """Watches this file instead, or none. Returns False if it cannot."""
+        if (name := "" if path is None else str(path)) != self.path and (watcher := _get_watcher()) is not None:
+            self.path = ""
+            watcher.remove(self._number, self)
+            self._number = -1 if path is None else watcher.add(path, self)
+            self.path = name if self._number >= 0 else ""
+        return self.path == name
+
+
 class Listener:
     """Sleeps until a file changes. `paths` is called before each sleep and returns the files to watch."""
 
@@ -183,6 +226,17 @@ class Listener:
         self._closed = False
         self._bells: set[Callable[[], None]] = set()  # wake sleepers that are not in `wait`
         self.is_notified = False  # whether inotify covers all paths
+        self.changes = 0  # grows when a followed partition has changed other than by an append
+        self.on_close: Callable[[Listener], None] = lambda _: None
+
+    @property
+    def is_closed(self) -> bool:
+        return self._closed
+
+    @property
+    def token(self) -> int:
+        """Like `arm`, but it never blocks, because it leaves the watches as they are."""
+        return self._wakes
 
     def wake(self) -> None:
         """End every sleep that is already armed. Thread-safe."""
@@ -194,8 +248,7 @@ class Listener:
 
     def arm(self) -> int:
         """Start watching and return a token for `sleep`. The caller must check its condition again before sleeping."""
-        if _watcher is not None:
-            _watcher.dispatch_unread()
+        dispatch_unread()
         while True:
             armed = self._wakes  # read first, so that a change of paths also ends the sleep
             wanted = None if self._closed else self._paths()
@@ -254,20 +307,25 @@ class Listener:
         """The asynchronous form of `sleep`."""
         import asyncio  # imported lazily to keep `import jjq` fast
 
-        loop, woken = asyncio.get_running_loop(), asyncio.Event()
+        loop = asyncio.get_running_loop()
+        woken = loop.create_future()
+
+        def end() -> None:
+            if not woken.done():
+                woken.set_result(None)
 
         def callback() -> None:
             with contextlib.suppress(RuntimeError):  # the loop is already closed
-                loop.call_soon_threadsafe(woken.set)
+                loop.call_soon_threadsafe(end)
 
         if self.is_notified and _watcher is not None:
             _watcher.read_always()
         if not self.add_callback(callback, armed):
             return
         # Before Python 3.12, asyncio.wait_for loses a cancellation that coincides with completion.
-        alarm = loop.call_later(seconds, woken.set)
+        alarm = loop.call_later(seconds, end)
         try:
-            await woken.wait()
+            await woken
         finally:
             alarm.cancel()
             self.remove_callback(callback)
@@ -281,6 +339,7 @@ class Listener:
                     _watcher.remove(number, self)
             self._watches.clear()
         self.wake()
+        self.on_close(self)
 
 
 def wait_for(
@@ -345,10 +404,13 @@ async def until_found(
     import asyncio
 
     backoff = Backoff(_FIRST_PAUSE_S, _LONGEST_PAUSE_S, _GROWTH)
-    armed = listener.arm()
-    while not await asyncio.to_thread(check):
-        await listener.sleep_async(armed, min(longest(), _SAFETY_S if listener.is_notified else backoff.next()))
+
+    def arm_and_check() -> int | None:
         armed = listener.arm()
+        return None if check() else armed
+
+    while (armed := await asyncio.to_thread(arm_and_check)) is not None:
+        await listener.sleep_async(armed, min(longest(), _SAFETY_S if listener.is_notified else backoff.next()))
 
 
 def _after_fork_in_child() -> None:

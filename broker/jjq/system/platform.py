@@ -190,6 +190,7 @@ class Inotify:
     _MODIFY = 0x0002
     OVERFLOW = 0x4000
     REMOVED = 0x8000
+    MAX_EVENTS = 256
     _EVENT = struct.Struct("iIII")  # watch, mask, cookie, length of the name
 
     def __init__(self) -> None:
@@ -210,9 +211,9 @@ class Inotify:
         _libc().inotify_rm_watch(self.fd, watch)
 
     def events(self) -> Iterator[tuple[int, int]]:
-        """Up to 256 pending events, as (watch, mask). Does not wait."""
+        """Up to MAX_EVENTS pending events, as (watch, mask). Does not wait."""
         try:
-            data = os.read(self.fd, 256 * self._EVENT.size)
+            data = os.read(self.fd, self.MAX_EVENTS * self._EVENT.size)
         except BlockingIOError:
             return
         position = 0

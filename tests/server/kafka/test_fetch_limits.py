@@ -26,10 +26,10 @@ def advance(wire, offsets, each_bytes, **more):
 
 @pytest.mark.parametrize("record_bytes", [1000, 12_000])
 def test_a_full_response_encodes_no_further_partitions(broker, monkeypatch, record_bytes):
-    topic, encode, encoded = broker.store.create_topic("t", partitions=12), fetch._encode, []
+    topic, encode, encoded = broker.store.create_topic("t", partitions=12), fetch.encode_stored, []
     for partition in range(12):
         topic.push_many([bytes(record_bytes)] * 50, partition=partition)
-    monkeypatch.setattr(fetch, "_encode", lambda *arguments: encoded.append(1) or encode(*arguments))
+    monkeypatch.setattr(fetch, "encode_stored", lambda *arguments: encoded.append(1) or encode(*arguments))
     wire, offsets = broker.wire(), [0] * 12
     for _ in range(12):
         encoded.clear()
@@ -66,8 +66,8 @@ def test_without_memory_responses_are_short_and_large_records_wait(broker):
 
 def test_a_record_that_waits_for_memory_is_not_read_again(each_broker, monkeypatch):
     each_broker.store.create_topic("t").push(bytes(200_000))
-    wire, encode, encoded = each_broker.wire(), fetch._encode, []
-    monkeypatch.setattr(fetch, "_encode", lambda *arguments: encoded.append(1) or encode(*arguments))
+    wire, encode, encoded = each_broker.wire(), fetch.encode_stored, []
+    monkeypatch.setattr(fetch, "encode_stored", lambda *arguments: encoded.append(1) or encode(*arguments))
     with response_memory(each_broker).hold() as others:
         others.grow(response_memory(each_broker).limit)
         assert [advance(wire, [0], MIB) for _ in range(3)] == [[0]] * 3
@@ -79,14 +79,14 @@ def test_only_a_few_fetches_convert_records_at_once(each_broker, monkeypatch):
     each_broker.store.create_topic("t").push(bytes(200_000))
     wires = [each_broker.wire() for _ in range(state.CONVERSIONS + 2)]
     slots = each_broker.broker._servers["kafka"]._shared[0].conversions
-    encode, encoding, go = fetch._encode, [], threading.Event()
+    encode, encoding, go = fetch.encode_stored, [], threading.Event()
 
     def held(*arguments):
         encoding.append(1)
         go.wait()
         return encode(*arguments)
 
-    monkeypatch.setattr(fetch, "_encode", held)
+    monkeypatch.setattr(fetch, "encode_stored", held)
     for wire in wires:
         wire.send("Fetch", **fields([0], 1000))
     try:

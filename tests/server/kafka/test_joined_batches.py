@@ -12,6 +12,7 @@ from kafka.record.default_records import DefaultRecordBatchBuilder
 from jjq.server.kafka import connection
 from jjq.server.kafka.codes import Code
 from jjq.server.kafka.produce import NoMemory, Round
+from jjq.server.kafka.session import Session
 from jjq.server.kafka.state import Client
 from jjq.server.memory import RequestMemory
 from jjq.system import files
@@ -128,17 +129,16 @@ def outcomes(wire, count):
 
 def while_decoding(monkeypatch, send):
     """Call `send` during the next round's first read, which continues once the broker has received something."""
-    read, received, pending, arrived = Round.read, connection.Connection.data_received, [send], []
+    read, step, pending, sources = Round.read, Session.step, [send], []
 
     def read_and_send(requests, frames):
         read(requests, frames)
         if pending:
-            arrived.clear()
             pending.pop()()
-            until(lambda: arrived)
+            until(lambda: sources[-1].has_input)
 
     monkeypatch.setattr(Round, "read", read_and_send)
-    monkeypatch.setattr(connection.Connection, "data_received", lambda *given: arrived.append(received(*given)))
+    monkeypatch.setattr(Session, "step", lambda *given: sources.append(given[-1]) or step(*given))
 
 
 @pytest.fixture

@@ -7,9 +7,9 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, Protocol
 
 import pyarrow as pa
 
@@ -20,6 +20,7 @@ from jjq.format.row_template import SingleRowTemplate
 from jjq.format.stream import NOTHING, empty_index, stream_paths
 from jjq.format.template import RowsTemplate
 from jjq.model import Segment
+from jjq.storage.following.recent import MAX_BYTES
 from jjq.system import files, platform
 
 LARGE_BYTES = 1 << 20  # unsynced writes above this size start writeback immediately
@@ -33,6 +34,19 @@ MIN_PREALLOCATED_PUSHES = 8  # preallocating for fewer pushes does not pay
 _CATCH_UP_BYTES = 64 * ENTRY_SIZE  # more than other processes usually add while one waits for the lock
 
 EntriesCallback = Callable[[int, list[bytes]], None]  # receives an index position and the entries for it
+
+
+class AppendObserver(Protocol):
+    """Takes this process's appends to its live consumers. Writers call it under the partition lock."""
+
+    def expect(self, uuid: str, end: int, index_size: int) -> bool:
+        """The index, which ends at offset `end`, is about to grow to this size. Returns whether to call `appended`."""
+
+    def appended(self, uuid: str, entries: bytes, data: bytes) -> None:
+        """These index entries have made the messages in `data` visible."""
+
+    def missed(self) -> None:
+        """The index may have grown by records that were not handed over."""
 
 
 def _preallocation(start: int, length: int) -> bytes:
@@ -70,6 +84,11 @@ class ActiveFile:
         self.synced_position = 0
         self.opened_at = 0
         self.failed = False  # a sync failed, so the unsynced records must be discarded
+        self._observers: Mapping[str, AppendObserver] = {}
+
+    def observed_by(self, observers: Mapping[str, AppendObserver]) -> ActiveFile:
+        self._observers = observers
+        return self
 
     @classmethod
     def create(cls, directory: Path, uuid: str, schema: pa.Schema, base: int, floor_ts: int, now: int) -> ActiveFile:
@@ -317,7 +336,7 @@ class ActiveFile:
             self._sync_locked()
         if on_entries is not None:
             on_entries(self._known * ENTRY_SIZE, packed)
-        files.pwrite(self._index_fd, b"".join(packed), self._known * ENTRY_SIZE)
+        self._write_entries(b"".join(packed), buffers if position - start <= MAX_BYTES else None)
         self.end, self.length, self.crc = offset, position, crc
         self.appended_at, self.run_max_ts, self.min_ts = appended_at, run_max, low_ts
         if sync:
@@ -350,7 +369,7 @@ class ActiveFile:
         entry = BATCH, flags, 0, template.layout, offset, 1, position, length, ts, ts, ts, appended_at, crc
         if sync:
             self._sync_locked()
-        files.pwrite(self._index_fd, fmt.pack_entry(entry), self._known * ENTRY_SIZE)
+        self._write_entries(fmt.pack_entry(entry), (data,) if length <= MAX_BYTES else None)
         self.end, self.length, self.crc = offset + 1, position + length, crc
         self.appended_at = appended_at
         self.run_max_ts = ts
@@ -360,6 +379,23 @@ class ActiveFile:
             self.synced_offset, self.synced_position = offset + 1, position + length
         self._known += 1  # last, as above
         return offset, ts
+
+    def _write_entries(self, entries: bytes, messages: Sequence[Any] | None) -> None:
+        """Extend the index, and hand the messages to any observer. With None, it reads the change from the file."""
+        position = self._known * ENTRY_SIZE
+        if (observer := self._observers.get(self.uuid)) is None:
+            files.pwrite(self._index_fd, entries, position)
+            return
+        try:
+            is_expected = messages is not None and observer.expect(self.uuid, self.end, position + len(entries))
+            files.pwrite(self._index_fd, entries, position)
+            if not is_expected:
+                observer.missed()
+            elif messages:
+                observer.appended(self.uuid, entries, b"".join(messages))
+        except BaseException:
+            observer.missed()
+            raise
 
     def sync_locked(self) -> None:
         """Sync the visible records and record that in the index."""
@@ -441,7 +477,7 @@ class ActiveFile:
 
     def _add_entry(self, entry: Entry) -> None:
         packed = fmt.pack_entry(entry)
-        files.pwrite(self._index_fd, packed, self._known * ENTRY_SIZE)
+        self._write_entries(packed, () if entry.kind == SYNC else None)
         self._apply(packed)
         self._known += 1
 

@@ -9,14 +9,14 @@ import contextlib
 import errno
 import threading
 import uuid
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 
 from jjq.base.clock import now_us
 from jjq.catalog.base import Catalog
 from jjq.catalog.rows import PartitionRow
 from jjq.directory.log import linking
-from jjq.directory.log.active import LARGE_BYTES, ActiveFile
+from jjq.directory.log.active import LARGE_BYTES, ActiveFile, AppendObserver
 from jjq.directory.log.peer_sync import END_ROUND, PeerSync
 from jjq.directory.log.producers import Producers
 from jjq.directory.log.recovery import copy_intact, lacks_entries, survey, truncated_index
@@ -72,6 +72,7 @@ class Partition:
         self._suspended: tuple[ActiveFile, LogSettings] | None = None
         self._evicted = False
         self._cursors_checked = False
+        self.observers: Mapping[str, AppendObserver] = {}  # by active file
         self._producers = Producers(catalog, topic_id, partition)
 
     def _row(self) -> PartitionRow:
@@ -294,14 +295,16 @@ class Partition:
     def _open_active(self, row: PartitionRow) -> ActiveFile:
         assert row.active is not None
         try:
-            return ActiveFile.open(self.directory, row.active)
+            return ActiveFile.open(self.directory, row.active).observed_by(self.observers)
         except FileNotFoundError as error:
             self._catalog.check_not_replaced()
             raise missing_active(stream_paths(self.directory, row.active)[0], row.end_offset) from error
 
     def _create_locked(self, base: int, floor_ts: int, settings: LogSettings, now: int) -> ActiveFile:
         schema = self._metadata.physical(settings.schema_version)
-        return ActiveFile.create(self.directory, uuid.uuid4().hex, schema, base, floor_ts, now)
+        return ActiveFile.create(self.directory, uuid.uuid4().hex, schema, base, floor_ts, now).observed_by(
+            self.observers
+        )
 
     def _record_roll_locked(
         self, row: PartitionRow, active: ActiveFile, closed: ActiveFile | None, settings: LogSettings

@@ -1,12 +1,14 @@
 """Merges a topic's partitions fairly into one stream of records.
 
 Where each read costs round trips, one refresh checks all partitions that have nothing buffered, and fetches their next records.
+A call with a `Wait` first asks the partitions' followers, and reads only the partitions that they cannot answer for.
 """
 
 from __future__ import annotations
 
 import contextlib
 import itertools
+import operator
 import time
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -14,15 +16,18 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from jjq.api.topic import Topic
 from jjq.base.checks import MAX_INT
 from jjq.columns.records import bytes_of
+from jjq.engine.consume.live import LiveRecords, live_records, wait_for_records
 from jjq.engine.consume.windows import DECODE_ROWS, Window, WindowReader
+from jjq.engine.read import is_readable
 from jjq.engine.redaction_state import RedactionWatch
-from jjq.engine.topic_log import log_reader
+from jjq.engine.topic_log import context_of, log_reader
 from jjq.errors import DamagedSegment, DataLoss, JjqError, StoreError
 from jjq.model import TAKE_BYTES, Place, Record
 from jjq.storage.cache import SegmentPins
 from jjq.storage.context import Context
 from jjq.storage.contracts import OffsetRange
-from jjq.system.notification import wait_for
+from jjq.storage.following.follower import Wait
+from jjq.system.notification import dispatch_all
 
 _LARGE_BYTES = 32 << 20  # the most to keep of decoded records that did not fit in a take
 _FOLLOW_ROWS = 1000
@@ -74,7 +79,8 @@ class Feed:
     """A topic's records from given positions on. For one thread at a time.
 
     `pins` caches and prefetches segments. Partitions that are added later are read from their start or, if it is
-    given, from `new_positions`. Without `new_partitions`, they are ignored.
+    given, from `new_positions`. Without `new_partitions`, they are ignored. With `shared`, the caller must not modify
+    what it takes, because other feeds get the same objects.
 
     DataLoss, TopicDeleted and StoreClosed are raised immediately. After DataLoss, the caller may `move` or `hold` the
     partition. DamagedSegment and StoreError are always held, so that one partition cannot block the others.
@@ -89,7 +95,11 @@ class Feed:
         new_partitions: bool = True,
         pins: SegmentPins | None = None,
         new_positions: Callable[[], Mapping[int, Place]] | None = None,
+        shared: bool = False,
     ) -> None:
+        self._columns, self._shared, self._context = columns, shared, context_of(topic)
+        self._live: set[int] = set()  # the partitions whose followers have answered for the running call
+        self._newest: LiveRecords | None = None
         self._topic, self._reader = topic, WindowReader(topic, columns, pins)
         self._new_partitions, self._new_positions = new_partitions, new_positions
         self.recheck_s = self._reader.read_ahead.recheck_s
@@ -111,6 +121,8 @@ class Feed:
 
     def _grow(self) -> bool:
         """Adds the topic's new partitions. Returns whether there were any. It also detects a replaced topic."""
+        if self._live:  # their followers have shown the topic's name and partitions
+            return False
         self._topic.catch_up()  # before clearing the flag, so that a failure is retried
         self._reader.may_have_grown = False
         known = len(self._windows)
@@ -163,13 +175,32 @@ class Feed:
         """Whether the feed holds no read-ahead and no postponed error."""
         return not self._held and not any(each.has_records() for each in self._windows.values())
 
-    def preload(self, records: Sequence[Record], size: int) -> None:
-        """Gives a drained feed the records that another one took at the same positions. `size` is their `bytes_of`."""
-        for record in records:
-            window = self._windows[record.partition]
-            window.ready.append(record)
-            window.bytes = window.most_bytes = size
-            window.end, window.wants_prefetch, window.at_end, window.checked = record.offset + 1, False, True, False
+    def _follow(self, wait: Wait) -> bool:
+        """Fills the empty windows from their followers. Returns whether the feed is known to have nothing."""
+        self._context.check_open()
+        self._drop_redacted()
+        topic, row, windows = self._topic, self._topic.row, self._windows.values()
+        if self._held or (self._new_partitions and len(windows) != row.partitions):
+            return False
+        empty = [window for window in windows if not window.has_records()]
+        if not (is_quiet := 0 < len(empty) == len(windows)):
+            if self.recheck_s:  # a refresh costs no more
+                return False
+            dispatch_all()  # a busy consumer never sleeps, which is when notifications are read
+        tails = self._context.followers.poll([(row.id, window.partition, window.offset) for window in empty], wait)
+        for window, tail in zip(empty, tails, strict=True):
+            if tail is None or tail.partitions != row.partitions or not is_readable(tail, topic, window.lineage):
+                is_quiet = False
+                continue
+            self._live.add(window.partition)
+            if window.offset != tail.offsets.end:
+                found = [
+                    live_records(topic, window.partition, batch, self._columns, shared=self._shared)
+                    for batch in tail.after(window.offset) or ()
+                ]
+                self._reader.fill_with(window, found)
+                self._newest, is_quiet = found[-1], False
+        return is_quiet
 
     def forget(self, partition: int | None = None) -> None:
         """Frees the read-ahead of one partition, or of all. Positions are kept."""
@@ -193,8 +224,17 @@ class Feed:
         self._held.clear()  # the errors may be out of date by the next read
         self._reader.release()
 
-    def waiting(self) -> int | None:
+    def waiting(self, wait: Wait | None = None) -> int | None:
         """The next partition in rotation that has a record, or None if all are at their ends."""
+        try:
+            return None if wait and not self._has_next() and self._follow(wait) else self._waiting()
+        finally:
+            self._live.clear()
+
+    def _has_next(self) -> bool:
+        return bool(self._order and self._windows[self._order[self._first]].ready)
+
+    def _waiting(self) -> int | None:
         if self._reader.may_have_grown:
             self._grow()
         while True:
@@ -249,7 +289,8 @@ class Feed:
         return bool(empty)
 
     def _rotation(self) -> list[int]:
-        return self._order[self._first :] + self._order[: self._first]
+        order, live = self._order[self._first :] + self._order[: self._first], self._live
+        return [each for each in order if each not in live or self._windows[each].ready] if live else order
 
     def _after(self, partition: int) -> None:
         self._first = (self._index[partition] + 1) % len(self._order)
@@ -265,6 +306,8 @@ class Feed:
         """Like `has`, without a refresh. `rows` is how many records the caller wants."""
         if partition in self._held:
             return False
+        if partition in self._live:
+            return bool(self._windows[partition].ready)
         try:
             return self._reader.load(self._windows[partition], rows)
         except (DamagedSegment, StoreError) as error:
@@ -315,11 +358,22 @@ class Feed:
         self._after(partition)
         return record
 
-    def take_many(self, most: int, most_bytes: int = TAKE_BYTES) -> list[Record]:
+    def take_many(self, most: int, most_bytes: int = TAKE_BYTES, wait: Wait | None = None) -> list[Record]:
         """Takes up to `most` records and `most_bytes`, shared evenly among partitions and ordered within each.
 
         It stops at the first record that does not fit, but always takes at least one if there is any.
         """
+        try:
+            if wait and not (most == 1 and self._has_next()) and self._follow(wait):
+                return []
+            taken, newest = self._take_many(most, most_bytes), self._newest
+            is_batch = newest and len(taken) == len(newest) and all(map(operator.is_, taken, newest))
+            return newest if newest and is_batch and self._shared else taken
+        finally:
+            self._live.clear()
+            self._newest = None
+
+    def _take_many(self, most: int, most_bytes: int) -> list[Record]:
         if checked := self._reader.may_have_grown:  # one query for each take is enough
             self._grow()
         self._raise_held()
@@ -349,7 +403,7 @@ class Feed:
             raise
         if not taken:
             self._raise_held(nothing_else=True)
-        return taken if taken or checked or not self._grow() else self.take_many(most, most_bytes)
+        return taken if taken or checked or not self._grow() else self._take_many(most, most_bytes)
 
     def _take_evenly(self, taken: list[Record], live: list[int], most: int, budget: _ByteBudget) -> None:
         while live and len(taken) < most and not budget.is_full():
@@ -413,7 +467,7 @@ def follow(
     listener = context.listen(lambda: [topic])
     try:
         while True:
-            found = wait_for(lambda: feed.take_many(_FOLLOW_ROWS), None, listener)
+            found = wait_for_records(lambda wait: feed.take_many(_FOLLOW_ROWS, wait=wait), None, listener)
             assert found is not None
             yield found
     finally:

@@ -13,11 +13,12 @@ from jjq.api.pubsub import Message, PubSub
 from jjq.api.topic import Topic
 from jjq.base.patterns import glob
 from jjq.engine.consume.feed import Feed
+from jjq.engine.consume.live import until_records, wait_for_records
 from jjq.engine.topic_log import all_topics
 from jjq.engine.write import ephemeral
 from jjq.errors import DataLoss, JjqError, TopicDeleted
 from jjq.storage.context import Context
-from jjq.system.notification import until_found, wait_for
+from jjq.storage.following.follower import Wait
 from jjq.system.posix import register_at_fork
 
 _subscriptions: weakref.WeakSet[EnginePubSub] = weakref.WeakSet()
@@ -79,10 +80,10 @@ class EnginePubSub(PubSub):
         self._listener.wake()
 
     def _get_message(self, seconds: float | None) -> Message | None:
-        return wait_for(self._next, seconds, self._listener)
+        return wait_for_records(self._next, seconds, self._listener)
 
     async def _prefetch(self) -> None:
-        await until_found(lambda: self._has_message() or not self.subscribed, self._listener)
+        await until_records(lambda wait: self._has_message(wait) or not self.subscribed, self._listener)
 
     def _begin(self) -> None:
         """Takes positions before announcing, so that every message that `publish` counts is delivered."""
@@ -120,29 +121,29 @@ class EnginePubSub(PubSub):
         if reading.holder is not None:
             reading.holder.release()
 
-    def _next(self) -> Message | None:
+    def _next(self, wait: Wait | None = None) -> Message | None:
         with self._mutex:
-            return self._waiting.popleft() if self._has_message() else None
+            return self._waiting.popleft() if self._has_message(wait) else None
 
-    def _has_message(self) -> bool:
+    def _has_message(self, wait: Wait | None) -> bool:
         """Buffers the next message if there is one."""
         with self._mutex:
             self._check_open()
-            return bool(self._waiting or self._buffer_next())
+            return bool(self._waiting or self._buffer_next(wait))
 
-    def _buffer_next(self) -> Message | None:
+    def _buffer_next(self, wait: Wait | None = None) -> Message | None:
         if not self.subscribed:
             return None
-        if self._take():
+        if self._take(wait):
             return self._waiting[-1]
         if tuple(self._context.catalog.topic_ids().items()) != self._catalog_seen:
             self._follow_topics()
-            if self._take():
+            if self._take(wait):
                 return self._waiting[-1]
             self._listener.wake()  # the caller must rearm the listener to include the new topics
         return None
 
-    def _take(self) -> bool:
+    def _take(self, wait: Wait | None) -> bool:
         """Buffers the next record of some topic, as one message for each match."""
         readings, now = list(self._readings.values()), time.monotonic()
         order = [(self._first + step) % len(readings) for step in range(len(readings))]
@@ -150,7 +151,7 @@ class EnginePubSub(PubSub):
         for index in order:
             reading = readings[index]
             try:
-                partition = self._waiting_in(reading)
+                partition = self._waiting_in(reading, wait)
             except TopicDeleted:
                 self._leave(reading.topic.id)
                 continue
@@ -170,12 +171,12 @@ class EnginePubSub(PubSub):
             return True
         return False
 
-    def _waiting_in(self, reading: _Reading) -> int | None:
+    def _waiting_in(self, reading: _Reading, wait: Wait | None) -> int | None:
         """A partition with a record, if any. Skips and counts records that a bounded topic has dropped."""
         while True:
             try:
                 partition = reading.feed.buffered()
-                return reading.feed.waiting() if partition is None else partition
+                return reading.feed.waiting(wait) if partition is None else partition
             except DataLoss as loss:
                 self.dropped += loss.lost
                 reading.feed.move(loss.partition, (loss.earliest, reading.feed.place(loss.partition)[1]))

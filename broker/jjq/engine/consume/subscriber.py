@@ -16,15 +16,15 @@ from jjq.catalog.base import fenced
 from jjq.engine.consume import warming
 from jjq.engine.consume.cursors import lags_of, resolve_positions
 from jjq.engine.consume.feed import Feed
-from jjq.engine.consume.shared_reads import SharedReads, SharedRecords
+from jjq.engine.consume.live import until_records, wait_for_records
 from jjq.errors import DataLoss, Hint, StoreError, SubscriberBusy, SubscriberNotFound, TopicDeleted
 from jjq.model import TAKE_BYTES, PartitionLag, Place, Record, SubscriberRow
 from jjq.storage.context import Context
 from jjq.storage.coordinator import Lock
-from jjq.system.notification import until_found, wait_for
+from jjq.storage.following.follower import Wait
+from jjq.system.notification import safety_s
 
 Result = TypeVar("Result")
-_LONG_WAIT_S = 0.9  # a shorter wait may end before a shared read has noticed an earlier push
 _log = logging.getLogger("jjq.subscriber")
 
 RECHECK_S = 1.0  # how long buffered records may delay a check of the cursors
@@ -43,74 +43,33 @@ class EngineSubscriber(Subscriber):
         self.seeks = 0  # the subscriber's count of seeks, as known to `_polling`
         self._fenced = False  # `_polling` predates another handle's seek or takeover, and must not be committed
         self._listener = context.listen(lambda: [topic])
-        self.shared_reads: SharedReads | None = None  # set by a broker
-        self._sharing: set[threading.Event] = set()  # of the calls that wait for a shared read
+        self.shares_records = False  # set by a broker, which never modifies them
+        self._cursor_checks: dict[bool, tuple[int, float]] = {}  # see `_must_check_cursor`
         context.handles.add(self)
 
     def _pop(self, seconds: float | None) -> Record | None:
-        return self._wait(self._pop_once, seconds, self._at_cursor)
+        return wait_for_records(self._pop_once, seconds, self._listener)
 
     def _peek(self, seconds: float | None) -> Record | None:
-        return self._wait(self._peek_once, seconds, self._at_cursor)
+        return wait_for_records(self._peek_once, seconds, self._listener)
 
     def _poll(self, most: int, seconds: float | None, most_bytes: int) -> list[Record]:
-        def take_all(records: SharedRecords) -> list[Record] | None:
-            if len(records) > most or records.size > most_bytes:
-                return None
-            for partition, place in records.end.items():
-                self._polling_feed().move(partition, place)
-            return records
+        return wait_for_records(lambda wait: self._poll_once(most, most_bytes, wait), seconds, self._listener) or []
 
-        return self._wait(lambda: self._poll_once(most, most_bytes), seconds, self._polling_feed, take_all) or []
+    def _must_check_cursor(self, wait: Wait | None, *, pops: bool) -> bool:
+        """Whether an attempt that found nothing must look for a seek or a deletion. Both notify the listener."""
+        changes, now = self._listener.changes, time.monotonic()
+        seen, due_at = self._cursor_checks.get(pops, (-1, 0.0))
+        if wait is not None and not wait.is_last and seen == changes and now < due_at:
+            return False
+        if self._listener.is_notified and self._context.followers.has_reader(self._listener):
+            self._cursor_checks[pops] = changes, now + safety_s()
+        return True
 
-    def _wait(
-        self,
-        attempt: Callable[[], Result | None],
-        seconds: float | None,
-        get_feed: Callable[[], Feed],
-        take_all: Callable[[SharedRecords], Result | None] = lambda records: None,
-    ) -> Result | None:
-        """Repeats `attempt` until it succeeds or times out. After a shared read, `take_all` is tried first."""
-        if self.shared_reads is None or not seconds:
-            return wait_for(attempt, seconds, self._listener)
-        deadline = time.monotonic() + seconds
-        while True:
-            with self._mutex:
-                feed = get_feed()
-                places, drained = feed.places(), feed.is_drained()
-            done, left = threading.Event(), max(0.0, deadline - time.monotonic())
-            with self.shared_reads.join(self._topic, places, done) if drained else contextlib.nullcontext() as read:
-                if read is None:
-                    return wait_for(attempt, left, self._listener)
-                self._await_read(feed, done, left)
-                with self._mutex:
-                    if read.records and get_feed() is feed and feed.places() == places and feed.is_drained():
-                        if found := take_all(read.records):
-                            return found
-                        feed.preload(read.records, read.records.size)
-                    elif left >= _LONG_WAIT_S and read.asleep and time.monotonic() >= deadline:
-                        return None
-            if (found := attempt()) or time.monotonic() >= deadline:
-                return found
-
-    def _await_read(self, feed: Feed, done: threading.Event, seconds: float) -> None:
-        """Waits for a shared read, after checking for the changes that it may have started too late to notice."""
-        try:
-            with self._mutex:
-                self._check_open()
-                self._sharing.add(done)
-                if feed is not self._popping:
-                    self.cursors()  # raises when the subscriber is gone
-                elif self._follow_cursor(feed):
-                    return
-            done.wait(seconds)
-        finally:
-            self._sharing.discard(done)
-
-    def _pop_once(self) -> Record | None:
+    def _pop_once(self, wait: Wait | None = None) -> Record | None:
         with self._mutex:
             feed = self._at_cursor()
-            while (partition := self._next_of(feed)) is not None:
+            while (partition := self._next_of(feed, wait)) is not None:
                 offset, lineage = feed.place(partition)
                 if self._context.catalog.move_cursor(self.id, partition, offset, offset + 1, lineage):
                     self._pinned = None
@@ -123,11 +82,11 @@ class EngineSubscriber(Subscriber):
                     feed.forget(partition)
             return None
 
-    def _peek_once(self) -> Record | None:
+    def _peek_once(self, wait: Wait | None = None) -> Record | None:
         with self._mutex:
             feed = self._at_cursor()
             self._follow_cursor(feed)
-            self._pinned = self._next_of(feed)
+            self._pinned = self._next_of(feed, wait)
             return None if self._pinned is None else feed.head(self._pinned)
 
     def _at_cursor(self) -> Feed:
@@ -136,15 +95,17 @@ class EngineSubscriber(Subscriber):
             self._popping = self._feed(self.cursors())
         return self._popping
 
-    def _next_of(self, feed: Feed) -> int | None:
+    def _next_of(self, feed: Feed, wait: Wait | None) -> int | None:
         """The partition to pop from next, allowing for cursor moves by other consumers."""
         while True:
             try:
                 if self._pinned is not None and feed.has(self._pinned):
                     return self._pinned
-                partition = feed.waiting()
+                partition = feed.waiting(wait)
                 # Before giving up, check whether the cursor has moved back.
-                if partition is not None or not self._follow_cursor(feed):
+                if partition is not None or not (
+                    self._must_check_cursor(wait, pops=True) and self._follow_cursor(feed)
+                ):
                     return partition
             except DataLoss as loss:
                 self._skip_loss(feed, loss, durable=True)
@@ -157,6 +118,7 @@ class EngineSubscriber(Subscriber):
     def cursors(self) -> dict[int, Place]:
         found = self._context.catalog.cursors(self.id)
         if not found:
+            self._cursor_checks.clear()
             raise self._gone()
         return found
 
@@ -181,9 +143,9 @@ class EngineSubscriber(Subscriber):
 
     async def _next_record_async(self) -> Record:
         if time.monotonic() >= self._recheck_at:
-            await until_found(self._read_ahead, self._listener)
+            await until_records(self._read_ahead, self._listener)
         while (record := self._poll_ready()) is None:
-            await until_found(self._read_ahead, self._listener)
+            await until_records(self._read_ahead, self._listener)
         return record
 
     def _poll_ready(self) -> Record | None:
@@ -194,12 +156,12 @@ class EngineSubscriber(Subscriber):
             partition = None if feed is None else feed.ready()
             return None if feed is None or partition is None else feed.take(partition)
 
-    def _read_ahead(self) -> bool:
+    def _read_ahead(self, wait: Wait) -> bool:
         """Reads ahead without taking a record. Returns whether there is one."""
-        return self._polled_by(lambda feed: feed.buffered() is not None or feed.waiting() is not None)
+        return self._polled_by(lambda feed: feed.buffered() is not None or feed.waiting(wait) is not None, wait)
 
-    def _poll_once(self, most: int, most_bytes: int = TAKE_BYTES) -> list[Record]:
-        return self._polled_by(lambda feed: feed.take_many(most, most_bytes))
+    def _poll_once(self, most: int, most_bytes: int = TAKE_BYTES, wait: Wait | None = None) -> list[Record]:
+        return self._polled_by(lambda feed: feed.take_many(most, most_bytes, wait), wait)
 
     def _polling_feed(self) -> Feed:
         self._check_open()
@@ -208,7 +170,7 @@ class EngineSubscriber(Subscriber):
         assert self._polling is not None
         return self._polling
 
-    def _polled_by(self, act: Callable[[Feed], Result]) -> Result:
+    def _polled_by(self, act: Callable[[Feed], Result], wait: Wait | None) -> Result:
         with self._mutex:
             feed = self._polling_feed()
             if time.monotonic() >= self._recheck_at:
@@ -219,7 +181,7 @@ class EngineSubscriber(Subscriber):
                 except DataLoss as loss:
                     self._skip_loss(feed, loss, durable=False)
                     continue
-                if not found:
+                if not found and self._must_check_cursor(wait, pops=False):
                     self.cursors()  # raises when the subscriber is gone
                 return found
 
@@ -235,7 +197,8 @@ class EngineSubscriber(Subscriber):
 
     def _feed(self, places: Mapping[int, Place]) -> Feed:
         new_positions = functools.partial(self._context.catalog.cursors, self.id)  # must not keep this handle alive
-        return Feed(self._topic, places, pins=self._context.hot.pins(self.name), new_positions=new_positions)
+        pins = self._context.hot.pins(self.name)
+        return Feed(self._topic, places, pins=pins, new_positions=new_positions, shared=self.shares_records)
 
     def _commit(self) -> bool:
         if self._polling is not None:
@@ -395,8 +358,6 @@ class EngineSubscriber(Subscriber):
         self._closed = True
         self._listener.close()  # before taking the mutex, so that waiting calls raise now
         with self._mutex:
-            for done in list(self._sharing):
-                done.set()
             lock, self._lock = self._lock, None
             self._popping = self._polling = None
             if lock is not None:
@@ -406,4 +367,5 @@ class EngineSubscriber(Subscriber):
         """The parent keeps polling, so the child starts without a lock or positions."""
         topic = self._topic  # the listener must not keep this handle alive
         self._mutex, self._listener, self._polls = threading.RLock(), self._context.listen(lambda: [topic]), False
+        self._cursor_checks = {}
         self._lock = self._consumer = self._iterating = self._pinned = self._popping = self._polling = None

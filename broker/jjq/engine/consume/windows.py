@@ -11,6 +11,7 @@ import pyarrow as pa
 from jjq.api.topic import Topic
 from jjq.base.checks import MAX_INT
 from jjq.columns.records import METADATA, plain_records, to_records
+from jjq.engine.consume.live import LiveRecords
 from jjq.engine.read import MAX_ROWS, Loss, Part, Wanted, read
 from jjq.engine.topic_log import log_reader
 from jjq.model import Record
@@ -92,6 +93,15 @@ class WindowReader:
         for window, part in zip(empty, parts, strict=True):
             window.part = part
         return {each.wanted.partition: each.offsets.end for each in parts}
+
+    def fill_with(self, window: Window, batches: Sequence[LiveRecords]) -> None:
+        """Gives an empty window the records from its position to the end of the partition."""
+        records = [record for batch in batches for record in batch][window.offset - batches[0][0].offset :]
+        window.bytes = window.most_bytes = sum(batch.size for batch in batches)
+        window.end, window.part = records[-1].offset + 1, None
+        window.wants_prefetch, window.at_end, window.checked = False, True, False
+        window.ready.extend(records)
+        self._pin_active(window)
 
     def _wanted(self, window: Window, max_bytes: int) -> Wanted:
         return Wanted(self._topic, window.partition, window.offset, window.lineage, window.rows, max_bytes)

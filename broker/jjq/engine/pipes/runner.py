@@ -25,6 +25,7 @@ from jjq.engine.topic_log import open_topic
 from jjq.errors import InvalidArgument, JjqError, TopicDeleted, TopicInUse
 from jjq.model import Place
 from jjq.storage.context import Context
+from jjq.storage.following.follower import Wait
 
 log = logging.getLogger("jjq.pipes")
 
@@ -67,6 +68,8 @@ class Runner:
         self._refresh_at, self._is_stale = 0.0, False
         self._stopping = threading.Event()
         self._read: WaitingRead | None = None
+        # Keeps the sources followed between reads, and while a pipe rests.
+        self._sources = context.listen(lambda: [each.source for each in self._active.values()])
 
     def catch_up(self) -> None:
         """Runs until each pipe has reached its source's present end, or has stopped or failed once."""
@@ -92,6 +95,7 @@ class Runner:
             try:
                 if time.monotonic() >= self._refresh_at:
                     self._refresh()
+                    self._sources.arm()
                 now = time.monotonic()
                 live = [each for each in self._active.values() if each.worker.pipe.state == "running"]
                 until = min([self._refresh_at, *(each.due_at for each in live if each.due_at > now)])
@@ -108,6 +112,7 @@ class Runner:
 
     def stop(self) -> None:
         self._stopping.set()
+        self._sources.close()
         if (waiting := self._read) is not None:
             waiting.stop()
 
@@ -205,12 +210,13 @@ def _label(pipe: PipeRow) -> str:
 def _decode(context: Context, active: _Active, parts: list[Part]) -> bool:
     """Commits the parts' records, or handles their losses. Returns whether it has reached their ends."""
     worker, earlier_ends = active.worker, None
-    if len(parts) > 1 and (active.shares or (worker.pipe.is_keyed and not parts[0].reader.is_remote)):
-        # A second read is needed for two reasons. A directory store reads partitions in turn, so the first read can
+    is_one_moment = parts[0].reader.is_remote and not any(part.is_live for part in parts)
+    if len(parts) > 1 and (active.shares or (worker.pipe.is_keyed and not is_one_moment)):
+        # A second read is needed for two reasons. Unless the partitions were read at one moment, the first read can
         # include a newer record and miss an older one that arrived in a partition it had already read. The first read
         # also gives every partition the same byte limit, which is too small for a busy partition with a backlog.
         earlier_ends = {part.wanted.partition: part.offsets.end for part in parts}
-        parts = read(active.wanted())
+        parts = read(active.wanted(), wait=Wait(time.monotonic(), is_last=True))
     parts = [part for part in parts if part.has_news()]
     if worker.pipe.is_keyed:
         source = context.catalog.topic_by_id(worker.pipe.source_id)

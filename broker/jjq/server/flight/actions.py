@@ -21,7 +21,7 @@ from jjq.model import StagedFile, TopicRow, check_named, is_hidden
 from jjq.server.auth.guard import NEEDS, Caller, Guard
 from jjq.server.counters import Requests, Slots
 from jjq.server.flight.sessions import SILENCE_S, Session, Sessions, trim
-from jjq.server.operations.internals import cluster_of, new_shared_reads, store_time_us
+from jjq.server.operations.internals import cluster_of, store_time_us
 from jjq.server.operations.pipes import visible_pipes
 from jjq.server.operations.reports import hide_location
 from jjq.server.operations.rights import check_former_name
@@ -51,7 +51,6 @@ class FlightState:
         self.store, self.settings, self.guard, self.requests = store, settings, guard, requests
         self.sessions = Sessions(settings.max_connections)
         self.cluster = cluster_of(store)
-        self.shared_reads = new_shared_reads(store)
         self.stopping = False
         self._uploads = Slots(settings.max_connections, "max_connections", retry_after=5.0)
         self._topics = RecentHandles()

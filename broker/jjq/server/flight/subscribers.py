@@ -20,9 +20,8 @@ from jjq.errors import InvalidArgument, StoreClosed, SubscriberNotFound, TopicNo
 from jjq.model import TAKE_BYTES, Record
 from jjq.server.flight.actions import Call, action, texts
 from jjq.server.flight.sessions import envelope
-from jjq.server.operations.internals import EngineSubscriber, Feed, SharedRecords, internals
+from jjq.server.operations.internals import EngineSubscriber, Feed, LiveRecords, Wait, internals, wait_for_records
 from jjq.server.operations.limits import MAX_RECORDS, RESPONSE_BYTES, check_limit, response_bytes
-from jjq.system.notification import wait_for
 
 LONGEST_WAIT_S = 30.0
 _FOLLOW_ROWS = 1000
@@ -88,7 +87,7 @@ def _subscriber(call: Call, handle: int, subscriber: Any, places: Sequence[Any] 
         if found.id != subscriber_id:
             raise SubscriberNotFound(f"subscriber {name!r} was deleted")
         assert isinstance(found, EngineSubscriber)
-        found.shared_reads = call.state.shared_reads
+        found.shares_records = True
         if places:
             found.poll_from(_places(places), _seeks())
         return found
@@ -163,11 +162,12 @@ def poll(
         limit = min(check_int(max_records, "max_records", 1), MAX_RECORDS)
         records = found.poll(limit, seconds, max_bytes=response_bytes(max_bytes))
     skipped, after = found.skipped, tuple((partition, *place) for partition, place in found.polled().items())
-    replies = records.encoded if isinstance(records, SharedRecords) else {}
-    if (key := (skipped, after, found.seeks)) not in replies:
+    replies = records.encoded if isinstance(records, LiveRecords) else {}
+    if (encoded := replies.get(key := (skipped, after, found.seeks))) is None:
         reply = {"records": wire.pack_records(records), "skipped": skipped, "places": after, "seeks": found.seeks}
-        replies[key] = wire.Encoded(wire.encode(reply))
-    return replies[key]
+        replies.clear()  # subscribers that wait together have the same positions
+        encoded = replies[key] = wire.Encoded(wire.encode(reply))
+    return encoded
 
 
 @action
@@ -214,14 +214,14 @@ class FollowHandle:
 
     def __init__(self, call: Call, topic: Topic, places: Any, columns: Any, new_partitions: bool) -> None:
         self.topic = topic
-        self.feed = Feed(topic, places, columns, new_partitions=new_partitions)
+        self.feed = Feed(topic, places, columns, new_partitions=new_partitions, shared=True)
         self.listener = internals(call.store).listen(lambda: [topic])
         self.closed = False
 
-    def take(self) -> list[Record]:
+    def take(self, wait: Wait | None) -> list[Record]:
         if self.closed:
             raise StoreClosed("this handle was closed")
-        return self.feed.take_many(_FOLLOW_ROWS, RESPONSE_BYTES)
+        return self.feed.take_many(_FOLLOW_ROWS, RESPONSE_BYTES, wait)
 
     def close(self) -> None:
         self.closed = True
@@ -248,7 +248,7 @@ def follow(
     with waiting(call, timeout) as seconds:
         found = call.own_session().handle(handle, FollowHandle, create)
         call.caller.authorize("read", found.topic.name)  # the handle's topic may differ from the request's
-        records = wait_for(found.take, seconds, found.listener) or []
+        records = wait_for_records(found.take, seconds, found.listener) or []
     return {
         "records": wire.pack_records(records),
         "places": [[partition, *place] for partition, place in found.feed.places().items()],

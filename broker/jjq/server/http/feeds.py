@@ -20,7 +20,18 @@ from jjq.model import Record
 from jjq.server.http.cursors import offsets_text
 from jjq.server.http.errors import body_of
 from jjq.server.http.outbox import Outbox
-from jjq.server.operations.internals import Feed, Loss, Part, RedactionWatch, Wanted, internals, read, read_matching
+from jjq.server.operations.internals import (
+    Feed,
+    Loss,
+    Part,
+    RedactionWatch,
+    Wait,
+    Wanted,
+    internals,
+    read,
+    read_matching,
+    until_records,
+)
 from jjq.server.operations.limits import bytes_of
 from jjq.store import Store
 from jjq.system.notification import until_found
@@ -183,7 +194,7 @@ class TopicFeed:
                 bounds = await asyncio.to_thread(self.topic.offsets)
                 places = {each.partition: (each.end, each.lineage) for each in bounds}
                 self.positions = {partition: end for partition, (end, _) in places.items()}
-                self._feed = Feed(self.topic, places)
+                self._feed = Feed(self.topic, places, shared=True)
                 self._task = asyncio.ensure_future(self._follow())
 
     def reached(self, source: Follower) -> bool:
@@ -217,7 +228,7 @@ class TopicFeed:
         listener = internals(self._store).listen(lambda: [self.topic])
         try:
             while True:
-                await until_found(self._poll, listener)
+                await until_records(self._poll, listener)
                 found, self._found = self._found, []
                 for chunk in found:
                     self._publish(chunk)
@@ -231,14 +242,14 @@ class TopicFeed:
         finally:
             listener.close()
 
-    def _poll(self) -> bool:
+    def _poll(self, wait: Wait) -> bool:
         """Read available records into `_found`. Runs in a thread."""
         assert self._feed is not None
         records: list[Record] = []
         size = 0
         try:
             while len(records) < _ROWS and size < _BYTES:
-                more = self._feed.take_many(_TAKE_ROWS, _BYTES - size)
+                more = self._feed.take_many(_TAKE_ROWS, _BYTES - size, wait)
                 if not more:
                     break
                 records += more

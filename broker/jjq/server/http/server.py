@@ -22,7 +22,7 @@ from jjq.server.http.state import HttpState
 from jjq.server.http.tls import accept_tls, handshake_limit
 from jjq.server.protocols import ProtocolServer
 from jjq.server.settings import ServerSettings
-from jjq.server.workers import Workers
+from jjq.server.workers import Workers, new_loop
 from jjq.store import Store
 
 _CALLS = 24  # worker threads for each kind of call; waiting clients do not occupy one
@@ -98,7 +98,7 @@ class HttpServer:
 
     def _run(self, listening: socket.socket, context: ssl.SSLContext | None) -> None:
         try:
-            with asyncio.Runner(loop_factory=_new_loop) as runner:
+            with asyncio.Runner(loop_factory=new_loop) as runner:
                 try:
                     runner.run(self._serve(listening, context))
                 finally:  # before the runner's cleanup, which may hang after a failure
@@ -166,11 +166,3 @@ class HttpServer:
     def _cancel_tls_tasks(self) -> None:
         for each in self._tls_tasks:
             each.cancel()
-
-
-def _new_loop() -> asyncio.AbstractEventLoop:
-    try:
-        import uvloop
-    except ImportError:  # not available on every platform
-        return asyncio.new_event_loop()
-    return uvloop.new_event_loop()

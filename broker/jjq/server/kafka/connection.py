@@ -15,6 +15,7 @@ from jjq.errors import JjqError, Unauthorized
 from jjq.server.kafka.codes import ProtocolError
 from jjq.server.kafka.session import Session
 from jjq.server.memory import CHECK_S, TOO_SLOW, Hold
+from jjq.server.tcp import start_tls
 
 log = logging.getLogger("jjq.server.kafka")
 
@@ -107,16 +108,20 @@ class Connection(asyncio.Protocol):
                     async with asyncio.timeout(_CLOSE_S if self._socket_transport.get_write_buffer_size() else 0):
                         await self._lost.wait()
             finally:
-                session.responses.close()
+                session.close()
                 self._socket_transport.abort()
 
     async def _start_reading(self) -> None:
-        if self._tls is None or self._ended:
+        if self._tls is None:
             self.transport.resume_reading()
             return
-        upgraded = await asyncio.get_running_loop().start_tls(
-            self.transport, self, self._tls, server_side=True, ssl_handshake_timeout=HANDSHAKE_S
-        )
+        # uvloop reads in spite of the pause in `connection_made`, so the handshake may have begun to arrive.
+        self.transport.pause_reading()
+        early, self._input = bytes(self._input), bytearray()
+        self.memory.settle()
+        if self._ended:
+            return
+        upgraded = await start_tls(self.transport, self, self._tls, early, HANDSHAKE_S)
         if upgraded is None:
             raise ConnectionAbortedError("the client left during the TLS handshake")
         self.transport = upgraded

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import time
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 
@@ -14,10 +15,10 @@ from jjq.api.topic import Topic
 from jjq.errors import JjqError, TooManyRequests, TopicDeleted
 from jjq.server.kafka.codes import Code, KafkaError
 from jjq.server.kafka.epochs import check_epoch, epoch_of, hold_s
+from jjq.server.kafka.fetch_encoding import METADATA, encode_stored
+from jjq.server.kafka.live_fetch import fetch_live
 from jjq.server.kafka.messages import Reply, Request
-from jjq.server.kafka.record_arrays import Columns, milliseconds
-from jjq.server.kafka.records import Buffer, encode_columns, encode_gap, encode_sparse
-from jjq.server.kafka.rows import to_values
+from jjq.server.kafka.records import Buffer, encode_gap
 from jjq.server.kafka.state import Client, Served, check_partition
 from jjq.server.memory import SMALL_BYTES
 from jjq.server.operations.internals import (
@@ -31,10 +32,10 @@ from jjq.server.operations.internals import (
 )
 from jjq.server.operations.limits import RESPONSE_BYTES
 
-_METADATA = ("_timestamp", "_key", "_headers")
 _MIN_RECORD_BYTES = 8
 _MAX_ROWS = 1 << 16  # from one partition in one read
 _MAX_WAIT_S = 60.0
+_LIVE_BYTES = 256 << 10  # after a larger response, the next is unlikely to be in memory
 _MEMORY_SHARE = 8  # a response may take the free budget divided by this number
 _MEMORY_RETRY_S = 0.5
 _MARKERS_FROM = 5  # a version of Fetch; kafka-python 2.0 uses 4, and takes a commit marker for a record
@@ -95,7 +96,10 @@ class _Fetch:
         for cursor, part in self._parts():
             with self._reporting(cursor):
                 self._check(cursor, part)
-                if part.offsets.end and (held_s := hold_s(part.wanted.topic.created_at, now)):
+                topic = part.wanted.topic
+                if not (held_s := hold_s(topic.created_at, now)):
+                    self._client.settled.add((topic.id, topic.created_at))
+                if part.offsets.end and held_s:
                     self.hold_s = held_s
                 elif cursor.offset < part.offsets.end:
                     due.append((cursor, part))
@@ -120,7 +124,7 @@ class _Fetch:
         self._limit_room()
         before, reserved = self._size, max(self._room, 0)
         self._client.responses.grow(reserved)
-        found = batches_of([part for _, part in due], _METADATA)
+        found = batches_of([part for _, part in due], METADATA)
         for cursor, part in due:
             if self._is_full or (self._size and self._room <= reserved // 32):
                 break
@@ -212,7 +216,7 @@ class _Fetch:
         for batch in found:
             room = min(cursor.room, self._room)
             with encoding:
-                chunks, count, end = _encode(topic, batch, cursor.offset, epoch, room)
+                chunks, count, end = encode_stored(topic, batch, cursor.offset, epoch, room)
             if (size := sum(map(len, chunks))) > room and self._size:  # only a response's first record may exceed it
                 self._is_full = not cursor.chunks  # the next fetch begins with this record
                 return
@@ -242,14 +246,15 @@ class _Fetch:
         self._client.served[cursor.name, cursor.partition] = served
 
     def reply(self) -> Reply:
+        self._client.is_live = not self._has_more and self._size <= _LIVE_BYTES
         for cursor in self._cursors:
             cursor.reply["records"] = cursor.chunks
         return {"responses": self._replies}
 
 
 def _is_local(part: Part) -> bool:
-    if part.reader.is_remote:
-        return False
+    if part.is_live or part.reader.is_remote:
+        return part.is_live
     try:
         return not (base.key if (base := part.base) else any(each.cold_url for each in part.slices))
     except JjqError:  # the read reports it
@@ -269,6 +274,11 @@ async def fetch(client: Client, request: Request) -> Reply:
     if request.body.session_id:
         return {"error_code": Code.FETCH_SESSION_ID_NOT_FOUND}
     wait_s = min(request.body.max_wait_ms / 1000, _MAX_WAIT_S)
+    if client.is_live and wait_s > 0:
+        deadline = time.monotonic() + wait_s
+        if (reply := await fetch_live(client, request.body, deadline)) is not None:
+            return reply
+        wait_s = deadline - time.monotonic()
     with internals(client.state.store).waiting_read(wait_s) as reading, contextlib.ExitStack() as waiting:
         fetching = _Fetch(client, request, reading)
         if await asyncio.to_thread(fetching.poll):
@@ -281,22 +291,3 @@ async def fetch(client: Client, request: Request) -> Reply:
             if await asyncio.to_thread(fetching.poll):
                 break
         return fetching.reply()
-
-
-def _encode(topic: Topic, batch: pa.RecordBatch, offset: int, epoch: int, room: int) -> tuple[list[Buffer], int, int]:
-    """Encode the records that fit, but at least one. Returns the data, their number and the offset after them."""
-    append_time = topic.config.timestamps == "broker"
-    if batch.schema.names[-1] != "_offset":
-        chunks, count = encode_columns(offset, epoch, _columns(topic, batch), append_time, room)
-        return chunks, count, offset + count
-    offsets = batch["_offset"].to_pylist()  # the rows of a base
-    data, count = encode_sparse(offsets, epoch, _columns(topic, batch.drop_columns("_offset")), append_time, room)
-    return [data], count, offsets[count - 1] + 1
-
-
-def _columns(topic: Topic, batch: pa.RecordBatch) -> Columns:
-    *columns, timestamps, keys, headers = batch.columns
-    values = (
-        columns[0] if topic.schema is None else to_values(topic, dict(zip(batch.schema.names, columns, strict=False)))
-    )
-    return Columns(milliseconds(timestamps), keys, values, headers)

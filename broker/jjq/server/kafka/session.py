@@ -94,6 +94,10 @@ class Session:
     async def start(self) -> None:
         self._open = not await asyncio.to_thread(lambda: self._client.state.guard.needs_tokens)
 
+    def close(self) -> None:
+        self.responses.close()
+        self._client.stop_following()
+
     def frame_limit(self, start: bytes) -> int:
         """The largest frame that begins with these two bytes."""
         if not (self._open or self.established):

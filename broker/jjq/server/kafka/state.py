@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import threading
 import time
@@ -25,6 +26,7 @@ from jjq.server.operations.redaction import without_paths
 from jjq.server.operations.topics import TopicHandles
 from jjq.server.settings import ServerSettings
 from jjq.store import Store
+from jjq.system.notification import Listener
 from jjq.wire import shortened
 
 log = logging.getLogger("jjq.server.kafka")
@@ -81,7 +83,8 @@ class State:
         self._mutex = threading.Lock()
         self._address_lock: Lock | None = None
         self._topics = TopicHandles(store.topic_on_first_use)
-        self.forget_topic = self._topics.forget
+        self.forget_topic, self.recent_topic = self._topics.forget, self._topics.get_asked
+        self.live_polls: dict[object, asyncio.Event] = {}  # by positions; only the event loop uses it
 
     def nodes(self) -> Nodes:
         """The brokers that serve Kafka's protocol. Any of them can serve any partition, so they need not agree."""
@@ -161,6 +164,11 @@ class Client:
     served: dict[tuple[str, int], Served] = field(default_factory=dict)
     failed_batches: dict[tuple[str, int, int], Failed] = field(default_factory=dict)  # by topic, partition and producer
     fetches: int = 0
+    is_live: bool = False  # the last fetch reached the ends of its partitions
+    settled: set[tuple[str, int]] = field(default_factory=set)  # IDs and creation times of topics past `hold_s`
+    listener: Listener | None = None  # keeps the `followed` partitions followed between fetches
+    followed: frozenset[tuple[str, int]] = frozenset()
+    followed_until: float = 0.0
     withheld: tuple[str, int, int] | None = None  # the topic, partition and offset of a record that waits for memory
     # The start of the current hour of each group's audited commits, and their number.
     audited_commits: dict[str, tuple[float, int]] = field(default_factory=dict)
@@ -171,6 +179,10 @@ class Client:
         if self._caller is None:
             self._caller = self.state.guard.caller(None)
         return self._caller
+
+    def stop_following(self) -> None:
+        if self.listener is not None:
+            self.listener.close()
 
     def authenticate(self, secret: str) -> None:
         self._caller, self.authenticated = self.state.guard.caller(secret), True

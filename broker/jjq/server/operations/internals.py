@@ -20,12 +20,12 @@ from jjq.engine.consume import dead_letter_topics
 from jjq.engine.consume.channel_admin import ACK_TIMEOUT_US
 from jjq.engine.consume.dead_letter_topics import AppendOnly
 from jjq.engine.consume.feed import Feed
-from jjq.engine.consume.shared_reads import SharedReads, SharedRecords
+from jjq.engine.consume.live import LiveRecords, until_records, wait_for_records
 from jjq.engine.consume.subscriber import EngineSubscriber
 from jjq.engine.event_search import read_matching
 from jjq.engine.maintenance.scheduler import MaintenanceScheduler
 from jjq.engine.pipes.admin import EnginePipes
-from jjq.engine.read import Loss, Part, WaitingRead, Wanted, batches_of, read, rewound
+from jjq.engine.read import Loss, Part, WaitingRead, Wanted, batches_of, is_readable, read, rewound
 from jjq.engine.redaction_state import RedactionWatch
 from jjq.engine.stats import Damaged, describe_existing
 from jjq.engine.topic_log import log_reader
@@ -38,6 +38,9 @@ from jjq.storage.bucket.range_cache import CACHE
 from jjq.storage.cluster import Cluster, owner_of
 from jjq.storage.contracts import InconclusiveSearch
 from jjq.storage.coordinator import Lock, Registration
+from jjq.storage.following.follower import Key, Tail, Wait
+from jjq.storage.following.followers import Followers
+from jjq.storage.following.recent import RecentBatch
 from jjq.storage.objects import Upload
 from jjq.store import Store
 from jjq.system.notification import Listener
@@ -53,14 +56,17 @@ __all__ = [
     "Holder",
     "InconclusiveSearch",
     "Internals",
+    "LiveRecords",
     "Lock",
     "Loss",
     "Membership",
     "Part",
+    "RecentBatch",
     "RedactionWatch",
     "SavedMember",
-    "SharedRecords",
     "StoredText",
+    "Tail",
+    "Wait",
     "WaitingRead",
     "Wanted",
     "bases_of",
@@ -70,16 +76,20 @@ __all__ = [
     "describe_existing",
     "find_resent",
     "first_records",
+    "followers_of",
     "highest_times",
     "internals",
+    "is_readable",
+    "listen_to",
     "lock_address",
     "may_have_bases",
-    "new_shared_reads",
     "owner_of",
     "read",
     "read_matching",
     "rewound",
     "store_time_us",
+    "until_records",
+    "wait_for_records",
 ]
 
 
@@ -215,8 +225,13 @@ def lineage_numbers(store: Store, topic_id: str) -> dict[int, list[int]]:
     return found
 
 
-def new_shared_reads(store: Store) -> SharedReads:
-    return SharedReads(store.context)
+def followers_of(store: Store) -> Followers:
+    return store.context.followers
+
+
+def listen_to(store: Store, partitions: Callable[[], Collection[Key]]) -> Listener:
+    """Like `Internals.listen`, for pairs of topic ID and partition."""
+    return store.context.listen_to(partitions)
 
 
 def find_resent(topic: Topic, partition: int, producer: bytes, sequence: int, since: int) -> tuple[int, int] | None:

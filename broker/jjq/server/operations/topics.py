@@ -48,6 +48,11 @@ class TopicHandles:
         self._asked: set[str] = set()  # of `get_all`, since it last opened topics
         self._renewing = threading.Lock()
 
+    def get_asked(self, name: str) -> Topic | None:
+        """Like `get`, and the next renewal by `get_all` includes the topic."""
+        self._asked.add(name)
+        return self.get(name)
+
     def get_all(self, names: Iterable[str], open_all: Callable[[Collection[str]], list[Topic]]) -> dict[str, Topic]:
         """Those of the topics that exist. The handles of all recent callers are renewed together."""
         found = {name: self.get(name) for name in names}

@@ -1,6 +1,5 @@
-"""Subscribers that wait at the same positions share one read, and still behave as if each read alone."""
+"""Subscribers that wait at the same positions share their partitions' followers, and still behave as if each read alone."""
 
-import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from unittest import mock
@@ -11,10 +10,12 @@ import pytest
 import jjq
 from jjq import wire
 from jjq.client import connection
-from jjq.engine.consume import shared_reads, windows
+from jjq.engine.consume import live
+from jjq.postgres.notifications import DatabaseListener
 from jjq.server.auth.guard import Guard
 from jjq.server.flight.server import FlightServer
 from jjq.server.settings import ServerSettings
+from jjq.system.notification import Listener
 
 COUNT = 6
 WAIT_S = 20  # shorter than a request, so that a missed wake-up fails
@@ -28,13 +29,13 @@ def until(condition):
 
 
 class Crowd:
-    def __init__(self, store, client, pending, pool):
-        self.store, self.pending, self.pool = store, pending, pool
+    def __init__(self, store, client, sleeping, pool):
+        self.store, self.sleeping, self.pool = store, sleeping, pool
         self.topic = store.create_topic("t", partitions=2, schema=pa.schema([("n", pa.int64())]), sync="none")
         for partition in range(2):
             self.topic.push({"n": -1}, partition=partition)
         if "://" in store.location:
-            # All readers are woken once when LISTEN takes effect, which would end a shared read.
+            # All readers are woken once when LISTEN takes effect.
             self.listener = store.context.listen(list)
             armed = self.listener.arm()
             until(lambda: self.listener.woken(armed))
@@ -42,22 +43,32 @@ class Crowd:
 
     def wait(self, call=lambda subscriber: subscriber.poll(timeout=None)):
         futures = [self.pool.submit(call, each) for each in self.subscribers]
-        until(lambda: [len(each.waiters) for each in list(self.pending.values())] == [COUNT])
+        until(lambda: len(self.sleeping) == COUNT)
         return futures
 
 
 @pytest.fixture(params=["directory", pytest.param("shared", marks=pytest.mark.slow)])
 def crowd(request, tmp_path, monkeypatch):
     location = request.getfixturevalue("shared").url if request.param == "shared" else tmp_path
-    monkeypatch.setattr(shared_reads, "ALONE", 0)
+    kind, sleeping = DatabaseListener if request.param == "shared" else Listener, set()
+    sleep = kind.sleep
+
+    def counted_sleep(listener, *arguments):
+        sleeping.add(listener)
+        try:
+            return sleep(listener, *arguments)
+        finally:
+            sleeping.discard(listener)
+
+    monkeypatch.setattr(kind, "sleep", counted_sleep)
     monkeypatch.setattr(connection, "_WAIT_S", 30.0)
     settings = ServerSettings(store=tmp_path, flight_port=0)
     with jjq.open(location, maintenance=False) as store, ThreadPoolExecutor(COUNT) as pool:
         server = FlightServer(store, settings, Guard(settings))
         try:
             with jjq.connect(f"jjq://127.0.0.1:{server.start()}", retry_s=0) as client:
-                yield Crowd(store, client, server._state.shared_reads._pending, pool)
-            until(lambda: all(each.name != "jjq-shared-read" for each in threading.enumerate()))
+                yield Crowd(store, client, sleeping, pool)
+            until(lambda: not store.context.followers.all())
         finally:
             server.stop(30)
 
@@ -70,7 +81,7 @@ def test_a_record_is_read_and_encoded_once(crowd):
     for number in range(3):
         futures = crowd.wait()
         with (
-            mock.patch.object(windows, "to_records", wraps=windows.to_records) as decode,
+            mock.patch.object(live, "to_records", wraps=live.to_records) as decode,
             mock.patch.object(wire, "pack_records", wraps=wire.pack_records) as encode,
         ):
             crowd.topic.push({"n": number}, partition=number % 2)
@@ -135,6 +146,6 @@ def test_topic_changes_reach_every_waiter(crowd):
 def test_a_timeout_ends_the_read_and_loses_nothing(crowd):
     subscriber = crowd.subscribers[0]
     assert subscriber.poll(timeout=1) == []
-    until(lambda: not crowd.pending)
+    until(lambda: not crowd.sleeping)
     crowd.topic.push({"n": 1})
     assert [each.value for each in subscriber.poll(timeout=0.001)] == [{"n": 1}]

@@ -1,0 +1,230 @@
+"""Follows the partitions of a directory through file notifications.
+
+Appends write the active file's index. Every other change closes that file or writes the partition's `lock` file. The
+kernel queues a notification before the write returns, so a check reads only the indexes that have one.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import time
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+from jjq.catalog.base import Catalog
+from jjq.catalog.rows import PartitionRow
+from jjq.directory import layout
+from jjq.directory.log.active import AppendObserver
+from jjq.directory.source import DirectorySource, active_segment
+from jjq.errors import JjqError
+from jjq.format.codec import CLOSE, iter_entries
+from jjq.model import PartitionOffsets, Segment
+from jjq.storage.following.follower import Follower, Tail
+from jjq.storage.following.followers import Followers
+from jjq.storage.following.recent import MAX_BYTES, RecentBatch, from_message, from_scan
+from jjq.storage.topic_cache import TopicCache, TopicMetadata
+from jjq.system import notification
+from jjq.system.notification import FileWatch
+
+_CATALOG_S = 1.0  # how long a partition's row is reused while its active file stays open
+
+
+class _Partition:
+    """The watched files of one follower. Implements `AppendObserver`."""
+
+    def __init__(
+        self, followers: Followers, follower: Follower, metadata: TopicMetadata, unwatched: set[Follower]
+    ) -> None:
+        self._followers, self.follower, self.metadata, self._unwatched = followers, follower, metadata, unwatched
+        self.lock, self.index = FileWatch(self._lock_written), FileWatch(self._index_written)
+        self.listed: tuple[object, ...] | None = None  # the catalog's last answer
+        self.row: PartitionRow | None = None
+        self.name, self.partitions = "", 0
+        self.listed_at = self.read_at = float("-inf")
+        self._own_size = 0  # of the index after this process's last write, or 0
+
+    def _lock_written(self) -> None:
+        self._unwatched.add(self.follower)
+        self.follower.notify(is_append=False)
+
+    def _index_written(self) -> None:
+        if self._own_size:
+            with contextlib.suppress(OSError):
+                if os.stat(self.index.path).st_size <= self._own_size:
+                    return
+        self.missed()
+
+    def missed(self) -> None:
+        self._own_size = 0
+        self.follower.notify(is_append=True)
+
+    def expect(self, uuid: str, end: int, index_size: int) -> bool:
+        tail = self.follower.tail
+        is_current = tail is not None and tail.offsets.end == end and tail.tag == (uuid, tail.name)
+        self._own_size = index_size if is_current else 0
+        return is_current
+
+    def appended(self, uuid: str, entries: bytes, data: bytes) -> None:
+        if (row := self.row) is None or row.active != uuid:
+            return self.missed()
+        batches, at, version = [], 0, row.active_schema
+        for entry in iter_entries(entries):
+            message, at = data[at : at + entry.length], at + entry.length
+            batches.append(
+                from_message(entry.base, entry.rows, message, entry.layout, entry.min_ts, self.metadata, version)
+            )
+        return self._followers.add(self.follower, (uuid, self.name), batches, time.monotonic())
+
+    def watch_index(self, path: Path | None) -> bool:
+        self._own_size = 0
+        return self.index.move(path)
+
+
+class DirectoryWatch:
+    """Implements `LogWatch`. `observers` is where this process's writers find the followers, by active file."""
+
+    is_remote = False
+
+    def __init__(
+        self,
+        followers: Followers,
+        catalog: Catalog,
+        metadata: TopicCache,
+        source: Callable[[str, str], DirectorySource],
+        boot_id: str,
+        observers: dict[str, AppendObserver],
+        *,
+        read_only: bool,
+    ) -> None:
+        self._followers, self._catalog, self._metadata, self._open_source = followers, catalog, metadata, source
+        self._boot_id, self._observers, self._read_only = boot_id, observers, read_only
+        self._partitions: dict[Follower, _Partition] = {}
+        self._sources: dict[str, DirectorySource] = {}
+        self._unwatched: set[Follower] = set()
+        self._polled: set[Follower] = set()  # their files could not be watched
+        observers.clear()
+
+    @property
+    def poll_s(self) -> float:
+        return notification.safety_s()
+
+    def receive(self) -> None:
+        notification.dispatch_all()
+
+    def unwatched(self) -> list[Follower]:
+        return list(self._unwatched)
+
+    def notifies(self, followers: set[Follower]) -> bool:
+        return not self._read_only and self._polled.isdisjoint(followers)
+
+    def check(self, followers: Sequence[Follower], *, with_starts: bool) -> list[Tail | None]:
+        if self._read_only:  # another machine may be writing
+            return [None] * len(followers)
+        now, partitions = time.monotonic(), list(map(self._partition, followers))
+        if with_starts or not all(self._is_listed(partition, now) for partition in partitions):
+            try:
+                self._unwatched.difference_update(followers)
+                self._list(partitions, now)
+            except BaseException:
+                self._unwatched.update(followers)
+                raise
+        return [self._tail(partition, now) for partition in partitions]
+
+    def _is_listed(self, partition: _Partition, now: float) -> bool:
+        tail, is_recent = partition.follower.tail, now < partition.listed_at + _CATALOG_S
+        return is_recent and tail is not None and tail.active is not None and partition.follower not in self._unwatched
+
+    def _partition(self, follower: Follower) -> _Partition:
+        if (partition := self._partitions.get(follower)) is None:
+            metadata = self._metadata.of(follower.key[0])
+            partition = self._partitions[follower] = _Partition(self._followers, follower, metadata, self._unwatched)
+        if not partition.lock.path:  # before the catalog is read, so that no later change is missed
+            lock = self._directory(follower) / "lock"
+            with contextlib.suppress(OSError):
+                if not lock.exists():
+                    lock.touch()
+            partition.lock.move(lock)
+        return partition
+
+    def _source(self, follower: Follower) -> DirectorySource:
+        topic_id = follower.key[0]
+        return self._sources.get(topic_id) or self._sources.setdefault(topic_id, self._open_source(topic_id, ""))
+
+    def _directory(self, follower: Follower) -> Path:
+        return self._source(follower).directory / str(follower.key[1])
+
+    def _list(self, partitions: Sequence[_Partition], now: float) -> None:
+        """Reads the partitions' rows, and watches their active files."""
+        ids, numbers = (sorted(set(each)) for each in zip(*(each.follower.key for each in partitions), strict=True))
+        bounds = {"low_id": ids[0], "high_id": ids[-1], "low": numbers[0], "high": numbers[-1]}
+        found = self._catalog.driver.rows("followed_partitions", topic_ids=" ".join(ids), **bounds)
+        rows = {row[2:4]: row for row in found}
+        for partition in partitions:
+            follower, partition.listed_at = partition.follower, now
+            if (listed := rows.get(follower.key)) == partition.listed and follower not in self._polled:
+                continue
+            self._stop_observing(partition)
+            row = partition.row = PartitionRow(*listed[2:]) if listed else None
+            partition.name, partition.partitions = listed[:2] if listed else ("", 0)
+            index = self._directory(follower) / f"{row.active}{layout.INDEX}" if row and row.active else None
+            if partition.watch_index(index) and partition.lock.path:
+                self._polled.discard(follower)
+                if row is not None and row.active is not None:
+                    self._observers[row.active] = partition
+            else:
+                self._polled.add(follower)
+            partition.read_at, partition.listed = float("-inf"), listed
+
+    def _tail(self, partition: _Partition, now: float) -> Tail | None:
+        follower, row = partition.follower, partition.row
+        if row is None or follower in self._polled or (row.active is not None and row.boot_id != self._boot_id):
+            return None
+        if follower.tail is not None and follower.notice == follower.seen and now < partition.read_at + self.poll_s:
+            return follower.tail
+        active, partition.read_at = None, now
+        if row.active is not None:
+            try:
+                with self._source(follower).live.reader(row) as reader:
+                    last = reader.last()
+                partition.metadata.template(row.active_schema)  # so that an append needs no query
+            except (FileNotFoundError, JjqError):
+                return None
+            if last.kind == CLOSE:
+                return None
+            active = active_segment(row, last.end, last.end_position)
+        offsets = PartitionOffsets(
+            row.partition, row.start_offset, active.end if active else row.end_offset, row.lineage
+        )
+        return Tail(offsets, partition.name, partition.partitions, (row.active, partition.name), active)
+
+    def load(self, wanted: Sequence[tuple[Follower, Segment, int]]) -> list[RecentBatch | None]:
+        return [self._load(*each) for each in wanted]
+
+    def _load(self, follower: Follower, active: Segment, start: int) -> RecentBatch | None:
+        partition, version, count = self._partitions.get(follower), active.schema_version, active.end - start
+        if partition is None or (row := partition.row) is None or row.active != active.uuid:
+            return None
+        with contextlib.suppress(FileNotFoundError, JjqError), self._source(follower).live.reader(row) as reader:
+            if len(rows := reader.singles(start)[0][:count]) < count:
+                return from_scan(reader.scan(start, active.end), start, active.end, partition.metadata, version)
+            if (size := sum(len(key or b"") + len(value or b"") for _, key, value in rows)) <= MAX_BYTES:
+                return RecentBatch(start, count, rows, size, partition.metadata, version)
+        return None
+
+    def forget(self, follower: Follower) -> None:
+        if (partition := self._partitions.pop(follower, None)) is not None:
+            self._stop_observing(partition)
+            partition.lock.move(None)
+            partition.index.move(None)
+        self._unwatched.discard(follower)
+        self._polled.discard(follower)
+        topic_id, number = follower.key
+        if (source := self._sources.get(topic_id)) is not None:
+            source.live.release_files(number)
+            if not self._followers.all(topic_id):
+                self._sources.pop(topic_id, None)
+
+    def _stop_observing(self, partition: _Partition) -> None:
+        if (row := partition.row) and row.active and self._observers.get(row.active) is partition:
+            self._observers.pop(row.active, None)

@@ -1,0 +1,76 @@
+"""Follows the partitions of a shared store. One statement checks any number of them, and another loads their records."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Collection, Sequence
+
+from jjq.errors import DamagedSegment, TopicDeleted
+from jjq.model import Segment
+from jjq.postgres.bulk_reads import PostgresBulkReads
+from jjq.postgres.notifications import Notifications
+from jjq.postgres.tails import Tails
+from jjq.storage.contracts import StreamRange
+from jjq.storage.following.follower import Follower, Tail
+from jjq.storage.following.followers import Followers
+from jjq.storage.following.recent import RecentBatch, from_scan
+from jjq.storage.topic_cache import TopicCache
+from jjq.storage.upkeep import Batches
+
+
+class PostgresWatch:
+    """Implements `LogWatch`."""
+
+    is_remote = True
+
+    def __init__(
+        self,
+        followers: Followers,
+        tails: Tails,
+        bulk: PostgresBulkReads,
+        metadata: TopicCache,
+        notifications: Notifications,
+    ) -> None:
+        self._followers, self._tails, self._bulk, self._metadata = followers, tails, bulk, metadata
+        self._notifications = notifications
+        notifications.on_change = self._changed
+
+    def _changed(self, topic_id: str | None, appended: Collection[int] | None) -> None:
+        if topic_id is None or appended is None:
+            for follower in self._followers.all(topic_id):
+                follower.notify(is_append=False)
+            return
+        for partition in appended:
+            if (own := self._followers.get(topic_id, partition)) is not None:
+                own.notify(is_append=True)
+            elif (first := self._followers.get(topic_id, 0)) and not (first.tail and partition < first.tail.partitions):
+                first.notify(is_append=False)  # the topic's readers may not know of this partition yet
+
+    @property
+    def poll_s(self) -> float:
+        return self._notifications.poll_s
+
+    def receive(self) -> None:
+        """A thread receives them."""
+
+    def unwatched(self) -> Sequence[Follower]:
+        return ()
+
+    def notifies(self, followers: set[Follower]) -> bool:
+        return True
+
+    def check(self, followers: Sequence[Follower], *, with_starts: bool) -> list[Tail | None]:
+        return self._tails.followed([follower.key for follower in followers])
+
+    def load(self, wanted: Sequence[tuple[Follower, Segment, int]]) -> list[RecentBatch | None]:
+        ranges = [(follower.key[0], StreamRange(active, start, active.end)) for follower, active, start in wanted]
+        return list(map(self._batch, ranges, self._bulk.scan(ranges)))
+
+    def _batch(self, wanted: tuple[str, StreamRange], scan: Batches) -> RecentBatch | None:
+        topic_id, (active, start, end) = wanted
+        with contextlib.suppress(FileNotFoundError, DamagedSegment, TopicDeleted):
+            return from_scan(scan, start, end, self._metadata.of(topic_id), active.schema_version)
+        return None
+
+    def forget(self, follower: Follower) -> None:
+        """Nothing is held for a partition."""

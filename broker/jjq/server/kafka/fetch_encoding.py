@@ -1,0 +1,48 @@
+"""Stored records as the record batches of a Fetch response."""
+
+from __future__ import annotations
+
+import pyarrow as pa
+
+from jjq.api.topic import Topic
+from jjq.base.checks import MAX_INT
+from jjq.server.kafka.record_arrays import Columns, milliseconds
+from jjq.server.kafka.records import Buffer, encode_batches, encode_columns, encode_sparse
+from jjq.server.kafka.rows import to_values
+from jjq.server.operations.internals import RecentBatch
+
+METADATA = ("_timestamp", "_key", "_headers")
+
+
+def encode_recent(topic: Topic, partition: int, recent: RecentBatch, epoch: int) -> bytes:
+    """Encode all of a follower's batch."""
+    if recent.plain is not None:
+        records = [(timestamp // 1000, key, value, None) for timestamp, key, value in recent.plain]
+        return encode_batches(recent.base, epoch, records, topic.config.timestamps == "broker", MAX_INT).data
+    batch, pieces, done = recent.columns(topic.name, partition, topic.select(None), METADATA), [], 0
+    while done < len(batch):
+        chunks, count, _ = encode_stored(topic, batch.slice(done), recent.base + done, epoch, 1 << 30)
+        pieces += chunks
+        done += count
+    return b"".join(pieces)
+
+
+def encode_stored(
+    topic: Topic, batch: pa.RecordBatch, offset: int, epoch: int, room: int
+) -> tuple[list[Buffer], int, int]:
+    """Encode the records that fit, but at least one. Returns the data, their number and the offset after them."""
+    append_time = topic.config.timestamps == "broker"
+    if batch.schema.names[-1] != "_offset":
+        chunks, count = encode_columns(offset, epoch, _columns(topic, batch), append_time, room)
+        return chunks, count, offset + count
+    offsets = batch["_offset"].to_pylist()  # the rows of a base
+    data, count = encode_sparse(offsets, epoch, _columns(topic, batch.drop_columns("_offset")), append_time, room)
+    return [data], count, offsets[count - 1] + 1
+
+
+def _columns(topic: Topic, batch: pa.RecordBatch) -> Columns:
+    *columns, timestamps, keys, headers = batch.columns
+    values = (
+        columns[0] if topic.schema is None else to_values(topic, dict(zip(batch.schema.names, columns, strict=False)))
+    )
+    return Columns(milliseconds(timestamps), keys, values, headers)

@@ -1,0 +1,127 @@
+"""What a process knows about the end of one partition, and when a read may rely on that."""
+
+from __future__ import annotations
+
+import itertools
+import weakref
+from collections.abc import Hashable, Sequence
+from typing import NamedTuple, Protocol
+
+from jjq.model import PartitionOffsets, Segment
+from jjq.storage.batch_size import estimate_bytes
+from jjq.storage.following.recent import MAX_BYTES, RecentBatch
+from jjq.system.notification import Listener
+
+Key = tuple[str, int]  # topic ID and partition
+
+_LIVE_ROWS = 1024  # a consumer that lags by more catches up from storage
+_VALID_S = 0.1  # a read that has been waiting for longer does not use older knowledge of its records
+_notices = itertools.count(1)
+
+
+class Wait(NamedTuple):
+    """One attempt of a read that waits for records. The read began at this `time.monotonic`.
+
+    Any attempt gives only records that the store had after `began`. Only the last is sure to see every earlier write,
+    because the others rely on notifications.
+    """
+
+    began: float
+    is_last: bool = False
+
+
+class Tail(NamedTuple):
+    """The end of a partition at one moment. `name` and `partitions` are its topic's."""
+
+    offsets: PartitionOffsets
+    name: str
+    partitions: int
+    tag: Hashable  # changes whenever the records in memory may have changed in the store
+    active: Segment | None  # as of the last check
+    batches: tuple[RecentBatch, ...] = ()  # consecutive
+
+    def after(self, offset: int) -> tuple[RecentBatch, ...] | None:
+        """The batches with all records from an offset on, or None if some are not in memory."""
+        batches, offsets = self.batches, self.offsets
+        if offset == offsets.end:
+            return ()
+        if not batches or batches[-1].end != offsets.end:
+            return None
+        if not max(offsets.start, batches[0].base) <= offset < offsets.end:
+            return None
+        first = len(batches) - 1
+        while batches[first].base > offset:
+            first -= 1
+        return batches[first:]
+
+    def load_from(self, offset: int) -> int | None:
+        """Where to start reading the active segment for a consumer at `offset`, or None if it lags too far."""
+        batches, active = self.batches, self.active
+        start = batches[-1].end if batches and batches[0].base <= offset <= batches[-1].end else offset
+        if active is None or not max(active.base, active.end - _LIVE_ROWS) <= start < active.end:
+            return None
+        return start if estimate_bytes(active, start, active.end) <= MAX_BYTES else None
+
+
+class Follower:
+    """One followed partition. `tail` is None if readers must ask the store, as when the topic is gone or damaged."""
+
+    __slots__ = ("checked_at", "key", "listeners", "notice", "seen", "tail")
+
+    def __init__(self, key: Key) -> None:
+        self.key = key
+        self.tail: Tail | None = None
+        self.listeners: set[weakref.ref[Listener]] = set()
+        self.checked_at = float("-inf")  # when the last check of the store began
+        self.notice = self.seen = 0  # the last notification, and the last one before that check
+
+    def notify(self, *, is_append: bool) -> None:
+        """The partition has changed, and only the store knows how."""
+        self.notice = next(_notices)
+        self.wake(is_append=is_append)
+
+    def wake(self, *, is_append: bool) -> None:
+        for reference in self.listeners.copy():
+            if (listener := reference()) is not None:
+                listener.changes += not is_append
+                listener.wake()
+
+    def is_due(self, offset: int, wait: Wait, now: float, poll_s: float) -> bool:
+        """Whether the store must be checked before a read at this offset is answered."""
+        checked_at, tail = self.checked_at, self.tail
+        if self.notice != self.seen or checked_at < now - poll_s or (wait.is_last and checked_at < wait.began):
+            return True
+        if tail is None or offset == tail.offsets.end or checked_at >= (since := max(wait.began, now - _VALID_S)):
+            return False
+        return not (batches := tail.after(offset)) or batches[0].valid_at < since
+
+
+class LogWatch(Protocol):
+    """A backend's part in following partitions. It calls `Follower.notify` for the writes of other processes.
+
+    Only one thread at a time calls `check` and `load`.
+    """
+
+    is_remote: bool  # each call is a round trip, and notifications arrive later than the writes
+
+    @property
+    def poll_s(self) -> float:
+        """How long a lost notification may go unnoticed."""
+
+    def receive(self) -> None:
+        """Delivers the notifications that have reached this process."""
+
+    def unwatched(self) -> Sequence[Follower]:
+        """The followers that get no notifications until their next check."""
+
+    def notifies(self, followers: set[Follower]) -> bool:
+        """Whether all these checked followers get notifications. If not, their readers poll."""
+
+    def check(self, followers: Sequence[Follower], *, with_starts: bool) -> list[Tail | None]:
+        """The current tails, in one statement. Unless `with_starts` is set, their start offsets may be a second old."""
+
+    def load(self, wanted: Sequence[tuple[Follower, Segment, int]]) -> list[RecentBatch | None]:
+        """The records of active segments from an offset on. None leaves them, and any error, to a planned read."""
+
+    def forget(self, follower: Follower) -> None:
+        """Frees what is held for a follower that has ended."""

@@ -1,0 +1,288 @@
+"""The followers of one store: their readers, their shared checks and their memory."""
+
+from __future__ import annotations
+
+import threading
+import time
+import weakref
+from collections import OrderedDict, deque
+from collections.abc import Callable, Collection, Hashable, Iterable, Sequence
+
+from jjq.model import PartitionOffsets
+from jjq.storage.following.follower import Follower, Key, LogWatch, Tail, Wait
+from jjq.storage.following.recent import RecentBatch
+from jjq.system.notification import Listener, dispatch_unread
+
+MEMORY_BYTES = 32 << 20
+_MAX_BATCHES = 64  # of one partition; storage decodes more than this faster, because it joins them
+_PATIENCE_S = 1.0  # a reader waits this long for another's check, and then asks the store itself
+_SWEEP_SHARE = 20  # checks of all partitions take at most one part of the time in this many
+
+Position = tuple[str, int, int]  # topic ID, partition and offset
+_Reading = list[tuple[Follower, int]]
+
+
+class Followers:
+    """Thread-safe. A partition is followed while an armed listener names it."""
+
+    def __init__(self, watch: Callable[[Followers], LogWatch]) -> None:
+        self._new_watch = watch
+        self.after_fork()
+
+    def after_fork(self) -> None:
+        self._mutex = threading.RLock()  # never held during I/O
+        self._checking = threading.Lock()
+        self._topics: dict[str, dict[int, Follower]] = {}
+        self._readers: dict[weakref.ref[Listener], tuple[Collection[Key], set[Follower]]] = {}
+        self._collected: deque[weakref.ref[Listener]] = deque()  # listeners that were never closed
+        self._sizes: OrderedDict[Follower, int] = OrderedDict()  # the least recently written first
+        self._sweep_at = 0.0
+        self.size = 0
+        self.watch = self._new_watch(self)
+
+    def get(self, topic_id: str, partition: int) -> Follower | None:
+        return None if (topic := self._topics.get(topic_id)) is None else topic.get(partition)
+
+    def all(self, topic_id: str | None = None) -> list[Follower]:
+        topics = self._topics.copy().values() if topic_id is None else [self._topics.get(topic_id, {})]
+        return [follower for topic in topics for follower in topic.copy().values()]
+
+    # Readers
+
+    def follow(self, listener: Listener, keys: Collection[Key]) -> bool:
+        """Makes changes to exactly these partitions wake a listener. Returns False if it must also poll."""
+        known, followers = self._readers.get(weakref.ref(listener), (None, set[Follower]()))
+        due = self.watch.unwatched()
+        if known != keys:
+            reference = weakref.ref(listener, self._collected.append)
+            followers = self._assign(reference, keys)
+            due = [*due, *(follower for follower in followers if follower.tail is None and not self.watch.is_remote)]
+        if due:
+            try:
+                with self._checking:
+                    self._check(due, with_starts=True)
+            except BaseException:
+                self.leave(listener)  # so that the next call starts again
+                raise
+        if listener.is_closed:  # by another thread, meanwhile
+            self.leave(listener)
+        self._drop_collected()
+        return self.watch.notifies(followers)
+
+    def has_reader(self, listener: Listener) -> bool:
+        return weakref.ref(listener) in self._readers
+
+    def leave(self, listener: Listener) -> None:
+        self._assign(weakref.ref(listener), ())
+
+    def close(self) -> None:
+        for reference in self._readers.copy():
+            self._assign(reference, ())
+
+    def _drop_collected(self) -> None:
+        while self._collected:
+            with self._mutex:
+                reference = self._collected.popleft() if self._collected else None
+            if reference is not None:
+                self._assign(reference, ())
+
+    def _assign(self, reference: weakref.ref[Listener], keys: Collection[Key]) -> set[Follower]:
+        followers, ended = set(), []
+        with self._mutex:
+            before = self._readers.pop(reference, ((), set[Follower]()))[1]
+            for follower in before:
+                follower.listeners.discard(reference)
+            for key in keys:
+                follower = self.get(*key) or self._topics.setdefault(key[0], {}).setdefault(key[1], Follower(key))
+                follower.listeners.add(reference)
+                followers.add(follower)
+            if keys:
+                self._readers[reference] = keys, followers
+            for follower in before:
+                if not follower.listeners:
+                    topic_id, partition = follower.key
+                    del self._topics[topic_id][partition]
+                    if not self._topics[topic_id]:
+                        del self._topics[topic_id]
+                    self._set_locked(follower, None)
+                    ended.append(follower)
+        for follower in ended:
+            self.watch.forget(follower)
+        return followers
+
+    # Reading
+
+    def peek(self, positions: Iterable[Position], wait: Wait) -> list[Tail] | None:
+        """Like `poll` for an event loop: it never blocks, and gives None unless memory answers for all positions."""
+        now, poll_s, tails = time.monotonic(), self.watch.poll_s, []
+        for topic_id, partition, offset in positions:
+            follower = self.get(topic_id, partition)
+            if follower is None or follower.is_due(offset, wait, now, poll_s):
+                return None
+            if (tail := follower.tail) is None or tail.after(offset) is None:
+                return None
+            tails.append(tail)
+        return tails
+
+    def poll(self, positions: Sequence[Position], wait: Wait) -> Sequence[Tail | None]:
+        """For each position, a tail with all the records after it, or None if the reader must ask the store.
+
+        Raises StoreError.
+        """
+        dispatch_unread()
+        if (tails := self.peek(positions, wait)) is not None:
+            return tails
+        found = [(self.get(topic_id, partition), offset) for topic_id, partition, offset in positions]
+        reading = [(follower, offset) for follower, offset in found if follower and not _lags(follower.tail, offset)]
+        # In a remote store, the statement for one lagging position answers for the others too.
+        if not reading or (self.watch.is_remote and len(reading) < len(found)) or not self._update(reading, wait):
+            return [None] * len(found)
+        current = {follower: follower.tail for follower, _ in reading}
+        return [
+            tail if follower and (tail := current.get(follower)) and tail.after(offset) is not None else None
+            for follower, offset in found
+        ]
+
+    def _update(self, reading: _Reading, wait: Wait) -> bool:
+        """Checks the store and loads new records, unless another reader just has. Returns False if that one hangs."""
+        acquired: list[bool] = []
+        try:
+            # One call acquires the lock and records that, so an interrupt cannot come in between.
+            acquired.extend(map(self._checking.acquire, (True,), (_PATIENCE_S,)))
+            if acquired[0]:
+                self._check_due(reading, wait)
+                self._load(reading)
+        finally:
+            if acquired == [True]:
+                self._checking.release()
+        return acquired[0]
+
+    def _check_due(self, reading: _Reading, wait: Wait) -> None:
+        now, poll_s = time.monotonic(), self.watch.poll_s
+        self.watch.receive()
+        if not (due := [follower for follower, offset in reading if follower.is_due(offset, wait, now, poll_s)]):
+            return
+        is_idle = wait.is_last or any(0 < follower.checked_at < now - poll_s for follower in due)
+        if is_idle and now >= self._sweep_at:  # the other idle readers would soon need a check each
+            self._drop_collected()
+            cpu_before = time.thread_time()
+            self._check(self.all(), now, with_starts=True)
+            self._sweep_at = now + _SWEEP_SHARE * (time.thread_time() - cpu_before)
+        else:
+            self._check(
+                [follower for follower, _ in reading] if self.watch.is_remote else due, now, with_starts=is_idle
+            )
+
+    def _check(self, followers: Iterable[Follower], began: float | None = None, *, with_starts: bool) -> None:
+        """`began` is a time after which the caller has received the notifications."""
+        if began is None:
+            began = time.monotonic()
+            self.watch.receive()
+        before = {follower: (follower.notice, follower.tail) for follower in followers if follower.listeners}
+        try:
+            tails = self.watch.check(list(before), with_starts=with_starts) if before else []
+            for (follower, (notice, earlier)), found in zip(before.items(), tails, strict=True):
+                with self._mutex:
+                    known, is_first = follower.tail, follower.checked_at < 0
+                    tail = _merged(known, found, earlier) if follower.listeners else None
+                    if tail is not known:
+                        self._set_locked(follower, tail)
+                    follower.seen, follower.checked_at = notice, began
+                if not follower.listeners:
+                    self.watch.forget(follower)
+                elif tail is not known and not is_first:  # the notification may have been lost
+                    if not (tail and known and tail.tag == known.tag):
+                        follower.wake(is_append=False)
+                    elif tail.offsets.end != known.offsets.end:
+                        follower.wake(is_append=True)
+        except BaseException:
+            for follower in before:
+                follower.seen = -1
+            raise
+
+    def _load(self, reading: _Reading) -> None:
+        wanted = [
+            (follower, tail.active, start)
+            for follower, offset in reading
+            if (tail := follower.tail) and tail.active and tail.after(offset) is None
+            if (start := tail.load_from(offset)) is not None
+        ]
+        for (follower, _, _), batch in zip(wanted, self.watch.load(wanted) if wanted else (), strict=True):
+            with self._mutex:
+                if batch is not None and (tail := follower.tail) is not None:
+                    self._set_locked(follower, tail._replace(batches=_spliced(tail.batches, batch)))
+
+    # Writing
+
+    def add(self, follower: Follower, tag: Hashable, batches: Sequence[RecentBatch], valid_at: float) -> None:
+        """Hands over this process's consecutive batches, once other readers can see them.
+
+        If they do not continue the known tail, readers get them from the store instead.
+        """
+        with self._mutex:
+            tail = follower.tail
+            if follows := tail is not None and tail.tag == tag and tail.offsets.end == batches[0].base:
+                assert tail is not None
+                for batch in batches:
+                    batch.valid_at = valid_at
+                old, held = tail.offsets, tail.batches
+                held = (*held, *batches) if held and held[-1].end == old.end else tuple(batches)
+                offsets = PartitionOffsets(old.partition, old.start, batches[-1].end, old.lineage)
+                self._set_locked(follower, Tail(offsets, tail.name, tail.partitions, tag, tail.active, held))
+        if follows:
+            follower.wake(is_append=True)
+        else:
+            follower.notify(is_append=True)
+        self._drop_collected()
+
+    def _set_locked(self, follower: Follower, tail: Tail | None) -> None:
+        """Replaces a tail, and keeps the batches of all followers within the budget."""
+        self.size -= self._sizes.pop(follower, 0)
+        if tail is not None and (batches := tail.batches):
+            size = _memory(batches)
+            while len(batches) > 1 and (len(batches) > _MAX_BATCHES or size > MEMORY_BYTES // 8):
+                batches = batches[len(batches) // 2 :]
+                tail, size = tail._replace(batches=batches), _memory(batches)
+            self._sizes[follower] = size
+            self.size += size
+        follower.tail = tail
+        while self.size > MEMORY_BYTES and self._sizes:
+            oldest, size = self._sizes.popitem(last=False)
+            self.size -= size
+            oldest.tail = oldest.tail and oldest.tail._replace(batches=())
+
+
+def _memory(batches: Sequence[RecentBatch]) -> int:
+    """An estimate that includes the Python objects and the consumers' forms."""
+    return 4 * sum([batch.size for batch in batches]) + 300 * (batches[-1].end - batches[0].base)
+
+
+def _lags(tail: Tail | None, offset: int) -> bool:
+    """Whether a reader is known to need records that no follower would load."""
+    if tail is None or offset >= tail.offsets.end:
+        return False
+    return tail.after(offset) is None and tail.load_from(offset) is None
+
+
+def _merged(known: Tail | None, found: Tail | None, earlier: Tail | None) -> Tail | None:
+    """The tail after a check, which began at the tail `earlier`. This process may have appended since."""
+    if known is None or found is None or earlier is None or found is known:
+        return found
+    offsets = found.offsets
+    if found.tag != known.tag or offsets.lineage != known.offsets.lineage or offsets.end < earlier.offsets.end:
+        return found
+    if offsets.end < known.offsets.end:
+        offsets = PartitionOffsets(offsets.partition, offsets.start, known.offsets.end, offsets.lineage)
+    merged = Tail(offsets, found.name, found.partitions, found.tag, found.active, known.batches)
+    return known if merged == known else merged
+
+
+def _spliced(batches: tuple[RecentBatch, ...], loaded: RecentBatch) -> tuple[RecentBatch, ...]:
+    """A loaded batch, with the held ones that lead up to it or continue it."""
+    before = [batch for batch in batches if batch.end <= loaded.base]
+    after = [batch for batch in batches if batch.base >= loaded.end]
+    return (
+        *(before if before and before[-1].end == loaded.base else ()),
+        loaded,
+        *(after if after and after[0].base == loaded.end else ()),
+    )

@@ -4,7 +4,7 @@ import contextlib
 import json
 import time
 import uuid
-from datetime import timedelta
+from datetime import date, datetime, timedelta
 from decimal import Decimal
 
 import httpx
@@ -30,6 +30,7 @@ CONNECTOR = {
     "database.include.list": "shop",
     "topic.prefix": "db",
     "skipped.operations": "none",
+    "enable.time.adjuster": "false",
     "schema.history.internal.kafka.topic": "schemas",
     "signal.data.collection": "shop.signals",
     "transforms": "route",
@@ -154,6 +155,38 @@ def test_debezium_has_the_faults_that_the_reference_lists(db):
     )
     db.mirror("faults")
     assert db.rows("faults", 3) == [(1, -1, True), (2, 0, False), (3, 0, False)]
+
+
+def test_early_years_are_kept_but_zero_dates_change(db):
+    db.sql(
+        "SET sql_mode = ''",
+        "CREATE TABLE days (id int PRIMARY KEY, a datetime, b date NOT NULL, c date NOT NULL DEFAULT '2011-11-11', y year)",
+        "INSERT INTO days VALUES (1, '0001-01-01', '0001-01-01', '0099-01-01', 1999), (2, 0, 0, '2020-05-00', 0)",
+    )
+    db.mirror("days")
+    early = (1, datetime.fromisoformat("0001-01-01"), date(1, 1, 1), date(99, 1, 1), 1999)
+    zero = (2, None, date(1970, 1, 1), date(2011, 11, 11))
+    assert db.rows("days", 2) == [early, (*zero, 1900)]
+    db.snapshot("days")
+    assert db.rows("days", 4) == [early, (*zero, 2000)]
+
+
+def test_cascades_reach_the_mirror_from_mysql_9_6(db):
+    db.sql(
+        "CREATE TABLE parents (id int PRIMARY KEY)",
+        "CREATE TABLE children (id int PRIMARY KEY, a int, b int,"
+        " FOREIGN KEY (a) REFERENCES parents (id) ON DELETE CASCADE ON UPDATE CASCADE,"
+        " FOREIGN KEY (b) REFERENCES parents (id) ON DELETE SET NULL)",
+        "INSERT INTO parents VALUES (1), (2), (3)",
+        "INSERT INTO children VALUES (1, 1, NULL), (2, 2, 3)",
+        "DELETE FROM parents WHERE id <> 2",
+        "UPDATE parents SET id = 9",
+        "INSERT INTO children VALUES (3, 9, 9)",
+    )
+    db.mirror("children")
+    db.wait_for(lambda: (3, 9, 9) in db.rows("children", 3))
+    logged = ["innodb_native_foreign_keys", "OFF"] in db.sql("SHOW VARIABLES LIKE '%foreign%'")  # the default since 9.6
+    assert db.rows("children", 3)[:-1] == ([(2, 9, None)] if logged else [(1, 1, None), (2, 2, 3)])
 
 
 def test_repeated_events_span_alterations(db):

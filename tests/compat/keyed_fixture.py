@@ -61,7 +61,9 @@ def fill(location: str) -> None:
             joined = wire.call("JoinGroup", **request, member_id=joined.member_id)
         member = {"group_id": "joined", "member_id": joined.member_id}
         assert wire.call("SyncGroup", **member, generation_id=joined.generation_id).error_code == 0
-        reply = wire.call("OffsetCommit", **member, generation_id_or_member_epoch=joined.generation_id, topics=topics)
+        reply = wire.call(
+            "OffsetCommit", 8, **member, generation_id_or_member_epoch=joined.generation_id, topics=topics
+        )
         assert reply.topics[0].partitions[0].error_code == 0
         assert wire.call("LeaveGroup", **member, members=[{"member_id": joined.member_id}]).error_code == 0
 

@@ -76,7 +76,7 @@ def test_kafka_producers_and_groups_continue(location):
 
         assert {each.group_id for each in wire.call("ListGroups").groups} == {"plain", "joined"}
         assert wire.committed("plain", "log") == 2
-        reply = wire.call("OffsetFetch", group_id="joined", topics=[{"name": "log", "partition_indexes": [0]}])
+        reply = wire.call("OffsetFetch", 7, group_id="joined", topics=[{"name": "log", "partition_indexes": [0]}])
         (committed,) = reply.topics[0].partitions
         assert (committed.committed_offset, committed.metadata) == (5, "note é")
         assert records_in(wire.fetch("log", 5).records)[0].value == b"3"

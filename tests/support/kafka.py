@@ -3,6 +3,7 @@
 import contextlib
 import itertools
 import socket
+import struct
 import time
 from dataclasses import dataclass, replace
 
@@ -14,6 +15,7 @@ from kafka.record.default_records import DefaultRecordBatchBuilder
 from kafka.record.memory_records import MemoryRecords
 
 import jjq
+from jjq.server.kafka.fields import Input, reader, writer
 from jjq.server.kafka.messages import APIS
 from jjq.server.kafka.records import decode_batch, open_batch
 from jjq.server.run import Broker
@@ -25,6 +27,7 @@ _CLASSES = {name: kind for each in (admin, consumer, metadata, producer, sasl) f
 BY_NAME = {
     api.name: replace(api, request=_CLASSES[f"{api.name}Request"], response=_CLASSES[f"{api.name}Response"])
     for api in APIS.values()
+    if not api.name.startswith("ConsumerGroup")  # kafka-python lacks these; see `Wire.exchange`
 }
 QUICK = {"log_level": 0, "reconnect.backoff.ms": 20, "reconnect.backoff.max.ms": 200, "enable.metrics.push": False}
 
@@ -120,6 +123,14 @@ class Wire:
         self.send(api, version, **fields)
         return self.receive()
 
+    def exchange(self, name, version=1, /, **fields):
+        """Like `call`, for a flexible version, with the broker's own definitions of the messages."""
+        (api,) = (api for api in APIS.values() if api.name == name)
+        parts = [struct.pack(">hhih4sx", api.key, version, 0, 4, b"test")]
+        writer(api.request, version, True)(fields, parts)
+        self.socket.sendall(sum(map(len, parts)).to_bytes(4) + b"".join(parts))
+        return reader(api.response, version, True)(Input(self.read_frame(), 5))
+
     def is_closed(self):
         try:
             return self.socket.recv(1) == b""
@@ -142,11 +153,11 @@ class Wire:
     def commit(self, group, topic, offset, member="", generation=-1, epoch=-1):
         partition = {"partition_index": 0, "committed_offset": offset, "committed_leader_epoch": epoch}
         fields = {"group_id": group, "member_id": member, "generation_id_or_member_epoch": generation}
-        reply = self.call("OffsetCommit", **fields, topics=[{"name": topic, "partitions": [partition]}])
+        reply = self.call("OffsetCommit", 8, **fields, topics=[{"name": topic, "partitions": [partition]}])
         return reply.topics[0].partitions[0].error_code
 
     def committed(self, group, topic):
-        reply = self.call("OffsetFetch", group_id=group, topics=[{"name": topic, "partition_indexes": [0]}])
+        reply = self.call("OffsetFetch", 7, group_id=group, topics=[{"name": topic, "partition_indexes": [0]}])
         assert reply.error_code == 0
         return reply.topics[0].partitions[0].committed_offset
 
@@ -178,6 +189,8 @@ class Clients:
     def consumer(self, group, config=None):
         defaults = {"auto.offset.reset": "earliest", "enable.auto.commit": False, "fetch.wait.max.ms": 100}
         timeouts = {"heartbeat.interval.ms": 100, "session.timeout.ms": 30_000}
+        if (config or {}).get("group.protocol") == "consumer":  # the broker sets them
+            timeouts = {}
         consumer = confluent_kafka.Consumer(self._config({"group.id": group} | defaults | timeouts | (config or {})))
         self.opened.callback(consumer.close)
         return consumer

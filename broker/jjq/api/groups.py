@@ -25,7 +25,7 @@ def check_group_name(name: object) -> str:
 
 @dataclass(frozen=True, slots=True)
 class GroupMember:
-    """A consumer in a Kafka group. It subscribes to `topics`, and has no `partitions` during a rebalance."""
+    """A consumer in a Kafka group. It subscribes to `topics`, and has no `partitions` during a classic rebalance."""
 
     id: str
     instance_id: str | None  # of a static member
@@ -57,7 +57,8 @@ class GroupInfo:
     """A Kafka consumer group. `state` is "empty", "rebalancing" or "stable".
 
     `topics` are those in which it has offsets or to which its members subscribe. `partitions` has all their partitions,
-    except for the topics that are `damaged`.
+    except for the topics that are `damaged`. `protocol` is the members' `group.protocol`, "classic" or "consumer". It is
+    None without members, and from a broker up to version 0.7.0.
     """
 
     name: str
@@ -67,6 +68,7 @@ class GroupInfo:
     members: list[GroupMember]
     partitions: list[GroupPartition]
     damaged: list[str]
+    protocol: str | None = None
 
     @property
     def records(self) -> int:
@@ -107,5 +109,5 @@ def unpack_group(packed: Mapping[str, Any]) -> GroupInfo:
 
     members = [build(GroupMember, each) for each in packed["members"]]
     partitions = [build(GroupPartition, each) for each in packed["partitions"]]
-    found: GroupInfo = build(GroupInfo, {**packed, "members": members, "partitions": partitions})
+    found: GroupInfo = build(GroupInfo, {"protocol": None, **packed, "members": members, "partitions": partitions})
     return found

@@ -16,7 +16,10 @@ from jjq.model import GroupOffset
 
 
 class SavedMember(NamedTuple):
-    """`protocols` and `assignment` are the client's bytes in Base64; `topics` and `partitions` are read from them."""
+    """`protocols` and `assignment` are the client's bytes in Base64; `topics` and `partitions` are read from them.
+
+    A member with `group.protocol=consumer` has its epochs and assignments in `progress` instead.
+    """
 
     id: str
     instance_id: str | None
@@ -26,8 +29,9 @@ class SavedMember(NamedTuple):
     rebalance_s: float
     topics: list[str]
     partitions: dict[str, list[int]]
-    protocols: dict[str, str]
+    protocols: dict[str, str] | None
     assignment: str
+    progress: dict[str, Any] | None = None
 
 
 class Membership(NamedTuple):
@@ -36,6 +40,12 @@ class Membership(NamedTuple):
     protocol: str
     leader: str
     members: list[SavedMember]
+    assigned_topics: dict[str, tuple[str, int]] | None = None  # IDs and partition counts, if the broker assigns them
+
+    @property
+    def kind(self) -> str:
+        """The members' `group.protocol`."""
+        return "classic" if self.assigned_topics is None else "consumer"
 
 
 class GroupState(NamedTuple):
@@ -125,6 +135,10 @@ class GroupCatalog:
         """None if the group does not exist, and empty if nobody has ever joined it."""
         row = self._driver.row("group", name=name)
         return None if row is None else str(row[1])
+
+    def topic_sizes(self) -> list[tuple[str, str, int, int]]:
+        """The name, ID, creation time and partition count of each visible topic."""
+        return [(name, key, created, size) for name, key, created, size in self._driver.rows("group_topic_sizes")]
 
     def protocol_types(self) -> dict[str, str]:
         return dict(self._driver.rows("groups"))

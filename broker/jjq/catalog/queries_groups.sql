@@ -42,6 +42,9 @@ WHERE t.name = :name ORDER BY p.partition
 SELECT t.name, t.id, t.created_at, p.lineage FROM topics t JOIN partitions p ON p.topic_id = t.id
 ORDER BY t.name, p.partition
 
+-- name: group_topic_sizes
+SELECT name, id, created_at, partitions FROM topics WHERE name NOT LIKE '#%' ORDER BY name
+
 -- name: is_sequenced
 SELECT 1 FROM sequenced_partitions WHERE topic_id = :topic_id AND partition = :partition
 

@@ -30,6 +30,7 @@ def list_groups(cli: Invocation, topic: str | None) -> None:
             "LAG": output.number(each.records),
             "LOST": output.number(each.lost),
             "USED": _used(each),
+            "PROTOCOL": each.protocol,
         }
         for each in found
     ]
@@ -49,6 +50,7 @@ def show(cli: Invocation, name: str) -> None:
     summary = {
         "group": found.name,
         "state": found.state,
+        "protocol": found.protocol,
         "used": _used(found),
         "topics": _topics(found),
         "lag": output.count(found.records, "record"),

@@ -37,6 +37,7 @@ class ProtocolSettings:
     kafka_port: int | None = setting(None, "Kafka port, usually 9092; off by default, and needs the `kafka` extra")
     advertise_kafka_port: int | None = setting(None, "Kafka port for clients, if it is mapped")
     group_retention: str | None = setting(None, "Delete Kafka groups that are unused for this long, such as 7 days")
+    group_session_timeout_s: int = setting(45, "Seconds until a silent member with group.protocol=consumer is removed")
 
 
 class ProtocolServer(typing.Protocol):

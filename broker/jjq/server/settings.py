@@ -83,6 +83,7 @@ class ServerSettings(ProtocolSettings):
     def __post_init__(self) -> None:
         check_ports(self)
         parse_duration(self.group_retention, "group_retention")
+        check_int(self.group_session_timeout_s, "group_session_timeout_s", 1, 1800)
         for each in ("max_request_bytes", "max_record_bytes", "max_object_bytes", "buffer_bytes"):
             check_int(getattr(self, each), each, 1024, 1 << 40)
         if self.advertise_host is not None and not re.fullmatch(r"[\w.-]+|[\w.]*:[\w.]*:[\w.:]*", self.advertise_host):

@@ -89,7 +89,9 @@ class Responses:
             self._call("OffsetCommit", case, generation_id_or_member_epoch=generation, topics=asked, **member)
         self._call("ListGroups", states_filter=["Stable"], types_filter=["classic"])
         for name, case in ((topic, ""), ("absent", "no group")):
-            self._call("OffsetFetch", case, group_id=name, topics=[{"name": topic, "partition_indexes": [0]}])
+            self._call(
+                "OffsetFetch", case, groups=[{"group_id": name, "topics": [{"name": topic, "partition_indexes": [0]}]}]
+            )
             self._call("DescribeGroups", case, groups=[name], include_authorized_operations=True)
             self._call("LeaveGroup", case, group_id=name, members=[{"member_id": own, "group_instance_id": None}])
             self._call("DescribeGroups", f"{case} left", groups=[name])

@@ -19,6 +19,8 @@ from tests.bench.kafka.artifacts import SERVER, Missing, fetch
 from tests.bench.kafka.broker import broker as kafka_broker
 from tests.bench.run import CACHE
 from tests.server.kafka.responses import HARMLESS, Responses
+from tests.server.kafka.test_consumer_groups import INVALID_JOINS
+from tests.server.kafka.test_consumer_groups import Member as ConsumerMember
 from tests.server.kafka.test_groups import Member
 from tests.support.kafka import BY_NAME, WAIT_S, Clients, batch, consume, deliver, records_in, until
 from tests.support.kafka_admin import EVERY_SETTING, Admin
@@ -85,10 +87,10 @@ def test_verifiable_producer_and_consumer(on_both):
     assert sum(offsets) == 3000
 
 
-def build_franz(program):
+def build_franz(program, package="."):
     if shutil.which("go") is None:
         raise MissingProgram("go is not on PATH; run: micromamba install -c conda-forge go")
-    output_of(["go", "build", "-buildvcs=false", "-o", program], cwd=HERE / "franz")
+    output_of(["go", "build", "-buildvcs=false", "-o", program, package], cwd=HERE / "franz")
     return program
 
 
@@ -224,7 +226,7 @@ def test_first_joins_static_leaders_and_foreign_epochs(on_both):
         offsets = []
         for epoch in (-1, 0, 7):
             assert wire.commit("g", topic, 90, epoch=epoch) == 0
-            reply = wire.call("OffsetFetch", group_id="g", topics=[{"name": topic, "partition_indexes": [0]}])
+            reply = wire.call("OffsetFetch", 7, group_id="g", topics=[{"name": topic, "partition_indexes": [0]}])
             offsets.append(reply.topics[0].partitions[0])
         first = wire.call("JoinGroup", group_id="g", member_id="", **Member(clients, topic).fields)
         old, restarts = Member(clients, topic, instance="a").settle(), []
@@ -376,3 +378,36 @@ def test_java_and_python_clients_hide_the_marker_at_the_end_of_a_base(broker):
     consumer = broker.python_consumer("t")
     assert [each.value for own in consumer.poll(WAIT_S * 1000).values() for each in own] == [b"kept"]
     assert [consumer.position(each) for each in consumer.assignment()] == [3]
+
+
+def test_heartbeats_of_the_consumer_protocol(on_both):
+    def scenario(clients, topic):
+        first, second, successor = (
+            ConsumerMember(clients, topic, [topic], instance_id=name, server_assignor="range") for name in "aba"
+        )
+        until(lambda: not first.wire.call("FindCoordinator", key=topic).error_code and first.beat() == [0, 1, 2])
+        stranger = ConsumerMember(clients, topic, [topic])
+        seen = {"invalid": [stranger.beat(**fields) for fields, _ in INVALID_JOINS], "join": second.beat()}
+        until(lambda: first.beat() == [0, 1])
+        seen["revoking"] = first.beat(topic_partitions=None), second.beat(), first.describe().group_state
+        seen["last commit"] = first.commit(2, topic=topic)
+        seen["lost replies"] = first.send().error_code, first.beat(), second.send().error_code, second.beat()
+        seen["wrong epoch"] = first.beat(member_epoch=99), first.commit(epoch=99, topic=topic)
+        seen["stranger"] = stranger.commit(epoch=1, topic=topic), stranger.wire.commit(topic, topic, 0)
+        seen["static"] = successor.beat(), first.send(member_epoch=-2).member_epoch, successor.beat(), first.beat()
+        group = second.describe()
+        fields = (
+            "instance_id",
+            "rack_id",
+            "client_host",
+            "subscribed_topic_names",
+            "subscribed_topic_regex",
+            "member_type",
+        )
+        seen["members"] = sorted([getattr(member, name) for name in fields] for member in group.members)
+        seen["group"] = group.group_state, group.assignor_name, second.send().heartbeat_interval_ms
+        seen["old request"] = second.wire.call("DescribeGroups", groups=[topic]).groups[0].group_state
+        seen["absent"] = ConsumerMember(clients, "absent").describe().error_code
+        return seen
+
+    assert on_both(scenario)["static"] == (Code.UNRELEASED_INSTANCE_ID, -2, [0, 1], Code.FENCED_INSTANCE_ID)

@@ -6,7 +6,6 @@ from datetime import UTC, datetime
 import kafka
 import pytest
 from confluent_kafka import (
-    Consumer,
     ConsumerGroupState,
     ConsumerGroupTopicPartitions,
     KafkaError,
@@ -196,14 +195,6 @@ def test_transactions_are_refused_at_once(broker):
     with pytest.raises(KafkaException) as raised:
         broker.producer({"transactional.id": "x"}).init_transactions(WAIT_S)
     assert raised.value.args[0].code() == KafkaError.TRANSACTIONAL_ID_AUTHORIZATION_FAILED
-
-
-def test_new_group_protocol_is_refused_at_once(broker):
-    config = {"bootstrap.servers": broker.address, "group.id": "g", "group.protocol": "consumer", "log_level": 0}
-    consumer = Consumer(config)
-    broker.opened.callback(consumer.close)
-    consumer.subscribe(["t"])
-    assert consumer.poll(20).error().code() in (KafkaError._FATAL, KafkaError.UNSUPPORTED_VERSION)
 
 
 def test_consumer_reads_a_recreated_topic_from_its_start(broker, monkeypatch):

@@ -33,7 +33,9 @@ def requests(topic, width, number):
         "Fetch": {"topics": [{"topic": topic, "partitions": fetched}]},
         "ListOffsets": {"topics": [{"name": topic, "partitions": each("partition_index", timestamp=0)}]},
         "OffsetCommit": {"group_id": "g", "topics": [{"name": topic, "partitions": committed}]},
-        "OffsetFetch": {"group_id": "g", "topics": [{"name": topic, "partition_indexes": list(range(width))}]},
+        "OffsetFetch": {
+            "groups": [{"group_id": "g", "topics": [{"name": topic, "partition_indexes": list(range(width))}]}]
+        },
     }
 
 
@@ -50,7 +52,7 @@ def test_round_trips_do_not_grow_with_partitions(shared, serve):
         assert [len(records_in(each.records)) for each in replies["Fetch"].responses[0].partitions] == [1] * width
         seeks = replies["ListOffsets"].topics[0].partitions
         assert [(each.offset, each.timestamp > 0) for each in seeks] == [(0, True)] * width
-        assert [each.committed_offset for each in replies["OffsetFetch"].topics[0].partitions] == [3] * width
+        assert [each.committed_offset for each in replies["OffsetFetch"].groups[0].topics[0].partitions] == [3] * width
         assert found == {"Metadata": 1, "Produce": 1, "Fetch": 2, "ListOffsets": 4, "OffsetCommit": 7, "OffsetFetch": 3}
 
 

@@ -102,4 +102,4 @@ def test_reference_lists_every_request_with_its_versions():
     text = (Path(__file__).parents[3] / "docs" / "reference" / "kafka.md").read_text(encoding="utf-8")
     listed = re.findall(r"`(\w+)` (\d+)(?:\N{EN DASH}(\d+))?(?:,| \|)", text.partition("## Topic settings")[0])
     found = {name: (int(first), int(last or first)) for name, first, last in listed}
-    assert found == {name: (api.min_version, api.max_version) for name, api in BY_NAME.items()}
+    assert found == {api.name: (api.min_version, api.max_version) for api in messages.APIS.values()}

@@ -252,7 +252,7 @@ def test_epoch_that_jjq_never_issued_does_not_move_a_position(broker, epoch):
 
 
 def committed_epoch(wire):
-    reply = wire.call("OffsetFetch", group_id="g", topics=[{"name": "t", "partition_indexes": [0]}])
+    reply = wire.call("OffsetFetch", 7, group_id="g", topics=[{"name": "t", "partition_indexes": [0]}])
     return reply.topics[0].partitions[0].committed_leader_epoch
 
 

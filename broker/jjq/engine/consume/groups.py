@@ -103,9 +103,11 @@ def _describe(
 ) -> GroupInfo:
     topics, membership = sorted(_topics(state, offsets)), state.membership
     stable = membership is not None and membership.state == "Stable"
+    protocol = None if membership is None else membership.kind
+    reading = stable or protocol == "consumer"
     members = [
         GroupMember(
-            each.id, each.instance_id, each.client_id, each.host, each.topics, each.partitions if stable else {}
+            each.id, each.instance_id, each.client_id, each.host, each.topics, each.partitions if reading else {}
         )
         for each in state.members
     ]
@@ -131,4 +133,5 @@ def _describe(
         members,
         [partition(found, each) for found in map(current.get, topics) if found for each in found.partitions],
         [each for each in topics if each in current and current[each] is None],
+        protocol,
     )

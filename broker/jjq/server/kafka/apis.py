@@ -1,7 +1,7 @@
 """The requests that the broker answers, with their versions and fields. `fields.parse` describes the notation.
 
-Only Metadata identifies topics by ID. Some clients send a version without asking for the supported ones, so a few
-are older than any in Kafka 4.
+Only Metadata and assignments identify topics by ID. Some clients send a version without asking for the supported ones,
+so a few are older than any in Kafka 4.
 """
 
 from __future__ import annotations
@@ -147,18 +147,21 @@ _api("LeaveGroup", 13, (0, 5), flexible=4,
         members@3:[member_id:string group_instance_id?:string=null reason@5?:string=null]""",
     response="""throttle_time_ms@1:int32 error_code:int16
         members@3:[member_id:string group_instance_id?:string error_code:int16]""")
-_api("OffsetCommit", 8, (1, 8), flexible=8,
+_api("OffsetCommit", 8, (1, 9), flexible=8,
     request="""group_id:string generation_id_or_member_epoch:int32 member_id:string group_instance_id@7?:string=null
         retention_time_ms@2-4:int64=-1
         topics:[name:string partitions:[partition_index:int32 committed_offset:int64 committed_leader_epoch@6:int32=-1
             commit_timestamp@1-1:int64=-1 committed_metadata?:string]]""",
     response="throttle_time_ms@3:int32 topics:[name:string partitions:[partition_index:int32 error_code:int16]]")
-_api("OffsetFetch", 9, (1, 7), flexible=6,
-    request="group_id:string topics?2:[name:string partition_indexes:[]int32] require_stable@7:bool",
-    response="""throttle_time_ms@3:int32
-        topics:[name:string partitions:[partition_index:int32 committed_offset:int64 committed_leader_epoch@5:int32=-1
-            metadata?:string error_code:int16]]
-        error_code@2:int16""")
+_COMMITTED = """[name:string partitions:[partition_index:int32 committed_offset:int64 committed_leader_epoch@5:int32=-1
+    metadata?:string error_code:int16]]"""
+_api("OffsetFetch", 9, (1, 9), flexible=6,
+    request="""group_id@0-7:string topics@0-7?2:[name:string partition_indexes:[]int32]
+        groups@8:[group_id:string member_id@9?:string=null member_epoch@9:int32=-1
+            topics?:[name:string partition_indexes:[]int32]]
+        require_stable@7:bool""",
+    response=f"""throttle_time_ms@3:int32 topics@0-7:{_COMMITTED} error_code@2-7:int16
+        groups@8:[group_id:string topics:{_COMMITTED} error_code:int16]""")
 _api("OffsetDelete", 47, (0, 0),
     request="group_id:string topics:[name:string partitions:[partition_index:int32]]",
     response="""error_code:int16 throttle_time_ms:int32
@@ -177,7 +180,20 @@ _api("ListGroups", 16, (0, 5), flexible=3,
 _api("DeleteGroups", 42, (0, 2), flexible=2,
     request="groups_names:[]string",
     response="throttle_time_ms:int32 results:[group_id:string error_code:int16]")
+_api("ConsumerGroupHeartbeat", 68, (0, 1), flexible=0,
+    request="""group_id:string member_id:string member_epoch:int32 instance_id?:string=null rack_id?:string=null
+        rebalance_timeout_ms:int32=-1 subscribed_topic_names?:[]string=null subscribed_topic_regex@1?:string=null
+        server_assignor?:string=null topic_partitions?:[topic_id:uuid partitions:[]int32]""",
+    response="""throttle_time_ms:int32 error_code:int16 error_message?:string=null member_id?:string=null
+        member_epoch:int32 heartbeat_interval_ms:int32 assignment?:{topic_partitions:[topic_id:uuid partitions:[]int32]}""")
+_ASSIGNMENT = "{topic_partitions:[topic_id:uuid topic_name:string partitions:[]int32]}"
+_api("ConsumerGroupDescribe", 69, (0, 1), flexible=0,
+    request="group_ids:[]string include_authorized_operations:bool",
+    response=f"""throttle_time_ms:int32
+        groups:[error_code:int16 error_message?:string=null group_id:string group_state:string group_epoch:int32
+            assignment_epoch:int32 assignor_name:string
+            members:[member_id:string instance_id?:string rack_id?:string member_epoch:int32 client_id:string
+                client_host:string subscribed_topic_names:[]string subscribed_topic_regex?:string
+                assignment:{_ASSIGNMENT} target_assignment:{_ASSIGNMENT} member_type@1:int8=-1]
+            authorized_operations:int32=-0x80000000]""")
 # fmt: on
-
-# This is advertised only to be refused, because librdkafka would wait forever for a broker that has it.
-NEW_GROUP_PROTOCOL = Api("ConsumerGroupHeartbeat", 68, 0, 1, 0, (), ())

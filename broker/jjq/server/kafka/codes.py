@@ -61,6 +61,11 @@ class Code(IntEnum):
     GROUP_SUBSCRIBED_TO_TOPIC = 86
     INVALID_RECORD = 87
     UNKNOWN_TOPIC_ID = 100
+    FENCED_MEMBER_EPOCH = 110
+    UNRELEASED_INSTANCE_ID = 111
+    UNSUPPORTED_ASSIGNOR = 112
+    STALE_MEMBER_EPOCH = 113
+    INVALID_REGULAR_EXPRESSION = 128
 
 
 class KafkaError(Exception):
@@ -109,7 +114,7 @@ def storage_error_in(api: str, version: int) -> Code:
     """The code for a failure of the store that clients retry in this request."""
     if api == "Metadata":
         return Code.LEADER_NOT_AVAILABLE
-    if api in ("OffsetCommit", "OffsetFetch"):
+    if api in ("OffsetCommit", "OffsetFetch", "ConsumerGroupHeartbeat"):
         return Code.COORDINATOR_NOT_AVAILABLE
     if version < {"Produce": 4, "Fetch": 6, "ListOffsets": 3}.get(api, 0):  # older than the code
         return Code.NOT_LEADER_OR_FOLLOWER

@@ -6,22 +6,29 @@ the members of earlier ones.
 
 from __future__ import annotations
 
-from jjq.server.kafka import commits, permissions
+import functools
+import time
+import uuid
+from typing import Any
+
+from jjq.server.kafka import commits, consumer_messages, permissions
 from jjq.server.kafka.codes import Code, KafkaError, ProtocolError
 from jjq.server.kafka.commits import USE
-from jjq.server.kafka.group import EMPTY, STABLE, Application, Group
+from jjq.server.kafka.consumer_group import JOIN, ConsumerGroup
+from jjq.server.kafka.group import EMPTY, STABLE, Application
 from jjq.server.kafka.messages import Reply, Request, subscribed_topics
 from jjq.server.kafka.produce import NO_TRANSACTIONS
-from jjq.server.kafka.saved_groups import SavedGroup, SavedGroups
+from jjq.server.kafka.saved_groups import AnyGroup, SavedConsumerGroup, SavedGroup, SavedGroups
 from jjq.server.kafka.state import Client, Nodes, State
+from jjq.server.kafka.subscriptions import TopicList
 from jjq.server.operations.internals import GroupState
 
-_TYPE = "classic"  # of every group
 _GROUP = 0  # the type of a coordinator's key; the other is a transaction
 _SESSION_MS = range(1000, 30 * 60_000 + 1)
 _MAX_NAME = 255
 _MAX_OFFERED_IDS = 10_000
 _ID_REQUIRED_FROM, _SKIP_ASSIGNMENT_FROM = 4, 9  # versions of JoinGroup
+_MANY_GROUPS_FROM = 8  # the first OffsetFetch version with a list of groups
 
 
 def find_coordinator(client: Client, request: Request) -> Reply:
@@ -37,13 +44,16 @@ class Coordinator:
     def __init__(self, state: State) -> None:
         self._state, self._groups = state, SavedGroups(state)
         self._catalog, self._call = self._groups.catalog, self._groups.call
+        self._topics = TopicList(state.store)
         self._offered: dict[tuple[str, str], bool] = {}  # groups and member IDs that have yet to join, oldest first
 
     async def join(self, client: Client, request: Request) -> Reply:
         body = request.body
         try:
             application = _application(client, request)
-            group = await self._admit(client, body.group_id, application.topics)
+            group = _classic(
+                await self._admit(client, body.group_id, application.topics), Code.INCONSISTENT_GROUP_PROTOCOL
+            )
             if not body.member_id and application.instance_id is None and request.version >= _ID_REQUIRED_FROM:
                 # A client that abandons its first request would otherwise come back as a second member.
                 return {"error_code": Code.MEMBER_ID_REQUIRED, "member_id": self._offer(body.group_id, application)}
@@ -51,9 +61,7 @@ class Coordinator:
             if self._offered.pop((body.group_id, member_id), False):
                 member_id, new_id = "", member_id
             if not member_id:
-                members = sum(len(each.members) for each in self._groups.active.values())
-                if members >= self._state.settings.max_subscriptions:
-                    raise KafkaError(Code.GROUP_MAX_SIZE_REACHED)
+                self._check_room()
                 self._groups.keep(group)
             joined = await group.join(member_id, application, new_id)
             if application.instance_id is not None:  # another coordinator would take its new ID for a duplicate's
@@ -79,6 +87,10 @@ class Coordinator:
             ],
         }
 
+    def _check_room(self) -> None:
+        if sum(len(group.members) for group in self._groups.active.values()) >= self._state.settings.max_subscriptions:
+            raise KafkaError(Code.GROUP_MAX_SIZE_REACHED)
+
     def _offer(self, group: str, application: Application) -> str:
         if len(self._offered) >= _MAX_OFFERED_IDS:
             del self._offered[next(iter(self._offered))]
@@ -90,7 +102,7 @@ class Coordinator:
         body = request.body
         assignments = {each.member_id: each.assignment for each in body.assignments}
         try:
-            group = await self._admit(client, body.group_id)
+            group = _classic(await self._admit(client, body.group_id))
             assignment = await group.sync(body.member_id, body.group_instance_id, body.generation_id, assignments)
             await group.save()  # a member gets partitions only when every later coordinator will know of it
         except KafkaError as error:
@@ -100,19 +112,48 @@ class Coordinator:
     async def heartbeat(self, client: Client, request: Request) -> Reply:
         body = request.body
         try:
-            group = await self._admit(client, body.group_id)
+            group = _classic(await self._admit(client, body.group_id))
             group.heartbeat(body.member_id, body.group_instance_id, body.generation_id)
         except KafkaError as error:
             return {"error_code": error.code}
         return {}
 
+    async def consumer_heartbeat(self, client: Client, request: Request) -> Reply:
+        body, joins = request.body, request.body.member_epoch == JOIN
+        if joins and not body.member_id and request.version == 0:  # later clients choose their own IDs
+            body.member_id = str(uuid.uuid4())
+
+        def transition(value: ConsumerGroup) -> ConsumerGroup:
+            topics = self._topics.get(fresh=joins)
+            beat = consumer_messages.read_heartbeat(client, request, value, topics)
+            return value.heartbeat(beat, topics, time.monotonic())
+
+        try:
+            consumer_messages.check_heartbeat(body)
+            group = await self._admit(client, body.group_id, frozenset() if joins else None)
+            if joins and (isinstance(group, SavedGroup) or not group.value.find(body.member_id, body.instance_id)):
+                self._check_room()
+            if isinstance(group, SavedGroup):
+                if not joins:
+                    raise KafkaError(Code.UNKNOWN_MEMBER_ID)
+                if group.members:
+                    message = f"the group {group.name!r} has members with group.protocol=classic; stop them first"
+                    self._state.refusals.warn(("protocol", group.name), message)
+                    raise KafkaError(Code.GROUP_ID_NOT_FOUND, message)
+                group = self._groups.convert(group)
+            return consumer_messages.heartbeat_reply(body, await group.change(transition))
+        except KafkaError as error:
+            return {"error_code": error.code, "error_message": error.message}
+
     async def leave(self, client: Client, request: Request) -> Reply:
         body = request.body
 
-        def leave(member_id: str, instance_id: str | None) -> Reply:
+        async def leave(member_id: str, instance_id: str | None) -> Reply:
             reply: Reply = {"member_id": member_id, "group_instance_id": instance_id}
             try:
-                if not self._offered.pop((body.group_id, member_id), False):
+                if isinstance(group, SavedConsumerGroup):  # an administrator removes the member
+                    await group.change(lambda value: value.remove({value.member(member_id, instance_id).id}))
+                elif not self._offered.pop((body.group_id, member_id), False):
                     group.leave(member_id, instance_id)
             except KafkaError as error:
                 reply["error_code"] = error.code
@@ -120,42 +161,62 @@ class Coordinator:
 
         try:
             group = await self._admit(client, body.group_id)
-            members = [leave(each.member_id, each.group_instance_id) for each in body.members]
-            reply = leave(body.member_id, None) if request.version < 3 else {"members": members}
-            await group.save()
+            members = [await leave(each.member_id, each.group_instance_id) for each in body.members]
+            reply = await leave(body.member_id, None) if request.version < 3 else {"members": members}
+            if isinstance(group, SavedGroup):
+                await group.save()
         except KafkaError as error:
             return {"error_code": error.code}
         return reply
 
     async def commit(self, client: Client, request: Request) -> Reply:
         body = request.body
-        generation = body.generation_id_or_member_epoch
+
+        def check(value: ConsumerGroup) -> None:
+            partitions = ((topic.name, each.partition_index) for topic in body.topics for each in topic.partitions)
+            value.check_epoch(body.member_id, body.generation_id_or_member_epoch, partitions)
+
         try:
             group = await self._admit(client, body.group_id)
-            if generation >= 0 or group.members:  # otherwise the client assigns its own partitions
-                group.check_commit(body.member_id, body.group_instance_id, generation)
-            codes = await self._call(commits.commit, client, body, generation if generation >= 0 else None)
-            if codes is None:
-                if group.generation == generation and group.state == STABLE:  # another broker has taken over
-                    group.close(Code.NOT_COORDINATOR)
-                raise KafkaError(Code.ILLEGAL_GENERATION)
+            if isinstance(group, SavedConsumerGroup):
+                codes = await group.commit(check, functools.partial(commits.commit, client, body))
+            else:
+                codes = await self._commit_classic(client, body, group)
         except KafkaError as error:
             return commits.reply_with(body.topics, {}, error.code)
         group.has_epochs = commits.has_epochs(body)
         return commits.reply_with(body.topics, codes)
 
+    async def _commit_classic(self, client: Client, body: Any, group: SavedGroup) -> commits.Codes:
+        generation = body.generation_id_or_member_epoch
+        if generation >= 0 or group.members:  # otherwise the client assigns its own partitions
+            group.check_commit(body.member_id, body.group_instance_id, generation)
+        codes = await self._call(commits.commit, client, body, generation if generation >= 0 else None)
+        if codes is None:
+            if group.generation == generation and group.state == STABLE:  # another broker has taken over
+                group.close(Code.NOT_COORDINATOR)
+            raise KafkaError(Code.ILLEGAL_GENERATION)
+        return codes
+
     async def fetch_offsets(self, client: Client, request: Request) -> Reply:
-        body = request.body
-        try:
-            group = await self._admit(client, body.group_id)
-            return {"topics": await self._call(commits.committed, client, body, group.has_epochs)}
-        except KafkaError as error:
-            failed = {"committed_offset": -1, "error_code": error.code}
-            topics = [
-                {"name": each.name, "partitions": [{"partition_index": p} | failed for p in each.partition_indexes]}
-                for each in (body.topics if request.version < 2 else ())
-            ]
-            return {"error_code": error.code, "topics": topics}
+        async def answer(asked: Any, member_id: str | None = None, epoch: int = -1) -> Reply:
+            try:
+                group = await self._admit(client, asked.group_id)
+                if isinstance(group, SavedConsumerGroup) and member_id and epoch > JOIN:
+                    group.value.check_epoch(member_id, epoch)
+                topics = await self._call(commits.committed, client, asked, group.has_epochs)
+            except KafkaError as error:
+                failed = {"committed_offset": -1, "error_code": error.code}
+                topics = [
+                    {"name": each.name, "partitions": [{"partition_index": p} | failed for p in each.partition_indexes]}
+                    for each in (asked.topics if request.version < 2 else ())
+                ]
+                return {"group_id": asked.group_id, "error_code": error.code, "topics": topics}
+            return {"group_id": asked.group_id, "topics": topics}
+
+        if request.version < _MANY_GROUPS_FROM:
+            return await answer(request.body)
+        return {"groups": [await answer(asked, asked.member_id, asked.member_epoch) for asked in request.body.groups]}
 
     async def delete_offsets(self, client: Client, request: Request) -> Reply:
         body = request.body
@@ -178,26 +239,45 @@ class Coordinator:
                 replies.append({"group_id": name, "error_code": error.code})
         return {"groups": replies}
 
+    async def consumer_describe(self, client: Client, request: Request) -> Reply:
+        """After GROUP_ID_NOT_FOUND, clients ask again with DescribeGroups."""
+        replies = []
+        for name in request.body.group_ids:
+            try:
+                if not isinstance(group := await self._admit(client, name), SavedConsumerGroup):
+                    raise KafkaError(Code.GROUP_ID_NOT_FOUND, "the group has no member with group.protocol=consumer")
+                replies.append({"group_id": name} | consumer_messages.description(group.value))
+                if request.body.include_authorized_operations:
+                    replies[-1]["authorized_operations"] = permissions.ON_GROUP
+            except KafkaError as error:
+                replies.append({"group_id": name, "error_code": error.code, "error_message": error.message})
+        return {"groups": replies}
+
     async def list_groups(self, client: Client, request: Request) -> Reply:
         """Clients ask every broker, so each lists the groups that it coordinates."""
-        if request.body.types_filter and _TYPE not in map(str.lower, request.body.types_filter):
-            return {}
-        active = {name: (group.state, set(group.topics)) for name, group in self._groups.active.items()}
-        wanted = {each.lower() for each in request.body.states_filter or ()}
+        active = {name: (group.state, group.kind, set(group.topics)) for name, group in self._groups.active.items()}
+        states, kinds = set(map(str.lower, request.body.states_filter)), set(map(str.lower, request.body.types_filter))
 
         def visible() -> list[Reply]:
             nodes, offsets, found = self._state.nodes(), self._catalog.all_offsets(), []
-            saved = {name: (s.membership.state, s.topics) for name, s in self._catalog.states().items() if s.membership}
+            saved = {
+                name: (group.membership.state, group.membership.kind, group.topics)
+                for name, group in self._catalog.states().items()
+                if group.membership
+            }
             for name, protocol_type in self._catalog.protocol_types().items():
-                state, topics = active.get(name) or saved.get(name) or (EMPTY, set())
+                state, kind, topics = active.get(name) or saved.get(name) or (EMPTY, SavedGroup.kind, set())
                 topics |= {each.topic for each in offsets.get(name, ())}
-                listed = nodes.coordinator(name) == nodes.own and (not wanted or state.lower() in wanted)
+                wanted = (not states or state.lower() in states) and (not kinds or kind in kinds)
+                listed = wanted and nodes.coordinator(name) == nodes.own
                 if listed and client.can_somewhere(USE) and all(client.caller.can(USE, each) for each in topics):
-                    found.append({"group_id": name, "protocol_type": protocol_type, "group_state": state})
+                    found.append(
+                        {"group_id": name, "protocol_type": protocol_type, "group_state": state, "group_type": kind}
+                    )
             return found
 
         try:
-            return {"groups": [each | {"group_type": _TYPE} for each in await self._call(visible)]}
+            return {"groups": await self._call(visible)}
         except KafkaError as error:
             return {"error_code": error.code}
 
@@ -213,7 +293,7 @@ class Coordinator:
                 replies[-1]["error_code"] = error.code
         return {"results": replies}
 
-    async def _admit(self, client: Client, name: str, joining: frozenset[str] | None = None) -> SavedGroup:
+    async def _admit(self, client: Client, name: str, joining: frozenset[str] | None = None) -> AnyGroup:
         """Return the group, or a new empty one, if this broker coordinates it and the client may use it.
 
         The client must be allowed to read all that the members subscribe to. One that is `joining` with topics of its
@@ -251,6 +331,12 @@ class Coordinator:
         raise KafkaError(Code.NOT_COORDINATOR)
 
 
+def _classic(group: AnyGroup, refusal: Code = Code.UNKNOWN_MEMBER_ID) -> SavedGroup:
+    if isinstance(group, SavedConsumerGroup):
+        raise KafkaError(refusal)
+    return group
+
+
 def _application(client: Client, request: Request) -> Application:
     body = request.body
     if body.session_timeout_ms not in _SESSION_MS:
@@ -277,8 +363,9 @@ def _application(client: Client, request: Request) -> Application:
     )
 
 
-def _description(group: Group, stored_type: str | None) -> Reply:
-    if not group.members:
+def _description(group: AnyGroup, stored_type: str | None) -> Reply:
+    """As in Kafka, a group of the other protocol looks like a missing one."""
+    if isinstance(group, SavedConsumerGroup) or not group.members:
         return {"group_state": "Dead" if stored_type is None else EMPTY, "protocol_type": stored_type or ""}
     stable = group.state == STABLE
     return {

@@ -14,11 +14,12 @@ from typing import Any, NamedTuple
 MAX_ELEMENTS = 200_000  # array elements in one request
 
 _FIXED = {"bool": "?", "int8": "b", "int16": "h", "int32": "i", "int64": "q", "uuid": "16s"}
-_ZERO: dict[str, Any] = {"bool": False, "uuid": bytes(16), "string": "", "bytes": b""}
+_ZERO: dict[str, Any] = {"bool": False, "uuid": bytes(16), "string": "", "bytes": b"", "struct": None}
 _WORDS = {"null": None, "true": True}
 _INT16, _INT32 = struct.Struct(">h"), struct.Struct(">i")
+_NULL, _PRESENT = b"\xff", b"\1"  # before a nullable struct
 _LAST_VERSION = 1 << 15
-_TOKEN = re.compile(r"(\w+)(?:@(\d+)(?:-(\d+))?)?(\?\d*)?:(\[\]\w+|\[|\w+)(?:=(-?\w+))?|\]")
+_TOKEN = re.compile(r"(\w+)(?:@(\d+)(?:-(\d+))?)?(\?\d*)?:(\[\]\w+|[\[{]|\w+)(?:=(-?\w+))?|[\]}]")
 
 
 class Field(NamedTuple):
@@ -28,20 +29,20 @@ class Field(NamedTuple):
     versions: range
     nullable: range
     default: Any
-    fields: tuple[Field, ...]  # of an array of structs
+    fields: tuple[Field, ...]  # of a struct, or of an array of them
 
 
 def parse(definition: str) -> tuple[Field, ...]:
     """Parse fields of the form `name@FIRST-LAST?FIRST:type=default`, in which only the name and the type are required.
 
     `@` gives the versions that have the field, and `?` those in which it may be null. A type is a primitive, an array
-    of one such as `[]int32`, or an array of structs, whose fields stand between `[` and `]`.
+    of one such as `[]int32`, a struct with its fields between `{` and `}`, or an array of structs between `[` and `]`.
     """
 
     def until_closed(tokens: Iterator[re.Match[str]]) -> Iterator[Field]:
-        for token in itertools.takewhile(lambda each: each[0] != "]", tokens):
+        for token in itertools.takewhile(lambda each: each[0] not in "]}", tokens):
             name, first, last, nullable, written, default = token.groups()
-            kind, is_array = written.strip("[]") or "struct", written.startswith("[")
+            kind, is_array = written.strip("[]{") or "struct", written.startswith("[")
             zero = [] if is_array else _ZERO.get(kind, 0)
             yield Field(
                 name,
@@ -134,11 +135,13 @@ def reader(fields: tuple[Field, ...], version: int, flexible: bool) -> Reader:
 
 
 def _value_reader(field: Field, version: int, flexible: bool) -> Reader:
-    """For a field that begins with its length."""
+    """For a struct, or a field that begins with its length."""
     is_text, nullable = field.kind == "string" and not field.is_array, version in field.nullable
     prefix, code, element = _INT16 if is_text else _INT32, _FIXED.get(field.kind), None
     if field.fields:
-        element = reader(field.fields, version, flexible)
+        element = present = reader(field.fields, version, flexible)
+        if not field.is_array:
+            return lambda source: None if nullable and source.take(1) == _NULL else present(source)
     elif field.is_array and code is None:
         element = _value_reader(field._replace(is_array=False, nullable=range(0)), version, flexible)
 
@@ -193,6 +196,8 @@ def _value_writer(field: Field, version: int, flexible: bool) -> Writer:
     code, element = _FIXED.get(field.kind), None
     if field.fields:
         element = writer(field.fields, version, flexible)
+        if not field.is_array:
+            return _nullable_struct(element) if version in field.nullable else element
     elif field.is_array and code is None:
         element = _value_writer(field._replace(is_array=False), version, flexible)
 
@@ -210,6 +215,15 @@ def _value_writer(field: Field, version: int, flexible: bool) -> Writer:
         else:
             data = value.encode() if is_text else value
             parts += length(len(data)), data
+
+    return write
+
+
+def _nullable_struct(present: Writer) -> Writer:
+    def write(value: Any, parts: list[Any]) -> None:
+        parts.append(_NULL if value is None else _PRESENT)
+        if value is not None:
+            present(value, parts)
 
     return write
 

@@ -7,10 +7,10 @@ import struct
 from typing import Any, NamedTuple
 
 from jjq.server.kafka import fields
-from jjq.server.kafka.apis import API_VERSIONS, APIS, NEW_GROUP_PROTOCOL, PRODUCE, Api
-from jjq.server.kafka.codes import Code, ProtocolError
+from jjq.server.kafka.apis import API_VERSIONS, APIS, PRODUCE, Api
+from jjq.server.kafka.codes import ProtocolError
 
-__all__ = ["APIS", "NEW_GROUP_PROTOCOL", "PRODUCE"]
+__all__ = ["APIS", "PRODUCE"]
 
 # Fields by their snake-case names, with lists of dicts for arrays; omitted ones get defaults. Bytes may be a list of
 # pieces.
@@ -72,15 +72,6 @@ def _reader(api: Api, version: int) -> fields.Reader:
 @functools.cache
 def _writer(api: Api, version: int) -> fields.Writer:
     return fields.writer(api.response, version, version >= api.first_flexible)
-
-
-def refuse_new_group_protocol(frame: bytes) -> bytearray:
-    """The response to a ConsumerGroupHeartbeat request, which is not decoded."""
-    reason = b"jjq supports only the classic group protocol; set group.protocol=classic"
-    # No tags and no throttling, the error, and then no member ID, epoch, interval, assignment or tags.
-    body = struct.pack(">BihB", 0, 0, Code.UNSUPPORTED_VERSION, len(reason) + 1) + reason
-    body += struct.pack(">BiibB", 0, 0, 0, -1, 0)
-    return bytearray((len(body) + 4).to_bytes(4) + frame[4:8].ljust(4, b"\0") + body)
 
 
 def assigned_partitions(assignment: bytes) -> dict[str, list[int]]:

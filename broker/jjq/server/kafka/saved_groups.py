@@ -10,11 +10,13 @@ import asyncio
 import base64
 import contextlib
 import time
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Collection, Coroutine, Iterable
 from typing import Any, TypeVar
 
 from jjq.errors import JjqError, StoreReadOnly, Unauthorized
 from jjq.server.kafka.codes import Code, KafkaError
+from jjq.server.kafka.consumer_group import ConsumerGroup
+from jjq.server.kafka.consumer_membership import from_state, to_membership
 from jjq.server.kafka.group import STABLE, Application, Group, Member
 from jjq.server.kafka.messages import assigned_partitions
 from jjq.server.kafka.state import State
@@ -25,17 +27,45 @@ Result = TypeVar("Result")
 RENEW_S = 10.0
 
 
-class SavedGroup(Group):
-    """A group that saves its changes. Saving fails, and closes it, if another coordinator has changed it."""
+class _Saved:
+    """A group's link to its copy in the catalog. Saving fails, and closes it, if another coordinator has changed that."""
 
     def __init__(self, owner: SavedGroups, name: str, saved: GroupState) -> None:
-        super().__init__(self._start_generation, self._save_soon)
         self._owner, self.name = owner, name
         self.revision, self.has_epochs = saved.revision, saved.has_epochs
-        self._saved_generation = saved.generation  # ahead of `generation` until all members have been told
-        self._unsaved = self._closed = False
+        self.saved_generation = saved.generation
+        self._closed = False
         self._saving = asyncio.Lock()
         self._loaded_at = time.monotonic()
+
+    @property
+    def is_stale(self) -> bool:
+        """Whether another broker may have coordinated it meanwhile. Members that seem silent may have moved there."""
+        cluster = cluster_of(self._owner.state.store)
+        return cluster is not None and cluster.was_absent_since(self._loaded_at)
+
+    def _store(self, generation: int | None, membership: Membership) -> tuple[str, int] | None:
+        """Call `GroupCatalog.save` if this broker is still the coordinator. It blocks."""
+        if self._closed or not self._owner.state.nodes().coordinates(self.name) or self.is_stale:
+            return None
+        lifetime_s = _lifetime_s(member.session_s for member in membership.members)
+        return self._owner.catalog.save(self.name, self.revision, generation, membership, lifetime_s)
+
+
+def _lifetime_s(sessions_s: Iterable[float]) -> float:
+    """How long saved members count without a renewal."""
+    return max(sessions_s, default=0) + 2 * RENEW_S
+
+
+class SavedGroup(Group, _Saved):
+    """A classic or empty group. `saved_generation` is ahead of `generation` until all members have been told."""
+
+    kind = "classic"
+
+    def __init__(self, owner: SavedGroups, name: str, saved: GroupState) -> None:
+        Group.__init__(self, self._start_generation, self._save_soon)
+        _Saved.__init__(self, owner, name, saved)
+        self._unsaved = False
         if (found := saved.membership) is not None:
             self.protocol_type, self.protocol, self.leader = found.protocol_type, found.protocol, found.leader
             members = [_loaded(each, found.protocol_type) for each in found.members]
@@ -43,14 +73,7 @@ class SavedGroup(Group):
 
     @property
     def lifetime_s(self) -> float:
-        """How long the saved members count without a renewal."""
-        return max((each.application.session_s for each in self.members.values()), default=0) + 2 * RENEW_S
-
-    @property
-    def is_stale(self) -> bool:
-        """Whether another broker may have coordinated it meanwhile. Members that seem silent may have moved there."""
-        cluster = cluster_of(self._owner.state.store)
-        return cluster is not None and cluster.was_absent_since(self._loaded_at)
+        return _lifetime_s(member.application.session_s for member in self.members.values())
 
     async def save(self) -> None:
         """Wait until the catalog has every change. Raises KafkaError."""
@@ -78,24 +101,98 @@ class SavedGroup(Group):
     async def _write(self, *, new_generation: bool) -> int:
         members = [_saved(each) for each in self.members.values()]
         membership = Membership(self.state, self.protocol_type, self.protocol, self.leader, members)
-        generation, lifetime_s = None if new_generation else self._saved_generation, self.lifetime_s
-
-        def write() -> tuple[str, int] | None:
-            if self._closed or not self._owner.state.nodes().coordinates(self.name) or self.is_stale:
-                return None
-            return self._owner.catalog.save(self.name, self.revision, generation, membership, lifetime_s)
-
+        generation = None if new_generation else self.saved_generation
         self._unsaved = False
         try:
-            written = await self._owner.call(write)
+            written = await self._owner.call(self._store, generation, membership)
         except KafkaError:
             self._unsaved = not self._closed
             raise
         if written is None:
             self.close(Code.NOT_COORDINATOR)
             raise KafkaError(Code.NOT_COORDINATOR)
-        self.revision, self._saved_generation = written
-        return self._saved_generation
+        self.revision, self.saved_generation = written
+        return self.saved_generation
+
+
+class SavedConsumerGroup(_Saved):
+    """A group with `group.protocol=consumer`. Its `value` has always been saved, and each save starts a generation."""
+
+    kind = "consumer"
+
+    def __init__(self, owner: SavedGroups, name: str, saved: GroupState) -> None:
+        super().__init__(owner, name, saved)
+        self.value = from_state(saved, time.monotonic())
+        self.topics, self.state = self.value.subscribed, self.value.state
+        self._timer: asyncio.TimerHandle | None = None
+        self._set_timer()
+
+    @property
+    def members(self) -> Collection[str]:
+        return self.value.members
+
+    @property
+    def lifetime_s(self) -> float:
+        return _lifetime_s(member.profile.session_s for member in self.value.members.values())
+
+    async def change(self, transition: Callable[[ConsumerGroup], ConsumerGroup]) -> ConsumerGroup:
+        """Run a transition in a thread, and save its result if that is needed. Raises KafkaError."""
+        async with self._saving:
+            self._check_open()
+            try:
+                value = await self._owner.call(transition, self.value)
+                if value.epoch != self.value.epoch:
+                    await self._write(value)
+                self.value = value
+                self._set_timer()
+            finally:
+                if not self.members:
+                    self.close(Code.NOT_COORDINATOR)
+        return value
+
+    async def commit(self, check: Callable[[ConsumerGroup], None], write: Callable[[int], Result | None]) -> Result:
+        """Call `write` with the generation that passed `check`. If it returns None, repeat both while nothing changes."""
+        for guard in (contextlib.nullcontext(), self._saving):
+            async with guard:
+                self._check_open()
+                check(self.value)
+                if (written := await self._owner.call(write, self.saved_generation)) is not None:
+                    return written
+        self.close(Code.NOT_COORDINATOR)
+        raise KafkaError(Code.NOT_COORDINATOR)
+
+    def close(self, code: Code) -> None:
+        self._closed = True
+        self._set_timer()
+        self._owner.forget(self)
+
+    def _check_open(self) -> None:
+        if self._closed:
+            raise KafkaError(Code.NOT_COORDINATOR)
+
+    async def _write(self, value: ConsumerGroup) -> None:
+        try:
+            if (written := await self._owner.call(lambda: self._store(None, to_membership(value)))) is None:
+                raise KafkaError(Code.NOT_COORDINATOR)
+        except KafkaError as error:  # the next request loads whatever the catalog has
+            self.close(error.code)
+            raise
+        self.revision, self.saved_generation = written
+        self.topics, self.state = value.subscribed, value.state
+
+    def _set_timer(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        if self.members and not self._closed:
+            delay_s = min(member.deadline for member in self.value.members.values()) - time.monotonic()
+            self._timer = asyncio.get_running_loop().call_later(delay_s, self._expire)
+
+    def _expire(self) -> None:
+        now = time.monotonic()  # heartbeats that have arrived by now are applied first
+        self._owner.start(self.change(lambda value: value.expire(now)))
+
+
+AnyGroup = SavedGroup | SavedConsumerGroup
 
 
 class SavedGroups:
@@ -103,34 +200,43 @@ class SavedGroups:
 
     def __init__(self, state: State) -> None:
         self.state, self.catalog = state, internals(state.store).groups
-        self.active: dict[str, SavedGroup] = {}
-        self._tasks: set[asyncio.Task[None]] = set()
+        self.active: dict[str, AnyGroup] = {}
+        self._tasks: set[asyncio.Task[object]] = set()
         self._renewing = False
 
-    def get(self, name: str, saved: GroupState) -> SavedGroup:
+    def get(self, name: str, saved: GroupState) -> AnyGroup:
         """The active group, or else one with the saved members, if there are any."""
-        group = self.active.get(name) or SavedGroup(self, name, saved)
+        is_classic = saved.membership is None or saved.membership.kind == SavedGroup.kind
+        group = self.active.get(name) or (SavedGroup if is_classic else SavedConsumerGroup)(self, name, saved)
         if group.members:
             self.keep(group)
         return group
 
-    def keep(self, group: SavedGroup) -> None:
+    def convert(self, empty: SavedGroup) -> SavedConsumerGroup:
+        """Change the protocol of a group without members. Raises KafkaError."""
+        if empty.name in self.active:  # the departure of its last member is still being saved
+            raise KafkaError(Code.COORDINATOR_NOT_AVAILABLE)
+        saved = GroupState(empty.revision, empty.saved_generation, has_epochs=empty.has_epochs)
+        self.keep(group := SavedConsumerGroup(self, empty.name, saved))
+        return group
+
+    def keep(self, group: AnyGroup) -> None:
         self.active[group.name] = group
         if not self._renewing:
             self._renewing = True
             self.start(self._renew_while_active())
 
-    def forget(self, group: SavedGroup) -> None:
+    def forget(self, group: AnyGroup) -> None:
         if self.active.get(group.name) is group:
             del self.active[group.name]
 
-    def start(self, work: Coroutine[Any, Any, None]) -> None:
+    def start(self, work: Coroutine[Any, Any, object]) -> None:
         """Run in the background. The next renewal repeats a save that fails."""
         task = asyncio.create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._finished)
 
-    def _finished(self, task: asyncio.Task[None]) -> None:
+    def _finished(self, task: asyncio.Task[object]) -> None:
         self._tasks.discard(task)
         with contextlib.suppress(KafkaError, asyncio.CancelledError):
             task.result()
@@ -147,10 +253,10 @@ class SavedGroups:
     async def _renew(self) -> None:
         nodes = await self.call(self.state.nodes)
         for group in list(self.active.values()):
-            if nodes.coordinates(group.name):
-                self.start(group.save())
-            else:
+            if not nodes.coordinates(group.name):
                 group.close(Code.NOT_COORDINATOR)
+            elif isinstance(group, SavedGroup):
+                self.start(group.save())
         if renewals := [(each.name, each.revision, each.lifetime_s) for each in self.active.values()]:
             await self.call(self.catalog.renew, renewals)
 
@@ -190,7 +296,7 @@ def _loaded(saved: SavedMember, protocol_type: str) -> Member:
         saved.session_s,
         saved.rebalance_s,
         protocol_type,
-        {name: base64.b64decode(metadata) for name, metadata in saved.protocols.items()},
+        {name: base64.b64decode(metadata) for name, metadata in (saved.protocols or {}).items()},
         frozenset(saved.topics),
     )
     return Member(saved.id, application, base64.b64decode(saved.assignment))

@@ -14,17 +14,7 @@ from jjq.server.counters import Requests
 from jjq.server.kafka import fetch, idle_epochs, logs, offsets, produce, topics
 from jjq.server.kafka.codes import Code, ProtocolError, storage_error_in
 from jjq.server.kafka.coordinator import Coordinator, find_coordinator
-from jjq.server.kafka.messages import (
-    APIS,
-    NEW_GROUP_PROTOCOL,
-    PRODUCE,
-    Reply,
-    Request,
-    api_of,
-    decode,
-    encode,
-    refuse_new_group_protocol,
-)
+from jjq.server.kafka.messages import APIS, PRODUCE, Reply, Request, api_of, decode, encode
 from jjq.server.kafka.state import Client
 from jjq.server.kafka.throttle import Throttle
 from jjq.server.memory import Hold
@@ -76,6 +66,8 @@ def handlers(coordinator: Coordinator) -> dict[str, Handler]:
         "DescribeGroups": coordinator.describe,
         "ListGroups": coordinator.list_groups,
         "DeleteGroups": coordinator.delete,
+        "ConsumerGroupHeartbeat": coordinator.consumer_heartbeat,
+        "ConsumerGroupDescribe": coordinator.consumer_describe,
     }
 
 
@@ -115,8 +107,6 @@ class Session:
         if self._sasl_version == 0:  # the token follows without a header, and success is an empty frame
             self.failed = (await asyncio.to_thread(self._authenticate, frames.popleft())).get("error_code", 0) != 0
             return [] if self.failed else [bytearray(4)]
-        if int.from_bytes(frames[0][:2]) == NEW_GROUP_PROTOCOL.key:
-            return [refuse_new_group_protocol(frames.popleft())]
         api = api_of(frames[0])
         name, began, result = "unknown" if api is None else api.name, time.monotonic(), "closed"
         work.set(_WORK.get(name, Work.OTHER))
@@ -238,8 +228,7 @@ class Session:
 def _api_versions(request: Request) -> Reply:
     """A client that is too new gets the versions with an error, and asks again."""
     listed = [
-        {"api_key": api.key, "min_version": api.min_version, "max_version": api.max_version}
-        for api in (*APIS.values(), NEW_GROUP_PROTOCOL)
+        {"api_key": api.key, "min_version": api.min_version, "max_version": api.max_version} for api in APIS.values()
     ]
     return {"error_code": Code.UNSUPPORTED_VERSION if request.body is None else Code.NONE, "api_keys": listed}
 

@@ -29,6 +29,7 @@ GROUP = shape(
     members=OBJECTS,
     partitions=OBJECTS,
     damaged=list[str],
+    protocol=str | None,
 )
 
 

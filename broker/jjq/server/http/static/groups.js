@@ -79,6 +79,7 @@ export function groupCard(group, change, topic) {
     group = current;
     summary.update([
       ["Lag", number(group.records)], ["Lost", number(group.lost)], ["State", group.state], ["Members", number(group.members.length)],
+      ...(group.protocol ? [["Protocol", group.protocol]] : []),
       ...(group.members.length || !group.used_at ? [] : [["Last used (UTC)", time(group.used_at)]]),
     ]);
     setText(damage, `Damaged topics are left out: ${group.damaged.join(", ")}`);

@@ -1,0 +1,103 @@
+"""Divides partitions among the members of a group with `group.protocol=consumer`."""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Callable, Mapping
+from typing import NamedTuple
+
+
+class Partition(NamedTuple):
+    topic: str
+    topic_id: bytes  # in Kafka's protocol
+    number: int
+
+
+class ListedTopic(NamedTuple):
+    id: bytes
+    partitions: int
+
+
+Topics = Mapping[str, ListedTopic]  # by name
+Subscriptions = Mapping[str, frozenset[str]]  # topic names by member
+Assignment = Mapping[str, frozenset[Partition]]  # by member
+
+
+def _subscribers(topics: Topics, subscriptions: Subscriptions) -> dict[str, list[str]]:
+    found = {name: [member for member, names in subscriptions.items() if name in names] for name in sorted(topics)}
+    return {name: members for name, members in found.items() if members}
+
+
+def ranges(topics: Topics, subscriptions: Subscriptions, previous: Assignment) -> Assignment:
+    """Give each member a range of each topic. Topics with the same size and subscribers are divided alike, for joins."""
+    assigned: dict[str, list[Partition]] = {member: [] for member in subscriptions}
+    for name, members in _subscribers(topics, subscriptions).items():
+        size, extra = divmod(topics[name].partitions, len(members))
+        owners = (member for index, member in enumerate(members) for _ in range(size + (index < extra)))
+        for number, member in enumerate(owners):
+            assigned[member].append(Partition(name, topics[name].id, number))
+    return {member: frozenset(partitions) for member, partitions in assigned.items()}
+
+
+def uniform(topics: Topics, subscriptions: Subscriptions, previous: Assignment) -> Assignment:
+    """Balance the members' partition counts. A partition moves only if that improves the balance."""
+    shares = {member: _Share(names) for member, names in subscriptions.items()}
+    owners = {(name, number): member for member, partitions in previous.items() for name, _, number in partitions}
+    subscribers = _subscribers(topics, subscriptions)
+    free: dict[str, list[Partition]] = {}
+    for name in subscribers:
+        for number in range(topics[name].partitions):
+            partition, share = Partition(name, topics[name].id, number), shares.get(owners.get((name, number), ""))
+            if share is not None and name in share.subscribed:
+                share.add(partition)
+            else:
+                free.setdefault(name, []).append(partition)
+    for name in sorted(free, key=lambda name: len(subscribers[name])):
+        lightest = sorted((shares[member].size, member) for member in subscribers[name])
+        for partition in free[name]:
+            size, member = lightest[0]
+            shares[member].add(partition)
+            heapq.heapreplace(lightest, (size + 1, member))
+    while _level(list(shares.values())):
+        pass
+    return {member: frozenset().union(*share.by_topic.values()) for member, share in shares.items()}
+
+
+class _Share:
+    """One member's partitions while they are being balanced."""
+
+    def __init__(self, subscribed: frozenset[str]) -> None:
+        self.subscribed, self.size = subscribed, 0
+        self.by_topic: dict[str, list[Partition]] = {}
+
+    def add(self, partition: Partition) -> None:
+        self.by_topic.setdefault(partition.topic, []).append(partition)
+        self.size += 1
+
+    def give_one(self, other: _Share) -> bool:
+        """Pass a partition on, if the other subscribes to any. The topics take turns, so that each is spread."""
+        if (name := next(filter(other.subscribed.__contains__, self.by_topic), None)) is None:
+            return False
+        partitions = self.by_topic.pop(name)
+        other.add(partitions.pop())
+        self.size -= 1
+        if partitions:
+            self.by_topic[name] = partitions
+        return True
+
+
+def _level(shares: list[_Share]) -> bool:
+    """Move partitions from the largest shares to the smallest that can take them. Returns whether any moved."""
+    moved = False
+    while shares:
+        shares.sort(key=lambda share: share.size)
+        largest = shares[-1]
+        if any(largest.give_one(share) for share in shares if share.size < largest.size - 1):
+            moved = True
+        else:
+            shares.pop()
+    return moved
+
+
+DEFAULT = "uniform"
+ASSIGNORS: dict[str, Callable[[Topics, Subscriptions, Assignment], Assignment]] = {DEFAULT: uniform, "range": ranges}

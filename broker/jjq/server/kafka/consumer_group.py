@@ -1,0 +1,217 @@
+"""The state of a group with `group.protocol=consumer` (KIP-848), as a value with pure transitions.
+
+An assignor gives each member a target. Each heartbeat moves its member one step towards that: the member first gives up
+what it must, and then gets those partitions that nobody else holds. Every step has a new member epoch, so a heartbeat's
+epoch shows which assignment its sender knew.
+
+A transition raises the group's epoch by one if its result must be saved before it is used.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Collection, Iterable, Mapping
+from dataclasses import dataclass, field, replace
+from typing import NamedTuple
+
+from jjq.server.kafka.assignors import ASSIGNORS, DEFAULT, Partition, Topics
+from jjq.server.kafka.codes import Code, KafkaError
+from jjq.server.kafka.group import EMPTY, STABLE
+
+JOIN, LEAVE, AWAY = 0, -1, -2  # epochs in a heartbeat; a static member that is away keeps its target
+RECONCILING = "Reconciling"
+
+
+class Profile(NamedTuple):
+    """A member's settings. `topics` has the `names`, and the readable topics that match the `pattern`."""
+
+    instance_id: str | None = None
+    rack_id: str | None = None
+    client_id: str = ""
+    host: str = ""
+    session_s: float = 0.0
+    rebalance_s: float = 0.0
+    assignor: str | None = None
+    pattern: str = ""
+    names: frozenset[str] = frozenset()
+    topics: frozenset[str] = frozenset()
+
+
+class Heartbeat(NamedTuple):
+    member_id: str
+    epoch: int
+    profile: Profile
+    owned: frozenset[tuple[bytes, int]] | None  # topic IDs and partition numbers, if the member reports them
+
+
+@dataclass(frozen=True, slots=True)
+class Member:
+    """The fields that are not compared are not saved either."""
+
+    id: str
+    profile: Profile
+    epoch: int = JOIN
+    previous_epoch: int = JOIN
+    target: frozenset[Partition] = frozenset()
+    held: Mapping[Partition, int] = field(default_factory=dict)  # with the epoch of each grant
+    revoking: frozenset[Partition] = frozenset()  # held until the member confirms that it gave them up
+    seen_epoch: int = field(default=JOIN, compare=False)  # the highest that it has sent
+    session_ends: float = field(default=math.inf, compare=False)
+    revocation_ends: float = field(default=math.inf, compare=False)
+
+    @property
+    def assigned(self) -> set[Partition]:
+        return self.held.keys() - self.revoking
+
+    @property
+    def is_settled(self) -> bool:
+        return self.epoch == AWAY or (not self.revoking and self.held.keys() == self.target)
+
+    @property
+    def deadline(self) -> float:
+        return min(self.session_ends, self.revocation_ends) if self.revoking else self.session_ends
+
+    def without(self, released: Collection[Partition]) -> Member:
+        held = {partition: epoch for partition, epoch in self.held.items() if partition not in released}
+        return replace(self, held=held, revoking=frozenset())
+
+
+@dataclass(frozen=True, slots=True)
+class ConsumerGroup:
+    """`topics` are those that the targets were computed from. Methods raise KafkaError."""
+
+    epoch: int = 0
+    members: Mapping[str, Member] = field(default_factory=dict)
+    topics: Topics = field(default_factory=dict)
+
+    @property
+    def state(self) -> str:
+        if not self.members:
+            return EMPTY
+        return STABLE if all(member.is_settled for member in self.members.values()) else RECONCILING
+
+    @property
+    def subscribed(self) -> frozenset[str]:
+        return frozenset().union(*(member.profile.topics for member in self.members.values()))
+
+    @property
+    def assignor(self) -> str:
+        votes = Counter(member.profile.assignor for member in self.members.values())
+        return max(ASSIGNORS, key=lambda name: (votes[name], name == DEFAULT))
+
+    def find(self, member_id: str, instance_id: str | None) -> Member | None:
+        if instance_id is None:
+            return self.members.get(member_id)
+        return next((member for member in self.members.values() if member.profile.instance_id == instance_id), None)
+
+    def member(self, member_id: str, instance_id: str | None = None) -> Member:
+        """An administrator may name a static member by its instance ID alone."""
+        found = self.find(member_id, instance_id)
+        if found is None:
+            raise KafkaError(Code.UNKNOWN_MEMBER_ID)
+        if member_id not in ("", found.id):
+            raise KafkaError(Code.FENCED_INSTANCE_ID, f"another member now has the instance ID {instance_id!r}")
+        return found
+
+    def check_epoch(self, member_id: str, epoch: int, partitions: Iterable[tuple[str, int]] = ()) -> None:
+        """A request can cross a heartbeat, so an earlier epoch is valid for the partitions held ever since."""
+        member = self.member(member_id)
+        granted = {(name, number): since for (name, _, number), since in member.held.items()}
+        if not JOIN < epoch <= member.epoch or any(epoch < granted.get(key, member.epoch) for key in partitions):
+            raise KafkaError(Code.STALE_MEMBER_EPOCH)
+
+    def heartbeat(self, beat: Heartbeat, topics: Topics, now: float) -> ConsumerGroup:
+        """Apply a heartbeat. `topics` are those of the store."""
+        if beat.epoch < JOIN:
+            return _leave(self, beat, now)
+        group = _join(self, beat) if beat.epoch == JOIN else self
+        known = group.member(beat.member_id, beat.profile.instance_id)
+        if beat.epoch not in (JOIN, known.epoch, known.previous_epoch):
+            raise KafkaError(Code.FENCED_MEMBER_EPOCH, f"the member's epoch is {known.epoch}, not {beat.epoch}")
+        if JOIN < beat.epoch < known.seen_epoch:  # a later heartbeat has overtaken it
+            return self
+        seen, ends = max(known.seen_epoch, beat.epoch), now + beat.profile.session_s
+        group = _with_member(group, replace(known, profile=beat.profile, seen_epoch=seen, session_ends=ends))
+        outdated = any(topics.get(name) != self.topics.get(name) for name in beat.profile.topics)
+        if outdated or known.epoch == JOIN or known.profile != beat.profile:
+            group = _assign(group, topics)
+        if beat.epoch == known.epoch:  # otherwise its reply was lost, and is only repeated
+            group = _with_member(group, _step(group, group.members[known.id], beat, now))
+        return _successor(self, group)
+
+    def remove(self, member_ids: Collection[str]) -> ConsumerGroup:
+        if not member_ids:
+            return self
+        members = {key: member for key, member in self.members.items() if key not in member_ids}
+        return _successor(self, _assign(replace(self, members=members), self.topics))
+
+    def expire(self, now: float) -> ConsumerGroup:
+        return self.remove({member.id for member in self.members.values() if member.deadline <= now})
+
+
+def _with_member(group: ConsumerGroup, member: Member) -> ConsumerGroup:
+    return replace(group, members={**group.members, member.id: member})
+
+
+def _successor(group: ConsumerGroup, changed: ConsumerGroup) -> ConsumerGroup:
+    return changed if changed == group else replace(changed, epoch=group.epoch + 1)
+
+
+def _join(group: ConsumerGroup, beat: Heartbeat) -> ConsumerGroup:
+    instance_id = beat.profile.instance_id
+    known = group.find(beat.member_id, instance_id) or group.members.get(beat.member_id)
+    if known is None:
+        return _with_member(group, Member(beat.member_id, beat.profile))
+    if known.id != beat.member_id and (known.epoch != AWAY or beat.member_id in group.members):
+        raise KafkaError(Code.UNRELEASED_INSTANCE_ID, f"another member still has the instance ID {instance_id!r}")
+    if known.epoch != AWAY:
+        return group
+    others = {key: member for key, member in group.members.items() if member is not known}
+    return _with_member(replace(group, members=others), Member(beat.member_id, beat.profile, target=known.target))
+
+
+def _leave(group: ConsumerGroup, beat: Heartbeat, now: float) -> ConsumerGroup:
+    member = group.member(beat.member_id, beat.profile.instance_id)
+    if beat.epoch == LEAVE or member.profile.instance_id is None:
+        return group.remove({member.id})
+    away = Member(member.id, member.profile, AWAY, AWAY, member.target, session_ends=now + member.profile.session_s)
+    return _successor(group, _with_member(group, away))
+
+
+def _assign(group: ConsumerGroup, topics: Topics) -> ConsumerGroup:
+    """Compute the targets. A static member has the same place in the order after a restart."""
+    members = sorted(group.members.values(), key=lambda member: (member.profile.instance_id or "", member.id))
+    topics = {name: topics[name] for name in group.subscribed if name in topics}
+    subscriptions = {member.id: member.profile.topics for member in members}
+    targets = ASSIGNORS[group.assignor](topics, subscriptions, {member.id: member.target for member in members})
+    assigned = {member.id: replace(member, target=targets[member.id]) for member in members}
+    return replace(group, members=assigned, topics=topics)
+
+
+def _step(group: ConsumerGroup, member: Member, beat: Heartbeat, now: float) -> Member:
+    """Move a member that knows its latest assignment towards its target."""
+
+    def is_released(partitions: Iterable[Partition]) -> bool:
+        return beat.owned is not None and beat.owned.isdisjoint(partition[1:] for partition in partitions)
+
+    if member.revoking:
+        if not is_released(member.revoking):
+            return member
+        member = member.without(member.revoking)
+    stepped = replace(member, epoch=group.epoch + 1, previous_epoch=member.epoch)
+    if surplus := frozenset(member.held.keys() - member.target):
+        # A client may drop the topics that it unsubscribes from by itself, and then has nothing more to report.
+        if is_released(surplus) and member.profile.topics.isdisjoint(partition.topic for partition in surplus):
+            return stepped.without(surplus)
+        return replace(stepped, revoking=surplus, revocation_ends=now + member.profile.rebalance_s)
+    granted = dict.fromkeys(_free(group, member.target.difference(member.held)), stepped.epoch)
+    return replace(stepped, held={**member.held, **granted}) if granted or member.epoch == JOIN else member
+
+
+def _free(group: ConsumerGroup, wanted: frozenset[Partition]) -> list[Partition]:
+    """Clients fetch by name, so the holder of a replaced topic's partition also holds that of its successor."""
+    if not wanted:
+        return []
+    taken = {(name, number) for member in group.members.values() for name, _, number in member.held}
+    return [partition for partition in wanted if (partition.topic, partition.number) not in taken]

@@ -1,0 +1,64 @@
+"""The topics that members can subscribe to, and the patterns that select them."""
+
+from __future__ import annotations
+
+import functools
+import math
+import threading
+import time
+
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from jjq.base.checks import short_repr
+from jjq.server.kafka.assignors import ListedTopic, Topics
+from jjq.server.kafka.codes import Code, KafkaError
+from jjq.server.kafka.topics import kafka_id
+from jjq.server.operations.internals import internals
+from jjq.store import Store
+
+_FRESH_S = 1.0
+_MATCH_S = 1.0  # the CPU time for matching one pattern against all topics
+_NAMES_AT_ONCE = 64
+
+
+class TopicList:
+    """The heartbeats of all groups share one query a second. Thread-safe."""
+
+    def __init__(self, store: Store) -> None:
+        self._catalog, self._mutex, self._read_at = internals(store).groups, threading.Lock(), -math.inf
+        self._topics: Topics = {}
+
+    def get(self, *, fresh: bool) -> Topics:
+        oldest = time.monotonic() - (0 if fresh else _FRESH_S)
+        with self._mutex:
+            if self._read_at <= oldest:
+                began, rows = time.monotonic(), self._catalog.topic_sizes()
+                self._topics = {name: ListedTopic(kafka_id(key, created), size) for name, key, created, size in rows}
+                self._read_at = began
+            return self._topics
+
+
+def matching(pattern: str, topics: Topics) -> frozenset[str]:
+    """The topics whose whole name matches. Raises KafkaError."""
+    found = _match(pattern, " ".join(topics)) if pattern else frozenset[str]()
+    if isinstance(found, str):
+        raise KafkaError(Code.INVALID_REGULAR_EXPRESSION, f"cannot use the pattern {short_repr(pattern)}: {found}")
+    return found
+
+
+@functools.lru_cache(maxsize=256)
+def _match(pattern: str, names: str) -> frozenset[str] | str:
+    """Return the matches, or the reason for a refusal. Arrow uses RE2, which has Kafka's syntax and never backtracks."""
+    rest, size, deadline = pa.array(names.split(), pa.binary()), 1, time.thread_time() + _MATCH_S
+    found: list[bytes] = []
+    try:
+        pc.match_substring_regex(pa.array([b""], pa.binary()), pattern)  # parentheses could hide an error
+        while len(rest):
+            if time.thread_time() > deadline:
+                return "it takes too long to match; use fewer repetitions"
+            some, rest, size = rest[:size], rest[size:], min(2 * size, _NAMES_AT_ONCE)
+            found += some.filter(pc.match_substring_regex(some, f"^(?:{pattern})$")).to_pylist()
+    except pa.ArrowInvalid as error:
+        return f"{str(error)[:200]}; use RE2's syntax"
+    return frozenset(name.decode() for name in found)

@@ -81,10 +81,15 @@ def _keep_garbage_from_forked_children() -> None:
     os.register_at_fork(before=pause, after_in_parent=resume, after_in_child=resume)
 
 
+def pytest_collection() -> None:
+    gc.disable()  # collecting tests creates millions of objects, and little garbage
+
+
 def pytest_collection_finish() -> None:
     # The collected tests live until the run ends. Without this, every full garbage collection scans them again.
     gc.collect()
     gc.freeze()
+    gc.enable()
 
 
 def _directory(item: pytest.Item) -> str:

@@ -76,7 +76,17 @@ def test_core_and_rest_together_cover_the_extended_tier(tmp_path: Path) -> None:
     )
     core, rest, extended = (collect(tmp_path, tier) for tier in ("--core", "--rest", "--extended"))
     assert set(core) == {"plain", "grid", "range", "quick", "tour"}
-    assert rest == {name: cases for name, cases in extended.items() if name not in ("quick", "tour")}
+    extended["grid"] = [case for case in extended["grid"] if case not in core["grid"]]
+    assert rest == {name: cases for name, cases in extended.items() if name not in ("plain", "quick", "tour")}
+
+
+def test_rest_repeats_a_test_whose_helper_or_fixture_depends_on_the_tier(tmp_path: Path) -> None:
+    (tmp_path / "test_scaled.py").write_text(
+        "import pytest\nfrom tests.support.tiers import by_tier\nROWS = by_tier(fast=1, default=2, full=3)\n"
+        "def count(): return ROWS\n@pytest.fixture\ndef rows(): return count()\n"
+        "def test_helper(): count()\ndef test_fixture(rows): ...\ndef test_unscaled(): ..."
+    )
+    assert set(collect(tmp_path, "--rest", "test_scaled.py")) == {"helper", "fixture"}
 
 
 def test_sample_has_every_value_of_a_named_parameter(tmp_path: Path) -> None:

@@ -29,6 +29,8 @@ from typing import Any, TypeVar
 
 import pytest
 
+from tests.support.scaling import SCALING, scaled_names
+
 T = TypeVar("T")
 
 EXCLUDED_MARKERS = {
@@ -158,6 +160,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     excluded = EXCLUDED_MARKERS[_tier] - requested
     named_files = {(config.invocation_params.dir / arg.split("::")[0]).resolve() for arg in config.args if "::" in arg}
     dropped: set[pytest.Item] = set()
+    repeated: set[pytest.Item] = set()  # those that `--core` runs in the same way
     sweeps: dict[str, list[pytest.Item]] = defaultdict(list)
     failed = config.cache.get("cache/lastfailed", {}) if config.getoption("lf", False) else {}
     for item in items:
@@ -167,10 +170,11 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         is_core = "core" in markers or not markers & EXCLUDED_MARKERS["core"]
         if _tier == "core" and is_core:
             markers -= {"slow", "spark"}
+        if config.option.rest and is_core and not _varies_by_tier(item, markers):
+            repeated.add(item)
         if (
-            (config.option.rest and is_core and not _varies_by_tier(item, markers))
             # pytest would run every test if the failed ones are gone. A file is listed if its import failed.
-            or (failed and item.nodeid.partition("::")[0] not in failed)
+            (failed and item.nodeid.partition("::")[0] not in failed)
             or markers & excluded
             or part_of(item.nodeid) not in (config.option.part or PARTS)
         ):
@@ -179,29 +183,42 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             sweeps[item.nodeid.partition("[")[0]].append(item)
     for cases in sweeps.values():
         marker = cases[0].get_closest_marker("sampled")
-        dropped |= set(cases) - _sample_cases(cases, *marker.args, **marker.kwargs)
+        dropped |= set(cases) - _sample_cases(cases, _tier, _seed, *marker.args, **marker.kwargs)
+        if in_core := [case for case in cases if case in repeated]:
+            repeated -= set(in_core) - _sample_cases(in_core, "core", 0, *marker.args, **marker.kwargs)
+    dropped |= repeated
     config.hook.pytest_deselected(items=[item for item in items if item in dropped])
     items[:] = [item for item in items if item not in dropped]
 
 
 def _varies_by_tier(item: pytest.Item, markers: set[str]) -> bool:
     """Whether a test may get other cases, sizes or checks in another tier."""
-    is_scaled = not {"by_tier", "sample", "given", "run_state_machine_as_test"}.isdisjoint(vars(item.module))
-    return is_scaled or bool(markers & {"sampled", "hypothesis"}) or "forks" in item.fixturenames
+    if "hypothesis" in markers or "forks" in item.fixturenames:
+        return True
+    own = item.nodeid.partition("[")[0].split("::")[1]
+    is_scaled = not SCALING.isdisjoint(vars(item.module))
+    return is_scaled and not scaled_names(item.path).isdisjoint([own, *item.fixturenames])
 
 
 def _sample_cases(
-    cases: list[pytest.Item], count: int | None = None, *, fast: int | None = None, each: str | None = None
+    cases: list[pytest.Item],
+    tier: str,
+    seed: int,
+    count: int | None = None,
+    *,
+    fast: int | None = None,
+    each: str | None = None,
 ) -> set[pytest.Item]:
     """Choose cases of one parametrized test, preferring the parameter values that were used least so far.
 
     Every value of the parameter named by `each` gets a case, even if that exceeds the count.
     """
-    count = by_tier(fast=fast, default=count, full=None)
-    if count is None or count >= len(cases):
+    if tier in ("fast", "core") and fast is not None:
+        count = fast
+    if tier == "all" or count is None or count >= len(cases):
         return set(cases)
     # Seeded by the function's name, so that moving a file does not change the sample.
-    remaining = random.Random(f"{_seed} {cases[0].originalname}").sample(cases, len(cases))
+    remaining = random.Random(f"{seed} {cases[0].originalname}").sample(cases, len(cases))
     # The parts of the ID stand for the values, which need not be hashable or comparable.
     values = {case: list(enumerate(case.callspec.id.split("-"))) for case in cases}
     uses: dict[tuple[int, str], int] = defaultdict(int)

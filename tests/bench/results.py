@@ -45,10 +45,16 @@ class Grid(NamedTuple):
         return [[self.title, *columns], *body]
 
 
+_BOTH = "{result} against {other}: {ratio}"
 GRIDS = {
     "compressed-replays": Grid("Consumer", r".*: (?P<row>.*), 24 partitions, (?P<column>.*)", "{result}"),
     "delta-history": Grid("Query", r"(?P<row>.*?)(, (?P<column>\d+ partitions?))?", has_baseline=True),
-    "kafka-latency": Grid("Stream", r"(?P<row>.*), (?P<column>p\d+)", "{result} against {other} ({ratio})"),
+    "kafka-latency": Grid("Stream", r"(?P<row>.*), (?P<column>p\d+)", _BOTH),
+    "delta-tpch delta-tpch-10 delta-tpch-shared": Grid("Tables", r"(?P<column>[^,(]*)( \(\d+\))?, (?P<row>.*)", _BOTH),
+    "shared-compaction": Grid(
+        "Two processes against one", r"sealing by two processes (?P<row>.*), (?P<column>.*)", _BOTH
+    ),
+    "kafka-port-rates": Grid("Client", r"(?P<row>.*), (?P<column>\w+)", "{result}, {ratio}", has_baseline=True),
     "table-large": Grid("Step", r"(?P<column>.*) of a (?P<row>.*), [\d,]+ keys"),
 }
 

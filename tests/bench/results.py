@@ -37,6 +37,8 @@ class Grid(NamedTuple):
             found = re.fullmatch(self.pattern, what.strip("*"))
             column = found["column"] or column
             cell = self.cell.format(result=result, other=other, ratio=ratio) + download
+            if query := found.groupdict().get("query"):
+                cell += f" (Q{query})"
             cells.setdefault(found["row"], {}).setdefault(column, []).append(cell)
             baselines[found["row"]] = {baseline: [other + other_download]} if self.has_baseline else {}
         cells = {name: row | baselines[name] for name, row in cells.items()}
@@ -50,7 +52,7 @@ GRIDS = {
     "compressed-replays": Grid("Consumer", r".*: (?P<row>.*), 24 partitions, (?P<column>.*)", "{result}"),
     "delta-history": Grid("Query", r"(?P<row>.*?)(, (?P<column>\d+ partitions?))?", has_baseline=True),
     "kafka-latency": Grid("Stream", r"(?P<row>.*), (?P<column>p\d+)", _BOTH),
-    "delta-tpch delta-tpch-10 delta-tpch-shared": Grid("Tables", r"(?P<column>[^,(]*)( \(\d+\))?, (?P<row>.*)", _BOTH),
+    "delta-tpch delta-tpch-10 delta-tpch-shared": Grid("Tables", r"(?P<column>[^,(]*)( \((?P<query>\d+)\))?, (?P<row>.*)", _BOTH),
     "shared-compaction": Grid(
         "Two processes against one", r"sealing by two processes (?P<row>.*), (?P<column>.*)", _BOTH
     ),

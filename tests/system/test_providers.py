@@ -312,3 +312,15 @@ def test_azure_overwrite_that_fails_at_any_request_keeps_a_whole_object(azurite)
             failed = subprocess.run([sys.executable, "-c", OVERWRITE, objects.url], timeout=60, check=False).returncode
             assert bucket.get(OWNER) in ((b"old", b"new") if failed else (b"new",))
         assert bucket.get(OWNER) == b"new"
+
+
+@pytest.mark.parametrize("through_proxy", [False, True])
+def test_gcs_reads_share_a_connection(monkeypatch, through_proxy):
+    with clouds.Gcs() as gcs, clouds.Relay(gcs.port) as proxy:
+        monkeypatch.setenv("http_proxy", f"http://127.0.0.1:{proxy.port}")
+        monkeypatch.setenv("no_proxy", "" if through_proxy else "127.0.0.1")
+        gcs.objects, connections = {"a": b"0123456789"}, set()
+        (proxy if through_proxy else gcs).intercept = lambda _: connections.add(threading.current_thread())
+        read = range_reader(gcs.url)
+        assert b"".join(read("bucket/a", at, 1) for at in range(10)) == gcs.objects["a"]
+    assert (len(connections), len(proxy.requests)) == (1, 10 * through_proxy)

@@ -6,19 +6,24 @@ begins. It does not reveal its access token, so these reads get theirs from goog
 
 from __future__ import annotations
 
-import http.client
 import os
+import ssl
 import threading
 import time
-import urllib.error
 import urllib.request
 import warnings
 from collections.abc import Callable
 from functools import cache
 from importlib import import_module
-from urllib.parse import parse_qsl, quote, urlsplit
+from typing import TYPE_CHECKING, Any
+from urllib.parse import parse_qsl, quote, unquote, urlsplit
 
 import pyarrow as pa
+
+from jjq.storage.bucket.request_pool import SLOTS
+
+if TYPE_CHECKING:
+    import urllib3
 
 _SCOPE = "https://www.googleapis.com/auth/devstorage.read_only"
 _TIMEOUT_S = 15.0
@@ -27,13 +32,14 @@ _TRANSIENT = (408, 500, 502, 504)  # the caller waits out throttling
 
 
 def range_reader(url: str) -> Callable[[str, int, int], pa.Buffer] | None:
-    """Return a function of `bucket/name`, position and length that raises OSError, or None without google-auth."""
+    """Return a function of `bucket/name`, position and length that raises OSError, or None without its libraries."""
     parts = urlsplit(url)
     options = dict(parse_qsl(parts.query))
     endpoint = f"{options.get('scheme', 'https')}://{options.get('endpoint_override', 'storage.googleapis.com')}"
     emulator = os.getenv("CLOUD_STORAGE_EMULATOR_ENDPOINT") or os.getenv("CLOUD_STORAGE_TESTBENCH_ENDPOINT")
     try:
         authorize = dict if parts.username == "anonymous" or emulator else _default_credentials()
+        pool = _pool(emulator or endpoint)
     except ImportError:
         advice = "run pip install 'google-auth[requests]'"
         warnings.warn(f"reads from Google Cloud Storage pause other threads; {advice}", RuntimeWarning, stacklevel=1)
@@ -44,26 +50,41 @@ def range_reader(url: str) -> Callable[[str, int, int], pa.Buffer] | None:
             return pa.py_buffer(b"")
         bucket, _, name = path.partition("/")
         address = f"{emulator or endpoint}/storage/v1/b/{bucket}/o/{quote(name, safe='')}?alt=media"
-        request = urllib.request.Request(address, headers={"Range": f"bytes={position}-{position + length - 1}"})  # noqa: S310
-        for header, value in authorize().items():
-            request.add_unredirected_header(header, value)
-        return pa.py_buffer(_download(request))
+        headers = {"Range": f"bytes={position}-{position + length - 1}", **authorize()}
+        return pa.py_buffer(_download(pool, address, headers))
 
     return read
 
 
-def _download(request: urllib.request.Request) -> bytes:
+def _pool(endpoint: str) -> urllib3.PoolManager:
+    """Keeps connections open, through the environment's proxy if there is one. urllib3 comes with google-auth[requests]."""
+    import urllib3
+
+    target = urlsplit(endpoint)
+    tls = ssl.create_default_context() if target.scheme == "https" else None  # loads the certificates once
+    # A redirect to another host drops the token. `_download` repeats failed requests.
+    retries = urllib3.Retry(None, connect=0, read=0, other=0, redirect=5, respect_retry_after_header=False)
+    options: dict[str, Any] = {"maxsize": SLOTS, "timeout": _TIMEOUT_S, "ssl_context": tls, "retries": retries}
+    if not (proxy := urllib.request.getproxies().get(target.scheme)) or urllib.request.proxy_bypass(target.netloc):
+        return urllib3.PoolManager(**options)
+    address = urllib3.util.parse_url(proxy if "://" in proxy else f"http://{proxy}")
+    login = urllib3.make_headers(proxy_basic_auth=address.auth and unquote(address.auth))
+    return urllib3.ProxyManager(address._replace(auth=None).url, proxy_headers=login, **options)
+
+
+def _download(pool: urllib3.PoolManager, address: str, headers: dict[str, str]) -> bytes:
+    from urllib3.exceptions import HTTPError
+
     failure = ""
     for pause_s in (*_PAUSES_S, None):
         try:
-            with urllib.request.urlopen(request, timeout=_TIMEOUT_S) as reply:  # noqa: S310
-                return bytes(reply.read())
-        except urllib.error.HTTPError as error:
-            error.close()
-            failure = f"HTTP status {error.code}"
-            if error.code not in _TRANSIENT:
+            reply = pool.request("GET", address, headers=headers)
+            if reply.status < 300:
+                return reply.data
+            failure = f"HTTP status {reply.status}"
+            if reply.status not in _TRANSIENT:
                 break
-        except (OSError, http.client.HTTPException) as error:
+        except (OSError, HTTPError) as error:
             failure = f"NETWORK_CONNECTION: {error}"
         time.sleep(pause_s or 0)
     raise OSError(failure)

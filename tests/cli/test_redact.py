@@ -1,7 +1,11 @@
 """`jjq topic redact`."""
 
+import sys
+from unittest import mock
+
 import pytest
 
+from jjq.cli.invocation import confirm
 from tests.support.redaction import (
     records,
     short_recheck,  # noqa: F401
@@ -26,3 +30,11 @@ def test_the_command_shows_the_count_asks_and_names_the_copies(cli):
     cli.error("topic", "redact", "raw", "--where", "@missing.sql", "--yes", code=2)
     with cli.open() as store:
         assert [row["name"] for row in records(store, "people")] == [None, "Ann"]
+
+
+def test_the_prompt_escapes_control_characters(monkeypatch, capsys):
+    monkeypatch.setattr(sys, "stdin", mock.Mock(readline=lambda: "y"))
+    monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
+    confirm(False, "email\x1b[2J")
+    prompt = capsys.readouterr().err
+    assert ("email" in prompt, "\x1b" in prompt) == (True, False)

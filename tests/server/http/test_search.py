@@ -84,3 +84,14 @@ def test_console_shows_newest_matches_with_decoded_values_and_hex_keys(console, 
         console.see("#records-note", "3 records found")
         console.expect_column("Key", ["é", "hex ff10", "hex 0000002a"])
         console.see("#records", 'Avro {"title":"<b>Hat</b>","price":"9.50"}')
+
+
+def test_decoded_values_stay_within_the_size_of_a_page(front, monkeypatch):
+    monkeypatch.setattr("jjq.server.operations.avro_values.RESPONSE_BYTES", 2500)
+    row = {"n" * 1000: 1}
+    with serving() as registry:
+        values = serialized(registry.url, record("Item", **dict.fromkeys(row, "int")), [row] * 3, topic="t")
+        front.store.create_topic("t").push_many(values)
+        front.store.create_pipe("t", "items", format="avro", registry=registry.url, start="latest")
+        page = front.json("GET", "/api/topics/t/records?decode=true")["records"]
+    assert [shown.get("decoded") for shown in page] == [row, row, None]

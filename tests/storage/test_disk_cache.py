@@ -9,6 +9,7 @@ import pyarrow as pa
 import pytest
 
 import jjq
+from jjq.base.environment import DISK_CACHE_BYTES
 from jjq.storage.bucket import disk_cache
 
 
@@ -26,7 +27,7 @@ def cache(monkeypatch, tmp_path):
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     monkeypatch.setattr(disk_cache, "_EXTENT_BYTES", 64)
     monkeypatch.setattr(disk_cache, "_FREE_BYTES", 0)
-    monkeypatch.setenv(disk_cache.LIMIT_VARIABLE, "2500")
+    monkeypatch.setenv(DISK_CACHE_BYTES, "2500")
     return disk_cache.DiskCache()
 
 
@@ -87,9 +88,9 @@ def test_dropping_an_object_closes_its_file(cache):
 
 
 def test_limit_must_be_a_number_and_zero_turns_the_cache_off(cache, monkeypatch):
-    monkeypatch.setenv(disk_cache.LIMIT_VARIABLE, "lots")
-    with pytest.raises(jjq.InvalidArgument, match=disk_cache.LIMIT_VARIABLE):
+    monkeypatch.setenv(DISK_CACHE_BYTES, "lots")
+    with pytest.raises(jjq.InvalidArgument, match=DISK_CACHE_BYTES):
         cache.admit("a")
-    monkeypatch.setenv(disk_cache.LIMIT_VARIABLE, "0")
+    monkeypatch.setenv(DISK_CACHE_BYTES, "0")
     read_all(cache, Object())
     assert cache.bytes == 0

@@ -15,6 +15,7 @@ from typing import Any
 
 from jjq.base.checks import MAX_INT, between, check_int, reject_tilde, short_repr, size
 from jjq.base.clock import parse_duration
+from jjq.base.environment import VARIABLES, process_settings
 from jjq.base.suggestions import meant
 from jjq.base.urls import is_database_url, is_loopback, without_password
 from jjq.config import MAX_PARTITIONS
@@ -28,11 +29,7 @@ from jjq.system import files
 
 PREFIX = "JJQ_"
 LOG_LEVELS = ("debug", "info", "warning", "error")
-# Environment variables read by other parts of jjq and by its tests.
-_NOT_SETTINGS = re.compile(
-    r"JJQ_(CONFIG|BROKER|TOKEN|TLS_CA|CLIENT_CERT|CLIENT_KEY|REGISTRY_(USER_INFO|TOKEN)|"
-    r"DISK_CACHE_BYTES|DEBUG|BENCH.*|TEST.*)"
-)
+_OF_TESTS = ("JJQ_BENCH", "JJQ_TEST")
 # Variables that Kubernetes sets for a service named jjq. Its JJQ_PORT is a URL, so JJQ_PORT=8080 is still an error.
 _SERVICE_LINK = re.compile(
     r"JJQ_(.*_)?(SERVICE_(HOST|PORT)(_.*)?=.*|PORT_\d+_(TCP|UDP|SCTP)(_.*)?=.*|PORT=(tcp|udp|sctp)://.*)", re.DOTALL
@@ -188,9 +185,10 @@ def load(
 
 
 def from_environment(environment: Mapping[str, str]) -> dict[str, Any]:
+    process_settings(environment)
     found = {}
     for variable, value in environment.items():
-        if not variable.startswith(PREFIX) or _NOT_SETTINGS.fullmatch(variable):
+        if not variable.startswith(PREFIX) or variable in VARIABLES or variable.startswith(_OF_TESTS):
             continue
         name = variable.removeprefix(PREFIX).lower()
         if name in FIELDS:

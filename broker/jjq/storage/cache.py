@@ -18,6 +18,7 @@ from typing import Any, cast
 import pyarrow as pa
 
 from jjq.base.checks import counted, short_repr
+from jjq.base.environment import process_settings
 from jjq.errors import InvalidArgument, JjqError
 from jjq.format.layout import Columns
 from jjq.format.sealed import SealedReader
@@ -26,6 +27,7 @@ from jjq.model import Segment
 from jjq.storage.bucket.reader import READ_AHEAD_BYTES, ColdReader
 from jjq.storage.large_batches import LargeBatches
 from jjq.storage.reader import File, LogReader
+from jjq.system import descriptors
 from jjq.system.descriptors import READERS
 
 DEFAULT_BYTES = 256 << 20
@@ -87,6 +89,8 @@ class Access:
     def file(self, reader: LogReader, partition: int, segment: Segment, open_file: Callable[[], File]) -> File:
         found, opened = self._hot.file(reader, partition, segment, open_file)
         self.missed |= opened
+        if isinstance(found, ColdReader) and (self._parts or self._keeps):
+            found.may_prefetch = self._hot.may_prefetch
         return found
 
     def forget(self, reader: LogReader) -> None:
@@ -144,6 +148,7 @@ class HotStore:
     def __init__(self, budget_bytes: int = DEFAULT_BYTES) -> None:
         if type(budget_bytes) is not int or budget_bytes < 0:
             raise InvalidArgument(f"hot_bytes must be a non-negative integer, not {short_repr(budget_bytes)}")
+        process_settings()  # an invalid one must fail now, and not in a later read
         self.budget_bytes = budget_bytes
         self.plain = Access(self, keeps=False)
         self.consumer = Access(self, keeps=False, parts=_CONSUMER_PARTS)
@@ -188,6 +193,14 @@ class HotStore:
             READERS.add(self, segment.uuid)
         return file, True
 
+    def may_prefetch(self, file: ColdReader, number: int, columns: Columns | None) -> bool:
+        """Whether to fetch a consumer's large batch early. Beyond a share of the budget, it would be evicted unread."""
+        if self.large.has(file, number, columns):
+            return False
+        with self._mutex:
+            fetched = sum(entry.file.mapped for entry in self._entries.values() if isinstance(entry.file, ColdReader))
+        return fetched < self.budget_bytes // 4
+
     def release_files(self, uuid: str) -> bool:
         """Drop a segment's reader. It closes its files as soon as no thread is using it."""
         with self._mutex:
@@ -230,6 +243,7 @@ class HotStore:
         """Evicts unpinned segments, then pinned ones, in LRU order until the limits hold. Active segments stay."""
         over = self._bytes_locked() - self.budget_bytes
         files = sum(entry.file is not None for entry in self._entries.values()) - _MAX_FILES
+        files -= min(sum(isinstance(entry.file, ColdReader) for entry in self._entries.values()), _extra_objects())
         for in_use in (False, True):
             for uuid, entry in list(self._entries.items()):
                 if over <= 0 and files <= 0:
@@ -415,6 +429,11 @@ class HotStore:
         closed = self._closed
         self._reset()
         self._closed = closed
+
+
+def _extra_objects() -> int:
+    """How many objects stay open beyond `_MAX_FILES`. Each costs requests to reopen, and a descriptor only if local."""
+    return min(descriptors.share(8), 8 * _MAX_FILES)
 
 
 def _describe(entry: _Entry) -> dict[str, Any]:

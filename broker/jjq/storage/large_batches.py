@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import threading
 import time
 from collections import OrderedDict
@@ -12,8 +13,11 @@ import pyarrow as pa
 
 from jjq.format.layout import Columns
 from jjq.format.sealed import SealedReader
+from jjq.storage.bucket.reader import ColdReader
+from jjq.storage.spilled_batches import SpilledBatches
 
 _SMALLEST_BYTES = 256 << 10
+_DOWNLOADS = 4  # that consumers fetch and decode at once, outside the budget
 _IDLE_S = 30.0  # after which a piece no longer takes a share of the budget
 
 
@@ -29,13 +33,19 @@ class _Piece(NamedTuple):
 class LargeBatches:
     """Holds a piece of a batch for each reader. More readers get smaller pieces instead of evicting each other.
 
-    Thread-safe.
+    A consumer's batch from a bucket goes to the disk cache if it does not fit, so that it is fetched once. Thread-safe.
     """
 
     def __init__(self, budget_bytes: int) -> None:
         self._budget, self._mutex = budget_bytes, threading.Lock()
         self._pieces: OrderedDict[_Piece, tuple[pa.RecordBatch, float]] = OrderedDict()  # least recently used first
         self.bytes = 0
+        self._spilled, self._downloads = SpilledBatches(), threading.Semaphore(_DOWNLOADS)
+
+    def has(self, file: SealedReader, number: int, columns: Columns | None) -> bool:
+        """Whether a batch can be read up to its end without the file."""
+        uuid, last = file.segment.uuid, file.offsets_of(number)[1] - 1
+        return (uuid, number, columns) in self._spilled or self._find(uuid, columns, last) is not None
 
     def rows(
         self, file: SealedReader, number: int, columns: Columns | None, start: int, log: Hashable = None, parts: int = 1
@@ -46,21 +56,38 @@ class LargeBatches:
         All other readers share one piece.
         """
         first, end = file.offsets_of(number)
-        whole = None
+        uuid, whole, may_spill = file.segment.uuid, None, log is not None and isinstance(file, ColdReader)
+
+        def cached() -> tuple[int, pa.RecordBatch] | None:
+            return self._find(uuid, columns, start) or self._spilled.piece((uuid, number, columns), start)
+
         while start < end:
-            if (found := self._find(file.segment.uuid, columns, start)) is None:
-                whole = file.batch(number, columns) if whole is None else whole
-                size = whole.get_total_buffer_size()
-                share = self._budget // (len(self._pieces) + 2)  # leaves space for a reader that has no piece yet
-                room = max(_SMALLEST_BYTES, min(size // parts, share))
-                found = first, whole
+            if (found := cached()) is None:
+                with self._downloads if may_spill else contextlib.nullcontext():
+                    if may_spill and cached():  # another consumer was first
+                        continue
+                    whole = file.batch(number, columns) if whole is None else whole
+                    size, found = whole.get_total_buffer_size(), (first, whole)
+                    room = max(_SMALLEST_BYTES, min(size // parts, self._share()))
+                    if may_spill and room < size and self._spilled.add((uuid, number, columns), log, first, whole):
+                        whole, found, may_spill = None, None, False
+                        continue
                 if room < size and log is not None:  # a copy, because a slice would hold all of the batch
                     found = start, pa.concat_batches([whole.slice(start - first, len(whole) * room // size + 1)])
                 at, rows = found
-                piece = _Piece(log, file.segment.uuid, columns, at, at + len(rows), rows.get_total_buffer_size())
-                self._keep(piece, rows)
+                self._keep(_Piece(log, uuid, columns, at, at + len(rows), rows.get_total_buffer_size()), rows)
+            if log is not None and isinstance(file, ColdReader) and self.has(file, number, columns):
+                file.release(number, columns)
             yield found
             start = found[0] + len(found[1])
+
+    def _share(self) -> int:
+        """Drops idle pieces, and returns the size for a new one. It leaves space for a reader that has no piece yet."""
+        with self._mutex:
+            for piece in [piece for piece, (_, used) in self._pieces.items() if time.monotonic() - used > _IDLE_S]:
+                del self._pieces[piece]
+                self.bytes -= piece.bytes
+            return self._budget // (len(self._pieces) + 2)
 
     def _find(self, file: str, columns: Columns | None, offset: int) -> tuple[int, pa.RecordBatch] | None:
         with self._mutex:
@@ -73,18 +100,18 @@ class LargeBatches:
 
     def _keep(self, new: _Piece, rows: pa.RecordBatch) -> None:
         with self._mutex:
-            now = time.monotonic()
-            for piece, (_, used) in list(self._pieces.items()):
+            for piece in list(self._pieces):
                 adjoins = piece.start <= new.end and new.start <= piece.end and piece.columns == new.columns
-                if (piece.log == new.log and (adjoins or new.log is None)) or now - used > _IDLE_S:
+                if piece.log == new.log and (adjoins or new.log is None):
                     del self._pieces[piece]
-            self._pieces[new] = rows, now
+            self._pieces[new] = rows, time.monotonic()
             self.bytes = sum(piece.bytes for piece in self._pieces)
             while self.bytes > self._budget:
                 self.bytes -= self._pieces.popitem(last=False)[0].bytes
 
     def forget(self, files: set[str] | None = None) -> None:
         """Drop the pieces of some files, or of all."""
+        self._spilled.forget(files)
         with self._mutex:
             for piece in [each for each in self._pieces if files is None or each.file in files]:
                 del self._pieces[piece]

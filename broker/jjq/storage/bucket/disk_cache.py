@@ -1,4 +1,4 @@
-"""A process-wide cache on local disk of the bytes fetched from chosen objects. Objects never change.
+"""A process-wide cache on local disk of the bytes fetched from chosen objects, which never change, or decoded from them.
 
 Each object has an unnamed temporary file, so nothing outlives the process. A fault of the disk never fails a read.
 """
@@ -14,18 +14,17 @@ import threading
 import time
 import weakref
 from collections import OrderedDict
+from collections.abc import Iterable
 from typing import NamedTuple
 
 import pyarrow as pa
 
-from jjq.errors import InvalidArgument
+from jjq.base.environment import process_settings
 from jjq.format.codec import crc32c
 from jjq.storage.bucket.object_store import ObjectFile
 from jjq.system import descriptors, files
 from jjq.system.posix import register_at_fork
 
-LIMIT_VARIABLE = "JJQ_DISK_CACHE_BYTES"
-_DEFAULT_BYTES = 2 << 30
 _FREE_BYTES = 1 << 30  # left for the temporary files that writes need
 _EXTENT_BYTES = 256 << 10  # an extent is read and verified as a unit
 _PROTECTED_S = 60  # a file used this recently is not evicted; otherwise repeated scans over the limit always miss
@@ -96,10 +95,8 @@ class DiskCache:
 
     def admit(self, key: str) -> bool:
         """Caches an object's reads until it is dropped or evicted. Returns False if the cache is off or full."""
-        if not (limit := os.environ.get(LIMIT_VARIABLE) or str(_DEFAULT_BYTES)).isdecimal():
-            raise InvalidArgument(f"{LIMIT_VARIABLE} must be a number of bytes, or 0 for no cache, not {limit!r}")
         with self._mutex:
-            self._limit = int(limit)
+            self._limit = process_settings().disk_cache_bytes
             if key not in self._copies:
                 if not self._limit or time.monotonic() < self._off_until:
                     return False
@@ -131,13 +128,46 @@ class DiskCache:
             self._keep(file.key, copy, low, data)
         return pa.py_buffer(b"".join([*before, *fetched, *after])) if before or after or not gaps else fetched[0]
 
+    def put(self, key: str, size: int, pieces: Iterable[pa.Buffer]) -> list[int] | None:
+        """Stores about `size` bytes under a new key. Returns the pieces' sizes, or None if they do not all fit."""
+        if not self.admit(key):
+            return None
+        with self._mutex:
+            copy = self._copies.get(key) if self._make_room_locked(size) else None
+        sizes: list[int] = []
+        if copy is not None:
+            for piece in pieces:
+                self._keep(key, copy, sum(sizes), piece)
+                sizes.append(len(piece))
+            if copy.size == sum(sizes):
+                return sizes
+        self.drop(key)
+        return None
+
+    def get(self, key: str, start: int, end: int, *, is_last: bool) -> pa.Buffer | None:
+        """A range of what `put` has stored, unless it was evicted. After the last read, it is the first to go."""
+        with self._mutex:
+            if (copy := self._use_locked(key)) is None:
+                return None
+            if is_last:
+                copy.used_at -= _PROTECTED_S
+                self._copies.move_to_end(key, last=False)
+        try:
+            return pa.py_buffer(b"".join(copy.load(copy.find(start, end)[0], start, end)))
+        except OSError as error:
+            self._turn_off(error)
+            return None
+
+    def _make_room_locked(self, size: int) -> bool:
+        while self.bytes + size > self._limit:
+            if not self._evict_locked():
+                return False
+        return True
+
     def _keep(self, key: str, copy: _Copy, position: int, data: pa.Buffer) -> None:
         try:
             with self._mutex:
-                while self.bytes + len(data) > self._limit:
-                    if not self._evict_locked():
-                        return
-                if self._copies.get(key) is copy:
+                if self._make_room_locked(len(data)) and self._copies.get(key) is copy:
                     copy.add(position, data)
         except OSError as error:
             self._turn_off(error)
@@ -159,7 +189,7 @@ class DiskCache:
         with self._mutex:
             self._copies.clear()
             self._off_until = time.monotonic() + _OFF_S
-        _log.warning("the disk cache of snapshots is off for %d minutes: %s", _OFF_S // 60, str(error))
+        _log.warning("the disk cache is off for %d minutes: %s", _OFF_S // 60, str(error))
 
 
 DISK = DiskCache()

@@ -19,6 +19,7 @@ from pathlib import Path
 import pyarrow as pa
 
 from jjq.base.background import Task, overlapped
+from jjq.base.shortages import USE_TEMPORARY
 from jjq.errors import DamagedSegment
 from jjq.format import codec as fmt
 from jjq.format import flatbuffers, layout
@@ -81,6 +82,8 @@ class ColdReader(SealedReader):
         self._finished: _Run | None = None
         self._ahead: tuple[int, int, Columns | None] | None = None  # the run, end and columns of the last read-ahead
         self._latest: tuple[int, Columns | None, pa.RecordBatch] | None = None
+        # A cache can limit the read-ahead of large batches. It gets this file, a batch's number and the columns.
+        self.may_prefetch: Callable[[ColdReader, int, Columns | None], bool] | None = None
         self._check_size(self._file.size)
         is_small = segment.length <= (_SMALL_PART_BYTES if part_of(segment.key) else layout.SMALL_FILE_BYTES)
         self._tail_at = 0 if is_small else segment.length - _TAIL_BYTES
@@ -166,10 +169,24 @@ class ColdReader(SealedReader):
         numbers = self.batches_in(start, end)
         while numbers and budget > 0:
             run = self._run_of(numbers[0], columns)
-            if (fetch := self._start(run)) is not None:
+            if self._is_withheld(run, numbers[0], columns):
+                budget -= self._blocks[numbers[0]][2]
+            elif (fetch := self._start(run)) is not None:
                 budget -= fetch.bytes if run[1] is None else max(fetch.bytes, len(fetch.tasks) * _REQUEST_BYTES)
             numbers = range(self._edges[run[0] + 1], numbers.stop)
         return budget
+
+    def _is_withheld(self, run: _Run, number: int, columns: Columns | None) -> bool:
+        if self.may_prefetch is None or run in self._fetches or not (self._entries and self.is_large(number)):
+            return False
+        return not self.may_prefetch(self, number, columns)
+
+    def release(self, number: int, columns: Columns | None) -> None:
+        """Frees the fetched bytes of a batch that the caller keeps in decoded form, unless later batches need them."""
+        run = self._run_of(number, columns)
+        if self._entries and number + 1 == self._edges[run[0] + 1]:
+            with self._mutex:
+                self._drop_locked(run)
 
     def _approach(self, number: int, end: int, columns: Columns | None) -> None:
         run = self._run_of(number, columns)
@@ -275,11 +292,13 @@ def check_object(objects: ObjectStore, segment: Segment, on_bytes: Callable[[int
     file, crc = objects.open(key), 0
     why: str | None = "the object does not match the checksum in the catalog"
     # Only intact bytes are safe to decode, so they are kept until the checksum is known.
-    with files.reading(Path(tempfile.gettempdir())), tempfile.SpooledTemporaryFile(8 << 20) as copy:
+    with files.reading("TMPDIR"), tempfile.SpooledTemporaryFile(8 << 20) as copy:
         for chunk in file.chunks():
             crc = fmt.crc32c(chunk, crc)
             on_bytes(len(chunk))
-            copy.write(chunk)
+            with files.translated(USE_TEMPORARY, "TMPDIR"):
+                copy.write(chunk)
+                copy.flush()
         if (file.size, crc) == (segment.length, segment.crc):
             reader = pa.ipc.open_file(pa.PythonFile(copy, "r"), options=pa.ipc.IpcReadOptions(use_threads=False))
             batches = map(reader.get_batch, range(reader.num_record_batches))

@@ -1,0 +1,27 @@
+"""The `JJQ_*` variables other than a broker's settings. Opening a store or starting a broker checks them."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from jjq.base.checks import size
+
+DISK_CACHE_BYTES = "JJQ_DISK_CACHE_BYTES"
+# Addresses, paths and credentials, which need no parsing.
+_TEXTS = (
+    *("CONFIG", "DEBUG", "BROKER", "TOKEN", "TLS_CA", "CLIENT_CERT", "CLIENT_KEY"),
+    *(f"REGISTRY_{name}" for name in ("USER_INFO", "TOKEN", "CERT", "KEY", "KEY_PASSWORD")),
+)
+VARIABLES = frozenset({DISK_CACHE_BYTES, *(f"JJQ_{name}" for name in _TEXTS)})
+
+
+@dataclass(frozen=True, slots=True)
+class ProcessSettings:
+    disk_cache_bytes: int
+
+
+def process_settings(variables: Mapping[str, str] = os.environ) -> ProcessSettings:
+    """Raises InvalidArgument."""
+    return ProcessSettings(size(variables.get(DISK_CACHE_BYTES) or "2GiB", DISK_CACHE_BYTES))

@@ -75,8 +75,16 @@ spec:
             - {name: JJQ_STORE, value: "postgresql://jjq@postgres/jjq"}
           ports:
             - {name: metrics, containerPort: 4752}
+          # This fails if the process hangs. A restart would not end a database outage, so alerts report those.
+          livenessProbe:
+            httpGet: {path: /metrics, port: metrics}
+            initialDelaySeconds: 30
+            periodSeconds: 10
+            timeoutSeconds: 8
+            failureThreshold: 6
           resources:
-            requests: {cpu: "1", memory: 1Gi}
+            # /tmp holds the disk cache of 2 GiB, files before their upload, and the keys of large tables.
+            requests: {cpu: "1", memory: 1Gi, ephemeral-storage: 8Gi}
             limits: {memory: 2Gi}
           securityContext:
             allowPrivilegeEscalation: false
@@ -155,7 +163,8 @@ spec:
             periodSeconds: 5
             timeoutSeconds: 5
           resources:
-            requests: {cpu: 500m, memory: 1Gi}
+            # /tmp holds the disk cache of 2 GiB, files before their upload, and the keys of large tables.
+            requests: {cpu: 500m, memory: 1Gi, ephemeral-storage: 8Gi}
             limits: {memory: 2Gi}
           securityContext:
             allowPrivilegeEscalation: false

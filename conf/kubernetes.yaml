@@ -79,7 +79,8 @@ spec:
             periodSeconds: 5
             timeoutSeconds: 5
           resources:
-            requests: {cpu: 500m, memory: 1Gi}
+            # /tmp holds the disk cache of 2 GiB, files before their upload, and the keys of large tables.
+            requests: {cpu: 500m, memory: 1Gi, ephemeral-storage: 8Gi}
             limits: {memory: 2Gi}
           securityContext:
             allowPrivilegeEscalation: false

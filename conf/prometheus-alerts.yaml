@@ -172,9 +172,10 @@ groups:
         annotations:
           summary: "Over a tenth of the bucket's {{ $labels.operation }} requests fail."
           description: Check the bucket's permissions, quota and rate limits.
+      # A failing build is repeated at least every 15 minutes.
       - alert: JjqSnapshotsFailing
-        expr: sum by (job) (rate(jjq_snapshot_errors_total[5m])) > 0
-        for: 10m
+        expr: sum by (job) (rate(jjq_snapshot_errors_total[20m])) > 0
+        for: 25m
         labels: {severity: warning}
         annotations:
           summary: Snapshots keep failing, so reads of tables get slower and old history stays.
@@ -196,6 +197,16 @@ groups:
         annotations:
           summary: Maintenance is behind, so retention, compaction and uploads are late.
           description: "`jjq stats` shows the last run. Check for slow storage, or a process that is stuck in a run."
+      # Unlike its neighbours, this needs no broker and no access to the catalog.
+      - alert: JjqMaintenanceNeverSucceeds
+        expr: >-
+          sum by (job) (rate(jjq_maintenance_failures_total[5m]))
+          / sum by (job) (rate(jjq_maintenance_attempts_total[5m])) > 0.99
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: No run of maintenance succeeds.
+          description: The log of the process that runs maintenance has the reason, such as a refused login.
       - alert: JjqMaintenanceFailing
         expr: max by (job) (max_over_time(jjq_maintenance_errors[5m])) > 0
         for: 10m

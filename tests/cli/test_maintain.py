@@ -1,12 +1,16 @@
 """The options of `jjq maintain`."""
 
+import contextlib
 import json
 import socket
+import time
+from types import SimpleNamespace
 
 import httpx
 import pytest
 
 import jjq
+from jjq.cli import main
 from jjq.engine.maintenance import scheduler
 from jjq.server import maintainer
 from tests.support.maintenance import needs_sealing, needs_snapshot
@@ -59,3 +63,17 @@ def test_service_fails_if_its_thread_dies(tmp_path, monkeypatch):
     monkeypatch.setattr(scheduler.MaintenanceScheduler, "turn", lambda *_: 1 / 0)
     with jjq.open(tmp_path / "store", maintenance=False) as store, pytest.raises(jjq.JjqError):
         maintainer.run(store)
+
+
+def test_a_run_with_a_grace_period_waits_for_another_process_or_fails(cli, monkeypatch, capsys):
+    command = ["maintain", "--grace", "0", "--store", str(cli.store), "--json"]
+    with jjq.open(cli.store, maintenance=False) as store, contextlib.ExitStack() as other:
+        needs_sealing(store, "t")
+        assert other.enter_context(store.context.coordinator.maintenance_lock())
+        with monkeypatch.context() as patch:
+            patch.setattr("jjq.cli.maintenance._BUSY_WAIT_S", 0)
+            assert main(command) == 1
+        clock = SimpleNamespace(monotonic=time.monotonic, sleep=lambda _: other.close())
+        monkeypatch.setattr("jjq.cli.maintenance.time", clock)
+        assert main(command) == 0
+        assert json.loads(capsys.readouterr().out.splitlines()[-1])["removed"]

@@ -19,6 +19,7 @@ PIPE = '{pipe="p",source="t",target="u"}'
 DROPPED = 'jjq_kafka_refused_batches_total{topic="t",code="invalid_record",retriable="false"}'
 RETRIED = 'jjq_kafka_refused_batches_total{topic="t",code="request_timed_out",retriable="true"}'
 REQUESTS, ERRORS = 'jjq_bucket_requests_total{operation="write"}', 'jjq_bucket_errors_total{operation="write"}'
+ATTEMPTS, FAILURES = "jjq_maintenance_attempts_total", "jjq_maintenance_failures_total"
 HEALTHY = {
     "up": "1x120",
     "jjq_healthy": "1x120",
@@ -71,11 +72,19 @@ CASES = {
     ),
     "bucket_refuses_writes": ({REQUESTS: "0+4x30", ERRORS: "0+4x30"}, {10: [], 11: ["JjqBucketRequestsFailing"]}),
     "bucket_throttles_a_little": ({REQUESTS: "0+100x30", ERRORS: "0+4x30"}, {30: []}),
-    "snapshot_fails_once": ({"jjq_snapshot_errors_total": "0 1x30"}, {4: [], 11: []}),
-    "snapshots_keep_failing": ({"jjq_snapshot_errors_total": "0+1x30"}, {10: [], 11: ["JjqSnapshotsFailing"]}),
+    "snapshot_fails_once": ({"jjq_snapshot_errors_total": "0 1x30"}, {4: [], 26: []}),
+    "snapshots_keep_failing": (
+        {"jjq_snapshot_errors_total": "0 1x14 2x14 3x14"},
+        {25: [], 26: ["JjqSnapshotsFailing"]},
+    ),
     "damage": ({'jjq_damaged{topic="t"}': "_x5 1"}, {4: [], 5: ["JjqTopicDamaged"]}),
     "maintenance_stuck": ({"jjq_maintenance_age_seconds": "0+60x30"}, {20: [], 21: ["JjqMaintenanceBehind"]}),
     "maintenance_never_ran": ({"jjq_maintenance_age_seconds": "_x30"}, {9: [], 10: ["JjqMaintenanceBehind"]}),
+    "maintenance_cannot_log_in": (
+        {ATTEMPTS: "0+6x30", FAILURES: "0+6x30"},
+        {10: [], 11: ["JjqMaintenanceNeverSucceeds"]},
+    ),
+    "maintenance_sometimes_succeeds": ({ATTEMPTS: "0+6x30", FAILURES: "0+5x30"}, {30: []}),
     "maintenance_fails_once": ({"jjq_maintenance_errors": "0 1 0x30"}, {5: [], 11: []}),
     "maintenance_keeps_failing": ({"jjq_maintenance_errors": "1 0 " * 10}, {9: [], 10: ["JjqMaintenanceFailing"]}),
 }

@@ -33,7 +33,7 @@ def removed(store):
     store.create_topic("scrap").push(LARGE)
     store.delete_topic("scrap")
     report = store.maintain(grace_us=0)
-    assert report.errors == []
+    assert ["jjq cold adopt" in error for error in report.errors] == ([] if report.removed else [True])
     return report.removed
 
 

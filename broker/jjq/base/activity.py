@@ -38,3 +38,4 @@ class Activity:
 
 BUCKET = {operation: Activity() for operation in ("read", "write", "find", "list", "delete")}
 SNAPSHOTS = Activity()
+MAINTENANCE = Activity()  # the background checks for due work, including the runs that they start

@@ -5,6 +5,8 @@ from __future__ import annotations
 import contextlib
 import re
 import sys
+import time
+from typing import TYPE_CHECKING
 
 import click
 
@@ -16,6 +18,12 @@ from jjq.cli.output import count
 from jjq.cli.parsing import Command, option
 from jjq.cli.progress import progress_bar
 from jjq.cli.usage import UsageError
+
+if TYPE_CHECKING:
+    from jjq.reports import MaintenanceReport, Progress
+    from jjq.store import Store
+
+_BUSY_WAIT_S = 60.0
 
 
 @click.command(cls=Command, local_only=True, examples=["jjq backup /mnt/backup/jjq --store /srv/jjq"])
@@ -102,7 +110,7 @@ def maintain(cli: Invocation, grace: int | None, follow: bool, metrics_port: int
     if metrics_port is not None:
         raise UsageError("--metrics-port needs --follow")
     with cli.open() as store, progress_bar("maintain", quiet=cli.json) as progress:
-        report = store.maintain(progress, grace_us=grace)
+        report = store.maintain(progress) if grace is None else _maintain_fully(store, progress, grace)
     work = [
         (f"{count(report.rolled, 'segment')} rolled", report.rolled),
         (f"{count(report.compacted, 'segment')} compacted into {report.compacted_into:,}", report.compacted),
@@ -131,6 +139,20 @@ def maintain(cli: Invocation, grace: int | None, follow: bool, metrics_port: int
     ]
     cli.show(report.to_dict(), "\n".join(map(output.plain, lines)))
     return ERROR if report.errors else OK
+
+
+def _maintain_fully(store: Store, progress: Progress | None, grace_us: int) -> MaintenanceReport:
+    """Repeats a run that leaves work to another process, which would not apply this grace period."""
+    report, until = store.maintain(progress, grace_us=grace_us), time.monotonic() + _BUSY_WAIT_S
+    while report.busy and not report.errors and time.monotonic() < until:
+        time.sleep(0.5)
+        earlier, report = report, store.maintain(progress, grace_us=grace_us)
+        for name, value in earlier.to_dict().items():
+            if type(value) is int:
+                setattr(report, name, getattr(report, name) + value)
+    if report.busy:
+        report.errors.append("obsolete files may remain; run the command again when the other process has finished")
+    return report
 
 
 def _run_service(cli: Invocation, host: str, port: int | None) -> None:

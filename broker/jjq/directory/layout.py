@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+from jjq.base.shortages import raise_if_shortage
 from jjq.catalog.garbage import INDEX as INDEX
 from jjq.catalog.garbage import NOTE as NOTE
 from jjq.catalog.garbage import SEALED as SEALED
@@ -168,7 +169,8 @@ def read_json(path: Path) -> dict[str, Any] | None:
     """Reads a metadata file. Returns None if it is missing or damaged."""
     try:
         return from_json(files.read(path))
-    except OSError:
+    except OSError as error:
+        raise_if_shortage(files.translate(error, "read", path))
         return None
 
 

@@ -22,6 +22,7 @@ from typing import Any, Self, TypeVar
 
 from jjq.base.checks import live_members
 from jjq.base.clock import now_us
+from jjq.base.shortages import USE_TEMPORARY
 from jjq.catalog.statements import QUERIES, additions, migrations
 from jjq.directory.layout import BACKUP_MARKER
 from jjq.errors import StoreClosed, StoreError, StoreFormat, StoreReadOnly, TopicDeleted
@@ -441,12 +442,13 @@ class SqliteDriver:
             # SQLite also reports a file system without locks as busy. A backup that is really in use has a log.
             if self.path.with_name(BACKUP_MARKER).exists() and not os.path.exists(f"{self.path}-wal"):
                 break
-        self._copy = tempfile.TemporaryDirectory(prefix="jjq-catalog-")
-        target = Path(self._copy.name) / self.path.name
-        for suffix in ("-wal", ""):
-            source = self.path.with_name(self.path.name + suffix)
-            if source.exists():
-                shutil.copyfile(source, target.with_name(target.name + suffix))
+        with files.translated(USE_TEMPORARY, "TMPDIR"):
+            self._copy = tempfile.TemporaryDirectory(prefix="jjq-catalog-")
+            target = Path(self._copy.name) / self.path.name
+            for suffix in ("-wal", ""):
+                source = self.path.with_name(self.path.name + suffix)
+                if source.exists():
+                    shutil.copyfile(source, target.with_name(target.name + suffix))
         return self._connect(target.as_uri())
 
     @contextlib.contextmanager

@@ -12,6 +12,7 @@ import random
 from typing import Any, NamedTuple
 
 from jjq.base.checks import between
+from jjq.base.shortages import raise_if_shortage
 from jjq.catalog.consistency import partition_problems
 from jjq.catalog.rows import MAX_OFFSET, PartitionRow
 from jjq.config import has_bases
@@ -42,6 +43,7 @@ def _check_object(wanted: tuple[PartitionSegments, Segment, bool]) -> tuple[Segm
         else:
             files.check_exists(segment)
     except (DamagedSegment, OSError) as error:
+        raise_if_shortage(error)
         return segment, error
     return segment, None
 
@@ -57,7 +59,10 @@ def _check_large_object(bucket: ObjectStore, wanted: tuple[str, str, int]) -> tu
 
 def verify(context: Context, progress: Progress | None = None, *, sample: float | None = None) -> VerifyReport:
     """Returns the problems of a store in a report. `sample` (0 to 1) is the share of closed segments to read."""
-    return Verifier(context, progress, sample).run()
+    try:
+        return Verifier(context, progress, sample).run()
+    except OSError as error:
+        raise StoreError(f"cannot verify {context.location}: {error}", errno=error.errno) from error
 
 
 class Verifier:
@@ -92,6 +97,7 @@ class Verifier:
             self._storage.check_inventory()
             self._check_cold_store()
         except (StoreFormat, StoreError) as error:
+            raise_if_shortage(error)
             if isinstance(error, StoreFormat) and "path" not in error.details:
                 raise  # a later format, which this version cannot judge
             self._problem("catalog", error.message, path=self._storage.catalog_location)
@@ -247,6 +253,7 @@ class Verifier:
     def _file_problem(
         self, files: PartitionSegments, path: str | None, start: int, end: int, error: DamagedSegment | OSError
     ) -> None:
+        raise_if_shortage(error)
         if isinstance(error, DamagedSegment):
             lost = error.details.get("lost")
             start, end = lost if lost is not None and lost[1] > lost[0] else (start, end)

@@ -120,8 +120,9 @@ class PostgresHousekeeping:
 
     def _collect(self) -> None:
         grace_us = self._cold.grace_us() if self._grace_us is None else self._grace_us
-        for _ in range(_COLLECT_ROUNDS):
-            if (self._stop and self._stop.is_set()) or not (count := self._cold.collect(self._now() - grace_us)):
+        before = self._now() - grace_us
+        for _ in range(_COLLECT_ROUNDS) if self._grace_us is None else itertools.count():
+            if (self._stop and self._stop.is_set()) or not (count := self._cold.collect(before)):
                 return
             self._report.removed += count
 

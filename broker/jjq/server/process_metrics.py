@@ -22,6 +22,13 @@ _SNAPSHOTS = {
     "seconds": ("jjq_snapshot_seconds_total", "Time in builds that have ended."),
     "running": ("jjq_snapshot_builds_running", "Builds in progress."),
 }
+_MAINTENANCE = {
+    "count": ("jjq_maintenance_attempts_total", "Times that this process has checked for due maintenance."),
+    "errors": (
+        "jjq_maintenance_failures_total",
+        "Attempts that could not use the store, or whose last run had errors.",
+    ),
+}
 
 
 class ProcessMetrics(Collector):
@@ -31,6 +38,8 @@ class ProcessMetrics(Collector):
             yield family(name, description, samples, "operation")
         for field, (name, description) in _SNAPSHOTS.items():
             yield family(name, description, {(): activity.SNAPSHOTS.totals[field]})
+        for field, (name, description) in _MAINTENANCE.items():
+            yield family(name, description, {(): activity.MAINTENANCE.totals[field]})
 
 
 def family(name: str, description: str, samples: Mapping[Any, float | None], *labels: str) -> Metric:

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pyarrow as pa
 
+from jjq.base.shortages import raise_if_shortage
 from jjq.directory.log.recovery import message_at
 from jjq.format import codec as fmt
 from jjq.format import flatbuffers
@@ -124,7 +125,8 @@ class DamagedFile:
         try:
             batch = self.read(piece, schema)
             return batch.num_rows == piece.rows and find_damage(batch) is None
-        except (pa.ArrowException, OSError):
+        except (pa.ArrowException, OSError) as error:
+            raise_if_shortage(error)
             return False
 
     def fits(self, schema: pa.Schema) -> bool:

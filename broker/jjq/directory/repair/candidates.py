@@ -13,6 +13,7 @@ from uuid import uuid4
 
 import pyarrow as pa
 
+from jjq.base.shortages import raise_if_shortage
 from jjq.columns.schema import SYSTEM_COLUMNS, SYSTEM_FIELDS, physical
 from jjq.directory import layout
 from jjq.directory.log.salvage import DamagedFile, read_index, runs
@@ -198,7 +199,8 @@ def schema_of(path: Path) -> pa.Schema | None:
             if path.suffix == layout.SEALED:
                 file.seek(8)
             found = pa.ipc.read_schema(file)
-    except (OSError, pa.ArrowException):
+    except (OSError, pa.ArrowException) as error:
+        raise_if_shortage(error)
         return None
     if len(found) <= SYSTEM_COLUMNS or tuple(found)[:SYSTEM_COLUMNS] != SYSTEM_FIELDS:
         return None

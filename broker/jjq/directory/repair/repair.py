@@ -11,6 +11,7 @@ from itertools import takewhile
 
 from jjq.base.checks import counted
 from jjq.base.clock import now_us
+from jjq.base.shortages import raise_if_shortage
 from jjq.catalog.garbage import partition_key, segment_keys
 from jjq.directory import provenance
 from jjq.directory.repair.bases import intact_batches
@@ -83,6 +84,7 @@ class Repair:
             self._bucket_is_down = True
             self._report.notes.append(f"archived segments were not checked: {error}")
         except (DamagedSegment, OSError) as error:
+            raise_if_shortage(error)
             if sum(batch.num_rows for batch in intact_batches(files, base)) < base.rows:
                 self._record_loss(files, base.start, base.end, base.created_at)
             replace_base(self._store, files, base, intact_batches(files, base), self._report)
@@ -103,6 +105,7 @@ class Repair:
                 self._bucket_is_down = True
                 self._report.notes.append(f"archived segments were not checked: {error}")
             except (DamagedSegment, OSError) as error:
+                raise_if_shortage(error)
                 saved = salvage_closed(files, segment, prefix)
                 replace_segment(self._catalog, files.topic.id, files.partition, segment, saved)
                 self._retire(files, segment, saved, error)
@@ -128,6 +131,7 @@ class Repair:
             if not files.is_evicted(segment):
                 files.check_local(segment, lambda _: None)
         except (DamagedSegment, OSError) as error:
+            raise_if_shortage(error)
             self._storage.quarantine(files.path(segment), f"the cold store has an intact copy: {error}")
             self._catalog.uploads.set_evicted(segment.uuid, True)
 
@@ -140,6 +144,7 @@ class Repair:
         try:
             end = files.check_active(row, self._meter.advance)
         except (DamagedSegment, OSError) as error:
+            raise_if_shortage(error)
             damaged, saved = salvage_active(files, row, row.active)
             replace_active(self._catalog, row, saved, self._store.boot_id)
             self._retire(files, damaged, saved, error)

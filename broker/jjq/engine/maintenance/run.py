@@ -19,6 +19,7 @@ from jjq.engine import early_closes, hidden_topics
 from jjq.engine.consume import ephemeral_channels
 from jjq.engine.maintenance import retention, time_travel
 from jjq.engine.maintenance.compactor import STEP_ERRORS, Compactor
+from jjq.engine.maintenance.failed_builds import FailedBuilds
 from jjq.engine.maintenance.history import History
 from jjq.engine.maintenance.snapshots import Snapshots
 from jjq.engine.maintenance.statistics import copy_statistics
@@ -50,8 +51,19 @@ def maintain(
         check_int(grace_us, "grace_us")
     with Maintenance(context, progress, grace_us=grace_us) as work:
         if not work.report.busy:
+            began = context.now_us()
             work.run()
+            if grace_us == 0 and work.has_cleaned_up and not work.report.errors:
+                work.report.errors += _undeleted(context, began)
         return work.report
+
+
+def _undeleted(context: Context, before: int) -> list[str]:
+    """An error if objects that were obsolete before a time are still in the bucket."""
+    if not context.catalog.uploads.dead(before, 1):
+        return []
+    reason = context.cold.warning() or "their replacements are not archived yet; run maintenance again"
+    return [f"obsolete files remain in object storage: {reason}"]
 
 
 class Maintenance:
@@ -68,7 +80,9 @@ class Maintenance:
         grace_us: int | None = None,
         now: int | None = None,
         stop: threading.Event | None = None,
+        failed_builds: FailedBuilds | None = None,
     ) -> None:
+        self._failed_builds = failed_builds or FailedBuilds()
         self._context, self._catalog = context, context.catalog
         self._grace_us = GRACE_US if grace_us is None else grace_us
         self._now = context.now_us if now is None else lambda: now
@@ -261,12 +275,16 @@ class Maintenance:
 
     def _build(self, step: Callable[..., object], topic: TopicRow, *arguments: object) -> None:
         """Runs a step that writes a topic's snapshots. A cache must not be built while the base below it moves."""
-        report = self.report
+        report, build = self.report, (topic.id, step.__name__)
+        if earlier := self._failed_builds.postponed(build):
+            report.errors += earlier  # the run must not look successful
+            return
         count, size, errors = report.snapshots, report.snapshot_bytes, len(report.errors)
         with self._claim("table", topic.id) as held:
             if held:
                 with SNAPSHOTS.timed():
                     self._try(topic.name, step, topic, *arguments)
+                self._failed_builds.record(build, report.errors[errors:])
         SNAPSHOTS.add(
             count=report.snapshots - count, bytes=report.snapshot_bytes - size, errors=len(report.errors) - errors
         )

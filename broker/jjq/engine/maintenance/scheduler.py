@@ -11,7 +11,9 @@ import weakref
 from collections.abc import Callable
 from typing import Any
 
+from jjq.base.activity import MAINTENANCE
 from jjq.base.clock import host
+from jjq.engine.maintenance.failed_builds import FailedBuilds
 from jjq.engine.maintenance.run import Maintenance, maintain
 from jjq.errors import JjqError
 from jjq.storage.context import Context
@@ -20,6 +22,7 @@ log = logging.getLogger("jjq.maintenance")
 
 LAST_RUN = "maintenance"  # key in the catalog's meta table
 INTERVAL_S = 10.0
+_QUIET_S = 300.0  # between the log lines of one outage
 _THOROUGH_US = 3_600_000_000  # interval between runs that scan every file
 _UNATTENDED_US = 600_000_000  # without a background run for this long, writers do all maintenance
 
@@ -37,6 +40,8 @@ class MaintenanceScheduler:
         self._context = weakref.ref(context)  # lets an unclosed store be garbage collected
         self._stopped = threading.Event()
         self._seen: dict[tuple[str, int], object] = {}
+        self._failed_builds = FailedBuilds()
+        self._has_errors = False  # in the last run that this process knows of
         self._run_began: float | None = None  # while a run is in progress
         self._threads: list[threading.Thread] = []
         try:
@@ -62,22 +67,28 @@ class MaintenanceScheduler:
             return None
 
     def _repeat(self, step: Callable[[Context], None]) -> None:
+        quiet_until = 0.0
         while not self._stopped.wait(INTERVAL_S):
             context = self._context()
             if context is None:
                 return
             try:
                 step(context)
+                quiet_until = 0.0
             except (JjqError, OSError) as error:
-                log.debug("maintenance of %s was postponed: %s", context.location, error)
+                if not context.closed and time.monotonic() >= quiet_until:
+                    log.warning("maintenance of %s failed, and will be tried again: %s", context.location, str(error))
+                    quiet_until = time.monotonic() + _QUIET_S
             del context
 
     def _maintain(self, context: Context) -> None:
-        context.release_deleted()
-        self._run_began = time.monotonic()
+        self._run_began, failed = time.monotonic(), True
         try:
+            context.release_deleted()
             self.turn(context)
+            failed = self._has_errors
         finally:
+            MAINTENANCE.add(count=1, errors=failed)
             self._run_began = None
 
     def _seal(self, context: Context) -> None:
@@ -98,17 +109,18 @@ class MaintenanceScheduler:
             return False  # retention would empty a backup that is only being read
         context.is_live = True
         last = last_run(context) or {}
-        now = context.now_us()
+        now, self._has_errors = context.now_us(), "errors" in last.get("did", {})
         # A time in the future means that the clock was set back, and is ignored.
         if 0 <= now - int(last.get("at", 0)) < INTERVAL_S * 1_000_000 * 0.9:
             return False
         thorough = not 0 <= now - int(last.get("thorough_at", 0)) < _THOROUGH_US
-        with Maintenance(context, stop=self._stopped) as work:
+        with Maintenance(context, stop=self._stopped, failed_builds=self._failed_builds) as work:
             if work.report.busy:
                 return False
             work.run(thorough=thorough, seen=self._seen)
             report = {name: value for name, value in work.report.to_dict().items() if value}
         _log_errors(context, work)
+        self._has_errors = bool(work.report.errors)
         if not work.has_cleaned_up:
             return True  # the process that cleans up saves its run; if it is stuck, the age of the last run shows that
         ended = context.now_us()

@@ -19,6 +19,7 @@ import pyarrow as pa
 
 from jjq.api.objects import HEADER, ObjectRecord
 from jjq.base.checks import counted
+from jjq.base.shortages import raise_if_shortage
 from jjq.catalog.snapshot_rows import KEPT
 from jjq.columns import compute as pc
 from jjq.errors import DamagedSegment, InvalidArgument, JjqError, StoreClosed, StoreError
@@ -182,5 +183,6 @@ def problems(context: Context) -> list[tuple[str, str]]:
         except DamagedSegment:
             found.append((path, "the object does not match its checksum"))
         except StoreError as error:
+            raise_if_shortage(error)
             found.append((path, error.message))
     return found

@@ -1,0 +1,35 @@
+"""Spaces out the background attempts to build a table's snapshots while they fail, since each may read the whole table."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Hashable, Sequence
+from typing import NamedTuple
+
+from jjq.base.backoff import Backoff
+
+_FIRST_S, _LONGEST_S = 20.0, 900.0
+
+
+class _Failure(NamedTuple):
+    errors: Sequence[str]
+    retry_at: float
+    backoff: Backoff
+
+
+class FailedBuilds:
+    """Kept between one process's runs."""
+
+    def __init__(self) -> None:
+        self._failures: dict[Hashable, _Failure] = {}
+
+    def postponed(self, build: Hashable) -> Sequence[str]:
+        """The errors of the last attempt, if the next one is not due yet."""
+        failure = self._failures.get(build)
+        return failure.errors if failure is not None and time.monotonic() < failure.retry_at else ()
+
+    def record(self, build: Hashable, errors: Sequence[str]) -> None:
+        last = self._failures.pop(build, None)
+        if errors:
+            backoff = Backoff(_FIRST_S, _LONGEST_S) if last is None else last.backoff
+            self._failures[build] = _Failure(errors, time.monotonic() + backoff.next(), backoff)

@@ -111,8 +111,8 @@ def test_missing_topic_suggests_the_closest_name(store: jjq.Store, broker: dict[
 def test_idle_query_is_woken_by_a_push_through_the_broker(
     store: jjq.Store, broker: dict[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(idle_wait, "IDLE_SHARE", 1e9)
-    monkeypatch.setattr(idle_wait, "IDLE_PAUSE_MAX_S", 3600.0)
+    for name in ("FIRST_PAUSE_S", "LONGEST_PAUSE_S", "SPARK_PAUSE_S"):
+        monkeypatch.setattr(idle_wait, name, 3600.0)
     topic = store.create_topic("t", partitions=2)
     made = DefaultSource(broker | {"topic": "t", "startingOffsets": "earliest"})
     reader = made.streamReader(made.schema())

@@ -12,21 +12,20 @@ from tests.support.readers import ALL, json_round_trip, rows, stream
 @pytest.fixture
 def endless_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
     """Make a pause outlast the test unless a write ends it."""
-    monkeypatch.setattr(idle_wait, "IDLE_SHARE", 1e9)
-    monkeypatch.setattr(idle_wait, "IDLE_PAUSE_MAX_S", 3600.0)
+    for name in ("FIRST_PAUSE_S", "LONGEST_PAUSE_S", "SPARK_PAUSE_S"):
+        monkeypatch.setattr(idle_wait, name, 3600.0)
 
 
 @pytest.mark.usefixtures("endless_pauses")
-def test_an_idle_query_is_woken_by_a_push(store: jjq.Store) -> None:
-    topic = store.create_topic("t", partitions=2)
+@pytest.mark.parametrize("partitions", [2, 40])
+def test_an_idle_query_is_woken_by_a_push(store: jjq.Store, partitions: int) -> None:
+    topic = store.create_topic("t", partitions=partitions)
     reader = stream(store, startingOffsets="earliest")
     at = json_round_trip(reader.initialOffset())
     assert reader.latestOffset(at, ALL) == at
-    for partition in (0, 1, 0):
-        threading.Thread(target=topic.push, args=(b"x",), kwargs={"partition": partition}).start()
-        end = at
-        while end == at:  # the files created by a first push also wake it
-            end = json_round_trip(reader.latestOffset(at, ALL))
+    for partition in (0, partitions - 1, 0):
+        threading.Timer(0.05, topic.push, args=(b"x",), kwargs={"partition": partition}).start()
+        end = json_round_trip(reader.latestOffset(at, ALL))
         assert [row["partition"] for row in rows(reader, reader.partitions(at, end))] == [partition]
         at = end
         assert reader.latestOffset(at, ALL) == at
@@ -41,3 +40,53 @@ def test_a_push_between_a_poll_and_the_pause_ends_the_pause(store: jjq.Store) ->
     assert reader.latestOffset(at, ALL) == at
     topic.push(b"x")
     assert json_round_trip(reader.latestOffset(at, ALL)) != at
+
+
+class Query:
+    """Polls a source on a simulated clock, and records its pauses instead of making them."""
+
+    def __init__(self, store: jjq.Store, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.topic, self.now = store.create_topic("t"), 0.0
+        self.reader = stream(store)
+        self.reader._idle = idle_wait.IdleWait(self.reader.options.path, lambda: self.now)
+        self.at = json_round_trip(self.reader.initialOffset())
+        monkeypatch.setattr(jjq.Store, "await_records", lambda _, __, seconds: setattr(self, "now", self.now + seconds))
+
+    def pauses(self, polls: int, gap: float = 0.01) -> list[float]:
+        found = []
+        for _ in range(polls):
+            before = self.now = self.now + gap
+            self.at = json_round_trip(self.reader.latestOffset(self.at, ALL))
+            found.append(round(self.now - before, 3))
+        return found
+
+
+def test_pauses_grow_again_after_records_and_their_closing_batch(store, monkeypatch):
+    query = Query(store, monkeypatch)
+    assert query.pauses(8) == [0, 0.01, 0.02, 0.04, 0.08, 0.16, 0.3, 0.3]
+    query.topic.push(b"x")
+    for _ in range(2):
+        query.pauses(1)
+        query.reader.commit(query.at)
+    assert query.pauses(2) == [0.01, 0.02]
+
+
+def test_quiet_source_does_not_pause_while_another_has_records(store, monkeypatch):
+    query = Query(store, monkeypatch)
+    query.pauses(8)
+    query.reader.commit(query.at)
+    assert query.pauses(20) == [0] * 20
+    assert query.pauses(1, gap=60) + query.pauses(1) == [0, 0.3]
+
+
+def test_source_adds_no_pause_to_a_trigger_interval(store, monkeypatch):
+    assert Query(store, monkeypatch).pauses(8, gap=0.1) == [0] * 8
+
+
+def test_partitions_stay_followed_between_waits_until_they_are_unused(store, monkeypatch):
+    topic = store.create_topic("t", partitions=3)
+    assert not store.await_records([(topic.id, partition, 0) for partition in range(3)], 0.01)
+    assert len(store.context.followers.all()) == 3
+    monkeypatch.setattr("jjq.engine.awaited_ends._LINGER_S", 0)
+    store.topic("t")
+    assert store.context.followers.all() == []

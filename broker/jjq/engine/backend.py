@@ -23,6 +23,7 @@ from jjq.api.topic_state import Timestamp
 from jjq.base.patterns import glob
 from jjq.catalog.groups import GroupCatalog
 from jjq.engine import conditions, hidden_topics, swap, topics
+from jjq.engine.awaited_ends import AwaitedEnds
 from jjq.engine.consume import channel_admin, feed, groups, subscriber_admin, warming
 from jjq.engine.consume.channel import EngineChannel, all_channels
 from jjq.engine.consume.pubsub import EnginePubSub
@@ -46,7 +47,6 @@ from jjq.model import (
     TopicOffsets,
     TopicRow,
     WriterInfo,
-    check_named,
     is_hidden,
     is_replaced,
 )
@@ -55,7 +55,6 @@ from jjq.storage.context import Context
 from jjq.storage.coordinator import Registration
 from jjq.storage.objects import Upload
 from jjq.storage.stage_writer import check_description
-from jjq.system.notification import await_change
 
 
 class Engine(Backend):
@@ -65,6 +64,7 @@ class Engine(Backend):
         self.state = self.context = context
         self.create_topics, storage = create_topics, context.storage
         self.listen, self.probe, self.temporary_file = context.listen, storage.probe, storage.temporary_file
+        self._awaited_ends = AwaitedEnds(context)
         storage.set_maintainer(lambda: reduce_backlog(context), lambda: is_attended(context))
         if not context.read_only:
             ephemeral.forget_other_boots(context)
@@ -83,6 +83,7 @@ class Engine(Backend):
 
     def topic(self, name: str) -> Topic:
         self.context.release_deleted()
+        self._awaited_ends.release_unused()
         return find_topic(self.context, name)
 
     def topic_by_id(self, topic_id: str, name: str | None = None) -> Topic:
@@ -164,26 +165,7 @@ class Engine(Backend):
         """The engine always reads files directly."""
 
     def await_records(self, ends: Sequence[tuple[str, int, int]], seconds: float) -> bool:
-        context = self.context
-        ids = {each[0] for each in ends}
-        names = {each: context.catalog.name_of(each) or context.topic_row(each).name for each in ids}
-
-        def changed() -> bool:
-            """Asks by name, because a replaced topic still has ends, which never move."""
-            context.check_open()
-            found = {each.id: each for each in self.offsets(list(names.values()), None).values()}
-            for topic_id in ids - found.keys():
-                names[topic_id] = context.topic_row(topic_id).name  # it may only have been renamed
-                check_named(topic_id, names[topic_id])
-            if not ids <= found.keys():
-                return changed()
-            now = {(each.id, p.partition): p.end for each in found.values() for p in each.partitions}
-            if missing := [topic for topic, partition, _ in ends if (topic, partition) not in now]:
-                raise context.catalog.deleted(missing[0])
-            return any(now[topic, partition] != end for topic, partition, end in ends)
-
-        with contextlib.closing(context.listen_to(lambda: [(topic, p) for topic, p, _ in ends])) as listener:
-            return await_change(changed, seconds, listener)
+        return self._awaited_ends.wait(ends, seconds)
 
     def follow(
         self, topic: Topic, places: Mapping[int, Place], columns: Sequence[str] | None, new_partitions: bool

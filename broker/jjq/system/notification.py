@@ -377,23 +377,6 @@ def wait_for(
         armed = listener.arm()
 
 
-def await_change(check: Callable[[], bool], timeout: float, listener: Listener) -> bool:
-    """Like `wait_for`, but a quiet wait on a listener that is always notified makes only one costly `check`.
-
-    A change whose notification is still under way at the timeout goes unnoticed.
-    """
-    if not listener.is_notified:
-        return bool(wait_for(check, timeout, listener))
-    deadline = time.monotonic() + timeout
-    while True:
-        armed = listener.arm()
-        if check():
-            return True
-        listener.sleep(armed, max(0.0, deadline - time.monotonic()))
-        if time.monotonic() >= deadline:
-            return False
-
-
 async def until_found(
     check: Callable[[], object], listener: Listener, longest: Callable[[], float] = lambda: _SAFETY_S
 ) -> None:

@@ -1,39 +1,50 @@
-"""Throttling of an idle query: it pauses between polls and wakes when its topics receive records."""
+"""Throttling of an idle query: it pauses between polls and wakes when its topics receive records.
+
+Spark polls a query's sources in turn, about every 10 ms, so one source's pause holds up the others. They run in separate
+processes and may not be jjq's. A source therefore infers their activity from the micro-batches that it did not cause.
+"""
 
 from __future__ import annotations
 
+import math
 import time
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 
 from jjq import JjqError
-from pyspark_jjq.options.parse import BrokerUrl, SharedUrl
 from pyspark_jjq.stores import TopicView, polled_store
 
-# Spark polls an idle source about every 15 ms. Limit that to a tenth of a core, but poll at least every 0.2 s.
-IDLE_SHARE = 10
-IDLE_PAUSE_MAX_S = 0.2
-MAX_WATCHED = 16  # each watched partition costs a catalog query; in a shared store, each topic does
+FIRST_PAUSE_S, LONGEST_PAUSE_S = (
+    0.01,
+    0.3,
+)  # pauses double, so that processAllAvailable returns soon after a micro-batch
+SPARK_PAUSE_S = 0.03  # a longer gap between two polls means that a trigger or another source sets the pace
+_QUIET_SHARE = 100  # a pause is at most one part in this many of the time since another source had records
+_POLL_SHARE = 10  # without notifications, polls take a tenth of a core
 
 
 class IdleWait:
     """The pause between two polls that find nothing. Not thread-safe."""
 
-    def __init__(self, path: str) -> None:
-        self._path = path
-        self._until = 0.0
+    def __init__(self, path: str, clock: Callable[[], float] = time.monotonic) -> None:
+        self._path, self._clock = path, clock
         self._ends: list[tuple[str, int, int]] = []
+        self._empty_polls = 0  # since this source last had records
+        self._pause_s = self._poll_cost_s = 0.0
+        self._polled_at = self._other_source_at = -math.inf
 
     def wait(self) -> None:
-        """Wait until the scheduled pause is over or a watched partition grows."""
-        until, self._until = self._until, 0.0
-        if self._ends and (pause := until - time.monotonic()) > 0:
+        """Wait until the pause is over or a watched partition grows."""
+        now = self._clock()
+        pause = min(self._pause_s, (now - self._other_source_at) / _QUIET_SHARE)
+        if pause < FIRST_PAUSE_S or now - self._polled_at > SPARK_PAUSE_S:
+            return
+        if self._ends:
             try:
                 polled_store(self._path).await_records(self._ends, pause)
                 return
             except JjqError:  # the next poll reports a deleted topic or an unreachable broker
                 pass
-        if (pause := until - time.monotonic()) > 0:
-            time.sleep(pause)
+        time.sleep(min(pause, self._poll_cost_s * _POLL_SHARE))
 
     def watch(self, views: Collection[TopicView]) -> None:
         """Record the partition ends that a poll found."""
@@ -44,8 +55,16 @@ class IdleWait:
 
         `wake_on_write` is false while records accumulate towards minOffsetsPerTrigger.
         """
-        watched = {each[0] for each in self._ends} if isinstance(self._path, SharedUrl) else self._ends
-        if not wake_on_write or len(watched) > MAX_WATCHED:
+        if not wake_on_write:
             self._ends = []
-        long_poll = self._ends and isinstance(self._path, BrokerUrl | SharedUrl)  # a server announces new records
-        self._until = time.monotonic() + (IDLE_PAUSE_MAX_S if long_poll else min(cost * IDLE_SHARE, IDLE_PAUSE_MAX_S))
+        self._empty_polls += 1
+        self._pause_s = min(2 * self._pause_s, LONGEST_PAUSE_S) or FIRST_PAUSE_S
+        self._polled_at, self._poll_cost_s = self._clock(), cost
+
+    def found_records(self) -> None:
+        self._empty_polls, self._pause_s = 0, 0.0
+
+    def batch_started(self) -> None:
+        """Note a micro-batch. The one that directly follows this source's records may only advance a watermark."""
+        if self._empty_polls > 1:
+            self._other_source_at = self._clock()

@@ -140,6 +140,7 @@ class BaseStreamReader(DataSourceStreamReader):
         if end == at:
             self._idle.schedule(time.monotonic() - began, wake_on_write=self._seen == at)
             return start
+        self._idle.found_records()
         return end.to_json()
 
     def _advance(self, start: Offsets, limited: bool, before: int | None = None, *, waits: bool = True) -> Offsets:
@@ -385,6 +386,7 @@ class BaseStreamReader(DataSourceStreamReader):
         if "request" in end:
             self._reply = self._answer(end)
             return
+        self._idle.batch_started()  # Spark commits a micro-batch to every source when it starts the next
         self._checkpoint.committed(Offsets.from_json(end))
         self._follow()
 

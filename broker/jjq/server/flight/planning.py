@@ -13,7 +13,7 @@ from jjq.server.flight.actions import MAX_RANGES, Call, action, listed, texts
 from jjq.server.flight.subscribers import waiting
 from jjq.server.operations.internals import internals
 
-MAX_AWAITED = 256  # partitions per request
+MAX_AWAITED = 4096  # partitions per request
 
 
 def _packed(each: Slice, files: bool) -> list[Any]:

@@ -12,7 +12,7 @@ import org.apache.spark.sql.internal.SQLConf;
  * for each concurrent call. A slow call stops counting, so one that is stuck does not stop the other streams.
  */
 final class CallLimit {
-  static final CallLimit DESCRIBE = new CallLimit();
+  static final CallLimit START_SOURCE = new CallLimit();
   static final CallLimit PLAN_READ = new CallLimit();
   static final CallLimit PLAN_WRITE = new CallLimit();
   static final CallLimit COMMIT = new CallLimit();

@@ -78,13 +78,14 @@ final class TopicScan implements SupportsReportStatistics, SupportsRuntimeV2Filt
     isStream = true;
     Call call = new Call("stream", withSetting(arguments));
     JsonNode answer = null;
-    CallLimit.DESCRIBE.enter();
+    MicroBatchStream python = null;
+    CallLimit.START_SOURCE.enter();
     try {
       answer = call.answer();
+      python = call.scan(Call.schema(answer.get("schema"))).toMicroBatchStream(checkpoint); // Spark allows it 10 s to start
     } finally {
-      CallLimit.DESCRIBE.leave();
+      CallLimit.START_SOURCE.leave();
     }
-    MicroBatchStream python = call.scan(Call.schema(answer.get("schema"))).toMicroBatchStream(checkpoint);
     StructType columns = answer.has("columns") ? Call.schema(answer.get("columns")) : null;
     TopicStream stream = new TopicStream(name, python, columns);
     // since Spark 4.2

@@ -1,0 +1,64 @@
+"""Waits until partitions grow, for callers that read the records elsewhere, such as Spark's driver."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+
+from jjq.engine.read import Part, WaitingRead, Wanted
+from jjq.engine.topic_log import open_topic
+from jjq.model import check_named
+from jjq.storage.context import Context
+
+_LINGER_S = 10.0
+
+_Partitions = tuple[tuple[str, int], ...]
+
+
+class _Followed:
+    """The handles of some partitions, and a listener that keeps them followed."""
+
+    def __init__(self, context: Context, partitions: _Partitions) -> None:
+        self._context, self.used_at = context, time.monotonic()
+        self.topics = {topic_id: open_topic(context, context.topic_row(topic_id)) for topic_id in dict(partitions)}
+        for topic_id, partition in partitions:
+            check_named(topic_id, self.topics[topic_id].row.name)
+            if not 0 <= partition < self.topics[topic_id].row.partitions:
+                raise context.catalog.deleted(topic_id)
+        self.listener = context.listen_to(lambda: partitions)
+
+    def has_moved(self, parts: Sequence[Part]) -> bool:
+        """Raises TopicDeleted also for a replaced topic, whose ends never move. A live part still has its name."""
+        for topic_id in {part.wanted.topic.id for part in parts if not part.is_live}:
+            row = self._context.topic_row(topic_id)
+            check_named(topic_id, row.name)
+            self.topics[topic_id] = open_topic(self._context, row)
+        return any(part.offsets.end != part.wanted.offset for part in parts)
+
+
+class AwaitedEnds:
+    """Callers repeat their waits, so partitions stay followed for a while after each one. Thread-safe."""
+
+    def __init__(self, context: Context) -> None:
+        self._context = context
+        self._followed: dict[_Partitions, _Followed] = {}
+
+    def wait(self, ends: Sequence[tuple[str, int, int]], seconds: float) -> bool:
+        self.release_unused()
+        partitions = tuple((topic_id, partition) for topic_id, partition, _ in ends)
+        followed = self._followed.get(partitions) or _Followed(self._context, partitions)
+        followed = self._followed.setdefault(partitions, followed)
+        followed.used_at = time.monotonic() + seconds
+        followed.listener.arm()
+        wanted = [Wanted(followed.topics[topic_id], partition, end, rows=0) for topic_id, partition, end in ends]
+        with WaitingRead(self._context, seconds) as waiting:
+            while not followed.has_moved(waiting.poll(wanted, 1)):
+                if not waiting.wait():
+                    return False
+        return True
+
+    def release_unused(self) -> None:
+        for partitions, followed in self._followed.copy().items():
+            if followed.used_at < time.monotonic() - _LINGER_S:
+                self._followed.pop(partitions, None)
+                followed.listener.close()

@@ -39,6 +39,7 @@ nav:
       - Tables:
           - guides/keyed-topics.md
           - guides/correcting-data.md
+          - guides/time-travel.md
           - guides/redaction.md
           - guides/change-feed.md
       - Spark:

@@ -21,6 +21,7 @@ from jjq.api.stage import Stage
 from jjq.api.subscriber import Subscriber
 from jjq.api.topic import Topic
 from jjq.api.topic_log import TopicReader
+from jjq.base.versions import Version
 from jjq.config import TopicConfig
 from jjq.errors import (
     BrokerUnavailable,
@@ -160,6 +161,7 @@ __all__ = [
     "TopicReader",
     "Unauthorized",
     "VerifyReport",
+    "Version",
     "WriterConflict",
     "WriterInfo",
     "connect",

@@ -18,6 +18,7 @@ from jjq.api.tables.change_feed import CHANGE_TYPE, INSERT, check_feed, read_fee
 from jjq.api.tables.dividing import Divided, divide, plan_pieces
 from jjq.api.tables.history import check_feed_start, check_history, emptied_at, warn_of_inexact_feed
 from jjq.api.tables.latest import check_placement, read_before, warn_of_ordinary_marker
+from jjq.api.tables.past import topic_to_read_at, version_of
 from jjq.api.tables.planning import (
     check_keys_stay,
     check_parts,
@@ -46,11 +47,13 @@ from jjq.base.names import is_hidden
 from jjq.base.run_ids import PER_TABLE, RunId, run_with_call
 from jjq.base.suggestions import did_you_mean
 from jjq.base.urls import is_connection_string, is_database_url, without_password
+from jjq.base.versions import UNKNOWN as UNKNOWN_REPLACEMENT
+from jjq.base.versions import Change
 from jjq.client.detached import DetachedTopic
 from jjq.columns import compute
 from jjq.columns.casting import cast, conform, convertible
 from jjq.columns.declared_key import DELETED, KeyFormat, declare, declare_sequence
-from jjq.columns.evolution import as_version, holds, merge_schemas
+from jjq.columns.evolution import as_version, holds, holds_fields, merge_schemas
 from jjq.columns.schema import check_schema, describe_unknown_columns, is_reserved, match_names
 from jjq.config import MAX_PARTITIONS, has_bases
 from jjq.decoding.inference import common_schema
@@ -94,11 +97,13 @@ __all__ = [
     "PER_TABLE",
     "RESCUED",
     "SEALED_BATCH_BYTES",
+    "UNKNOWN_REPLACEMENT",
     "Admitted",
     "Append",
     "AppendingStage",
     "Backoff",
     "Bounds",
+    "Change",
     "ChangeRows",
     "Column",
     "Compare",
@@ -164,6 +169,7 @@ __all__ = [
     "format_duration",
     "has_bases",
     "holds",
+    "holds_fields",
     "host",
     "intersect",
     "is_connection_string",
@@ -200,7 +206,9 @@ __all__ = [
     "table_names",
     "tail",
     "to_us",
+    "topic_to_read_at",
     "unique",
+    "version_of",
     "visible_name",
     "warn_of_inexact_feed",
     "warn_of_omitted_base",

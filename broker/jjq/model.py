@@ -23,6 +23,7 @@ from jjq.base.names import is_replaced as is_replaced
 from jjq.base.names import replaced_name as replaced_name
 from jjq.base.names import visible_name as visible_name
 from jjq.base.pickling import loads_older_pickles
+from jjq.base.swap_record import SwapRecord
 from jjq.errors import InvalidArgument
 
 EPHEMERAL = "#ephemeral"
@@ -497,23 +498,23 @@ class TopicRow:
     schema: pa.Schema | None
 
     @property
+    def swap(self) -> SwapRecord:
+        return SwapRecord.load(self.config.get(SWAP, {}))
+
+    @property
     def named_at(self) -> int:
         """When the topic got its current name."""
-        return int(self.config.get(SWAP, {}).get("at", self.created_at))
+        return self.swap.at or self.created_at
 
     @property
     def origin(self) -> str:
         """The ID of the first topic in a series of replacements. It identifies a table across corrections."""
-        return str(self.config.get(SWAP, {}).get("origin", self.id))
+        return self.swap.origin or self.id
 
     @property
     def last_visible_as(self) -> str | None:
         """The name that a replaced topic had when it was replaced. None if version 0.5.0 renamed it, or repair lost that."""
-        state = self.config.get(SWAP, {})
-        if state.get("swapped_at") == self.named_at:
-            return visible_name(self.name)
-        name: str | None = state.get("last_visible_as")
-        return name
+        return visible_name(self.name) if self.swap.swapped_at == self.named_at else self.swap.last_visible_as
 
 
 @dataclass(frozen=True, slots=True)

@@ -446,6 +446,7 @@ class Store(HidesInternals, GroupMethods, TopicMethods, CorrectionMethods, Redac
         run_id: str | None = None,
         rows_may_differ: bool = False,
         read_at: Sequence[ReadPoint] = (),
+        change: tuple[str, int | None] | None = None,
     ) -> Commit:
         """Makes staged files visible in the given order, in one transaction across all topics and partitions.
 
@@ -455,11 +456,12 @@ class Store(HidesInternals, GroupMethods, TopicMethods, CorrectionMethods, Redac
 
         `read_at` has a point for each keyed topic that the rows were computed from. The files are discarded with
         CommitConflict if one of their keys has changed since, or with StaleChange if one would lose by `sequence_by`.
+        `change` labels the new version with an operation and the number of removed rows, as in `("delete", 3)`.
 
         Raises WriterConflict or StagedFileMissing without changing anything.
         """
         return self._open(write=True).commit(
-            check_commit(staged, writer_id, batch_id, query_id, run_id, rows_may_differ, read_at)
+            check_commit(staged, writer_id, batch_id, query_id, run_id, rows_may_differ, read_at, change)
         )
 
     def discard(self, staged: Sequence[StagedFile]) -> None:

@@ -26,7 +26,7 @@ from jjq import (
     TopicOffsets,
     TopicReader,
 )
-from jjq.integration import Backoff, file_identity, host, store_identity
+from jjq.integration import Backoff, file_identity, host, store_identity, version_of
 from pyspark_jjq.options.parse import Access, BrokerUrl, SharedUrl
 from pyspark_jjq.options.selection import Selection
 
@@ -161,6 +161,8 @@ def _connect(broker: BrokerUrl) -> Store:
 def open_topics(path: str, selection: Selection) -> list[Topic]:
     """Return the selected topics in the order given, or sorted by name for a pattern. Raises TopicNotFound."""
     store = open_store(path)
+    if selection.version is not None:
+        return [version_of(store.topic(name), selection.version).topic for name in selection.names]
     if selection.pattern is None:
         return [store.topic(name) for name in selection.names]
     topics = store.topics()
@@ -180,8 +182,21 @@ class TopicView:
     reader: TopicReader
 
 
+def pinned_topic(path: str, topic_id: str) -> Topic:
+    """Return a handle that can read the topic even if it has been replaced. Raises TopicDeleted."""
+    return open_store(path).topic_by_id(topic_id).pinned()
+
+
+def view_of(topic: Topic, offsets: Iterable[PartitionOffsets]) -> TopicView:
+    return TopicView(topic.id, topic.name, {bounds.partition: bounds for bounds in offsets}, topic.reader)
+
+
 def snapshot(path: str, selection: Selection, *, must_exist: bool = False) -> dict[str, TopicView]:
     """Snapshot the selected topics in one request. With `must_exist`, a missing topic raises TopicNotFound."""
+    if selection.version is not None:
+        [name] = selection.names
+        past = version_of(open_store(path).topic(name), selection.version)
+        return {name: view_of(past.topic, (past.offsets[p] for p in selection.partitions(name, len(past.offsets))))}
     store, offsets = _offsets(path, selection)
     for name in selection.names:
         if must_exist and name not in offsets:

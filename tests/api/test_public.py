@@ -12,7 +12,7 @@ NAMES = [
     "RegistryUnavailable", "RepairReport", "SchemaMismatch", "SegmentInfo", "Slice", "Stage", "StagedFile", "StagedFileMissing", "StaleChange", "Store",
     "StoreClosed", "StoreError", "StoreFormat", "StoreNotFound", "StoreReadOnly", "Subscriber", "SubscriberBusy",
     "SubscriberExists", "SubscriberNotFound", "TooManyRequests", "Topic", "TopicConfig", "TopicDeleted", "TopicExists",
-    "TopicFull", "TopicInUse", "TopicNotFound", "TopicOffsets", "TopicReader", "Unauthorized", "VerifyReport", "WriterConflict",
+    "TopicFull", "TopicInUse", "TopicNotFound", "TopicOffsets", "TopicReader", "Unauthorized", "VerifyReport", "Version", "WriterConflict",
     "WriterInfo", "connect", "open",
 ]  # fmt: skip
 
@@ -31,7 +31,7 @@ def test_topic_lists_only_its_public_members(tmp_path) -> None:
         assert [name for name in dir(topic) if not name.startswith("_")] == [
             "change_feed", "config", "created_at", "delete", "delete_many", "describe", "empty", "get", "get_many", "id", "key", "name",
             "offset_for_timestamp", "offsets", "partitions", "pause", "paused", "plan", "push", "push_file", "push_many", "push_table", "read", "records", "refresh",
-            "resolve", "scan_polars", "schema", "schema_version", "segments", "table", "to_pandas", "trim", "unpause",
+            "resolve", "scan_polars", "schema", "schema_version", "segments", "table", "to_pandas", "trim", "unpause", "versions",
         ]  # fmt: skip
         assert topic.check_partition(0) == 0
 

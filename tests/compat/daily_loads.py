@@ -38,7 +38,7 @@ def check_loads(spark, table, provider):
     assert [column.name for column in spark.catalog.listColumns(table) if column.isPartition] == ["day", "city"]
 
 
-if __name__ == "__main__":
+def delta_session():
     config = {
         "spark.ui.enabled": False,
         "spark.ui.showConsoleProgress": False,
@@ -47,5 +47,9 @@ if __name__ == "__main__":
         "spark.databricks.delta.snapshotPartitions": 1,
         "spark.driver.extraJavaOptions": "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC",
     }
-    with SparkSession.builder.master("local[1]").config(map=config).getOrCreate() as session:
+    return SparkSession.builder.master("local[1]").config(map=config).getOrCreate()
+
+
+if __name__ == "__main__":
+    with delta_session() as session:
         check_loads(session, "default.t", "delta")

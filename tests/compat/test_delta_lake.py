@@ -59,7 +59,8 @@ def test_random_statements(request, tmp_path, is_keyed, half):
             assert difference(step, is_keyed) in documented(), step
 
 
-def test_daily_loads_leave_the_same_rows_in_delta_lake(tmp_path):
+@pytest.mark.parametrize("program", ["daily_loads", "skipped_changes"])
+def test_daily_loads_leave_the_same_rows_in_delta_lake(tmp_path, program):
     environment = delta_environment(CACHE) | {"PYSPARK_PYTHON": sys.executable, "SPARK_LOCAL_IP": "127.0.0.1"}
-    command = [sys.executable, "-m", "tests.compat.daily_loads"]
+    command = [sys.executable, "-m", f"tests.compat.{program}"]
     assert subprocess.run(command, check=False, cwd=tmp_path, env=environment).returncode == 0

@@ -26,6 +26,7 @@ def test_catalog(version: str) -> None:
         "tests/spark/test_catalog_pruning.py",
         "tests/spark/test_catalog_streams.py",
         "tests/spark/test_catalog_writes.py",
+        "tests/spark/test_catalog_versions.py",
     ]
     output = python("-m", "pytest", *options, *files, path=(pyspark(version),))
     assert f"Spark {version}" in output

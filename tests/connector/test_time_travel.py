@@ -7,10 +7,10 @@ import pyarrow as pa
 import pytest
 
 import jjq
+from jjq.api.features import Features
 from jjq.base.clock import MINUTE_US
 from jjq.catalog import commit_times
 from jjq.integration import to_us
-from jjq.server.flight import actions
 from jjq.server.run import Broker
 from jjq.server.settings import ServerSettings
 from tests.connector.test_catalog import Adapter
@@ -62,7 +62,8 @@ def test_through_a_broker_and_one_that_is_too_old(store, topic, monkeypatch):
     location = {"broker": broker.start().flight}
     try:
         assert ids(store, between, location) == [0]
-        monkeypatch.delitem(actions.ACTIONS, "past_state")
+        close_stores()
+        monkeypatch.setattr(Features, "announced", lambda _: Features(swaps=False, versions=False))
         with pytest.raises(jjq.InvalidArgument, match="upgrade"):
             ids(store, between, location)
     finally:

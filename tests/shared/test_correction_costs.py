@@ -39,3 +39,12 @@ def test_loading_a_new_day_leaves_the_files_and_costs_the_same_at_any_width(shar
         assert (topic.describe()["records"], loading.store_wide_locks) == (2000, 0)
         found.append(loading.round_trips)
     assert found[1] <= found[0] + 10, found
+
+
+def test_frequent_swaps_and_their_versions_cost_the_same_at_any_count(shared):
+    store, found = shared.open(), []
+    for _ in range(16):
+        with counting() as swapping:
+            store.swap_topic(store.draft_topic("t")).versions()
+        found.append(swapping.round_trips)
+    assert min(found[-3:]) <= min(found[5:8]), found

@@ -217,7 +217,7 @@ def test_types_keep_their_comparisons(spark: SparkSession, store: jjq.Store) -> 
         ("INSERT INTO jjq.missing VALUES (1)", "TABLE_OR_VIEW_NOT_FOUND"),
         ("DROP TABLE jjq.missing", "TABLE_OR_VIEW_NOT_FOUND"),
         ("SELECT * FROM jjq.other.flights", "TABLE_OR_VIEW_NOT_FOUND"),
-        ("SELECT * FROM jjq.flights VERSION AS OF 1", "InvalidArgument"),
+        ("SELECT * FROM jjq.flights VERSION AS OF 1000", "InvalidArgument"),
         ("SELECT * FROM jjq.flights WITH (topic 'users')", "InvalidArgument"),
         ("CREATE TABLE jjq.flights (a INT)", "TABLE_OR_VIEW_ALREADY_EXISTS"),
         ("CREATE TABLE jjq.new (a INT) PARTITIONED BY (bucket(4, a))", "InvalidArgument"),

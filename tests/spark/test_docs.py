@@ -24,6 +24,7 @@ SEQUELS = {"docs/guides/spark.md": ["docs/guides/spark-updates.md"]}  # pages th
         "docs/guides/replaying.md",
         "docs/guides/change-feed.md",
         pytest.param("docs/reference/spark-sql.md", marks=pytest.mark.exhaustive),
+        pytest.param("docs/guides/time-travel.md", marks=pytest.mark.exhaustive),
         pytest.param("docs/guides/correcting-data.md", marks=pytest.mark.exhaustive),
         pytest.param("docs/guides/real-time.md", marks=pytest.mark.exhaustive),
         "docs/guides/keyed-topics.md",

@@ -62,6 +62,8 @@ def changes_and_time_travel(spark, store, _):
     spark.sql(f"MERGE INTO jjq.users u USING (VALUES (2, 'Bo'), (4, 'Di') s(id, name)) s ON u.id = s.id {UPSERT}")
     assert stored(store) == [(1, "ANN"), (2, "Bo"), (4, "Di")]
     assert rows(spark.sql(f"SELECT * FROM jjq.users TIMESTAMP AS OF '{before}'")) == [ANN, BOB, CY]
+    [(update,)] = rows(spark.sql("SELECT version FROM jjq.`users$versions` WHERE operation = 'update'"))
+    assert rows(spark.sql(f"SELECT * FROM jjq.users VERSION AS OF {update - 1}")) == [ANN, BOB, CY]
 
 
 def definitions_and_overwrites(spark, store, _):

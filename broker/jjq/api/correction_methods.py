@@ -61,12 +61,13 @@ class CorrectionMethods(ABC):
         correction.overwrite(tables_of(correction.topic, rows), chosen, key)
         return self._open().topic(name)
 
-    def restore_topic(self, name: str, time: Any) -> Topic:
-        """Undoes every write after a time, in the manner of `delete_rows`. Returns a new handle.
+    def restore_topic(self, name: str, time: Any = None, *, version: int | None = None) -> Topic:
+        """Undoes every write after a time or one of `Topic.versions`, in the manner of `delete_rows`.
 
         `time` is an aware datetime, text such as `-10 minutes`, an earlier `ReadPoint`, or end offsets by partition. A
-        time or point may be before a replacement, while the replaced topic is kept. Such a restore always
+        version, time or point may be before a replacement, while the replaced topic is kept. Such a restore always
         replaces the topic, as does one with `sequence_by`. Raises DataLoss if the history does not reach back that far.
+        Returns a new handle.
         """
-        Restore(self._correction(name), time).run()
+        Restore(self._correction(name), time, version).run()
         return self._open().topic(name)

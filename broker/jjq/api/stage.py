@@ -16,6 +16,7 @@ from jjq.api.handle import StoreState
 from jjq.api.read_point import ReadPoint
 from jjq.api.topic_state import TopicState
 from jjq.base.checks import check_int, flag, list_of, short_repr
+from jjq.base.versions import Change, check_change
 from jjq.columns.frames import is_pandas, to_table
 from jjq.errors import InvalidArgument
 from jjq.model import StagedFile, check_name, check_topic
@@ -142,6 +143,7 @@ class CommitRequest(NamedTuple):
     rows_may_differ: bool = False
     read_at: Sequence[ReadPoint] = ()
     is_per_table: bool = False  # the engine has chosen the writer that belongs to the written table
+    change: Change | None = None
 
 
 def check_commit(
@@ -152,6 +154,7 @@ def check_commit(
     run_id: str | None = None,
     rows_may_differ: bool = False,
     read_at: object = (),
+    change: object = None,
 ) -> CommitRequest:
     if (writer_id is None) != (batch_id is None):
         raise InvalidArgument("writer_id and batch_id must be given together")
@@ -165,7 +168,8 @@ def check_commit(
     points = list_of(read_at, ReadPoint, "read_at must be a list of points from ReadPoint.of")
     if len({each.topic_id for each in points}) < len(points):
         raise InvalidArgument("read_at has two points of one topic; pass only the earlier one")
-    return CommitRequest(check_staged(staged), writer, run_id, flag(rows_may_differ, "rows_may_differ"), points)
+    may_differ = flag(rows_may_differ, "rows_may_differ")
+    return CommitRequest(check_staged(staged), writer, run_id, may_differ, points, change=check_change(change))
 
 
 def check_staged(staged: object) -> list[StagedFile]:

@@ -23,6 +23,7 @@ from jjq.api.handle import HidesInternals
 from jjq.api.objects import ObjectRecord, Source, record_of
 from jjq.api.tables.change_feed import open_feed
 from jjq.api.tables.compatibility import ReleasedTableReads
+from jjq.api.tables.past import topic_to_read_at, version_of
 from jjq.api.tables.planning import warn_of_omitted_base
 from jjq.api.tables.reading import lookup, open_scan
 from jjq.api.tables.scan import Scan
@@ -31,6 +32,7 @@ from jjq.api.topic_state import Headers, Timestamp
 from jjq.base.checks import check_int, flag, list_of
 from jjq.base.clock import seek_time_us
 from jjq.base.suggestions import suggest_keywords
+from jjq.base.versions import Version
 from jjq.columns import compute as pc
 from jjq.columns.buffers import Key, key_to_bytes
 from jjq.columns.declared_key import DELETED
@@ -53,7 +55,7 @@ from jjq.model import (
     TopicRow,
     make_position,
 )
-from jjq.start import check_order
+from jjq.start import At, check_order, parse_for
 
 _warned_ids: set[str] = set()
 
@@ -78,7 +80,7 @@ class Topic(HidesInternals, ReleasedTableReads):
         "check_producer_timestamps", "check_records", "check_size", "choose", "deletion", "directory", "most_at_once",
         "plain", "past_state", "plan_read", "push_chosen", "read_table", "reader", "refresh_before_rounding",
         "retry_schema", "row", "select", "snapshot_outlines", "stamps", "table_snapshots",
-        "uses_snapshots", "read_latest", "table_parts",
+        "uses_snapshots", "read_latest", "table_parts", "pinned", "set_following",
     })  # fmt: skip
 
     def __init__(self, log: TopicLog, row: TopicRow) -> None:
@@ -332,6 +334,7 @@ class Topic(HidesInternals, ReleasedTableReads):
         *,
         latest_by_key: bool = False,
         where: str | None = None,
+        version: int | None = None,
     ) -> pa.RecordBatchReader:
         """Reads from `start` up to `end`, one partition after another. `latest` means the end at the time of the call.
 
@@ -351,14 +354,24 @@ class Topic(HidesInternals, ReleasedTableReads):
 
         `where` is a SQL predicate on columns and metadata, such as `"country = 'NO' AND total > 100"`. Files and batches
         that cannot match are not read. With `latest_by_key`, it selects among the current rows.
+
+        `version` is a number from `versions`, in place of `end`. It raises DataLoss unless all its records remain.
         """
         columns, metadata, partitions, where = _selection(columns, metadata, partitions, where)
         current, skip = flag(latest_by_key, "latest_by_key"), skips_loss(on_data_loss)
+        if version is not None:
+            if end != "latest" or skip:
+                raise InvalidArgument("version cannot be combined with end or on_data_loss='skip'; remove one of them")
+            past = version_of(self, version)
+            rows = past.topic.read(start, past.ends, columns, metadata, partitions, latest_by_key=current, where=where)
+            version_of(self, version)
+            return rows
         if current or where is not None:
-            parts, rows = open_scan(Scan(self, start, end, columns, metadata, partitions, where, current, skip=skip))
+            source = self._table_at(end) if current and start == "earliest" else self
+            parts, rows = open_scan(Scan(source, start, end, columns, metadata, partitions, where, current, skip=skip))
             starts = {each.rows.partition: each.rows.start for each in parts}
         # Skipping is always done here, so that the caller's process logs it.
-        elif not skip and (
+        elif not (skip or self._is_pinned) and (
             found := self._log.read_range(start, end, columns=columns, metadata=metadata, partitions=partitions)
         ):
             starts, rows = found
@@ -371,6 +384,26 @@ class Topic(HidesInternals, ReleasedTableReads):
         if not current and any(starts.get(each) != 0 for each in partitions or range(self.partitions)):
             warn_of_omitted_base(self, start, partitions)
         return rows
+
+    def _table_at(self, end: Any) -> Topic:
+        """The topic that had the table's name just before `end`, if that is one time."""
+        ends = set() if end == "latest" else set(parse_for(end, self.partitions, "end", self._log.now_us()).values())
+        if len(ends) != 1 or not isinstance(at := ends.pop(), At):
+            return self
+        self.refresh()
+        return topic_to_read_at(self, at.us - 1)
+
+    def versions(self, limit: int | None = None, *, up_to: int | None = None) -> list[Version]:
+        """The table's last `limit` versions `up_to` a number, newest first. They reach past replacements and renames.
+
+        Each commit, correction, replacement and change of schema records one. Pushes get theirs from the next of those.
+        """
+        count = None if limit is None else check_int(limit, "limit", 1)
+        return self._log.versions(count, None if up_to is None else check_int(up_to, "up_to"))
+
+    def set_following(self, subscriber: str, follows: bool) -> None:
+        if follows or self._log.has_versions():
+            self._log.set_following(subscriber, follows)
 
     def change_feed(
         self,
@@ -480,7 +513,8 @@ class Topic(HidesInternals, ReleasedTableReads):
         Simple filters skip files, as `where` does. Each `collect` reads the topic again.
         The frame keeps the columns that the topic has now.
         """
-        self.refresh()
+        if options.get("version") is None:
+            self.refresh()
         self._warn_of_changes(start, options)
         return polars_scan.scan(self.name, self.read, {"start": start, "end": end, **options})
 

@@ -11,11 +11,22 @@ import pyarrow as pa
 from jjq.api.objects import ObjectRecord, Source
 from jjq.api.stage import CommitRequest, Stage
 from jjq.api.topic_state import TopicSource, TopicState
+from jjq.base.versions import Version
 from jjq.errors import JjqError
 from jjq.filters.probe import Probe
 from jjq.format.requests import Append
 from jjq.format.statistics import Bounds, Outline, Test
-from jjq.model import Commit, PartitionOffsets, PastState, Position, SegmentInfo, Slice, TableRead, TableSnapshot
+from jjq.model import (
+    Commit,
+    PartitionOffsets,
+    PastState,
+    Position,
+    SegmentInfo,
+    Slice,
+    TableRead,
+    TableSnapshot,
+    TopicRow,
+)
 
 
 class Appender(Protocol):
@@ -122,6 +133,18 @@ class TopicLog(TopicSource, Protocol):
 
     def past_state(self, topic: TopicState, ts_us: int) -> PastState:
         """The topic just before a time, once the writes that were running then have ended."""
+
+    def has_versions(self) -> bool:
+        return True
+
+    def versions(self, count: int | None = None, newest: int | None = None) -> list[Version]:
+        """The last `count` versions of the topic's table up to a number, newest first."""
+
+    def for_topic(self, row: TopicRow) -> TopicLog:
+        """The log of another topic in the same store."""
+
+    def set_following(self, subscriber: str, follows: bool) -> None:
+        """Lets a replacement move a subscriber to the end of the new topic, instead of raising TopicInUse."""
 
     def read_range(self, start: Any, end: Any, **selection: Any) -> tuple[dict[int, int], pa.RecordBatchReader] | None:
         """Lets a backend plan a whole `Topic.read` in one round trip. None leaves the planning to `Topic`.

@@ -80,20 +80,21 @@ class TopicMethods(ABC):
         query_id: str | None = None,
         run_id: str | None = None,
         staged: Sequence[StagedFile] = (),
+        change: tuple[str, int | None] | None = None,
     ) -> Topic:
         """Gives a draft its name in one transaction, and returns a new handle. The old topic is kept for a day.
 
         Raises CommitConflict if the old topic has changed since `draft_topic`, or since `offsets` returned `expected`,
         and TopicInUse if it has subscribers, channels, groups or pipes. If `writer_id` has committed `batch_id` before,
         the draft is discarded instead; see `commit`. The rows of files that were `staged` for the old topic are first
-        moved to the end of the draft; if the swap then fails, the draft is discarded.
+        moved to the end of the draft; if the swap then fails, the draft is discarded. `change` is as in `commit`.
         """
         name = check_topic(draft.name if isinstance(draft, Topic) else draft)
         if not name.startswith(DRAFT):
             raise InvalidArgument(f"topic {name!r} is not a draft; pass the result of draft_topic")
         if not isinstance(expected, TopicOffsets | None):
             raise InvalidArgument(f"expected must be a value from Store.offsets, not {short_repr(expected)}")
-        batch = check_commit(staged, writer_id, batch_id, query_id, run_id, rows_may_differ=True)
+        batch = check_commit(staged, writer_id, batch_id, query_id, run_id, rows_may_differ=True, change=change)
         with checking_columns(draft, self._open().topic) if isinstance(draft, Topic) else contextlib.nullcontext():
             return self._open(write=True).swap_topic(name, expected, batch)
 
@@ -104,7 +105,7 @@ class TopicMethods(ABC):
         Raises TopicNotFound if none is kept, TopicInUse, or, without `force`, CommitConflict if the topic has gained
         records since it was swapped in.
         """
-        return self._open(write=True).revert_topic(check_name(name, "topic"), flag(force, "force"))
+        return self._open(write=True).revert_topic(self, check_name(name, "topic"), flag(force, "force"))
 
     def erase_replaced(self, name: str) -> bool:
         """Deletes all topics that this one replaced, and all its drafts. Returns False if there are none.

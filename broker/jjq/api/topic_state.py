@@ -45,6 +45,8 @@ class TopicSource(Protocol):
 class TopicState:
     """The part of `Topic` that neither reads nor writes records."""
 
+    _is_pinned = False  # see `TableSource.pinned`
+
     def __init__(self, source: TopicSource, row: TopicRow) -> None:
         self._source = source
         self._next_partition = itertools.count()
@@ -69,12 +71,14 @@ class TopicState:
         """Reloads the settings and schema. Raises TopicDeleted."""
         row = self._source.row()
         if row.name != self.name:
-            check_named(row.id, row.name, self.name)
+            if not self._is_pinned:
+                check_named(row.id, row.name, self.name)
+            row = replace(row, name=self.name)
         self._set_row(row)
 
     def catch_up(self) -> None:
         """Refreshes the handle if partitions were added. Raises TopicDeleted."""
-        if self._source.is_stale(self._row):
+        if self._is_pinned or self._source.is_stale(self._row):
             self.refresh()
 
     def refresh_before_rounding(self) -> None:

@@ -14,6 +14,7 @@ from pathlib import Path
 import pyarrow as pa
 
 from jjq.base.run_ids import PER_TABLE
+from jjq.catalog import versions
 from jjq.catalog.channels import ChannelState, channel_row, set_append_only
 from jjq.catalog.groups import GroupCatalog
 from jjq.catalog.history import HistoryCatalog
@@ -201,6 +202,7 @@ class Catalog:
                 return False
             insert_topic(tx, topic, {topic.schema_version: topic.schema})
             self._add_partitions(tx, topic, range(topic.partitions), boot_id, prefix_max_ts)
+            versions.record_creation(tx, topic)
             return True
 
     @staticmethod
@@ -346,6 +348,7 @@ class Catalog:
                 self._add_partitions(tx, after, range(row[2], after.partitions), boot_id, prefix_max_ts)
                 tx.run("fill_cursors", topic_id=after.id)
                 tx.run("fill_channel_partitions", topic_id=after.id)
+            versions.record_alteration(tx, topic_row(row), after, self.driver.now_us())
 
     @transaction
     def drop_topic(self, topic_id: str, garbage: Sequence[str], due_at: int) -> None:
@@ -415,9 +418,7 @@ class Catalog:
     @transaction
     def drop_subscriber(self, subscriber_id: str) -> bool:
         with self.driver.write(durable=True) as tx:
-            tx.run("drop_cursors", subscriber_id=subscriber_id)
-            tx.run("drop_meta", key=f"seeks {subscriber_id}")
-            return tx.run("drop_subscriber", id=subscriber_id) > 0
+            return drop_subscriber(tx, subscriber_id)
 
     def cursors(self, subscriber_id: str) -> dict[int, tuple[int, int]]:
         rows = self.driver.rows("cursors", subscriber_id=subscriber_id)
@@ -499,6 +500,12 @@ class Catalog:
 
     def close(self) -> None:
         self.driver.close()
+
+
+def drop_subscriber(tx: Statements, subscriber_id: str) -> bool:
+    tx.run("drop_cursors", subscriber_id=subscriber_id)
+    tx.run_many("drop_meta", [{"key": f"{kind} {subscriber_id}"} for kind in ("seeks", "follows")])
+    return tx.run("drop_subscriber", id=subscriber_id) > 0
 
 
 def fenced() -> SubscriberBusy:

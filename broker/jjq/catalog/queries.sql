@@ -60,8 +60,9 @@ DELETE FROM meta WHERE key = :key
 
 -- name: drop_topic_meta
 DELETE FROM meta WHERE key IN ('dead letters ' || :topic_id, 'channel letters ' || :topic_id, 'overwrites ' || :topic_id,
-    'last load ' || :topic_id)
+    'last load ' || :topic_id, 'retired ' || :topic_id)
 OR key LIKE 'letters % ' || :topic_id
+OR key IN (SELECT 'follows ' || id FROM subscribers WHERE topic_id = :topic_id)
 OR key IN (SELECT 'seeks ' || id FROM subscribers WHERE topic_id = :topic_id)
 OR key IN (SELECT 'append only ' || id FROM channels WHERE topic_id = :topic_id)
 

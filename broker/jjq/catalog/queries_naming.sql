@@ -4,7 +4,8 @@
 UPDATE topics SET name = :name, created_at = :created_at WHERE id = :id
 
 -- name: topic_users
-SELECT 'subscriber', name FROM subscribers WHERE topic_id = :topic_id
+SELECT COALESCE((SELECT 'follower' FROM meta WHERE key = 'follows ' || s.id), 'subscriber'), name
+FROM subscribers s WHERE topic_id = :topic_id
 UNION SELECT 'channel', name FROM channels WHERE topic_id = :topic_id OR dead_letter = :name
 UNION SELECT 'group', group_name FROM group_offsets WHERE topic_id = :topic_id ORDER BY 1, 2
 
@@ -26,10 +27,14 @@ SELECT t.id, t.name, t.partitions, t.config, t.schema_version, t.created_at, s.s
 - (SELECT COALESCE(SUM(end_offset - base), 0) FROM segments WHERE topic_id = t.id AND kind = 'lost'),
 (SELECT COALESCE(SUM(length), 0) FROM segments WHERE topic_id = t.id)
 FROM topics t JOIN topic_schemas s ON s.topic_id = t.id AND s.version = t.schema_version
-WHERE t.name > '#' AND t.name < '#s' AND t.name LIKE :pattern ORDER BY t.created_at, t.id
+WHERE t.name > '#' AND t.name < '#s' AND t.name LIKE :pattern
+AND (:retired = 1 OR NOT EXISTS (SELECT 1 FROM meta WHERE key = 'retired ' || t.id)) ORDER BY t.created_at, t.id
 
--- name: highest_lineage
-SELECT MAX(lineage) FROM partitions WHERE topic_id = :topic_id
+-- name: retire_topic
+INSERT INTO meta (key, value) SELECT 'retired ' || id, :now FROM topics WHERE id = :topic_id ON CONFLICT DO NOTHING
+
+-- name: retired_topics
+SELECT substr(key, 9), value FROM meta WHERE key > 'retired ' AND key < 'retired!' ORDER BY value LIMIT :count
 
 -- name: add_topic_lineage
 INSERT INTO lineages (topic_id, partition, number, start_offset)
@@ -43,4 +48,4 @@ SELECT dead_letter FROM channels
 UNION SELECT t.name FROM topics t JOIN meta m ON m.key IN ('dead letters ' || t.id, 'channel letters ' || t.id)
 
 -- name: all_topic_ids
-SELECT id FROM topics
+SELECT id FROM topics t WHERE NOT EXISTS (SELECT 1 FROM meta WHERE key = 'retired ' || t.id)

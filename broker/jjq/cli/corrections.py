@@ -133,15 +133,18 @@ def overwrite(
 
 @click.command(cls=Command, examples=["jjq topic restore flights '-10 minutes'"])
 @_name
-@click.argument("time", type=Parsed(arguments.position))
+@click.argument("time", type=Parsed(arguments.position), required=False)
+@click.option("--version", type=int, metavar="N", help="A version from `jjq topic versions`, in place of TIME.")
 @arguments.yes_option
-def restore(cli: Invocation, topic: str, time: Any, yes: bool) -> None:
-    """Undo every write after a time.
+def restore(cli: Invocation, topic: str, time: Any, version: int | None, yes: bool) -> None:
+    """Undo every write after a time or a version.
 
     TIME is an ISO-8601 time with a zone, a time such as '-10 minutes', or end offsets such as 0=17,1=20.
     """
+    if (time is None) == (version is None):
+        raise UsageError("give either TIME or --version")
     with _correcting(cli, topic) as correction:
-        plan, handle = Restore(correction, time), correction.topic
+        plan, handle = Restore(correction, time, version), correction.topic
         if not (yes or plan.changes_nothing):
             later = output.count(sum(correction.point.ends.values()) - sum(plan.ends.values()), "record")
             undone = f"the last {later}" if plan.source is handle else "every later write and replacement"

@@ -323,6 +323,31 @@ def rename(cli: Invocation, topic: str, new_name: str) -> None:
         _summarize(cli, store.rename_topic(topic, new_name), f"renamed from {topic}")
 
 
+@group.command(examples=["jjq topic versions flights --limit 10"])
+@_name
+@click.option("--limit", type=int, metavar="N", help="Show only the last N versions.")
+def versions(cli: Invocation, topic: str, limit: int | None) -> None:
+    """List a table's history, newest first.
+
+    To roll back, pass a version to `jjq topic restore`. Pushes get their version from the next commit or correction.
+    """
+    with cli.open() as store:
+        found = [output.with_instants(version.to_dict(), "timestamp") for version in store.topic(topic).versions(limit)]
+    rows = [
+        {
+            "VERSION": str(version["version"]),
+            "TIME": version["timestamp"],
+            "OPERATION": version["operation"],
+            "ADDED": output.number(version["rows_added"]),
+            "REMOVED": output.number(version["rows_removed"]),
+            "WRITER": version["writer"],
+            "READABLE": "yes" if version["readable"] else "no",
+        }
+        for version in found
+    ]
+    cli.show(found, output.Table(rows, "no versions; the next commit or correction records the first"))
+
+
 @group.command(examples=["jjq topic revert totals"])
 @_name
 @click.option("--force", is_flag=True, help="Revert even if the topic has gained records since it was swapped in.")

@@ -132,9 +132,11 @@ class Client(Backend):
         if batch.staged:
             require(self.features().loads, "add staged files in a swap")
             given |= {"staged": [file.to_json() for file in batch.staged], "answer_s": _COPY_S}
+        if batch.change and self._session.features.versions:
+            given["change"] = list(batch.change)
         return self._topic(self._name_action("swap_topic", name=name, run_id=batch.run_id, **given))
 
-    def revert_topic(self, name: str, force: bool) -> Topic:
+    def revert_topic(self, store: Any, name: str, force: bool) -> Topic:
         return self._topic(self._name_action("revert_topic", name=name, force=force, answer_s=_COPY_S))
 
     def erase_replaced(self, name: str) -> bool:

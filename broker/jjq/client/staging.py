@@ -152,6 +152,8 @@ def commit(session: Session, request: CommitRequest) -> Commit:
     condition: dict[str, Any] = {"read_at": [each.to_json() for each in request.read_at]} if request.read_at else {}
     if request.read_at:
         require(session.current_features().conditional_commits, "make the conditional commit that this write needs")
+    if request.change and session.features.versions:
+        condition["change"] = list(request.change)
     reply = session.connection.act(
         "commit",
         once=writer_id is None and not session.connection.brokers.clustered,  # a cluster keeps receipts

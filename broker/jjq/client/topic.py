@@ -12,6 +12,7 @@ import pyarrow as pa
 from pyarrow import flight
 
 from jjq import wire
+from jjq.api.features import require
 from jjq.api.handle import embedded_only
 from jjq.api.objects import ObjectRecord, Source
 from jjq.api.stage import CommitRequest, Stage
@@ -19,6 +20,7 @@ from jjq.api.topic_log import TopicLog
 from jjq.api.topic_state import TopicState
 from jjq.base.checks import MAX_INT
 from jjq.base.clock import now_us
+from jjq.base.versions import Version
 from jjq.client import objects, staging, table_stream
 from jjq.client.log import RemoteLog
 from jjq.client.reading import read_ticket
@@ -85,6 +87,9 @@ class RemoteTopicLog(TopicLog):
     def _ask(self, name: str, **args: Any) -> Any:
         return self._session.connection.ask(name, topic_id=self._id, **args)
 
+    def _pinned(self, topic: TopicState) -> dict[str, bool]:
+        return {"pinned": True} if topic._is_pinned and self.has_versions() else {}
+
     def row(self) -> TopicRow:
         return unpack_topic(self._ask("topic_by_id"))
 
@@ -143,7 +148,7 @@ class RemoteTopicLog(TopicLog):
         return objects.push(self._session, source, about)
 
     def offsets(self, topic: TopicState) -> list[PartitionOffsets]:
-        return [PartitionOffsets(*each) for each in self._ask("offsets")]
+        return [PartitionOffsets(*each) for each in self._ask("offsets", **self._pinned(topic))]
 
     def offset_for_timestamp(self, topic: TopicState, ts_us: int) -> dict[int, int | None]:
         return dict(self._ask("offset_for_timestamp", ts_us=ts_us))
@@ -153,6 +158,7 @@ class RemoteTopicLog(TopicLog):
     ) -> dict[int, int]:
         chosen = None if partitions is None else list(partitions)
         more = {"closed": True} if closed else {}  # older brokers reject the argument
+        more |= self._pinned(topic)
         return dict(self._ask("resolve", position=wire.pack_start(position), end=end, partitions=chosen, **more))
 
     def past_state(self, topic: TopicState, ts_us: int) -> PastState:
@@ -161,8 +167,25 @@ class RemoteTopicLog(TopicLog):
                 f"this broker is too old to read the records of topic {self._name!r} as of a time; upgrade it, or filter "
                 "on the records' timestamps, which can select part of a commit"
             )
-        found = self._ask("past_state", ts_us=ts_us)
+        found = self._ask("past_state", ts_us=ts_us, **self._pinned(topic))
         return PastState(*(found[name] for name in PastState._fields))
+
+    def has_versions(self) -> bool:
+        return self._session.features.versions
+
+    def versions(self, count: int | None = None, newest: int | None = None) -> list[Version]:
+        require(self.has_versions(), "list or read versions")
+        found = self._ask("versions", count=count, newest=newest)
+        entries = (entry | {"places": tuple(map(tuple, entry["places"]))} for entry in found)
+        return [Version(*(entry[field.name] for field in fields(Version))) for entry in entries]
+
+    def for_topic(self, row: TopicRow) -> TopicLog:
+        require(self.has_versions(), "read or restore from a replaced topic")
+        return RemoteTopicLog(self._session, row)
+
+    def set_following(self, subscriber: str, follows: bool) -> None:
+        require(self.has_versions(), "let a subscriber follow a replacement")
+        self._session.connection.act("set_following", topic_id=self._id, subscriber=subscriber, follows=follows)
 
     def read_range(self, start: Any, end: Any, **selection: Any) -> tuple[dict[int, int], pa.RecordBatchReader]:
         given = {"topic_id": self._id, "start": wire.pack_start(start), "end": wire.pack_start(end), **selection}
@@ -196,10 +219,11 @@ class RemoteTopicLog(TopicLog):
         }
 
     def segments(self, topic: TopicState, partition: int | None) -> list[SegmentInfo]:
-        return [SegmentInfo(**each) for each in self._ask("segments", partition=partition, **self._session.cold_fields)]
+        more = self._session.cold_fields | self._pinned(topic)
+        return [SegmentInfo(**each) for each in self._ask("segments", partition=partition, **more)]
 
     def describe(self, topic: TopicState) -> dict[str, Any]:
-        return dict(self._ask("describe"))
+        return dict(self._ask("describe", **self._pinned(topic)))
 
     def directory(self, partition: int) -> Path:
         raise embedded_only(f"the directory of topic {self._name!r}")

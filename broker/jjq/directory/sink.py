@@ -16,8 +16,9 @@ import pyarrow as pa
 
 from jjq.base.clock import now_us
 from jjq.catalog.base import Catalog
-from jjq.catalog.rows import PartitionRow, Positions, staged_segment
+from jjq.catalog.rows import PartitionRow, Positions, Statements, staged_segment
 from jjq.directory import layout, sidecars, topic_file
+from jjq.directory.commit_versions import CommitVersions
 from jjq.directory.log import linking
 from jjq.directory.partitions import LockedPartitions, Logs
 from jjq.errors import JjqError, StagedFileMissing
@@ -38,8 +39,9 @@ class DirectorySink:
 
     takes_rows = False
 
-    def __init__(self, root: Path, catalog: Catalog, metadata: TopicCache, logs: Logs) -> None:
+    def __init__(self, root: Path, catalog: Catalog, metadata: TopicCache, logs: Logs, boot_id: str) -> None:
         self._root, self._catalog, self._metadata, self._logs = root, catalog, metadata, logs
+        self._versions = CommitVersions(root, catalog, logs, boot_id)
 
     def location(self, topic_id: str, partition: int) -> Path:
         return self._root / layout.partition_key(topic_id, partition)
@@ -124,6 +126,13 @@ class DirectorySink:
         segments: dict[tuple[str, int], list[Segment]] = {}
         positions: Positions = {}
         transaction, changes = uuid.uuid4().hex, SchemaChanges(self._catalog, batch.staged)
+        bases: dict[tuple[str, int], int] = {}
+
+        def alter(tx: Statements) -> None:
+            self._versions.record(tx, batch, changes.topics, bases, now)
+            changes.apply(tx)
+
+        self._versions.recover(batch)
         with LockedPartitions(self._logs) as locks:
             locked = self._lock(locks, by_partition, changes)
             for file in batch.staged:  # maintenance may have removed one in the meantime
@@ -133,7 +142,7 @@ class DirectorySink:
             now = now_us()
             for key in locked:
                 rows[key], closed = locks.close_active(*key, "linked")
-                base = first = closed.end if closed else rows[key].end_offset
+                base = bases[key] = closed.end if closed else rows[key].end_offset
                 prefix = (closed or rows[key]).prefix_max_ts
                 appended_at = max(now, closed.appended_at if closed else 0)
                 segments[key] = [closed] if closed else []
@@ -141,7 +150,7 @@ class DirectorySink:
                     segment = staged_segment(changes.versioned(file), base, prefix, appended_at)
                     segments[key].append(segment)
                     base, prefix = segment.end, segment.prefix_max_ts
-                    positions.setdefault(file.topic, {})[file.partition] = (first, base)
+                    positions.setdefault(file.topic, {})[file.partition] = (bases[key], base)
             locks.check()
             self.write_manifest(transaction, batch, segments, positions, now)
             known = linking.link(
@@ -154,7 +163,7 @@ class DirectorySink:
                 now=now,
                 run_id=batch.run_id,
                 also=batch.also,
-                alter=changes.apply,
+                alter=alter,
             )
             locks.changed()
             if known is not None:

@@ -59,7 +59,7 @@ class DirectoryStorage:
         self.appender = DirectoryAppender(self.path, self.catalog, self.metadata, self.boot_id, self.lifecycle)
         self.logs = self.appender.partitions
         self.topics = DirectoryTopics(self.path, self.catalog, self.metadata, self.logs, self.boot_id, self.source)
-        self.sink = DirectorySink(self.path, self.catalog, self.metadata, self.logs)
+        self.sink = DirectorySink(self.path, self.catalog, self.metadata, self.logs, self.boot_id)
         self.objects = ObjectFiles(self.path)
         self.coordinator = LocalCoordinator(self.path, self.catalog.check_not_replaced)
         self.followers = Followers(self._watch)

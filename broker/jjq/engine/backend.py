@@ -130,8 +130,8 @@ class Engine(Backend):
         batch = table_writers.resolve(self.context, batch, name)
         return open_topic(self.context, swap.swap_once(self.context, name, expected, batch))
 
-    def revert_topic(self, name: str, force: bool, authorize: Callable[[TopicRow], object] = bool) -> Topic:
-        return open_topic(self.context, swap.revert(self.context, name, force, authorize))
+    def revert_topic(self, store: Any, name: str, force: bool, authorize: Callable[[TopicRow], object] = bool) -> Topic:
+        return open_topic(self.context, swap.revert(self.context, store, name, force, authorize))
 
     def erase_replaced(self, name: str) -> bool:
         if not (erased := hidden_topics.erase(self.context, name)):

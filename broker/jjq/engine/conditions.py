@@ -22,6 +22,7 @@ from jjq.api.tables.latest import partition_runs
 from jjq.api.writes.preconditions import Precondition
 from jjq.base.background import overlapped
 from jjq.base.checks import short_repr
+from jjq.base.versions import LOAD, Change
 from jjq.catalog.objects import copy_references
 from jjq.catalog.rows import MAX_OFFSET, Positions, Statements, committed_before
 from jjq.columns import compute as pc
@@ -70,6 +71,8 @@ def _commit_if_unchanged(context: Context, request: CommitRequest) -> Commit:
     conditions = [each for each in given if each.files]
     empty_loads = [each for each in given if each.is_empty_load]
     scope = next(filter(None, [each.scope() for each in conditions]), None)
+    # An empty load gets a version too, so that a revert does not undo the overwrite before it.
+    changes = dict(condition.change(request.change) for condition in (*conditions, *empty_loads))
 
     def record(tx: Statements, positions: Positions) -> None:
         for each in conditions:
@@ -82,12 +85,8 @@ def _commit_if_unchanged(context: Context, request: CommitRequest) -> Commit:
 
         for each in (*conditions, *empty_loads):
             each.check_unchanged()
-        done = staging.commit(
-            context, request, record if scope else None, scope, check=check_locked if conditions else None
-        )
-        for each in () if done.duplicate else empty_loads:
-            each.record_empty_load()
-        return done
+        check = check_locked if conditions else None
+        return staging.commit(context, request, record if scope else None, scope, check, changes)
 
     for each in conditions:
         each.check_sequence()
@@ -132,25 +131,15 @@ class _Condition:
         written, topic_id = positions[self.files[0].topic], self._topic.id
         if isinstance(self._point, OverwritePoint):
             overwrites.record(tx, self._point, written)
-            if not self._topic.key:
-                overwrites.record_load(tx, self._topic.row, self._point, written, self._context.now_us())
         for partition, digests in self._digests.items():
             if any(digests):
                 start = written[partition][0]
                 copy_references(tx, topic_id, topic_id, partition, start, digests, self._context.now_us())
 
-    def record_empty_load(self) -> None:
-        """Records a load that wrote no rows, so that a revert does not undo the overwrite before it."""
-        context, point = self._context, self._point
-        assert isinstance(point, OverwritePoint)
-
-        def attempt() -> None:
-            with context.catalog.driver.scoped(overwrites.key_of(point)).write(durable=True) as tx:
-                overwrites.check_compared(tx, point)
-                overwrites.record_load(tx, self._topic.row, point, {}, context.now_us())
-
-        with contextlib.suppress(CommitConflict):  # a later load has been recorded
-            context.catalog.retry(attempt)
+    def change(self, given: Change | None) -> tuple[str, Change]:
+        """The topic's ID, and the label of its version."""
+        default = Change("overwrite" if isinstance(self._point, OverwritePoint) else "update")
+        return self._topic.id, (given or default) if self._topic.key else Change(LOAD)
 
     def _changes(self, partition: int) -> pa.Table:
         """The staged keys and sequence values of a partition. The first call reads those of all partitions."""

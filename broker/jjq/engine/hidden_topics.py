@@ -1,4 +1,8 @@
-"""Reports, erases and expires drafts and replaced topics."""
+"""Reports, erases and expires drafts and replaced topics.
+
+A replaced topic beyond the limit is *retired*: it stays for the grace period, only so that planned reads can finish.
+Swaps, reports and maintenance pass over it, so frequent swaps do not slow them down.
+"""
 
 from __future__ import annotations
 
@@ -8,11 +12,11 @@ from typing import Any
 
 from jjq.api.writes.preconditions import Precondition
 from jjq.catalog.pipes import PipeCatalog
-from jjq.catalog.rows import topic_row
-from jjq.config import DAY_US
+from jjq.catalog.rows import MAX_OFFSET, topic_row
+from jjq.config import DAY_US, GRACE_US
 from jjq.engine import topics
 from jjq.errors import Hint, TopicDeleted, TopicNotFound
-from jjq.model import DRAFT, SWAP, TopicRow, is_replaced, replaced_name, visible_name
+from jjq.model import DRAFT, TopicRow, is_hidden, is_replaced, replaced_name, visible_name
 from jjq.storage.context import Context
 from jjq.storage.upkeep import STAGED_US
 
@@ -26,9 +30,10 @@ def earlier_name(row: TopicRow) -> str:
     return replaced_name(visible_name(row.name), row.id)
 
 
-def _find(context: Context, name: str | None) -> list[tuple[TopicRow, int, int]]:
+def _find(context: Context, name: str | None, *, retired: bool = False) -> list[tuple[TopicRow, int, int]]:
     """The hidden topics of one name or of all, oldest first, with the records and bytes of their closed segments."""
-    rows = context.catalog.driver.rows("hidden_topics", pattern="#%" if name is None else f"#%:{name}")
+    pattern = "#%" if name is None else f"#%:{name}"
+    rows = context.catalog.driver.rows("hidden_topics", pattern=pattern, retired=int(retired))
     return [(topic_row(row), int(row[-2]), int(row[-1])) for row in rows if name in (None, visible_name(row[1]))]
 
 
@@ -72,8 +77,36 @@ def replaced(context: Context, name: str) -> list[TopicRow]:
     return [row for row, _, _ in _find(context, name) if is_replaced(row.name)]
 
 
-def surplus(context: Context, name: str, now: int) -> list[TopicRow]:
-    """Returns the earlier replaced topics to delete.
+def retired(context: Context, count: int = MAX_OFFSET) -> dict[str, int]:
+    """When the first `count` retired topics were retired, by ID."""
+    return {topic_id: int(at) for topic_id, at in context.catalog.driver.rows("retired_topics", count=count)}
+
+
+def _retire(context: Context, row: TopicRow) -> None:
+    driver = context.catalog.driver.scoped(f"retire {row.id}")
+    driver.run("retire_topic", durable=False, topic_id=row.id, now=str(context.now_us()))
+
+
+def after_swap(context: Context, name: str) -> None:
+    """Retires the surplus of a name. It deletes more retired topics than it adds, in case nothing runs maintenance."""
+    if rows := _surplus(context, name, context.now_us()):
+        for row in rows:
+            _retire(context, row)
+        for topic_id, at in retired(context, len(rows) + 1).items():
+            if context.now_us() - at >= GRACE_US:
+                delete_retired(context, topic_id)
+
+
+def delete_retired(context: Context, topic_id: str) -> None:
+    with contextlib.suppress(TopicDeleted):
+        if is_replaced((row := context.topic_row(topic_id)).name):
+            topics.delete(context, row)
+            return
+    context.catalog.driver.run("drop_meta", durable=False, key=f"retired {topic_id}")  # an older version left it
+
+
+def _surplus(context: Context, name: str, now: int) -> list[TopicRow]:
+    """Returns the earlier replaced topics beyond the limit.
 
     Those that were current for longest are kept, because a faulty job replaces a topic many times in a row.
     """
@@ -86,16 +119,16 @@ def surplus(context: Context, name: str, now: int) -> list[TopicRow]:
 
 
 def _current_us(row: TopicRow) -> int:
-    return sum(end - start for start, end in row.config.get(SWAP, {}).get("current_during", ()))
+    return sum(end - start for start, end in row.swap.current_during)
 
 
 def _hidden_at(row: TopicRow) -> int:
-    return int(row.config.get(SWAP, {}).get("swapped_at", row.named_at))
+    return row.swap.swapped_at or row.named_at
 
 
 def erase(context: Context, name: str, only: Callable[[TopicRow], object] = bool) -> bool:
     """Deletes the drafts and replaced topics of a name, and returns whether there were any."""
-    rows = [row for row, _, _ in _find(context, name) if only(row)]
+    rows = [row for row, _, _ in _find(context, name, retired=True) if only(row)]
     if drafts := [row.name.split(":")[1] for row in rows if row.name.startswith(DRAFT)]:
         earlier = (context.catalog.meta(_DISCARDED) or "").split()
         context.catalog.set_meta(_DISCARDED, " ".join([*earlier, *drafts][-_MAX_DISCARDED:]))
@@ -129,24 +162,32 @@ def delete_with_topic(context: Context, name: str) -> None:
     erase(context, row.name, lambda hidden: not is_replaced(hidden.name))
     topics.delete(context, row)
     erase(context, row.name)
+    if not is_hidden(row.name):
+        context.catalog.driver.run("drop_versions", durable=False, origin=row.origin)
 
 
 def erase_after_rename(context: Context, old_name: str, renamed: TopicRow) -> None:
-    """Deletes the drafts that were to replace a topic. They cannot be swapped in, and its erasure would miss them."""
-    erase(context, old_name, lambda row: row.config[SWAP].get("replaces") and row.created_at <= renamed.named_at)
+    """Deletes the drafts and retired topics that a topic has left under its old name, where an erasure would miss them."""
+
+    def is_left(row: TopicRow) -> bool:
+        if is_replaced(row.name):
+            return row.origin == renamed.origin and row.named_at < renamed.named_at
+        return bool(row.swap.replaces) and row.created_at <= renamed.named_at
+
+    erase(context, old_name, is_left)
 
 
 def reap(context: Context, row: TopicRow, now: int) -> None:
     """Deletes a hidden topic if it was replaced, or abandoned as a draft, long enough ago."""
     if is_replaced(row.name):
-        is_due = now - _hidden_at(row) >= KEPT_US or (
-            row.name == earlier_name(row) and row in surplus(context, visible_name(row.name), now)
-        )
+        is_due = now - _hidden_at(row) >= KEPT_US
+        if not is_due and row.name == earlier_name(row) and row in _surplus(context, visible_name(row.name), now):
+            _retire(context, row)
     else:
         is_due = (
             now - row.created_at > STAGED_US
             and now - context.storage.topics.modified_us(row.id) > STAGED_US
-            and not any(pipe.id in row.config[SWAP]["pipes"] for pipe in PipeCatalog(context.catalog.driver).all())
+            and not any(pipe.id in row.swap.pipes for pipe in PipeCatalog(context.catalog.driver).all())
         )
     if is_due:
         topics.delete(context, row)

@@ -1,12 +1,24 @@
-"""Finds where a topic ended at a past time, with each commit included completely or not at all."""
+"""Reads what the catalog knows of a table's past: its versions, and where it ended at a time."""
 
 from __future__ import annotations
 
-from jjq.api.tables.history import check_replaced, replaced_at
+import collections
+import json
+from collections.abc import Callable
+from dataclasses import replace
+from typing import NamedTuple
+
+from jjq.api.read_point import ReadPoint, last_emptied
+from jjq.api.tables.history import check_replaced, emptied_at, was_away
+from jjq.api.tables.past import find_gap
 from jjq.api.topic_state import TopicState
+from jjq.base.versions import Version
+from jjq.catalog import versions
 from jjq.catalog.commit_times import has_commit_times, seeks_by_commit, thinned_until
 from jjq.catalog.removal_times import last_removal
-from jjq.model import PastState
+from jjq.engine import hidden_topics
+from jjq.errors import DamagedSegment, TopicDeleted
+from jjq.model import PastState, TopicRow, visible_name
 from jjq.start import At
 from jjq.storage.context import Context
 
@@ -30,8 +42,71 @@ def check_end(context: Context, topic: TopicState, ts_us: int) -> None:
 
     Records that a correction copied have their original timestamps, and can still be selected by them.
     """
-    if ts_us <= replaced_at(topic):
+    if was_away(topic, ts_us):
         reader, partitions = context.reader(topic.id, topic.name), range(topic.partitions)
         found = zip(reader.source.offsets(partitions), reader.seek_times(partitions, ts_us), strict=True)
         if all(offsets.start == (offsets.end if end is None else end) for offsets, end in found):
             check_replaced(topic, [At(ts_us)])
+
+
+def list_versions(context: Context, topic: TopicRow, count: int | None, newest: int | None) -> list[Version]:
+    """See `TopicLog.versions`."""
+    rows = versions.find(context.catalog.driver, topic.origin, count, newest)
+    ids, kept = {row.state.topic_id for row in rows}, [topic]
+    if ids - {topic.id}:
+        name = visible_name(topic.name)
+        kept += filter(None, (context.catalog.topic(name), *hidden_topics.replaced(context, name)))
+    checks = {key: _completeness(context, row) for key, row in {row.id: row for row in kept}.items() if key in ids}
+    return [
+        Version(
+            number,
+            at,
+            *summary,
+            state.topic_id in checks and checks[state.topic_id](state),
+            state.topic_id,
+            state.places,
+        )
+        for number, at, summary, state in rows
+    ]
+
+
+def _completeness(context: Context, topic: TopicRow) -> Callable[[versions.State], bool]:
+    """Returns a test of whether the topic has all records of a state. The test makes no requests."""
+    try:
+        now = context.reader(topic.id, topic.name).source.offsets(range(context.catalog.partition_count(topic.id)))
+    except (TopicDeleted, DamagedSegment):
+        return lambda _: False
+    lost = dict(context.catalog.driver.rows("first_lost_offsets", topic_id=topic.id))
+    intact = [replace(bounds, end=lost.get(bounds.partition, bounds.end)) for bounds in now]
+    lineages = collections.defaultdict(list)
+    if any(bounds.lineage for bounds in now):
+        for partition, number, start in context.catalog.driver.rows("topic_lineage_starts", topic_id=topic.id):
+            lineages[partition].append((number, start))
+
+    def reused(partition: int, end: int, lineage: int) -> int | None:
+        return min((start for number, start in lineages[partition] if number > lineage and start < end), default=None)
+
+    return lambda state: find_gap(topic, intact, state.places, state.starts, reused)[1] is None
+
+
+class LastLoad(NamedTuple):
+    """An overwrite of a topic without a key that only appended."""
+
+    before: ReadPoint
+    rows: int
+
+
+def last_load(context: Context, topic: TopicRow, since: int) -> LastLoad | None:
+    """Returns None if the topic has had no load since that time, or since it was last swapped in."""
+    driver, found, since = context.catalog.driver, None, max(since, topic.swap.swapped_at)
+    if text := context.catalog.meta(f"last load {topic.id}"):  # as version 0.7.0 recorded it
+        point, rows, at, swapped_at = json.loads(text)
+        if at >= since and swapped_at == topic.swap.swapped_at:
+            found, since = LastLoad(ReadPoint.from_json(point), rows), at
+    [(number,)] = driver.rows("last_load", origin=topic.origin, topic_id=topic.id, since=since)
+    if number is None:
+        return found
+    load, before = versions.find(driver, topic.origin, 2, number)
+    is_gone = before.state.starts < sum(emptied_at(topic, partition) for partition in range(topic.partitions))
+    point = ReadPoint(topic.id, topic.name, before.state.places, -1 if is_gone else last_emptied(topic))
+    return LastLoad(point, load.summary.added)

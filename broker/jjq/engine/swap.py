@@ -7,26 +7,34 @@ Both keep their state beside their stored settings.
 from __future__ import annotations
 
 import contextlib
+import functools
 import logging
 import uuid
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
-from typing import Any
+from typing import Any, NamedTuple
 
 import pyarrow as pa
 
 from jjq.api.stage import CommitRequest
-from jjq.api.writes.preconditions import Precondition
+from jjq.api.writes.corrections import Correction
+from jjq.api.writes.restoring import Restore
+from jjq.api.writes.target import WriteStore
+from jjq.base.swap_record import SwapRecord
+from jjq.base.versions import Change
+from jjq.catalog import versions
 from jjq.catalog.pipes import PipeRow, inherit_positions
-from jjq.catalog.rows import Driver, PartitionRow, Statements, topic_row, update_topic
+from jjq.catalog.rows import Driver, Statements, topic_row, update_topic
 from jjq.catalog.writers import add_batch, known_batch
 from jjq.columns.declared_key import without_deleted
 from jjq.config import TopicConfig
-from jjq.engine import hidden_topics, succession, topics
-from jjq.engine.drafts import add_earlier, add_staged
+from jjq.engine import following, hidden_topics, succession, topics
+from jjq.engine.drafts import add_staged
 from jjq.engine.early_closes import close_early
 from jjq.engine.hidden_topics import KEPT_US, draft_to_swap, earlier_name, erase_after_rename
-from jjq.engine.write import objects, overwrites
+from jjq.engine.past import last_load
+from jjq.engine.topic_log import open_topic
+from jjq.engine.write import objects
 from jjq.engine.write.repeats import check_swap_in_effect, find_repeat
 from jjq.engine.write.swap_state import SwapState, check_state
 from jjq.errors import (
@@ -56,7 +64,15 @@ from jjq.storage.context import Context
 _LATER_PERIODS = 15  # recorded after the first period in which a topic was current; each revert or rename adds one
 _log = logging.getLogger("jjq.topic")
 
-Plan = Callable[[Statements, Mapping[str, TopicRow]], Mapping[str, str]]
+_Offsets = Callable[[str], list[PartitionOffsets]]  # of a locked topic, by its ID
+Plan = Callable[[Statements, Mapping[str, TopicRow], _Offsets], Mapping[str, str]]
+
+
+class _Label(NamedTuple):
+    """What the version of a replacement says. Without a change, it names the draft's mode."""
+
+    change: Change | None = None
+    writer: str | None = None
 
 
 def draft(
@@ -70,7 +86,7 @@ def draft(
     pipes: Collection[str] = (),
 ) -> TopicRow:
     """See `Store.draft_topic`. The `pipes`, given by ID, may use the topic, and keep the draft from expiring."""
-    old, defaults, state = context.catalog.topic(name), None, {"replaces": None}
+    old, defaults, state = context.catalog.topic(name), None, SwapRecord(mode=mode, pipes=list(pipes))
     _check_lasting(name, settings, *([old.config] if old else []))
     if old is not None:
         if mode == "create":
@@ -78,12 +94,12 @@ def draft(
         check_unused(context, name, pipes=pipes)
         context.metadata(old.id).drafted_version = old.schema_version  # older handles must copy every column too
         offsets = context.reader(old.id, name).source.offsets(range(old.partitions))
-        state = SwapState.of(old, offsets).stored()
+        state = SwapState.of(old, offsets).added_to(state)
         if mode == "overwrite":
             defaults, partitions = TopicConfig.from_dict(old.config), partitions or old.partitions
             if schema is None and old.schema is not None:
                 schema = without_deleted(old.schema) if defaults.key else old.schema
-    stored = {SWAP: {"mode": mode, **state, "pipes": list(pipes)}}
+    stored = {SWAP: state.stored()}
     hidden = f"{DRAFT}{uuid.uuid4().hex}:{name}"
     return topics.create(context, hidden, partitions, schema, False, settings, defaults=defaults, stored=stored)
 
@@ -96,10 +112,11 @@ def swap(
     check_unchanged: bool = True,
     expected: TopicOffsets | None = None,
     also: Callable[[Statements], None] | None = None,
+    label: _Label | None = None,
 ) -> None:
     """Gives the drafts their names in one transaction. `also` runs at its start, and rolls it back by raising."""
 
-    def plan(tx: Statements, found: Mapping[str, TopicRow]) -> dict[str, str]:
+    def plan(tx: Statements, found: Mapping[str, TopicRow], offsets: _Offsets) -> dict[str, str]:
         if also is not None:
             also(tx)
         moves: dict[str, str] = {}
@@ -108,7 +125,7 @@ def swap(
             if each.name not in found:
                 raise context.catalog.deleted(each.id)
             if check_unchanged:
-                _check_unchanged(tx, each, found.get(name), expected)
+                _check_unchanged(offsets, each, found.get(name), expected)
             if name in found:
                 inherit_positions(tx, found[name].id, each.id)
             moves |= {each.name: name, name: replaced_name(name)}
@@ -118,31 +135,25 @@ def swap(
     for each, name in zip(drafts, names, strict=True):
         sources = context.catalog.topic(name), *hidden_topics.replaced(context, name)  # a restore copies any of them
         objects.share(context, [old.id for old in sources if old], each.id)
-    _move(context, [*(each.name for each in drafts), *names, *map(replaced_name, names)], plan, pipes)
+    _move(
+        context, [*(each.name for each in drafts), *names, *map(replaced_name, names)], plan, pipes, label or _Label()
+    )
 
 
-def _check_unchanged(tx: Statements, new: TopicRow, old: TopicRow | None, expected: TopicOffsets | None) -> None:
-    name, state = visible_name(new.name), new.config[SWAP]
-    if old is not None and state["mode"] == "create":
+def _check_unchanged(offsets: _Offsets, new: TopicRow, old: TopicRow | None, expected: TopicOffsets | None) -> None:
+    name, state = visible_name(new.name), new.swap
+    if old is not None and state.mode == "create":
         raise _exists(name)
-    now = None if old is None else SwapState.of(old, _offsets(tx, old))
-    check_state(name, SwapState.from_stored(state), now)
+    now = None if old is None else SwapState.of(old, offsets(old.id))
+    check_state(name, SwapState.seen_by(state), now)
     if expected is not None:
         seen = SwapState.of(old or new, expected.partitions)
         # A writer that knows only the ends gives 0 for the starts.
         check_state(name, seen._replace(topic_id=expected.id, removed=seen.removed or None), now)
 
 
-def _offsets(tx: Statements, row: TopicRow) -> list[PartitionOffsets]:
-    return [PartitionOffsets(p.partition, p.start_offset, p.end_offset, p.lineage) for p in _partitions(tx, row)]
-
-
-def _partitions(tx: Statements, row: TopicRow) -> list[PartitionRow]:
-    return [PartitionRow(*each) for each in tx.rows("partitions", topic_id=row.id)]
-
-
-def _written(tx: Statements, row: TopicRow) -> int:
-    return sum(each.end_offset for each in _partitions(tx, row))
+def _written(offsets: Sequence[PartitionOffsets]) -> int:
+    return sum(bounds.end for bounds in offsets)
 
 
 class _Repeated(Exception):
@@ -161,13 +172,13 @@ def swap_once(context: Context, name: str, expected: TopicOffsets | None, batch:
         if writer is not None:
             if known_batch(tx, *writer) is not None:
                 raise _Repeated
-            spans = {each.partition: (0, each.end_offset) for each in _partitions(tx, new)}
+            spans = {bounds.partition: (0, bounds.end) for bounds in versions.closed_offsets(tx, new.id)}
             add_batch(
                 tx, writer, {visible_name(name): spans}, batch.run_id, context.now_us(), {visible_name(name): new.id}
             )
 
     try:
-        swap(context, [new], expected=expected, also=record)
+        swap(context, [new], expected=expected, also=record, label=_Label(batch.change, writer[0] if writer else None))
     except _Repeated:
         if (repeated := find_repeat(context, batch)) is None:  # the writer has just been reset
             return swap_once(context, name, expected, batch)
@@ -187,36 +198,28 @@ def _discarding_on_error(context: Context, new: TopicRow) -> Iterator[None]:
         raise
 
 
-def revert(context: Context, name: str, force: bool, authorize: Callable[[TopicRow], object] = bool) -> TopicRow:
+def revert(
+    context: Context, store: WriteStore, name: str, force: bool, authorize: Callable[[TopicRow], object] = bool
+) -> TopicRow:
     """See `Store.revert_topic`. `authorize` gets the replaced topic while it is locked, and may raise."""
     kept, row = replaced_name(name), context.catalog.topic(name)
-    if row and (load := overwrites.last_load(context.catalog.driver, row)) and context.now_us() - load.at < KEPT_US:
-        return _revert_load(context, row, load, force)
+    if row and (load := last_load(context, row, context.now_us() - KEPT_US)):  # it left no replaced topic
+        correction = Correction(store, open_topic(context, row))
+        if not force and sum(correction.point.ends.values()) > sum(load.before.ends.values()) + load.rows:
+            raise _gained_records(name)
+        Restore(correction, load.before, is_revert=True).run()
+        return topics.find(context, name)
 
-    def plan(tx: Statements, found: Mapping[str, TopicRow]) -> dict[str, str]:
+    def plan(_: Statements, found: Mapping[str, TopicRow], offsets: _Offsets) -> dict[str, str]:
         if kept not in found:
             raise TopicNotFound(f"there is no earlier topic {name!r} to revert to; a replaced topic is kept for a day")
         authorize(found[kept])
         current = found.get(name)
-        if current and not force and _written(tx, current) > current.config.get(SWAP, {}).get("written", 0):
+        if current and not force and _written(offsets(current.id)) > current.swap.written:
             raise _gained_records(name)
         return {kept: name, name: kept}
 
-    return _move(context, [name, kept], plan)[name]
-
-
-def _revert_load(context: Context, row: TopicRow, load: overwrites.LastLoad, force: bool) -> TopicRow:
-    """Reverts an overwrite that only appended. It left no replaced topic, so the earlier records are copied."""
-    new = draft(context, row.name, "overwrite", None, None, {})
-    with _discarding_on_error(context, new):
-        seen = SwapState.from_stored(new.config[SWAP])
-        if seen is None or seen.topic_id != row.id:
-            raise Precondition.SAME_TOPIC.failed(row.name)
-        if not force and seen.records > sum(load.before.ends.values()) + load.rows:
-            raise _gained_records(row.name)
-        add_earlier(context, new, load.before)
-        swap(context, [new])
-    return context.topic_row(new.id)
+    return _move(context, [name, kept], plan, label=_Label(Change("revert")))[name]
 
 
 def _gained_records(name: str) -> CommitConflict:
@@ -239,7 +242,7 @@ def rename(context: Context, name: str, new_name: str) -> TopicRow:
     moves = {name: new_name, replaced_name(name): replaced_name(new_name)}
     moves |= {earlier_name(old): replaced_name(new_name, old.id) for old in hidden_topics.replaced(context, name)}
 
-    def plan(_: Statements, found: Mapping[str, TopicRow]) -> dict[str, str]:
+    def plan(_: Statements, found: Mapping[str, TopicRow], _offsets: _Offsets) -> dict[str, str]:
         if name not in found:
             raise context.catalog.deleted(row.id)
         if new_name in found:
@@ -258,12 +261,15 @@ class _Stale(Exception):
     """A name changed hands before its topic was locked."""
 
 
-def _move(context: Context, names: Sequence[str], plan: Plan, pipes: Collection[str] = ()) -> dict[str, TopicRow]:
+def _move(
+    context: Context, names: Sequence[str], plan: Plan, pipes: Collection[str] = (), label: _Label | None = None
+) -> dict[str, TopicRow]:
     """Locks the named topics, and gives them the new names that `plan` returns. Returns them by those names.
 
-    A replaced topic that is in the way gets its `earlier_name`. Earlier topics beyond the limit are deleted.
+    A replaced topic that is in the way gets its `earlier_name`. Earlier topics beyond the limit are retired.
+    Only a rename has no `label`.
     """
-    catalog = context.catalog
+    catalog, moved_subscribers = context.catalog, list[str]()
 
     def attempt() -> list[TopicRow]:
         # During another swap, two of these reads can find the same topic.
@@ -282,11 +288,19 @@ def _move(context: Context, names: Sequence[str], plan: Plan, pipes: Collection[
                 found = {row[1]: topic_row(row) for row in rows if row}
                 if {name: row.id for name, row in found.items()} != ids:
                     raise _Stale
-                moves = {old: new for old, new in plan(tx, found).items() if old in found}
-                for name in moves:
-                    _check_unused(tx, found[name], pipes)
+                offsets = functools.cache(functools.partial(versions.closed_offsets, tx))
+                moves = {old: new for old, new in plan(tx, found, offsets).items() if old in found}
+                followers = {name: _check_unused(tx, found[name], pipes, is_rename=label is None) for name in moves}
                 moves |= {name: earlier_name(found[name]) for name in found.keys() & moves.values() - moves.keys()}
-                return _rename(tx, [(found[old], new) for old, new in moves.items()], context.now_us())
+                renamed = _rename(tx, [(found[old], new) for old, new in moves.items()], offsets, context.now_us())
+                moved_subscribers.clear()
+                for i, source in enumerate(moves):
+                    if not is_hidden(name := renamed[i].name):
+                        renamed[i], ends = _take_name(tx, found[source], renamed[i], found.get(name), offsets, label)
+                        for subscriber in followers.get(name, ()):
+                            moved_subscribers.append(following.move(tx, subscriber, renamed[i].id, ends))
+                    update_topic(tx, renamed[i])
+                return renamed
 
     context.check_open(write=True)
     moved = None
@@ -294,45 +308,56 @@ def _move(context: Context, names: Sequence[str], plan: Plan, pipes: Collection[
         with contextlib.suppress(_Stale):
             moved = catalog.retry(attempt)
     context.coordinator.notify_topic_list()
+    for subscriber_id in moved_subscribers:
+        context.coordinator.forget_subscriber(subscriber_id)
     for name in set(map(visible_name, names)):
         try:
-            for row in hidden_topics.surplus(context, name, context.now_us()):
-                topics.delete(context, row)
-        except TopicDeleted:  # maintenance was faster
-            continue
+            hidden_topics.after_swap(context, name)
         except JjqError as error:  # the swap has succeeded
             _log.warning("maintenance will delete an earlier topic %r: %s", name, error)
     return {row.name: row for row in moved}
 
 
-def _rename(tx: Statements, moves: Sequence[tuple[TopicRow, str]], now: int) -> list[TopicRow]:
+def _rename(tx: Statements, moves: Sequence[tuple[TopicRow, str]], offsets: _Offsets, now: int) -> list[TopicRow]:
     now = max(now, *(row.named_at + 1 for row, _ in moves))  # repair relies on the order, even if the clock steps back
     renamed, names = [], {row.id: name for row, name in moves}
     for row, name in moves:
-        state = row.config.get(SWAP, {})
+        state = row.swap
         if row.name.startswith(DRAFT):
-            state = {"history_from": now} if state["replaces"] else {}
-            state |= {"origin": next((old.origin for old, _ in moves if old.name == name), row.id)}
-        state = state | {"at": now, "names": names}
+            origin = next((old.origin for old, _ in moves if old.name == name), row.id)
+            state = SwapRecord(origin=origin, history_from=now if state.replaces else 0)
+        state = state._replace(at=now, names=names)
         if not is_hidden(row.name):
-            periods = [*state.get("current_during", ()), [row.created_at, now]]
-            state["current_during"] = [periods[0], *periods[1:][-_LATER_PERIODS:]]
-        elif "swapped_at" in state:  # an older version may have replaced it
-            state.setdefault("current_during", [[row.created_at, state["swapped_at"]]])
+            periods = [*state.current_during, [row.created_at, now]]
+            state = state._replace(current_during=[periods[0], *periods[1:][-_LATER_PERIODS:]])
+        elif state.swapped_at and not state.current_during:  # an older version replaced it
+            state = state._replace(current_during=[[row.created_at, state.swapped_at]])
         if is_hidden(row.name) != is_hidden(name):
-            state |= {"swapped_at": now, "written": _written(tx, row)}
-            state.pop("last_visible_as", None)
+            state = state._replace(swapped_at=now, written=_written(offsets(row.id)), last_visible_as=None)
         elif is_replaced(name):
-            state["last_visible_as"] = row.last_visible_as
+            state = state._replace(last_visible_as=row.last_visible_as)
         created_at = row.created_at if is_hidden(name) else now  # Kafka's clients detect a new topic by this
-        renamed.append(replace(row, name=name, config=row.config | {SWAP: state}, created_at=created_at))
+        renamed.append(replace(row, name=name, config=row.config | {SWAP: state.stored()}, created_at=created_at))
     values = [{"id": row.id, "name": row.name, "created_at": row.created_at} for row in renamed]
     # Names must be unique after every statement.
     tx.run_many("rename_topic", [*(each | {"name": f"#{each['id']}"} for each in values), *values])
-    succession.begin(tx, [row for row, _ in moves], renamed)
-    for row in renamed:
-        update_topic(tx, row)
     return renamed
+
+
+def _take_name(
+    tx: Statements, source: TopicRow, new: TopicRow, old: TopicRow | None, offsets: _Offsets, label: _Label | None
+) -> tuple[TopicRow, list[PartitionOffsets]]:
+    """Finishes renaming `source` to `new`, in the place of `old`. Returns the topic to save, and its offsets."""
+    issued_s = succession.last_epoch_s(old, offsets(old.id)) if old else 0
+    new, ends = succession.begin(tx, new, offsets(new.id), was_draft=source.name.startswith(DRAFT), issued_s=issued_s)
+    after = versions.State.of(new, ends)
+    if label is None:
+        versions.record_rename(tx, new, versions.State.of(source, offsets(source.id)), after)
+    else:
+        before = (old, versions.State.of(old, offsets(old.id))) if old else None
+        change = label.change or Change(source.swap.mode or "replace")
+        versions.record_swap(tx, before, (new, after), change, label.writer)
+    return new, ends
 
 
 def check_unused(context: Context, name: str, *, pipes: Collection[str] = ()) -> None:
@@ -341,10 +366,16 @@ def check_unused(context: Context, name: str, *, pipes: Collection[str] = ()) ->
         _check_unused(context.catalog.driver, row, pipes)
 
 
-def _check_unused(reads: Statements | Driver, row: TopicRow, pipes: Collection[str]) -> None:
+def _check_unused(
+    reads: Statements | Driver, row: TopicRow, pipes: Collection[str], *, is_rename: bool = False
+) -> list[str]:
+    """Returns the names of the subscribers that follow a replacement instead of blocking it."""
     if is_hidden(row.name):
-        return
-    users = [f"{kind} {name!r}" for kind, name in reads.rows("topic_users", topic_id=row.id, name=row.name)]
+        return []
+    found = reads.rows("topic_users", topic_id=row.id, name=row.name)
+    followers = [name for kind, name in found if kind == "follower"]
+    users = [f"{kind} {name!r}" for kind, name in found if kind != "follower"]
+    users += [f"subscriber {name!r}" for name in followers if is_rename]
     for pipe in (PipeRow(*each) for each in reads.rows("pipes")):
         settings = pipe.settings
         if pipe.id not in pipes and row.name in (settings.source, settings.target, settings.dead_letter):
@@ -357,6 +388,7 @@ def _check_unused(reads: Statements | Driver, row: TopicRow, pipes: Collection[s
             topic=row.name,
             users=users,
         )
+    return followers
 
 
 def _check_lasting(name: str, *settings: Mapping[str, Any]) -> None:

@@ -15,9 +15,10 @@ from jjq.api.tables.filtering import read_filtered
 from jjq.api.topic import Topic
 from jjq.api.topic_log import TopicLog
 from jjq.api.topic_state import TopicState
+from jjq.base.versions import Version
 from jjq.catalog.commit_times import seeks_by_commit
 from jjq.config import has_snapshots
-from jjq.engine import hidden_topics, past, topics
+from jjq.engine import following, hidden_topics, past, topics
 from jjq.engine.change_feed.steps import FeedRead
 from jjq.engine.snapshots import reading
 from jjq.engine.write import ephemeral, objects, staging, trimming
@@ -170,6 +171,16 @@ class EngineTopicLog(TopicLog):
     def past_state(self, topic: TopicState, ts_us: int) -> PastState:
         return past.state_before(self._context, topic, ts_us)
 
+    def versions(self, count: int | None = None, newest: int | None = None) -> list[Version]:
+        return past.list_versions(self._context, self.row(), count, newest)
+
+    def for_topic(self, row: TopicRow) -> TopicLog:
+        return EngineTopicLog(self._context, row)
+
+    def set_following(self, subscriber: str, follows: bool) -> None:
+        self._context.check_open(write=True)
+        following.set_following(self._context.catalog, self._id, subscriber, follows)
+
     def plan_intact(self, ranges: Mapping[int, tuple[int, int]]) -> dict[int, list[Slice]]:
         return self.reader.plan_intact(OffsetRange(partition, *each) for partition, each in ranges.items())
 
@@ -187,7 +198,7 @@ class EngineTopicLog(TopicLog):
         return reading.outlines(self._context, topic, snapshots, columns)
 
     def segments(self, topic: TopicState, partition: int | None) -> list[SegmentInfo]:
-        if not is_replaced(topic.name):  # a restore opens such a topic by its ID
+        if not is_replaced(topic.name):  # an older client's restore opens such a topic by its ID
             topic.catch_up()
         chosen = range(topic.partitions) if partition is None else [partition]
         return self.reader.segment_infos(chosen)

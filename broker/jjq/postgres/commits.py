@@ -16,7 +16,7 @@ from jjq.catalog.writers import KEPT_BATCHES
 from jjq.columns.evolution import as_version
 from jjq.errors import JjqError, StagedFileMissing
 from jjq.format.codec import crc32c, encode
-from jjq.model import StagedFile, StagedRows
+from jjq.model import StagedFile, StagedRows, TopicRow
 from jjq.postgres.definitions import Backlog, Definition, Definitions
 from jjq.postgres.driver import PostgresDriver
 from jjq.storage.bucket.cold import staged_key
@@ -72,7 +72,7 @@ class Commits:
                 batch.check()
             for topic_id in changes.topic_ids:
                 changes.plan(self._metadata.of(topic_id).row())
-            done = self._send(batch, [changes.versioned(file) for file in batch.staged])
+            done = self._send(batch, [changes.versioned(file) for file in batch.staged], changes.topics)
             if done.transaction is not None:
                 for topic in changes.topics:
                     self._driver.call("close_tails", topic_id=topic.id, due=None)
@@ -81,7 +81,7 @@ class Commits:
                     batch.also(tx, done.positions)
         return done
 
-    def _send(self, batch: CommitBatch, staged: Sequence[StagedFile]) -> Committed:
+    def _send(self, batch: CommitBatch, staged: Sequence[StagedFile], altered: Sequence[TopicRow] = ()) -> Committed:
         staged = sorted(staged, key=lambda file: (file.topic_id, file.partition))  # stable, so files keep their order
         inline_topics = {file.topic_id for file in staged if isinstance(file, StagedRows)}
         transaction, writer = uuid.uuid4().hex, {}
@@ -98,6 +98,7 @@ class Commits:
                 definitions=json.dumps({topic_id: each.fields for topic_id, each in definitions.items()}),
                 files=json.dumps(files),
                 bodies=bodies,
+                changes=_changes(batch, altered),
             )
             if (refusal := reply.get("refused")) is None:
                 self._backlog.may_have_grown |= reply["rolled"]
@@ -146,6 +147,17 @@ class Commits:
         return self.committed_at(staged) is not None or len(
             self._driver.rows("live_segments", uuids=list(uuids))
         ) == len(uuids)
+
+
+def _changes(batch: CommitBatch, altered: Sequence[TopicRow]) -> str:
+    """The argument from which the SQL function records versions."""
+    schemas = {topic.id: topic.schema_version for topic in altered}
+    return json.dumps(
+        {
+            topic_id: change._asdict() | {"schema_version": schemas.get(topic_id), "written": batch.written(topic_id)}
+            for topic_id, change in sorted(batch.changes.items())
+        }
+    )
 
 
 def _path(file: StagedFile) -> str:

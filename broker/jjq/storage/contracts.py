@@ -7,6 +7,7 @@ and raises StoreError if the store cannot be reached.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from pathlib import Path
@@ -14,6 +15,7 @@ from typing import IO, NamedTuple, Protocol
 
 import pyarrow as pa
 
+from jjq.base.versions import Change
 from jjq.catalog.base import Catalog
 from jjq.catalog.rows import Positions, Statements
 from jjq.errors import DamagedSegment
@@ -277,6 +279,15 @@ class CommitBatch(NamedTuple):
     also: Callable[[Statements, Positions], None] | None
     scope: str | None
     check: Callable[[], None] | None = None
+    changes: Mapping[str, Change] = {}  # by the ID of each topic that gets a version
+
+    def written(self, topic_id: str) -> Counter[int]:
+        """The number of records for each partition of a topic."""
+        counts = Counter[int]()
+        for file in self.staged:
+            if file.topic_id == topic_id:
+                counts[file.partition] += file.rows
+        return counts
 
 
 class Committed(NamedTuple):

@@ -116,7 +116,7 @@ class TopicCache:
         return self._topics.get(topic_id) or self._topics.setdefault(topic_id, TopicMetadata(self._catalog, topic_id))
 
     def drop_deleted(self) -> set[str]:
-        """Drops the topics that any process has deleted, and returns their IDs.
+        """Drops the topics that any process has deleted or retired, and returns their IDs.
 
         It asks the catalog only when the cache has doubled since the last time, so it is cheap to call often.
         """

@@ -14,7 +14,8 @@ from pyspark_jjq.catalog.names import CHANGES, Request, is_changes, topic_of
 from pyspark_jjq.catalog.options import Connection, merges_schema, reads_change_feed
 from pyspark_jjq.catalog.properties import PROVIDER, properties_of
 from pyspark_jjq.catalog.scan import is_counted
-from pyspark_jjq.catalog.table import Table
+from pyspark_jjq.catalog.table import Table, topic_as_of
+from pyspark_jjq.options.parse import parse_version
 from pyspark_jjq.write.destination import CHANGE_COLUMNS
 from pyspark_jjq.write.edits import EDIT_COLUMNS, ROW_ID
 from pyspark_jjq.write.partition_columns import partition_columns
@@ -26,9 +27,12 @@ def load(request: Request) -> dict[str, Any] | None:
 
 
 def describe(request: Request, topic: Topic, future_name: str | None = None) -> dict[str, Any]:
+    version = parse_version(request["version"]) if "version" in request else None
+    if version is not None or "timestamp" in request:
+        topic = topic_as_of(topic, request.get("timestamp"), version)
     feed = not request.get("privileges") and reads_change_feed(request.get("options", {}))
     table = Table.of(topic, changes=is_changes(request["namespace"]), as_of_us=request.get("timestamp"), feed=feed)
-    table = replace(table, topic=future_name or topic.name)
+    table = replace(table, topic=future_name or topic.name, version=version)
     name = table.topic if table.topic.isidentifier() else f"`{table.topic}`"
     privileges, columns = set(request.get("privileges", ())), copy.deepcopy(table.schema)
     row_changes = _row_changes(table, topic) if table.latest else None

@@ -19,8 +19,10 @@ def with_feed_option(text: str) -> str:
     if request.get("name", "").lower().endswith(_SUFFIX):
         name = request["name"] = request["name"][: -len(_SUFFIX)]
         is_read = request["operation"] == "load" and not request.get("privileges")
-        if "timestamp" in request:
-            raise InvalidArgument("a change feed cannot be read with TIMESTAMP AS OF; filter it by _timestamp")
+        if "timestamp" in request or "version" in request:
+            raise InvalidArgument(
+                "a change feed cannot be read with VERSION AS OF or TIMESTAMP AS OF; filter it by _timestamp"
+            )
     elif request.get("table", {}).get("feed"):
         name, is_read = request["table"]["topic"], request["operation"] not in _WRITES
     else:

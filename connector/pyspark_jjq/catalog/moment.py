@@ -8,8 +8,16 @@ from jjq import ReadPoint, Topic
 from jjq.integration import last_emptied
 from pyspark_jjq.catalog.names import Request
 from pyspark_jjq.catalog.scan import current_offsets
-from pyspark_jjq.catalog.table import Table
+from pyspark_jjq.catalog.table import Table, topic_as_of
 from pyspark_jjq.options.parse import SourceOptions
+from pyspark_jjq.stores import open_store, pinned_topic
+
+
+def topic_in(request: Request, table: Table, options: SourceOptions) -> Topic:
+    """Return the topic that the statement reads. It stays the same if the table is replaced between two scans."""
+    if (known := request.get("moment", {}).get(_key(table, options))) is not None:
+        return pinned_topic(options.path, ReadPoint.from_json(known).topic_id)
+    return topic_as_of(open_store(options.path).topic(table.topic), table.as_of_us, table.version)
 
 
 def point_in(request: Request, table: Table, topic: Topic, options: SourceOptions) -> tuple[ReadPoint, dict[str, Any]]:
@@ -17,7 +25,7 @@ def point_in(request: Request, table: Table, topic: Topic, options: SourceOption
     # A past time has its own ends, as it waits for the commits that it includes.
     moment, key = dict(request["moment"]), _key(table, options)
     if key not in moment:
-        offsets = current_offsets(table, options)
+        offsets = current_offsets(table, topic)
         places = tuple((each.end, each.lineage) for each in offsets)
         moment[f"#removed {key}"] = sum(each.start for each in offsets)
         moment[key] = ReadPoint(topic.id, topic.name, places, last_emptied(topic.row)).to_json()
@@ -32,4 +40,4 @@ def removed_in(moment: dict[str, Any], table: Table, options: SourceOptions) -> 
 
 
 def _key(table: Table, options: SourceOptions) -> str:
-    return f"{table.topic} {table.as_of_us} {options.path}"
+    return f"{table.topic} {table.as_of_us} {table.version} {options.path}"

@@ -30,7 +30,7 @@ _DECIDED_BATCH = {
 }
 # `Table.check_feed` refuses readChangeFeed on a reference that was loaded without it.
 _SAME_ROWS = frozenset({"minpartitions", "maxrecordsperpartition", "failondataloss", "readchangefeed"})
-_TIME_TRAVEL = "timestampasof"  # Spark has already loaded the table as of that time
+_TIME_TRAVEL = ("timestampasof", "versionasof")  # Spark has already loaded the table in that state
 
 
 class Connection:
@@ -58,7 +58,7 @@ class Connection:
 
     def batch(self, topic: str, given: Mapping[str, str]) -> dict[str, str]:
         """The source options of a batch read. Raises InvalidArgument."""
-        own = _checked(given, _DECIDED_BATCH, ignored=[_TIME_TRAVEL])
+        own = _checked(given, _DECIDED_BATCH, ignored=_TIME_TRAVEL)
         if versions.SPARK < (4, 3) and (changing := sorted(own.keys() - _SAME_ROWS)):
             raise InvalidArgument(
                 f"{changing[0]} needs Spark 4.3 in a batch read of a table, because earlier versions apply it to every "

@@ -25,7 +25,7 @@ from pyspark_jjq.write.destination import destination
 from pyspark_jjq.write.writer import warn_if_new
 
 _MICRO_BATCH_READS = (
-    *("eventTimeOrder", "latestByKey", "readChangeFeed", "maxRecordsPerPartition"),
+    *("eventTimeOrder", "latestByKey", "readChangeFeed", "maxRecordsPerPartition", "skipChangeCommits"),
     *("maxOffsetsPerTrigger", "maxBytesPerTrigger", "minOffsetsPerTrigger", "maxTriggerDelay"),
     *("endingOffsets", "endingTimestamp", "endingOffsetsByTimestamp"),
 )

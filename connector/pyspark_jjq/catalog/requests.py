@@ -7,24 +7,23 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
+from pyspark.sql.datasource import DataSourceReader
 from pyspark.sql.types import StringType, StructField, StructType
 
 from jjq import InvalidArgument, TopicDeleted
-from pyspark_jjq.catalog import ddl, deletes, description, namespaces, real_time, writes
+from pyspark_jjq.catalog import ddl, deletes, description, namespaces, real_time, version_tables, writes
 from pyspark_jjq.catalog.cutoffs import FirstRows
-from pyspark_jjq.catalog.moment import point_in
+from pyspark_jjq.catalog.moment import point_in, topic_in
 from pyspark_jjq.catalog.names import CHANGES, Request
 from pyspark_jjq.catalog.options import Connection
 from pyspark_jjq.catalog.scan import TableReader, is_counted
 from pyspark_jjq.catalog.table import Table
 from pyspark_jjq.options.parse import parse_source, warn_ignored
 from pyspark_jjq.read import columnar
-from pyspark_jjq.stores import open_store
 
 _OLD_JAR = "the catalog's jar is from another version of jjq; write it again with `jjq spark-jar`"
 _REFUSALS = {
-    "version": "topics have no versions; use TIMESTAMP AS OF, or filter by _offset",
-    "changes": "topics have no commit versions, which CHANGES needs; read the change feed with the option "
+    "changes": "a change feed has no column of versions, which CHANGES needs; read the change feed with the option "
     "readChangeFeed (from Spark 4.3), or as the table `NAME$feed`",
     "row_changes": "the changes of a keyed table can only be appended to, so name it outside the schema changes. For a "
     "table without a key, write the jar again with `jjq spark-jar`",
@@ -42,7 +41,7 @@ class Answer:
     """The reply to the adapter, and for a read, the reader or the stream's options that Spark asks for next."""
 
     reply: Any
-    reader: TableReader | None = None
+    reader: DataSourceReader | None = None
     options: Mapping[str, str] | None = None
 
     def as_schema(self) -> StructType:
@@ -51,6 +50,8 @@ class Answer:
 
 def answer(text: str) -> Answer:
     request = json.loads(text)
+    if version_tables.is_about(request):
+        return Answer(*version_tables.answer(request))
     if (read := _READS.get(request["operation"])) is None:
         return Answer(_STATEMENTS.get(request["operation"], _refuse)(request))
     try:
@@ -66,15 +67,20 @@ def _refuse(request: Request) -> None:
 def _reader(request: Request) -> tuple[TableReader, dict[str, Any], bool]:
     """Return the reader, the query's moment with this table in it, and whether each offset is a row."""
     table = Table.from_json(request["table"])
-    options = parse_source(Connection(request["store"]).batch(table.topic, request["options"]))
-    topic, columns = open_store(options.path).topic(table.topic), request.get("columns", table.schema.names)
+    version = {} if table.version is None else {"versionasof": str(table.version)}
+    options = parse_source(Connection(request["store"]).batch(table.topic, request["options"]) | version)
+    topic, columns = topic_in(request, table, options), request.get("columns", table.schema.names)
     table = table.following(topic, columns)
     if "structs" in request:  # the columns of which the query uses only some fields
         narrowed = {field.name: field for field in StructType.fromJson(json.loads(request["structs"]))}
         table = replace(table, schema=StructType([narrowed.get(field.name, field) for field in table.schema]))
     point, moment = point_in(request, table, topic, options) if "moment" in request else (None, {})
     ends = None if point is None else point.places
-    return TableReader(table, options, columns, request.get("filters", ()), ends), moment, is_counted(table, topic)
+    return (
+        TableReader(table, topic, options, columns, request.get("filters", ()), ends),
+        moment,
+        is_counted(table, topic),
+    )
 
 
 def _read_format(request: Request, schema: StructType) -> dict[str, Any]:
@@ -114,7 +120,7 @@ def _stream(request: Request) -> Answer:
     table = Table.from_json(request["table"])
     options = Connection(request["store"]).stream(table.topic, request["options"])
     table.check_feed(parsed := parse_source(options))
-    if table.latest or table.as_of_us is not None:
+    if table.latest or table.as_of_us is not None or table.version is not None:
         raise InvalidArgument(
             f"a stream reads changes, not the rows at one time; read the table {CHANGES}.`{table.topic}` of this catalog, "
             f"or `{table.topic}$feed` (readChangeFeed) to get earlier values too"

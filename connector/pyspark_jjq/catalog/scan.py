@@ -11,7 +11,7 @@ import pyarrow as pa
 from pyspark.sql.datasource import InputPartition
 
 from jjq import InvalidArgument, PartitionOffsets, Slice, Topic
-from jjq.integration import Compare, Divided, Filter, Predicate, divide, ends_as_of, has_bases
+from jjq.integration import Compare, Divided, Filter, Predicate, divide, ends_as_of, has_bases, version_of
 from pyspark_jjq.catalog.cutoffs import FirstRows, cutoff
 from pyspark_jjq.catalog.filters import ALWAYS, Node, all_of, translate
 from pyspark_jjq.catalog.size import estimate
@@ -23,9 +23,8 @@ from pyspark_jjq.predicate_columns import comparable
 from pyspark_jjq.read.ranges import LossPolicy
 from pyspark_jjq.read.reader import BatchReader, LivePartition, SlicePartition, input_partitions, read_slices
 from pyspark_jjq.read.rows import Rows
-from pyspark_jjq.read.scans import await_ending
 from pyspark_jjq.read.table_tasks import split_bytes
-from pyspark_jjq.stores import TopicView, open_store, snapshot, with_retries
+from pyspark_jjq.stores import TopicView, pinned_topic, view_of, with_retries
 
 Ends = Sequence[Sequence[int]]  # the end offset and lineage of each partition
 
@@ -33,14 +32,13 @@ _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _GUESSED_BYTES = 20  # of a value whose length varies
 
 
-def current_offsets(table: Table, options: SourceOptions) -> list[PartitionOffsets]:
-    if table.as_of_us is not None and table.latest:
-        ending = Instant(_end_time(table.as_of_us).isoformat())
-        with_retries(lambda: await_ending(replace(options, ending=ending)))
-    elif (time := table.as_of_us) is not None:  # waits for the writes that were running then
-        with_retries(lambda: open_store(options.path).topic_by_id(table.id).past_state(time + 1))
-    view = with_retries(lambda: snapshot(options.path, options.selection, must_exist=True))[table.topic]
-    return list(view.offsets.values())
+def current_offsets(table: Table, topic: Topic) -> Sequence[PartitionOffsets]:
+    """For a past time, it first waits for the writes that were running then."""
+    if table.version is not None:
+        return version_of(topic, table.version).offsets
+    if (time := table.as_of_us) is not None:
+        with_retries(lambda: topic.resolve(_end_time(time), end=True) if table.latest else topic.past_state(time + 1))
+    return with_retries(topic.offsets)
 
 
 def is_counted(table: Table, topic: Topic) -> bool:
@@ -69,10 +67,14 @@ class TableReader(BatchReader):
     cores: int | None = None  # of Spark's executors
 
     def __init__(
-        self, table: Table, options: SourceOptions, columns: Sequence[str], filters: Sequence[Node], ends: Ends | None
+        self,
+        table: Table,
+        topic: Topic,
+        options: SourceOptions,
+        columns: Sequence[str],
+        filters: Sequence[Node],
+        ends: Ends | None,
     ) -> None:
-        topic = open_store(options.path).topic(table.topic)
-        table.check_same(topic.id)
         table.check_feed(options)
         self._table, self._ends = table, ends
         options, timely = replace(options, latest_by_key=table.latest), ALWAYS
@@ -97,8 +99,10 @@ class TableReader(BatchReader):
         return translate([condition], {each.name: each for each in self.rows.schema}) != ALWAYS
 
     def _views(self) -> dict[str, TopicView]:
-        view = super()._views()[self._table.topic]
-        self._table.check_same(view.id)
+        topic = pinned_topic(self.options.path, self._table.id)
+        if self._table.as_of_us is None:
+            self._await_ending()
+        view = view_of(topic, current_offsets(self._table, topic) if self._ends is None else topic.offsets())
         if self._ends is not None:
             offsets = {
                 p: replace(view.offsets[p], start=min(view.offsets[p].start, end), end=end, lineage=lineage)
@@ -106,7 +110,7 @@ class TableReader(BatchReader):
             }
             view = replace(view, offsets=offsets)
         if self._table.as_of_us is not None and not self._table.latest:
-            topic, skip = open_store(self.options.path).topic_by_id(view.id), not self.options.fail_on_data_loss
+            skip = not self.options.fail_on_data_loss
             ends = ends_as_of(topic, self._table.as_of_us, with_base=self._with_base, skip=skip)
             view = replace(view, offsets={p: replace(at, end=min(at.end, ends[p])) for p, at in view.offsets.items()})
         return {view.name: view}
@@ -117,7 +121,7 @@ class TableReader(BatchReader):
         # A task that skips lost records could skip the rows that gave the cutoff.
         if not self.first_rows or not self.options.fail_on_data_loss or self._with_base:
             return planned, divided
-        topic = open_store(self.options.path).topic_by_id(self._table.id)
+        topic = pinned_topic(self.options.path, self._table.id)
         if (reached := cutoff(topic, self.rows, self.first_rows, planned, divided)) is None:
             return planned, divided
         self._planned_where = all_of([self.rows.where or ALWAYS, reached])
@@ -149,7 +153,7 @@ class TableReader(BatchReader):
     def size(self) -> int:
         """The size that Spark compares with its broadcast threshold."""
         planned, divided = with_retries(self._plan)
-        return estimate(open_store(self.options.path).topic_by_id(self._table.id), self.rows, planned, divided)
+        return estimate(pinned_topic(self.options.path, self._table.id), self.rows, planned, divided)
 
 
 def _read_share(topic: Topic, rows: Rows) -> float:

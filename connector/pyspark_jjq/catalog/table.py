@@ -14,12 +14,19 @@ from typing import Any
 from pyspark.sql.types import NumericType, StructField, StructType
 
 from jjq import InvalidArgument, SchemaMismatch, Topic, TopicDeleted
-from jjq.integration import DELETED
+from jjq.integration import DELETED, topic_to_read_at, version_of
 from pyspark_jjq.catalog.properties import INHERITED, INHERITED_KEY, properties_of
 from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.options.selection import Selection
 from pyspark_jjq.read.rows import METADATA_TYPES, spark_schema
 from pyspark_jjq.write.edits import ROW_ID
+
+
+def topic_as_of(topic: Topic, time_us: int | None, version: int | None) -> Topic:
+    """Return the topic that has a table's rows, as a handle that outlasts a replacement. Raises DataLoss."""
+    if version is not None:
+        return version_of(topic, version).topic
+    return topic.pinned() if time_us is None else topic_to_read_at(topic.pinned(), time_us)
 
 
 @dataclass(frozen=True)
@@ -34,6 +41,7 @@ class Table:
     as_of_us: int | None
     changes: bool  # it was named within the namespace `changes`
     feed: bool = False  # it was loaded with readChangeFeed
+    version: int | None = None
 
     @classmethod
     def of(cls, topic: Topic, *, changes: bool, as_of_us: int | None = None, feed: bool = False) -> Table:
@@ -84,15 +92,15 @@ class Table:
                     f"{each.dataType.simpleString()}; create the DataFrame or view again"
                 )
         kept = {each.name: each for each in self.select(columns)}
-        return replace(new, schema=StructType([kept.get(each.name, each) for each in new.schema]))
+        return replace(new, version=self.version, schema=StructType([kept.get(each.name, each) for each in new.schema]))
 
     def check_feed(self, options: SourceOptions) -> None:
         """Raise InvalidArgument if Spark loaded the table without the read's readChangeFeed."""
         if options.change_feed != self.feed:
             raise InvalidArgument(
                 f"readChangeFeed on a table needs Spark 4.3; read the table `{self.topic}$feed` of this catalog instead"
-                if self.as_of_us is None
-                else "readChangeFeed cannot be combined with TIMESTAMP AS OF; use the option endingTimestamp",
+                if self.as_of_us is None and self.version is None
+                else "readChangeFeed cannot be combined with time travel; use the option endingTimestamp",
                 option="readChangeFeed",
             )
 

@@ -69,6 +69,7 @@ def batch_writer(text: str, schema: StructType) -> writer.BatchWriter:
         read_at=_read_point(request),
         where=None if "draft" in request else _replaced_rows(request),
         draft=request.get("draft"),
+        operation=request.get("command", "update" if "changes_rows" in request else "append").lower(),
         has_change_columns="command" in request,
         has_edit_columns="edits_rows" in request,
         filled_columns=request.get("filled_columns", ()),

@@ -10,7 +10,7 @@ import logging
 import os
 import re
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 from urllib.parse import unquote
@@ -100,6 +100,8 @@ SOURCE_OPTIONS = (
     Option("latestByKey", "false", "only the latest record of each key; in a stream, of each micro-batch"),
     Option("includeDeletes", "false", "with latestByKey: also return a key's latest record if it is a delete"),
     Option("readChangeFeed", "false", "the rows before and after each change, with the column _change_type"),
+    Option("versionAsOf", "-", "batch reads: the version of the topic to read"),
+    Option("skipChangeCommits", "false", "streams of topics without a key: pass over corrections instead of failing"),
     Option("liveRead", "false", "batch reads: every use of the DataFrame, as in a stream's join, sees current records"),
     Option("failOnNewColumns", "false", "streams: stop, rather than warn, if a topic has a column that is not read"),
     Option(
@@ -217,6 +219,7 @@ class SourceOptions:
     include_deletes: bool = False
     change_feed: bool = False
     live_read: bool = False
+    skip_change_commits: bool = False
     fail_on_new_columns: bool = False
     push_down_predicate: bool = False
     ignored: tuple[str, ...] = ()
@@ -265,13 +268,13 @@ def parse_source(options: Mapping[str, str]) -> SourceOptions:
         )
     return SourceOptions(
         path=_path(given, options, reads=True),
-        selection=selection,
+        selection=_with_version(selection, given),
         starting=parse_boundary(given, "starting", selection) or (EARLIEST if change_feed else None),
         starting_without_match=_one_of(
             given, "startingOffsetsByTimestampStrategy", ("error", "latest"), "latest" if change_feed else "error"
         ),
         ending=parse_boundary(given, "ending", selection),
-        fail_on_data_loss=_bool(given, "failOnDataLoss", True),
+        fail_on_data_loss=_bool(given, "failOnDataLoss", True) or "versionasof" in given,  # never a part of a version
         max_offsets_per_trigger=most,
         max_bytes_per_trigger=_positive(given, "maxBytesPerTrigger"),
         event_time_order=given.get("eventtimeorder"),
@@ -286,6 +289,7 @@ def parse_source(options: Mapping[str, str]) -> SourceOptions:
         latest_by_key=_bool(given, "latestByKey", False),
         include_deletes=_bool(given, "includeDeletes", False),
         change_feed=change_feed,
+        skip_change_commits=_bool(given, "skipChangeCommits", False),
         live_read=_bool(given, "liveRead", False),
         fail_on_new_columns=_bool(given, "failOnNewColumns", False),
         push_down_predicate=_bool(given, "pushDownPredicate", False),
@@ -293,6 +297,26 @@ def parse_source(options: Mapping[str, str]) -> SourceOptions:
         async_progress=_bool(given, "asyncProgressTrackingEnabled", False),
         ignored=ignored,
     )
+
+
+def parse_version(text: str) -> int:
+    if (version := number(text)) is None:
+        raise InvalidArgument(
+            f"a version is a number from `jjq topic versions`, not {short_repr(text)}", option="versionAsOf"
+        )
+    return version
+
+
+def _with_version(selection: Selection, given: Mapping[str, str]) -> Selection:
+    if "versionasof" not in given:
+        return selection
+    has_end = any(name.startswith("ending") for name in given)
+    if len(selection.names) != 1 or has_end or _bool(given, "readChangeFeed", False):
+        raise InvalidArgument(
+            "a read of a version takes one topic by its name, without an ending option or readChangeFeed",
+            option="versionAsOf",
+        )
+    return replace(selection, version=parse_version(given["versionasof"]))
 
 
 def parse_sink(options: Mapping[str, str]) -> SinkOptions:

@@ -23,6 +23,7 @@ class Selection:
     names: tuple[str, ...] = ()
     pattern: str | None = None
     assigned: Mapping[str, tuple[int, ...]] | None = None
+    version: int | None = None  # of the one named topic
 
     def wants(self, topic: str) -> bool:
         if self.pattern is None:

@@ -31,7 +31,7 @@ from pyspark_jjq.read.offsets import Backlog, Offsets, Position
 from pyspark_jjq.read.reader import input_partitions, prune_slices, table_partitions
 from pyspark_jjq.read.rows import Rows
 from pyspark_jjq.read.stream_losses import StreamLosses, current_name
-from pyspark_jjq.stores import TopicView, open_store, release_readers, snapshot_named
+from pyspark_jjq.stores import TopicView, open_store, pinned_topic, release_readers, snapshot_named, view_of
 
 Wanted = Mapping[int, tuple[Position, Position]]  # the start and end in each partition
 
@@ -67,7 +67,7 @@ class MicroBatches:
             topics = []
             for view, wanted in self._ranges(start, until):
                 with self._unless_deleted(view):
-                    topic = open_store(self.options.path).topic_by_id(view.id)
+                    topic = pinned_topic(self.options.path, view.id)
                     topics.append((topic, list(ranges.plan_all(view, wanted, self.policy).values())))
             self._replay = Replay(self.options, backlog, topics)
         return self._replay
@@ -122,6 +122,10 @@ class MicroBatches:
             view = views.get(name)
             if (view is None or view.id != last.id) and (renamed := current_name(self.options.path, last.id)):
                 view = snapshot_named(self.options.path, [renamed]).get(renamed)
+            if view is not None and view.id != last.id and self.options.skip_change_commits:
+                with contextlib.suppress(TopicDeleted):
+                    replaced = pinned_topic(self.options.path, last.id)
+                    view = views[name] = view_of(replaced, replaced.offsets())
             if view is None:
                 self.policy.deleted(name)
                 continue

@@ -11,6 +11,7 @@ from jjq import (
     DataLoss,
     InvalidArgument,
     InvalidName,
+    OffsetOutOfRange,
     Subscriber,
     SubscriberBusy,
     SubscriberExists,
@@ -78,12 +79,13 @@ class Follower:
     A query on a single named topic uses the subscriber `name`. Other queries use `name:topic` for each topic.
     """
 
-    def __init__(self, path: str, name: str, selection: Selection) -> None:
+    def __init__(self, path: str, name: str, selection: Selection, skips_corrections: bool = False) -> None:
+        self._skips_corrections = skips_corrections
         self._path, self._name, self._selection = path, name, selection
         self._single_topic = selection.pattern is None and len(selection.names) == 1
-        self._subscribers: dict[str, Subscriber] = {}  # by topic id
+        self._subscribers: dict[str, Subscriber] = {}  # by topic name
         self._at: dict[str, TopicPositions] = {}
-        self._last_seek: dict[str, dict[int, int]] = {}  # the last seek, by topic id
+        self._last_seek: dict[str, dict[int, int]] = {}  # the last seek, by topic name
         self._warned: set[tuple[str, str]] = set()
 
     def follow(self, at: Offsets) -> None:
@@ -97,7 +99,7 @@ class Follower:
             try:
                 self._move(topic, positions)
                 self._at[topic] = positions
-            except (TopicDeleted, TopicNotFound, DataLoss):
+            except (TopicDeleted, TopicNotFound, SubscriberNotFound, DataLoss):
                 continue  # the read path applies the data loss policy
             except SubscriberBusy:
                 self._warn_once(
@@ -120,23 +122,24 @@ class Follower:
         offsets = [each for each in topic.offsets() if each.partition in positions.partitions]
         # Clamp: retention may have passed the query, and a restored store may end before it.
         start = {p.partition: min(max(positions.partitions[p.partition].offset, p.start), p.end) for p in offsets}
-        known = self._subscribers.get(topic.id)
-        if known is not None:
+        known = self._subscribers.get(name)
+        if known is not None and known.topic.id == topic.id:
             try:
                 self._warn_if_moved(known, {p.partition: p.start for p in offsets})
                 known.seek(start)
-                self._last_seek[topic.id] = start
+                self._last_seek[name] = start
                 return
             except SubscriberNotFound:  # deleted in the meantime; recreate it
                 pass
-        created = self._subscribers[topic.id] = self._create(topic, start)
+        created = self._subscribers[name] = self._create(topic, start)
+        topic.set_following(created.name, self._skips_corrections)
         created.seek(start)
-        self._last_seek[topic.id] = start
+        self._last_seek[name] = start
 
     def _warn_if_moved(self, subscriber: Subscriber, earliest: Mapping[int, int]) -> None:
         """Warn if something else moved the subscriber. Emptying the topic moves it to the start, which is expected."""
         now, name = subscriber.positions(), subscriber.name
-        sought = self._last_seek.get(subscriber.topic.id, {})
+        sought = self._last_seek.get(subscriber.topic.name, {})
         if any(now.get(p, at) not in (at, earliest.get(p)) for p, at in sought.items()):
             self._warn_once(
                 "another query or client has moved subscriber %r, so its lag is unreliable; "
@@ -153,7 +156,11 @@ class Follower:
             with contextlib.suppress(SubscriberExists):
                 return create(on_data_loss="skip")
             return create(exist_ok=True)  # an existing subscriber keeps its settings
+        except OffsetOutOfRange:
+            topic.refresh()  # raises TopicDeleted if the name has just passed to a shorter topic
+            raise
         except SubscriberExists as error:
+            topic.refresh()  # raises TopicDeleted if a replacement has just moved the subscriber
             raise InvalidArgument(
                 f"subscriber {name!r} belongs to a topic other than {topic.name!r}; give the subscriber option "
                 "another name"

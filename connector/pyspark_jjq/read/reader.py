@@ -41,7 +41,16 @@ from pyspark_jjq.read.event_time.redactions import report_erased_times
 from pyspark_jjq.read.offsets import TopicPositions
 from pyspark_jjq.read.planning import PACKED_BYTES, tasks
 from pyspark_jjq.read.rows import Rows
-from pyspark_jjq.stores import TopicView, not_visible_error, open_store, release_readers, snapshot, with_retries
+from pyspark_jjq.stores import (
+    TopicView,
+    not_visible_error,
+    open_store,
+    open_topics,
+    pinned_topic,
+    release_readers,
+    snapshot,
+    with_retries,
+)
 
 
 class SlicePartition(InputPartition):
@@ -144,7 +153,7 @@ def _read_topic(
         topic = cast(Topic, store)  # only the definition and `reader.matching` are needed
     else:
         store = _open_in_task(options)
-        topic = store.topic_by_id(slices[0].topic_id)  # looked up here, because it may be newer than the query
+        topic = store.topic_by_id(slices[0].topic_id).pinned()  # its definition may be newer than the query
     converter = Converter(rows, topic)
     log, columns = scans.SparkLog(store, topic, policy), converter.user
     is_log = task.times is None and not any(each.current or each.needs_store for each in parts)
@@ -218,9 +227,12 @@ class BatchReader(DataSourceReader):
 
     def _views(self) -> dict[str, TopicView]:
         """Return the state of the topics that the read covers. It must ignore records beyond these ends."""
+        self._await_ending()
+        return snapshot(self.options.path, self.options.selection, must_exist=True)
+
+    def _await_ending(self) -> None:
         if self.options.latest_by_key or self.options.fail_on_data_loss:  # also refuses a time before a replacement
             scans.await_ending(self.options)
-        return snapshot(self.options.path, self.options.selection, must_exist=True)
 
     def _partitions(self, share: LivePartition | None = None) -> list[InputPartition]:
         options = self.options
@@ -252,12 +264,14 @@ class BatchReader(DataSourceReader):
                     policy.lost(f"topic {view.name!r} was deleted", topic=view.name)
         finally:
             release_readers(views.values())
+        if options.selection.version is not None:  # records may have been removed during the planning
+            open_topics(options.path, options.selection)
         return slices, divided
 
     def _warn_of_base(self, view: TopicView, partitions: Sequence[int]) -> None:
         if any(each.start for each in view.offsets.values()):
             start = scans.position(self.options, self.options.starting or EARLIEST, view)
-            warn_of_omitted_base(open_store(self.options.path).topic_by_id(view.id), start, partitions)
+            warn_of_omitted_base(pinned_topic(self.options.path, view.id), start, partitions)
 
     def _scan(self, view: TopicView, partitions: Sequence[int], policy: ranges.LossPolicy) -> list[Divided]:
         options, log = self.options, scans.SparkLog.of(self.options, view, policy)

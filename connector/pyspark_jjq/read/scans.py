@@ -41,7 +41,7 @@ def await_ending(options: SourceOptions) -> None:
         else:
             us = max(ending.topics.get(topic.name, {}).values(), default=0)
         if 0 < us < _LAST_US:
-            topic.resolve(_time(us), end=True)
+            topic.pinned().resolve(_time(us), end=True)
 
 
 def position(options: SourceOptions, boundary: Boundary, view: TopicView) -> object:
@@ -92,7 +92,7 @@ class SparkLog(LogAccess):
     @classmethod
     def of(cls, options: SourceOptions, view: TopicView, policy: ranges.LossPolicy) -> SparkLog:
         store = open_store(options.path)
-        return cls(store, store.topic_by_id(view.id), policy)
+        return cls(store, store.topic_by_id(view.id).pinned(), policy)
 
     def may_have_replanned(self) -> bool:
         """Return whether a read may have used other files than the planned ones."""

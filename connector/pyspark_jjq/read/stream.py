@@ -22,6 +22,7 @@ from pyspark_jjq.errors import message_first
 from pyspark_jjq.options.boundaries import EARLIEST, LATEST, Boundary
 from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.read import limits, ranges, scans, sizes
+from pyspark_jjq.read.corrections import SkippedCorrections
 from pyspark_jjq.read.emptied import EmptiedFeeds
 from pyspark_jjq.read.event_time.column import NULL_TIME, check_topics
 from pyspark_jjq.read.event_time.disorder import Disorder, Planned
@@ -52,9 +53,12 @@ class BaseStreamReader(DataSourceStreamReader):
 
     def __init__(self, options: SourceOptions, rows: Rows, topics: Sequence[Topic]) -> None:
         """`topics` are the existing topics, already checked against `rows`."""
+        if options.selection.version is not None:
+            raise InvalidArgument("a version is for batch reads; use spark.read", option="versionAsOf")
         self.options = options
         self.rows = rows
-        self.policy = StreamLosses(options.path, options.fail_on_data_loss)
+        self.policy = StreamLosses(options.path, options.fail_on_data_loss, options.skip_change_commits)
+        self._corrections = SkippedCorrections(options, topics, self.policy)
         self._limits = limits.TriggerLimits(options)
         self._checked_ids = {topic.id for topic in topics}
         self._batches = MicroBatches(options, rows, topics, self.policy)
@@ -202,6 +206,7 @@ class BaseStreamReader(DataSourceStreamReader):
         waits: bool = True,
     ) -> Offsets:
         """Return the end of a micro-batch that starts after all records before `start`."""
+        views = self._corrections.views(start, views, self._target)
         gone = self._deleted_topics(start, views)
         since: dict[str, TopicPositions] = {}
         reached: dict[str, dict[int, Position]] = {}
@@ -224,6 +229,7 @@ class BaseStreamReader(DataSourceStreamReader):
                 backlog[name, p] = max(0, last - at.offset)
         shares: Mapping[limits.TopicPartition, int] = backlog
         if limited:
+            waits = waits and not self._corrections.unfinished  # a replaced topic gets no more records
             if waits and self._target is None and self._limits.should_wait(sum(backlog.values())):
                 return start
             if any(backlog.values()):
@@ -295,7 +301,7 @@ class BaseStreamReader(DataSourceStreamReader):
 
     def _is_due(self, view: TopicView) -> bool:
         """Return whether this run reads the topic. AvailableNow skips topics created after it began, so that it ends."""
-        if self._target is None:
+        if self._target is None or view.id in self._corrections.unfinished:
             return True
         fixed = self._target.topics.get(view.name)
         return fixed is not None and fixed.id == view.id
@@ -315,6 +321,7 @@ class BaseStreamReader(DataSourceStreamReader):
         0, so that records already removed from it count as lost.
         """
         first, known = ranges.positions(view, end=False), start.topics.get(view.name)
+        known = self._corrections.starts.get(view.name, known)
         if known is None or known.id != view.id or first.partitions.keys() - known.partitions.keys():
             first = scans.before_bases(self.options, view, first, EARLIEST, self.policy)
         earliest = first.partitions
@@ -350,7 +357,7 @@ class BaseStreamReader(DataSourceStreamReader):
 
     def _end_offset(self, view: TopicView, now: PartitionOffsets) -> int:
         """Return the partition's end, capped at the target of an AvailableNow query."""
-        if self._target is None:
+        if self._target is None or view.id in self._corrections.unfinished:
             return now.end
         fixed = self._target.topics[view.name].partitions
         return min(now.end, fixed[now.partition].offset) if now.partition in fixed else 0
@@ -395,7 +402,9 @@ class BaseStreamReader(DataSourceStreamReader):
         if self.options.subscriber is None or at is None:
             return
         if self._follower is None:
-            self._follower = Follower(self.options.path, self.options.subscriber, self.options.selection)
+            self._follower = Follower(
+                self.options.path, self.options.subscriber, self.options.selection, self.options.skip_change_commits
+            )
         follower = self._follower
         with_retries(lambda: follower.follow(at))
 
@@ -412,11 +421,24 @@ class BaseStreamReader(DataSourceStreamReader):
         else:
             begin = Offsets.from_json(start) if until.since else self._parse_start(start)
         begin = self._renamed(begin, Offsets({name: topic for name, topic in until.topics.items() if not topic.gone}))
+        replaced: list[InputPartition] = []
         if INITIAL in end:
+            begin, replaced = with_retries(functools.partial(self._plan_replaced, begin, until))
             self._check_continuity(begin, until)
         self._check_selection(until)
         self._checkpoint.replaying(Offsets({**begin.topics, **until.since}))
-        return with_retries(lambda: self._batches.plan(begin, until))
+        return replaced + with_retries(lambda: self._batches.plan(begin, until))
+
+    def _plan_replaced(self, start: Offsets, end: Offsets) -> tuple[Offsets, list[InputPartition]]:
+        """Apply skipChangeCommits to an end that was chosen without the start. Also returns the start that remains."""
+        topics, tasks = dict(start.topics), []
+        for name, known in start.topics.items() if self.options.skip_change_commits else ():
+            if name in end.topics and end.topics[name].id != known.id and not known.gone:
+                for stretch, _ in self._corrections.unread(name, known, end.topics[name].id):
+                    topics[name] = stretch.start
+                    if stretch.end is not None:
+                        tasks += self._batches.plan(Offsets({name: stretch.start}), Offsets({name: stretch.end}))
+        return replace(start, topics=topics), tasks
 
     def _check_continuity(self, start: Offsets, end: Offsets) -> None:
         """Report the losses that `_advance` would have found, for an end that was chosen without the start."""

@@ -21,17 +21,22 @@ def current_name(path: str, topic_id: str) -> str | None:
 
 
 class StreamLosses(LossPolicy):
-    def __init__(self, path: str, fail: bool) -> None:
+    def __init__(self, path: str, fail: bool, skips_corrections: bool = False) -> None:
         super().__init__(fail)
-        self._path = path
+        self._path, self._skips_corrections = path, skips_corrections
 
     def deleted(self, name: str, topic_id: str | None = None) -> None:
         self.lost(self._renamed(name, topic_id) or f"topic {name!r} was deleted", topic=name)
 
     def recreated(self, name: str, old: str, new: str) -> None:
+        advice = (
+            "skipChangeCommits cannot continue, because the table's versions do not lead from this query's position"
+            if self._skips_corrections
+            else "To pass over the corrections of a topic without a key, restart with the option skipChangeCommits"
+        )
         what = self._renamed(name, old) or (
             f"topic {name!r} was replaced, rebuilt, or deleted and recreated (id {old}, now {new}), so its unread "
-            "records are lost"
+            f"records are lost. {advice}"
         )
         self.lost(
             f"{what}. To get each row of the current {name!r} once, run the query with a new checkpoint and "

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import pyarrow as pa
 from pyspark.sql.types import BooleanType, IntegerType, LongType, StructField, StructType
@@ -25,7 +25,7 @@ class EditedRows(Destination):
     plan: EditRecords
 
     @classmethod
-    def of(cls, options: SinkOptions, schema: StructType, read_at: ReadPoint) -> EditedRows:
+    def of(cls, options: SinkOptions, schema: StructType, read_at: ReadPoint, operation: str) -> EditedRows:
         rows = destination(options, StructType(schema.fields[: -len(EDIT_COLUMNS)]), streaming=False)
         metadata = [f"_{name}" for name in _KAFKA_METADATA if rows.wanted is None]
         plan = EditRecords.begin(open_store(options.path), read_at, metadata)
@@ -34,7 +34,7 @@ class EditedRows(Destination):
             rows.schema,
             rows.wanted,
             inserts=rows,
-            plan=plan,
+            plan=replace(plan, operation=operation),
             origin=rows.origin,
             driver_path=rows.driver_path,
         )

@@ -12,6 +12,7 @@ from pyspark.sql.types import StructType
 from jjq import Forbidden, InvalidArgument, ReadPoint, SchemaMismatch, Topic, TopicInUse
 from jjq.integration import (
     ALL_ROWS,
+    Change,
     ChangeRows,
     Overwrite,
     Predicate,
@@ -54,6 +55,7 @@ class Statement:
     has_edit_columns: bool = False  # they end with EDIT_COLUMNS
     filled_columns: Sequence[str] = ()  # those that the query lacks, and that Spark has filled with nulls
     is_merge: bool = False
+    operation: str = "append"  # or the command that changes rows, in lower case
     source: Literal["itself", "elsewhere", "unknown"] = "unknown"  # of an overwrite's rows
     is_dynamic: bool | None = None  # by the statement or the session; None if only the tasks can see the session's mode
 
@@ -70,13 +72,16 @@ def plan_batch(options: SinkOptions, schema: StructType, overwrite: bool, statem
     if options.replace_where is not None:
         raise InvalidArgument('replaceWhere chooses the rows that an overwrite replaces; add .mode("overwrite")')
     if statement.has_edit_columns and statement.read_at is not None:
-        return EditedRows.of(options, schema, statement.read_at)
+        return EditedRows.of(options, schema, statement.read_at, statement.operation)
     if statement.has_change_columns:
         schema = StructType(schema.fields[: -len(CHANGE_COLUMNS)])
     target = destination(options, schema, streaming=False)
     if statement.read_at is None:
         return target
-    plan = ChangeRows(statement.read_at, checks_inserts=statement.is_merge)
+    change = Change(
+        "merge" if statement.is_merge else statement.operation, 0 if statement.operation == "update" else None
+    )
+    plan = ChangeRows(statement.read_at, checks_inserts=statement.is_merge, change=change)
     return replace(target, plan=plan, has_change_columns=statement.has_change_columns)
 
 

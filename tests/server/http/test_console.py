@@ -144,6 +144,8 @@ def test_cold_storage_and_backlog(front: RunningServer, browser: Browser, tmp_pa
     console.expect_column("Offset", [str(offset) for offset in reversed(range(30))])
     console.press("Segments")
     console.expect_column("Storage", ["local", "local", "cold", "cold"])
+    console.press("Versions")
+    console.expect_column("Operation", ["create"])
 
 
 def test_paging_jumping_and_searching(console: Console) -> None:

@@ -49,6 +49,7 @@ BY_HTTP = {
         "stats": "GET /api/stats", "verify": "POST /api/verify", "redact": f"POST {TOPIC}/redact",
     },
     "Topic": {
+        "versions": f"GET {TOPIC}/versions",
         "push": f"POST {TOPIC}/records", "push_many": f"POST {TOPIC}/records", "push_table": f"POST {TOPIC}/records",
         "push_file": f"POST {TOPIC}/objects", "offsets": f"GET {TOPIC}/offsets", "offset_for_timestamp": f"GET {TOPIC}/offsets",
         "resolve": f"GET {TOPIC}/offsets", "read": f"GET {TOPIC}/records", "to_pandas": f"GET {TOPIC}/records",
@@ -121,6 +122,8 @@ def test_topics_are_replaced_reverted_and_renamed(front: RunningServer) -> None:
     front.store.topic("t").push(b"more")
     assert front.code("POST", "/api/topics/t/revert") == (409, "commit_conflict")
     assert front.json("POST", "/api/topics/t/revert?force=true")["id"] == old.id
+    listed = front.json("GET", "/api/topics/t/versions?limit=2")["versions"]
+    assert [version["operation"] for version in listed] == ["revert", "push"]
     front.json("DELETE", "/api/topics/t/replaced", status=204)
     assert "replaced" not in front.json("POST", "/api/topics/t/rename", json={"name": "u"})
     assert front.store.topic("u").id == old.id

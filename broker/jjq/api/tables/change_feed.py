@@ -8,9 +8,10 @@ from dataclasses import replace
 
 import pyarrow as pa
 
-from jjq.api.read_point import ReadPoint, last_emptied
+from jjq.api.read_point import ReadPoint
 from jjq.api.tables import history, planning
 from jjq.api.tables.dividing import divide
+from jjq.api.tables.past import Gap, locate
 from jjq.api.tables.reading import base_ends, read_parts
 from jjq.api.tables.scan import Part, Scan
 from jjq.api.tables.source import LogAccess, TableSource
@@ -46,18 +47,10 @@ def _offsets_at(topic: TableSource, point: ReadPoint, log: LogAccess) -> dict[in
     """Converts a read point to a position. If `log` accepts a data loss, returns the first possibly unread position."""
     if point.topic_id not in (topic.id, topic.row.origin) and point.topic != topic.name:
         raise InvalidArgument(f"the read point is of topic {point.topic!r}, not {topic.name!r}", topic=topic.name)
-    if (point.topic_id, point.emptied_at) != (topic.id, last_emptied(topic.row)):
-        event = "emptied" if point.topic_id == topic.id else "corrected or replaced"
-        log.lost(history.feed_gap(topic, f"was {event} since the read point"))
-        return "earliest"
-    offsets = dict.fromkeys(range(topic.partitions), 0)
-    for now, (end, lineage) in zip(topic.offsets(), point.places, strict=False):
-        reused = None if lineage == now.lineage else topic.reader.check_lineage(now.partition, end, lineage)
-        offsets[now.partition] = min(end, now.end) if reused is None else reused
-    for partition, end in point.ends.items():
-        if offsets.get(partition, 0) < end:
-            log.lost(history.feed_gap(topic, "lost records in a failover, restore or power cut", partition))
-    return offsets
+    past = locate(topic, point, (Gap.REPLACED, Gap.EMPTIED, Gap.LOST))
+    if past.gap is not None:
+        log.lost(history.feed_gap(topic, f"{past.gap.value} since the read point", past.partition))
+    return past.ends or "earliest"
 
 
 def open_feed(scan: Scan) -> pa.RecordBatchReader:

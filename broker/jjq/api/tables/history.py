@@ -12,7 +12,7 @@ from jjq.base.checks import counted
 from jjq.base.clock import iso
 from jjq.config import EMPTIED
 from jjq.errors import DataLoss, Hint
-from jjq.model import SWAP, PartitionOffsets, TableSnapshot, TopicRow
+from jjq.model import PartitionOffsets, TableSnapshot, TopicRow
 from jjq.start import At, Edge, parse_for
 
 _log = logging.getLogger("jjq.topic")
@@ -47,31 +47,25 @@ def check_bases(topic: TopicState, snapshots: Sequence[TableSnapshot], start: An
                     raise before_base(topic, base, base.start)
 
 
-def replaced_at(topic: TopicState) -> int:
-    """The time at which a topic first took the place of another, or 0."""
-    return int(topic.row.config.get(SWAP, {}).get("history_from", 0))
+def was_away(topic: TopicState, end_us: int) -> bool:
+    """Whether another topic had the name just before a time. Producer timestamps do not refer to the store's history."""
+    swap = topic.row.swap
+    is_earlier = topic.config.timestamps == "broker" and end_us <= swap.last_replaced_at
+    return is_earlier and not swap.may_have_been_current(end_us - 1)
 
 
 def check_replaced(topic: TopicState, ends: Iterable[object]) -> None:
-    """Raises DataLoss if a parsed end is a time from before the topic replaced another, when it would appear empty."""
-    since = replaced_at(topic) if topic.config.timestamps == "broker" else 0
-    if since and any(isinstance(each, At) and each.us <= since for each in ends):
+    """Raises DataLoss if a parsed end is a time at which another topic had the name."""
+    if any(isinstance(end, At) and was_away(topic, end.us) for end in ends):
         raise DataLoss(
-            f"topic {topic.name!r} was replaced at {iso(since)}, and its history begins then; use a later time. For a "
-            f"day, `jjq topic revert {topic.name}` can put the earlier topic and its history in the place of this one",
+            f"topic {topic.name!r} was replaced at {iso(topic.row.swap.last_replaced_at)}, and another topic had its name "
+            f"at the requested time; use a later time, or read a version that `jjq topic versions {topic.name}` lists",
             topic=topic.name,
             partition=0,
             asked=0,
             earliest=0,
             lost=0,
         )
-
-
-def _last_replaced_at(row: TopicRow) -> int:
-    """Like `replaced_at`, but a revert counts too."""
-    state = row.config.get(SWAP, {})
-    first = state.get("history_from", 0)
-    return int(state.get("swapped_at", first)) if first or len(state.get("names", ())) > 1 else 0
 
 
 def feed_gap(topic: TopicState, event: str, partition: int = 0) -> DataLoss:
@@ -91,7 +85,7 @@ def warn_of_inexact_feed(topic: TopicState, start: Any, end: Any) -> None:
     starts = parse_for(start, topic.partitions, "start", topic._source.now_us()).values()
     ends, replaced, named = (
         parse_for(end, topic.partitions, "end").values(),
-        _last_replaced_at(topic.row),
+        topic.row.swap.last_replaced_at,
         topic.row.named_at,
     )
     if topic.config.timestamps == "producer" and any(isinstance(at, At) for at in (*starts, *ends)):
@@ -120,7 +114,7 @@ def warn_of_inexact_feed(topic: TopicState, start: Any, end: Any) -> None:
 
 def check_feed_start(topic: TopicState, start: Any, partitions: Iterable[int]) -> None:
     """Raises DataLoss if `start` is a time, and rows were removed after it without delete records."""
-    starts, since = parse_for(start, topic.partitions, "start", topic._source.now_us()), _last_replaced_at(topic.row)
+    starts, since = parse_for(start, topic.partitions, "start", topic._source.now_us()), topic.row.swap.last_replaced_at
     if since and any(isinstance(at, At) and at.us <= since for at in starts.values()):
         raise feed_gap(topic, f"was corrected or replaced at {iso(since)}")
     emptied = {p: at for p in partitions if (at := emptied_at(topic.row, p))}

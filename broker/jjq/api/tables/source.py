@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import copy
 import logging
 from abc import abstractmethod
 from collections.abc import Iterator, Sequence
-from typing import Any
+from dataclasses import replace
+from typing import Any, Self
 
 import pyarrow as pa
 
@@ -16,7 +18,7 @@ from jjq.config import has_bases, has_snapshots
 from jjq.errors import DamagedSegment, DataLoss
 from jjq.format.sealed import SEALED_BATCH_BYTES
 from jjq.format.statistics import Outline
-from jjq.model import PartitionOffsets, PastState, Slice, TablePart, TableRead, TableSnapshot
+from jjq.model import PartitionOffsets, PastState, Slice, TablePart, TableRead, TableSnapshot, visible_name
 
 _logger = logging.getLogger("jjq.topic")
 _RAW_METADATA = ("_partition", "_offset", "_timestamp", "_key")
@@ -43,6 +45,20 @@ class TableSource(TopicState):
     def plan(
         self, partition: int, start: int, end: int, lineage: int | None = None, *, skip_lost: bool = False
     ) -> list[Slice]: ...
+
+    def pinned(self, topic_id: str | None = None) -> Self:
+        """A handle that can still read after the topic is replaced or renamed. Raises TopicDeleted.
+
+        With `topic_id`, it is for another topic of the same table.
+        """
+        handle, row = copy.copy(self), replace(self.row, id=topic_id or self.id, name=visible_name(self.name))
+        handle._is_pinned = True
+        if row.id == self.id:
+            handle._row = row
+        else:
+            handle._log = self._log.for_topic(row)
+            TopicState.__init__(handle, handle._log, replace(handle._log.row(), name=row.name))
+        return handle
 
     def _metadata_of(self, metadata: Sequence[str] | None) -> tuple[str, ...]:
         return self.check_metadata(_RAW_METADATA if metadata is None and self.schema is None else metadata or ())

@@ -22,6 +22,7 @@ from jjq.api.writes.plan import ALL_ROWS, Append, Swap, WriterBatch
 from jjq.api.writes.preconditions import check_same_table, warn_of_unknown_trim
 from jjq.api.writes.provenance import Provenance
 from jjq.api.writes.target import WriteStore
+from jjq.base.versions import Change
 from jjq.columns.frames import check_arrays
 from jjq.columns.schema import METADATA_TYPES, SYSTEM_FIELDS
 from jjq.errors import InvalidArgument
@@ -74,7 +75,7 @@ class Correction:
                 removed = self.count(where, progress)
             else:
                 removed = copy_remaining(self.store, plan.draft, self._rows(progress), where, files)
-            plan.commit(self.store, files, batch)
+            replace(plan, change=Change("delete", removed)).commit(self.store, files, batch)
             return removed
 
     def _delete_keys(self, where: Filter, rows: Provenance, batch: WriterBatch | None) -> int:

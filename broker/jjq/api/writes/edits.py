@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import pyarrow as pa
 
@@ -25,6 +25,7 @@ from jjq.api.writes.plan import ALL_ROWS, Admitted, Swap, WritePlan, WriterBatch
 from jjq.api.writes.preconditions import Precondition
 from jjq.api.writes.provenance import Provenance
 from jjq.api.writes.target import WriteStore, topic_at
+from jjq.base.versions import Change
 from jjq.columns import compute as pc
 from jjq.columns.evolution import as_version
 from jjq.config import MAX_RECORD_BYTES
@@ -45,6 +46,7 @@ class EditRecords(WritePlan):
     schema_version: int
     scratch: str | None = None
     refusal: JjqError | None = None  # why there is no scratch topic, which matters only if there are edits
+    operation: str = "update"  # of the version
 
     @classmethod
     def begin(cls, store: WriteStore, point: ReadPoint, metadata: Sequence[str] = ()) -> EditRecords:
@@ -90,10 +92,10 @@ class EditRecords(WritePlan):
         admitted: Sequence[Admitted] = (),
     ) -> Commit:
         point, topic = self.read_at, topic_at(store, self.read_at)
-        if any(Admitted.joined(admitted).edit_counts):
+        if edits := sum(Admitted.joined(admitted).edit_counts):
             if self.refusal is not None:  # a repeat may update the rows that its first commit appended
                 return skip_if_repeated(store, files, batch, as_overwrite(point, point.ends), self.refusal)
-            done = self._swap(store, topic, files, batch)
+            done = self._swap(store, topic, files, batch, edits)
         elif files or batch:
             done = Overwrite(point, Provenance("itself"), ALL_ROWS, matches_nothing=True).commit(store, files, batch)
         else:
@@ -101,8 +103,11 @@ class EditRecords(WritePlan):
         self.abort(store)  # deletes the scratch topic
         return done
 
-    def _swap(self, store: WriteStore, topic: Topic, files: Sequence[StagedFile], batch: WriterBatch | None) -> Commit:
+    def _swap(
+        self, store: WriteStore, topic: Topic, files: Sequence[StagedFile], batch: WriterBatch | None, edits: int
+    ) -> Commit:
         plan, copies = Swap.begin(store, topic.name, "overwrite", self.read_at), list[StagedFile]()
+        plan = replace(plan, change=Change(self.operation, edits))
         with plan.aborting(store, copies):
             topic.refresh()  # the swap notices later changes
             check_may_overwrite(topic, self.read_at, Provenance("itself"))

@@ -27,6 +27,7 @@ from jjq.api.writes.partial_swap import copy_remaining, required_keys
 from jjq.api.writes.preconditions import APPEND_ONLY, Precondition, check_may_change, is_append_only, was_trimmed
 from jjq.api.writes.target import DATABASE_BYTES, Owner, WriteStore, topic_at
 from jjq.base.checks import counted, short_repr
+from jjq.base.versions import Change
 from jjq.columns import compute as pc
 from jjq.columns.declared_key import DELETED, KeyFormat
 from jjq.errors import CommitConflict, InvalidArgument, JjqError, TopicNotFound
@@ -160,6 +161,7 @@ class ChangeRows(WritePlan):
     topic: str = ""  # needed only without `read_at`
     checks_inserts: bool = False  # an insert must not replace a row
     may_delete: bool = True
+    change: Change | None = None  # the label of the version, unless the plan `replaces` rows
 
     def admit(self, rows: pa.Table, key: Sequence[str], inserted: pa.Array | None = None) -> Admitted:
         if self.replaces is None and not self.checks_inserts:
@@ -181,15 +183,18 @@ class ChangeRows(WritePlan):
         admitted: Sequence[Admitted] = (),
     ) -> Commit:
         if self.replaces is None and not self.checks_inserts:
-            return commit_files(store, files, batch, self.read_at)
+            only_deletes = self.change == Change("delete")
+            label = Change("delete", sum(file.rows for file in files)) if only_deletes else self.change
+            return commit_files(store, files, batch, self.read_at, label)
         topic = store.topic(self.topic) if self.read_at is None else store.topic_by_id(self.read_at.topic_id)
         point, rows = self.read_at or ReadPoint.of(topic), Admitted.joined(admitted)
         if (error := self._collision(topic, point, rows)) is not None:
             return skip_if_repeated(store, files, batch, point, error)
         if self.replaces is None:
-            return commit_files(store, files, batch, point)
+            return commit_files(store, files, batch, point, self.change)
         deletes = _stage(store, topic, find_deletes(topic, point, self.replaces, rows.keys), batch)
-        commit = functools.partial(commit_files, store, [*files, *deletes], batch)
+        change = Change("overwrite" if files else "delete", sum(file.rows for file in deletes))
+        commit = functools.partial(commit_files, store, [*files, *deletes], batch, change=change)
         with self.aborting(store, deletes):
             is_load = files and self.read_at is not None
             done = commit_overwrite(store, topic, point, self.replaces, commit) if is_load else commit(self.read_at)
@@ -227,6 +232,7 @@ class Swap(WritePlan):
     replaces: Predicate = ALL_ROWS
     is_compacted: bool = False
     brings_times: bool = False  # the new records have timestamps, although the topic assigns its own
+    change: Change | None = None  # the label of the version, unless the commit copies records
 
     @classmethod
     def begin(
@@ -260,12 +266,10 @@ class Swap(WritePlan):
             rows, is_partial = self._admitting(topic, records, admitted), self.replaces != ALL_ROWS
             if self.brings_times:
                 rows = checking_times(topic, rows, are_sorted_later=is_partial)
-                if is_partial:
-                    files += self._copy(store, (), list(rows), progress)
-                    return self._swap(store, files)
+            dated = list(rows) if self.brings_times and is_partial else []
             stage_records(store.stage, store.topic(self.draft), rows, files)
-            files[:0] = self._copy(store, admitted, (), progress)
-            return self._swap(store, files)
+            files[:0], change = self._copy(store, () if dated else admitted, dated, progress)
+            return self._swap(store, files, change)
 
     def commit(
         self,
@@ -274,30 +278,35 @@ class Swap(WritePlan):
         batch: WriterBatch | None = None,
         admitted: Sequence[Admitted] = (),
     ) -> Commit:
-        copies = self._copy(store, admitted, (), no_progress)
+        copies, change = self._copy(store, admitted, (), no_progress)
         with self.aborting(store, copies):
-            return self._swap(store, [*copies, *files], batch)
+            return self._swap(store, [*copies, *files], change, batch)
 
     def _copy(
         self, store: WriteStore, admitted: Sequence[Admitted], dated: Sequence[pa.RecordBatch], progress: Progress
-    ) -> list[StagedFile]:
+    ) -> tuple[list[StagedFile], Change | None]:
         """`dated` holds new records that are not staged yet, because they are sorted among the copies by timestamp."""
         copies: list[StagedFile] = []
         with self.aborting(store, copies):
             if self.read_at is not None and self.replaces != ALL_ROWS:
                 records = Records.at(topic_at(store, self.read_at), self.read_at, progress)
                 keys = Admitted.joined(admitted).keys
-                copy_remaining(store, self.draft, records, filter_of(self.replaces), copies, keys, dated)
-        return copies
+                removed = copy_remaining(store, self.draft, records, filter_of(self.replaces), copies, keys, dated)
+                return copies, Change("overwrite", removed)
+        return copies, self.change
 
-    def _swap(self, store: WriteStore, files: Sequence[StagedFile], batch: WriterBatch | None = None) -> Commit:
+    def _swap(
+        self, store: WriteStore, files: Sequence[StagedFile], change: Change | None, batch: WriterBatch | None = None
+    ) -> Commit:
         for_topic = [file for file in files if not is_hidden(file.topic)]
         filled = store.commit([file for file in files if is_hidden(file.topic)])
         draft, expected = store.topic(self.draft), None
         if self.read_at is not None:
             offsets = tuple(PartitionOffsets(p, 0, *place) for p, place in enumerate(self.read_at.places))
             expected = TopicOffsets(self.read_at.topic_id, self.read_at.topic, offsets)
-        topic = store.swap_topic(self.draft, expected=expected, staged=for_topic, **(batch.ids if batch else {}))
+        topic = store.swap_topic(
+            self.draft, expected=expected, staged=for_topic, change=change, **(batch.ids if batch else {})
+        )
         if topic.id != draft.id:
             return Commit(duplicate=True)
         return Commit({topic.name: filled.positions.get(self.draft, {})}, transaction=filled.transaction)
@@ -306,7 +315,7 @@ class Swap(WritePlan):
 def plan_append(topic: Topic) -> Append | ChangeRows:
     """Plan to add rows. In a keyed topic they replace the rows of their keys, unless the topic is append-only."""
     if topic.key and is_append_only(topic):
-        return ChangeRows(None, topic=topic.name, checks_inserts=True, may_delete=False)
+        return ChangeRows(None, topic=topic.name, checks_inserts=True, may_delete=False, change=Change("append", 0))
     return Append()
 
 
@@ -342,14 +351,18 @@ def _stage(store: WriteStore, topic: Topic, rows: pa.Table, batch: WriterBatch |
 
 
 def commit_files(
-    store: WriteStore, files: Sequence[StagedFile], batch: WriterBatch | None, read_at: ReadPoint | None = None
+    store: WriteStore,
+    files: Sequence[StagedFile],
+    batch: WriterBatch | None,
+    read_at: ReadPoint | None = None,
+    change: Change | None = None,
 ) -> Commit:
     points = [] if read_at is None else [read_at]
     if batch is None:
-        return store.commit(files, read_at=points)
+        return store.commit(files, read_at=points, change=change)
 
     def attempt() -> Commit:
         may_differ = batch.rows_may_differ or bool(points)  # the first commit changed the table that a repeat reads
-        return store.commit(files, **batch.ids, rows_may_differ=may_differ, read_at=points)
+        return store.commit(files, **batch.ids, rows_may_differ=may_differ, read_at=points, change=change)
 
     return attempt() if batch.retry is None else batch.retry(attempt)

@@ -6,7 +6,8 @@ import enum
 import logging
 from dataclasses import replace
 
-from jjq.api.read_point import ReadPoint, last_emptied
+from jjq.api.read_point import ReadPoint
+from jjq.api.tables.past import Gap, locate
 from jjq.api.topic import Topic
 from jjq.api.topic_state import TopicState
 from jjq.config import has_bases
@@ -46,10 +47,8 @@ class Precondition(enum.Enum):
 
 def check_same_table(topic: Topic, point: ReadPoint) -> None:
     """Raises CommitConflict if the topic has been replaced or emptied, or has gained partitions, since the point."""
-    if point.topic_id != topic.id:
-        raise Precondition.SAME_TOPIC.failed(topic.name)
-    if point.emptied_at != last_emptied(topic.row):
-        raise Precondition.NOT_EMPTIED.failed(topic.name)
+    if (gap := locate(topic, point, (Gap.REPLACED, Gap.EMPTIED)).gap) is not None:
+        raise (Precondition.SAME_TOPIC if gap is Gap.REPLACED else Precondition.NOT_EMPTIED).failed(topic.name)
     if len(point.places) != topic.partitions:
         raise Precondition.SAME_DEFINITION.failed(topic.name)
 
@@ -58,7 +57,7 @@ def was_trimmed(topic: Topic, point: ReadPoint) -> bool:
     """Whether a topic without a key has lost records since a point. Those that moved to a base are not lost."""
     if topic.key or point.removed is None or has_bases(topic.row.config):
         return False
-    return point.removed < sum(bounds.start for bounds in topic.offsets())
+    return locate(topic, point, (Gap.REPLACED, Gap.TRIMMED)).gap is Gap.TRIMMED
 
 
 def warn_of_unknown_trim(topic: Topic, point: ReadPoint) -> None:

@@ -39,6 +39,7 @@ class WriteStore(Protocol):
         run_id: str | None = None,
         rows_may_differ: bool = False,
         read_at: Sequence[ReadPoint] = (),
+        change: tuple[str, int | None] | None = None,
     ) -> Commit: ...
     def swap_topic(
         self,
@@ -50,6 +51,7 @@ class WriteStore(Protocol):
         query_id: str | None = None,
         run_id: str | None = None,
         staged: Sequence[StagedFile] = (),
+        change: tuple[str, int | None] | None = None,
     ) -> Topic: ...
 
 

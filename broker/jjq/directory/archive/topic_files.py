@@ -14,7 +14,7 @@ from jjq.catalog.base import Catalog
 from jjq.directory import topic_file
 from jjq.directory.archive import safeguards
 from jjq.format.codec import crc32c
-from jjq.model import DRAFT, SWAP, TopicRow, is_hidden
+from jjq.model import DRAFT, TopicRow, is_hidden
 from jjq.storage.bucket import cold
 
 # Keys in the catalog's meta table. By topic ID, they have the checksum of each uploaded file, and the name in it.
@@ -30,11 +30,7 @@ class TopicFiles:
         self._topics = {topic.id: topic for topic in topics}
         self.saved: dict[str, int | None] = json.loads(catalog.meta(SAVED_TOPICS) or "{}")
         self._names: dict[str, str] = json.loads(catalog.meta(_SAVED_NAMES) or "{}")
-        self._moved = {
-            topic.id
-            for topic in topics
-            if "at" in topic.config.get(SWAP, {}) and self._names.get(topic.id) != topic.name
-        }
+        self._moved = {topic.id for topic in topics if topic.swap.at and self._names.get(topic.id) != topic.name}
         # A replaced topic that was never archived under its name counts too, because a revert can bring it back.
         self.incoming = {
             key

@@ -78,7 +78,7 @@ def link(
 
     `rows` are the partitions as read under their locks; `segments` are appended to them in order. Returns the
     original positions if the writer's batch is already committed, otherwise None. `also` runs in the same
-    transaction and rolls it back by raising. `alter` adds the schema versions that the segments need.
+    transaction and rolls it back by raising. `alter` runs before the segments are added.
     """
     with _link_transaction(catalog, idempotent=writer is not None or also is not None) as tx:
         if writer is not None:

@@ -19,6 +19,7 @@ from jjq.base.clock import now_us
 from jjq.base.epochs import epoch_s
 from jjq.catalog.base import Catalog
 from jjq.catalog.rows import PartitionRow
+from jjq.catalog.versions import REPAIR_LINEAGES
 from jjq.columns.evolution import extends, merge_schemas
 from jjq.columns.provisional import updated
 from jjq.columns.schema import RAW, physical
@@ -56,7 +57,7 @@ from jjq.system import files
 
 # The lost catalog may have started one lineage per reboot since the topic file was written. This gap keeps new
 # lineage numbers clear of those.
-LINEAGE_STEP = 1000
+LINEAGE_STEP = REPAIR_LINEAGES
 PartitionId = tuple[str, int]  # topic id, partition
 
 

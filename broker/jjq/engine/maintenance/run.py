@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Container, Iterator
 
 from jjq.base.activity import SNAPSHOTS
 from jjq.base.checks import check_int
@@ -120,11 +120,17 @@ class Maintenance:
         """
         topics = self._catalog.topics()
         with self._claim("cleanup", "store") as held:
-            if held and (hidden := [topic for topic in topics if is_hidden(topic.name)]):
+            hidden = [topic for topic in topics if is_hidden(topic.name)]
+            retired = hidden_topics.retired(self._context) if hidden else {}
+            if held and hidden:
                 for topic in hidden:
-                    self._try(topic.name, hidden_topics.reap, self._context, topic, self._now())
+                    if topic.id not in retired:
+                        self._try(topic.name, hidden_topics.reap, self._context, topic, self._now())
+                for topic_id, at in hidden_topics.retired(self._context).items():
+                    if self._grace_us <= 0 or self._now() - at >= self._grace_us:
+                        self._try("replaced topics", hidden_topics.delete_retired, self._context, topic_id)
                 topics = self._catalog.topics()
-            valid = self._valid(topics)
+            valid = self._valid([topic for topic in topics if topic.id not in retired])
             self._try("rolling", self._roll, valid)
             if held:
                 self._try("retention", self.expire, *valid)
@@ -133,7 +139,7 @@ class Maintenance:
         self._try("snapshots", self._build_snapshots, valid, thorough)
         with self._claim("cleanup", "store") as held:
             if held:
-                self._clean_up(topics, thorough)
+                self._clean_up(topics, thorough, retired)
                 self.has_cleaned_up = True
 
     def is_backlog_urgent(self) -> bool:
@@ -155,9 +161,10 @@ class Maintenance:
             self.report.busy |= not held
             yield bool(held)
 
-    def _clean_up(self, topics: list[TopicRow], thorough: bool) -> None:
+    def _clean_up(self, topics: list[TopicRow], thorough: bool, retired: Container[str] = ()) -> None:
         for topic in topics:
-            self._try(topic.name, self._housekeeping.save_topic, topic)
+            if topic.id not in retired:
+                self._try(topic.name, self._housekeeping.save_topic, topic)
         if thorough:
             self._try("statistics", copy_statistics, self._context, self._stop if self._is_background else None)
             self._try("time travel", time_travel.maintain, self._catalog)

@@ -6,13 +6,18 @@ import functools
 import json
 
 from jjq.base.clock import MINUTE_US
+from jjq.base.swap_record import SwapRecord
 from jjq.catalog import commit_times
 from jjq.catalog.base import Catalog
 from jjq.catalog.removal_times import record_removal
+from jjq.model import SWAP
 
 
 def maintain(catalog: Catalog) -> None:
-    """Thins out old commit times, and records the removals that older versions or a repair have made."""
+    """Thins out old commit times, and records the removals that older versions or a repair have made.
+
+    Also drops the versions of the tables that an older version has deleted.
+    """
 
     def update(topic_id: str, thin_before: int | None) -> None:
         with catalog.driver.scoped(f"history {topic_id}").write(durable=False) as tx:
@@ -20,8 +25,13 @@ def maintain(catalog: Catalog) -> None:
             if thin_before is not None:
                 tx.run("thin_commit_times", topic_id=topic_id, before=thin_before, minute=MINUTE_US)
 
+    origins = {origin for (origin,) in catalog.driver.rows("version_origins")}  # first, so that no new table is missed
     found = catalog.driver.rows("time_travel_work", recent=commit_times.RECENT_COMMITS)
     for topic_id, config, is_unrecorded, last_old in found:
-        thin_before = None if commit_times.seeks_by_commit(json.loads(config)) else last_old
+        settings = json.loads(config)
+        origins.discard(SwapRecord.load(settings.get(SWAP, {})).origin or topic_id)
+        thin_before = None if commit_times.seeks_by_commit(settings) else last_old
         if is_unrecorded or thin_before is not None:
             catalog.retry(functools.partial(update, topic_id, thin_before))
+    for origin in origins:
+        catalog.driver.run("drop_versions", durable=False, origin=origin)

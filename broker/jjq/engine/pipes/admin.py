@@ -22,7 +22,7 @@ from jjq.engine.consume.dead_letter_topics import used_by_channels
 from jjq.engine.pipes.source import source_offsets, start_positions
 from jjq.engine.topic_log import open_topic
 from jjq.errors import Hint, InvalidArgument, PipeExists
-from jjq.model import SWAP, Place, TopicOffsets, TopicRow, check_name
+from jjq.model import Place, TopicOffsets, TopicRow, check_name
 from jjq.pipe_settings import Decoding, PipeInfo, PipeSettings
 from jjq.start import Edge, parse_for
 from jjq.storage.context import Context
@@ -111,7 +111,7 @@ class EnginePipes:
         if not left and not others and is_earliest and source.row.created_at <= row.created_at:
             ends = source_ends(self._context, target, source.name)  # the pipe was lost, or deleted by version 0.4.0
             # A replacement by version 0.5.0 inherited no positions, and may have deleted the last rows.
-            for former in {row.origin, *row.config.get(SWAP, {}).get("names", ())} if ends else ():
+            for former in {row.origin, *row.swap.names} if ends else ():
                 ends |= {
                     p: max(at.offset, ends.get(p, 0)) for p, at in self._catalog.left_at(source.id, former).items()
                 }

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import asdict, replace
 from typing import Any
 
@@ -12,6 +12,7 @@ import pyarrow as pa
 from jjq.api.partitioning import prepare, split
 from jjq.api.stage import CommitRequest, Stage
 from jjq.api.topic_state import TopicState
+from jjq.base.versions import Change
 from jjq.catalog.rows import Positions, Statements
 from jjq.columns.evolution import merge_schemas, schema_to_text
 from jjq.columns.frames import check_arrays
@@ -138,15 +139,17 @@ def commit(
     also: Callable[[Statements, Positions], None] | None = None,
     scope: str | None = None,
     check: Callable[[], None] | None = None,
+    changes: Mapping[str, Change] | None = None,
 ) -> Commit:
     """See `Store.commit`, and `CommitBatch` for the other arguments. `engine.conditions` applies `read_at`."""
     staged, writer, run_id = request.staged, request.writer, request.run_id
     if (repeated := find_repeat(context, request)) is not None:
         return repeated
-    if not staged and writer is None:
+    changes = {file.topic_id: request.change or Change("append") for file in staged} | dict(changes or {})
+    if not changes and writer is None:
         return Commit()
     context.check_open(write=True)
-    positions, transaction = context.sink.commit(CommitBatch(staged, writer, run_id, also, scope, check))
+    positions, transaction = context.sink.commit(CommitBatch(staged, writer, run_id, also, scope, check, changes))
     return (
         skip_repeat(context, request, positions) if transaction is None else Commit(positions, transaction=transaction)
     )

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import json
 import zlib
-from collections.abc import Mapping, Sequence
-from typing import Any, NamedTuple
+from collections.abc import Sequence
+from typing import NamedTuple
 
 from jjq.api.writes.preconditions import Precondition
+from jjq.base.swap_record import SwapRecord
 from jjq.errors import Hint
 from jjq.model import PartitionOffsets, TopicRow
 
@@ -27,16 +28,16 @@ class SwapState(NamedTuple):
         records, lineages = sum(each.end for each in offsets), sum(each.lineage for each in offsets)
         return cls(row.id, definition, records, lineages, sum(each.start for each in offsets))
 
-    def stored(self) -> dict[str, Any]:
-        """The entries for the draft's settings."""
-        return {"replaces": [self.definition, [self.topic_id, self.records, self.lineages]], "removed": self.removed}
+    def added_to(self, draft: SwapRecord) -> SwapRecord:
+        replaces = [self.definition, [self.topic_id, self.records, self.lineages]]
+        return draft._replace(replaces=replaces, removed=self.removed)
 
     @classmethod
-    def from_stored(cls, stored: Mapping[str, Any]) -> SwapState | None:
-        if stored["replaces"] is None:
+    def seen_by(cls, draft: SwapRecord) -> SwapState | None:
+        if draft.replaces is None:
             return None
-        definition, (topic_id, records, lineages) = stored["replaces"]
-        return cls(topic_id, definition, records, lineages, stored.get("removed"))
+        definition, (topic_id, records, lineages) = draft.replaces
+        return cls(topic_id, definition, records, lineages, draft.removed)
 
 
 def check_state(name: str, seen: SwapState | None, now: SwapState | None) -> None:

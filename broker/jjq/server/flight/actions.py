@@ -112,11 +112,11 @@ class Call:
     def can(self, operation: str, topic: str | None) -> bool:
         return self.caller.can(NEEDS[operation], topic)
 
-    def topic(self, operation: str, topic_id: object, *, refresh: bool = False) -> Topic:
+    def topic(self, operation: str, topic_id: object, *, refresh: bool = False, pinned: object = False) -> Topic:
         """Return a topic by ID after authorizing the operation.
 
         A cached handle may have an outdated name, so it is refreshed once a request if the caller's permissions depend
-        on that. Writes check the name themselves.
+        on that. Writes check the name themselves. With `pinned`, the handle can read a replaced topic.
         """
         found = self._by_id(topic_id)
         if refresh or not (NEEDS[operation] == "write" or found.id in self._refreshed or self.can(operation, None)):
@@ -128,7 +128,7 @@ class Call:
                 found = self._by_id(topic_id)
         self.caller.authorize(operation, found.name, named=False)
         check_former_name(self.caller, operation, found.row)
-        return found
+        return found.pinned() if flag(pinned, "pinned") else found
 
     def refreshed(self, operation: str, topic_id: object) -> Topic:
         """Like `topic`, with the current definition and name."""
@@ -355,8 +355,8 @@ def topic_is_paused(call: Call, topic_id: Any) -> bool:
 
 
 @action
-def offsets(call: Call, topic_id: Any) -> list[Any]:
-    found = call.topic("topic.describe", topic_id).offsets()
+def offsets(call: Call, topic_id: Any, pinned: bool = False) -> list[Any]:
+    found = call.topic("topic.describe", topic_id, pinned=pinned).offsets()
     return [[each.partition, each.start, each.end, each.lineage] for each in found]
 
 
@@ -382,9 +382,10 @@ def resolve(
     end: bool = False,
     partitions: Sequence[int] | None = None,
     closed: bool = False,
+    pinned: bool = False,
 ) -> list[Any]:
     """Resolve a start or end to offsets by partition. With `closed`, only closed segments count."""
-    topic = call.topic("topic.describe", topic_id)
+    topic = call.topic("topic.describe", topic_id, pinned=pinned)
     if partitions is not None:
         partitions = topic.check_partitions(listed(partitions, "partitions"))
     return list(topic.resolve(position, end=end, partitions=partitions, closed=closed).items())
@@ -398,14 +399,17 @@ def _fields(call: Call, values: dict[str, Any], cold: bool) -> dict[str, Any]:
 
 
 @action
-def segments(call: Call, topic_id: Any, partition: Any = None, cold: bool = False) -> list[dict[str, Any]]:
+def segments(
+    call: Call, topic_id: Any, partition: Any = None, cold: bool = False, pinned: bool = False
+) -> list[dict[str, Any]]:
     """List segments, with paths relative to the store. `cold` adds the cold store's fields."""
-    return [_fields(call, each.to_dict(), cold) for each in call.topic("read", topic_id).segments(partition)]
+    found = call.topic("read", topic_id, pinned=pinned).segments(partition)
+    return [_fields(call, each.to_dict(), cold) for each in found]
 
 
 @action
-def describe(call: Call, topic_id: Any) -> dict[str, Any]:
-    found = call.topic("topic.describe", topic_id).describe()
+def describe(call: Call, topic_id: Any, pinned: bool = False) -> dict[str, Any]:
+    found = call.topic("topic.describe", topic_id, pinned=pinned).describe()
     return {**found, "schema": wire.outgoing(found["schema"])}
 
 

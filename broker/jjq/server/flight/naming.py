@@ -42,6 +42,7 @@ def swap_topic(
     query_id: Any = None,
     run_id: Any = None,
     staged: Any = None,
+    change: Any = None,
 ) -> dict[str, Any]:
     """Give a draft its name. `expected` has the old topic's `partition, start, end, lineage`."""
     call.caller.authorize("topic.replace", name)
@@ -54,13 +55,26 @@ def swap_topic(
         seen = TopicOffsets(expected_id, name, tuple(PartitionOffsets(*each) for each in rows))
     batch = {"writer_id": writer_id, "batch_id": batch_id, "query_id": query_id, "run_id": run_id}
     files = [] if staged is None else staged_files(call, staged)
-    return _renamed(call, call.store.swap_topic(name, expected=seen, staged=files, **batch))
+    return _renamed(call, call.store.swap_topic(name, expected=seen, staged=files, change=change, **batch))
 
 
 @action
 def revert_topic(call: Call, name: Any, force: Any = False) -> dict[str, Any]:
     call.caller.authorize("topic.revert", name)
     return _renamed(call, rights.revert_topic(call.store, call.caller, name, force))
+
+
+@action
+def versions(call: Call, topic_id: Any, count: Any = None, newest: Any = None) -> list[dict[str, Any]]:
+    """List the last `count` versions of a topic's table up to the number `newest`."""
+    found = call.topic("read", topic_id).versions(count, up_to=newest)
+    return [version.to_dict() | {"places": list(map(list, version.places))} for version in found]
+
+
+@action
+def set_following(call: Call, topic_id: Any, subscriber: Any, follows: Any) -> None:
+    """Let a replacement move a subscriber to the end of the new topic, or undo that."""
+    call.topic("subscriber.use", topic_id).set_following(check_name(subscriber, "subscriber"), flag(follows, "follows"))
 
 
 @action

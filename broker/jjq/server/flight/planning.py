@@ -126,9 +126,10 @@ def offset_for_timestamp(call: Call, topic_id: Any, ts_us: Any, partition: Any =
 
 
 @action
-def past_state(call: Call, topic_id: Any, ts_us: Any) -> dict[str, Any]:
+def past_state(call: Call, topic_id: Any, ts_us: Any, pinned: bool = False) -> dict[str, Any]:
     """Return the `ends` of the partitions just before `ts_us`, with the times `removed_at` and `thinned_until`."""
-    return call.topic("topic.describe", topic_id).past_state(check_int(ts_us, "ts_us", -MAX_INT))._asdict()
+    topic = call.topic("topic.describe", topic_id, pinned=pinned)
+    return topic.past_state(check_int(ts_us, "ts_us", -MAX_INT))._asdict()
 
 
 @action

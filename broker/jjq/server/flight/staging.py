@@ -89,11 +89,13 @@ def commit(
     run_id: Any = None,
     rows_may_differ: bool = False,
     read_at: Sequence[str] | None = None,
+    change: Any = None,
 ) -> dict[str, Any]:
     """Make staged files visible atomically, once per writer and batch ID."""
     files = staged_files(call, staged)
     if (result := _earlier_commit(call, files)) is None:
         options = {"batch_id": batch_id, "query_id": query_id, "run_id": run_id, "rows_may_differ": rows_may_differ}
+        options["change"] = change
         if read_at is not None:
             options["read_at"] = [ReadPoint.from_json(each) for each in listed(read_at, "read_at")]
             for point in options["read_at"]:  # a refusal reveals keys and sequence values

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable
 
 from jjq.api.topic import Topic
 from jjq.base.epochs import ORIGIN_S, epoch_s
-from jjq.model import SWAP, PartitionOffsets
+from jjq.model import PartitionOffsets
 from jjq.server.kafka.codes import Code, KafkaError
 
 NO_EPOCH = -1
@@ -43,7 +43,7 @@ def lineage_of(topic: Topic, current: int, epoch: int, known: Callable[[], Itera
     """The latest of the `known` lineages up to an epoch, or None if that is from before the topic got its name."""
     if not is_own(epoch) or epoch >= epoch_of(topic.created_at, current):
         return current
-    if epoch + ORIGIN_S < max(epoch_s(topic.created_at, 0), topic.row.config.get(SWAP, {}).get("first_epoch_s", 0)):
+    if epoch + ORIGIN_S < max(epoch_s(topic.created_at, 0), topic.row.swap.first_epoch_s):
         return None
     return max((number for number in known() if epoch_of(topic.created_at, number) <= epoch), default=0)
 

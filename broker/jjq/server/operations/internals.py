@@ -110,7 +110,7 @@ class Internals(Protocol):
         """Those of the topics that exist, in one query."""
 
     def redact(self, name: str, where: str, columns: list[str] | None, only_count: bool) -> Iterator[RedactionStep]: ...
-    def revert_topic(self, name: str, force: bool, authorize: Callable[[TopicRow], object]) -> Topic:
+    def revert_topic(self, store: Store, name: str, force: bool, authorize: Callable[[TopicRow], object]) -> Topic:
         """`Store.revert_topic`, unless `authorize` raises for the replaced topic."""
 
     def waiting_read(self, seconds: float) -> WaitingRead:

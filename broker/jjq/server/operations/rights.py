@@ -70,7 +70,10 @@ def check_former_name(caller: Caller, operation: str, topic: TopicRow) -> None:
 def revert_topic(store: Store, caller: Caller, name: Any, force: Any) -> Topic:
     """Call `Store.revert_topic`, for a caller that has been authorized on the current name."""
     return internals(store).revert_topic(
-        check_name(name, "topic"), flag(force, "force"), lambda kept: check_former_name(caller, "topic.revert", kept)
+        store,
+        check_name(name, "topic"),
+        flag(force, "force"),
+        lambda kept: check_former_name(caller, "topic.revert", kept),
     )
 
 

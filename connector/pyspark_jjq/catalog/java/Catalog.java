@@ -114,7 +114,7 @@ public final class Catalog implements StagingTableCatalog, SupportsNamespaces {
       if (time instanceof org.apache.spark.sql.connector.catalog.TimeTravel.AsOfTimestamp) {
         return loadTable(id, ((org.apache.spark.sql.connector.catalog.TimeTravel.AsOfTimestamp) time).micros());
       }
-      throw Call.refuse("version");
+      return loadTable(id, ((org.apache.spark.sql.connector.catalog.TimeTravel.AsOfVersion) time).version());
     }
     ObjectNode arguments = about(id).putPOJO("options", options.asCaseSensitiveMap());
     if (context.writePrivileges().isEmpty()) {
@@ -133,8 +133,8 @@ public final class Catalog implements StagingTableCatalog, SupportsNamespaces {
   // end
 
   @Override
-  public Table loadTable(Identifier id, String version) {
-    throw Call.refuse("version");
+  public Table loadTable(Identifier id, String version) throws NoSuchTableException {
+    return loadToRead(id, about(id).put("version", version));
   }
 
   @Override

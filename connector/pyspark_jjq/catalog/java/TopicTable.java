@@ -202,7 +202,8 @@ final class TopicTable implements SupportsRead, SupportsWrite, SupportsMetadataC
 
   /** Whether a write to a topic can change this table. Stores are not compared, because one has several addresses. */
   boolean follows(String topic) {
-    return topic().equals(topic) && description.get("table").get("as_of_us").isNull();
+    JsonNode table = description.get("table");
+    return topic().equals(topic) && table.get("as_of_us").isNull() && table.get("version").isNull();
   }
 
   /** Whether two tables have one topic, or one name in one store. */

@@ -6,6 +6,7 @@ from typing import Any
 
 from starlette.responses import Response
 
+from jjq.base.clock import iso
 from jjq.model import check_name
 from jjq.server.auth.guard import ANY, NEEDS
 from jjq.server.http.bodies import TOPIC_NAME, NewDraft, Rename
@@ -62,6 +63,34 @@ async def revert_topic(request: Request) -> dict[str, Any]:
     given = request.arguments
     topic = await request.run(rights.revert_topic, request.store, request.caller, given["topic"], bool(given["force"]))
     return await request.run(described, topic)
+
+
+_VERSION = shape(
+    "Version",
+    "A state of a table. `rows_removed` is null if it is unknown.",
+    version=int,
+    timestamp=str,
+    operation=str,
+    rows_added=int,
+    rows_removed=int | None,
+    writer=str | None,
+    readable=bool,
+    topic_id=str,
+)
+
+
+@table.operation(
+    "GET",
+    "/api/topics/{topic}/versions",
+    "read",
+    "List a table's versions, newest first.",
+    parameters=[TOPIC, query("limit", "The most versions to return.", int)],
+    returns=shape("Versions", "A table's versions.", versions=[_VERSION]),
+)
+async def list_versions(request: Request) -> dict[str, Any]:
+    given = request.arguments
+    found = await request.run(lambda: request.store.topic(given["topic"]).versions(given["limit"]))
+    return {"versions": [version.to_dict() | {"timestamp": iso(version.timestamp)} for version in found]}
 
 
 @table.operation(

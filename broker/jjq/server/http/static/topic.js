@@ -13,13 +13,14 @@ import { schemaTab } from "./schema.js";
 import { segmentsTab } from "./segments.js";
 import { settingsTab } from "./settings.js";
 import { topicState } from "./topic-list.js";
+import { versionsTab } from "./versions.js";
 
 // A tab takes the topic's description and the session with its permissions on that topic, and returns {node, refresh?, close?}.
 const TABS = {
   records: recordsTab, table: latestTab, consumers: consumersTab, pipes: pipesTab,
-  schema: schemaTab, segments: segmentsTab, settings: settingsTab,
+  schema: schemaTab, versions: versionsTab, segments: segmentsTab, settings: settingsTab,
 };
-const NEEDS_READ = ["table", "consumers", "pipes", "segments"];
+const NEEDS_READ = ["table", "consumers", "pipes", "versions", "segments"];
 
 export function topicPage({ history, session }, name) {
   const summary = figures({ id: "topic-summary" });

@@ -1,0 +1,49 @@
+"""The entry beside the stored settings of a topic that is hidden or has changed its name."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
+
+
+class SwapRecord(NamedTuple):
+    """Times are in microseconds. Older releases leave some fields out, and so does a repair."""
+
+    at: int = 0  # when the topic got its current name
+    names: Mapping[str, str] = {}  # all names that were given out then, by topic ID
+    origin: str | None = None
+    history_from: int = 0  # when it first took the place of another topic
+    swapped_at: int = 0  # when it last became visible or hidden
+    written: int = 0  # the sum of its end offsets then
+    current_during: Sequence[Sequence[int]] = ()  # the start and end of finished periods in which it was visible
+    last_visible_as: str | None = None
+    first_epoch_s: int = 0  # see engine/succession.py
+    # Only a draft has the following.
+    mode: str | None = None
+    replaces: Sequence[Any] | None = None  # with `removed`, a `SwapState`
+    removed: int | None = None
+    pipes: Sequence[str] = ()
+
+    @classmethod
+    def load(cls, stored: Mapping[str, Any]) -> SwapRecord:
+        return cls(**{name: value for name, value in stored.items() if name in cls._fields})
+
+    def stored(self) -> dict[str, Any]:
+        required = ("replaces", "removed", "pipes") if self.mode else ("written",) if self.swapped_at else ()
+        return {name: value for name, value in self._asdict().items() if value or name in required}
+
+    @property
+    def last_replaced_at(self) -> int:
+        """When the topic last took the place of another, also by a revert, or 0."""
+        return (self.swapped_at or self.history_from) if self.history_from or len(self.names) > 1 else 0
+
+    def was_current(self, time_us: int) -> bool:
+        """Whether the topic is known to have been visible at a time before `at`."""
+        return any(start <= time_us < end for start, end in self.current_during)
+
+    def may_have_been_current(self, time_us: int) -> bool:
+        """Also accepts a time before the first recorded period, unless another topic had the name then."""
+        first = self.current_during[0][0] if self.current_during else self.swapped_at or self.at
+        return self.was_current(time_us) or (
+            time_us < first and not (self.history_from and time_us < self.history_from)
+        )

@@ -1,0 +1,53 @@
+"""The values that describe a table's versions."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+from jjq.base.checks import check_int, short_repr
+from jjq.errors import InvalidArgument
+
+LOAD = "load"  # an overwrite of a topic without a key that only appended
+UNKNOWN = "unknown"  # a replacement that recorded no version, and any writes after it
+_NAMED_BY_WRITERS = ("append", "delete", "update", "merge", "overwrite", "restore", "revert")
+
+
+class Change(NamedTuple):
+    """What a write does, and how many rows it removes if the writer knows that. It only labels the version."""
+
+    operation: str
+    removed: int | None = None
+
+
+def check_change(change: Any) -> Change | None:
+    if change is None:
+        return None
+    if not (isinstance(change, tuple | list) and len(change) == 2 and change[0] in _NAMED_BY_WRITERS):
+        raise InvalidArgument(
+            f"change must be one of {', '.join(_NAMED_BY_WRITERS)} and a count of removed rows, not {short_repr(change)}"
+        )
+    return Change(change[0], None if change[1] is None else check_int(change[1], "the count of removed rows"))
+
+
+@dataclass(frozen=True, slots=True)
+class Version:
+    """A state of a table: the topic `topic_id` up to `places`, which has each partition's end offset and lineage.
+
+    `timestamp` is in microseconds. `rows_removed` is None if it is unknown, and `rows_added` then counts all written
+    records. `readable` is false once any of the version's records are gone.
+    """
+
+    version: int
+    timestamp: int
+    operation: str
+    rows_added: int
+    rows_removed: int | None
+    writer: str | None
+    readable: bool
+    topic_id: str = field(repr=False)
+    places: tuple[tuple[int, int], ...] = field(repr=False)
+
+    def to_dict(self) -> dict[str, Any]:
+        """The fields without `places`."""
+        return {name: getattr(self, name) for name in self.__slots__ if name != "places"}

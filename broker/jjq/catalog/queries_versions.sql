@@ -1,0 +1,29 @@
+-- name: versions
+SELECT number, recorded_at, operation, added, removed, writer, topic_id, schema_version, starts, ends, lineages
+FROM versions WHERE origin = :origin AND number <= :newest ORDER BY number DESC LIMIT :count
+
+-- name: add_version
+INSERT INTO versions VALUES (:origin, :number, :recorded_at, :operation, :added, :removed, :writer, :topic_id,
+:schema_version, :starts, :ends, :lineages)
+
+-- name: thin_versions
+-- Keeps the last 1,000 versions, and the last 500 that did more than append, each with the one before it.
+DELETE FROM versions WHERE origin = :origin
+AND number < (SELECT number FROM versions WHERE origin = :origin ORDER BY number DESC LIMIT 1 OFFSET 999)
+AND number NOT IN (
+    SELECT kept.number - steps.back FROM (SELECT 0 AS back UNION SELECT 1) steps, (
+        SELECT number FROM versions WHERE origin = :origin AND operation NOT IN ('append', 'push', 'trim')
+        ORDER BY number DESC LIMIT 500) kept)
+
+-- name: last_load
+SELECT MAX(number) FROM versions
+WHERE origin = :origin AND topic_id = :topic_id AND operation = 'load' AND recorded_at >= :since
+
+-- name: version_origins
+SELECT DISTINCT origin FROM versions
+
+-- name: drop_versions
+DELETE FROM versions WHERE origin = :origin
+
+-- name: first_lost_offsets
+SELECT partition, MIN(base) FROM segments WHERE topic_id = :topic_id AND kind = 'lost' GROUP BY partition

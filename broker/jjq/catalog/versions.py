@@ -1,0 +1,159 @@
+"""Records the versions of tables. `postgres/additions/0008_versions.sql` has the same rules for a shared store's commits.
+
+Pushes, trims and older releases record nothing. A write therefore first records the state that it found, if that differs
+from the last version, so version N - 1 is always the table just before N.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+from jjq.base.epochs import ORIGIN_S
+from jjq.base.versions import UNKNOWN, Change
+from jjq.catalog.rows import MAX_OFFSET, Driver, Statements
+from jjq.config import EMPTIED, has_bases
+from jjq.model import PartitionOffsets, TopicRow, is_hidden
+
+DAMAGED = -1  # the `starts` of a state in which some end is unknown
+REPAIR_LINEAGES = 1000  # what a rebuild of the catalog adds to each lineage
+_THIN_EVERY = 100
+
+
+class State(NamedTuple):
+    topic_id: str
+    schema_version: int
+    starts: int  # the sum of the first offsets
+    ends: list[int]
+    lineages: list[int]
+
+    @classmethod
+    def of(cls, topic: TopicRow, offsets: Sequence[PartitionOffsets]) -> State:
+        starts, ends = sum(bounds.start for bounds in offsets), [bounds.end for bounds in offsets]
+        return cls(topic.id, topic.schema_version, starts, ends, [bounds.lineage for bounds in offsets])
+
+    @property
+    def places(self) -> tuple[tuple[int, int], ...]:
+        return tuple(zip(self.ends, self.lineages, strict=True))
+
+    @property
+    def records(self) -> int:
+        return sum(self.ends) - max(self.starts, 0)
+
+
+class Summary(NamedTuple):
+    operation: str
+    added: int = 0
+    removed: int | None = 0
+    writer: str | None = None
+
+
+class VersionRow(NamedTuple):
+    number: int
+    recorded_at: int
+    summary: Summary
+    state: State
+
+
+def closed_offsets(tx: Statements, topic_id: str) -> list[PartitionOffsets]:
+    """The offsets of a topic whose active segments have been closed."""
+    return [PartitionOffsets(row[1], row[2], row[3], row[6]) for row in tx.rows("partitions", topic_id=topic_id)]
+
+
+def find(reads: Statements | Driver, origin: str, count: int | None, newest: int | None = None) -> list[VersionRow]:
+    """The last `count` versions up to a number, newest first."""
+    rows = reads.rows(
+        "versions", origin=origin, count=count or MAX_OFFSET, newest=MAX_OFFSET if newest is None else newest
+    )
+    return [VersionRow(row[0], row[1], Summary(*row[2:6]), State(*row[6:9], *map(json.loads, row[9:]))) for row in rows]
+
+
+def _counts_rows(topic: TopicRow) -> bool:
+    """Whether each record of the log is one row of the table."""
+    return not (topic.config.get("key") or has_bases(topic.config))
+
+
+def record_creation(tx: Statements, topic: TopicRow) -> None:
+    if not (is_hidden(topic.name) or topic.config.get("ephemeral")):
+        state = State(topic.id, topic.schema_version, 0, [0] * topic.partitions, [0] * topic.partitions)
+        tx.run("add_version", **_values(topic, VersionRow(0, topic.created_at, Summary("create"), state)))
+
+
+def record_commit(
+    tx: Statements, topic: TopicRow, before: State, after: State, change: Change, writer: str | None, now: int
+) -> None:
+    removed = change.removed if topic.config.get("key") else 0
+    added = max(0, after.records - before.records - (removed or 0))
+    _record(tx, topic, before, after, Summary(change.operation, added, removed, writer), now)
+
+
+def record_swap(
+    tx: Statements,
+    old: tuple[TopicRow, State] | None,
+    new: tuple[TopicRow, State],
+    change: Change,
+    writer: str | None,
+) -> None:
+    """Unless the change has a count, it removed all rows of the old topic."""
+    (topic, after), before = new, old and old[1]
+    summary = Summary(change.operation if old else "create", after.records, None if old else 0, writer)
+    if old and before and _counts_rows(old[0]):
+        removed = before.records if change.removed is None else min(change.removed, before.records)
+        summary = summary._replace(added=max(0, after.records - before.records + removed), removed=removed)
+    _record(tx, topic, before, after, summary, topic.named_at)
+
+
+def record_rename(tx: Statements, topic: TopicRow, before: State, after: State) -> None:
+    _record(tx, topic, before, after, Summary("rename"), topic.named_at)
+
+
+def record_alteration(tx: Statements, old: TopicRow, new: TopicRow, now: int) -> None:
+    """Records new columns or partitions, or an emptying. Other settings are not part of a version."""
+    is_emptied = old.config.get(EMPTIED) != new.config.get(EMPTIED)
+    is_altered = (old.schema_version, old.partitions) != (new.schema_version, new.partitions)
+    if is_hidden(new.name) or not (is_emptied or is_altered):
+        return
+    offsets = closed_offsets(tx, new.id)
+    before, summary = State.of(old, offsets[: old.partitions]), Summary("alter")
+    if is_emptied:  # the starts have moved already
+        last = [row.state.starts for row in find(tx, new.origin, 1) if row.state.topic_id == new.id]
+        before = before._replace(starts=sum(last))
+        summary = Summary("empty", 0, before.records if _counts_rows(new) else None)
+    _record(tx, new, before, State.of(new, offsets), summary, now)
+
+
+def _record(tx: Statements, topic: TopicRow, before: State | None, after: State, summary: Summary, now: int) -> None:
+    last = next(iter(find(tx, topic.origin, 1)), None)
+    number, earliest = (last.number + 1, last.recorded_at) if last else (0, 0)
+    rows = []
+    if before is not None and (last is None or last.state != before):
+        same = last.state if last and last.state.topic_id == before.topic_id else None
+        if _may_have_lost_versions(same.lineages[0] if same else 0, before.lineages[0]):
+            number = max(number, now // 1000)  # the clock is ahead of every number that was given out
+        found = Summary(UNKNOWN, before.records, None) if last and not same else _unrecorded(topic, same, before)
+        rows.append(VersionRow(number, max(earliest, now - 1), found, before))
+    rows.append(VersionRow(number + len(rows), max(earliest, now), summary, after))
+    tx.run_many("add_version", [_values(topic, row) for row in rows])
+    if rows[-1].number % _THIN_EVERY < len(rows) < rows[-1].number:
+        tx.run("thin_versions", origin=topic.origin)
+
+
+def _may_have_lost_versions(last: int, lineage: int) -> bool:
+    """Whether a lineage shows a repair, a restore from a backup or a failover. A reboot adds only one."""
+    return lineage != last and (lineage >= ORIGIN_S or lineage - last >= REPAIR_LINEAGES)
+
+
+def _unrecorded(topic: TopicRow, last: State | None, found: State) -> Summary:
+    added = max(0, sum(found.ends) - sum(last.ends)) if last else found.records
+    trimmed = max(0, found.starts - max(last.starts, 0)) if last else 0
+    operation = "push" if added else "create" if last is None else "trim" if trimmed else "alter"
+    if last and operation == "alter" and sum(last.lineages) != sum(found.lineages):
+        operation = "recover"
+    return Summary(operation, added, None if topic.config.get("key") else trimmed)
+
+
+def _values(topic: TopicRow, row: VersionRow) -> dict[str, Any]:
+    arrays = {name: json.dumps(getattr(row.state, name), separators=(",", ":")) for name in ("ends", "lineages")}
+    identity = {"origin": topic.origin, "number": row.number, "recorded_at": row.recorded_at}
+    return identity | row.summary._asdict() | row.state._asdict() | arrays

@@ -1,0 +1,82 @@
+"""The read-only table `NAME$versions`, which has the rows of `Topic.versions`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+from typing import Any
+
+import pyarrow as pa
+from pyspark.sql.datasource import DataSourceReader, InputPartition
+from pyspark.sql.pandas.types import from_arrow_schema
+from pyspark.sql.types import StructType
+
+from jjq import InvalidArgument
+from pyspark_jjq.catalog import description
+from pyspark_jjq.catalog.names import Request, store_of
+from pyspark_jjq.catalog.table import Table
+
+_SUFFIX = "$versions"
+_COLUMNS = pa.schema(
+    {
+        "version": pa.int64(),
+        "timestamp": pa.timestamp("us", "UTC"),
+        "operation": pa.string(),
+        "rows_added": pa.int64(),
+        "rows_removed": pa.int64(),
+        "writer": pa.string(),
+        "readable": pa.bool_(),
+    }
+)
+_MAX_BYTES = 256 << 10  # the number of versions is bounded
+
+
+class _Reader(DataSourceReader):
+    def __init__(self, rows: pa.RecordBatch) -> None:
+        self._rows = rows
+
+    def partitions(self) -> list[InputPartition]:
+        return [InputPartition(0)]
+
+    def read(self, partition: InputPartition) -> Iterator[pa.RecordBatch]:
+        yield self._rows
+
+
+def _name(request: Request) -> str:
+    return str(request.get("name") or request.get("table", {}).get("topic", ""))
+
+
+def is_about(request: Request) -> bool:
+    return _name(request).lower().endswith(_SUFFIX)
+
+
+def answer(request: Request) -> tuple[Any, DataSourceReader | None]:
+    """Return the reply to the adapter, and the reader of a scan. Raises InvalidArgument unless it is a batch read."""
+    name = _name(request)[: -len(_SUFFIX)]
+    match request["operation"]:
+        case "load" if not (request.get("privileges") or request.keys() & {"timestamp", "version"}):
+            found = description.load({**request, "name": name, "options": {}})
+            return found and _describe(request, found), None
+        case "size":
+            return {"bytes": _MAX_BYTES}, None
+        case "scan":
+            columns = pa.schema(map(_COLUMNS.field, request.get("columns") or _COLUMNS.names))
+            rows = [version.to_dict() for version in store_of(request).topic(name).versions()]
+            reply = {"schema": from_arrow_schema(columns).jsonValue(), "moment": request.get("moment"), "filters": ""}
+            return reply, _Reader(pa.RecordBatch.from_pylist(rows, columns))
+    raise InvalidArgument(f"the versions of {name!r} can only be listed by a query; name the table without {_SUFFIX}")
+
+
+def _describe(request: Request, found: dict[str, Any]) -> dict[str, Any]:
+    table = Table.from_json(found["table"])
+    table = replace(table, topic=table.topic + _SUFFIX, schema=from_arrow_schema(_COLUMNS), typed=False, latest=False)
+    return found | {
+        "name": f"{request['catalog']}.`{table.topic}`",
+        "table": table.to_json(),
+        "columns": table.schema.jsonValue(),
+        "metadata": StructType().jsonValue(),
+        "properties": [],
+        "partitioning": [],
+        "counted": False,
+        "row_changes": None,
+    }

@@ -1,0 +1,170 @@
+"""Each commit, correction and replacement records a version, which is read or restored completely or not at all."""
+
+from concurrent.futures import ThreadPoolExecutor
+
+import pyarrow as pa
+import pytest
+
+import jjq
+from tests.contract.test_write_plans import load
+from tests.readers.model import moment
+
+
+def create(store, **settings):
+    return store.create_topic("t", schema={"id": int, "day": int}, partitions=2, sync="none", **settings)
+
+
+def rows(*numbers):
+    return [{"id": n, "day": n} for n in numbers]
+
+
+def staged(store, *numbers, partition=None):
+    with store.stage() as stage:
+        stage.write("t", pa.Table.from_pylist(rows(*numbers)), partition=partition)
+        return stage.finish()
+
+
+def ids(topic, **options):
+    return sorted(topic.read(latest_by_key=bool(topic.key), **options).read_all()["id"].to_pylist())
+
+
+def history(topic):
+    return [(v.operation, v.rows_added, v.rows_removed, ids(topic, version=v.version)) for v in topic.versions()[::-1]]
+
+
+def test_versions_continue_across_corrections_and_renames(store):
+    create(store).push_many(rows(1, 2), partition=1)
+    for _ in range(2):
+        store.commit(staged(store, 3, partition=0), "loader", 1)
+    store.overwrite_topic("t", rows(4), "day = 4")
+    store.delete_rows("t", "id = 1")
+    store.overwrite_topic("t", rows(2, 2), "day = 2").push_many(rows(5))
+    store.alter_topic("t", add_columns={"note": str})
+    store.alter_topic("t", segment_rows=1000)
+    store.rename_topic("t", "u")
+    topic = store.restore_topic("u", version=2)
+    assert history(topic) == [
+        ("create", 0, 0, []),
+        ("push", 2, 0, [1, 2]),
+        ("append", 1, 0, [1, 2, 3]),
+        ("load", 1, 0, [1, 2, 3, 4]),
+        ("delete", 0, 1, [2, 3, 4]),
+        ("overwrite", 2, 1, [2, 2, 3, 4]),
+        ("push", 1, 0, [2, 2, 3, 4, 5]),
+        ("alter", 0, 0, [2, 2, 3, 4, 5]),
+        ("rename", 0, 0, [2, 2, 3, 4, 5]),
+        ("restore", 3, 5, [1, 2, 3]),
+    ]
+    assert [(version.version, version.writer) for version in topic.versions(2, up_to=2)] == [(2, "loader"), (1, None)]
+    assert topic.read(version=3, where="id > 3", columns=[], metadata=["_topic"]).read_all().to_pylist() == [
+        {"_topic": "u"}
+    ]
+    assert (len(topic.to_pandas(version=1)), topic.scan_polars(version=4).collect().height) == (2, 3)
+
+
+def test_keyed_table_is_read_and_restored_by_version_or_by_its_time(store):
+    topic = create(store, key="id")
+    topic.push_many(rows(1, 2))
+    store.delete_rows("t", "id = 1")
+    store.commit(staged(store, 3))
+    store.restore_topic("t", version=1)
+    topic = store.swap_topic(store.draft_topic("t", mode="overwrite"))
+    assert history(topic)[1:] == [
+        ("push", 2, None, [1, 2]),
+        ("delete", 0, 1, [2]),
+        ("append", 1, None, [2, 3]),
+        ("restore", 1, 1, [1, 2]),
+        ("overwrite", 0, None, []),
+    ]
+    for version in topic.versions():
+        end = pa.scalar(version.timestamp + 1, pa.timestamp("us", "UTC")).as_py()
+        assert ids(topic, end=end) == ids(topic, version=version.version)
+
+
+def test_simultaneous_commits_get_one_version_each(store):
+    topic = create(store, properties={"origin": "é \\u0000"})
+    with ThreadPoolExecutor(4) as pool:
+        list(pool.map(store.commit, [staged(store, n, partition=n % 2) for n in range(6)]))
+    for n in (6, 7):
+        topic.push_table(pa.table({"id": [n], f"new{n}": [n]}), merge_schema=True)
+    assert [(name, len(found)) for name, _, _, found in history(topic)[1:]] == [("append", n) for n in range(1, 9)]
+
+
+@pytest.mark.parametrize("removal", ["trim", "empty", "erase"])
+def test_version_whose_records_are_gone_is_refused(store, removal):
+    topic = create(store)
+    store.commit(staged(store, 1, 2, partition=0))
+    if removal == "erase":
+        topic = store.overwrite_topic("t", rows(2))
+        store.erase_replaced("t")
+    else:
+        topic.empty() if removal == "empty" else topic.trim({0: 1})
+    remaining = ids(topic)
+    store.commit(staged(store, 3))
+    assert [version.readable for version in topic.versions(3)] == [True, True, False]
+    for call in (lambda: topic.read(version=1), lambda: store.restore_topic("t", version=1)):
+        with pytest.raises(jjq.DataLoss):
+            call()
+    assert ids(store.restore_topic("t", version=2)) == remaining
+
+
+def test_invalid_versions_and_labels_are_refused(store):
+    topic = create(store)
+    for given in (
+        {"version": 1},
+        {"version": -1},
+        {"version": "0"},
+        {"version": False},
+        {"end": 0},
+        {"on_data_loss": "skip"},
+    ):
+        with pytest.raises(jjq.InvalidArgument):
+            topic.read(**{"version": 0} | given)
+    for given in ({}, {"time": 0}, {"time": "-1 ms", "version": 0}, {"version": 2**63 - 1}):
+        with pytest.raises(jjq.InvalidArgument):
+            store.restore_topic("t", **given)
+    with pytest.raises(jjq.InvalidArgument):
+        store.commit([], change=("id = 7", 1))
+
+
+def test_revert_of_a_load_keeps_a_push_from_before_its_commit(store):
+    topic = create(store)
+    commit = load(store, 2, (2, 2))
+    topic.push_many(rows(1), partition=1)
+    commit()
+    assert ids(store.revert_topic("t")) == [1]
+
+
+def test_restore_to_offsets_of_a_replaced_topic_is_refused_or_warned_of(store, caplog):
+    create(store).push_many(rows(1, 2, 3), partition=0)
+    store.delete_rows("t", "id = 1")
+    store.topic("t").push_many(rows(7, 8, 9), partition=0)
+    with pytest.raises(jjq.InvalidArgument) as refused:
+        store.restore_topic("t", {0: 3, 1: 0})
+    assert ids(store.restore_topic("t", {0: 4})) == [2, 3, 7, 8]
+    assert "offsets from before" in caplog.text
+    assert ids(store.restore_topic("t", version=refused.value.details["version"])) == [1, 2, 3]
+
+
+def test_time_travel_after_a_revert_reads_the_topic_of_that_time(store):
+    create(store, key="id").push_many(rows(1))
+    first = moment()
+    store.swap_topic(store.draft_topic("t", mode="overwrite")).push_many(rows(2))
+    second = moment()
+    topic = store.revert_topic("t", force=True)
+    assert [ids(topic, end=time) for time in (first, second, moment())] == [[1], [2], [1]]
+    store.erase_replaced("t")
+    with pytest.raises(jjq.DataLoss):
+        topic.table(second)
+
+
+def test_following_subscriber_moves_to_the_end_of_a_replacement(store):
+    topic = create(store)
+    store.create_subscriber("t", "s")
+    topic.set_following("s", True)
+    topic = store.overwrite_topic("t", rows(1))
+    topic.push_many(rows(2))
+    assert store.subscriber("s").pop().value["id"] == 2
+    topic.set_following("s", False)
+    with pytest.raises(jjq.TopicInUse):
+        store.overwrite_topic("t", rows(3))

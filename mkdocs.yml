@@ -45,6 +45,7 @@ nav:
       - Spark:
           - guides/spark.md
           - guides/sql.md
+          - guides/dbt.md
           - guides/spark-updates.md
           - guides/replaying.md
           - guides/real-time.md

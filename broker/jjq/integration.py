@@ -31,6 +31,7 @@ from jjq.api.tables.planning import (
 from jjq.api.tables.reading import read_latest, read_parts
 from jjq.api.tables.scan import Part, Scan
 from jjq.api.tables.source import LogAccess
+from jjq.api.views import Views, find_view
 from jjq.api.writes.corrections import Correction
 from jjq.api.writes.edits import EditRecords
 from jjq.api.writes.losses import check_losses, warn_of_unknown_read
@@ -165,6 +166,7 @@ __all__ = [
     "erased_times",
     "file_identity",
     "filter_columns",
+    "find_view",
     "following_bases",
     "format_duration",
     "has_bases",
@@ -202,6 +204,7 @@ __all__ = [
     "short_repr",
     "store_identity",
     "store_time_us",
+    "stored_views",
     "stream_starts",
     "table_names",
     "tail",
@@ -250,3 +253,7 @@ def store_identity(path: str) -> tuple[str, int, int] | None:
 def store_time_us(store: Store) -> int:
     """Return the time on the store's clock, which stamps its records. Relative times count from it."""
     return store.backend.now_us()
+
+
+def stored_views(store: Store) -> Views:
+    return store.backend.views()

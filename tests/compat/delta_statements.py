@@ -12,6 +12,7 @@ from pyspark_jjq.catalog.rewrites import AUTO_MERGE
 from pyspark_jjq.write.transactions import APP_ID, VERSION
 
 TABLES = {"jjq": "jjq.t", "delta": "default.t"}
+DYNAMIC = {"spark.sql.sources.partitionOverwriteMode": "dynamic"}
 UPSERT = "WHEN MATCHED THEN UPDATE SET * WHEN NOT MATCHED THEN INSERT *"
 
 
@@ -39,16 +40,24 @@ def statements(draw):
             {},
         ),
         "merge by value": (f"{merge} t.id = s.id AND t.n < {limit} {UPSERT}", {}),
+        "merge with two matches": (
+            f"MERGE INTO {{t}} t USING (SELECT id, id n FROM {{t}} UNION ALL SELECT id, 0 FROM {{t}}) s ON t.id = s.id {UPSERT}",
+            {},
+        ),
+        "merge deletes with two matches": (
+            f"MERGE INTO {{t}} t USING ({new} UNION ALL {new}) s ON t.id = s.id WHEN MATCHED THEN DELETE",
+            {},
+        ),
         "merge inserts": (f"{merge} t.id = s.id WHEN NOT MATCHED THEN INSERT *", {}),
         "auto merge": (
             f"MERGE INTO {{t}} t USING (SELECT *, 1 extra FROM ({new})) s ON t.id = s.id {UPSERT}",
             {AUTO_MERGE: "true"},
         ),
         "overwrite": (f"INSERT OVERWRITE {{t}} SELECT id + 1, n FROM {{t}} WHERE {test}", {}),
-        "dynamic overwrite": (
-            f"INSERT OVERWRITE {{t}} {within}",
-            {"spark.sql.sources.partitionOverwriteMode": "dynamic"},
-        ),
+        "dynamic overwrite": (f"INSERT OVERWRITE {{t}} {within}", DYNAMIC),
+        "dynamic save": ((within, {}), DYNAMIC),
+        "dynamic save fewer columns": ((f"SELECT id FROM ({new})", {}), DYNAMIC),
+        "dynamic overwrite schema": ((new, {"overwriteSchema": "true"}), DYNAMIC),
         "replace where": (f"INSERT INTO {{t}} REPLACE WHERE {test} {within}", {}),
         "replace where, any rows": (f"INSERT INTO {{t}} REPLACE WHERE {test} {new}", {}),
         "replace where option": ((within, {"replaceWhere": test}), {}),
@@ -81,13 +90,15 @@ def contents(spark, system):
     return {"columns": frame.dtypes, "rows": sorted(map(list, frame.collect()), key=lambda row: (row[0], str(row)))}
 
 
-def run(spark, is_keyed, kinds, draw):
+def run(spark, layout, kinds, draw):
     before = None
     for kind in kinds:
         if before is None:
-            rows, key = random_rows(draw, 6), ", key 'id'" if is_keyed else ""
-            spark.sql(f"CREATE OR REPLACE TABLE jjq.t TBLPROPERTIES (partitions 2{key}) AS {rows}")
-            spark.sql(f"CREATE OR REPLACE TABLE default.t USING delta AS {rows}")
+            rows, key = random_rows(draw, 6), ", key 'id'" if layout == "keyed" else ""
+            clause = "PARTITIONED BY (n)" if layout == "partitioned" else ""
+            rows += "" if key else f" UNION ALL ({rows} ORDER BY id LIMIT 3)"
+            spark.sql(f"CREATE OR REPLACE TABLE jjq.t {clause} TBLPROPERTIES (partitions 2{key}) AS {rows}")
+            spark.sql(f"CREATE OR REPLACE TABLE default.t USING delta {clause} AS {rows}")
             before = contents(spark, "jjq")
         statement, settings = statements(draw)[kind]
         step = {"kind": kind, "statement": statement, "before": before, "errors": {}}
@@ -103,13 +114,14 @@ def run(spark, is_keyed, kinds, draw):
             spark.conf.unset(name)
         after = step["jjq"]
         can_continue = after == step["delta"] and after["columns"] == before["columns"] and len(after["rows"]) > 2
+        can_continue &= "overwrite schema" not in kind  # Delta Lake's table has lost its partitioning
         before = after if can_continue else None
         yield step
 
 
 if __name__ == "__main__":
-    is_keyed, half, seed = json.loads(sys.argv[1])
-    draw = random.Random(f"{seed} {is_keyed}")
+    layout, half, seed = json.loads(sys.argv[1])
+    draw = random.Random(f"{seed} {layout}")
     kinds = list(statements(draw))
     draw.shuffle(kinds)
     config = {
@@ -120,4 +132,4 @@ if __name__ == "__main__":
     }
     with SparkSession.builder.master("local[1]").config(map=config).getOrCreate() as session:
         register_catalog(session, path=Path("store").resolve())
-        Path("steps.json").write_text(json.dumps(list(run(session, is_keyed, kinds[half::2], draw))))
+        Path("steps.json").write_text(json.dumps(list(run(session, layout, kinds[half::2], draw))))

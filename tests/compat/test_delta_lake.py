@@ -12,10 +12,11 @@ from tests.bench.run import CACHE
 
 pytestmark = [pytest.mark.exhaustive, pytest.mark.spark, pytest.mark.timeout(1800)]
 
-# The statements that jjq may refuse although Delta Lake runs them, without and with a key.
+# The statements that jjq may refuse although Delta Lake runs them.
 REFUSALS = {
-    False: {"update", "update key", "merge", "merge by value", "delete by expression", "auto merge"},
-    True: {"update key", "auto merge"},
+    "plain": {"auto merge"},
+    "partitioned": {"auto merge", "overwrite schema"},  # the new columns lack the partition column
+    "keyed": {"update key", "auto merge"},
 }
 
 
@@ -35,15 +36,16 @@ def difference(step, is_keyed):
     if is_keyed and has_duplicates(theirs) and not step["kind"].startswith(("merge", "replace where")):
         same_keys = [row[0] for row in ours["rows"]] == sorted({row[0] for row in theirs["rows"]})
         return "Two rows with one key" if same_keys and all(row in theirs["rows"] for row in ours["rows"]) else None
-    if step["kind"] == "save fewer columns" and ours["rows"] == [row[:1] for row in theirs["rows"]]:
+    if step["kind"].endswith("save fewer columns") and ours["rows"] == [row[:1] for row in theirs["rows"]]:
         return "`saveAsTable` in overwrite mode, with other columns"
     return None
 
 
 @pytest.mark.parametrize("half", [0, 1])
-@pytest.mark.parametrize("is_keyed", [True, False], ids=["keyed", "plain"])
-def test_random_statements(request, tmp_path, is_keyed, half):
-    settings = json.dumps([is_keyed, half, request.config.option.sample_seed])
+@pytest.mark.parametrize("layout", list(REFUSALS))
+def test_random_statements(request, tmp_path, layout, half):
+    is_keyed = layout == "keyed"
+    settings = json.dumps([layout, half, request.config.option.sample_seed])
     environment = delta_environment(CACHE) | {"PYSPARK_PYTHON": sys.executable, "SPARK_LOCAL_IP": "127.0.0.1"}
     command = [sys.executable, "-m", "tests.compat.delta_statements", settings]
     subprocess.run(command, check=True, cwd=tmp_path, env=environment)
@@ -52,9 +54,11 @@ def test_random_statements(request, tmp_path, is_keyed, half):
     for step in steps:
         if "jjq" in step["errors"]:
             assert step["jjq"] == step["before"], step
-            assert re.search("InvalidArgument|SchemaMismatch|IllegalArgument", step["errors"]["jjq"]), step
+            assert re.search(
+                "InvalidArgument|SchemaMismatch|IllegalArgument|MERGE_CARDINALITY", step["errors"]["jjq"]
+            ), step
             collides = is_keyed and has_duplicates(step["delta"])
-            assert "delta" in step["errors"] or collides or step["kind"] in REFUSALS[is_keyed], step
+            assert "delta" in step["errors"] or collides or step["kind"] in REFUSALS[layout], step
         elif step["jjq"] != step["delta"] or step["errors"]:
             assert difference(step, is_keyed) in documented(), step
 

@@ -25,6 +25,7 @@ def test_catalog(version: str) -> None:
         "tests/spark/test_catalog_edits.py",
         "tests/spark/test_catalog_pruning.py",
         "tests/spark/test_catalog_streams.py",
+        "tests/spark/test_catalog_views.py",
         "tests/spark/test_catalog_writes.py",
         "tests/spark/test_catalog_versions.py",
     ]

@@ -88,8 +88,9 @@ def daily_loads(spark, store, _):
     assert stored(store, "days") == [ANN, (2, "Bo"), CY]
 
 
-def merge_without_a_key(spark, store, _):
-    spark.sql(f"MERGE INTO jjq.days d USING (VALUES (2, 'Bob'), (4, 'Di') s(id, name)) s ON d.id = s.id {UPSERT}")
+def merge_of_a_view_without_a_key(spark, store, _):
+    spark.sql("CREATE VIEW jjq.topics.arrived (id, name) AS VALUES (2, 'Bob'), (4, 'Di')")
+    spark.sql(f"MERGE INTO jjq.days d USING jjq.topics.arrived s ON d.id = s.id {UPSERT}")
     assert stored(store, "days") == [ANN, BOB, CY, (4, "Di")]
 
 
@@ -129,7 +130,7 @@ STEPS = (
     changes_and_time_travel,
     definitions_and_overwrites,
     daily_loads,
-    merge_without_a_key,
+    merge_of_a_view_without_a_key,
     change_feed_in_update_mode,
     ordered_replay_with_write_batches,
     real_time_mode,

@@ -29,22 +29,17 @@ def python(*arguments: str | Path, path: tuple[Path, ...] = (), cwd: Path = ROOT
 
 def pyspark(version: str) -> Path:
     """Return a directory with this version of PySpark, which is installed in the cache on first use."""
-    target = cache_directory() / f"pyspark-{version}"
+    return installed(f"pyspark-{version}", "--no-deps", "--no-build-isolation", f"pyspark=={version}")
+
+
+def installed(name: str, *pip_arguments: str) -> Path:
+    target = cache_directory() / name
     if not target.exists():
         target.parent.mkdir(parents=True, exist_ok=True)
         with tempfile.TemporaryDirectory(dir=target.parent) as scratch:
             new = Path(scratch, "new")
-            python(
-                "-m",
-                "pip",
-                "install",
-                "--no-input",
-                "--no-deps",
-                "--no-build-isolation",
-                "--target",
-                new,
-                f"pyspark=={version}",
-            )
-            shutil.rmtree(new / "pyspark" / "python")  # every worker would compile this zipped copy again
+            python("-m", "pip", "install", "--no-input", "--target", new, *pip_arguments)
+            if (zipped := new / "pyspark" / "python").exists():  # every worker would compile this copy again
+                shutil.rmtree(zipped)
             publish(new, target)
     return target

@@ -19,6 +19,7 @@ class Features(NamedTuple):
     table_writers: bool = True
     versions: bool = True  # also reads of replaced topics, and subscribers that follow a replacement
     redacts: bool = True
+    views: bool = True
     loads: bool = True  # an overwrite of a topic without a key can be committed as an append
 
     @classmethod

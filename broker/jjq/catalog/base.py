@@ -39,6 +39,7 @@ from jjq.catalog.rows import (
 from jjq.catalog.snapshot_rows import drop_snapshots
 from jjq.catalog.snapshots import SnapshotCatalog
 from jjq.catalog.uploads import UploadCatalog
+from jjq.catalog.views import is_view
 from jjq.catalog.writers import FIRST_TABLE, LAST_RESET, known_batch
 from jjq.errors import SubscriberBusy, TopicDeleted
 from jjq.model import (
@@ -198,7 +199,7 @@ class Catalog:
     def add_topic(self, topic: TopicRow, boot_id: str, prefix_max_ts: int) -> bool:
         """Returns False, without changes, if the name is taken."""
         with self.driver.write(durable=True) as tx:
-            if tx.row("topic_by_name", name=topic.name):
+            if tx.row("topic_by_name", name=topic.name) or is_view(tx, topic.name):
                 return False
             insert_topic(tx, topic, {topic.schema_version: topic.schema})
             self._add_partitions(tx, topic, range(topic.partitions), boot_id, prefix_max_ts)

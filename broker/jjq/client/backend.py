@@ -29,6 +29,7 @@ from jjq.client.pubsub import RemotePubSub
 from jjq.client.session import Session
 from jjq.client.subscriber import RemoteSubscriber
 from jjq.client.topic import RemoteReader, RemoteTopicLog, unpack_topic
+from jjq.client.views import RemoteViews
 from jjq.errors import InvalidArgument
 from jjq.model import (
     Commit,
@@ -159,6 +160,9 @@ class Client(Backend):
 
     def rename_topic(self, name: str, new_name: str) -> Topic:
         return self._topic(self._name_action("rename_topic", name=name, new_name=new_name))
+
+    def views(self) -> RemoteViews:
+        return RemoteViews(self._session)
 
     def namespaces(self) -> list[str]:
         return list(self.connection.ask("namespaces")) if self.features().swaps else []

@@ -22,6 +22,7 @@ from jjq.api.topic_log import TopicReader
 from jjq.api.topic_state import Timestamp
 from jjq.base.patterns import glob
 from jjq.catalog.groups import GroupCatalog
+from jjq.catalog.views import ViewCatalog
 from jjq.engine import conditions, hidden_topics, swap, topics
 from jjq.engine.awaited_ends import AwaitedEnds
 from jjq.engine.consume import channel_admin, feed, groups, subscriber_admin, warming
@@ -146,6 +147,10 @@ class Engine(Backend):
 
     def rename_topic(self, name: str, new_name: str) -> Topic:
         return open_topic(self.context, swap.rename(self.context, name, new_name))
+
+    def views(self) -> ViewCatalog:
+        self.context.check_open()
+        return ViewCatalog(self.context.catalog.driver)
 
     def namespaces(self) -> list[str]:
         return self.context.catalog.namespaces()

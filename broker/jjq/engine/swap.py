@@ -25,6 +25,7 @@ from jjq.base.versions import Change
 from jjq.catalog import versions
 from jjq.catalog.pipes import PipeRow, inherit_positions
 from jjq.catalog.rows import Driver, Statements, topic_row, update_topic
+from jjq.catalog.views import check_no_view
 from jjq.catalog.writers import add_batch, known_batch
 from jjq.columns.declared_key import without_deleted
 from jjq.config import TopicConfig
@@ -290,6 +291,8 @@ def _move(
                     raise _Stale
                 offsets = functools.cache(functools.partial(versions.closed_offsets, tx))
                 moves = {old: new for old, new in plan(tx, found, offsets).items() if old in found}
+                for name in moves.values() - found.keys():
+                    check_no_view(tx, name)
                 followers = {name: _check_unused(tx, found[name], pipes, is_rename=label is None) for name in moves}
                 moves |= {name: earlier_name(found[name]) for name in found.keys() & moves.values() - moves.keys()}
                 renamed = _rename(tx, [(found[old], new) for old, new in moves.items()], offsets, context.now_us())

@@ -15,6 +15,7 @@ from jjq.api.topic_state import TopicState
 from jjq.base.checks import counted
 from jjq.base.suggestions import which
 from jjq.catalog.garbage import segment_keys
+from jjq.catalog.views import check_no_view
 from jjq.columns.declared_key import declare, declare_sequence, without_deleted
 from jjq.columns.evolution import add_columns, change_columns
 from jjq.config import EMPTIED, GRACE_US, TopicConfig, normalise, written
@@ -93,6 +94,7 @@ def create(
         if context.storage.topics.create(row):
             context.coordinator.notify_topic_list()
             return row
+        check_no_view(context.catalog.driver, name)
         known = context.catalog.topic(name)  # another process created it, and may have deleted it again
     if not exist_ok:
         raise TopicExists(

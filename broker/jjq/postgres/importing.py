@@ -95,6 +95,9 @@ class Import:
             self._execute(tx, _ADJUSTMENTS)
             for (namespace,) in source.execute(QUERIES["namespaces"]):
                 self._catalog.set_namespace(namespace, True)
+            tx.run("drop_views")  # those of an interrupted migration
+            for key, definition in source.execute(QUERIES["view_entries"]):
+                self._catalog.set_meta(key, definition)
             for (grace_us,) in source.execute(QUERIES["meta"], {"key": GRACE}):
                 self._catalog.set_meta(GRACE, grace_us)
             if tokens is not None:

@@ -18,10 +18,11 @@ from jjq import (
 from jjq.integration import Swap, merge_schemas
 from pyspark_jjq.catalog.definition import LENGTH_KEY, accepted_format, own_properties, stored_columns, topic_arguments
 from pyspark_jjq.catalog.description import describe
-from pyspark_jjq.catalog.names import Request, is_changes, name_of, store_of, topic_of
+from pyspark_jjq.catalog.names import Request, is_changes, name_of, renamed, store_of, topic_of
 from pyspark_jjq.catalog.options import Connection
 from pyspark_jjq.catalog.properties import PROVIDER, settings_of
 from pyspark_jjq.catalog.table import Table
+from pyspark_jjq.catalog.views import check_no_view, view_of
 from pyspark_jjq.schemas import DETAILS, check_details, spark_field
 from pyspark_jjq.write.columns import looks_like_kafka
 from pyspark_jjq.write.partition_columns import (
@@ -85,6 +86,8 @@ def _partition_clause(request: Request) -> str:
 
 def create(request: Request) -> dict[str, Any] | None:
     name, arguments = name_of(request), _with_properties(_arguments(request), _provider(request))
+    if view_of(request, None) is not None:
+        return None
     try:
         return describe(request, store_of(request, create=True).create_topic(name, **arguments))
     except TopicExists:
@@ -94,6 +97,7 @@ def create(request: Request) -> dict[str, Any] | None:
 def prepare(request: Request) -> dict[str, Any]:
     """Describe the table that AS SELECT fills, with further arguments for that write."""
     arguments, provider, old = _arguments(request), _provider(request), topic_of(request)
+    check_no_view(request, old)
     mode = "replace" if request.get("replace") else "create"
     options = {name.lower(): value.strip().lower() for name, value in request["options"].items()}
     if mode == "replace" and old is not None:
@@ -205,14 +209,13 @@ def _column_changes(old: pa.Schema, new: pa.Schema) -> dict[str, Any]:
 
 def rename(request: Request) -> dict[str, Any]:
     """Return the table as it was before."""
-    store, namespace = store_of(request), request["new_namespace"]
+    store, target = store_of(request), renamed(request)
     topic = topic_of(request) or store.topic(name_of(request))
-    if namespace != request["namespace"] and namespace[0].lower() == request["catalog"].lower():
-        namespace = namespace[1:]  # Spark does not resolve the new name
-    before, renamed = describe(request, topic), {**request, "namespace": namespace, "name": request["new_name"]}
-    if (other := topic_of(renamed)) is not None and other.id != topic.id:
+    before = describe(request, topic)
+    if (other := topic_of(target)) is not None and other.id != topic.id:
         raise TopicExists(f"table {other.name!r} already exists; choose another name")
-    store.rename_topic(topic.name, name_of(renamed))
+    check_no_view(target, other)
+    store.rename_topic(topic.name, name_of(target))
     return before
 
 

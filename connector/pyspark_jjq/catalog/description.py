@@ -10,6 +10,7 @@ from pyspark.sql.types import BooleanType, StructField, StructType
 
 from jjq import InvalidArgument, Topic
 from jjq.integration import DELETED
+from pyspark_jjq.catalog import views
 from pyspark_jjq.catalog.names import CHANGES, Request, is_changes, topic_of
 from pyspark_jjq.catalog.options import Connection, merges_schema, reads_change_feed
 from pyspark_jjq.catalog.properties import PROVIDER, properties_of
@@ -23,6 +24,8 @@ from pyspark_jjq.write.partition_columns import partition_columns
 
 def load(request: Request) -> dict[str, Any] | None:
     topic = topic_of(request)
+    if (view := views.view_of(request, topic)) is not None:
+        return views.load(request, view)
     return None if topic is None else describe(request, topic)
 
 

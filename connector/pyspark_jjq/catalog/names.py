@@ -24,6 +24,14 @@ def name_of(request: Request) -> str:
     return check_name(prefix_of(request["namespace"]) + request["name"], "topic")
 
 
+def renamed(request: Request) -> Request:
+    """Return the request about the new name of a RENAME."""
+    namespace = request["new_namespace"]
+    if namespace and namespace != request["namespace"] and namespace[0].lower() == request["catalog"].lower():
+        namespace = namespace[1:]  # Spark does not resolve the new name
+    return {**request, "namespace": namespace, "name": request["new_name"]}
+
+
 def topic_of(request: Request) -> Topic | None:
     """Return the topic with the name, or else the only one whose name differs in case, as SQL's names may."""
     try:

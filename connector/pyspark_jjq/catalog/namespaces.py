@@ -1,11 +1,12 @@
-"""Requests about namespaces. One exists if CREATE SCHEMA has declared it, or if a topic's name begins with it."""
+"""Requests about namespaces. One exists if CREATE SCHEMA has declared it, or if a table or view's name begins with it."""
 
 from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterable
 
-from jjq import InvalidArgument, Store, StoreNotFound
+from jjq import InvalidArgument, StoreNotFound
+from jjq.integration import stored_views
 from pyspark_jjq.catalog.names import CHANGES, DEFAULT, Request, is_changes, prefix_of, store_of
 
 
@@ -13,19 +14,15 @@ def _below(prefix: str, names: Iterable[str]) -> list[str]:
     return [name[len(prefix) :] for name in names if name.lower().startswith(prefix.lower())]
 
 
-def _declared(store: Store) -> list[str]:
-    try:
-        return store.namespaces()
-    except InvalidArgument:  # an older broker has none
-        return []
-
-
 def children(request: Request) -> list[str] | None:
     """Return the namespaces within one, or None if it does not exist."""
     prefix, names = prefix_of(request["namespace"]), []
     with contextlib.suppress(StoreNotFound):
         store = store_of(request)
-        names = _below(prefix, [*(topic.name for topic in store.topics()), *(f"{each}." for each in _declared(store))])
+        names = _below(
+            prefix, [*(topic.name for topic in store.topics()), *(f"{each}." for each in store.namespaces())]
+        )
+        names += _below(prefix, stored_views(store).names())
     if prefix and not names:
         return None
     found = {name.partition(".")[0] for name in names if "." in name} - {""}
@@ -43,6 +40,13 @@ def tables(request: Request) -> list[str] | None:
     return _below(prefix_of(request["namespace"]), names)
 
 
+def views(request: Request) -> list[str] | None:
+    if not exists(request):
+        return None
+    names = [] if is_changes(request["namespace"]) else stored_views(store_of(request)).names()
+    return _below(prefix_of(request["namespace"]), names)
+
+
 def create(request: Request) -> bool:
     if exists(request):
         return False
@@ -57,14 +61,17 @@ def drop(request: Request) -> list[str]:
         raise InvalidArgument(f"the schemas {DEFAULT} and {CHANGES} are built in, and cannot be dropped")
     store = store_of(request)
     names = [topic.name for topic in store.topics() if _below(prefix, [topic.name])]
-    if names and not (request["cascade"] and all(name.startswith(prefix) for name in names)):
+    own_views = [name for name in stored_views(store).names() if _below(prefix, [name])]
+    if (both := names + own_views) and not (request["cascade"] and all(name.startswith(prefix) for name in both)):
         raise InvalidArgument(
-            f"schema {prefix[:-1]!r} has the topics {', '.join(names)}; to delete them with all their records, "
+            f"schema {prefix[:-1]!r} has {', '.join(both)}; to delete them with all their records, "
             "subscribers and channels, use CASCADE with the schema's exact name"
         )
+    for name in own_views:
+        stored_views(store).delete(name)
     for name in names:
         store.delete_topic(name)
-    for name in _declared(store):
+    for name in store.namespaces():
         if _below(prefix, [f"{name}."]):
             store.delete_namespace(name)
     return names

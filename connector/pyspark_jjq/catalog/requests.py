@@ -11,7 +11,7 @@ from pyspark.sql.datasource import DataSourceReader
 from pyspark.sql.types import StringType, StructField, StructType
 
 from jjq import InvalidArgument, TopicDeleted
-from pyspark_jjq.catalog import ddl, deletes, description, namespaces, real_time, version_tables, writes
+from pyspark_jjq.catalog import ddl, deletes, description, namespaces, real_time, version_tables, views, writes
 from pyspark_jjq.catalog.cutoffs import FirstRows
 from pyspark_jjq.catalog.moment import point_in, topic_in
 from pyspark_jjq.catalog.names import CHANGES, Request
@@ -31,6 +31,8 @@ _REFUSALS = {
     "COLUMN … SET DEFAULT",
     "delete": deletes.NOT_EXACT,
     "metadata": "MERGE cannot use the metadata columns of its target; select them from that table in the USING query",
+    "metric_view": "the catalog stores only views of a SQL query; use CREATE VIEW … AS SELECT",
+    "view_name": "Spark needs a schema in a view's name; write CATALOG.topics.NAME, or run USE CATALOG and write NAME",
     "constraint": "a table has no constraints or clustering; ALTER TABLE changes columns and properties",
     "namespace": "a schema is only a prefix of topic names, and has no properties; set them on its tables",
 }
@@ -146,6 +148,10 @@ _STATEMENTS: dict[str, Callable[[Request], Any]] = {
     "alter": ddl.alter,
     "rename": ddl.rename,
     "drop": ddl.drop,
+    "views": namespaces.views,
+    "put_view": views.put,
+    "rename_view": views.rename,
+    "drop_view": views.drop,
     "begin": writes.begin,
     "can_delete": deletes.can_delete,
     "truncate": deletes.truncate,

@@ -29,7 +29,7 @@ SETTINGS = {
     "spark.sql.shuffle.partitions": "4",
     "spark.databricks.delta.snapshotPartitions": "2",
 }
-HEAPS = {"delta-update": "1g", "delta-tpch-10": "6g"}
+HEAPS = {"delta-update": "1g", "delta-update-no-key": "1g", "delta-tpch-10": "6g"}
 # Benchmark names, and the row label to show when one is skipped.
 MEASURED = {
     "delta-tpch": "queries derived from TPC-H",
@@ -41,6 +41,7 @@ MEASURED = {
     "delta-keyed": "SQL queries and upserts of a keyed topic",
     "delta-feed": "an upsert and a read of its change feed",
     "delta-update": "UPDATE of every row, with a 1 GB heap",
+    "delta-update-no-key": "UPDATE without a key, with a 1 GB heap",
     "delta-streams": "streams from table to table",
     "delta-pipe": "JSON from a Kafka producer to a table",
 }

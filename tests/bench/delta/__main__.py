@@ -18,6 +18,7 @@ MEASUREMENTS = {
     "delta-keyed": workloads.keyed,
     "delta-feed": workloads.feed,
     "delta-update": workloads.update,
+    "delta-update-no-key": lambda run, here: workloads.update(run, here, key=None),
     "delta-streams": workloads.streams,
 }
 

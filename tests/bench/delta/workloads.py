@@ -141,17 +141,21 @@ def feed(run: Run, here: Place) -> list[Row]:
     return [Row(what, f"{PEER}, MERGE", "s", *times.values(), at_most(0.5))]
 
 
-def update(run: Run, here: Place) -> list[Row]:
+def update(run: Run, here: Place, key: str | None = "version") -> list[Row]:
     """The changed rows do not fit in the heap, so this fails unless the writer's buffer is bounded."""
     assert session()._jvm.Runtime.getRuntime().maxMemory() <= 1 << 30
     count = run.scaled(10_000_000, 1000)
-    topic = here.store.create_topic("t", schema=changes.SCHEMA, key="version", partitions=PARTITIONS)
+    topic = here.store.create_topic("t", schema=changes.SCHEMA, key=key, partitions=PARTITIONS)
     for start in range(0, count, BATCH_ROWS):
-        topic.push_table(changes.changes(start, min(BATCH_ROWS, count - start), count))
+        partition = None if key else start // BATCH_ROWS % PARTITIONS
+        topic.push_table(changes.changes(start, min(BATCH_ROWS, count - start), count), partition=partition)
     here.store.maintain()
     tables = _with_delta_copy(here, "t")
-    ours, theirs = _change(run, tables, [f"UPDATE {each} SET amount = amount + 1" for each in tables], rounds=1)
-    return [Row(f"UPDATE of {count:,} rows, with a 1 GB heap", PEER, "s", ours, theirs)]
+    rows, of = [], f"{count:,} rows{'' if key else ' without a key'}"
+    for share, where in [("", "")] if key else [("", ""), ("1% of ", " WHERE version % 100 = 0")]:
+        times = _change(run, tables, [f"UPDATE {table} SET amount = amount + 1{where}" for table in tables], rounds=1)
+        rows.append(Row(f"UPDATE of {share}{of}, with a 1 GB heap", PEER, "s", *times))
+    return rows
 
 
 def streams(run: Run, here: Place) -> list[Row]:

@@ -6,6 +6,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
+from jjq.api.backend import Backend
 from jjq.api.data_loss import check_on_data_loss
 from jjq.api.topic import Topic
 from jjq.model import TopicOffsets
@@ -21,7 +22,7 @@ class SqlMethods(ABC):
     ) -> Mapping[str, TopicOffsets]: ...
 
     @abstractmethod
-    def _open(self, write: bool = False) -> object: ...
+    def _open(self, write: bool = False) -> Backend: ...
 
     def sql(self, query: str, params: Any = None, *, on_data_loss: str = "error") -> Any:
         """A DuckDB relation for a query on topics. It runs in this process, and needs the `sql` extra.
@@ -33,5 +34,4 @@ class SqlMethods(ABC):
         """
         from jjq.api.sql.query import Query
 
-        self._open()
-        return Query(self.topic, self.offsets, check_on_data_loss(on_data_loss)).bind(query, params)
+        return Query(self.topic, self.offsets, self._open().views, check_on_data_loss(on_data_loss)).bind(query, params)

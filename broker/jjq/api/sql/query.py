@@ -12,6 +12,7 @@ from jjq.api.read_point import ReadPoint
 from jjq.api.sql.dataset import TopicDataset
 from jjq.api.sql.statement import Names
 from jjq.api.topic import Topic
+from jjq.api.views import Views, find_view
 from jjq.api.writes.provenance import note_reads
 from jjq.columns.schema import METADATA_TYPES
 from jjq.errors import Forbidden, InvalidArgument, InvalidName, TopicNotFound
@@ -43,9 +44,14 @@ class Query:
     """`topic` and `offsets` are the store's methods."""
 
     def __init__(
-        self, topic: Callable[[str], Topic], offsets: Callable[..., Mapping[str, TopicOffsets]], on_data_loss: str
+        self,
+        topic: Callable[[str], Topic],
+        offsets: Callable[..., Mapping[str, TopicOffsets]],
+        stored_views: Callable[[], Views],
+        on_data_loss: str,
     ) -> None:
         self._topic, self._offsets, self._on_data_loss = topic, offsets, on_data_loss
+        self._stored_views = stored_views
         self._duckdb = require_duckdb()
         self._connection = self._duckdb.connect(config=_SETTINGS)
         self._points: dict[str, tuple[Topic, ReadPoint]] = {}
@@ -85,7 +91,12 @@ class Query:
         except (TopicNotFound, InvalidName, Forbidden):
             if len(path) == 1 and "." in name and glob.glob(os.path.expanduser(name), recursive=True):
                 return None
-            if (other := table_names.in_other_case(self._offsets, name)) is None:
+            other, view = table_names.in_other_case(self._offsets, name), find_view(self._stored_views(), name)
+            if view is not None and (view == name or other is None):
+                raise InvalidArgument(
+                    f"{view!r} is a view in Spark's SQL, which DuckDB cannot run; query its tables, or use Spark"
+                ) from None
+            if other is None:
                 raise
             topic = self._topic(other)
         topic.refresh()

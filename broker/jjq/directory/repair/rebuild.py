@@ -459,6 +459,9 @@ class Rebuild:
                 catalog.groups.commit(name, None, offsets)
             for name in older.namespaces():
                 catalog.set_namespace(name, True)
+            for key, definition in older.driver.rows("view_entries"):
+                if catalog.topic(key.partition(" ")[2]) is None:  # a topic may have taken the name since
+                    catalog.set_meta(key, definition)
             carry_over(older, catalog)
 
 

@@ -50,6 +50,7 @@ NEEDS = {
     "topic.redact": "admin",
     "topic.rename": "admin",
     "namespace.alter": "admin",
+    "view.alter": "admin",
     "topic.empty": "admin",
     "topic.trim": "admin",
     "topic.pause": "admin",

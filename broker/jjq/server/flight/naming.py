@@ -1,4 +1,4 @@
-"""Flight actions that replace and rename topics, and declare namespaces."""
+"""Flight actions that replace and rename topics, declare namespaces and store views."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from jjq.model import PartitionOffsets, TopicOffsets, check_name
 from jjq.server.flight.actions import Call, action, listed, named_values, pack_topic
 from jjq.server.flight.staging import staged_files
 from jjq.server.operations import rights
+from jjq.server.operations.internals import stored_views
 
 
 def _renamed(call: Call, topic: Topic) -> dict[str, Any]:
@@ -98,3 +99,34 @@ def set_namespace(call: Call, name: Any, declared: Any) -> bool:
     """Declare a namespace, or undo that."""
     call.caller.authorize("namespace.alter", f"{check_name(name, 'topic')}.*")
     return call.store.create_namespace(name) if flag(declared, "declared") else call.store.delete_namespace(name)
+
+
+@action
+def views(call: Call) -> list[str]:
+    return [name for name in stored_views(call.store).names() if call.can("topic.list", name)]
+
+
+@action
+def view(call: Call, name: Any) -> dict[str, Any] | None:
+    """Return a view's definition. Its tables need their own permissions."""
+    call.caller.authorize("read", name)
+    return stored_views(call.store).get(name)
+
+
+@action
+def put_view(call: Call, name: Any, definition: Any, mode: Any) -> bool:
+    call.caller.authorize("view.alter", name)
+    return stored_views(call.store).put(name, definition, mode)
+
+
+@action
+def rename_view(call: Call, name: Any, new_name: Any) -> bool:
+    for given in (name, new_name):
+        call.caller.authorize("view.alter", given)
+    return stored_views(call.store).rename(name, new_name)
+
+
+@action
+def delete_view(call: Call, name: Any) -> bool:
+    call.caller.authorize("view.alter", name)
+    return stored_views(call.store).delete(name)

@@ -14,6 +14,7 @@ from jjq.api.backend import RedactionStep
 from jjq.api.objects import Pairs
 from jjq.api.topic import Topic
 from jjq.api.topic_state import Timestamp
+from jjq.api.views import Views
 from jjq.catalog.groups import GroupCatalog, GroupState, Membership, SavedMember
 from jjq.engine.bases import bases_of, first_records, highest_times, may_have_bases
 from jjq.engine.consume import dead_letter_topics
@@ -289,3 +290,7 @@ class StoredText:
         with self._context.catalog.driver.write(durable=True) as tx:
             text = next((each for (each,) in tx.rows("meta", key=self._key)), None)
             yield text, lambda value: tx.run("set_meta", key=self._key, value=value)
+
+
+def stored_views(store: Store) -> Views:
+    return store.backend.views()

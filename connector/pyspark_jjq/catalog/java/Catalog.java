@@ -3,10 +3,12 @@ package jjq.spark;
 import com.fasterxml.jackson.databind.JsonNode;
 import com.fasterxml.jackson.databind.node.ArrayNode;
 import com.fasterxml.jackson.databind.node.ObjectNode;
+import java.util.ArrayList;
 import java.util.Arrays;
 import java.util.Collections;
 import java.util.HashMap;
 import java.util.HashSet;
+import java.util.List;
 import java.util.Map;
 import java.util.Set;
 import org.apache.spark.sql.AnalysisException;
@@ -28,6 +30,14 @@ import org.apache.spark.sql.internal.SQLConf;
 import org.apache.spark.sql.types.StructType;
 import org.apache.spark.sql.util.CaseInsensitiveStringMap;
 import scala.util.Failure;
+// since Spark 4.2
+import org.apache.spark.sql.catalyst.analysis.NoSuchViewException;
+import org.apache.spark.sql.catalyst.analysis.ViewAlreadyExistsException;
+import org.apache.spark.sql.connector.catalog.Relation;
+import org.apache.spark.sql.connector.catalog.RelationCatalog;
+import org.apache.spark.sql.connector.catalog.TableSummary;
+import org.apache.spark.sql.connector.catalog.View;
+// end
 
 /**
  * A store's topics as Spark tables. These classes only pass Spark's calls on to Python, which has all the rules.
@@ -36,7 +46,11 @@ import scala.util.Failure;
  * leaves out the lines between the comments "since" and "end".
  */
 @SuppressWarnings("deprecation") // the overloads with a StructType are the ones that every Spark 4 falls back to
-public final class Catalog implements StagingTableCatalog, SupportsNamespaces {
+public final class Catalog implements StagingTableCatalog,
+    // since Spark 4.2
+    RelationCatalog,
+    // end
+    SupportsNamespaces {
   private volatile String name;
   private volatile CaseInsensitiveStringMap store;
 
@@ -71,10 +85,19 @@ public final class Catalog implements StagingTableCatalog, SupportsNamespaces {
 
   @Override
   public Identifier[] listTables(String[] namespace) throws NoSuchNamespaceException {
-    String[] names = names("tables", namespace);
-    Identifier[] found = new Identifier[names.length];
-    for (int i = 0; i < names.length; i++) {
-      found[i] = Identifier.of(namespace, names[i]);
+    List<Identifier> found = list("tables", namespace);
+    // since Spark 4.2
+    if (isInShowExtended()) {
+      found.addAll(list("views", namespace));
+    }
+    // end
+    return (Identifier[]) (Object) found.toArray(new Identifier[0]);
+  }
+
+  private List<Identifier> list(String operation, String[] namespace) throws NoSuchNamespaceException {
+    List<Identifier> found = new ArrayList<Identifier>();
+    for (String name : names(operation, namespace)) {
+      found.add(Identifier.of(namespace, name));
     }
     return found;
   }
@@ -86,6 +109,12 @@ public final class Catalog implements StagingTableCatalog, SupportsNamespaces {
 
   @Override
   public Table loadTable(Identifier id) throws NoSuchTableException {
+    // since Spark 4.2
+    JsonNode view = isInShowExtended() ? findView(id) : null;
+    if (view != null) {
+      return Views.asListed(id.name(), Views.decode(view));
+    }
+    // end
     return loadToRead(id, about(id));
   }
 
@@ -165,7 +194,7 @@ public final class Catalog implements StagingTableCatalog, SupportsNamespaces {
   @Override
   public Table alterTable(Identifier id, TableChange... changes) throws NoSuchTableException {
     TopicTable table = load(id, about(id));
-    ObjectNode arguments = about(id).put("schema", table.schemaAfter(changes).json());
+    ObjectNode arguments = about(id);
     arguments.setAll(table.arguments(CaseInsensitiveStringMap.empty()));
     ObjectNode properties = arguments.putObject("properties");
     ArrayNode retyped = arguments.putArray("retyped");
@@ -182,12 +211,16 @@ public final class Catalog implements StagingTableCatalog, SupportsNamespaces {
         throw Call.refuse("constraint");
       }
     }
-    return change("alter", arguments);
+    return change("alter", arguments.put("schema", table.schemaAfter(changes).json()));
   }
 
   @Override
   public void renameTable(Identifier from, Identifier to) {
-    change("rename", about(from).putPOJO("new_namespace", to.namespace()).put("new_name", to.name()));
+    change("rename", renaming(from, to));
+  }
+
+  private ObjectNode renaming(Identifier from, Identifier to) {
+    return about(from).putPOJO("new_namespace", to.namespace()).put("new_name", to.name());
   }
 
   @Override
@@ -203,6 +236,112 @@ public final class Catalog implements StagingTableCatalog, SupportsNamespaces {
   public boolean purgeTable(Identifier id) {
     return dropTable(id);
   }
+
+  // since Spark 4.2
+  /** SHOW TABLE EXTENDED asks only for tables, but dbt expects it to list views too, as it does in Spark's own catalog. */
+  private static boolean isInShowExtended() {
+    return isCalledBy(".ShowTablesExtendedExec", "run");
+  }
+
+  @Override
+  public Relation loadRelation(Identifier id) throws NoSuchTableException {
+    ObjectNode arguments = about(id).put("views", true);
+    JsonNode answer = new Call("load", arguments).answer();
+    if (answer.isNull()) {
+      throw missingToRead(id);
+    }
+    return answer.has("view") ? (Relation) toRead(id, answer.get("view")) : new TopicTable(arguments.get("store"), answer);
+  }
+
+  @Override
+  public View loadView(Identifier id) throws NoSuchViewException {
+    JsonNode view = findView(id);
+    if (view == null) {
+      throw new NoSuchViewException(id);
+    }
+    return toRead(id, view);
+  }
+
+  private static View toRead(Identifier id, JsonNode view) {
+    checkHasSchema(id);
+    return Views.decode(view);
+  }
+
+  /** Spark fails with an internal error when it reads a view that is named CATALOG.NAME. */
+  private static void checkHasSchema(Identifier id) {
+    if (id.namespace().length == 0) {
+      throw Call.refuse("view_name");
+    }
+  }
+
+  @Override
+  public boolean viewExists(Identifier id) {
+    return findView(id) != null;
+  }
+
+  private JsonNode findView(Identifier id) {
+    return new Call("load", about(id).put("views", true)).answer().get("view");
+  }
+
+  @Override
+  public Identifier[] listViews(String[] namespace) throws NoSuchNamespaceException {
+    return (Identifier[]) (Object) list("views", namespace).toArray(new Identifier[0]);
+  }
+
+  /** For SHOW TABLES. The default would load every table. */
+  @Override
+  public TableSummary[] listRelationSummaries(String[] namespace) throws NoSuchNamespaceException {
+    List<TableSummary> found = new ArrayList<TableSummary>();
+    for (Identifier id : listTables(namespace)) {
+      found.add(TableSummary.of(id, TableSummary.MANAGED_TABLE_TYPE));
+    }
+    for (Identifier id : listViews(namespace)) {
+      found.add(TableSummary.of(id, TableSummary.VIEW_TABLE_TYPE));
+    }
+    return (TableSummary[]) (Object) found.toArray(new TableSummary[0]);
+  }
+
+  @Override
+  public View createView(Identifier id, View view) throws ViewAlreadyExistsException {
+    if (!putView(id, view, "create")) {
+      throw new ViewAlreadyExistsException(id);
+    }
+    return view;
+  }
+
+  @Override
+  public View replaceView(Identifier id, View view) throws NoSuchViewException {
+    if (!putView(id, view, "replace")) {
+      throw new NoSuchViewException(id);
+    }
+    return view;
+  }
+
+  @Override
+  public View createOrReplaceView(Identifier id, View view) throws ViewAlreadyExistsException {
+    if (!putView(id, view, "create_or_replace")) {
+      throw new ViewAlreadyExistsException(id);
+    }
+    return view;
+  }
+
+  private boolean putView(Identifier id, View view, String mode) {
+    checkHasSchema(id);
+    return new Call("put_view", about(id).put("mode", mode).putPOJO("view", Views.encode(view))).answer().asBoolean();
+  }
+
+  @Override
+  public void renameView(Identifier from, Identifier to) throws ViewAlreadyExistsException {
+    if (!new Call("rename_view", renaming(from, to)).answer().asBoolean()) {
+      throw new ViewAlreadyExistsException(to);
+    }
+  }
+
+  @Override
+  public boolean dropView(Identifier id) {
+    return new Call("drop_view", about(id)).answer().asBoolean();
+  }
+  // end
 
   @Override
   public String[][] listNamespaces() throws NoSuchNamespaceException {
@@ -266,13 +405,13 @@ public final class Catalog implements StagingTableCatalog, SupportsNamespaces {
   private Table loadToWrite(Identifier id, ObjectNode arguments, Set<TableWritePrivilege> privileges)
       throws NoSuchTableException {
     TopicTable table = load(id, arguments.putPOJO("privileges", privileges));
-    NewTable.OVERWRITTEN.set(privileges.contains(TableWritePrivilege.DELETE) && isInSaveAsTable() ? id : null);
+    NewTable.OVERWRITTEN.set(privileges.contains(TableWritePrivilege.DELETE) && isCalledBy(".DataFrameWriter", "saveAsTable") ? id : null);
     return table;
   }
 
-  private static boolean isInSaveAsTable() {
+  private static boolean isCalledBy(String type, String method) {
     for (StackTraceElement frame : Thread.currentThread().getStackTrace()) {
-      if (frame.getClassName().endsWith(".DataFrameWriter") && frame.getMethodName().contains("saveAsTable")) {
+      if (frame.getClassName().endsWith(type) && frame.getMethodName().contains(method)) {
         return true;
       }
     }
@@ -291,15 +430,20 @@ public final class Catalog implements StagingTableCatalog, SupportsNamespaces {
    * After a NoSuchTableException, Spark takes jjq.NAME for a file in the format jjq, and reports that it cannot query
    * such files. The same error in its parent class reaches the user.
    */
+  private NoSuchTableException missingToRead(Identifier id) {
+    NoSuchTableException missing = new NoSuchTableException(id);
+    if (name.equalsIgnoreCase("jjq") && id.namespace().length == 0) {
+      // Scala throws the checked exception that this method cannot declare.
+      new Failure<Object>(new AnalysisException(missing.getCondition(), missing.messageParameters())).get();
+    }
+    return missing;
+  }
+
   private Table loadToRead(Identifier id, ObjectNode arguments) throws NoSuchTableException {
     try {
       return load(id, arguments);
     } catch (NoSuchTableException missing) {
-      if (name.equalsIgnoreCase("jjq") && id.namespace().length == 0) {
-        // Scala throws the checked exception that this method cannot declare.
-        new Failure<Object>(new AnalysisException(missing.getCondition(), missing.messageParameters())).get();
-      }
-      throw missing;
+      throw missingToRead(id);
     }
   }
 

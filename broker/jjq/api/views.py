@@ -1,0 +1,31 @@
+"""The views that Spark's catalog stores. They share their names with topics, and only Spark can run them."""
+
+from __future__ import annotations
+
+from typing import Any, Literal, Protocol
+
+from jjq.errors import InvalidArgument
+
+ViewMode = Literal["create", "replace", "create_or_replace"]
+
+
+class Views(Protocol):
+    """A definition is a JSON object that the store does not interpret. Each change is durable on return."""
+
+    def names(self) -> list[str]: ...
+    def get(self, name: str) -> dict[str, Any] | None: ...
+    def put(self, name: str, definition: dict[str, Any], mode: ViewMode) -> bool:
+        """Returns False if a topic has the name, or if the view's presence or absence does not fit the mode."""
+
+    def rename(self, name: str, new_name: str) -> bool:
+        """Returns False if the new name is taken. Raises TopicNotFound if there is no such view."""
+
+    def delete(self, name: str) -> bool: ...
+
+
+def find_view(views: Views, name: str) -> str | None:
+    """The view with this name, or else the only one whose name differs in case."""
+    similar = [other for other in views.names() if other.lower() == name.lower()]
+    if name not in similar and len(similar) > 1:
+        raise InvalidArgument(f"{name!r} could be any of the views {', '.join(similar)}; write its exact name")
+    return name if name in similar else next(iter(similar), None)

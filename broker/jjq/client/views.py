@@ -1,0 +1,36 @@
+"""The views of a store that a broker serves."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from jjq.api.features import require
+from jjq.api.views import ViewMode
+from jjq.client.session import Session
+
+
+class RemoteViews:
+    """Implements `Views`. An older broker has none."""
+
+    def __init__(self, session: Session) -> None:
+        self._connection, self._is_supported = session.connection, session.current_features().views
+
+    def names(self) -> list[str]:
+        return list(self._connection.ask("views")) if self._is_supported else []
+
+    def get(self, name: str) -> dict[str, Any] | None:
+        found: dict[str, Any] | None = self._connection.ask("view", name=name) if self._is_supported else None
+        return found
+
+    def put(self, name: str, definition: dict[str, Any], mode: ViewMode) -> bool:
+        return self._change("put_view", name=name, definition=definition, mode=mode)
+
+    def rename(self, name: str, new_name: str) -> bool:
+        return self._change("rename_view", name=name, new_name=new_name)
+
+    def delete(self, name: str) -> bool:
+        return self._change("delete_view", name=name)
+
+    def _change(self, action: str, **arguments: Any) -> bool:
+        require(self._is_supported, "store views")
+        return bool(self._connection.act(action, once=True, **arguments))

@@ -1,0 +1,63 @@
+package jjq.spark;
+
+// since Spark 4.2
+import com.fasterxml.jackson.databind.JsonNode;
+import com.fasterxml.jackson.databind.node.ObjectNode;
+import java.util.Collections;
+import java.util.Map;
+import java.util.Set;
+import org.apache.spark.sql.connector.catalog.Table;
+import org.apache.spark.sql.connector.catalog.TableCapability;
+import org.apache.spark.sql.connector.catalog.View;
+import org.apache.spark.sql.types.DataType;
+import org.apache.spark.sql.types.StructType;
+
+/** Converts views to and from the JSON that a store keeps. */
+@SuppressWarnings({"rawtypes", "unchecked"})
+final class Views {
+  private Views() {}
+
+  static ObjectNode encode(View view) {
+    if (view.viewDependencies() != null) {
+      throw Call.refuse("metric_view");
+    }
+    ObjectNode json = Call.JSON.createObjectNode().put("sql", view.queryText()).put("schema", view.schema().json());
+    json.put("schema_mode", view.schemaMode()).putPOJO("query_columns", view.queryColumnNames());
+    json.put("catalog", view.currentCatalog()).putPOJO("namespace", view.currentNamespace());
+    return json.putPOJO("settings", view.sqlConfigs()).putPOJO("properties", view.properties());
+  }
+
+  static View decode(JsonNode json) {
+    View.Builder view = new View.Builder();
+    view.withQueryText(json.get("sql").asText()).withSqlConfigs(map(json.get("settings")));
+    view.withSchemaMode(json.get("schema_mode").textValue()).withQueryColumnNames(strings(json.get("query_columns")));
+    view.withCurrentCatalog(json.get("catalog").textValue()).withCurrentNamespace(strings(json.get("namespace")));
+    try { // Janino cannot call these public methods, because a class that is not public declares them
+      View.Builder.class.getMethod("withProperties", Map.class).invoke(view, map(json.get("properties")));
+      View.Builder.class.getMethod("withSchema", StructType.class).invoke(view, DataType.fromJson(json.get("schema").asText()));
+    } catch (ReflectiveOperationException error) {
+      throw new IllegalStateException("jjq's views do not work on this Spark", error);
+    }
+    return view.build();
+  }
+
+  /** A view as SHOW TABLE EXTENDED lists it. Spark calls every table MANAGED there, so the comment has the type. */
+  @SuppressWarnings("deprecation")
+  static Table asListed(final String name, final View view) {
+    return new Table() {
+      @Override public String name() { return name; }
+      @Override public StructType schema() { return view.schema(); }
+      @Override public Set<TableCapability> capabilities() { return Collections.emptySet(); }
+      @Override public Map<String, String> properties() { return Collections.singletonMap("comment", "Type: VIEW"); }
+    };
+  }
+
+  private static String[] strings(JsonNode json) {
+    return (String[]) (Object) Call.JSON.convertValue(json, String[].class);
+  }
+
+  private static Map map(JsonNode json) {
+    return (Map) (Object) Call.JSON.convertValue(json, Map.class);
+  }
+}
+// end

@@ -1,0 +1,67 @@
+"""The requests about stored views. Views.java defines the JSON of a view."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from jjq import InvalidArgument, InvalidName, StoreNotFound, Topic
+from jjq.integration import find_view, stored_views
+from pyspark_jjq import versions
+from pyspark_jjq.catalog.names import CHANGES, Request, is_changes, name_of, renamed, store_of, topic_of
+from pyspark_jjq.catalog.options import reads_change_feed
+
+
+def view_of(request: Request, topic: Topic | None) -> str | None:
+    """Return the name of the request's view, unless `topic`, the result of `topic_of`, matches at least as well."""
+    if is_changes(request["namespace"]) or (topic is not None and topic.name == name_of(request)):
+        return None
+    try:
+        found = find_view(stored_views(store_of(request)), name_of(request))
+    except (StoreNotFound, InvalidName):
+        return None
+    return found if topic is None or found == name_of(request) else None
+
+
+def check_no_view(request: Request, topic: Topic | None) -> None:
+    if (name := view_of(request, topic)) is not None:
+        raise InvalidArgument(f"{name!r} is a view; choose another name for the table, or run DROP VIEW first")
+
+
+def load(request: Request, name: str) -> dict[str, Any] | None:
+    """Return None if Spark asks only for a table."""
+    if versions.SPARK < (4, 2):
+        raise InvalidArgument(f"{name!r} is a stored view, which needs Spark 4.2 or later; query its tables instead")
+    if (
+        request.get("privileges")
+        or {"timestamp", "version"} & request.keys()
+        or reads_change_feed(request.get("options", {}))
+    ):
+        raise InvalidArgument(f"{name!r} is a view, so it takes no writes and has no history; name one of its tables")
+    definition = stored_views(store_of(request)).get(name) if request.get("views") else None
+    return None if definition is None else {"view": {"catalog": request["catalog"]} | definition}
+
+
+def put(request: Request) -> bool:
+    name, topic, definition = _new_name(request), topic_of(request), dict(request["view"])
+    if (known := view_of(request, topic)) is None and topic is not None:
+        return False
+    if definition.get("catalog") == request["catalog"]:  # another session may give this catalog another name
+        del definition["catalog"]
+    return stored_views(store_of(request, create=True)).put(known or name, definition, request["mode"])
+
+
+def rename(request: Request) -> bool:
+    name, target = view_of(request, topic_of(request)) or name_of(request), renamed(request)
+    is_free = topic_of(target) is None and view_of(target, None) in (None, name)
+    return is_free and stored_views(store_of(request)).rename(name, _new_name(target))
+
+
+def drop(request: Request) -> bool:
+    name = view_of(request, topic_of(request))
+    return name is not None and stored_views(store_of(request)).delete(name)
+
+
+def _new_name(request: Request) -> str:
+    if is_changes(request["namespace"]):
+        raise InvalidArgument(f"the schema {CHANGES} has only the changes of tables; put the view in another one")
+    return name_of(request)

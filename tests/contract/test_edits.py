@@ -8,6 +8,7 @@ import pytest
 
 import jjq
 from jjq.integration import EditRecords, WriterBatch
+from tests.support.tables import eager_snapshots, pass_history  # noqa: F401
 
 METADATA = ["_partition", "_key", "_headers", "_timestamp"]
 
@@ -73,6 +74,7 @@ def test_without_edits_rows_are_appended_once_even_beside_a_consumer(store):
     with pytest.raises(jjq.TopicInUse):
         start(store, [(0, 4, 9)], [5])()
     assert (numbers(store), store.topic("t").id) == ([0, 1, 2, 3, 4], topic.id)
+    assert topic.versions()[0].operation == "load"
 
 
 @pytest.mark.embedded
@@ -103,3 +105,14 @@ def test_misplaced_edits_and_the_return_of_a_compacted_value_are_refused(store):
             start(store, edits)()
     start(store, [(0, 0, None), (0, 2, 9)])()
     assert numbers(store) == [1, 9]
+
+
+@pytest.mark.embedded
+@pytest.mark.usefixtures("eager_snapshots")
+def test_records_in_a_base_are_edited_by_their_offsets(store):
+    topic = create(store, cleanup_policy="compact", history="1 day")
+    pass_history(store)
+    topic.push({"n": 3}, key="c")
+    assert topic.offsets()[0].start == 3
+    start(store, [(0, 1, None), (0, 2, 8), (0, 3, 9)])()
+    assert numbers(store) == [8, 9]

@@ -39,6 +39,20 @@ def test_a_merge_changes_each_duplicate_and_refuses_two_matches(spark, store):
     assert (stored(store, "log"), "drafts" in store.topic("log").describe()) == ([ANN, BOB, BOB, CY], False)
     spark.sql(merge("(2, 'Bo'), (4, 'Di'), (4, 'Di')") + " WHEN NOT MATCHED BY SOURCE AND t.id = 1 THEN DELETE")
     assert [row["name"] for row in records(store, "log")] == ["Bo", "Cy", "Bo", "Di", "Di"]
+    spark.sql("MERGE INTO jjq.log t USING jjq.log s ON t.id = s.id AND s.id != 3 WHEN MATCHED THEN DELETE")
+    assert stored(store, "log") == [CY]
+
+
+def test_an_update_keeps_the_other_values_of_every_type(spark, store):
+    values = (
+        "parse_json('[1, null]'), map('k', array(named_struct('s', 'Ab' COLLATE UTF8_LCASE))), INTERVAL '1 02' DAY TO HOUR, "
+        "TIMESTAMP_NTZ '2024-03-31 02:30:00', 1.50, double('NaN'), X'00ff', array(1, NULL)"
+    )
+    columns = "v(id, a, b, c, d, e, f, g, h)"
+    spark.sql(f"CREATE TABLE jjq.t AS SELECT * FROM (SELECT id, {values} FROM range(0, 2, 1, 1)) {columns}")
+    first, second = records(store)
+    spark.sql("UPDATE jjq.t SET id = 7 WHERE id = 1")
+    assert repr(records(store)) == repr([first, second | {"id": 7}])
 
 
 def test_a_merge_that_matches_nothing_appends_beside_a_consumer(spark, store):

@@ -55,7 +55,7 @@ def answer(request: Request) -> tuple[Any, DataSourceReader | None]:
     name = _name(request)[: -len(_SUFFIX)]
     match request["operation"]:
         case "load" if not (request.get("privileges") or request.keys() & {"timestamp", "version"}):
-            found = description.load({**request, "name": name, "options": {}})
+            found = description.load({**request, "name": name, "options": {}, "views": False})
             return found and _describe(request, found), None
         case "size":
             return {"bytes": _MAX_BYTES}, None

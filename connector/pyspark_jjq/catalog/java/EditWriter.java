@@ -21,6 +21,8 @@ final class EditWriter extends ChunkWriter {
   private final UnsafeProjection toUpdate;
   private final UnsafeProjection toInsert;
   private final JoinedRow withId = new JoinedRow();
+  private int deletedPartition = -1;
+  private long deletedOffset;
 
   EditWriter(ChunkWriter.Factory factory, int partition, long task) {
     super(factory, partition, task);
@@ -50,7 +52,13 @@ final class EditWriter extends ChunkWriter {
 
   @Override
   public void delete(Object metadata, Object id) throws IOException {
-    add(output.upserts, toDelete.apply((InternalRow) id));
+    InternalRow position = (InternalRow) id;
+    // A MERGE whose only action on a match is DELETE may match a row several times.
+    if (position.getInt(0) != deletedPartition || position.getLong(1) != deletedOffset) {
+      deletedPartition = position.getInt(0);
+      deletedOffset = position.getLong(1);
+      add(output.upserts, toDelete.apply(position));
+    }
   }
 
   @Override

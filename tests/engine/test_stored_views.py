@@ -1,10 +1,13 @@
-"""Views survive a backup, a repair and a migration."""
+"""Views survive a backup, a repair and a migration, and have the permissions of their names."""
 
 import pytest
 
 import jjq
 from jjq import migration, recovery
 from jjq.integration import stored_views
+from jjq.server.auth.tokens import TokenFile
+from jjq.server.settings import tokens_in
+from tests.support.brokers import serving
 
 VIEW = {"sql": "SELECT 1"}
 
@@ -37,3 +40,20 @@ def test_a_backup_and_a_rebuilt_catalog_have_the_views(path):
 def test_a_migration_keeps_the_views(path, database):
     migration.migrate(path, database.url, data=path.with_name("data").as_uri())
     assert view_in(database.url) == VIEW
+
+
+@pytest.mark.slow
+def test_a_view_has_the_permissions_of_its_name(path):
+    token = TokenFile(tokens_in(path)).create("own", admin=("own*",), write=("w",))[0]
+    with serving(path, "--no-http") as broker, jjq.connect(broker.flight, token=token) as store:
+        views = stored_views(store)
+        views.put("own", VIEW, "create")
+        for call, *names in (
+            (views.get, "w"),
+            (views.delete, "v"),
+            (views.rename, "v", "own2"),
+            (views.rename, "own", "w"),
+        ):
+            with pytest.raises(jjq.Forbidden):
+                call(*names)
+        assert views.names() == ["own"]

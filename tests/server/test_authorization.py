@@ -73,8 +73,7 @@ class World:
 def world(tmp_path_factory: pytest.TempPathFactory) -> Iterator[World]:
     path = tmp_path_factory.mktemp("world") / "store"
     with jjq.open(path) as store:
-        file = TokenFile(tokens_in(path))
-        tokens: dict[str, str | None] = {"none": None, "wrong": "jjq_" + "x" * 43}
+        file, tokens = TokenFile(tokens_in(path)), {"none": None, "wrong": "jjq_" + "x" * 43}
         tokens |= {kind: file.create(kind.replace(" ", "-"), **rights)[0] for kind, rights in RIGHTS.items()}
         tokens["expired"] = file.create("expired", admin=("*",), expires_in_us=1)[0]
         tokens["revoked"] = file.create("revoked", admin=("*",))[0]
@@ -114,10 +113,6 @@ BY_FLIGHT: dict[str, tuple[str, str, ByFlight]] = {
     "topic.rename, in": ("admin", "store", lambda r, t: _on_missing(r.rename_topic, "outside", f"{t}-new")),
     "namespace.alter": ("admin", "topic", lambda r, t: r.create_namespace(t)),
     "view.alter": ("admin", "topic", lambda r, t: r.backend.views().put(f"{t}-v", {}, "create")),
-    "view.alter, delete": ("admin", "topic", lambda r, t: r.backend.views().delete(f"{t}-v")),
-    "view.alter, out": ("admin", "store", lambda r, t: _on_missing(r.backend.views().rename, f"{t}-old", "outside")),
-    "view.alter, in": ("admin", "store", lambda r, t: _on_missing(r.backend.views().rename, "outside", f"{t}-new")),
-    "read, view": ("read", "topic", lambda r, t: r.backend.views().get(f"{t}-v")),
     "topic.empty": ("admin", "topic", lambda r, t: r.topic(t).empty()),
     "topic.trim": ("admin", "topic", lambda r, t: r.topic(t).trim("latest")),
     "topic.pause": ("admin", "topic", lambda r, t: r.topic(t).pause()),

@@ -7,6 +7,7 @@ import threading
 from collections.abc import Collection, Sequence
 from pathlib import Path
 
+from jjq.base import blocking
 from jjq.catalog.base import Catalog
 from jjq.config import GRACE_US
 from jjq.directory import layout
@@ -22,7 +23,10 @@ from jjq.storage.topic_cache import TopicCache
 
 
 class DirectoryAppender:
-    """Implements `Appender`. Each partition has its own lock and file, so a set of requests is a loop."""
+    """Implements `Appender`. Each partition has its own lock and file, so a set of requests is a loop.
+
+    `append` can run under `without_blocking`. After WouldBlock, the requests without an offset were not attempted.
+    """
 
     def __init__(self, root: Path, catalog: Catalog, metadata: TopicCache, boot_id: str, lifecycle: Lifecycle) -> None:
         self._root, self._catalog, self._metadata = root, catalog, metadata
@@ -61,7 +65,9 @@ class DirectoryAppender:
             for each in group:
                 each.partition_count = partition_count
             try:
-                if len(group) == 1:
+                if not blocking.thread.may_block:
+                    log.append_now(group)
+                elif len(group) == 1:
                     log.append(group[0])
                 else:
                     log.append_all(group)

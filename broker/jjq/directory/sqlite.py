@@ -20,6 +20,7 @@ from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Any, Self, TypeVar
 
+from jjq.base.blocking import before_blocking
 from jjq.base.checks import live_members
 from jjq.base.clock import now_us
 from jjq.base.shortages import USE_TEMPORARY
@@ -183,6 +184,7 @@ class SqliteDriver:
     # Reading
 
     def rows(self, name: str, /, **values: Any) -> list[Row]:
+        before_blocking()
         with self._mutex, self._translated():
             return self._idle_connection().execute(QUERIES[name], values).fetchall()
 
@@ -193,6 +195,7 @@ class SqliteDriver:
     @contextlib.contextmanager
     def snapshot(self) -> Iterator[Transaction]:
         """A read transaction. Keep it short, because it blocks checkpoints."""
+        before_blocking()
         with self._mutex, self._translated():
             connection = self._idle_connection()
             tx = Transaction(self, connection)
@@ -246,6 +249,7 @@ class SqliteDriver:
                 files.set_lock(self._lock_fd, files.FREE)
 
     def _check_writable(self) -> None:
+        before_blocking()
         if self.read_only:
             raise StoreReadOnly(f"the store at {self.path.parent} is read-only; nothing was changed")
 

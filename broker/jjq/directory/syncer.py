@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 import threading
 import time
 
@@ -21,20 +22,22 @@ class Syncer:
         self._mutex = threading.Lock()  # acquired directly, because an interrupt in Condition.__enter__ can leak it
         self._wake = threading.Condition(self._mutex)
         self._stopping = False
+        self._next_at = math.inf  # when the thread's wait ends
         self._thread = threading.Thread(target=self._run, name="jjq-sync", daemon=True)
         self._thread.start()
 
     def watch(self, log: PartitionLog, interval_s: float) -> None:
         if log not in self._due:
             with self._mutex:
-                self._due.setdefault(log, time.monotonic() + interval_s)
-                self._wake.notify()
+                if self._due.setdefault(log, time.monotonic() + interval_s) < self._next_at:
+                    self._wake.notify()
 
     def _run(self) -> None:
         while True:
             with self._mutex:
                 while not self._stopping:
-                    left = min(self._due.values()) - time.monotonic() if self._due else None
+                    self._next_at = min(self._due.values(), default=math.inf)
+                    left = self._next_at - time.monotonic() if self._due else None
                     if left is not None and left <= 0:
                         break
                     self._wake.wait(left)

@@ -16,6 +16,7 @@ from typing import Any, Generic, Protocol, TypeVar
 from jjq.server.auth.certificates import reload_certificates, tls_context
 from jjq.server.settings import ServerSettings
 from jjq.server.workers import Workers, new_loop
+from jjq.system import notification
 
 _WORKERS = 64  # threads for each kind of call to the store; waiting clients do not occupy one
 _BACKLOG = 1024
@@ -99,6 +100,7 @@ class TcpServer(ABC, Generic[Connection, Session]):
         server = await loop.create_server(lambda: self._new_connection(context), sock=listening, backlog=_BACKLOG)
         with contextlib.ExitStack() as running:
             running.callback(server.close)
+            running.enter_context(notification.read_in(loop))
             if context is not None:
                 running.callback(asyncio.create_task(reload_certificates(context, self._settings)).cancel)
             grace = await asyncio.wrap_future(self._grace)

@@ -12,14 +12,17 @@ import select
 import threading
 import time
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 from jjq.base.backoff import Backoff
 from jjq.base.interrupts import despite_interrupts
 from jjq.system.platform import Inotify
 from jjq.system.posix import register_at_fork
+
+if TYPE_CHECKING:
+    import asyncio
 
 Found = TypeVar("Found")
 
@@ -51,6 +54,7 @@ class _Watcher:
         self._unread = False  # events were left for the next listener to read
         self._waiters: dict[object, Listener] = {}  # the other waiting threads, by token
         self._reads_always = False
+        self._loop: asyncio.AbstractEventLoop | None = None
 
     def add(self, path: Path, listener: Listener | FileWatch) -> int:
         """Return the watch number, or -1 if the file is gone or no watches are left."""
@@ -155,6 +159,21 @@ class _Watcher:
         for listener in woken:
             listener.wake()
 
+    @contextlib.contextmanager
+    def read_in(self, loop: asyncio.AbstractEventLoop) -> Iterator[None]:
+        """Makes an event loop the reader of events, unless another loop is."""
+        with self._mutex:
+            if is_first := self._loop is None:
+                self._loop = self._reader_token = loop
+                loop.add_reader(self._inotify.fd, self.dispatch)
+        try:
+            yield
+        finally:
+            if is_first:
+                loop.remove_reader(self._inotify.fd)
+                self._loop = None
+                self._leave(loop)
+
     def read_always(self) -> None:
         """Start a thread that reads events on behalf of coroutines."""
         with self._mutex:
@@ -191,6 +210,12 @@ def dispatch_all() -> None:
     """Delivers the events of all the writes that have returned."""
     if _watcher is not None:
         _watcher.dispatch()
+
+
+def read_in(loop: asyncio.AbstractEventLoop) -> contextlib.AbstractContextManager[None]:
+    """Reads events in a loop that appends records, so that its own writes wake no other thread."""
+    watcher = _get_watcher()
+    return contextlib.nullcontext() if watcher is None else watcher.read_in(loop)
 
 
 def safety_s() -> float:
@@ -308,7 +333,7 @@ class Listener:
         import asyncio  # imported lazily to keep `import jjq` fast
 
         loop = asyncio.get_running_loop()
-        woken = loop.create_future()
+        woken, thread = loop.create_future(), threading.get_ident()
 
         def end() -> None:
             if not woken.done():
@@ -316,7 +341,10 @@ class Listener:
 
         def callback() -> None:
             with contextlib.suppress(RuntimeError):  # the loop is already closed
-                loop.call_soon_threadsafe(end)
+                if threading.get_ident() == thread and asyncio.current_task(loop) is not None:
+                    end()
+                else:
+                    loop.call_soon_threadsafe(end)
 
         if self.is_notified and _watcher is not None:
             _watcher.read_always()

@@ -13,6 +13,7 @@ from typing import Any, Protocol
 
 import pyarrow as pa
 
+from jjq.base.blocking import before_blocking
 from jjq.errors import DamagedSegment
 from jjq.format import codec as fmt
 from jjq.format.codec import BATCH, CLOSE, ENTRY_SIZE, NO_TS, OPEN, SYNC, SYNCED, ActiveField, Encoded, Entry
@@ -453,6 +454,7 @@ class ActiveFile:
         """
         if self.closed:
             return
+        before_blocking()
         if not self.failed and not self.synced:
             self._sync_locked()
         self._write_close_locked(reason, self.synced_offset if self.failed else self.end)

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, TypeVar
 
+from jjq.base.blocking import WouldBlock
 from jjq.base.clock import now_us
 from jjq.catalog.base import Catalog
 from jjq.directory.log.active import ActiveFile, EntriesCallback
@@ -29,6 +30,12 @@ _MAX_POLLS = 30  # checks for an answer before queueing for the lock
 _MAX_ROUNDS = 3  # after this many rounds without an answer, the lock holders are not writing for others
 
 Result = TypeVar("Result")
+
+
+def _raise_first_error(requests: list[Request]) -> None:
+    for request in requests:
+        if request.error is not None:
+            raise request.error
 
 
 class PartitionLog(Partition):
@@ -67,9 +74,20 @@ class PartitionLog(Partition):
         """Append several requests with one write and one sync. Raises the first of their errors."""
         with self._mutex:
             self._write(requests)
-        for request in requests:
-            if request.error is not None:
-                raise request.error
+        _raise_first_error(requests)
+
+    def append_now(self, requests: list[Request]) -> None:
+        """`append_all` under `without_blocking`. After WouldBlock, nothing was written."""
+        if not self._mutex.acquire(blocking=False):
+            raise WouldBlock
+        try:
+            settings = self._settings
+            if settings is None or settings.sync == "always" or self._lock_fd < 0 or not self._catalog_checked:
+                raise WouldBlock
+            self._write(requests, wait=False)
+        finally:
+            self._mutex.release()
+        _raise_first_error(requests)
 
     def _template_for(self, request: Append) -> SingleRowTemplate | None:
         """The template for one small row at broker time. Synced topics gain more from writing in groups."""
@@ -122,9 +140,9 @@ class PartitionLog(Partition):
         self._groups.submit(request, self._write)
         return request.offset, request.timestamp
 
-    def _write(self, requests: list[Request]) -> None:
+    def _write(self, requests: list[Request], *, wait: bool = True) -> None:
         """Write a group and set the result of each request. The caller holds the mutex."""
-        written, offset, stamp = self._run_write(self._write_group, requests)
+        written, offset, stamp = self._run_write(self._write_group, requests, wait)
         for request in written:
             request.timestamp = stamp if request.stamps is None else request.stamps[0]
             request.offset = offset  # set last, because it acknowledges the request
@@ -176,11 +194,14 @@ class PartitionLog(Partition):
             settings.template, self._topic_bytes, self.partition, value, now, sync, key, push_id
         )
 
-    def _write_group(self, requests: list[Request]) -> tuple[list[Request], int, int]:
+    def _write_group(self, requests: list[Request], wait: bool) -> tuple[list[Request], int, int]:
         # Encoding needs only the schema, so it happens before locking. Timestamps are assigned under the lock.
         version = (self._settings or self._metadata.settings()).schema_version
         groups, messages = encode_all(requests, self._metadata, version)
-        self._lock()
+        if wait:
+            self._lock()
+        elif not files.lock(self._lock_fd, wait=False):
+            raise WouldBlock
         now = now_us()
         active = self._ready_locked(now)
         settings = self._settings

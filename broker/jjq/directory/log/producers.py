@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 import pyarrow as pa
 
+from jjq.base.blocking import before_blocking
 from jjq.catalog.base import Catalog
 from jjq.directory.log.active import ActiveFile
 from jjq.directory.log.recovery import fields_of
@@ -102,6 +103,7 @@ class Producers:
             self._begin(active)
         if self._scanned_to == active.end:
             return
+        before_blocking()
         with StreamReader(active.directory, active.uuid, pa.schema([])) as reader:
             for entry in reader.batches_from(self._scanned_to):
                 if entry.end > active.end:

@@ -44,6 +44,9 @@ class Connection(asyncio.Protocol):
         self._ended = False  # no more input will arrive, or be read
         self._session: Session | None = None
         self._waiting: asyncio.Task[Any] | None = None  # the running request or wait, if it can be abandoned
+        self._answering: asyncio.Task[Any] | None = None
+        self._checker: asyncio.TimerHandle | None = None
+        self._is_delaying = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = self._socket_transport = cast(asyncio.Transport, transport)
@@ -149,24 +152,43 @@ class Connection(asyncio.Protocol):
 
     async def _answer(self, session: Session, frames: deque[bytes]) -> bool:
         """Execute at least one request. Returns False if it was abandoned."""
-        step = asyncio.create_task(session.step(frames, self))
+        task = self._answering = asyncio.current_task()
+        assert task is not None
         if session.may_wait(frames[0]):  # for as long as its client likes, so it must not overdraw
-            self._waiting = step
+            self._waiting = task
             self.memory.settle(len(self._input) + self._taken - len(frames[0]))
-        while not (await asyncio.wait([step], timeout=CHECK_S))[0]:
-            if (self._waiting is not None or session.is_throttled) and self.memory.is_overdue:
-                step.cancel()
-                raise ProtocolError("it is delaying requests while others wait for request_memory_bytes")
-        if step.cancelled():
+        self._checker = self._checker or asyncio.get_running_loop().call_later(CHECK_S, self._check_delay, session)
+        try:
+            output = await session.step(frames, self)
+        except asyncio.CancelledError:
+            if not (self._ended or self._is_delaying) or task.uncancel():
+                raise
+            if self._is_delaying:
+                raise ProtocolError("it is delaying requests while others wait for request_memory_bytes") from None
             return False
-        output, self._waiting, self._active_at = step.result(), None, time.monotonic()
+        finally:
+            self._answering = self._waiting = None
+        self._active_at = time.monotonic()
         self.memory.settle(len(self._input) + (self._taken if frames else 0))
         if output and not self.transport.is_closing():
             data = memoryview(output[0] if len(output) == 1 else b"".join(output))  # slicing a view copies nothing
             if session.responses.size:
                 session.responses.settle(self._unsent() + len(data))
             self.transport.write(data)
+        if frames:
+            await asyncio.sleep(0)  # a request may finish without waiting, and other connections need their turn
         return True
+
+    def _check_delay(self, session: Session) -> None:
+        """Abandon the running request if it holds memory that others need."""
+        self._checker = None
+        if self._answering is None:
+            return
+        if (self._waiting is not None or session.is_throttled) and self.memory.is_overdue:
+            self._is_delaying = True
+            self._answering.cancel()
+        else:
+            self._checker = asyncio.get_running_loop().call_later(CHECK_S, self._check_delay, session)
 
     @property
     def has_input(self) -> bool:

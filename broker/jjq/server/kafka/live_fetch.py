@@ -13,6 +13,7 @@ from typing import Any
 
 from jjq.api.tables.history import emptied_at
 from jjq.api.topic import Topic
+from jjq.base.blocking import WouldBlock
 from jjq.errors import JjqError
 from jjq.server.kafka.epochs import epoch_of, is_own
 from jjq.server.kafka.fetch_encoding import encode_recent
@@ -31,10 +32,6 @@ class _NotLive(Exception):
     """The fetch needs more than the followers offer."""
 
 
-class _WouldBlock(Exception):
-    """The attempt must run in a thread."""
-
-
 async def fetch_live(client: Client, body: Any, deadline: float) -> Reply | None:
     """Returns None, without any effect on the client's positions, if the fetch must take the general path."""
     try:
@@ -48,6 +45,7 @@ class _LiveFetch:
     def __init__(self, client: Client, body: Any) -> None:
         self._client, self._body, self._followers = client, body, followers_of(client.state.store)
         self._names = [topic.topic for topic in body.topics]
+        self._has_waited = False
         self._asked: list[tuple[str, Any, Served]] = []
         for topic in body.topics:
             for asked in topic.partitions:
@@ -67,7 +65,7 @@ class _LiveFetch:
             wait = Wait(began, left < 0.002)  # the loop's timers count milliseconds
             try:
                 reply = self._attempt(wait, may_block=False)
-            except _WouldBlock:
+            except WouldBlock:
                 reply = await self._attempt_in_thread(wait)
             if reply is not None:
                 return reply
@@ -87,19 +85,11 @@ class _LiveFetch:
         return listener
 
     async def _attempt_in_thread(self, wait: Wait) -> Reply | None:
-        """Consumers at the same positions wait for one thread, and then find its work in memory."""
-        running = self._client.state.live_polls
-        if (other := running.get(self._positions)) is not None:
-            await other.wait()
-            with contextlib.suppress(_WouldBlock):
+        if self._followers.peek(self._positions, wait) is None:
+            await self._client.state.polls.update(self._positions, wait)
+            with contextlib.suppress(WouldBlock):
                 return self._attempt(wait, may_block=False)
-        done = running[self._positions] = asyncio.Event()
-        try:
-            return await asyncio.to_thread(self._attempt, wait, may_block=True)
-        finally:
-            done.set()
-            if running.get(self._positions) is done:
-                del running[self._positions]
+        return await asyncio.to_thread(self._attempt, wait, may_block=True)
 
     def _attempt(self, wait: Wait, *, may_block: bool) -> Reply | None:
         """The response, if it is due."""
@@ -107,16 +97,20 @@ class _LiveFetch:
         found = client.state.topics(self._names).get if may_block else client.state.recent_topic
         for name in self._names:
             if (topic := found(name)) is None:
-                raise _NotLive if may_block else _WouldBlock
-            if (topic.id, topic.created_at) not in client.settled or not client.caller.is_granted("read", name):
+                raise _NotLive if may_block else WouldBlock
+            if (topic.id, topic.created_at) not in client.settled:
                 raise _NotLive
             topics[name] = topic
         tails = (self._followers.poll if may_block else self._followers.peek)(self._positions, wait)
         if tails is None:
-            raise _WouldBlock
+            raise WouldBlock
         records = self._records(topics, tails, _RESPONSE_BYTES if may_block else _LOOP_BYTES)
         size = sum(map(len, records.values()))
-        if size < max(self._body.min_bytes, 1) and not wait.is_last:
+        is_due = size >= max(self._body.min_bytes, 1) or wait.is_last
+        if (is_due or self._has_waited) and not all(client.caller.is_granted("read", name) for name in topics):
+            raise _NotLive
+        if not is_due:
+            self._has_waited = True
             return None
         memory = client.state.response_memory
         if size > self._body.max_bytes or size > max(SMALL_BYTES, (memory.limit - memory.used) // 8):
@@ -127,7 +121,7 @@ class _LiveFetch:
 
     def _records(self, topics: Mapping[str, Topic], tails: Sequence[Tail | None], room: int) -> dict[int, bytes]:
         """The new records, by the number of their position. `room` limits the bytes that this call encodes."""
-        records, size, too_much = dict[int, bytes](), 0, _WouldBlock if room == _LOOP_BYTES else _NotLive
+        records, size, too_much = dict[int, bytes](), 0, WouldBlock if room == _LOOP_BYTES else _NotLive
         for number, ((name, asked, served), tail) in enumerate(zip(self._asked, tails, strict=True)):
             topic, claimed = topics[name], asked.current_leader_epoch
             if tail is None or topic.id != served.topic_id or not is_readable(tail, topic, served.lineage):

@@ -16,6 +16,7 @@ import pyarrow as pa
 
 from jjq.api import append
 from jjq.api.topic import Topic
+from jjq.base.blocking import WouldBlock, before_blocking, without_blocking
 from jjq.base.clock import LATEST_US
 from jjq.columns.headers import headers_size
 from jjq.errors import JjqError, RecordTooLarge
@@ -45,6 +46,7 @@ from jjq.server.workers import LARGE_WRITE_BYTES
 NO_TRANSACTIONS = KafkaError(Code.TRANSACTIONAL_ID_AUTHORIZATION_FAILED, "jjq does not support Kafka's transactions")
 _ROUND_BYTES = 8 << 20  # a round takes no further request after this much, decompressed
 _ROUND_BATCHES = 1000
+_LOOP_BYTES = 256 << 10  # a round that needs more memory is decoded in a thread
 _MAX_RECORD_ERRORS = 1000
 _MAX_FAILED_BATCHES = 10_000
 _MAX_TOPIC_NAME = 249
@@ -100,6 +102,7 @@ class Round:
         self._undecoded: deque[list[_Received]] = deque()
         self._joint_budget = Budget(0, use_memory=self._use_memory)  # for the headers of batches that are joined
         self._writes: list[_Write] = []
+        self._is_paid = False  # charged to the token's rate
         self._records = self._bytes = self._batches = 0
         self.replies: list[tuple[Request, Reply]] = []
         self.hold_s = math.inf  # how long the requests can wait without their client sending them again
@@ -118,7 +121,10 @@ class Round:
         return self._bytes < _ROUND_BYTES and self._batches < _ROUND_BATCHES
 
     def read(self, frames: deque[bytes]) -> None:
-        """Take and decode requests, and at least one in the first call. Raises ProtocolError or NoMemory."""
+        """Take and decode requests, and at least one in the first call. Raises ProtocolError or NoMemory.
+
+        It can run under `without_blocking`, and continues after WouldBlock.
+        """
         if not self._undecoded:
             self._take(frames)
             self._undecoded, self._received = _joinable(self._received), []
@@ -128,7 +134,7 @@ class Round:
             before = self._decoded, budget.items
             try:
                 is_done = self._decode(group, budget)
-            except NoMemory:
+            except (NoMemory, WouldBlock):
                 self._decoded, budget.items = before
                 raise
             self._undecoded.popleft()
@@ -149,7 +155,7 @@ class Round:
                 raise
             try:
                 topics = self._add_all(request)
-            except NoMemory:
+            except (NoMemory, WouldBlock):
                 if self.replies:
                     return
                 raise
@@ -173,7 +179,7 @@ class Round:
                 }
                 for topic in request.body.topic_data
             ]
-        except NoMemory:
+        except (NoMemory, WouldBlock):
             count, self._bytes, self._batches, self._decoded, self.largest = before
             del self._received[count:]
             raise
@@ -184,6 +190,8 @@ class Round:
         Each interruption doubles the charge, which is kept. That limits the attempts, and keeps the queue moving.
         """
         self._decoded += size
+        if self._decoded > _LOOP_BYTES:
+            before_blocking()
         if self._decoded > self._charged:
             self._charge(self._decoded)
             if not self._memory.try_admit():
@@ -249,17 +257,20 @@ class Round:
         check_partition(partition, range(current.partitions))
         return current, _request(current, partition, batch, now)
 
-    def write(self) -> None:
-        """Raises TooManyRequests, without writing, while the token is over its rate."""
-        if not self._writes:
-            return
-        client = self._client
-        client.caller.spend(self._records, self._bytes)
+    def write(self, *, may_block: bool = True) -> None:
+        """Raises TooManyRequests, without writing, while the token is over its rate. It continues after WouldBlock."""
+        if self._writes and not self._is_paid:
+            self._client.caller.spend(self._records, self._bytes)
+            self._is_paid = True
         by_topic: dict[str, list[_Write]] = {}
         for write in self._writes:
             by_topic.setdefault(write.topic.id, []).append(write)
-        for writes in by_topic.values():
-            self._append(writes)
+        try:
+            for topic_id in list(by_topic):
+                self._append(by_topic[topic_id], may_block)
+                del by_topic[topic_id]
+        finally:
+            self._writes = [write for writes in by_topic.values() for write in writes]
 
     def refuse(self, error: KafkaError) -> None:
         """Answer the requests without writing."""
@@ -267,7 +278,7 @@ class Round:
             for _, reply in write.replies:
                 self._refuse(write.topic.name, reply, write.request.sequenced, error)
 
-    def _append(self, writes: Sequence[_Write]) -> None:
+    def _append(self, writes: Sequence[_Write], may_block: bool) -> None:
         """Append to one topic, and fill in the replies.
 
         A producer that the partition does not know may have been forgotten, or its first batch may still be on the way
@@ -277,8 +288,14 @@ class Round:
         for write in writes:
             if (failed := client.failed_batches.get(write.key)) and write.request.sequenced == failed.first:
                 write.request.sequenced = failed.first._replace(resumes=True)
+        requests = [(each.partition, each.request) for each in writes if each.request.offset < 0]
         try:
-            internals(client.state.store).append(topic, [(each.partition, each.request) for each in writes])
+            if may_block:
+                internals(client.state.store).append(topic, requests)
+            elif topic.config.ephemeral:  # its appends also trim it
+                raise WouldBlock
+            else:
+                without_blocking(internals(client.state.store).append, topic, requests)
         except JjqError as error:
             client.state.forget_topic(topic.name)
             failure = client.translate(error, Code.INVALID_RECORD)

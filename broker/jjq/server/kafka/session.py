@@ -9,6 +9,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from typing import Any, Protocol
 
+from jjq.base.blocking import WouldBlock, without_blocking
 from jjq.errors import TooManyRequests, Unauthorized
 from jjq.server.counters import Requests
 from jjq.server.kafka import fetch, idle_epochs, logs, offsets, produce, topics
@@ -27,6 +28,7 @@ _MECHANISM = "PLAIN"
 _HANDSHAKE_BYTES = 64 << 10  # the largest frame before authentication
 _CONTROL_BYTES = 8 << 20  # the largest frame without records
 _INLINE_BYTES = 16 << 10  # larger frames are decoded in a thread
+_LOOP_BYTES = 8 << 10  # of produce requests that the event loop decodes
 
 
 class Input(Protocol):
@@ -171,9 +173,21 @@ class Session:
                 return False, None
             return True, self.throttle.write(batch)
 
-        while True:
+        async def read_small() -> tuple[bool, TooManyRequests | None]:
+            """A change of thread costs more than a small append that needs no sync."""
             try:
-                is_submitted, limit = await asyncio.to_thread(read)
+                without_blocking(batch.read, frames)
+            except WouldBlock:
+                return await asyncio.to_thread(read)
+            try:
+                return True, self.throttle.write(batch, may_block=False)
+            except WouldBlock:
+                return False, None
+
+        while True:
+            is_small = self._client.state.is_local and not batch.replies and sum(map(len, frames)) <= _LOOP_BYTES
+            try:
+                is_submitted, limit = await (read_small() if is_small else asyncio.to_thread(read))
             except produce.NoMemory:
                 await self._memory.admit_async()
                 continue

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import threading
 import time
@@ -23,6 +22,7 @@ from jjq.server.kafka.refusals import Refusals
 from jjq.server.memory import Hold, RequestMemory
 from jjq.server.operations.internals import Lock, cluster_of, internals, lock_address, owner_of
 from jjq.server.operations.redaction import without_paths
+from jjq.server.operations.shared_polls import SharedPolls
 from jjq.server.operations.topics import TopicHandles
 from jjq.server.settings import ServerSettings
 from jjq.store import Store
@@ -74,6 +74,7 @@ class State:
 
     def __init__(self, store: Store, settings: ServerSettings, guard: Guard, node: Node, requests: Requests) -> None:
         self.store, self.settings, self.guard = store, settings, guard
+        self.is_local = cluster_of(store) is None
         # Fetch responses have a budget of their own, so that slow consumers cannot delay producers.
         self.response_memory = RequestMemory(settings.request_memory_bytes)
         # A record is copied several times before its size is known and charged, so only a few fetches do that at once.
@@ -84,7 +85,7 @@ class State:
         self._address_lock: Lock | None = None
         self._topics = TopicHandles(store.topic_on_first_use)
         self.forget_topic, self.recent_topic = self._topics.forget, self._topics.get_asked
-        self.live_polls: dict[object, asyncio.Event] = {}  # by positions; only the event loop uses it
+        self.polls = SharedPolls(store)
 
     def nodes(self) -> Nodes:
         """The brokers that serve Kafka's protocol. Any of them can serve any partition, so they need not agree."""

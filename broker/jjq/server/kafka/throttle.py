@@ -34,13 +34,13 @@ class Throttle:
         """The connection is closing, so the client will resend what is unanswered."""
         self._ended.set()
 
-    def write(self, batch: Round) -> TooManyRequests | None:
-        """Write or refuse a round, in a thread. Returns the limit if it has to `wait` and try again."""
+    def write(self, batch: Round, *, may_block: bool = True) -> TooManyRequests | None:
+        """Write or refuse a round. Returns the limit if it has to `wait` and try again."""
         if self._refusal is not None and batch.hold_s < math.inf:
             batch.refuse(self._refusal)
         else:
             try:
-                batch.write()
+                batch.write(may_block=may_block)
             except TooManyRequests as error:
                 return error
         try:

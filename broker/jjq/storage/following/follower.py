@@ -86,10 +86,15 @@ class Follower:
                 listener.changes += not is_append
                 listener.wake()
 
+    def is_stale(self, wait: Wait, now: float, poll_s: float) -> bool:
+        """Whether the offsets must be checked."""
+        checked_at = self.checked_at
+        return self.notice != self.seen or checked_at < now - poll_s or (wait.is_last and checked_at < wait.began)
+
     def is_due(self, offset: int, wait: Wait, now: float, poll_s: float) -> bool:
         """Whether the store must be checked before a read at this offset is answered."""
         checked_at, tail = self.checked_at, self.tail
-        if self.notice != self.seen or checked_at < now - poll_s or (wait.is_last and checked_at < wait.began):
+        if self.is_stale(wait, now, poll_s):
             return True
         if tail is None or offset == tail.offsets.end or checked_at >= (since := max(wait.began, now - _VALID_S)):
             return False

@@ -116,13 +116,21 @@ class Followers:
         """Like `poll` for an event loop: it never blocks, and gives None unless memory answers for all positions."""
         now, poll_s, tails = time.monotonic(), self.watch.poll_s, []
         for topic_id, partition, offset in positions:
-            follower = self.get(topic_id, partition)
-            if follower is None or follower.is_due(offset, wait, now, poll_s):
+            if (follower := self.get(topic_id, partition)) is None:
                 return None
-            if (tail := follower.tail) is None or tail.after(offset) is None:
+            if follower.is_due(offset, wait, now, poll_s) and not self._is_unchanged(follower, wait, now):
+                return None
+            if (tail := follower.tail) is None or (offset != tail.offsets.end and tail.after(offset) is None):
                 return None
             tails.append(tail)
         return tails
+
+    def _is_unchanged(self, follower: Follower, wait: Wait, now: float) -> bool:
+        """A local store shows without a statement that its records in memory are valid, by having no notification."""
+        if self.watch.is_remote or follower.is_stale(wait, now, self.watch.poll_s):
+            return False
+        self.watch.receive()
+        return follower.notice == follower.seen
 
     def poll(self, positions: Sequence[Position], wait: Wait) -> Sequence[Tail | None]:
         """For each position, a tail with all the records after it, or None if the reader must ask the store.
@@ -201,9 +209,10 @@ class Followers:
             raise
 
     def _load(self, reading: _Reading) -> None:
+        lowest = dict(sorted(reading, key=lambda position: -position[1]))
         wanted = [
             (follower, tail.active, start)
-            for follower, offset in reading
+            for follower, offset in lowest.items()
             if (tail := follower.tail) and tail.active and tail.after(offset) is None
             if (start := tail.load_from(offset)) is not None
         ]

@@ -1,0 +1,37 @@
+"""Lets an event loop try a call itself, and hand it to a thread only if it would wait for a lock, a sync or the catalog.
+
+Only calls that document it can be repeated after WouldBlock.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from typing import ParamSpec, TypeVar
+
+Arguments = ParamSpec("Arguments")
+Result = TypeVar("Result")
+
+
+class WouldBlock(BaseException):
+    """The call must run in a thread. Like a cancellation, this passes the handlers of errors."""
+
+
+class _Thread(threading.local):
+    may_block = True
+
+
+thread = _Thread()
+
+
+def before_blocking() -> None:
+    if not thread.may_block:
+        raise WouldBlock
+
+
+def without_blocking(call: Callable[Arguments, Result], *given: Arguments.args, **named: Arguments.kwargs) -> Result:
+    before, thread.may_block = thread.may_block, False
+    try:
+        return call(*given, **named)
+    finally:
+        thread.may_block = before

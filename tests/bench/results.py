@@ -52,7 +52,9 @@ GRIDS = {
     "compressed-replays": Grid("Consumer", r".*: (?P<row>.*), 24 partitions, (?P<column>.*)", "{result}"),
     "delta-history": Grid("Query", r"(?P<row>.*?)(, (?P<column>\d+ partitions?))?", has_baseline=True),
     "kafka-latency": Grid("Stream", r"(?P<row>.*), (?P<column>p\d+)", _BOTH),
-    "delta-tpch delta-tpch-10 delta-tpch-shared": Grid("Tables", r"(?P<column>[^,(]*)( \((?P<query>\d+)\))?, (?P<row>.*)", _BOTH),
+    "delta-tpch delta-tpch-10 delta-tpch-shared": Grid(
+        "Tables", r"(?P<column>[^,(]*)( \((?P<query>\d+)\))?, (?P<row>.*)", _BOTH
+    ),
     "shared-compaction": Grid(
         "Two processes against one", r"sealing by two processes (?P<row>.*), (?P<column>.*)", _BOTH
     ),

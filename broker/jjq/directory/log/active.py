@@ -256,7 +256,8 @@ class ActiveFile:
 
         `force_stat` forces a stat, which also detects a changed symbolic link in the path.
         """
-        resolved = platform.linked_paths(self._links)
+        # Only synced pushes use the cheaper check, so the others never resolve the paths.
+        resolved = None if force_stat and self._resolved is None else platform.linked_paths(self._links)
         if force_stat or resolved != self._resolved or resolved is None:
             (name, index_name), (file, index) = self._names, self._identities
             if not (files.is_named(file, name) and files.is_named(index, index_name)):

@@ -13,6 +13,7 @@ import pyarrow as pa
 from jjq.api.tables.history import emptied_at
 from jjq.api.topic import Topic
 from jjq.errors import JjqError, TooManyRequests, TopicDeleted
+from jjq.server.kafka import idle_epochs
 from jjq.server.kafka.codes import Code, KafkaError
 from jjq.server.kafka.epochs import check_epoch, epoch_of, hold_s
 from jjq.server.kafka.fetch_encoding import METADATA, encode_stored
@@ -65,7 +66,8 @@ class _Fetch:
     """Collects records over several polls, until there are enough."""
 
     def __init__(self, client: Client, request: Request, reading: WaitingRead) -> None:
-        body, self._version = request.body, request.version
+        body, self._request, self._version = request.body, request, request.version
+        client.quiet.clear()
         self._client, self._reading, self._min_bytes = client, reading, max(body.min_bytes, 1)
         self._room, self._size = min(body.max_bytes, RESPONSE_BYTES), 0
         self._has_more = False  # a partition has records that did not fit
@@ -249,7 +251,10 @@ class _Fetch:
         self._client.is_live = not self._has_more and self._size <= _LIVE_BYTES
         for cursor in self._cursors:
             cursor.reply["records"] = cursor.chunks
-        return {"responses": self._replies}
+        reply = {"responses": self._replies}
+        if self._client.needs_idle_epochs:
+            idle_epochs.add(self._request, reply)
+        return reply
 
 
 def _is_local(part: Part) -> bool:
@@ -276,7 +281,7 @@ async def fetch(client: Client, request: Request) -> Reply:
     wait_s = min(request.body.max_wait_ms / 1000, _MAX_WAIT_S)
     if client.is_live and wait_s > 0:
         deadline = time.monotonic() + wait_s
-        if (reply := await fetch_live(client, request.body, deadline)) is not None:
+        if (reply := await fetch_live(client, request, deadline)) is not None:
             return reply
         wait_s = deadline - time.monotonic()
     with internals(client.state.store).waiting_read(wait_s) as reading, contextlib.ExitStack() as waiting:

@@ -6,6 +6,7 @@ A reader does not trust its input: every length must lie inside the frame, and o
 from __future__ import annotations
 
 import itertools
+import operator
 import re
 import struct
 from collections.abc import Callable, Iterator, Mapping
@@ -145,6 +146,8 @@ def _value_reader(field: Field, version: int, flexible: bool) -> Reader:
     elif field.is_array and code is None:
         element = _value_reader(field._replace(is_array=False, nullable=range(0)), version, flexible)
 
+    rows = None if flexible else _rows_reader(field.fields, version)
+
     def read(source: Input) -> Any:
         if flexible:
             length = source.varint() - 1
@@ -158,12 +161,25 @@ def _value_reader(field: Field, version: int, flexible: bool) -> Reader:
         if not field.is_array:
             return source.take(length).decode() if is_text else source.take(length)
         source.count(length)
+        if rows is not None:
+            return rows(source, length)
         if element is not None:
             return [element(source) for _ in range(length)]
         layout = f">{length}{code}"
         return list(struct.unpack(layout, source.take(struct.calcsize(layout))))
 
     return read
+
+
+def _rows_reader(fields: tuple[Field, ...], version: int) -> Callable[[Input, int], list[Any]] | None:
+    """For an array of structs with a fixed size, such as the partitions of a fetch. They are read as named tuples."""
+    runs = list(_runs(fields, version))
+    if len(runs) != 1 or (layout := runs[0][0]) is None:
+        return None
+    members = {each.name: each.default for each in fields}
+    members |= {each.name: property(operator.itemgetter(number)) for number, each in enumerate(runs[0][1])}
+    kind = type("Struct", (tuple,), members | {"__slots__": ()})
+    return lambda source, count: list(map(kind, layout.iter_unpack(source.take(count * layout.size))))
 
 
 Writer = Callable[[Any, list[Any]], None]  # appends the parts of a value to a list
@@ -206,6 +222,9 @@ def _value_writer(field: Field, version: int, flexible: bool) -> Writer:
             parts.append(length(-1))
         elif element is not None:
             parts.append(length(len(value)))
+            if field.fields and value and type(value[0]) is bytes:  # structs that are already encoded
+                parts += value
+                return
             for each in value:
                 element(each, parts)
         elif code is not None:

@@ -6,6 +6,8 @@ reconnecting, it would then continue at its old offset in a replaced topic.
 
 from __future__ import annotations
 
+from typing import Any
+
 from jjq.server.kafka.epochs import is_own
 from jjq.server.kafka.messages import Reply, Request
 from jjq.server.kafka.records import encode_gap
@@ -21,6 +23,12 @@ def add(fetch: Request, reply: Reply) -> None:
     """Give each idle partition an empty batch. The request's epoch is current, or the partition would have an error."""
     for topic, answered in zip(fetch.body.topics, reply.get("responses", ()), strict=False):
         for asked, partition in zip(topic.partitions, answered["partitions"], strict=True):
-            is_idle = not (partition.get("error_code") or partition.get("records"))
-            if is_idle and asked.fetch_offset > 0 and is_own(asked.current_leader_epoch):
-                partition["records"] = encode_gap(asked.fetch_offset, asked.current_leader_epoch, marked=False)
+            if not (partition.get("error_code") or partition.get("records")):
+                partition["records"] = empty_batch(asked)
+
+
+def empty_batch(asked: Any) -> bytes:
+    """The records for an idle partition of a request."""
+    if asked.fetch_offset > 0 and is_own(asked.current_leader_epoch):
+        return encode_gap(asked.fetch_offset, asked.current_leader_epoch, marked=False)
+    return b""

@@ -8,22 +8,22 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import Mapping, Sequence
 from typing import Any
 
 from jjq.api.tables.history import emptied_at
 from jjq.api.topic import Topic
 from jjq.base.blocking import WouldBlock
 from jjq.errors import JjqError
+from jjq.server.kafka import idle_epochs
 from jjq.server.kafka.epochs import epoch_of, is_own
 from jjq.server.kafka.fetch_encoding import encode_recent
-from jjq.server.kafka.messages import Reply
-from jjq.server.kafka.state import Client, Served
+from jjq.server.kafka.messages import Reply, Request, encode_partition
+from jjq.server.kafka.state import Client, Quiet, Served
 from jjq.server.memory import SMALL_BYTES
 from jjq.server.operations.internals import Tail, Wait, followers_of, is_readable, listen_to
 from jjq.system.notification import Listener
 
-_LOOP_BYTES = 16 << 10  # more than this is encoded in a thread
+_LOOP_BYTES = 32 << 10  # more than this is encoded in a thread
 _RESPONSE_BYTES = 1 << 20
 _FOLLOW_S = 10.0  # Java's client omits partitions from some fetches, so they stay followed for this long
 
@@ -32,28 +32,27 @@ class _NotLive(Exception):
     """The fetch needs more than the followers offer."""
 
 
-async def fetch_live(client: Client, body: Any, deadline: float) -> Reply | None:
+async def fetch_live(client: Client, request: Request, deadline: float) -> Reply | None:
     """Returns None, without any effect on the client's positions, if the fetch must take the general path."""
     try:
         with client.state.guard.subscription(client.caller):
-            return await _LiveFetch(client, body).answer(deadline)
+            return await _LiveFetch(client, request).answer(deadline)
     except (_NotLive, JjqError):
         return None
 
 
 class _LiveFetch:
-    def __init__(self, client: Client, body: Any) -> None:
-        self._client, self._body, self._followers = client, body, followers_of(client.state.store)
-        self._names = [topic.topic for topic in body.topics]
+    def __init__(self, client: Client, request: Request) -> None:
+        self._client, self._request, self._followers = client, request, followers_of(client.state.store)
         self._has_waited = False
-        self._asked: list[tuple[str, Any, Served]] = []
-        for topic in body.topics:
+        self._room = 0  # the bytes that the running attempt may still encode
+        self._positions: list[tuple[str, int, int]] = []
+        for topic in request.body.topics:
             for asked in topic.partitions:
-                served = client.served.get((topic.topic, asked.partition))
+                served = client.served.get((topic.topic, partition := asked.partition))
                 if served is None or served.offset != asked.fetch_offset:
                     raise _NotLive
-                self._asked.append((topic.topic, asked, served))
-        self._positions = tuple([(served.topic_id, asked.partition, served.offset) for _, asked, served in self._asked])
+                self._positions.append((served.topic_id, partition, served.offset))
 
     async def answer(self, deadline: float) -> Reply:
         began, client = time.monotonic(), self._client
@@ -93,79 +92,84 @@ class _LiveFetch:
 
     def _attempt(self, wait: Wait, *, may_block: bool) -> Reply | None:
         """The response, if it is due."""
-        client, topics = self._client, dict[str, Topic]()
-        found = client.state.topics(self._names).get if may_block else client.state.recent_topic
-        for name in self._names:
-            if (topic := found(name)) is None:
-                raise _NotLive if may_block else WouldBlock
-            if (topic.id, topic.created_at) not in client.settled:
-                raise _NotLive
-            topics[name] = topic
+        client, body, topics = self._client, self._request.body, self._topics(may_block)
         tails = (self._followers.poll if may_block else self._followers.peek)(self._positions, wait)
         if tails is None:
             raise WouldBlock
-        records = self._records(topics, tails, _RESPONSE_BYTES if may_block else _LOOP_BYTES)
-        size = sum(map(len, records.values()))
-        is_due = size >= max(self._body.min_bytes, 1) or wait.is_last
-        if (is_due or self._has_waited) and not all(client.caller.is_granted("read", name) for name in topics):
+        self._room, remaining = _RESPONSE_BYTES if may_block else _LOOP_BYTES, iter(tails)
+        responses, reached, size, version = [], dict[tuple[str, int], Served](), 0, self._request.version
+        for requested, topic in zip(body.topics, topics, strict=True):
+            name, replies = requested.topic, []
+            for asked, tail in zip(requested.partitions, remaining, strict=False):
+                if tail is None or tail.name != name:
+                    raise _NotLive
+                key, inputs = (name, asked.partition), (version, asked, topic, tail.offsets)
+                if (quiet := client.quiet.get(key)) is not None and quiet[:-1] == inputs:
+                    replies.append(quiet.reply)
+                    continue
+                records, end = self._records(topic, asked, tail, may_block), tail.offsets.end
+                if (size := size + len(records)) > _RESPONSE_BYTES or len(records) > asked.partition_max_bytes:
+                    raise _NotLive
+                replies.append(self._reply(topic, asked, tail, records))
+                if records:
+                    record_bytes = len(records) // (end - asked.fetch_offset)
+                    reached[key] = Served(topic.id, tail.offsets.lineage, end, record_bytes, client.fetches + 1)
+                else:
+                    client.quiet[key] = Quiet(*inputs, replies[-1])
+            responses.append({"topic": name, "partitions": replies})
+        is_due = size >= max(body.min_bytes, 1) or wait.is_last
+        if (is_due or self._has_waited) and not all(client.caller.is_granted("read", each.name) for each in topics):
             raise _NotLive
-        if not is_due:
-            self._has_waited = True
-            return None
-        memory = client.state.response_memory
-        if size > self._body.max_bytes or size > max(SMALL_BYTES, (memory.limit - memory.used) // 8):
+        self._has_waited = True
+        if is_due:
+            self._charge(size)
+            client.served |= reached
+            client.fetches += 1
+        return {"responses": responses} if is_due else None
+
+    def _topics(self, may_block: bool) -> list[Topic]:
+        client, names, topics = self._client, [requested.topic for requested in self._request.body.topics], []
+        for topic in map(client.state.topics(names).get if may_block else client.state.recent_topic, names):
+            if topic is None:
+                raise _NotLive if may_block else WouldBlock
+            if (topic.id, topic.created_at) not in client.settled:
+                raise _NotLive
+            topics.append(topic)
+        return topics
+
+    def _records(self, topic: Topic, asked: Any, tail: Tail, may_block: bool) -> bytes:
+        served, claimed = self._client.served[topic.name, asked.partition], asked.current_leader_epoch
+        if topic.id != served.topic_id or not is_readable(tail, topic, served.lineage):
+            raise _NotLive
+        if claimed != (epoch := epoch_of(topic.created_at, served.lineage)) and is_own(claimed):
+            raise _NotLive
+        chunks = []
+        for batch in tail.after(served.offset) or ():
+            if batch.base < served.offset:
+                raise _NotLive
+            form = "kafka", epoch, topic.schema_version, topic.config.timestamps
+            if (data := batch.forms.get(form)) is None:
+                self._room -= batch.size
+                if self._room < 0:
+                    raise _NotLive if may_block else WouldBlock
+                data = batch.forms[form] = encode_recent(topic, asked.partition, batch, epoch)
+            chunks.append(data)
+        return b"".join(chunks)
+
+    def _reply(self, topic: Topic, asked: Any, tail: Tail, records: bytes) -> bytes:
+        offsets = tail.offsets
+        reply = {
+            "partition_index": offsets.partition,
+            "high_watermark": offsets.end,
+            "last_stable_offset": offsets.end,
+            "log_start_offset": emptied_at(topic.row, offsets.partition) if topic.config.history_us else offsets.start,
+            "records": records or (idle_epochs.empty_batch(asked) if self._client.needs_idle_epochs else b""),
+        }
+        return encode_partition(self._request, reply)
+
+    def _charge(self, size: int) -> None:
+        memory = self._client.state.response_memory
+        if size > self._request.body.max_bytes or size > max(SMALL_BYTES, (memory.limit - memory.used) // 8):
             raise _NotLive
         if size > _LOOP_BYTES:
-            client.responses.grow(size)
-        return self._reply(topics, tails, records)
-
-    def _records(self, topics: Mapping[str, Topic], tails: Sequence[Tail | None], room: int) -> dict[int, bytes]:
-        """The new records, by the number of their position. `room` limits the bytes that this call encodes."""
-        records, size, too_much = dict[int, bytes](), 0, WouldBlock if room == _LOOP_BYTES else _NotLive
-        for number, ((name, asked, served), tail) in enumerate(zip(self._asked, tails, strict=True)):
-            topic, claimed = topics[name], asked.current_leader_epoch
-            if tail is None or topic.id != served.topic_id or not is_readable(tail, topic, served.lineage):
-                raise _NotLive
-            if claimed != (epoch := epoch_of(topic.created_at, served.lineage)) and is_own(claimed):
-                raise _NotLive
-            if served.offset == tail.offsets.end:
-                continue
-            form, chunks = ("kafka", epoch, topic.schema_version, topic.config.timestamps), []
-            for batch in tail.after(served.offset) or ():
-                if batch.base < served.offset:
-                    raise _NotLive
-                if (data := batch.forms.get(form)) is None:
-                    if (room := room - batch.size) < 0:
-                        raise too_much
-                    data = batch.forms[form] = encode_recent(topic, asked.partition, batch, epoch)
-                chunks.append(data)
-            records[number] = data = b"".join(chunks)
-            if len(data) > asked.partition_max_bytes or (size := size + len(data)) > _RESPONSE_BYTES:
-                raise _NotLive
-        return records
-
-    def _reply(self, topics: Mapping[str, Topic], tails: Sequence[Tail | None], records: Mapping[int, bytes]) -> Reply:
-        client, responses, number = self._client, [], 0
-        client.fetches += 1
-        for requested in self._body.topics:
-            topic, replies = topics[requested.topic], []
-            has_history = topic.config.history_us
-            for tail in tails[number : number + len(requested.partitions)]:
-                assert tail is not None
-                partition, end, data = tail.offsets.partition, tail.offsets.end, records.get(number, b"")
-                replies.append(
-                    {
-                        "partition_index": partition,
-                        "high_watermark": end,
-                        "last_stable_offset": end,
-                        "log_start_offset": emptied_at(topic.row, partition) if has_history else tail.offsets.start,
-                        "records": data,
-                    }
-                )
-                if data:
-                    record_bytes = len(data) // (end - self._positions[number][2])
-                    served = Served(topic.id, tail.offsets.lineage, end, record_bytes, client.fetches)
-                    client.served[requested.topic, partition] = served
-                number += 1
-            responses.append({"topic": requested.topic, "partitions": replies})
-        return {"responses": responses}
+            self._client.responses.grow(size)

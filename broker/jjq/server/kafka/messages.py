@@ -64,6 +64,19 @@ def encode(request: Request, reply: Reply) -> bytearray:
     return frame
 
 
+def encode_partition(request: Request, reply: Reply) -> bytes:
+    """Encode one partition of a response. A reply may list such values instead of dicts."""
+    parts: list[bytes] = []
+    _partition_writer(request.api, request.version)(reply, parts)
+    return b"".join(parts)
+
+
+@functools.cache
+def _partition_writer(api: Api, version: int) -> fields.Writer:
+    (found,) = (inner for outer in api.response for inner in outer.fields if inner.name == "partitions")
+    return fields.writer(found.fields, version, version >= api.first_flexible)
+
+
 @functools.cache
 def _reader(api: Api, version: int) -> fields.Reader:
     return fields.reader(api.request, version, version >= api.first_flexible)

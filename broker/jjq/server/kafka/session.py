@@ -78,7 +78,6 @@ class Session:
         self._client, self._handlers, self._requests, self._memory = client, table, requests, memory
         self._sasl_version: int | None = None  # of the handshake, while its token is awaited
         self._open = False  # the broker had no tokens when the client connected
-        self._needs_idle_epochs = False
         self._last_round = 0  # its number of produce requests
         self.throttle, self.responses = Throttle(client), client.responses
         self.is_throttled = False  # it has written nothing of the running request, which can be abandoned
@@ -129,7 +128,7 @@ class Session:
         name = request.api.name
         if name == "ApiVersions":
             self.established |= self._open
-            self._needs_idle_epochs = idle_epochs.is_needed(request)
+            self._client.needs_idle_epochs = idle_epochs.is_needed(request)
             return [(request, _api_versions(request))]
         if name == "SaslHandshake":
             return [(request, self._handshake(request))]
@@ -139,10 +138,7 @@ class Session:
         handler = self._handlers[name]
         if not inspect.iscoroutinefunction(handler):
             return [(request, await asyncio.to_thread(self._run, handler, request))]
-        reply = await handler(self._client, request)
-        if self._needs_idle_epochs and name == "Fetch":
-            idle_epochs.add(request, reply)
-        return [(request, reply)]
+        return [(request, await handler(self._client, request))]
 
     def _run(self, handler: Handler, request: Request) -> Reply:
         self._client.check_token()

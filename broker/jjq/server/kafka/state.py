@@ -15,6 +15,7 @@ from jjq.api.topic import Topic
 from jjq.base.urls import is_loopback
 from jjq.errors import Forbidden, JjqError, Unauthorized
 from jjq.format.sequences import Sequenced
+from jjq.model import PartitionOffsets
 from jjq.server.auth.guard import ANY, Caller, Guard
 from jjq.server.counters import Requests
 from jjq.server.kafka.codes import Code, KafkaError, code_of
@@ -143,6 +144,16 @@ class Served(NamedTuple):
     turn: int  # the number of that fetch, or 0
 
 
+class Quiet(NamedTuple):
+    """The encoded reply for a partition without new records, and all that it depends on."""
+
+    version: int
+    asked: object
+    topic: Topic
+    offsets: PartitionOffsets
+    reply: bytes
+
+
 class Failed(NamedTuple):
     """The refused batches of a producer's latest attempt in a partition.
 
@@ -165,6 +176,8 @@ class Client:
     served: dict[tuple[str, int], Served] = field(default_factory=dict)
     failed_batches: dict[tuple[str, int, int], Failed] = field(default_factory=dict)  # by topic, partition and producer
     fetches: int = 0
+    needs_idle_epochs: bool = False
+    quiet: dict[tuple[str, int], Quiet] = field(default_factory=dict)
     is_live: bool = False  # the last fetch reached the ends of its partitions
     settled: set[tuple[str, int]] = field(default_factory=set)  # IDs and creation times of topics past `hold_s`
     listener: Listener | None = None  # keeps the `followed` partitions followed between fetches

@@ -29,6 +29,10 @@ class Wait(NamedTuple):
     began: float
     is_last: bool = False
 
+    def oldest_check(self, now: float, poll_s: float) -> float:
+        """The time of the oldest check of the offsets that this attempt may rely on."""
+        return max(now - poll_s, self.began) if self.is_last else now - poll_s
+
 
 class Tail(NamedTuple):
     """The end of a partition at one moment. `name` and `partitions` are its topic's."""
@@ -86,16 +90,12 @@ class Follower:
                 listener.changes += not is_append
                 listener.wake()
 
-    def is_stale(self, wait: Wait, now: float, poll_s: float) -> bool:
-        """Whether the offsets must be checked."""
-        checked_at = self.checked_at
-        return self.notice != self.seen or checked_at < now - poll_s or (wait.is_last and checked_at < wait.began)
+    def is_stale(self, oldest_check: float) -> bool:
+        return self.notice != self.seen or self.checked_at < oldest_check
 
-    def is_due(self, offset: int, wait: Wait, now: float, poll_s: float) -> bool:
-        """Whether the store must be checked before a read at this offset is answered."""
+    def may_have_lost(self, offset: int, wait: Wait, now: float) -> bool:
+        """Whether the records from an offset on could have been removed or changed before the read began."""
         checked_at, tail = self.checked_at, self.tail
-        if self.is_stale(wait, now, poll_s):
-            return True
         if tail is None or offset == tail.offsets.end or checked_at >= (since := max(wait.began, now - _VALID_S)):
             return False
         return not (batches := tail.after(offset)) or batches[0].valid_at < since

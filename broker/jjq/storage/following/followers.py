@@ -17,6 +17,7 @@ MEMORY_BYTES = 32 << 20
 _MAX_BATCHES = 64  # of one partition; storage decodes more than this faster, because it joins them
 _PATIENCE_S = 1.0  # a reader waits this long for another's check, and then asks the store itself
 _SWEEP_SHARE = 20  # checks of all partitions take at most one part of the time in this many
+_NO_PARTITIONS: dict[int, Follower] = {}
 
 Position = tuple[str, int, int]  # topic ID, partition and offset
 _Reading = list[tuple[Follower, int]]
@@ -112,25 +113,26 @@ class Followers:
 
     # Reading
 
-    def peek(self, positions: Iterable[Position], wait: Wait) -> list[Tail] | None:
+    def peek(self, positions: Sequence[Position], wait: Wait, *, has_received: bool = False) -> list[Tail] | None:
         """Like `poll` for an event loop: it never blocks, and gives None unless memory answers for all positions."""
-        now, poll_s, tails = time.monotonic(), self.watch.poll_s, []
+        now, tails, topics = time.monotonic(), [], self._topics
+        oldest = wait.oldest_check(now, self.watch.poll_s)
         for topic_id, partition, offset in positions:
-            if (follower := self.get(topic_id, partition)) is None:
+            follower = topics.get(topic_id, _NO_PARTITIONS).get(partition)
+            if follower is None or follower.is_stale(oldest) or (tail := follower.tail) is None:
                 return None
-            if follower.is_due(offset, wait, now, poll_s) and not self._is_unchanged(follower, wait, now):
-                return None
-            if (tail := follower.tail) is None or (offset != tail.offsets.end and tail.after(offset) is None):
-                return None
+            if offset != tail.offsets.end:
+                if tail.after(offset) is None:
+                    return None
+                if not has_received and follower.may_have_lost(offset, wait, now):
+                    if self.watch.is_remote:
+                        return None
+                    self.watch.receive()  # a local store notifies before any change to these records returns
+                    return self.peek(positions, wait, has_received=True)
+                if follower.tail is not tail:  # `may_have_lost` answered for a later one
+                    return None
             tails.append(tail)
         return tails
-
-    def _is_unchanged(self, follower: Follower, wait: Wait, now: float) -> bool:
-        """A local store shows without a statement that its records in memory are valid, by having no notification."""
-        if self.watch.is_remote or follower.is_stale(wait, now, self.watch.poll_s):
-            return False
-        self.watch.receive()
-        return follower.notice == follower.seen
 
     def poll(self, positions: Sequence[Position], wait: Wait) -> Sequence[Tail | None]:
         """For each position, a tail with all the records after it, or None if the reader must ask the store.
@@ -168,7 +170,9 @@ class Followers:
     def _check_due(self, reading: _Reading, wait: Wait) -> None:
         now, poll_s = time.monotonic(), self.watch.poll_s
         self.watch.receive()
-        if not (due := [follower for follower, offset in reading if follower.is_due(offset, wait, now, poll_s)]):
+        oldest = wait.oldest_check(now, poll_s)
+        due = [each for each, offset in reading if each.is_stale(oldest) or each.may_have_lost(offset, wait, now)]
+        if not due:
             return
         is_idle = wait.is_last or any(0 < follower.checked_at < now - poll_s for follower in due)
         if is_idle and now >= self._sweep_at:  # the other idle readers would soon need a check each

@@ -5,8 +5,9 @@ import threading
 import pytest
 
 from jjq.postgres.connection import Connection
+from jjq.postgres.shared_appends import SharedAppends
 from tests.support.costs import WIDTHS, counting
-from tests.support.kafka import batch, fetch_fields, produce_fields, records_in
+from tests.support.kafka import batch, fetch_fields, produce_fields, records_in, until
 
 pytestmark = pytest.mark.slow
 
@@ -119,3 +120,21 @@ def test_two_hundred_idle_consumers_share_their_statements(shared, serve):
     with counting() as costs:
         assert [fetch_all() for _ in range(3)] == [{0}] * 3
     assert costs.round_trips <= 3 * 25
+
+
+def test_the_topics_of_a_produce_request_share_round_trips(shared, serve, monkeypatch):
+    broker, names = serve(shared.url), [f"t{number}" for number in range(6)]
+    wire, send, began = broker.wire(), SharedAppends._send_together, []
+    data = [produce_fields(broker.store.create_topic(name).name, batch([b"a"]))["topic_data"][0] for name in names]
+    wire.call("Produce", acks=-1, topic_data=data)
+
+    def send_slowly(appends, parts):
+        began.append(len(parts))
+        until(lambda: sum(began) + len(getattr(appends._groups._open, "requests", ())) == len(names))
+        send(appends, parts)
+
+    monkeypatch.setattr("jjq.postgres.shared_appends._WAIT_S", 3600)
+    monkeypatch.setattr(SharedAppends, "_send_together", send_slowly)
+    replies = wire.call("Produce", acks=-1, topic_data=data).responses
+    assert [each.partition_responses[0].base_offset for each in replies] == [1] * len(names)
+    assert len(began) <= 2

@@ -16,6 +16,7 @@ import pyarrow as pa
 
 from jjq.api import append
 from jjq.api.topic import Topic
+from jjq.base.background import overlapped
 from jjq.base.blocking import WouldBlock, before_blocking, without_blocking
 from jjq.base.clock import LATEST_US
 from jjq.columns.headers import headers_size
@@ -102,6 +103,7 @@ class Round:
         self._undecoded: deque[list[_Received]] = deque()
         self._joint_budget = Budget(0, use_memory=self._use_memory)  # for the headers of batches that are joined
         self._writes: list[_Write] = []
+        self._answered: set[str] = set()  # topic IDs
         self._is_paid = False  # charged to the token's rate
         self._records = self._bytes = self._batches = 0
         self.replies: list[tuple[Request, Reply]] = []
@@ -115,6 +117,10 @@ class Round:
     def wants_more(self) -> bool:
         """Whether to read requests that have arrived meanwhile. An idempotent producer has only a few in flight."""
         return len(self.replies) < REMEMBERED and self._has_room
+
+    @property
+    def needs_sync(self) -> bool:
+        return not self._client.state.is_local or any(write.topic.config.sync == "always" for write in self._writes)
 
     @property
     def _has_room(self) -> bool:
@@ -264,13 +270,11 @@ class Round:
             self._is_paid = True
         by_topic: dict[str, list[_Write]] = {}
         for write in self._writes:
-            by_topic.setdefault(write.topic.id, []).append(write)
-        try:
-            for topic_id in list(by_topic):
-                self._append(by_topic[topic_id], may_block)
-                del by_topic[topic_id]
-        finally:
-            self._writes = [write for writes in by_topic.values() for write in writes]
+            if write.topic.id not in self._answered:
+                by_topic.setdefault(write.topic.id, []).append(write)
+        # A shared store sends the first topic at once, and the concurrent others in one more round trip.
+        is_concurrent = len(by_topic) > 2 and not self._client.state.is_local
+        list((overlapped if is_concurrent else map)(lambda writes: self._append(writes, may_block), by_topic.values()))
 
     def refuse(self, error: KafkaError) -> None:
         """Answer the requests without writing."""
@@ -301,6 +305,7 @@ class Round:
             failure = client.translate(error, Code.INVALID_RECORD)
             if failure.code == Code.CORRUPT_MESSAGE:  # the partition is damaged, not the batch
                 failure.code = Code.KAFKA_STORAGE_ERROR
+        self._answered.add(topic.id)
         for write in writes:
             request, sequenced = write.request, write.request.sequenced
             failed = client.failed_batches.get(write.key)

@@ -79,6 +79,7 @@ class Session:
         self._sasl_version: int | None = None  # of the handshake, while its token is awaited
         self._open = False  # the broker had no tokens when the client connected
         self._last_round = 0  # its number of produce requests
+        self._syncs = True  # the last round did, so the next is not tried on the event loop
         self.throttle, self.responses = Throttle(client), client.responses
         self.is_throttled = False  # it has written nothing of the running request, which can be abandoned
         self.established = False  # the client has authenticated, or need not
@@ -181,7 +182,7 @@ class Session:
                 return False, None
 
         while True:
-            is_small = self._client.state.is_local and not batch.replies and sum(map(len, frames)) <= _LOOP_BYTES
+            is_small = not (self._syncs or batch.replies) and sum(map(len, frames)) <= _LOOP_BYTES
             try:
                 is_submitted, limit = await (read_small() if is_small else asyncio.to_thread(read))
             except produce.NoMemory:
@@ -192,7 +193,7 @@ class Session:
             await source.take_arrived(self, frames)
             if not frames:
                 break
-        self._last_round = len(batch.replies)
+        self._last_round, self._syncs = len(batch.replies), batch.needs_sync
         if not is_submitted:
             work.set(Work.LARGE_WRITE if batch.largest > LARGE_WRITE_BYTES else Work.WRITE)
             limit = await asyncio.to_thread(self.throttle.write, batch)

@@ -26,6 +26,12 @@ class Request:
     is_served: bool = field(default=False, init=False)
     error: Exception | None = field(default=None, init=False)
 
+    def check(self) -> bool:
+        """Returns whether it was served, or raises its error."""
+        if self.is_served and self.error is not None:
+            raise self.error
+        return self.is_served
+
 
 @dataclass(eq=False)
 class FinishRequest(Request):
@@ -71,12 +77,10 @@ class ChannelRequests:
         self._running: _Group | None = None
 
     def serve(self, request: Request) -> None:
-        """Returns once the request is committed, or raises its error."""
+        """Waits for the channel's lock if necessary."""
         self._join([request], may_wait=True)
         if not request.is_served:
             self._commit([request], may_wait=True)
-        if request.error is not None:
-            raise request.error
 
     def try_serve(self, requests: Sequence[Request]) -> None:
         """Leaves a request unserved if its channel is locked, or if another request made the transaction fail."""
@@ -127,7 +131,7 @@ class ChannelRequests:
         except BaseException as error:
             for request in affected:
                 request.error = copy.copy(error) if isinstance(error, JjqError) else _interrupted()
-            if may_wait or not isinstance(error, JjqError):
+            if may_wait or not isinstance(error, JjqError if affected else Exception):
                 raise
         finally:
             for request in affected:

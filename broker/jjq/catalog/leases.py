@@ -119,6 +119,11 @@ class Offer:
     size: Callable[[int], int]  # of the record at an offset
     max_bytes: int  # upper bound on the sum of all sizes
 
+    def covers(self, places: Mapping[int, Place]) -> bool:
+        """Whether it contains its partition's fetch position."""
+        fetch, lineage = places[self.partition]
+        return lineage == self.lineage and self.start <= fetch < self.end
+
 
 @dataclass(slots=True)
 class State:
@@ -306,7 +311,7 @@ class Leasing:
 
     def _take_offer(self, offer: Offer, offers: Sequence[Offer], following: int) -> None:
         fetch, lineage = self._grant.state.places[offer.partition]
-        if lineage != offer.lineage or not offer.start <= fetch < offer.end:
+        if not offer.covers(self._grant.state.places):
             self._grant.again = True
             return
         limit = min(offer.end, fetch + MAX_SCAN)

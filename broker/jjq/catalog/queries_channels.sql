@@ -109,6 +109,12 @@ EXISTS (SELECT 1 FROM channel_leases WHERE channel_id = :channel_id AND due_at <
  FROM channel_partitions p WHERE p.channel_id = :channel_id)
 FROM channels c JOIN topics t ON t.id = c.topic_id WHERE c.id = :channel_id
 
+-- name: channel_summaries
+SELECT c.id, c.paused + t.paused, t.partitions, (SELECT MIN(due_at) FROM channel_leases WHERE channel_id = c.id),
+(SELECT group_concat(k.id, ' ') FROM channel_consumers k WHERE k.channel_id = c.id
+ AND EXISTS (SELECT 1 FROM channel_leases l WHERE l.channel_id = c.id AND l.consumer_id = k.id))
+FROM channels c JOIN topics t ON t.id = c.topic_id WHERE c.id BETWEEN :first AND :last
+
 -- name: leases_due
 SELECT id, partition, start_offset, end_offset, done, pending, attempts, consumer_id, due_at, key_hash, reason
 FROM channel_leases WHERE channel_id = :channel_id AND due_at <= :now ORDER BY due_at, id LIMIT :most

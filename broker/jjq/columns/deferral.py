@@ -55,8 +55,14 @@ def deferred_rows(headers: pa.Array) -> dict[int, int]:
         return {}
     rows = pc.list_parent_indices(headers).filter(chosen).to_pylist()
     values = entries.field("value").filter(chosen).to_pylist()
-    return {
-        row: min(int(value), _MAX_TIME_US)
-        for row, value in zip(rows, values, strict=True)
-        if value is not None and value.isdigit() and len(value) < 20
-    }
+    return {row: due for row, due in zip(rows, map(_time, values), strict=True) if due is not None}
+
+
+def deferred_until(headers: Sequence[tuple[str, bytes | None]]) -> int | None:
+    """`deferred_rows` for the headers of one record."""
+    times = (_time(value) for name, value in reversed(headers) if name == NOT_BEFORE)
+    return next((due for due in times if due is not None), None)
+
+
+def _time(value: bytes | None) -> int | None:
+    return min(int(value), _MAX_TIME_US) if value is not None and value.isdigit() and len(value) < 20 else None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import logging
 import os
 import threading
@@ -9,30 +10,53 @@ import time
 import uuid
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
-from typing import Any
+from typing import Any, NamedTuple
 
 from jjq.api.channel import MAX_IN_FLIGHT, Channel, Delivery
 from jjq.api.topic import Topic
 from jjq.base.checks import MAX_INT
 from jjq.base.clock import host, now_us, parse_duration
 from jjq.catalog.channel_requests import FinishRequest, LeaseRequest
-from jjq.catalog.leases import NEVER, Address, Grant, Lease, Mark, Offer, SizesNeeded
+from jjq.catalog.leases import NEVER, Address, Grant, Lease, Mark, Offer, SizesNeeded, State
 from jjq.columns.deferral import delay_us
 from jjq.engine.consume import dead_letters, ephemeral_channels
-from jjq.engine.consume.channel_reader import FATAL_ERRORS, READ_ERRORS, ChannelReader
+from jjq.engine.consume.channel_reader import FATAL_ERRORS, READ_ERRORS, ChannelReader, WouldBlock
 from jjq.engine.consume.cursors import lags_of
-from jjq.engine.consume.open_channels import open_channels
+from jjq.engine.consume.live import until_records, wait_for_records
+from jjq.engine.consume.open_channels import Steps, open_channels
 from jjq.engine.topic_log import all_topics
 from jjq.model import ChannelCounts, ChannelRow, ConsumerInfo, Record
 from jjq.storage.context import Context
 from jjq.storage.coordinator import Membership
-from jjq.system.notification import until_found, wait_for
+from jjq.storage.following.follower import Wait
 
 _REAP_S = 1.0  # the interval between checks for dead consumers
+_LATE_S = 0.005  # a timer may fire slightly early
 _log = logging.getLogger("jjq.channel")
 
 
+class _Known(NamedTuple):
+    """A state without due records. It holds until the listener is woken, `next_due` passes or a survey differs."""
+
+    state: State
+    armed: int
+    at: float  # the `time.monotonic` before it was read
+
+
 class EngineChannel(Channel):
+    """A server that waits by itself calls `poll`, and then sleeps on `listener` with the token `armed`."""
+
+    _internal = Channel._internal | {
+        "ack_live",
+        "armed",
+        "is_drained",
+        "listener",
+        "poll",
+        "poll_live",
+        "shares_records",
+    }
+    shares_records = False  # set by a caller that never modifies them
+
     def __init__(
         self,
         context: Context,
@@ -54,26 +78,28 @@ class EngineChannel(Channel):
         self._mutex = threading.RLock()
         self._shared = open_channels(self._context.catalog.driver)
         self._reader = ChannelReader(self._topic, self.row, self._state, self._shared.requests)
-        self._listener = self._context.listen(lambda: [self._topic], channel=self.id)
+        self.listener = self._context.listen(lambda: [self._topic], channel=self.id)
         self._ahead.clear()
         self._idle = False  # the last attempt found nothing
         self._next_due = NEVER
+        self._refused = False  # the last offers were not leased, so reading the state first may save a transaction
+        self._may_be_full = False
+        self._known: _Known | None = None
         self._reap_at = 0.0
+        self.armed = 0
 
     def _receive(self, most: int, seconds: float | None, most_bytes: int) -> list[Delivery]:
-        return (
-            wait_for(lambda: self._receive_once(most, most_bytes), seconds, self._listener, self.seconds_until_due)
-            or []
-        )
+        attempt = functools.partial(self.poll, most, most_bytes)
+        return wait_for_records(attempt, seconds, self.listener, self.seconds_until_due) or []
 
     async def _prefetch(self) -> None:
-        await until_found(self._receive_ahead, self._listener, self.seconds_until_due)
+        await until_records(self._receive_ahead, self.listener, self.seconds_until_due)
 
-    def _receive_ahead(self) -> bool:
+    def _receive_ahead(self, wait: Wait) -> bool:
         with self._mutex:
             self._check_open()
             if not self._ahead:
-                self._ahead.extend(self._receive_once(1, MAX_INT))
+                self._ahead.extend(self.poll(1, MAX_INT, wait))
             return bool(self._ahead)
 
     def join(self, ack_timeout: float | None = None) -> str:
@@ -84,56 +110,128 @@ class EngineChannel(Channel):
             return self._consumer_id or self._join()
 
     def seconds_until_due(self) -> float:
-        return min(_REAP_S, max(0.001, (self._next_due - self._clock()) / 1_000_000))
+        until_reap = self._reap_at - time.monotonic() + _LATE_S
+        until_due = max(0.001, (self._next_due - self._clock()) / 1_000_000)
+        return min(_REAP_S + _LATE_S, until_due, until_reap if until_reap > 0 else _REAP_S)
 
-    def _receive_once(self, most: int, most_bytes: int) -> list[Delivery]:
+    @property
+    def is_drained(self) -> bool:
+        """Whether the last poll left nothing to deliver."""
+        return self._idle or (self._known is not None and self._reader.is_at_end())
+
+    def poll(self, most: int, most_bytes: int, wait: Wait | None) -> list[Delivery]:
+        """One attempt to receive. Without `wait`, it asks the store and relies on no notification."""
         with self._mutex:
+            return self._shared.run(self._poll_locked(most, most_bytes, wait, may_block=True))
+
+    def poll_live(self, most: int, most_bytes: int, wait: Wait) -> Steps[list[Delivery]]:
+        """`poll` for new records that are in memory. Raises WouldBlock if there is anything else to do."""
+        with self._mutex:
+            return (yield from self._poll_locked(most, most_bytes, wait, may_block=False))
+
+    def _poll_locked(self, most: int, most_bytes: int, wait: Wait | None, may_block: bool) -> Steps[list[Delivery]]:
+        self._check_open()
+        if self._ahead:
+            return self._take_many_ahead(most, most_bytes)
+        while True:
             self._check_open()
-            if self._ahead:
-                return self._take_many_ahead(most, most_bytes)
-            while True:
-                self._check_open()
-                consumer = self._consumer_id or self._join()
-                offers, error = self._reader.offers(most, most_bytes)
-                now = self._clock()  # after the read, which must not use up the ack timeout
-                if self._idle or not offers:
-                    # A read is cheaper than a lease transaction, and most checks find nothing.
-                    state = self._state.state(consumer, now)
-                    more = self._reader.learn(state.places)
-                    if state.paused:
-                        return self._nothing(NEVER)
-                    if more:
-                        continue
-                    if not offers and not state.ready:
-                        if error is not None:
-                            raise error
-                        if self._reap(now):
-                            continue
-                        return self._nothing(state.next_due)
-                grant, measured = self._lease(consumer, most, most_bytes, now, offers)
-                self._reader.learn(grant.state.places)
-                if not grant.state.is_registered:  # another consumer declared this one dead
-                    self._leave()
+            if self._consumer_id is None and not may_block:
+                raise WouldBlock
+            consumer = self._consumer_id or self._join()
+            is_surveyed = wait is not None and (self._follow(may_block) >= wait.began or not wait.is_last)
+            known = self._known_state() if is_surveyed else None
+            if known is not None and known.paused:
+                return self._nothing(known)
+            offers, error = self._offers(most, most_bytes, wait, may_block)
+            if known is not None and not offers and error is None:
+                return self._nothing(known)
+            now = self._clock()  # after the read, which must not use up the ack timeout
+            moment = self._before_query(wait)
+            if not offers or (self._refused and may_block):
+                state = self._state.state(consumer, now)
+                if self._learn(state, moment) and not state.paused:
                     continue
-                if grant.dead:
-                    self._bury(grant.dead, now)
-                found = [
-                    Delivery(self, record, lease, lease.attempts)
-                    for record, lease in self._reader.records(grant, now, measured)
-                ]
-                if found:
-                    self._idle = False
-                    if time.monotonic() >= self._reap_at:
-                        self._ahead.extend(found)  # if this fails, the next call returns them
-                        self._reap(now)
-                        self._ahead.clear()
-                    return found
-                if not grant.again and not grant.dead and not grant.redelivered:
-                    return self._nothing(grant.state.next_due)
+                if state.paused or (offers and self._may_be_full):
+                    return self._nothing(state)
+                if not state.ready and not any(offer.covers(state.places) for offer in offers):
+                    if error is not None and not offers:
+                        raise error
+                    if offers or (not is_surveyed and self._reap(now)):
+                        continue
+                    return self._nothing(state)
+                if not may_block:
+                    raise WouldBlock
+            grant, measured = yield from self._lease(consumer, most, most_bytes, now, offers, may_block)
+            has_grown = self._learn(grant.state, moment)
+            if not may_block and (grant.state.ready or not grant.state.is_registered):
+                raise WouldBlock
+            if not grant.state.is_registered:  # another consumer declared this one dead
+                self._leave()
+                continue
+            if grant.dead:
+                self._bury(grant.dead, now)
+            records = self._reader.records(grant, now, measured)
+            self._refused = not records
+            if found := [Delivery(self, record, lease, lease.attempts) for record, lease in records]:
+                self._idle = False
+                if not is_surveyed and time.monotonic() >= self._reap_at:
+                    self._ahead.extend(found)  # if this fails, the next call returns them
+                    self._reap(now)
+                    self._ahead.clear()
+                return found
+            if not (grant.again or grant.dead or grant.redelivered or has_grown):
+                return self._nothing(grant.state)
+
+    def _offers(
+        self, most: int, most_bytes: int, wait: Wait | None, may_block: bool
+    ) -> tuple[list[Offer], Exception | None]:
+        if wait is not None and (live := self._reader.live_offers(most, wait, shared=self.shares_records)) is not None:
+            return live, None
+        if not may_block:
+            raise WouldBlock
+        return self._reader.offers(most, most_bytes, wait)
+
+    def _follow(self, may_block: bool) -> float:
+        """Arms the listener and applies the latest survey. Returns when that began."""
+        self.armed = self.listener.arm()
+        began, channels = self._shared.survey(self.id, _REAP_S)
+        self._reap_at, summary = began + _REAP_S, channels.get(self.id)
+        if (known := self._known) is not None and began > known.at:
+            if summary is None or (summary.paused, summary.partitions) != (known.state.paused, len(known.state.places)):
+                self._known = None
+            else:
+                known.state.next_due, self._known = summary.next_due, known._replace(at=began)
+        if summary is not None and (others := summary.holders - {self._consumer_id}):
+            if not may_block:
+                raise WouldBlock
+            summary.holders.difference_update(others)
+            self._release_dead(others, self._clock())
+        return began
+
+    def _known_state(self) -> State | None:
+        known = self._known
+        if known is None or known.armed != self.armed or not self.listener.is_notified:
+            return None
+        return known.state if known.state.paused or known.state.next_due > self._clock() else None
+
+    def _before_query(self, wait: Wait | None) -> tuple[int, float] | None:
+        """Forgets the state. Returns the listener's token and the time, from which the next state will be valid."""
+        self._known, self._may_be_full = None, True
+        if wait is None:
+            return None
+        # Reading wakes the listener if it finds records.
+        return self.listener.arm() if self.listener.woken(self.armed) else self.armed, time.monotonic()
+
+    def _learn(self, state: State, moment: tuple[int, float] | None) -> bool:
+        """Returns whether the state has new partitions."""
+        is_stable = state.is_registered and (state.paused or not state.ready)
+        self._known = _Known(state, *moment) if moment and is_stable else None
+        self._may_be_full, self._next_due = state.in_flight >= self._max_in_flight, state.next_due
+        return self._reader.learn(state.places)
 
     def _lease(
-        self, consumer: str, most: int, most_bytes: int, now: int, offers: Sequence[Offer]
-    ) -> tuple[Grant, dict[Address, Record]]:
+        self, consumer: str, most: int, most_bytes: int, now: int, offers: Sequence[Offer], may_block: bool
+    ) -> Steps[tuple[Grant, dict[Address, Record]]]:
         """Leases records within both limits. Also returns the due records that were read to find their sizes.
 
         They are read between transactions, so the catalog is never locked during a read of the log.
@@ -154,17 +252,21 @@ class EngineChannel(Channel):
                 offers,
                 most_bytes,
                 sizes if read_first else None,
+                only_fresh=not may_block,
             )
+            self._known, self._may_be_full = None, True
+            yield request
             try:
-                self._shared.requests.serve(request)
+                if not request.check():
+                    raise WouldBlock
                 return request.grant, measured
             except SizesNeeded as needed:
                 addresses = needed.addresses
             sizes, measured = self._reader.measure(addresses, most_bytes)
             now = self._clock()
 
-    def _nothing(self, next_due: int) -> list[Delivery]:
-        self._idle, self._next_due = True, next_due
+    def _nothing(self, state: State) -> list[Delivery]:
+        self._idle, self._next_due = True, NEVER if state.paused else state.next_due
         return []
 
     def _bury(self, leases: Sequence[Lease], now: int) -> None:
@@ -177,12 +279,19 @@ class EngineChannel(Channel):
             _log.exception("channel %r of topic %r cannot write its dead letters", self.name, self._topic.name)
             self._state.postpone(leases, now + self.row.ack_timeout_us)
 
+    def ack_live(self, deliveries: list[Delivery]) -> Steps[None]:
+        """Acknowledges this handle's unsettled deliveries, or marks them as expired. Raises WouldBlock."""
+        yield (request := FinishRequest(self._state, self._clock(), _marks(deliveries)))
+        if not request.check():
+            raise WouldBlock
+        self._record_settled(deliveries, "acknowledged", request.late)
+
     def _settle(self, deliveries: list[Delivery], how: str, **options: Any) -> None:
-        now, marks = self._clock(), _marks(deliveries)
         if how == "acknowledged":
-            self._shared.requests.serve(request := FinishRequest(self._state, now, marks))
-            late = request.late
-        elif how == "requeued":
+            self._shared.run(self.ack_live(deliveries))
+            return
+        now, marks = self._clock(), _marks(deliveries)
+        if how == "requeued":
             leases, late = self._state.requeue(marks, now + delay_us(options["delay"]), options["reason"] or how, now)
             if dead := [
                 each for each in leases if self.max_attempts is not None and each.attempts >= self.max_attempts
@@ -193,13 +302,20 @@ class EngineChannel(Channel):
             renewed = {key: lease for mark, lease in moved for key in _keys(mark)}
             for each in deliveries:
                 each._lease = renewed.get(_key(each), each._lease)
+        self._record_settled(deliveries, how, late)
+
+    def _record_settled(self, deliveries: list[Delivery], how: str, late: Sequence[Mark]) -> None:
         expired, state = {key for mark in late for key in _keys(mark)}, None if how == "touched" else how
         for each in deliveries:
             each._settled = "expired" if expired and _key(each) in expired else state
-        if self._idle:
-            self._listener.wake()  # another thread may be waiting for max_in_flight
         if how == "requeued" or (how == "acknowledged" and self.ordered):
-            self._coordinator.notify_channel(self.id)
+            self._notify()
+        elif self._may_be_full:
+            self.listener.wake()  # another thread may be waiting for max_in_flight
+
+    def _notify(self) -> None:
+        self.listener.wake()  # at once, since the notification may take a moment
+        self._coordinator.notify_channel(self.id)
 
     @property
     def paused(self) -> bool:
@@ -288,12 +404,13 @@ class EngineChannel(Channel):
                 released += self._state.release(each, now, "its consumer died")
                 self._coordinator.forget_consumer(self.id, each)
         if released:
-            self._coordinator.notify_channel(self.id)
+            self._known = None
+            self._notify()
         return released
 
     def close(self) -> None:
         self._closed = True
-        self._listener.close()  # before taking the mutex, so that waiting calls raise now
+        self.listener.close()  # before taking the mutex, so that waiting calls raise now
         with self._mutex:
             consumer = self._consumer_id
             self._reader.forget()

@@ -13,19 +13,26 @@ from jjq.catalog.channel_requests import ChannelRequests, FinishRequest
 from jjq.catalog.channels import ChannelState
 from jjq.catalog.leases import Address, Grant, Lease, Mark, Offer, Place
 from jjq.columns.records import bytes_of, to_records
+from jjq.engine.consume.live_offers import LiveOffer, live_offer
 from jjq.engine.consume.lookahead import Lookahead, rows_at
-from jjq.engine.read import Loss, Part, read
+from jjq.engine.read import Loss, Part, is_readable, read
 from jjq.engine.redaction_state import RedactionWatch
-from jjq.engine.topic_log import log_reader
+from jjq.engine.topic_log import context_of, log_reader
 from jjq.errors import ChannelNotFound, JjqError, ObjectStoreUnavailable, StoreClosed, StoreError, TopicDeleted
 from jjq.model import ChannelRow, Record
+from jjq.storage.following.follower import Wait
 
 FATAL_ERRORS = (TopicDeleted, ChannelNotFound, StoreClosed)  # errors that end the consumer
 READ_ERRORS = (JjqError, OSError, pa.ArrowException)  # errors that may affect only one partition or record
 # An outage is no fault of a record. It must neither cost a delivery attempt nor be retried for each record.
 _RAISED_AT_ONCE = (*FATAL_ERRORS, ObjectStoreUnavailable)
 _OFFER_BYTES = 8 << 20  # read ahead even for a smaller byte limit, since offers only know an upper bound
+_ORDERED_ROWS = 64  # the least that an ordered channel is offered from memory, because it may have to park most
 _log = logging.getLogger("jjq.channel")
+
+
+class WouldBlock(Exception):
+    """The call may have to wait for a bucket or a channel's lock. It has changed nothing; use its blocking form."""
 
 
 class ChannelReader:
@@ -37,6 +44,10 @@ class ChannelReader:
         self._places: dict[int, Place] = {}  # as last read from the catalog
         self._first = 0  # the partition to try first; rotates for fairness
         self._redactions = RedactionWatch(topic)
+        self._followers = context_of(topic).followers
+        self._live: dict[int, LiveOffer] = {}  # by partition, if the last offers came from the followers
+        self._ends: dict[int, Place] | None = None  # likewise
+        self._has_buffers = False
 
     def learn(self, places: Mapping[int, Place]) -> bool:
         """Updates the channel's positions. Returns whether they include new partitions."""
@@ -52,13 +63,46 @@ class ChannelReader:
         """Frees the read-ahead buffers."""
         for ahead in self._lookaheads:
             ahead.forget()
+        self._live, self._has_buffers = {}, False
 
-    def offers(self, want: int, max_bytes: int) -> tuple[list[Offer], Exception | None]:
+    def is_at_end(self) -> bool:
+        """Whether the channel is known to have fetched all that existed at the last offers."""
+        return self._ends == self._places
+
+    def _is_ahead(self) -> bool:
+        return self._has_buffers and any(ahead.rows_from(self._places[ahead.partition]) for ahead in self._lookaheads)
+
+    def live_offers(self, want: int, wait: Wait, *, shared: bool) -> list[Offer] | None:
+        """`offers` from the followers alone, or None if the channel is catching up. See `live_records` for `shared`."""
+        self._live, self._ends = {}, None
+        if self._is_ahead():
+            return None
+        topic, topic_id, places = self._topic, self._topic.id, self._places
+        order = [*range(self._first, len(places)), *range(self._first)]
+        tails = self._followers.poll([(topic_id, partition, places[partition][0]) for partition in order], wait)
+        want = max(want, _ORDERED_ROWS) if self._channel.ordered else want
+        found, ends = {}, {}
+        for partition, tail in zip(order, tails, strict=True):
+            offset, lineage = places[partition]
+            if tail is None or not is_readable(tail, topic, lineage):
+                return None
+            ends[partition] = tail.offsets.end, lineage
+            if offset < tail.offsets.end and want > 0:
+                if (live := live_offer(topic, tail, offset, want, shared=shared)) is None:
+                    return None
+                found[partition], want = live, want - len(live.offered)
+        if self._has_buffers:
+            self.forget()
+        if found:
+            self._first = (next(iter(found)) + 1) % len(places)
+        self._live, self._ends = found, ends
+        return [live.offer for live in found.values()]
+
+    def offers(self, want: int, max_bytes: int, wait: Wait | None) -> tuple[list[Offer], Exception | None]:
         """Offers from enough partitions to cover `want` records, and the first error of any partition."""
-        if self._redactions.is_due():
-            is_ahead = any(ahead.rows_from(self._places[ahead.partition]) for ahead in self._lookaheads)
-            if self._redactions.check(is_ahead):
-                self.forget()
+        if self._redactions.is_due() and self._redactions.check(self._is_ahead()):
+            self.forget()
+        self._live, self._ends, self._has_buffers = {}, None, True
         found: list[Offer] = []
         error: Exception | None = None
         rows = size = 0
@@ -75,7 +119,8 @@ class ChannelReader:
             if is_short and parts is None:
                 wanted = [each.wanted(self._places[each.partition]) for each in order[step - 1 :]]
                 try:
-                    parts = {each.wanted.partition: each for each in read(wanted, _OFFER_BYTES, max_rows=want - rows)}
+                    read_parts = read(wanted, _OFFER_BYTES, max_rows=want - rows, wait=wait)
+                    parts = {part.wanted.partition: part for part in read_parts}
                 except StoreError:
                     if not found:
                         raise
@@ -226,7 +271,9 @@ class ChannelReader:
                 found += self._reread_each(partition, leases, now)
         fresh: list[tuple[Record, Lease]] = []
         for lease in grant.fresh:
-            fresh += [(record, lease) for record in self._lookaheads[lease.partition].records(lease)]
+            source = self._live.get(lease.partition) or self._lookaheads[lease.partition]
+            fresh += [(record, lease) for record in source.records(lease)]
+        self._live = {}
         if len(grant.fresh) > 1:
             fresh.sort(key=lambda each: (each[0].partition, each[0].offset))
         if error is not None and not found and not fresh:
@@ -259,7 +306,8 @@ class ChannelReader:
             for offset, lease in holders.items():
                 mark = marks.setdefault(lease.id, Mark(lease.id, lease.attempts, partition, lease.start, 0))
                 mark.bits |= 1 << (offset - lease.start)
-            self._requests.serve(FinishRequest(self._state, now, list(marks.values()), "lost"))
+            self._requests.serve(request := FinishRequest(self._state, now, list(marks.values()), "lost"))
+            request.check()
             self._warn(partition, len(holders))
         return found
 

@@ -12,6 +12,7 @@ from collections.abc import Callable
 from typing import cast
 
 from jjq.server.memory import CHECK_S, TOO_SLOW, Hold
+from jjq.server.nsq.dispatcher import Dispatcher
 from jjq.server.nsq.protocol import HEARTBEAT, OK
 from jjq.server.nsq.session import Session
 from jjq.server.workers import LARGE_WRITE_BYTES, Work, work
@@ -32,9 +33,14 @@ class Connection(asyncio.Protocol):
     transport: asyncio.Transport
 
     def __init__(
-        self, connected: Callable[[Connection], None], tls: ssl.SSLContext | None, buffer_bytes: int, memory: Hold
+        self,
+        connected: Callable[[Connection], None],
+        tls: ssl.SSLContext | None,
+        buffer_bytes: int,
+        memory: Hold,
+        dispatcher: Dispatcher,
     ) -> None:
-        self._memory = memory
+        self._memory, self._dispatcher = memory, dispatcher
         self._connected, self._pending_tls, self._buffer_bytes = connected, tls, buffer_bytes
         self._input = bytearray()
         self._changed = asyncio.Event()
@@ -98,7 +104,7 @@ class Connection(asyncio.Protocol):
             last = self._ended or self._stopping
             data = self._take_input()
             if data or session.consumer is not None:
-                self._write(await self._step(session, data, self._writable and not last))
+                await self._step(session, data, self._writable and not last)
             if last or session.failed:
                 return
             if session.tls and self._pending_tls is not None:
@@ -109,12 +115,17 @@ class Connection(asyncio.Protocol):
                 return
             await self._wait(session, seconds)
 
-    async def _step(self, session: Session, data: bytes, deliver: bool) -> bytes:
-        began, writing = time.monotonic(), Work.LARGE_WRITE if self._memory.size > LARGE_WRITE_BYTES else Work.WRITE
-        work.set(writing if session.consumer is None else Work.READ)
-        output = await asyncio.get_running_loop().run_in_executor(None, session.step, data, deliver)
+    async def _step(self, session: Session, data: bytes, deliver: bool) -> None:
+        began = time.monotonic()
+        rest: bytes | None = data
+        if session.is_live(data):
+            output, rest = await self._dispatcher.submit(session.step_live(data, deliver))
+            self._write(output)
+        if rest is not None:  # it may wait for a sync, a lock or a bucket, so it gets a thread of its own
+            writing = Work.LARGE_WRITE if self._memory.size > LARGE_WRITE_BYTES else Work.WRITE
+            work.set(writing if session.consumer is None else Work.READ)
+            self._write(await asyncio.get_running_loop().run_in_executor(None, session.step, rest, deliver))
         self._excuse(began)
-        return output
 
     def _excuse(self, began: float) -> None:
         """A slow broker delays heartbeats and input, so that time does not count as the client's silence."""

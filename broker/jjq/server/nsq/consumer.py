@@ -4,18 +4,19 @@ from __future__ import annotations
 
 import contextlib
 import random
+import time
 from collections import Counter
 from collections.abc import Sequence
 from typing import Any
 
-from jjq.api.channel import Channel
+from jjq.api.channel import Channel, Delivery
 from jjq.errors import ChannelNotFound, TopicNotFound
 from jjq.model import EPHEMERAL
 from jjq.server.auth.guard import Caller
 from jjq.server.nsq.identify import Options
 from jjq.server.nsq.protocol import MAX_READY, error_frame, id_of, message_frame
 from jjq.server.operations.deliveries import DeliveryTracker
-from jjq.server.operations.internals import internals
+from jjq.server.operations.internals import Steps, Wait, WouldBlock
 from jjq.server.operations.messages import body_of
 from jjq.server.operations.rights import get_channel
 from jjq.store import Store
@@ -29,15 +30,17 @@ class Consumer:
     """For one thread at a time. Call `deliver` again after `poll_s`, or when `listener` wakes if it is `armed`."""
 
     def __init__(self, store: Store, caller: Caller, topic: str, name: str, options: Options, host: str) -> None:
-        channel = self.channel = _open_channel(store, caller, topic, name)
+        channel = _open_channel(store, caller, topic, name)
         try:
             channel.consume_for(host, 0)  # NSQ clients report no process ID
             self.id = channel.join(options.msg_timeout / 1000 or None)
-            self.listener = internals(store).listen(lambda: [channel.topic], channel=channel.id)
         except BaseException:
             channel.close()
             raise
         self._tracker = DeliveryTracker(channel, identify=id_of)
+        self.channel = self._tracker.channel
+        self.listener = self.channel.listener
+        self._wait = Wait(time.monotonic())  # a subscription is one long wait
         self._sample_rate = options.sample_rate
         self.ready = 0  # the latest RDY count
         self.closing = False  # after CLS
@@ -47,16 +50,23 @@ class Consumer:
 
     def deliver(self, max_bytes: int) -> bytes:
         """Return the frames of as many available messages as RDY allows."""
+        room = self._room(max_bytes)
+        return self._frames(self.channel.poll(room, max_bytes, self._wait), room) if room else b""
+
+    def deliver_live(self, max_bytes: int) -> Steps[bytes]:
+        """`deliver`, as in `EngineChannel.poll_live`."""
+        if self._sample_rate:
+            raise WouldBlock
+        room = self._room(max_bytes)
+        return self._frames((yield from self.channel.poll_live(room, max_bytes, self._wait)), room) if room else b""
+
+    def _room(self, max_bytes: int) -> int:
         self.armed, self.poll_s = None, _FULL_POLL_S
         room = self.ready - self._tracker.prune()
-        if room <= 0 or not max_bytes:
-            return b""
-        armed = self.listener.arm()
-        deliveries = self._tracker.receive(room, max_bytes)
-        if not deliveries:
-            self.armed = armed
-            self.poll_s = self.channel.seconds_until_due() if self.listener.is_notified else _FALLBACK_POLL_S
-            return b""
+        return max(0, room) if max_bytes else 0
+
+    def _frames(self, received: list[Delivery], room: int) -> bytes:
+        deliveries = self._tracker.add(received)
         if self._sample_rate:
             skipped = [each for each in deliveries if random.randrange(100) >= self._sample_rate]  # noqa: S311
             self._tracker.settle("ack", skipped)
@@ -64,6 +74,9 @@ class Consumer:
                 del deliveries[message_id]
         if len(deliveries) < room:
             self.poll_s = 0.0
+            if self.channel.is_drained:
+                self.armed = self.channel.armed
+                self.poll_s = self.channel.seconds_until_due() if self.listener.is_notified else _FALLBACK_POLL_S
         self.counts["sent"] += len(deliveries)
         return b"".join(
             message_frame(message_id, each.record.timestamp, each.attempts, body_of(each.record))
@@ -73,12 +86,17 @@ class Consumer:
     def settle(self, command: str, ids: Sequence[str], delay_ms: int) -> bytes:
         """Apply FIN, REQ or TOUCH. Return an error frame for each message that is not in flight."""
         options = {"delay": delay_ms / 1000} if command == "REQ" else {}
-        failed = self._tracker.settle(ACTIONS[command], ids, **options)
+        return self._report(command, ids, self._tracker.settle(ACTIONS[command], ids, **options))
+
+    def finish_live(self, ids: Sequence[str]) -> Steps[bytes]:
+        """`settle` for FIN, as in `EngineChannel.ack_live`."""
+        return self._report("FIN", ids, (yield from self._tracker.ack_live(ids)))
+
+    def _report(self, command: str, ids: Sequence[str], failed: Sequence[str]) -> bytes:
         self.counts[command] += len(ids) - len(failed)
         return b"".join(error_frame(f"E_{command}_FAILED", f"message {each} is not in flight") for each in failed)
 
     def close(self) -> None:
-        self.listener.close()
         self._tracker.close()
 
 

@@ -7,6 +7,7 @@ import itertools
 import json
 import logging
 import operator
+import re
 import time
 from collections import Counter
 from collections.abc import Iterator, Sequence
@@ -26,6 +27,7 @@ from jjq.server.auth.tokens import hashed
 from jjq.server.nsq.consumer import ACTIONS, Consumer
 from jjq.server.nsq.identify import Options, features, parse_options
 from jjq.server.nsq.protocol import OK, Command, Parser, ProtocolError, error_frame, response_frame
+from jjq.server.operations.internals import Steps, WouldBlock
 from jjq.server.operations.limits import response_bytes
 from jjq.server.operations.messages import push_bodies
 from jjq.server.operations.redaction import without_paths
@@ -37,6 +39,7 @@ from jjq.wire import shortened
 log = logging.getLogger("jjq.server.nsq")
 
 _BATCH_KEY = operator.attrgetter("name", "topic", "number")
+_FINS = re.compile(rb"(?:FIN [0-9a-f]{16}\n){0,256}")  # more of them are worth a thread of their own
 _INITIAL, _SUBSCRIBED, _CLOSING = 0, 3, 4  # client states in nsqd's /stats
 
 
@@ -53,6 +56,7 @@ class Session:
         self._connected_at = int(time.time())
         self._output: list[bytes] = []
         self.parser = Parser(settings.max_record_bytes, settings.max_request_bytes)
+        self._max_bytes = response_bytes(settings.buffer_bytes)
         self.options = Options()
         self.consumer: Consumer | None = None
         self.tls = False  # once set, the connection must upgrade before it passes more input
@@ -66,14 +70,41 @@ class Session:
             if self.consumer is not None:
                 with self._errors("SUB"):
                     self._caller().authorize("channel.use", self.consumer.channel.topic.name)  # it may be revoked
-                    max_bytes = response_bytes(self._settings.buffer_bytes) if deliver else 0
-                    self._output.append(self.consumer.deliver(max_bytes))
+                    self._output.append(self.consumer.deliver(self._max_bytes if deliver else 0))
         except ProtocolError as error:
-            log.debug("closing the connection of %s: %s", self._peer[0], error.code)
-            self._output.append(error_frame(error.code, error.reason))
-            self.failed = True
+            self._fail(error)
         if not self.established and self.parser.started and self.tls == self._settings.tls:
             self.established = self._authenticated is not None or not self._guard.needs_tokens
+        return self._take_output()
+
+    def is_live(self, data: bytes) -> bool:
+        """Whether `step_live` accepts this input: a consumer's complete FIN commands, or nothing. It never blocks."""
+        is_between_commands = self.parser.incomplete is None and not self.parser.unparsed_bytes
+        return self.consumer is not None and is_between_commands and _FINS.fullmatch(data) is not None
+
+    def step_live(self, data: bytes, deliver: bool) -> Steps[tuple[bytes, bytes | None]]:
+        """`step`, for a thread that other connections share. Return the output, and any input to pass to `step`."""
+        consumer, rest = self._subscribed("FIN"), None
+        try:
+            with self._errors("FIN" if data else "SUB"):
+                self._caller().authorize("channel.use", consumer.channel.topic.name)
+                if data:
+                    self._output.append((yield from consumer.finish_live(data.decode().split()[1::2])))
+                    data = b""
+            with self._errors("SUB"):
+                self._output.append((yield from consumer.deliver_live(self._max_bytes if deliver else 0)))
+        except WouldBlock:
+            rest = data
+        except ProtocolError as error:
+            self._fail(error)
+        return self._take_output(), rest
+
+    def _fail(self, error: ProtocolError) -> None:
+        log.debug("closing the connection of %s: %s", self._peer[0], error.code)
+        self._output.append(error_frame(error.code, error.reason))
+        self.failed = True
+
+    def _take_output(self) -> bytes:
         output, self._output = self._output, []
         return b"".join(output)
 

@@ -8,11 +8,12 @@ import secrets
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any
+from typing import Any, cast
 
 from jjq.api.channel import Channel, Delivery
 from jjq.errors import DeliveryExpired
 from jjq.model import Record
+from jjq.server.operations.internals import EngineChannel, Steps
 
 _ID_BYTES = 16
 
@@ -26,7 +27,8 @@ class DeliveryTracker:
     def __init__(
         self, channel: Channel, *, grace_s: float = 0.0, identify: Callable[[Record], str] | None = None
     ) -> None:
-        self.channel = channel
+        self.channel = cast(EngineChannel, channel)  # a broker's store is embedded
+        self.channel.shares_records = True
         self._grace_s, self._identify = grace_s, identify
         self._mutex = threading.Lock()
         self._deliveries: dict[str, tuple[Delivery, float]] = {}  # with deadlines, earliest first
@@ -34,7 +36,12 @@ class DeliveryTracker:
     def receive(self, max_records: int, max_bytes: int, timeout: float = 0.0) -> dict[str, Delivery]:
         """Return new deliveries by ID."""
         self.prune()
-        deliveries = self.channel.receive(max_records, timeout, max_bytes=max_bytes)
+        return self.add(self.channel.receive(max_records, timeout, max_bytes=max_bytes))
+
+    def add(self, deliveries: list[Delivery]) -> dict[str, Delivery]:
+        """Track deliveries that the caller got from the channel, and return them by ID."""
+        if not deliveries:
+            return {}
         if self._identify is None:
             ids = secrets.token_bytes(_ID_BYTES * len(deliveries)).hex(" ", _ID_BYTES).split()
         else:
@@ -46,10 +53,22 @@ class DeliveryTracker:
 
     def settle(self, action: str, ids: Sequence[str], **options: Any) -> list[str]:
         """Apply "ack", "requeue" or "touch" to deliveries. Return the IDs that were unknown or had expired."""
-        with self._mutex:
-            known = {each: self._deliveries[each][0] for each in ids if each in self._deliveries}
+        known = self._find(ids)
         with contextlib.suppress(DeliveryExpired):  # the unexpired deliveries are still settled
             getattr(self.channel, f"{action}_many")(known.values(), **options)
+        return self._settled(action, ids, known)
+
+    def ack_live(self, ids: Sequence[str]) -> Steps[list[str]]:
+        """`settle` for "ack", as in `EngineChannel.ack_live`. No other thread may settle the same deliveries."""
+        if known := self._find(ids):
+            yield from self.channel.ack_live(list(known.values()))
+        return self._settled("ack", ids, known)
+
+    def _find(self, ids: Sequence[str]) -> dict[str, Delivery]:
+        with self._mutex:
+            return {each: self._deliveries[each][0] for each in ids if each in self._deliveries}
+
+    def _settled(self, action: str, ids: Sequence[str], known: Mapping[str, Delivery]) -> list[str]:
         settled = {each: delivery for each, delivery in known.items() if not delivery.expired}
         with self._mutex:
             for each in known:

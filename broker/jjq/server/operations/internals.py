@@ -18,10 +18,13 @@ from jjq.api.views import Views
 from jjq.catalog.groups import GroupCatalog, GroupState, Membership, SavedMember
 from jjq.engine.bases import bases_of, first_records, highest_times, may_have_bases
 from jjq.engine.consume import dead_letter_topics
+from jjq.engine.consume.channel import EngineChannel
 from jjq.engine.consume.channel_admin import ACK_TIMEOUT_US
+from jjq.engine.consume.channel_reader import WouldBlock
 from jjq.engine.consume.dead_letter_topics import AppendOnly
 from jjq.engine.consume.feed import Feed
 from jjq.engine.consume.live import LiveRecords, until_records, wait_for_records
+from jjq.engine.consume.open_channels import OpenChannels, Steps, open_channels
 from jjq.engine.consume.subscriber import EngineSubscriber
 from jjq.engine.event_search import read_matching
 from jjq.engine.maintenance.scheduler import MaintenanceScheduler
@@ -51,6 +54,7 @@ __all__ = [
     "CACHE",
     "AppendOnly",
     "Damaged",
+    "EngineChannel",
     "EngineSubscriber",
     "Feed",
     "GroupState",
@@ -65,11 +69,13 @@ __all__ = [
     "RecentBatch",
     "RedactionWatch",
     "SavedMember",
+    "Steps",
     "StoredText",
     "Tail",
     "Wait",
     "WaitingRead",
     "Wanted",
+    "WouldBlock",
     "bases_of",
     "batches_of",
     "cluster_of",
@@ -187,6 +193,10 @@ def internals(store: Store) -> Internals:
 
 def store_id(store: Store) -> str:
     return store.context.id
+
+
+def channels_of(store: Store) -> OpenChannels:
+    return open_channels(store.context.catalog.driver)
 
 
 def cluster_of(store: Store) -> Cluster | None:

@@ -130,7 +130,7 @@ class EngineChannel(Channel):
             return (yield from self._poll_locked(most, most_bytes, wait, may_block=False))
 
     def _poll_locked(self, most: int, most_bytes: int, wait: Wait | None, may_block: bool) -> Steps[list[Delivery]]:
-        self._check_open()
+        self._check_writable("receive")
         if self._ahead:
             return self._take_many_ahead(most, most_bytes)
         while True:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import time
 from collections.abc import Callable
 from typing import TypeVar
 
@@ -19,18 +20,10 @@ _LONGEST_S = 5.0  # poll interval with notifications
 _FALLBACK_POLL_S = 0.1  # poll interval without them
 
 
-async def long_poll(
-    request: Request,
-    topic: Topic,
-    poll: Callable[[], Found],
-    timeout: float,
-    *,
-    channel: int | None = None,
-    longest: Callable[[], float] = lambda: _LONGEST_S,
-) -> Found:
+async def long_poll(request: Request, topic: Topic, poll: Callable[[], Found], timeout: float) -> Found:
     """Return the first non-empty result of `poll`, or an empty one after `timeout` seconds.
 
-    `poll` runs in a thread whenever the topic or channel changes. It is never cancelled, so records that it takes are
+    `poll` runs in a thread whenever the topic changes. It is never cancelled, so records that it takes are
     not lost. Polling ends when the client disconnects or the broker stops.
     """
     found = await request.run(poll)
@@ -42,9 +35,7 @@ async def long_poll(
         request.caller.may(NEEDS[request.operation.action or "read"], topic.name)
         return poll()
 
-    return await poll_listener(
-        request, internals(request.store).listen(lambda: [topic], channel=channel), authorized_poll, timeout, longest
-    )
+    return await poll_listener(request, internals(request.store).listen(lambda: [topic]), authorized_poll, timeout)
 
 
 async def poll_listener(
@@ -55,24 +46,31 @@ async def poll_listener(
     longest: Callable[[], float] = lambda: _LONGEST_S,
 ) -> Found:
     """Like `long_poll` for any listener, which is closed afterwards."""
-    loop = asyncio.get_running_loop()
-    until = loop.time() + timeout
-    over = asyncio.ensure_future(request.gone())
-    over.add_done_callback(lambda _: listener.wake())
     try:
-        armed = await request.run(listener.arm)
+        return await poll_until_found(request, listener, poll, timeout, longest)
+    finally:
+        await request.run(listener.close)
+
+
+async def poll_until_found(
+    request: Request, listener: Listener, poll: Callable[[], Found], timeout: float, longest: Callable[[], float]
+) -> Found:
+    """Like `poll_listener`, for a listener that outlives the request. Its last poll begins after the timeout."""
+    until = time.monotonic() + timeout
+    over = asyncio.ensure_future(request.gone())
+    over.add_done_callback(lambda _: None if over.cancelled() else listener.wake())
+    try:
         while True:
-            found = await request.run(poll)
-            left = until - loop.time()
-            if found or left <= 0 or over.done():
+            is_last = time.monotonic() >= until
+            armed, found = await request.run(lambda: (listener.arm(), poll()))
+            left = max(0.0, until - time.monotonic())
+            if found or is_last or over.done():
                 return found
             pause = min(longest(), _LONGEST_S if listener.is_notified else _FALLBACK_POLL_S, left)
             await listener.sleep_async(armed, pause)
             if over.done():
                 return found
-            armed = await request.run(listener.arm)
     finally:
         over.cancel()
         with contextlib.suppress(asyncio.CancelledError):
             await over
-        await request.run(listener.close)

@@ -9,12 +9,13 @@ from jjq.api.channel import Channel, Delivery
 from jjq.errors import ChannelNotFound, TopicDeleted
 from jjq.server.http.bodies import TOPIC_NAME, ChannelSettings, DeliveryIds, Requeue
 from jjq.server.http.cursors import checked_start
-from jjq.server.http.long_poll import long_poll
+from jjq.server.http.long_poll import poll_until_found
 from jjq.server.http.parameters import MAX_BYTES, TIMEOUT, TOPIC, TOPIC_FILTER, max_records
 from jjq.server.http.records import instant, record_json
 from jjq.server.http.requests import Request
 from jjq.server.http.responses import CHANNEL, DAMAGE, DELIVERY, shape
 from jjq.server.http.routing import Table, path, query
+from jjq.server.operations.internals import Wait
 from jjq.server.operations.limits import response_bytes
 from jjq.server.operations.rights import get_channel
 
@@ -141,17 +142,19 @@ async def _receive(request: Request) -> dict[str, Delivery]:
     consumer = await request.run(
         consumers.get, given["topic"], given["channel"], given["consumer"] or "", given["max_in_flight"]
     )
-    tracker = consumer.tracker
+    tracker, timeout, began = consumer.tracker, given["timeout"], time.monotonic()
+    channel = tracker.channel
+
+    def poll() -> dict[str, Delivery]:
+        request.caller.authorize("channel.use", channel.topic.name)  # the token may be revoked during the wait
+        tracker.prune()
+        return tracker.add(channel.poll(given["max"], max_bytes, Wait(began, time.monotonic() >= began + timeout)))
+
     consumer.waiting += 1
     try:
-        return await long_poll(
-            request,
-            tracker.channel.topic,
-            lambda: tracker.receive(given["max"], max_bytes),
-            given["timeout"],
-            channel=tracker.channel.id,
-            longest=tracker.channel.seconds_until_due,
-        )
+        if timeout <= 0:
+            return await request.run(tracker.receive, given["max"], max_bytes)
+        return await poll_until_found(request, channel.listener, poll, timeout, channel.seconds_until_due)
     except (ChannelNotFound, TopicDeleted):
         await request.run(consumers.drop, consumer)
         raise

@@ -54,10 +54,17 @@ def is_shared(store):
     return store.context.cluster is not None
 
 
+def started(store, value=b"", **settings):
+    """A topic with an active segment, so that its followers get the next push without anyone awaiting a notification."""
+    topic = store.create_topic("t", sync="none", **settings)
+    topic.push(value, partition=0)
+    return topic
+
+
 def waiting(store, count, **settings):
     """Consumers of different channels of the topic `t`, which have found nothing in the returned wait."""
     wait = Wait(time.monotonic())
-    channels = [store.channel("t", f"c{n}", create=True, **settings) for n in range(count)]
+    channels = [store.channel("t", f"c{n}", create=True, start="latest", **settings) for n in range(count)]
     armed = channels[0].listener.arm()
     if is_shared(store):  # the start of LISTEN wakes every listener
         wait_until(lambda: channels[0].listener.woken(armed))
@@ -89,10 +96,9 @@ def ack_together(channels, batches):
 
 @pytest.mark.parametrize("partitions", [1, 100])
 def test_delivery_takes_the_same_statements_with_any_number_of_partitions(store, partitions, no_timers, monkeypatch):
-    topic = store.create_topic("t", partitions=partitions, sync="none")
-    topic.push(b"starts a segment", partition=partitions - 1)
-    [channel], wait = waiting(store, 1, start="latest")
-    topic.push(b"a", partition=partitions - 1)
+    topic = started(store, partitions=partitions)
+    [channel], wait = waiting(store, 1)
+    topic.push(b"a", partition=0)
     with statements(store) as made, monkeypatch.context() as patch:
         patch.delattr("jjq.storage.reader.LogReader.read")
         found = channel.poll(10, BYTES, wait)
@@ -115,8 +121,8 @@ def test_waiting_consumers_share_one_periodic_query(store, no_timers):
 
 @pytest.mark.parametrize("count", [2, 10])
 def test_ready_channels_share_a_transaction_and_its_round_trips(store, count, no_timers):
-    (topic := store.create_topic("t")).push(b"starts a segment")
-    channels, wait = waiting(store, count, start="latest")
+    topic = started(store)
+    channels, wait = waiting(store, count)
     topic.push(b"a")
     with statements(store) as made:
         batches = poll_together(channels, wait)
@@ -127,7 +133,7 @@ def test_ready_channels_share_a_transaction_and_its_round_trips(store, count, no
 
 
 def test_a_failure_stays_with_its_request(store):
-    topic = store.create_topic("t")
+    topic = started(store)
     channels, wait = waiting(store, 3)
     topic.push(b"a")
     batches = [channel.receive() for channel in channels]
@@ -169,7 +175,7 @@ def test_threads_share_a_transaction_and_repeat_it_alone_if_one_breaks_it(store,
 
 
 def test_consumers_of_one_channel_get_different_records_from_a_shared_transaction(store):
-    topic = store.create_topic("t")
+    topic = started(store)
     [first], wait = waiting(store, 1, max_in_flight=2)
     (second := store.channel("t", "c0")).join()
     topic.push_many([b"a", b"b", b"c"])
@@ -179,7 +185,7 @@ def test_consumers_of_one_channel_get_different_records_from_a_shared_transactio
 @pytest.mark.slow
 @pytest.mark.parametrize("location", ["shared"], indirect=True)
 def test_a_locked_channel_holds_up_no_other(store):
-    topic = store.create_topic("t")
+    topic = started(store)
     (locked, free), wait = waiting(store, 2)
     topic.push(b"a")
     with ThreadPoolExecutor(1) as pool, store.context.catalog.driver.scoped(locked._state.scope).write(durable=False):
@@ -194,7 +200,7 @@ def test_a_locked_channel_holds_up_no_other(store):
 
 def test_live_records_equal_replayed_ones_and_belong_to_their_consumer(store):
     schema = pa.schema({"price": pa.decimal128(9, 2), "at": pa.timestamp("us", "UTC"), "tags": pa.list_(pa.string())})
-    topic = store.create_topic("t", schema=schema)
+    topic = started(store, {"tags": []}, schema=schema)
     (first, second, replay), wait = waiting(store, 3)
     for number in range(3):
         row = {"price": Decimal(number) / 4, "at": datetime(2020, 1, 2, tzinfo=UTC), "tags": ["x"]}
@@ -205,7 +211,7 @@ def test_live_records_equal_replayed_ones_and_belong_to_their_consumer(store):
 
 
 def test_live_records_keep_their_delay_order_and_byte_limit(store, no_timers):
-    topic, clock = store.create_topic("t"), Clock()
+    topic, clock = started(store), Clock()
     [channel], wait = waiting(store, 1, ordered=True, clock=clock)
     topic.push(b"later", headers=not_before(clock, 5))
     topic.push_many([b"a1", b"a2", b"b1"], keys=["a", "a", "b"])
@@ -218,7 +224,7 @@ def test_live_records_keep_their_delay_order_and_byte_limit(store, no_timers):
 
 
 def test_a_slow_consumer_catches_up_from_storage_and_returns(store):
-    topic, received = store.create_topic("t", sync="none"), []
+    topic, received = started(store), []
     [channel], wait = waiting(store, 1)
     for numbers in (range(2), range(2, 3000), range(3000, 3003)):
         topic.push_many([b"%200d" % n for n in numbers])

@@ -29,6 +29,7 @@ from jjq.model import ChannelCounts, ChannelRow, ConsumerInfo, Record
 from jjq.storage.context import Context
 from jjq.storage.coordinator import Membership
 from jjq.storage.following.follower import Wait
+from jjq.system.notification import Listener
 
 _REAP_S = 1.0  # the interval between checks for dead consumers
 _LATE_S = 0.005  # a timer may fire slightly early
@@ -78,7 +79,7 @@ class EngineChannel(Channel):
         self._mutex = threading.RLock()
         self._shared = open_channels(self._context.catalog.driver)
         self._reader = ChannelReader(self._topic, self.row, self._state, self._shared.requests)
-        self.listener = self._context.listen(lambda: [self._topic], channel=self.id)
+        self._listener = self._context.listen(lambda: [self._topic], channel=self.id)
         self._ahead.clear()
         self._idle = False  # the last attempt found nothing
         self._next_due = NEVER
@@ -90,10 +91,10 @@ class EngineChannel(Channel):
 
     def _receive(self, most: int, seconds: float | None, most_bytes: int) -> list[Delivery]:
         attempt = functools.partial(self.poll, most, most_bytes)
-        return wait_for_records(attempt, seconds, self.listener, self.seconds_until_due) or []
+        return wait_for_records(attempt, seconds, self._listener, self.seconds_until_due) or []
 
     async def _prefetch(self) -> None:
-        await until_records(self._receive_ahead, self.listener, self.seconds_until_due)
+        await until_records(self._receive_ahead, self._listener, self.seconds_until_due)
 
     def _receive_ahead(self, wait: Wait) -> bool:
         with self._mutex:
@@ -113,6 +114,10 @@ class EngineChannel(Channel):
         until_reap = self._reap_at - time.monotonic() + _LATE_S
         until_due = max(0.001, (self._next_due - self._clock()) / 1_000_000)
         return min(_REAP_S + _LATE_S, until_due, until_reap if until_reap > 0 else _REAP_S)
+
+    @property
+    def listener(self) -> Listener:
+        return self._listener
 
     @property
     def is_drained(self) -> bool:
@@ -193,7 +198,7 @@ class EngineChannel(Channel):
 
     def _follow(self, may_block: bool) -> float:
         """Arms the listener and applies the latest survey. Returns when that began."""
-        self.armed = self.listener.arm()
+        self.armed = self._listener.arm()
         began, channels = self._shared.survey(self.id, _REAP_S)
         self._reap_at, summary = began + _REAP_S, channels.get(self.id)
         if (known := self._known) is not None and began > known.at:
@@ -210,17 +215,14 @@ class EngineChannel(Channel):
 
     def _known_state(self) -> State | None:
         known = self._known
-        if known is None or known.armed != self.armed or not self.listener.is_notified:
+        if known is None or known.armed != self.armed or not self._listener.is_notified:
             return None
         return known.state if known.state.paused or known.state.next_due > self._clock() else None
 
     def _before_query(self, wait: Wait | None) -> tuple[int, float] | None:
         """Forgets the state. Returns the listener's token and the time, from which the next state will be valid."""
         self._known, self._may_be_full = None, True
-        if wait is None:
-            return None
-        # Reading wakes the listener if it finds records.
-        return self.listener.arm() if self.listener.woken(self.armed) else self.armed, time.monotonic()
+        return None if wait is None else (self._listener.token, time.monotonic())
 
     def _learn(self, state: State, moment: tuple[int, float] | None) -> bool:
         """Returns whether the state has new partitions."""
@@ -311,10 +313,10 @@ class EngineChannel(Channel):
         if how == "requeued" or (how == "acknowledged" and self.ordered):
             self._notify()
         elif self._may_be_full:
-            self.listener.wake()  # another thread may be waiting for max_in_flight
+            self._listener.wake()  # another thread may be waiting for max_in_flight
 
     def _notify(self) -> None:
-        self.listener.wake()  # at once, since the notification may take a moment
+        self._listener.wake()  # at once, since the notification may take a moment
         self._coordinator.notify_channel(self.id)
 
     @property
@@ -410,7 +412,7 @@ class EngineChannel(Channel):
 
     def close(self) -> None:
         self._closed = True
-        self.listener.close()  # before taking the mutex, so that waiting calls raise now
+        self._listener.close()  # before taking the mutex, so that waiting calls raise now
         with self._mutex:
             consumer = self._consumer_id
             self._reader.forget()

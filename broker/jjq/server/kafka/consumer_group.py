@@ -72,10 +72,6 @@ class Member:
     def deadline(self) -> float:
         return min(self.session_ends, self.revocation_ends) if self.revoking else self.session_ends
 
-    def without(self, released: Collection[Partition]) -> Member:
-        held = {partition: epoch for partition, epoch in self.held.items() if partition not in released}
-        return replace(self, held=held, revoking=frozenset())
-
 
 @dataclass(frozen=True, slots=True)
 class ConsumerGroup:
@@ -191,19 +187,13 @@ def _assign(group: ConsumerGroup, topics: Topics) -> ConsumerGroup:
 
 def _step(group: ConsumerGroup, member: Member, beat: Heartbeat, now: float) -> Member:
     """Move a member that knows its latest assignment towards its target."""
-
-    def is_released(partitions: Iterable[Partition]) -> bool:
-        return beat.owned is not None and beat.owned.isdisjoint(partition[1:] for partition in partitions)
-
     if member.revoking:
-        if not is_released(member.revoking):
+        if beat.owned is None or any((topic_id, number) in beat.owned for _, topic_id, number in member.revoking):
             return member
-        member = member.without(member.revoking)
+        held = {partition: member.held[partition] for partition in member.assigned}
+        member = replace(member, held=held, revoking=frozenset())
     stepped = replace(member, epoch=group.epoch + 1, previous_epoch=member.epoch)
     if surplus := frozenset(member.held.keys() - member.target):
-        # A client may drop the topics that it unsubscribes from by itself, and then has nothing more to report.
-        if is_released(surplus) and member.profile.topics.isdisjoint(partition.topic for partition in surplus):
-            return stepped.without(surplus)
         return replace(stepped, revoking=surplus, revocation_ends=now + member.profile.rebalance_s)
     granted = dict.fromkeys(_free(group, member.target.difference(member.held)), stepped.epoch)
     return replace(stepped, held={**member.held, **granted}) if granted or member.epoch == JOIN else member

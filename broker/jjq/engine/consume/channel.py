@@ -90,6 +90,8 @@ class EngineChannel(Channel):
         self.armed = 0
 
     def _receive(self, most: int, seconds: float | None, most_bytes: int) -> list[Delivery]:
+        if seconds != 0:
+            self._context.followers.watch.receive()  # or the first attempt could return only some of the records
         attempt = functools.partial(self.poll, most, most_bytes)
         return wait_for_records(attempt, seconds, self._listener, self.seconds_until_due) or []
 

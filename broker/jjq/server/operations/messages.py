@@ -6,16 +6,19 @@ from collections.abc import Sequence
 
 from jjq.api.topic import Topic
 from jjq.columns.json_rows import JsonRow
-from jjq.model import Positions, Record
+from jjq.model import Record
 from jjq.server.operations.json_rows import encode_json
 
 
-def push_bodies(topic: Topic, bodies: Sequence[bytes], delay: float | None = None) -> Positions:
+def push_bodies(topic: Topic, bodies: Sequence[bytes], delay: float | None = None) -> None:
     """Push all of the messages or none."""
-    if topic.schema is None:
-        return topic.push_many(bodies, delay=delay)
-    topic.refresh()
-    return topic.push_many(list(map(JsonRow, bodies)), delay=delay)
+    if topic.schema is not None:
+        topic.refresh()
+        topic.push_many(list(map(JsonRow, bodies)), delay=delay)
+    elif len(bodies) == 1:  # much cheaper
+        topic.push(bodies[0], delay=delay)
+    else:
+        topic.push_many(bodies, delay=delay)
 
 
 def body_of(record: Record) -> bytes:

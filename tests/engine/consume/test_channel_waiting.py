@@ -9,11 +9,11 @@ from decimal import Decimal
 
 import pyarrow as pa
 import pytest
-from jjq.storage.following.follower import Wait
 
 import jjq
+from jjq.base.blocking import WouldBlock
 from jjq.catalog import channel_requests
-from jjq.engine.consume.channel_reader import WouldBlock
+from jjq.storage.following.follower import Wait
 from tests.compat.harness import V0_7, run_python
 from tests.support.channels import Clock, not_before, values
 from tests.support.costs import counting

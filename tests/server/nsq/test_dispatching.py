@@ -1,11 +1,13 @@
 """Ready consumers share a thread, and none can hold up the others."""
 
+import fcntl
 import threading
 
 from jjq.engine.consume.channel_reader import ChannelReader
 from jjq.engine.consume.open_channels import OpenChannels
 from jjq.server.nsq import dispatcher
-from tests.support.nsq import pub, until
+from jjq.server.nsq.session import Session
+from tests.support.nsq import RESPONSE, pub, until
 
 
 def subscribed(broker, count):
@@ -28,7 +30,9 @@ def test_ready_consumers_are_served_together_and_fail_alone(broker, monkeypatch)
         return run(channels, calls)
 
     monkeypatch.setattr(dispatcher, "_PATIENCE_S", 60)
-    monkeypatch.setattr(dispatcher.Dispatcher, "submit", lambda self, call: submitted.append(1) or submit(self, call))
+    monkeypatch.setattr(
+        dispatcher.Dispatcher, "submit", lambda *given, **named: submitted.append(1) or submit(*given, **named)
+    )
     monkeypatch.setattr(OpenChannels, "run_together", run_once_all_are_ready)
     broker.store.delete_channel("t", "c0")
     assert producer.call(pub("t", b"second")) == b"OK"
@@ -57,3 +61,36 @@ def test_a_consumer_that_waits_for_storage_holds_up_no_other(broker, monkeypatch
     finally:
         released.set()
     assert [slow.message().body for _ in range(2)] == [b"second", b"third"]
+
+
+def test_a_deferred_fin_delays_no_message_and_survives_a_disconnection(broker, monkeypatch):
+    producer, [consumer] = subscribed(broker, 1)
+    monkeypatch.setattr(dispatcher, "_DEFER_S", 3600)
+    for number in range(20):
+        assert producer.call(pub("t", b"%d" % number)) == b"OK"
+        message = consumer.message()
+        assert message.body == b"%d" % number
+        consumer.send(b"FIN %s\n" % message.id)
+    consumer.close()
+    channel = broker.store.channel("t", "c0")
+    until(lambda: not channel.consumers())
+    assert (channel.counts().acked, channel.counts().returned) == (21, 0)
+
+
+def test_small_unsynced_pushes_need_no_thread_and_never_block_the_loop(broker, monkeypatch):
+    monkeypatch.setattr("jjq.server.operations.topics._FRESH_S", 3600)
+    locked, _ = (broker.store.create_topic(name, sync="none", max_record_bytes=1024) for name in ("locked", "t"))
+    waiting, client, step, threaded = broker.connect(), broker.connect(), Session.step, []
+    assert waiting.call(pub("locked", b"a")) == client.call(pub("t", b"a")) == b"OK"
+    monkeypatch.setattr(Session, "step", lambda *given: threaded.append(given[1]) or step(*given))
+    with (broker.store.path / f"topics/{locked.id}/0/lock").open() as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        waiting.send(pub("locked", b"b"))
+        until(lambda: threaded)
+        assert client.call(pub("t", b"PUB t\n")) == b"OK"
+    assert (waiting.frame(RESPONSE), threaded) == (b"OK", [pub("locked", b"b")])
+    assert client.call(pub("t", b"b") + pub("t", b"cd")[:-1]) == client.call(b"d") == b"OK"
+    assert client.fatal(pub("t", bytes(2000)) + pub("t", b"after")) == "E_BAD_MESSAGE"
+    assert (broker.values("locked"), broker.values("t")) == ([b"a", b"b"], [b"a", b"PUB t\n", b"b", b"cd"])
+    broker.store.delete_topic("t")
+    assert (waiting.call(pub("t", b"new")), broker.values("t")) == (b"OK", [b"new"])

@@ -14,13 +14,14 @@ from typing import Any, NamedTuple
 
 from jjq.api.channel import MAX_IN_FLIGHT, Channel, Delivery
 from jjq.api.topic import Topic
+from jjq.base.blocking import WouldBlock
 from jjq.base.checks import MAX_INT
 from jjq.base.clock import host, now_us, parse_duration
 from jjq.catalog.channel_requests import FinishRequest, LeaseRequest
 from jjq.catalog.leases import NEVER, Address, Grant, Lease, Mark, Offer, SizesNeeded, State
 from jjq.columns.deferral import delay_us
 from jjq.engine.consume import dead_letters, ephemeral_channels
-from jjq.engine.consume.channel_reader import FATAL_ERRORS, READ_ERRORS, ChannelReader, WouldBlock
+from jjq.engine.consume.channel_reader import FATAL_ERRORS, READ_ERRORS, ChannelReader
 from jjq.engine.consume.cursors import lags_of
 from jjq.engine.consume.live import until_records, wait_for_records
 from jjq.engine.consume.open_channels import Steps, open_channels

@@ -31,10 +31,6 @@ _ORDERED_ROWS = 64  # the least that an ordered channel is offered from memory, 
 _log = logging.getLogger("jjq.channel")
 
 
-class WouldBlock(Exception):
-    """The call may have to wait for a bucket or a channel's lock. It has changed nothing; use its blocking form."""
-
-
 class ChannelReader:
     """For one thread at a time. Records lost to retention or a power cut are skipped, counted and logged."""
 

@@ -11,6 +11,7 @@ import weakref
 from collections.abc import Generator, Sequence
 from typing import NamedTuple, TypeVar
 
+from jjq.base.blocking import WouldBlock
 from jjq.catalog.channel_requests import ChannelRequests, Request
 from jjq.catalog.leases import NEVER
 from jjq.catalog.rows import Driver
@@ -75,9 +76,9 @@ class OpenChannels:
                 return result
             self.requests.serve(request)
 
-    def run_together(self, calls: Sequence[Steps[Result]]) -> list[Result | Exception]:
+    def run_together(self, calls: Sequence[Steps[Result]]) -> list[Result | BaseException]:
         """The result or error of each call. A request that would hold up the others is left unserved."""
-        results: dict[Steps[Result], Result | Exception] = {}
+        results: dict[Steps[Result], Result | BaseException] = {}
         try:
             while running := [call for call in calls if call not in results]:
                 requests = []
@@ -86,7 +87,7 @@ class OpenChannels:
                         requests.append(next(call))
                     except StopIteration as end:
                         results[call] = end.value
-                    except Exception as error:  # noqa: BLE001 - it is returned
+                    except (Exception, WouldBlock) as error:  # noqa: BLE001 - it is returned
                         results[call] = error
                 if requests:
                     self.requests.try_serve(requests)

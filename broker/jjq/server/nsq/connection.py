@@ -16,6 +16,7 @@ from jjq.server.nsq.dispatcher import Dispatcher
 from jjq.server.nsq.protocol import HEARTBEAT, OK
 from jjq.server.nsq.session import Session
 from jjq.server.workers import LARGE_WRITE_BYTES, Work, work
+from jjq.system.notification import Listener
 
 log = logging.getLogger("jjq.server.nsq")
 
@@ -24,11 +25,12 @@ _COMMAND_PAUSE_S = 30.0  # longest pause within a command
 _INPUT_BYTES = 1 << 20  # reading pauses when this much awaits execution
 _LINGER_S = 5.0
 _QUIET_S = 0.2
+_SLACK_S = 0.01
 _MAX_SLEEP_S = 60.0
 
 
 class Connection(asyncio.Protocol):
-    """Passes input to a session in a worker thread. Input that arrives meanwhile forms the next batch."""
+    """Passes input to a session, in a worker thread if it may block. Input that arrives meanwhile forms the next batch."""
 
     transport: asyncio.Transport
 
@@ -49,6 +51,9 @@ class Connection(asyncio.Protocol):
         self._blocked_bytes = 0  # written since the client stopped reading
         self._ended = False  # no more input will arrive
         self._stopping = False
+        self._is_deferred = False  # its FIN commands are waiting for the dispatcher's next batch
+        self._listening: asyncio.Task[None] | None = None  # sleeps on the consumer's listener, also during steps
+        self._listens_for: tuple[int | None, float] = None, 0.0  # that sleep's token and end
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = self._socket_transport = cast(asyncio.Transport, transport)
@@ -60,7 +65,12 @@ class Connection(asyncio.Protocol):
         self._memory.grow(len(data))
         if len(self._input) >= _INPUT_BYTES or not self._memory.has_room:
             self.transport.pause_reading()
+        self._wake()
+
+    def _wake(self) -> None:
         self._changed.set()
+        if self._is_deferred:
+            self._dispatcher.hurry()
 
     def eof_received(self) -> bool:
         self.connection_lost(None)
@@ -68,7 +78,7 @@ class Connection(asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._ended = True
-        self._changed.set()
+        self._wake()
 
     def pause_writing(self) -> None:
         self._writable = False
@@ -88,6 +98,7 @@ class Connection(asyncio.Protocol):
                 try:
                     await self._exchange(session)
                 finally:
+                    self._stop_listening()
                     self._memory.close()
                     work.set(Work.OTHER)
                     await asyncio.to_thread(session.close)
@@ -117,10 +128,13 @@ class Connection(asyncio.Protocol):
 
     async def _step(self, session: Session, data: bytes, deliver: bool) -> None:
         began = time.monotonic()
-        rest: bytes | None = data
-        if session.is_live(data):
-            output, rest = await self._dispatcher.submit(session.step_live(data, deliver))
-            self._write(output)
+        if session.consumer is not None and session.is_live(data):
+            defer = self._is_deferred = bool(data and deliver and self._listening and session.consumer.can_defer_fins)
+            output, rest = await self._dispatcher.submit(session.step_live(data, deliver), defer=defer)
+            self._is_deferred = False
+        else:
+            output, rest = session.publish_now(data)
+        self._write(output)
         if rest is not None:  # it may wait for a sync, a lock or a bucket, so it gets a thread of its own
             writing = Work.LARGE_WRITE if self._memory.size > LARGE_WRITE_BYTES else Work.WRITE
             work.set(writing if session.consumer is None else Work.READ)
@@ -199,16 +213,25 @@ class Connection(asyncio.Protocol):
         if consumer is None or consumer.armed is None:
             await self._sleep(seconds)
             return
-        notified = asyncio.create_task(consumer.listener.sleep_async(consumer.armed, seconds))
-        notified.add_done_callback(self._wake)
-        try:
-            await self._changed.wait()
-        finally:
-            notified.remove_done_callback(self._wake)
-            notified.cancel()
+        end = time.monotonic() + seconds
+        if self._listening is None or consumer.armed != self._listens_for[0] or end < self._listens_for[1] - _SLACK_S:
+            self._stop_listening()
+            self._listens_for = consumer.armed, end
+            self._listening = asyncio.create_task(self._listen(consumer.listener, consumer.armed, seconds))
+        await self._changed.wait()
 
-    def _wake(self, _: object) -> None:
-        self._changed.set()
+    async def _listen(self, listener: Listener, armed: int, seconds: float) -> None:
+        await listener.sleep_async(armed, seconds)
+        self._listening = None
+        if self._is_deferred:  # the step may deliver the news; otherwise the next sleep ends at once
+            self._dispatcher.hurry()
+        else:
+            self._changed.set()
+
+    def _stop_listening(self) -> None:
+        listening, self._listening = self._listening, None
+        if listening is not None:
+            listening.cancel()
 
     async def _sleep(self, seconds: float) -> None:
         timer = asyncio.get_running_loop().call_later(seconds, self._changed.set)

@@ -10,13 +10,14 @@ from collections.abc import Sequence
 from typing import Any
 
 from jjq.api.channel import Channel, Delivery
+from jjq.base.blocking import WouldBlock
 from jjq.errors import ChannelNotFound, TopicNotFound
 from jjq.model import EPHEMERAL
 from jjq.server.auth.guard import Caller
 from jjq.server.nsq.identify import Options
 from jjq.server.nsq.protocol import MAX_READY, error_frame, id_of, message_frame
 from jjq.server.operations.deliveries import DeliveryTracker
-from jjq.server.operations.internals import Steps, Wait, WouldBlock
+from jjq.server.operations.internals import Steps, Wait
 from jjq.server.operations.messages import body_of
 from jjq.server.operations.rights import get_channel
 from jjq.store import Store
@@ -47,6 +48,11 @@ class Consumer:
         self.counts: Counter[str] = Counter()
         self.armed: int | None = None
         self.poll_s = 0.0
+
+    @property
+    def can_defer_fins(self) -> bool:
+        """Whether no message is waiting for a FIN to take effect. FIN has no reply."""
+        return self.armed is not None and not self.listener.woken(self.armed) and not self.channel.ordered
 
     def deliver(self, max_bytes: int) -> bytes:
         """Return the frames of as many available messages as RDY allows."""

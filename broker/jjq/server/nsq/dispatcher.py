@@ -12,6 +12,7 @@ from jjq.store import Store
 
 Result = TypeVar("Result")
 
+_DEFER_S = 0.02
 _PATIENCE_S = 0.25  # the next batch waits this long for one that is stuck, for example on a dead database connection
 
 
@@ -22,16 +23,33 @@ class Dispatcher:
         self._channels = channels_of(store)
         self._ready: dict[Steps[Any], asyncio.Future[Any]] = {}
         self._next: asyncio.Handle | None = None  # starts the next batch
+        self._deferral: asyncio.Handle | None = None
+        self._is_due = False
 
-    def submit(self, call: Steps[Result]) -> asyncio.Future[Result]:
+    def submit(self, call: Steps[Result], *, defer: bool) -> asyncio.Future[Result]:
+        """With `defer`, the call waits briefly for a batch that it can join."""
         loop = asyncio.get_running_loop()
         future = self._ready[call] = loop.create_future()
-        self._next = self._next or loop.call_soon(self._start)
+        if defer:
+            self._deferral = self._deferral or loop.call_later(_DEFER_S, self.hurry)
+        else:
+            self.hurry()
         return future
 
+    def hurry(self) -> None:
+        """End the wait of the deferred calls."""
+        if self._ready:
+            self._is_due = True
+            self._next = self._next or asyncio.get_running_loop().call_soon(self._start)
+
     def _start(self) -> None:
+        self._next = None
+        if not self._is_due:
+            return
+        if self._deferral is not None:
+            self._deferral.cancel()
         batch = {call: future for call, future in self._ready.items() if not future.cancelled()}
-        self._ready, self._next = {}, None
+        self._ready, self._deferral, self._is_due = {}, None, False
         if batch:
             loop, previous = asyncio.get_running_loop(), work.set(Work.OTHER)
             running = loop.run_in_executor(None, self._channels.run_together, list(batch))

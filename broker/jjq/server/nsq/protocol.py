@@ -87,7 +87,7 @@ class Parser:
     """
 
     def __init__(self, max_message_bytes: int, max_body_bytes: int) -> None:
-        self._max_message_bytes, self._max_body_bytes = min(max_message_bytes, max_body_bytes), max_body_bytes
+        self.max_message_bytes, self._max_body_bytes = min(max_message_bytes, max_body_bytes), max_body_bytes
         self._data, self._position = b"", 0
         self._received = bytearray()  # joined to `_data` only when there is enough, which keeps copying linear
         self._fed = self._body_at = 0  # positions in the whole input
@@ -167,7 +167,7 @@ class Parser:
             yield from self._size("E_BAD_BODY", "the body size", self._max_body_bytes)
             return (yield from self._messages())
         if name in ("PUB", "DPUB"):
-            size = yield from self._size("E_BAD_MESSAGE", "the message size", self._max_message_bytes)
+            size = yield from self._size("E_BAD_MESSAGE", "the message size", self.max_message_bytes)
         else:
             size = yield from self._size("E_BAD_BODY", "the body size", _MAX_HANDSHAKE_BYTES)
         return [(yield from self._read(size))]
@@ -177,7 +177,7 @@ class Parser:
         count = yield from self._size("E_BAD_BODY", "the message count", remaining // 5)
         messages: list[bytes] = []
         while len(messages) < count:
-            size = yield from self._size("E_BAD_MESSAGE", "the message size", self._max_message_bytes)
+            size = yield from self._size("E_BAD_MESSAGE", "the message size", self.max_message_bytes)
             remaining -= 4 + size
             if remaining < 0:
                 raise ProtocolError("E_BAD_BODY", f"the body exceeds {self._max_body_bytes:,} bytes")
@@ -187,7 +187,7 @@ class Parser:
 
     def _take_buffered(self, messages: list[bytes], count: int, max_bytes: int) -> int:
         """The fast path of MPUB: append the valid messages that have already arrived. Return the bytes consumed."""
-        data, position, limit, unpack = self._data, self._position, self._max_message_bytes, _SIZE.unpack_from
+        data, position, limit, unpack = self._data, self._position, self.max_message_bytes, _SIZE.unpack_from
         stop = min(len(data), position + max_bytes)
         for _ in range(count):
             start = position + 4

@@ -13,12 +13,14 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import Any
 
+from jjq.base.blocking import WouldBlock, without_blocking
 from jjq.errors import (
     ChannelNotFound,
     Forbidden,
     JjqError,
     RecordTooLarge,
     SchemaMismatch,
+    TooManyRequests,
     TopicDeleted,
     Unauthorized,
 )
@@ -27,7 +29,7 @@ from jjq.server.auth.tokens import hashed
 from jjq.server.nsq.consumer import ACTIONS, Consumer
 from jjq.server.nsq.identify import Options, features, parse_options
 from jjq.server.nsq.protocol import OK, Command, Parser, ProtocolError, error_frame, response_frame
-from jjq.server.operations.internals import Steps, WouldBlock
+from jjq.server.operations.internals import Steps, cluster_of
 from jjq.server.operations.limits import response_bytes
 from jjq.server.operations.messages import push_bodies
 from jjq.server.operations.redaction import without_paths
@@ -40,11 +42,13 @@ log = logging.getLogger("jjq.server.nsq")
 
 _BATCH_KEY = operator.attrgetter("name", "topic", "number")
 _FINS = re.compile(rb"(?:FIN [0-9a-f]{16}\n){0,256}")  # more of them are worth a thread of their own
+_PUB = re.compile(rb"PUB ([.\w-]{1,64})\n(.{4})", re.DOTALL)
+_LOOP_BYTES, _LOOP_PUBS = 16 << 10, 4  # more input goes to a thread, which writes it in batches
 _INITIAL, _SUBSCRIBED, _CLOSING = 0, 3, 4  # client states in nsqd's /stats
 
 
 class Session:
-    """For one thread at a time, except for `describe` and `published`. Its methods may block."""
+    """For one thread at a time, except for `describe` and `published`. `step` and `close` may block."""
 
     def __init__(
         self, store: Store, settings: ServerSettings, guard: Guard, topics: TopicHandles, peer: tuple[str, int]
@@ -79,8 +83,44 @@ class Session:
 
     def is_live(self, data: bytes) -> bool:
         """Whether `step_live` accepts this input: a consumer's complete FIN commands, or nothing. It never blocks."""
-        is_between_commands = self.parser.incomplete is None and not self.parser.unparsed_bytes
-        return self.consumer is not None and is_between_commands and _FINS.fullmatch(data) is not None
+        return self.consumer is not None and self._is_between_commands() and _FINS.fullmatch(data) is not None
+
+    def _is_between_commands(self) -> bool:
+        return self.established and self.parser.incomplete is None and not self.parser.unparsed_bytes
+
+    def publish_now(self, data: bytes) -> tuple[bytes, bytes | None]:
+        """Execute a few leading PUB commands, as far as that needs no waiting. The result is as for `step_live`."""
+        is_small = len(data) <= _LOOP_BYTES and data.count(b"PUB ") <= _LOOP_PUBS
+        if not is_small or self.consumer or not self._is_between_commands() or cluster_of(self._store) is not None:
+            return b"", data
+        try:
+            while match := _PUB.match(data):
+                size = int.from_bytes(match[2])
+                if not 0 < size <= min(len(data) - match.end(), self.parser.max_message_bytes):
+                    break
+                # These errors mean that nothing was written, and `step` deals with them.
+                with self._errors("PUB"), contextlib.suppress(WouldBlock, TopicDeleted):
+                    self._push_now(match[1].decode(), data[match.end() : match.end() + size])
+                    data = data[match.end() + size :]
+                    continue
+                break
+        except ProtocolError as error:
+            self._fail(error)
+        return self._take_output(), None if self.failed else data or None
+
+    def _push_now(self, name: str, body: bytes) -> None:
+        topic, caller = self._topics.get(name), self._caller()
+        # With several partitions, an attempt that must be repeated would skip one in the rotation.
+        if topic is None or topic.partitions > 1 or topic.schema is not None:
+            raise WouldBlock
+        if topic.config.ephemeral or topic.config.sync == "always":
+            raise WouldBlock
+        caller.may_push(name, 0, 0)  # it is charged afterwards, so that a repeated attempt is charged once
+        without_blocking(topic.push_many, [body])
+        self.published[name] += 1
+        self._output.append(OK)
+        with contextlib.suppress(TooManyRequests):
+            caller.spend(1, len(body))
 
     def step_live(self, data: bytes, deliver: bool) -> Steps[tuple[bytes, bytes | None]]:
         """`step`, for a thread that other connections share. Return the output, and any input to pass to `step`."""

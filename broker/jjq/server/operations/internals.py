@@ -20,7 +20,6 @@ from jjq.engine.bases import bases_of, first_records, highest_times, may_have_ba
 from jjq.engine.consume import dead_letter_topics
 from jjq.engine.consume.channel import EngineChannel
 from jjq.engine.consume.channel_admin import ACK_TIMEOUT_US
-from jjq.engine.consume.channel_reader import WouldBlock
 from jjq.engine.consume.dead_letter_topics import AppendOnly
 from jjq.engine.consume.feed import Feed
 from jjq.engine.consume.live import LiveRecords, until_records, wait_for_records
@@ -75,7 +74,6 @@ __all__ = [
     "Wait",
     "WaitingRead",
     "Wanted",
-    "WouldBlock",
     "bases_of",
     "batches_of",
     "cluster_of",

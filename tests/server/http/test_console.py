@@ -97,13 +97,15 @@ def test_overview_updates_and_keeps_the_focus(console: Console, store: jjq.Store
 def test_overview_shows_the_kafka_address_and_group_members(tmp_path: Path, browser: Browser) -> None:
     with kafka_serving(tmp_path / "kafka", http=True, http_port=0) as broker:
         broker.store.create_topic("t").push(b"a")
-        consumer = broker.consumer("g")
+        consumer = broker.consumer("g", {"group.protocol": "consumer"})
         consumer.subscribe(["t"])
         consume(consumer, 1)
         console = Console(browser, broker.http)
         console.open()
         console.see("#brokers td", f"kafka://{broker.address}")
         console.expect_column("Clients", ["1"])
+        browser.open(f"{broker.http}/#/group/g")
+        console.see(".card", "consumer")
         browser.open("about:blank")  # before the broker stops
 
 

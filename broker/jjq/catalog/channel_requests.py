@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import copy
+import itertools
 import secrets
 import threading
-from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from typing import TypeVar
 
 from jjq.catalog.channels import ChannelState, find_leases, state_of
 from jjq.catalog.leases import Address, ByteBudget, Grant, LeaseChanges, Leasing, Mark, Offer, SizesNeeded, flush_all
@@ -59,6 +60,9 @@ class LeaseRequest(Request):
     sizes: Mapping[Address, int] | None
     only_fresh: bool = False
     grant: Grant = field(init=False)
+
+
+Kind = TypeVar("Kind", bound=Request)
 
 
 class _Group:
@@ -153,19 +157,22 @@ def _interrupted() -> StoreError:
 
 
 def _apply(tx: Statements, requests: Sequence[Request]) -> None:
-    """A round has one request of each kind for each channel, because its requests do not see each other's changes."""
-    rounds: dict[int, list[Request]] = {}
-    seen: Counter[tuple[type, int]] = Counter()
     for request in requests:
-        request.error, key = None, (type(request), request.channel.id)
-        seen[key] += 1
-        rounds.setdefault(seen[key], []).append(request)
-    for members in rounds.values():
-        if finishing := [each for each in members if isinstance(each, FinishRequest)]:
-            _finish(tx, finishing)
-    for members in rounds.values():
-        if leasing := [each for each in members if isinstance(each, LeaseRequest)]:
-            _lease(tx, leasing)
+        request.error = None
+    for finishing in _rounds([each for each in requests if isinstance(each, FinishRequest)]):
+        _finish(tx, finishing)
+    for leasing in _rounds([each for each in requests if isinstance(each, LeaseRequest)]):
+        _lease(tx, leasing)
+
+
+def _rounds(requests: list[Kind]) -> list[list[Kind]]:
+    """A round has one request for each channel, because its requests do not see each other's changes."""
+    if len(requests) < 2:
+        return [requests] if requests else []
+    by_channel: dict[int, list[Kind]] = {}
+    for request in requests:
+        by_channel.setdefault(request.channel.id, []).append(request)
+    return [list(filter(None, members)) for members in itertools.zip_longest(*by_channel.values())]
 
 
 def _finish(tx: Statements, requests: Sequence[FinishRequest]) -> None:

@@ -177,7 +177,8 @@ def test_threads_share_a_transaction_and_repeat_it_alone_if_one_breaks_it(store,
 def test_consumers_of_one_channel_get_different_records_from_a_shared_transaction(store):
     topic = started(store)
     [first], wait = waiting(store, 1, max_in_flight=2)
-    (second := store.channel("t", "c0")).join()
+    second = store.channel("t", "c0")
+    assert second.poll(10, BYTES, wait) == []
     topic.push_many([b"a", b"b", b"c"])
     assert list(map(values, poll_together([first, second], wait))) == [[b"a", b"b"], [b"c"]]
 

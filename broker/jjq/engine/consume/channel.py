@@ -34,6 +34,7 @@ from jjq.system.notification import Listener
 
 _REAP_S = 1.0  # the interval between checks for dead consumers
 _LATE_S = 0.005  # a timer may fire slightly early
+_BULK_RECORDS = 256  # receiving this many at once gains nothing from the followers
 _log = logging.getLogger("jjq.channel")
 
 
@@ -86,12 +87,13 @@ class EngineChannel(Channel):
         self._next_due = NEVER
         self._refused = False  # the last offers were not leased, so reading the state first may save a transaction
         self._may_be_full = False
+        self._is_behind = True  # working off a backlog, for which following the partitions would only add cost
         self._known: _Known | None = None
         self._reap_at = 0.0
         self.armed = 0
 
     def _receive(self, most: int, seconds: float | None, most_bytes: int) -> list[Delivery]:
-        if seconds != 0:
+        if seconds != 0 and not self._is_behind:
             self._context.followers.watch.receive()  # or the first attempt could return only some of the records
         attempt = functools.partial(self.poll, most, most_bytes)
         return wait_for_records(attempt, seconds, self._listener, self.seconds_until_due) or []
@@ -130,11 +132,15 @@ class EngineChannel(Channel):
     def poll(self, most: int, most_bytes: int, wait: Wait | None) -> list[Delivery]:
         """One attempt to receive. Without `wait`, it asks the store and relies on no notification."""
         with self._mutex:
+            if wait is not None and self._is_behind and (found := self.poll(most, most_bytes, None)):
+                return found
             return self._shared.run(self._poll_locked(most, most_bytes, wait, may_block=True))
 
     def poll_live(self, most: int, most_bytes: int, wait: Wait) -> Steps[list[Delivery]]:
         """`poll` for new records that are in memory. Raises WouldBlock if there is anything else to do."""
         with self._mutex:
+            if self._is_behind:
+                raise WouldBlock
             return (yield from self._poll_locked(most, most_bytes, wait, may_block=False))
 
     def _poll_locked(self, most: int, most_bytes: int, wait: Wait | None, may_block: bool) -> Steps[list[Delivery]]:
@@ -182,6 +188,7 @@ class EngineChannel(Channel):
             self._refused = not records
             if found := [Delivery(self, record, lease, lease.attempts) for record, lease in records]:
                 self._idle = False
+                self._is_behind = len(found) == most and (most >= _BULK_RECORDS or not self._reader.is_live)
                 if not is_surveyed and time.monotonic() >= self._reap_at:
                     self._ahead.extend(found)  # if this fails, the next call returns them
                     self._reap(now)
@@ -271,6 +278,7 @@ class EngineChannel(Channel):
             now = self._clock()
 
     def _nothing(self, state: State) -> list[Delivery]:
+        self._is_behind = False
         self._idle, self._next_due = True, NEVER if state.paused else state.next_due
         return []
 

@@ -61,6 +61,11 @@ class ChannelReader:
             ahead.forget()
         self._live, self._has_buffers = {}, False
 
+    @property
+    def is_live(self) -> bool:
+        """Whether the last offers came from the followers."""
+        return self._ends is not None
+
     def is_at_end(self) -> bool:
         """Whether the channel is known to have fetched all that existed at the last offers."""
         return self._ends == self._places

@@ -86,6 +86,11 @@ class ChannelRequests:
         if not request.is_served:
             self._commit([request], may_wait=True)
 
+    def lose(self, channel: ChannelState, marks: Sequence[Mark], now: int) -> None:
+        """Finishes records that can no longer be read."""
+        self.serve(request := FinishRequest(channel, now, marks, "lost"))
+        request.check()
+
     def try_serve(self, requests: Sequence[Request]) -> None:
         """Leaves a request unserved if its channel is locked, or if another request made the transaction fail."""
         self._join(requests, may_wait=False)

@@ -226,3 +226,12 @@ def test_overlong_dead_letter_name_is_refused_at_channel_creation(store: jjq.Sto
     with pytest.raises(jjq.InvalidName):
         store.channel("t" * 200, "c" * 100, create=True)
     assert store.channel("t" * 200, "c" * 100, create=True, dead_letter="graveyard").dead_letter == "graveyard"
+
+
+def test_a_record_removed_before_it_becomes_a_dead_letter_counts_as_lost(consumer: Consumer, topic: jjq.Topic) -> None:
+    work = consumer(max_attempts=1)
+    [delivery] = work.receive()
+    topic.trim(1)
+    delivery.requeue()
+    assert (work.counts().lost, work.counts().dead) == (1, 0)
+    assert values(work.receive()) == [b"b"]

@@ -9,7 +9,7 @@ import pyarrow as pa
 
 from jjq.api.topic import Topic
 from jjq.base.checks import counted
-from jjq.catalog.channel_requests import ChannelRequests, FinishRequest
+from jjq.catalog.channel_requests import ChannelRequests
 from jjq.catalog.channels import ChannelState
 from jjq.catalog.leases import Address, Grant, Lease, Mark, Offer, Place
 from jjq.columns.records import bytes_of, to_records
@@ -307,8 +307,7 @@ class ChannelReader:
             for offset, lease in holders.items():
                 mark = marks.setdefault(lease.id, Mark(lease.id, lease.attempts, partition, lease.start, 0))
                 mark.bits |= 1 << (offset - lease.start)
-            self._requests.serve(request := FinishRequest(self._state, now, list(marks.values()), "lost"))
-            request.check()
+            self._requests.lose(self._state, list(marks.values()), now)
             self._warn(partition, len(holders))
         return found
 

@@ -27,6 +27,7 @@ from jjq.columns.records import METADATA
 from jjq.engine.consume import dead_letter_topics
 from jjq.engine.consume.dead_letter_topics import PREFIX, origin_of
 from jjq.engine.consume.lookahead import key_hash, rows_at
+from jjq.engine.consume.open_channels import open_channels
 from jjq.engine.topic_log import find_topic
 from jjq.engine.write import staging
 from jjq.errors import InvalidArgument, RecordTooLarge, SchemaMismatch, TopicNotFound
@@ -56,7 +57,7 @@ def bury(
         tables += [pa.Table.from_batches([batch]) for batch in batches]
         headers += [each for batch in batches for each in _headers(batch, channel, lease)]
     if gone:
-        state.lose(gone, now)
+        open_channels(context.catalog.driver).requests.lose(state, gone, now)
     if intact:
         table = pa.concat_tables([conform(each, tables[-1].schema) for each in tables])  # the last schema is the newest
         channel = state.row()  # another process may have chosen another topic

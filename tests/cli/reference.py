@@ -21,7 +21,7 @@ INTRODUCTION = """\
 
 The [command-line guide](../guides/cli.md) has examples, formats and exit codes. `jjq --version` prints the version, and
 every command has `--help` (`-h`). Where a command is shown with them, `--yes` (`-y`) skips the confirmation, `--topic`
-and `--partition` limit the output, and `--exist-ok` accepts an existing item with the given settings. These options go
+and `--partition` limit the output, and `--exist-ok` accepts an existing item with the given settings. Defaults are in brackets. These options go
 before or after any command:"""
 # The introduction explains the options with these descriptions, so a command only names them in its heading.
 COMMON = {
@@ -35,7 +35,7 @@ Every [broker setting](broker-settings.md) is also an option, with hyphens for u
 setting has two, such as `--http` and `--no-http`."""
 TOPIC_SETTINGS = "The [topic settings](topics.md#settings) are options too, and `none` removes a limit"
 PIPE_SETTINGS = "The [pipe's settings](pipes.md#settings) are options"
-REPEATED_CHARACTERS = 80  # descriptions up to this length are easier to read again than to look up
+REPEATED_CHARACTERS = 70  # descriptions up to this length are easier to read again than to look up
 
 
 def leaves(context: click.Context) -> Iterator[click.Context]:
@@ -61,13 +61,11 @@ class Row(NamedTuple):
 def row(option: click.Parameter, context: click.Context) -> Row:
     flags, text = option.get_help_record(context)
     meaning, _, default = text.partition("  [default: ")
-    return Row(f"`{flags}`".replace("|", r"\|"), markdown(meaning), markdown(default.removesuffix("]")))
+    return Row(f"`{flags}`", markdown(meaning), markdown(default.removesuffix("]")))
 
 
-def table(rows: list[Row]) -> str:
-    width = 3 if any(each.default for each in rows) else 2
-    head, *body = (f"| {' | '.join(each[:width])} |" for each in [Row("Option", "Meaning", "Default"), *rows])
-    return "\n".join([head, "|---" * width + "|", *body]) if rows else ""
+def listing(rows: list[Row]) -> str:
+    return "\n".join(f"- {flags}: {meaning}" + (default and f" [{default}]") for flags, meaning, default in rows)
 
 
 def documented_settings(page: str) -> set[str]:
@@ -98,6 +96,13 @@ def heading(context: click.Context) -> str:
     return f"`{' '.join([synopsis(context), *(f'[{each}]' for each in flags)])}`"
 
 
+def is_long_run(rows: list[Row], described: dict[Row, str]) -> bool:
+    """Whether many options are listed one after another in an earlier command."""
+    order = [flags for flags, _ in dict.fromkeys(each[:2] for each in described)]
+    wanted = [each.flags for each in rows]
+    return len(rows) > 8 and any(order[at : at + len(rows)] == wanted for at in range(len(order)))
+
+
 def options(context: click.Context, described: dict[Row, str]) -> list[str]:
     """Describe a command's options, with links for those that are described elsewhere.
 
@@ -121,18 +126,21 @@ def options(context: click.Context, described: dict[Row, str]) -> list[str]:
         by_command.setdefault(described.get(each, command), []).append(each)
     for first, shared in by_command.items():
         if first != command and sum(len(each.meaning + each.default) for each in shared) > REPEATED_CHARACTERS:
-            flags = ", ".join(rows.pop(each) for each in shared)
+            names = [rows.pop(each) for each in shared]
+            flags = (
+                f"the options from {names[0]} to {names[-1]}" if is_long_run(shared, described) else ", ".join(names)
+            )
             name = re.match(r"`([a-z -]+)\b", first)[1].strip()
             anchor = re.sub(r"[^\w -]", "", first.lower()).replace(" ", "-")
             links.append(f"As in [`{name}`](#{anchor}): {flags}.")
     for each in rows:
         described.setdefault(each, command)
         described.setdefault(each._replace(default=""), command)  # as an `alter` command has it
-    return [table(list(rows)), *links]
+    return [listing(list(rows)), *links]
 
 
 def render() -> str:
-    parts = [INTRODUCTION, table([row(each, ROOT) for each in root.params if each.name != "version"])]
+    parts = [INTRODUCTION, listing([row(each, ROOT) for each in root.params if each.name != "version"])]
     described: dict[Row, str] = {}
     for title, commands in SECTIONS.items():
         parts.append(f"## {title}")

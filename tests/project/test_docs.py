@@ -3,6 +3,7 @@
 import contextlib
 import dataclasses
 import inspect
+import json
 import os
 import re
 import signal
@@ -333,5 +334,9 @@ def test_every_segment_file_and_every_table_of_the_catalog_is_described() -> Non
 @pytest.mark.slow
 def test_site_has_every_page_in_its_navigation_and_no_broken_link(tmp_path: Path) -> None:
     subprocess.run([sys.executable, "-m", "mkdocs", "build", "--strict", "--site-dir", tmp_path], cwd=ROOT, check=True)
-    assert "eventTimeOrder" in (tmp_path / "search/search_index.json").read_text(encoding="utf-8")
-    assert "[lines|json|" in (tmp_path / "reference/cli/index.html").read_text(encoding="utf-8")
+    entries = json.loads((tmp_path / "search/search_index.json").read_bytes())["docs"]
+    for words, guide in {"gdpr": "redaction", "rollback": "time-travel", "time travel": "time-travel"}.items():
+        found = [entry for entry in entries if words in (entry["title"] + entry["text"]).lower()]
+        best = max(found, key=lambda entry: (entry["boost"], words in entry["title"].lower()))
+        assert best["location"].startswith(f"guides/{guide}/"), words
+    assert "pa.Schema | None" in (tmp_path / "reference/python-api/index.html").read_text(encoding="utf-8")

@@ -3,6 +3,7 @@
 import contextlib
 import io
 import json
+import os
 import re
 import socket
 import tarfile
@@ -11,11 +12,12 @@ from collections.abc import Iterator
 from datetime import UTC, date, datetime
 from decimal import Decimal
 from pathlib import Path
+from unittest import mock
 
 import pyarrow as pa
 
 import jjq
-from tests.compat import corrected_fixture, mirrored_fixture, table_fixture
+from tests.compat import corrected_fixture, mirrored_fixture, reloaded_fixture, table_fixture
 from tests.compat.harness import ROOT, Release, run_cli, run_python
 from tests.support import services
 
@@ -95,6 +97,16 @@ def write_catalog_checkpoint(directory: Path, release: Release) -> None:
     pack(release, "catalog_checkpoint", directory)
 
 
+def write_spark_4_0_checkpoint(directory: Path, release: Release) -> None:
+    """A catalog's stream, whose limits come from the Java adapter before Spark 4.2."""
+    from tests.support.installs import pyspark
+
+    with mock.patch.dict(os.environ, PYTHONPATH=f"{os.environ['PYTHONPATH']}{os.pathsep}{pyspark('4.0.0')}"):
+        assert run_python("-c", "import pyspark; print(pyspark.__version__)").strip() == "4.0.0"
+        copy_numbers(directory, "catalog")
+    pack(release, "spark_4_0_checkpoint", directory)
+
+
 def write_txn_checkpoint(directory: Path, release: Release) -> None:
     copy_numbers(directory, "txn")
     pack(release, "txn_checkpoint", directory)
@@ -136,6 +148,17 @@ def write_mirrored_shared_store(directory: Path, release: Release) -> None:
     with backed_up(directory) as url:
         mirrored_fixture.fill(url)
     pack(release, "mirrored_shared_store", directory)
+
+
+def write_reloaded_store(directory: Path, release: Release) -> None:
+    reloaded_fixture.fill(str(directory / "store"), directory)
+    pack(release, "reloaded_store", directory)
+
+
+def write_reloaded_shared_store(directory: Path, release: Release) -> None:
+    with backed_up(directory) as url:
+        reloaded_fixture.fill(url, directory)
+    pack(release, "reloaded_shared_store", directory)
 
 
 def write_cold_store(directory: Path, release: Release) -> None:
@@ -287,7 +310,9 @@ def fill_shared_store(store: jjq.Store) -> None:
 def pack(release: Release, name: str, directory: Path, names_itself: bool = False) -> None:
     """Archives a directory without owners or times, and checks that no file names this machine."""
     scratch = () if names_itself else (directory.parent,)  # A store records the path of its cold store.
-    private = "|".join(re.escape(str(each)) for each in (*scratch, ROOT, socket.gethostname()))
+    paths, host = "|".join(re.escape(str(each)) for each in (*scratch, ROOT)), re.escape(socket.gethostname())
+    # Compressed columns contain any two or three letters by chance, so there such a name counts only within text.
+    in_columns = host if len(host) > 3 else rf"[ -~]{{4}}\b{host}\b"
     with tarfile.open(release.recorded / f"{name}.tar.xz", "w:xz") as archive:
         for path in sorted(directory.rglob("*")):
             entry = tarfile.TarInfo(str(path.relative_to(directory)))
@@ -296,6 +321,7 @@ def pack(release: Release, name: str, directory: Path, names_itself: bool = Fals
                 archive.addfile(entry)
             elif not path.name.endswith(("-shm", ".crc")):
                 content = path.read_bytes()
+                private = f"{paths}|{in_columns if path.suffix == '.arrow' else host}"
                 assert not re.search(private.encode(), content), path
                 entry.size, entry.mode = len(content), 0o600
                 archive.addfile(entry, io.BytesIO(content))

@@ -22,6 +22,7 @@ FIXTURES = {
         *("table_store", "table_shared_store", "catalog_checkpoint"),
         *("corrected_store", "corrected_shared_store", "txn_checkpoint", "backups"),
         *("ordered_checkpoint", "feed_checkpoint", "mirrored_store", "mirrored_shared_store"),
+        *("reloaded_store", "reloaded_shared_store", "spark_4_0_checkpoint"),
     )
 }
 # Saved exactly as observed.

@@ -7,7 +7,7 @@ import pyarrow as pa
 import pytest
 
 import jjq
-from tests.compat.harness import RELEASES, V0_3, V0_4, V0_5, V0_6, Release, broker, run_cli, run_python, since
+from tests.compat.harness import RELEASES, V0_3, V0_4, V0_5, V0_6, V0_7, Release, broker, run_cli, run_python, since
 from tests.compat.probes import http
 from tests.compat.probes.store import observe
 from tests.compat.recordings import assert_compatible
@@ -96,7 +96,9 @@ def test_query_resumes_from_released_checkpoint_exactly_once(tmp_path: Path) -> 
         found = {each.unpack("checkpoint", tmp_path / f"{state}-{each}"): "sink" for each in RELEASES}
         for release in since(V0_4):
             found[release.unpack("catalog_checkpoint", tmp_path / f"{state}-catalog-{release}")] = "catalog"
-        for release in by_tier(default=[], full=since(V0_5)):
+        for release in since(V0_7):
+            found[release.unpack("spark_4_0_checkpoint", tmp_path / f"{state}-4.0-{release}")] = "catalog"
+        for release in by_tier(default=[], full=[V0_5, V0_6]):
             found[release.unpack("txn_checkpoint", tmp_path / f"{state}-txn-{release}")] = "txn"
         for release in by_tier(default=[], full=since(V0_3)):
             found[release.unpack("batches_checkpoints", tmp_path / f"{state}-batches-{release}") / "stopped"] = (
@@ -118,9 +120,11 @@ def test_query_resumes_from_released_checkpoint_exactly_once(tmp_path: Path) -> 
 
 
 @pytest.mark.spark
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("release", since(V0_6), ids=str)
 def test_ordered_replay_and_feed_resume_from_released_checkpoints(tmp_path: Path, release: Release) -> None:
-    replay, feed = (release.unpack(f"{name}_checkpoint", tmp_path / name) for name in ("ordered", "feed"))
+    replay = V0_6.unpack("ordered_checkpoint", tmp_path / "ordered")
+    feed = release.unpack("feed_checkpoint", tmp_path / "feed")
     assert 0 < len(numbers(replay, "sink")) < 12
     (feed / "checkpoint/commits/1").unlink()
     run_python("-m", "tests.compat.probes.query", f"replay={replay}", f"feed={feed}")

@@ -12,7 +12,7 @@ from typing import Any
 import pyarrow as pa
 
 import jjq
-from tests.compat.harness import LATEST, V0_2, V0_3, V0_4, V0_5, V0_6, Release, broker, release_named
+from tests.compat.harness import LATEST, V0_2, V0_3, V0_4, V0_5, V0_6, V0_7, Release, broker, release_named
 from tests.compat.recordings import shape
 
 Steps = Iterator[tuple[str, Any]]
@@ -238,10 +238,22 @@ def since_0_6(store: jjq.Store) -> Steps:
     yield "sql that writes", failure(store.sql, "DELETE FROM towns")
 
 
+def since_0_7(store: jjq.Store) -> Steps:
+    (topic := store.create_topic("visits", schema=TABLE.schema)).push_table(TABLE)
+    yield "contains", topic.read(where="contains(city, 'sl')")
+    yield "redact", [store.redact("visits", "number = 1"), store.redact("visits", "number = 2", columns=["city"])]
+    yield "redacted rows", topic.read()
+    point = jjq.ReadPoint.of(topic)
+    yield "load", store.overwrite_topic("visits", [{"city": "Rome", "number": 9}], "number = 9").id == topic.id
+    yield "change_feed from a point", topic.change_feed(point, metadata=["_offset"])
+    yield "revert of a load", store.revert_topic("visits").read()
+    yield "replaced_earlier", shape(store.overwrite_topic("visits", TABLE).describe()["replaced_earlier"])
+
+
 def observe(store: jjq.Store, release: Release) -> dict[str, Any]:
     with store:
         groups = [topics, transactions, consumers, administration]
-        added = {V0_2: since_0_2, V0_3: since_0_3, V0_4: since_0_4, V0_5: since_0_5, V0_6: since_0_6}
+        added = {V0_2: since_0_2, V0_3: since_0_3, V0_4: since_0_4, V0_5: since_0_5, V0_6: since_0_6, V0_7: since_0_7}
         groups += [group for first, group in added.items() if release >= first]
         return {name: plain(value) for group in groups for name, value in group(store)}
 

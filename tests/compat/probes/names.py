@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 import jjq
-from tests.compat.harness import LATEST, V0_1, V0_3, V0_4, V0_5, V0_6, Release, broker
+from tests.compat.harness import LATEST, V0_1, V0_3, V0_4, V0_5, V0_6, V0_7, Release, broker
 from tests.compat.probes.library import TABLE, plain
 
 MODULE_NAMES = {
@@ -100,6 +100,7 @@ def names(_: Path, release: Release) -> dict[str, Any]:
     paths += DOCUMENTED_SINCE_0_4 if release >= V0_4 else ()
     paths += ["jjq.recovery:backup"] if release >= V0_5 else ()
     paths += ["jjq.recovery:restore_backup"] if release >= V0_6 else ()
+    paths += ["pyspark_jjq:register"] if release >= V0_7 else ()
     found, first_paths = {}, {}
     for path in paths:
         subject = pkgutil.resolve_name(path)

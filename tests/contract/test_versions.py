@@ -81,6 +81,14 @@ def test_keyed_table_is_read_and_restored_by_version_or_by_its_time(store):
         assert ids(topic, end=end) == ids(topic, version=version.version)
 
 
+def test_version_includes_the_pushes_to_partitions_that_its_commit_skips(store):
+    topic = create(store)
+    for n in (1, 3):
+        topic.push_many(rows(n), partition=1)
+        store.commit(staged(store, n + 1, partition=0))
+    assert [found for *_, found in history(topic)] == [list(range(1, n + 1)) for n in range(5)]
+
+
 def test_simultaneous_commits_get_one_version_each(store):
     topic = create(store, properties={"origin": "é \\u0000"})
     with ThreadPoolExecutor(4) as pool:

@@ -11,6 +11,9 @@ from typing import NamedTuple
 
 import pyarrow as pa
 
+from jjq.api.stage import CommitRequest
+from jjq.base.versions import Change as ChangeLabel
+from jjq.engine.write import staging
 from tests.support.cold import evict_everything, maintain
 from tests.support.layouts import new_files, old_files
 from tests.support.stores import roll
@@ -58,6 +61,7 @@ STATES = {
     "replaced": State(tuple(KINDS), "write note_time replace write"),
     "replaced_base": State(("keyed",), "write move_base write replace note_time write"),
     "reverted": State(("plain",), "write note_time write replace revert write"),
+    "reverted_later": State(("keyed", "plain"), "write replace note_time revert write"),
     "reverted_base": State(("keyed", "compacted"), "write move_base write note_time replace revert write"),
     "renamed": State(("plain",), "write note_time write_under_another_name write"),
     "renamed_base": State(("keyed", "compacted"), "write move_base note_time write_under_another_name write"),
@@ -96,7 +100,7 @@ class Model:
         self.log, self.in_base, self.has_expired = [], [], False
         self._numbers = iter(self._random.sample(range(1000), 1000))
         self.created = moment()
-        self.noted_time = self.noted_table = self._replaced = None
+        self.noted_time = self.noted_table = self.noted_version = self._replaced = None
 
     def run(self, steps):
         for step in steps.split():
@@ -118,6 +122,10 @@ class Model:
 
     def past_table(self):
         return self.noted_table
+
+    def past_of_topic(self):
+        """For readers whose time is a position in the current topic."""
+        return self.noted_table if self.noted_version.topic_id == self.topic.id else DATA_LOSS
 
     def records(self):
         return list(self.log)
@@ -158,6 +166,8 @@ class Model:
     def note_time(self):
         """Chooses the time for the readers of a past table."""
         self.noted_time, self.noted_table = moment(), self.table()
+        staging.commit(self.store.context, CommitRequest([]), changes={self.topic.id: ChangeLabel("append")})
+        [self.noted_version] = self.topic.versions(1)
 
     def commit_after_noting_time(self):
         changes = self._new_changes()
@@ -207,15 +217,15 @@ class Model:
         self.log, self.in_base, self.has_expired, self.noted_table = [], [], False, DATA_LOSS
 
     def replace(self):
-        self._replaced = self.log, self.in_base, self.has_expired, self.noted_table
-        self.log, self.in_base, self.has_expired, self.noted_table = [], [], False, DATA_LOSS
+        self._replaced = self.log, self.in_base, self.has_expired
+        self.log, self.in_base, self.has_expired = [], [], False
         self.topic = self.store.draft_topic("t", mode="overwrite")
         self.write()
         self.topic = self.store.swap_topic(self.topic)
 
     def revert(self):
         self.topic = self.store.revert_topic("t")
-        self.log, self.in_base, self.has_expired, self.noted_table = self._replaced
+        self.log, self.in_base, self.has_expired = self._replaced
 
     def write_under_another_name(self):
         self.topic = self.store.rename_topic("t", "other")

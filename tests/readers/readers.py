@@ -159,7 +159,7 @@ def http_get(read, route, query, **options):
 
 @reader("http_log", Model.records, route="records")
 @reader("http_table", Model.table, TABLES, route="table", filters=True)
-@reader("http_past", Model.past_table, TABLES, route="table", past=True)
+@reader("http_past", Model.past_of_topic, TABLES, route="table", past=True)
 def http_pages(read, route, past=False, **options):
     found, query = [], {"start": "earliest"} | ({"end": read.model.noted_time.isoformat()} if past else {})
     while True:
@@ -266,7 +266,7 @@ def run_tasks(read, source, tasks):
 @reader("spark_table", Model.table, TABLES, latestByKey=True)
 @reader("spark_split", Model.table, TABLES, latestByKey=True, minPartitions=5, filters=True)
 @reader("spark_live", Model.table, TABLES, latestByKey=True, liveRead=True)
-@reader("spark_past", Model.past_table, TABLES, latestByKey=True, past=True)
+@reader("spark_past", Model.past_of_topic, TABLES, latestByKey=True, past=True)
 @reader("spark_skip", Model.remaining_table, TABLES, latestByKey=True, failOnDataLoss=False)
 @reader("spark_flight", Model.table, TABLES, latestByKey=True, remote=True)
 @reader("spark_feed", Model.feed, readChangeFeed=True, filters=True)
@@ -342,3 +342,17 @@ def complete_mode(read):
         micro_batch(sink(read.store), [result], batch_id, complete=True, query=read.model.topic.id)
         read.meanwhile()
     return pairs(read.store.topic("t").table(on_data_loss="skip"))
+
+
+@reader("python_version", Model.past_table)
+@reader("flight_version", Model.past_table, remote=True)
+def library_version(read, remote=False):
+    return library(read, remote, version=read.model.noted_version.version, latest_by_key=read.model.kind != "plain")
+
+
+@reader("spark_version", Model.past_table)
+@reader("spark_broker_version", Model.past_table, remote=True)
+def spark_version(read, remote=False):
+    return spark_batch(
+        read, remote, versionAsOf=read.model.noted_version.version, latestByKey=read.model.kind != "plain"
+    )

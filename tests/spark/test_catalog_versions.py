@@ -5,6 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+import jjq
 import pyspark_jjq
 from tests.compat.skipped_changes import check_skipping
 
@@ -12,8 +13,15 @@ pytestmark = [pytest.mark.spark, pytest.mark.exhaustive]
 
 
 @pytest.fixture
+def store(tmp_path):
+    with jjq.open(tmp_path / "store", maintenance=False) as opened:
+        yield opened
+
+
+@pytest.fixture
 def session(spark, store):
     created = spark.newSession()
+    created.conf.set("spark.sql.shuffle.partitions", "1")
     pyspark_jjq.register_catalog(created, "jjq", path=str(store.path))
     return created
 

@@ -2,6 +2,11 @@
 SELECT number, recorded_at, operation, added, removed, writer, topic_id, schema_version, starts, ends, lineages
 FROM versions WHERE origin = :origin AND number <= :newest ORDER BY number DESC LIMIT :count
 
+-- name: offsets_and_last_version
+SELECT p.partition, p.start_offset, p.end_offset, p.lineage, v.* FROM partitions p
+LEFT JOIN (SELECT * FROM versions WHERE origin = :origin ORDER BY number DESC LIMIT 1) v ON p.partition = 0
+WHERE p.topic_id = :topic_id ORDER BY p.partition
+
 -- name: add_version
 INSERT INTO versions VALUES (:origin, :number, :recorded_at, :operation, :added, :removed, :writer, :topic_id,
 :schema_version, :starts, :ends, :lineages)

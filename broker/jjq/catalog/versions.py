@@ -66,7 +66,11 @@ def find(reads: Statements | Driver, origin: str, count: int | None, newest: int
     rows = reads.rows(
         "versions", origin=origin, count=count or MAX_OFFSET, newest=MAX_OFFSET if newest is None else newest
     )
-    return [VersionRow(row[0], row[1], Summary(*row[2:6]), State(*row[6:9], *map(json.loads, row[9:]))) for row in rows]
+    return list(map(_version_row, rows))
+
+
+def _version_row(row: Sequence[Any]) -> VersionRow:
+    return VersionRow(row[0], row[1], Summary(*row[2:6]), State(*row[6:9], *map(json.loads, row[9:])))
 
 
 def _counts_rows(topic: TopicRow) -> bool:
@@ -114,17 +118,28 @@ def record_alteration(tx: Statements, old: TopicRow, new: TopicRow, now: int) ->
     is_altered = (old.schema_version, old.partitions) != (new.schema_version, new.partitions)
     if is_hidden(new.name) or not (is_emptied or is_altered):
         return
-    offsets = closed_offsets(tx, new.id)
+    rows = tx.rows("offsets_and_last_version", topic_id=new.id, origin=new.origin)
+    offsets, last = [PartitionOffsets(*row[:4]) for row in rows], _version_row(rows[0][5:]) if rows[0][4] else None
     before, summary = State.of(old, offsets[: old.partitions]), Summary("alter")
     if is_emptied:  # the starts have moved already
-        last = [row.state.starts for row in find(tx, new.origin, 1) if row.state.topic_id == new.id]
-        before = before._replace(starts=sum(last))
+        before = before._replace(starts=last.state.starts if last and last.state.topic_id == new.id else 0)
         summary = Summary("empty", 0, before.records if _counts_rows(new) else None)
-    _record(tx, new, before, State.of(new, offsets), summary, now)
+    _add(tx, new, last, before, State.of(new, offsets), summary, now)
 
 
 def _record(tx: Statements, topic: TopicRow, before: State | None, after: State, summary: Summary, now: int) -> None:
-    last = next(iter(find(tx, topic.origin, 1)), None)
+    _add(tx, topic, next(iter(find(tx, topic.origin, 1)), None), before, after, summary, now)
+
+
+def _add(
+    tx: Statements,
+    topic: TopicRow,
+    last: VersionRow | None,
+    before: State | None,
+    after: State,
+    summary: Summary,
+    now: int,
+) -> None:
     number, earliest = (last.number + 1, last.recorded_at) if last else (0, 0)
     rows = []
     if before is not None and (last is None or last.state != before):

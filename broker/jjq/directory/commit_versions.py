@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import os
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
@@ -16,7 +17,7 @@ from jjq.format.stream import last_entry
 from jjq.model import TopicRow, is_hidden
 from jjq.storage.contracts import CommitBatch
 
-_MAX_RECOVERED = 10_000
+_MAX_REMEMBERED = 10_000
 _Bases = Mapping[tuple[str, int], int]  # where the locked partitions end before the commit
 
 
@@ -24,10 +25,11 @@ class CommitVersions:
     def __init__(self, root: Path, catalog: Catalog, logs: Logs, boot_id: str) -> None:
         self._root, self._catalog, self._logs, self._boot_id = root, catalog, logs, boot_id
         self._recovered: set[str] = set()
+        self._ends: dict[str, tuple[tuple[int, int], int]] = {}  # by index, its size and time, and the end that it had
 
     def recover(self, batch: CommitBatch) -> None:
         """Checks the active files from before a reboot, whose indexes may be wrong. Call it without any lock."""
-        if len(self._recovered) > _MAX_RECOVERED:
+        if len(self._recovered) > _MAX_REMEMBERED:
             self._recovered.clear()
         for topic_id in batch.changes.keys() - self._recovered:
             for row in self._catalog.partitions(topic_id):
@@ -62,8 +64,16 @@ class CommitVersions:
 
     def _active_end(self, row: PartitionRow) -> int | None:
         index = f"{self._root}/{layout.partition_key(row.topic_id, row.partition)}/{row.active}{layout.INDEX}"
-        with contextlib.suppress(StoreError):
-            # The first read may overlap the write of an entry.
-            if row.boot_id == self._boot_id and (last := last_entry(index) or last_entry(index)):
+        if row.boot_id != self._boot_id:
+            return None
+        with contextlib.suppress(OSError, StoreError):
+            status = os.stat(index)
+            stamp = status.st_size, status.st_mtime_ns
+            if (known := self._ends.get(index)) and known[0] == stamp:
+                return known[1]
+            if last := last_entry(index) or last_entry(index):  # the first read may overlap the write of an entry
+                if len(self._ends) > _MAX_REMEMBERED:
+                    self._ends.clear()
+                self._ends[index] = stamp, last.end
                 return last.end
         return None

@@ -10,7 +10,7 @@ append_topics(:parts::json, :bodies)
 append_uploads(:topic_id, :partition_count, :requests::json)
 
 -- name: commit_files
-commit_versioned(:request, :writer::json, :definitions::json, :files::json, :bodies, :changes::json)
+commit_files_versioned(:request, :writer::json, :definitions::json, :files::json, :bodies, :changes::json)
 
 -- name: close_tails
 close_tails(:topic_id, :due)

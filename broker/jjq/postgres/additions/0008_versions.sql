@@ -75,7 +75,7 @@ BEGIN
 END $$;
 
 -- Calls commit_files, and adds a version for each entry of `changes`, which is sorted by topic ID.
-CREATE FUNCTION commit_versioned(request text, writer json, definitions json, files json, bodies bytea, changes json)
+CREATE FUNCTION commit_files_versioned(request text, writer json, definitions json, files json, bodies bytea, changes json)
 RETURNS json LANGUAGE plpgsql AS $$
 DECLARE
     began bigint;

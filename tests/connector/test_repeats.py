@@ -130,21 +130,6 @@ def test_a_repeat_in_foreach_batch_may_have_other_rows_if_its_run_is_known(store
     assert ids(store) == [1]
 
 
-def test_a_reused_writer_takes_each_batchs_source_offsets_from_its_tasks(store):
-    store.create_topic("t", schema={"id": int})
-    writer = StreamWriter(sink(store).options, from_arrow_schema(rows().schema), False, is_table=True)
-
-    def write(offsets):
-        known = {identity.QUERY_ID: "q", identity.BATCH_ID: "0", identity.OFFSET_LOG: f"v1\n{{}}\n{offsets}"}
-        writer.commit([run_task(writer, [rows(1)], properties=known)], 0)
-
-    write(5)
-    write(5)
-    with pytest.raises(jjq.WriterConflict):
-        write(6)
-    assert ids(store) == [1]
-
-
 def test_a_table_that_spark_created_again_is_refused_until_a_reset(store):
     def restart(batch):
         store.create_topic("t", schema={"id": int}, exist_ok=True)

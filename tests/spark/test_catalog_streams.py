@@ -175,30 +175,6 @@ def test_format_closes_its_windows_with_process_all_available(session, store):
 
 
 @pytest.mark.exhaustive
-def test_reused_writer_follows_the_changes_of_its_table(session, store, tmp_path):
-    store.create_topic("out", schema={"id": "int8", "text": str})
-    rows = session.readStream.table("streams.clicks").selectExpr("id", "repeat('x', id) AS text")
-    query = rows.writeStream.toTable("streams.out", checkpointLocation=str(tmp_path / "out"))
-
-    def write(*ids):
-        store.topic("clicks").push_many([{"id": n} for n in ids], partition=0)
-        query.processAllAvailable()
-
-    try:
-        write(3)
-        write(4)
-        store.alter_topic("out", change_columns={"id": "int64"})
-        write(*[500_000] * 10)  # enough for the task to write files
-        assert store.topic("out").read().read_all()["id"].to_pylist()[9:] == [4, *[500_000] * 10]
-        store.swap_topic(store.draft_topic("out", schema={"id": int}))
-        with pytest.raises(StreamingQueryException) as raised:
-            write(5)
-        assert "SchemaMismatch" in raised.value.getMessage()
-    finally:
-        query.stop()
-
-
-@pytest.mark.exhaustive
 def test_stuck_commit_does_not_stop_another_stream(session, store, tmp_path):
     session.conf.set("spark.jjq.concurrentStreamCalls", 1)
     stuck = store.create_topic("stuck", schema={"id": int})

@@ -17,7 +17,6 @@ if TYPE_CHECKING:
 QUERY_ID = "sql.streaming.queryId"
 BATCH_ID = "streaming.sql.batchId"
 RUN_ID = "spark.jobGroup.id"
-OFFSET_LOG = "jjq.offsetLog"  # the micro-batch's entry in the checkpoint, from the catalog's adapter
 _OWN_RUN_ID = "jjq.runId"  # stays the same if the user sets a job group
 
 RUN_OPTION = "jjq.run"  # a private write option: the query and run IDs, separated by a space

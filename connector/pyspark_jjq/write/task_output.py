@@ -35,7 +35,6 @@ class Staged(WriterCommitMessage):
     rows: bytes = field(default=b"", repr=False)  # an Arrow IPC stream in the frame's schema
     admitted: tuple[Admitted, ...] = field(default=(), repr=False)  # about the rows of the files
     checkpoint: str = ""  # by the session's setting
-    source: str = ""  # the digest of the micro-batch's source offsets, if the task knows them
     micro_batch: int | None = None  # Spark's number, also in foreachBatch
     has_null_rows: bool = False  # see `Destination.has_null_rows`
 
@@ -46,7 +45,7 @@ def allowance(task: int) -> int:
 
 
 def write_task(
-    batches: Iterable[pa.RecordBatch], task: int, owner: Owner, open_target: Callable[[], tuple[Destination, Store]]
+    target: Destination, batches: Iterable[pa.RecordBatch], task: int, owner: Owner, store: Callable[[], Store]
 ) -> Staged:
     """Return a task's files or its serialised rows. Only files need the store. On error, no files remain."""
     remaining = (batch for batch in batches if batch.num_rows)
@@ -58,7 +57,7 @@ def write_task(
     else:
         if len(rows := _serialised(held)) <= allowance(task):
             return Staged((), task=task, rows=rows)
-    target, opened = open_target()
+    opened = store()
     with opened.stage(default_partition=task, owner=owner) as stage:
         staging = Staging(opened, stage)
         for batch in itertools.chain(held, remaining):

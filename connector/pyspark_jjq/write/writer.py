@@ -9,7 +9,7 @@ from __future__ import annotations
 import functools
 import logging
 import uuid
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 
 import pyarrow as pa
@@ -37,9 +37,9 @@ from pyspark_jjq.options.parse import SinkOptions, parse_sink
 from pyspark_jjq.session_tables import to_write
 from pyspark_jjq.stores import freeze_gc, open_store, with_retries
 from pyspark_jjq.versions import DataSourceStreamArrowWriter
-from pyspark_jjq.write.checkpoints import default_checkpoint, digest, source_digest
+from pyspark_jjq.write.checkpoints import default_checkpoint, source_digest
 from pyspark_jjq.write.destination import Destination, destination
-from pyspark_jjq.write.identity import BATCH_ID, OFFSET_LOG, QUERY_ID, RUN_ID, RUN_OPTION, SOURCE_OPTION, Run, run_id_of
+from pyspark_jjq.write.identity import BATCH_ID, QUERY_ID, RUN_ID, RUN_OPTION, SOURCE_OPTION, Run, run_id_of
 from pyspark_jjq.write.partition_columns import SESSION_MODE, is_dynamic
 from pyspark_jjq.write.planning import Statement, plan_batch, with_plan
 from pyspark_jjq.write.task_output import Staged, files_of, stage_messages, write_task
@@ -48,13 +48,8 @@ from pyspark_jjq.write.transactions import batch_owner
 log = logging.getLogger("jjq.spark")
 
 
-def run_task(
-    target: Destination,
-    batches: Iterator[pa.RecordBatch],
-    streaming: bool,
-    replan: Callable[[], Destination] | None = None,
-) -> Staged:
-    """Write the rows of one task. `replan` gives the current target, if `target` may be from an earlier micro-batch.
+def run_task(target: Destination, batches: Iterator[pa.RecordBatch], streaming: bool) -> Staged:
+    """Write the rows of one task.
 
     Files record their batch, so that maintenance can distinguish abandoned attempts from pending commits.
     """
@@ -75,11 +70,10 @@ def run_task(
     writer = writer_of(target.options, query_id)
     owner = (writer, batch) if streaming and writer is not None and batch is not None else named
 
-    def open_target() -> tuple[Destination, Store]:
-        current = replan() if replan else target
+    def store() -> Store:
         if streaming:
-            return current, store_for_stream(current, batch or 0, writer, query_id)
-        return current, open_store(target.options.path)
+            return store_for_stream(target, batch or 0, writer, query_id)
+        return open_store(target.options.path)
 
     has_null_rows = False
 
@@ -89,7 +83,7 @@ def run_task(
         return rows
 
     target.check_visible()  # even without files, or a misconfigured query would run until its first large batch
-    output = write_task(map(inspected, batches), context.partitionId(), owner, open_target)
+    output = write_task(target, map(inspected, batches), context.partitionId(), owner, store)
     freeze_gc()  # a small task has not opened the store
     run_id = None if query_id is None else run_id_of(context.getLocalProperty(RUN_ID))
     return replace(
@@ -99,7 +93,6 @@ def run_task(
         run_id=run_id,
         micro_batch=micro_batch,
         checkpoint=default_checkpoint(context),
-        source=digest((context.getLocalProperty(OFFSET_LOG) or "").encode()),
         has_null_rows=has_null_rows,
     )
 
@@ -280,26 +273,19 @@ class StreamWriter(DataSourceStreamArrowWriter):
         self.options = options = _options(given, schema)
         if options.batch_id is not None:
             raise InvalidArgument("batchId is for batch writes: in a stream Spark numbers the batches; remove it")
-        self._schema, self._overwrite, self._is_table = schema, overwrite, is_table
-        self.target = self._plan()
-        if isinstance(self.target.plan, Overwrite):
+        self.target = destination(options, schema, streaming=True, overwrite=overwrite)
+        if overwrite and self.target.key:
+            if not isinstance(self.target.plan, Append):  # see `plan_append`
+                check_may_change(open_store(options.path).topic_by_id(self.target.topic_id))
+            self.target = with_plan(self.target, ChangeRows(None, ALL_ROWS, topic=str(options.topic)))
+        elif overwrite and is_table:  # Spark plans the commit again, so the tasks cannot know a draft
+            topic = open_store(options.path).topic_by_id(self.target.topic_id)
+            self.target = with_plan(self.target, Overwrite.of(topic, Provenance()))
             self.is_first = False  # each result has all rows, so a recreated table lacks none
-
-    def _plan(self) -> Destination:
-        options = self.options
-        target = destination(options, self._schema, streaming=True, overwrite=self._overwrite)
-        if self._overwrite and target.key:
-            if not isinstance(target.plan, Append):  # see `plan_append`
-                check_may_change(open_store(options.path).topic_by_id(target.topic_id))
-            return with_plan(target, ChangeRows(None, ALL_ROWS, topic=str(options.topic)))
-        if self._overwrite and self._is_table:  # Spark plans the commit again, so the tasks cannot know a draft
-            topic = open_store(options.path).topic_by_id(target.topic_id)
-            return with_plan(target, Overwrite.of(topic, Provenance()))
-        return target
 
     @message_first()
     def write(self, iterator: Iterator[pa.RecordBatch]) -> Staged:
-        return run_task(self.target, iterator, streaming=True, replan=self._plan if self._is_table else None)
+        return run_task(self.target, iterator, streaming=True)
 
     @message_first()
     def commit(self, messages: list[WriterCommitMessage | None], batchId: int) -> None:
@@ -313,9 +299,8 @@ class StreamWriter(DataSourceStreamArrowWriter):
         writer = writer_of(self.options, query_id)
         assert writer is not None
         store = store_for_stream(self.target, batchId, writer, query_id)
-        source = self.source or next(message.source for message in messages if isinstance(message, Staged))
         # Each attempt counts as a run of its own, because a stream writes only once in a micro-batch.
-        run = RunId(uuid.uuid4().hex, source=source, is_first=self.is_first and self._is_unwritten(store))
+        run = RunId(uuid.uuid4().hex, source=self.source, is_first=self.is_first and self._is_unwritten(store))
         if run.is_first and batchId and not _has_committed(self.options.path, writer, query_id):
             warn_if_new(store.topic_by_id(self.target.topic_id))  # real-time batches leave no writer to compare with
         run_id = _micro_batch_id(run, self.target, messages, query_id, batchId)

@@ -99,7 +99,9 @@ final class TopicWrite implements SupportsOverwriteV2, SupportsDynamicOverwrite,
       return RealTimeWrite.of(arguments, schema, table.topic());
     }
     // end
-    return MicroBatchWrite.of(table, arguments, queryId, schema);
+    RunningQuery.describe(arguments);
+    arguments.put("is_first", !table.hasStreamed);
+    return new MicroBatchWrite(table, new Call("write", arguments).write(queryId, schema).toStreaming(), schema);
   }
 
   @Override

@@ -45,7 +45,8 @@ def test_a_read_waits_for_an_append_that_has_its_timestamp(shared, topic):
         topic.push({"id": 1, "data": b"running"})
     (driver, name), values = call.call_args
     topic.push({"id": 1, "data": b"old"})
-    values["batches"] = json.dumps([each | {"request": "again"} for each in json.loads(values["batches"])])
+    part = json.loads(values["part"])
+    values["part"] = json.dumps(part | {"batches": [batch | {"request": "again"} for batch in part["batches"]]})
     with ThreadPoolExecutor(1) as pool, psycopg.connect(shared.database.url) as writer:
         writer.execute("SELECT " + sql.query(driver.schema, name), values)
         found = pool.submit(sizes, reader, datetime.now(UTC))

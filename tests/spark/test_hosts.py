@@ -194,7 +194,7 @@ def cut_busy_broker(hosts, broker):
     lock = hosts["servers"].start("lock", "psql", "-X")
     lock.process.stdin.write(b"BEGIN; LOCK TABLE jjq.batches IN SHARE MODE;\n")
     lock.process.stdin.flush()
-    wait_until(lambda: sessions(hosts, broker, "wait_event_type = 'Lock' AND query LIKE '%append_sequenced%'"))
+    wait_until(lambda: sessions(hosts, broker, "wait_event_type = 'Lock' AND query LIKE '%append_topic%'"))
     hosts.cut(broker)
     lock.finish(WAIT_S)
 
@@ -264,7 +264,7 @@ def test_results_are_exact_after_a_worker_and_a_broker_are_cut_off(hosts, spark_
 
     # The broker returns, and takes its partitions and the group back.
     hosts.reconnect(broker)
-    wait_until(lambda: sessions(hosts, broker, "query LIKE '%append_sequenced%'"))
+    wait_until(lambda: sessions(hosts, broker, "query LIKE '%append_topic%'"))
     returned = len(events(kafka, "received"))
     wait_until(lambda: len(events(kafka, "received")) > returned + 200)  # several heartbeats and a commit
     kafka.finish(WAIT_S)

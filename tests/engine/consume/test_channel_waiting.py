@@ -136,7 +136,7 @@ def test_a_failure_stays_with_its_request(store):
     topic = started(store)
     channels, wait = waiting(store, 3)
     topic.push(b"a")
-    batches = [channel.receive() for channel in channels]
+    batches = [channel.receive(10) for channel in channels]
     store.delete_channel("t", "c0")
     channels[1].empty()
     deleted, *others = ack_together(channels, batches)

@@ -127,16 +127,10 @@ def test_an_interrupt_fails_only_the_interrupted_thread(store, pool, monkeypatch
 
 
 @pytest.mark.parametrize("identity", [{"producer": b"abc", "sequence": 1}, {"sequenced": Sequenced(7, 0, 0, False)}])
-def test_a_resent_batch_is_not_reported_as_new(store, monkeypatch, identity):
-    (topic,), appender, seen = warm_topics(store, 1), store.context.storage.appender, []
-    committed = appender._committed
-
-    def record(definition, batch, offset, timestamp, *, is_new):
-        seen.append((offset, is_new))
-        committed(definition, batch, offset, timestamp, is_new=is_new)
-
-    monkeypatch.setattr(appender, "_committed", record)
-    for copies in (2, 1):
-        requests = [(0, Append(topic.row.schema_version, [None], [b"v"], **identity)) for _ in range(copies)]
-        appender.append(topic.id, requests, 0)
-    assert seen == [(2, True), (2, False), (2, False)]
+def test_a_resent_batch_is_not_handed_to_followers(store, monkeypatch, identity):
+    (topic,), appender, handed = warm_topics(store, 1), store.context.storage.appender, []
+    monkeypatch.setattr(appender, "_hand_over", lambda _, batch, *__: handed.extend(batch.requests))
+    requests = [Append(topic.row.schema_version, [None], [b"v"], **identity) for _ in range(3)]
+    for together in (requests[:2], requests[2:]):
+        appender.append(topic.id, [(0, request) for request in together], 0)
+    assert ([request.offset for request in requests], handed) == ([2, 2, 2], requests[:1])

@@ -365,6 +365,7 @@ def test_list_views_are_refused_because_their_casts_are_wrong(store: jjq.Store, 
 
 @pytest.mark.parametrize("linked", [False, True], ids=["appended", "linked"])
 @pytest.mark.parametrize("kind", COLUMNS)
+@pytest.mark.slow
 def test_every_arrow_encoding_is_converted_to_the_topic_types(store: jjq.Store, kind: str, linked: bool) -> None:
     topic = store.create_topic("s", schema=SCHEMA)
     table = pa.table(COLUMNS[kind])

@@ -29,6 +29,7 @@ def values(topic: jjq.Topic) -> list[object]:
     return topic.read().read_all().column("value").to_pylist()
 
 
+@pytest.mark.slow
 def test_pushes_are_written_in_order_and_futures_return_positions(store: jjq.Store) -> None:
     topic = store.create_topic("t")
     with store.producer(linger_ms=1) as producer:
@@ -94,6 +95,7 @@ def test_exception_in_on_error_does_not_affect_other_records(store: jjq.Store) -
     assert (producer.acknowledged, producer.failed) == (3, 1)
 
 
+@pytest.mark.slow
 def test_flush_waits_only_for_earlier_pushes(store: jjq.Store) -> None:
     stop = threading.Event()
     with store.producer(linger_ms=60_000, batch_bytes=1000, window=50) as producer:

@@ -116,6 +116,7 @@ STORED = st.recursive(
 
 
 @given(STORED)
+@pytest.mark.slow
 def test_displayed_type_can_be_parsed(kind: pa.DataType) -> None:
     assert data_type(str(kind)) == kind
 

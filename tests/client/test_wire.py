@@ -37,6 +37,7 @@ VALUES = st.recursive(
 
 
 @given(PLAIN)
+@pytest.mark.slow
 def test_message_round_trips(message: object) -> None:
     assert wire.decode(wire.encode(message)) == message
 

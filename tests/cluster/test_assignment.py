@@ -11,6 +11,7 @@ from jjq.storage.cluster import owner_of
 
 
 @pytest.mark.parametrize("count", [2, 3, 10])
+@pytest.mark.slow
 def test_a_change_of_brokers_moves_only_that_brokers_share(count):
     brokers, segments = [f"jjq://b{i}:4750" for i in range(count)], [f"{i:032x}" for i in range(5000)]
     owners = {each: owner_of(each, brokers) for each in segments}

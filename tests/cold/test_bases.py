@@ -81,6 +81,7 @@ def write_secrets(store, **settings):
 
 
 @pytest.mark.parametrize("settings", [{}, {"sequence_by": "n", "partitions": 2}], ids=str)
+@pytest.mark.slow
 def test_a_deleted_value_leaves_an_idle_directory_and_its_cold_store(tmp_path, settings):
     with open_store(tmp_path / "store") as store:
         store.set_cold_store((tmp_path / "cold").as_uri())
@@ -123,6 +124,7 @@ def test_background_runs_rewrite_a_base_once_in_a_seventh_of_the_history(tmp_pat
             assert (work.report.snapshots, work.report.errors) == (written, [])
 
 
+@pytest.mark.slow
 def test_restore_finds_the_base(cold, tmp_path):
     recovery.restore(cold.as_uri(), tmp_path / "restored")
     assert table(tmp_path / "restored") == ROWS
@@ -144,6 +146,7 @@ def test_restore_uses_the_old_base_until_the_new_one_is_archived(path, cold, tmp
 
 
 @pytest.mark.parametrize("lost", ["catalog*.db*", "catalog.db*", "topics/*/topic.json"])
+@pytest.mark.slow
 def test_a_rebuilt_catalog_has_the_base(path, cold, lost):
     for file in [*path.glob(lost), *path.glob("catalog.db*")]:
         file.unlink(missing_ok=True)

@@ -75,6 +75,7 @@ def test_new_address_must_be_writable(store, topic, url, tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("mistake", ["delete", "empty"])
+@pytest.mark.slow
 def test_backup_that_undoes_a_deletion_can_be_restored(store, topic, url, mistake):
     backup = back_up(store)
     with jjq.open(store.path) as original:

@@ -60,6 +60,7 @@ def test_awaited_kafka_group_is_recreated_at_the_oldest_record(store, url, tmp_p
 
 
 @pytest.mark.parametrize("waits", [True, ["billing"], ["_work"]])
+@pytest.mark.slow
 def test_archive_without_a_list_of_consumers_gets_stand_ins(store, url, tmp_path, waits):
     for name in "ab":
         history(store, name, retention_waits=waits)
@@ -74,6 +75,7 @@ def test_archive_without_a_list_of_consumers_gets_stand_ins(store, url, tmp_path
 
 
 @pytest.mark.parametrize("original", ["open", "tokens", "unknown"])
+@pytest.mark.slow
 def test_restored_store_admits_nobody_unless_the_original_was_open(store, topic, url, tmp_path, original):
     old = create_token_secret(store.path, "old", read="t") if original == "tokens" else None
     maintain(store)

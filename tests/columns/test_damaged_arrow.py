@@ -51,6 +51,7 @@ def store(tmp_path: Path) -> Iterator[jjq.Store]:
 
 
 @pytest.mark.parametrize("kind", DAMAGED)
+@pytest.mark.slow
 def test_damaged_arrow_data_is_refused_however_it_is_pushed(store: jjq.Store, kind: str) -> None:
     name, column, why = DAMAGED[kind]
     topic, table = store.create_topic("t", schema=SCHEMA), pa.table({name: column})

@@ -29,6 +29,7 @@ def records(path):
 @pytest.mark.parametrize(
     ("source", "added"), [("store", [b"after the backup"]), ("restored", [b"after the restore"]), ("unused", [])]
 )
+@pytest.mark.slow
 def test_released_backup_is_updated_from_its_store_or_a_restored_one(directory, source, added):
     with jjq.open(directory / source, maintenance=False) as store:
         store.topic("log").push(b"new")

@@ -40,6 +40,7 @@ def ids(topic):
     return topic.read().read_all()["id"].to_pylist()
 
 
+@pytest.mark.slow
 def test_replaced_topics_stay_hidden_and_can_be_reverted(store):
     names = {topic.name for topic in store.topics()} - {"piped.dead"}
     assert names == {"events", "loaded", "piped", "replaced", "reverted", "sales.renamed"}
@@ -49,6 +50,7 @@ def test_replaced_topics_stay_hidden_and_can_be_reverted(store):
     assert store.topic("replaced").push({"id": 9}).offset == 1
 
 
+@pytest.mark.slow
 def test_renamed_topic_keeps_its_records_and_large_object(store):
     topic = store.rename_topic("sales.renamed", "former")
     topic.push({"id": 6})

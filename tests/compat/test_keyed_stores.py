@@ -56,6 +56,7 @@ def test_keyed_topics_continue(location):
     assert_keyed_topics_continue(location)
 
 
+@pytest.mark.slow
 def test_keyed_topics_continue_after_a_rebuild_of_the_catalog(release, tmp_path):
     path = release.unpack("keyed_store", tmp_path) / "store"
     for file in path.glob("catalog*.db*"):

@@ -41,6 +41,7 @@ def test_debezium_pipe_continues_and_can_be_rebuilt(store):
 
 
 @pytest.mark.parametrize("name", ["log", "keyed"])
+@pytest.mark.slow
 def test_correction_keeps_metadata_and_can_be_undone(store, name):
     topic, query = store.topic(name), f"SELECT id FROM {name} ORDER BY id"
     assert store.sql(query).fetchall() == [(1,), (3,)]
@@ -57,6 +58,7 @@ def test_correction_keeps_metadata_and_can_be_undone(store, name):
 
 
 @pytest.mark.parametrize("codec", CODECS)
+@pytest.mark.slow
 def test_nested_columns_are_read_beside_new_files_and_after_maintenance(store, codec):
     topic, rows = store.topic(codec), nested_rows(0, 5100)
     with store.stage() as stage:

@@ -30,6 +30,7 @@ def column(store: jjq.Store, topic: str, name: str) -> list:
     return store.topic(topic).read().read_all()[name].to_pylist()
 
 
+@pytest.mark.slow
 def test_store_opens_with_all_its_contents(tmp_path: Path, release: Release) -> None:
     found = observe(tmp_path, release)
     assert_compatible("store", found, release)
@@ -37,11 +38,13 @@ def test_store_opens_with_all_its_contents(tmp_path: Path, release: Release) -> 
     assert {state for state, _, _ in found["segments of log"]} == {"sealed", "rolled", "active"}
 
 
+@pytest.mark.slow
 def test_store_opens_read_only(path: Path) -> None:
     with jjq.open(path, read_only=True) as store:
         assert column(store, "log", "value") == LOG_VALUES
 
 
+@pytest.mark.slow
 def test_store_accepts_writes_and_maintenance(path: Path) -> None:
     assert json.loads((path / "jjq.json").read_text())["format"] == 1
     with jjq.open(path, maintenance=False) as store:
@@ -68,6 +71,7 @@ def test_catalog_can_be_rebuilt_from_released_files(path: Path) -> None:
 
 
 @pytest.mark.sampled(2)
+@pytest.mark.slow
 def test_released_token_keeps_its_rights(path: Path) -> None:
     token = path.with_name("token").read_text()
     with broker(path) as addresses, http.client_of(addresses) as client:

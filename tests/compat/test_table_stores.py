@@ -42,6 +42,7 @@ def assert_bases_continue(store):
         assert store.maintain(grace_us=0).errors == []
 
 
+@pytest.mark.slow
 def test_bases_continue(store):
     assert_bases_continue(store)
 
@@ -55,12 +56,14 @@ def test_bases_continue_after_a_rebuild_of_the_catalog(release, tmp_path):
         assert_bases_continue(store)
 
 
+@pytest.mark.slow
 def test_past_tables_follow_the_recorded_commit_times(store, tmp_path):
     topic = store.topic("timed")
     assert topic.table(end=(tmp_path / "before-commit").read_text())["id"].to_pylist() == [0]
     assert sorted(topic.table()["id"].to_pylist()) == [0, 1, 2, 3]
 
 
+@pytest.mark.slow
 def test_pipes_continue_from_their_positions_with_their_types(store):
     assert [(each.name, each.state, each.dead) for each in store.pipes()] == [
         ("current", "stopped", 0),

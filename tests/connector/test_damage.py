@@ -78,6 +78,7 @@ def test_task_detects_a_zeroed_range_anywhere(file: File, size: int, step: int) 
         assert noticed or hole == whole or position < file.head, position
 
 
+@pytest.mark.slow
 def test_task_detects_truncation_at_any_byte(file: File) -> None:
     whole = file.whole
     for length in {*range(0, len(whole), 29), *range(len(whole) - 8, len(whole))}:

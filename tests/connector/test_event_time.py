@@ -70,6 +70,7 @@ def assert_in_order(batches, times, expected=None):
 
 
 @pytest.mark.parametrize("order", ORDERS)
+@pytest.mark.slow
 def test_ranges_ascend_and_stay_within_twice_the_limit(store, order):
     load(store, ORDERS[order])
     batches = replay(ordered(store))
@@ -80,6 +81,7 @@ def test_ranges_ascend_and_stay_within_twice_the_limit(store, order):
 
 @pytest.mark.sampled(3)
 @pytest.mark.parametrize("order", ORDERS)
+@pytest.mark.slow
 def test_restarts_with_other_limits_and_compaction_repeat_the_same_rows(store, order):
     load(store, ORDERS[order], file_rows=125)
     choose, batches = random.Random(order), []
@@ -99,6 +101,7 @@ def test_restarts_with_other_limits_and_compaction_repeat_the_same_rows(store, o
 
 
 @pytest.mark.parametrize("value", [None, START + 5, 2**63 - 1])
+@pytest.mark.slow
 def test_equal_times_exceed_the_limit_in_a_range_of_their_own(store, value):
     times = shuffled([value] * 300 + SORTED[:100])
     load(store, times)
@@ -107,12 +110,14 @@ def test_equal_times_exceed_the_limit_in_a_range_of_their_own(store, value):
     assert sorted(map(len, batches))[-2:] == [20, 300]
 
 
+@pytest.mark.slow
 def test_topics_are_merged_and_filtered(store):
     load(store, SORTED[:1000], "a")
     load(store, SORTED[1000:], "b", first=1000)
     assert_in_order(replay(ordered(store, subscribe="b,a", where="id >= 500")), SORTED, range(500, COUNT))
 
 
+@pytest.mark.slow
 def test_byte_limit_sizes_the_ranges(store):
     size = load(store, ORDERS["shuffled"]).describe()["bytes"]
     batches = replay(ordered(store, maxOffsetsPerTrigger=None, maxBytesPerTrigger=size // 10))
@@ -158,6 +163,7 @@ def test_option_can_be_added_and_removed(store, limit):
     assert ids([first, second, *rest]) == list(range(COUNT + 10))
 
 
+@pytest.mark.slow
 def test_trigger_once_reads_the_rest_of_the_backlog_and_later_rows(store):
     load(store, ORDERS["shuffled"])
     reader = ordered(store)
@@ -209,6 +215,7 @@ def test_records_that_expire_during_a_replay_are_reported(store, restart, fail):
 
 
 @pytest.mark.parametrize(("order", "sampled"), [("sorted", 0), ("shuffled", COUNT)])
+@pytest.mark.slow
 def test_backlog_is_planned_once_and_sampled_only_where_needed(store, monkeypatch, order, sampled):
     load(store, ORDERS[order], sealed=1)
     surveys, blocks, bounds, read = {False: [], True: []}, [], LogReader.bounds, TopicTimes.read
@@ -244,6 +251,7 @@ def test_invalid_uses_are_refused(store, settings, options):
 
 @pytest.mark.parametrize("sealed", [0, 1])
 @pytest.mark.parametrize("order", ["sorted", "nulls", "rotated", "shuffled"])
+@pytest.mark.slow
 def test_plain_limit_warns_once_of_older_unread_records(store, caplog, order, sealed):
     load(store, ORDERS[order], sealed=sealed, file_rows=COUNT)
     replay(ordered(store, eventTimeOrder=None))
@@ -318,6 +326,7 @@ def load_changes(store, **settings):
 
 
 @pytest.mark.parametrize("settings", [{"key": "user", "sequence_by": "at"}, {"key": ["user", "at"]}])
+@pytest.mark.slow
 def test_keyed_replay_ascends_and_keeps_the_winners_of_ties(store, settings):
     topic, schema = load_changes(store, **settings)
     batches = replay(ordered(store, columns=None, maxOffsetsPerTrigger=100, maxRecordsPerPartition=50))

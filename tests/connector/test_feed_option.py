@@ -123,6 +123,7 @@ def read_feed(store, create, **options):
 
 @pytest.mark.parametrize("create", [batch, stream])
 @pytest.mark.parametrize("timestamps", ["broker", "producer"])
+@pytest.mark.slow
 def test_starting_time_allows_quiet_partitions_but_no_later_correction(store, caplog, create, timestamps):
     topic = store.create_topic("t", schema={"n": int}, partitions=2, timestamps=timestamps)
     topic.push({"n": 1}, partition=0)

@@ -98,6 +98,7 @@ def filtering(store, pushed, **options):
 
 
 @given(filters)
+@pytest.mark.slow
 def test_a_read_returns_the_rows_that_pass_all_filters(filled, pushed):
     reader = filtering(filled, pushed, columns="topic,partition,offset,timestamp")
     wanted = [row for row in ROWS if all(row_passes(each, row) for each in pushed)]

@@ -68,6 +68,7 @@ def test_the_delete_column_keeps_existing_deletes(store, column, left):
 
 
 @pytest.mark.parametrize("exists", [True, False])
+@pytest.mark.slow
 def test_a_copy_keeps_deletes(store, exists):
     original = store.create_topic("original", schema=SCHEMA, key="id", partitions=2)
     original.push_table(users(1, 2, 3))
@@ -146,6 +147,7 @@ def test_complete_mode_appends_each_result(store):
 
 
 @from_rows_and_files
+@pytest.mark.slow
 def test_complete_mode_deletes_each_key_that_left_once(store, task):
     source = sink(store, key="id", partitions=3)
     for batch_id, ids in [(0, (1, 2, 3)), (1, (2, 4)), (1, (9,)), (2, (2, 4))]:

@@ -41,6 +41,7 @@ def push(topic, name, ids):
     topic.push_many([{"id": n, "name": name} for n in ids])
 
 
+@pytest.mark.slow
 def test_matches_a_dictionary_however_the_tasks_are_split(store):
     topic, model, chance = users(store, partitions=3, segment_rows=40), {}, random.Random(1)
     for step in range(8):
@@ -177,6 +178,7 @@ def test_record_keys_and_null_values_without_a_schema(store):
     [{}, {"failOnDataLoss": False}, {"where": "partition = 0"}, {"assign": '{"t": [0]}'}, {"assign": '{"t": [1]}'}],
     ids=str,
 )
+@pytest.mark.slow
 def test_a_key_in_two_partitions_fails_before_any_task(store, options):
     topic = store.create_topic("t", sync="none", timestamps="producer")
     moved = next(key for key in (b"a", b"b", b"c", b"d") if partition_of(key, 2))
@@ -214,6 +216,7 @@ def test_a_stream_needs_the_column_that_marks_deletes(store):
 
 
 @pytest.mark.parametrize("options", [{}, {"minPartitions": 5}, {"where": "_deleted OR name != 'a'"}])
+@pytest.mark.slow
 def test_a_stream_gives_the_last_change_of_each_key_in_a_micro_batch(store, options):
     topic = users(store, partitions=2)
     reader = stream(store, latestByKey=True, includeDeletes=True, startingOffsets="earliest", **options)
@@ -277,6 +280,7 @@ def test_a_stream_without_deleted_stops_at_a_new_keyed_topic(store):
 
 
 @pytest.mark.parametrize("options", [{}, {"minPartitions": 5}, {"liveRead": True}, {"where": "name >= '0'"}])
+@pytest.mark.slow
 def test_an_ending_producer_time_includes_records_that_arrived_late(store, options):
     topic = users(store, timestamps="producer", partitions=2)
     changes = [(n, day) for n in range(6) for day in range(3)]

@@ -147,6 +147,7 @@ def test_limit_is_refused_with_a_jar_that_sends_no_start(store: jjq.Store) -> No
 
 @pytest.mark.parametrize("create", [legacy, stream])
 @pytest.mark.parametrize(("count", "options", "warns"), [(3, {}, 1), (0, {}, 0), (3, {"startingOffsets": "latest"}, 0)])
+@pytest.mark.slow
 def test_default_start_reports_the_skipped_records_once(
     store: jjq.Store, caplog: pytest.LogCaptureFixture, create: Any, count: int, options: Any, warns: int
 ) -> None:

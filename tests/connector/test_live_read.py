@@ -16,6 +16,7 @@ def planned_once(store, **options):
 
 
 @pytest.mark.parametrize(("options", "tasks"), [({}, 1), ({"minPartitions": 3}, 3)])
+@pytest.mark.slow
 def test_each_run_sees_the_current_table(store, options, tasks):
     topic = store.create_topic("t", schema={"id": int, "name": str}, key="id", partitions=4, sync="none")
     count, read = planned_once(store, latestByKey=True, where="name != 'hidden'", **options)

@@ -61,6 +61,7 @@ class ReaderQuery(Query):
 @by_strictness
 @by_choice
 @by_cause
+@pytest.mark.slow
 def test_loss_while_a_query_runs(store: jjq.Store, happens: TopicChange, what: dict[str, str], strict: bool) -> None:
     fill(store)
     losses.loss_while_it_runs(ReaderQuery(store, what), happens, strict)
@@ -69,6 +70,7 @@ def test_loss_while_a_query_runs(store: jjq.Store, happens: TopicChange, what: d
 
 @by_choice
 @by_cause
+@pytest.mark.slow
 def test_loss_while_a_query_is_stopped(store: jjq.Store, happens: TopicChange, what: dict[str, str]) -> None:
     fill(store)
     losses.loss_while_it_is_stopped(ReaderQuery(store, what), happens)
@@ -77,6 +79,7 @@ def test_loss_while_a_query_is_stopped(store: jjq.Store, happens: TopicChange, w
 
 @by_state
 @by_choice
+@pytest.mark.slow
 def test_added_partitions_are_not_data_loss_and_are_read_if_selected(
     store: jjq.Store, what: dict[str, str], running: bool
 ) -> None:

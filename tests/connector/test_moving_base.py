@@ -54,6 +54,7 @@ def test_tasks_continue_in_the_new_base(store, topic, options, before_move):
     assert applied(first_batch(store, before_move, **options)) == applied(topic.table().to_pylist())
 
 
+@pytest.mark.slow
 def test_statistics_rule_out_deletes_in_sealed_segments(store, topic, monkeypatch):
     monkeypatch.setattr(planning, "_CHECKED_BYTES", 0)
     pass_history(store)
@@ -81,6 +82,7 @@ def test_accepting_the_loss_keeps_every_current_row(store, topic, caplog, option
 
 
 @pytest.mark.parametrize("value", [b"new", None])
+@pytest.mark.slow
 def test_a_null_value_is_a_delete_in_a_compacted_topic(store, value):
     topic = store.create_topic("t", cleanup_policy="compact", history="1 day", sync="none")
     topic.push(b"old", key=b"a")

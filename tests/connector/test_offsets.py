@@ -32,6 +32,7 @@ def test_micro_batch_start_is_stored_with_its_end_but_is_not_part_of_the_positio
 
 
 @given(offsets)
+@pytest.mark.slow
 def test_offsets_round_trip(at: Offsets) -> None:
     read = Offsets.from_json(json.loads(json.dumps(at.to_json())))
     assert (read, read.since) == (at, at.since)

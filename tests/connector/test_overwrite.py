@@ -61,6 +61,7 @@ def test_a_repeated_overwrite_is_skipped_unless_its_topic_is_gone(store, key):
 
 @with_and_without_key
 @pytest.mark.parametrize("overwrite", [False, True])
+@pytest.mark.slow
 def test_merge_schema_widens_a_column_instead_of_cutting_a_value(store, key, overwrite):
     store.create_topic("t", schema=pa.schema({"id": pa.int64(), "n": pa.int32()}), key=key).push({"id": 1, "n": 1})
     wider = pa.record_batch({"id": [2], "n": [9.99], "note": ["new"]})

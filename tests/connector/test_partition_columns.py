@@ -26,6 +26,7 @@ def transform(*column, name="identity"):
 
 @pytest.mark.parametrize("key", ["id", None])
 @pytest.mark.parametrize("task", [0, LATE_TASK])
+@pytest.mark.slow
 def test_a_dynamic_overwrite_replaces_only_the_values_that_it_writes(store, key, task):
     def load(new, **options):
         save(sink(store, partitionOverwriteMode="Dynamic", **options), new, overwrite=True, task=task)

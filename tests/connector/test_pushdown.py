@@ -64,6 +64,7 @@ def push_sealed(topic: Any, count: int, first: int = 0) -> None:
         ([In(("partition",), (1, 7)), EqualTo(("offset",), 3)], [(1, 3)]),
     ],
 )
+@pytest.mark.slow
 def test_offsets_and_partitions_are_filtered_exactly(
     store: jjq.Store, filters: list[Filter], wanted: list[tuple[int, int]]
 ) -> None:
@@ -110,6 +111,7 @@ def push_compacted(store: jjq.Store) -> None:
 
 @pytest.mark.parametrize("push", [push_by_segments, push_by_messages, push_singly])
 @pytest.mark.embedded
+@pytest.mark.slow
 def test_a_hundredth_of_the_time_touches_a_hundredth_of_the_data(
     store: jjq.Store, push: Callable[[jjq.Store], None]
 ) -> None:
@@ -122,6 +124,7 @@ def test_a_hundredth_of_the_time_touches_a_hundredth_of_the_data(
     assert planned(reader)[1] <= whole / 50
 
 
+@pytest.mark.slow
 def test_compacted_segments_are_skipped_by_batch_statistics(store: jjq.Store) -> None:
     push_compacted(store)
     reader, _ = filtering(store, between(T0_US + 4_200 * 1_000_000, T0_US + 4_300 * 1_000_000))

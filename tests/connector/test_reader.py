@@ -41,6 +41,7 @@ ROOT = Path(__file__).parents[2]
         ({"startingTimestamp": "1357034405000", "endingTimestamp": "1357034403000"}, []),
     ],
 )
+@pytest.mark.slow
 def test_a_batch_reads_the_range_that_was_asked_for(
     store: jjq.Store, options: dict[str, str], expected: list[bytes]
 ) -> None:
@@ -187,6 +188,7 @@ def test_non_nullable_schema_is_refused_because_spark_would_trust_it(store: jjq.
 # --- tasks and batches
 
 
+@pytest.mark.slow
 def test_large_range_is_split_into_tasks_without_gaps(store: jjq.Store) -> None:
     topic = store.create_topic("t", segment_bytes=200_000)
     for i in range(20):

@@ -73,6 +73,7 @@ def test_a_repeat_whose_rows_name_only_other_topics_stops(store):
 
 
 @pytest.mark.parametrize("task", [0, LATE_TASK])
+@pytest.mark.slow
 def test_a_batch_job_is_skipped_only_in_the_topic_that_has_its_rows(store, task):
     def load(day, value):
         save(sink(store, txnAppId="daily", txnVersion=day), rows(value), task=task)
@@ -236,6 +237,7 @@ def test_stream_with_a_topic_column_can_follow_the_advice_after_a_recreation(sto
 
 
 @pytest.mark.parametrize(("name", "erased"), [("a", True), ("c", False), ("c", True)])
+@pytest.mark.slow
 def test_batch_with_a_topic_column_is_a_repeat_after_further_corrections(store, name, erased):
     def write(topic, batch):
         micro_batch(sink(store, topic=None), [pa.record_batch({"topic": [topic], "value": [b"%d" % batch]})], batch)

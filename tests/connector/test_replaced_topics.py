@@ -20,6 +20,7 @@ def replace(store):
 
 @pytest.mark.usefixtures("eager_snapshots")
 @pytest.mark.parametrize("change", [replace, lambda store: store.rename_topic("t", "u")], ids=["replace", "rename"])
+@pytest.mark.slow
 def test_planned_tasks_finish_on_the_earlier_topic(store, change):
     topic = store.create_topic("t", schema={"id": int}, key="id", partitions=2, sync="none")
     topic.push_many([{"id": n} for n in range(8)])

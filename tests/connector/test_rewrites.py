@@ -34,6 +34,7 @@ def test_an_updated_rows_object_outlives_its_first_record(store, task):
 
 
 @pytest.mark.parametrize("key", ["id", None])
+@pytest.mark.slow
 def test_an_overwrite_of_rows_with_objects_needs_rows_from_elsewhere(store, key):
     store.create_topic("t", schema=SCHEMA, key=key).push_file(b"photo", {"id": 2, "n": 2})
     for source in ("itself", "unknown"):
@@ -57,6 +58,7 @@ def test_an_overwrite_of_rows_with_objects_needs_rows_from_elsewhere(store, key)
         (None, {}, "unknown", ["record keys", "headers", "register_catalog"]),
     ],
 )
+@pytest.mark.slow
 def test_a_rewrite_warns_of_the_metadata_that_it_drops(store, caplog, key, record, source, words):
     store.create_topic("t", schema=SCHEMA, key=key).push({"id": 1}, **record)
     save(sink(store), ROW, overwrite=True, source=source)

@@ -56,6 +56,7 @@ def struct(**fields: t.DataType) -> t.StructType:
     ],
     ids=str,
 )
+@pytest.mark.slow
 def test_type_details_survive_at_every_depth(store: jjq.Store, kind: t.DataType) -> None:
     schema = struct(_id=kind, nested=t.ArrayType(struct(m=t.MapType(LOWER, kind)))).add(
         "c", "long", metadata={"comment": "x"}

@@ -38,6 +38,7 @@ def spark_bytes(names):
 
 @pytest.mark.parametrize("compression", [None, "zstd"])
 @pytest.mark.parametrize("key", [None, "id"])
+@pytest.mark.slow
 def test_only_the_selected_columns_count_however_well_they_compress(store, key, compression):
     noise = np.random.default_rng(1).integers(0, 2**62, ROWS)
     table = users(["x" * 20] * ROWS).append_column("noise", [noise]).append_column("page", [["y" * 500] * ROWS])
@@ -52,6 +53,7 @@ def test_only_the_selected_columns_count_however_well_they_compress(store, key, 
     [lambda n: n % 10 == 0, lambda n: 1000 <= n < 1400, lambda n: n % 125 >= 100, lambda n: 3000 <= n < 3040],
     ids=["scattered", "together", "at the end of each partition", "between two windows"],
 )
+@pytest.mark.slow
 def test_a_filter_reduces_the_size_but_hardly_below_that_of_its_rows(store, is_red):
     names = ["a red one" if is_red(n) else "a tan one" for n in range(ROWS)]
     topic = store.create_topic("t", schema=USERS, partitions=32)
@@ -93,6 +95,7 @@ def test_a_keyed_table_is_measured_by_its_current_rows(store):
 
 
 @pytest.mark.usefixtures("eager_snapshots")
+@pytest.mark.slow
 def test_a_compacted_topic_includes_its_base(store):
     topic = store.create_topic("t", schema=USERS, cleanup_policy="compact", history="1 day")
     topic.push_table(users(["red" * 10] * 400), key="id")
@@ -125,6 +128,7 @@ def test_an_unreadable_sample_is_left_to_the_scan(store, monkeypatch):
 @pytest.mark.parametrize(
     ("rows", "columns", "reads"), [(10 * ROWS, ["name"], 32), (20, ["name"], 1), (ROWS, ["id"], 0)]
 )
+@pytest.mark.slow
 def test_the_sample_is_bounded(store, monkeypatch, rows, columns, reads):
     store.create_topic("t", schema=USERS, partitions=4).push_table(users(["red"] * rows), key="id")
     seen, read = [], LogAccess.read

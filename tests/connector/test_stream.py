@@ -410,6 +410,7 @@ def test_any_limit_is_reported_to_spark(store: jjq.Store) -> None:
 
 @pytest.mark.parametrize("restarted", [False, True])
 @pytest.mark.parametrize("starting", ["earliest", "latest"])
+@pytest.mark.slow
 def test_partitions_that_are_added_are_read_from_their_earliest(
     store: jjq.Store, restarted: bool, starting: str
 ) -> None:

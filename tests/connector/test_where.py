@@ -148,6 +148,7 @@ def test_literals_that_spark_evaluates_differently_are_refused(edges: jjq.Store,
 
 @pytest.mark.parametrize("columns", ["id,n", "id"])
 @pytest.mark.parametrize(("where", "value"), [("n >= 0.5", 0.75), ("n = 0.75", 0.75), ("n > 3000000000", 2**40)])
+@pytest.mark.slow
 def test_a_stream_does_not_skip_a_match_in_a_widened_column(
     store: jjq.Store, columns: str, where: str, value: float
 ) -> None:

@@ -91,6 +91,7 @@ def test_queries_can_share_a_function_and_a_topic(store, to):
 
 
 @pytest.mark.parametrize("group", [None, "my jobs"])
+@pytest.mark.slow
 def test_several_writes_to_one_topic_count_once_each(store, to, group):
     write = to("t")
     for writes in (1, 3, 3):

@@ -91,6 +91,7 @@ def test_partitions_are_merged_and_each_is_in_order(store: jjq.Store) -> None:
         assert offsets == list(range(300))
 
 
+@pytest.mark.slow
 def test_many_subscribers_share_a_loop(store: jjq.Store, topic: jjq.Topic) -> None:
     async def run() -> list[list[jjq.Record]]:
         subscribers = [store.create_subscriber("letters", f"s{number}") for number in range(20)]
@@ -150,6 +151,7 @@ def polled(subscriber: jjq.Subscriber) -> Callable[[], bool]:
     return lambda: repr(connection._numbers) != before and not connection._outstanding
 
 
+@pytest.mark.slow
 def test_seeks_during_waits_lose_nothing_and_repeat_nothing(store: jjq.Store, topic: jjq.Topic) -> None:
     topic.push_many([b"%d" % i for i in range(20)])
     subscriber = store.create_subscriber("letters", "s", start="latest")
@@ -174,6 +176,7 @@ def test_seeks_during_waits_lose_nothing_and_repeat_nothing(store: jjq.Store, to
 
 @pytest.mark.parametrize("again", range(20))
 @pytest.mark.sampled(fast=8)
+@pytest.mark.slow
 def test_record_popped_during_a_cancelled_wait_is_not_repeated(store: jjq.Store, topic: jjq.Topic, again: int) -> None:
     subscriber = store.create_subscriber("letters", "s")
 
@@ -192,6 +195,7 @@ def test_record_popped_during_a_cancelled_wait_is_not_repeated(store: jjq.Store,
 
 @pytest.mark.embedded
 @pytest.mark.parametrize("kind", ["subscriber", "channel", "subscription"])
+@pytest.mark.slow
 def test_cancellation_that_coincides_with_a_record_ends_the_task(store: jjq.Store, topic: jjq.Topic, kind: str) -> None:
     async def run() -> None:
         for _ in range(20):

@@ -205,6 +205,7 @@ def test_read_point_follows_a_rename_and_new_partitions(store):
 
 
 @pytest.mark.parametrize("change", ["recreate", "rename"])
+@pytest.mark.slow
 def test_time_before_a_topic_got_its_name_warns(store, caplog, change):
     store.create_topic("u", schema={"id": int, "n": int}, key="id")
     point, before = jjq.ReadPoint.of(create(store, (1, 10))), moment()

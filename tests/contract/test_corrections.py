@@ -33,6 +33,7 @@ def names(store):
 
 
 @with_and_without_key
+@pytest.mark.slow
 def test_a_delete_keeps_the_rows_for_which_its_condition_is_null(store, key):
     create(store, key=key)
     assert (store.delete_rows("t", "NOT name = 'Ann'"), names(store)) == (1, {1: "Ann", 3: None})
@@ -125,6 +126,7 @@ def test_a_restore_brings_back_the_definition_of_a_replaced_topic(store):
     assert (names(store), new.config, new.schema, new.partitions) == (OLD, old.config, old.schema, 2)
 
 
+@pytest.mark.slow
 def test_a_restore_finds_the_topic_that_was_current_despite_reverts_and_renames(store):
     create(store)
     first = moment()
@@ -164,6 +166,7 @@ def test_the_latest_replaced_topic_and_the_two_longest_lived_are_kept_for_a_day(
 
 
 @pytest.mark.embedded
+@pytest.mark.slow
 def test_a_restore_from_an_earlier_replaced_topic_keeps_its_large_objects(store):
     create(store).push_file(b"photo", {"id": 4})
     point, [photo] = jjq.ReadPoint.of(store.topic("t")), store.list_objects()
@@ -194,6 +197,7 @@ def test_a_restore_to_offsets_from_before_empty_is_refused(store, key, pushes_fi
 
 
 @pytest.mark.parametrize("routing", [["_partition", "_key"], ["_key"]])
+@pytest.mark.slow
 def test_corrected_rows_stay_in_their_range_of_time(store, caplog, routing):
     topic, limits = store.create_topic("t", schema=PEOPLE.schema, partitions=3, sync="none"), [moment()]
     for step in range(4):
@@ -298,6 +302,7 @@ def test_a_restore_to_a_read_point_is_refused_after_a_trim(store):
 
 
 @with_and_without_key
+@pytest.mark.slow
 def test_an_overwrite_does_not_detach_objects_silently(store, key, caplog):
     def rewrite(where, *metadata):
         point = jjq.ReadPoint.of(topic := store.topic("t"))

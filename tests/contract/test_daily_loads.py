@@ -60,6 +60,7 @@ def test_a_load_and_a_replacement_exclude_each_other(store, days, load):
     assert [found["kind"] for found in store.stats()["hidden"]] == ["replaced"]
 
 
+@pytest.mark.slow
 def test_a_revert_undoes_the_last_load_and_a_second_revert_redoes_it(store, days):
     for day in (1, 2, 3):
         store.overwrite_topic("t", [{"id": 0, "day": day}], f"day = {day}")
@@ -84,6 +85,7 @@ def test_a_load_cannot_be_reverted_after_the_topic_was_emptied(store, days):
 
 
 @pytest.mark.parametrize("has_consumer", [True, False])
+@pytest.mark.slow
 def test_a_repeated_batch_is_skipped_although_its_day_now_exists(store, days, has_consumer):
     if has_consumer:
         store.create_subscriber("t", "s")

@@ -30,6 +30,7 @@ def table(topic, time, **options):
 
 
 @pytest.mark.parametrize("has_cache", [False, True])
+@pytest.mark.slow
 def test_a_replaced_record_does_not_limit_time_travel(store, topic, has_cache):
     early = now()
     topic.push({"id": 0, "n": 3})

@@ -34,6 +34,7 @@ def now():
     return moment
 
 
+@pytest.mark.slow
 def test_the_table_outlives_its_records(store):
     topic = create(store, partitions=3)
     push(topic, "old", range(20))

@@ -314,6 +314,7 @@ def test_an_undeclared_key_that_moved_in_a_late_record_is_noticed(store):
 
 
 @pytest.mark.parametrize("form", [pa.table, pd.DataFrame, pl.DataFrame, lambda rows: pa.table(rows).to_reader()])
+@pytest.mark.slow
 def test_delete_many_takes_the_rows_of_a_table(users, form):
     users.push_many([User(n, "a") for n in range(4)])
     assert len(users.delete_many(form({"id": [0, 2], "_deleted": [False, False]}))) == 2

@@ -154,6 +154,7 @@ def test_default_limit_is_64_mib(store: jjq.Store) -> None:
 
 
 @pytest.mark.parametrize("most", [0, -1, 1.5, True, b"1KB", "0", "0.1", ["1"]])
+@pytest.mark.slow
 def test_invalid_limit_is_refused(subscriber: jjq.Subscriber, most: object) -> None:
     with pytest.raises(jjq.InvalidArgument, match="max_bytes"):
         subscriber.poll(max_bytes=most)
@@ -161,6 +162,7 @@ def test_invalid_limit_is_refused(subscriber: jjq.Subscriber, most: object) -> N
 
 
 @pytest.mark.parametrize("most", ["", "many", "-5MB", "1e6"])
+@pytest.mark.slow
 def test_invalid_size_string_is_refused(subscriber: jjq.Subscriber, most: str) -> None:
     with pytest.raises(jjq.InvalidArgument, match="max_bytes"):
         subscriber.poll(max_bytes=most)

@@ -182,6 +182,7 @@ def test_missing_active_file_leaves_all_other_records_readable(
     assert topic.to_pandas(on_data_loss="skip").shape[0] == 50
 
 
+@pytest.mark.slow
 def test_subscriber_gets_intact_records_of_other_partitions_before_the_error(directory: Path, reopen: Reopen) -> None:
     make(directory)
     damage(directory, b"0 value 13")

@@ -18,6 +18,7 @@ LARGE = 2**53 + 1  # the smallest positive integer that a float cannot hold
         ("list<struct<a:int64>>", [[{"a": LARGE}, {"a": None}]]),
     ],
 )
+@pytest.mark.slow
 def test_large_integers_beside_nulls_survive_a_round_trip(store, kind, values):
     source, copy = (store.create_topic(name, schema={"x": kind}) for name in ("source", "copy"))
     assert source.to_pandas().shape == (0, 1)

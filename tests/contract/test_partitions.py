@@ -59,6 +59,7 @@ def test_other_settings_can_change_in_the_same_call(store: jjq.Store) -> None:
     assert topic.read(partitions=[1]).read_all().to_pylist() == [{"n": 1, "x": 2}]
 
 
+@pytest.mark.slow
 def test_concurrent_increases_keep_the_larger_count(store: jjq.Store, topic: jjq.Topic, elsewhere: jjq.Store) -> None:
     refused: list[jjq.JjqError] = []
 
@@ -149,6 +150,7 @@ PUSHES: dict[str, Callable[..., list[int]]] = {
 @pytest.mark.parametrize("push", PUSHES.values(), ids=PUSHES.keys())
 @pytest.mark.parametrize("used", [False, True])
 @pytest.mark.sampled(fast=8)
+@pytest.mark.slow
 def test_keys_use_all_partitions_from_the_next_push_of_any_handle(
     store: jjq.Store, topic: jjq.Topic, elsewhere: jjq.Store, push: Callable[..., list[int]], used: bool
 ) -> None:

@@ -35,6 +35,7 @@ def iterate(subscriber: jjq.Subscriber) -> set[bytes]:
 
 
 @pytest.mark.parametrize("start", ["earliest", "latest"])
+@pytest.mark.slow
 def test_pop_returns_all_records_of_new_partitions(
     store: jjq.Store, topic: jjq.Topic, elsewhere: jjq.Store, start: str
 ) -> None:
@@ -120,6 +121,7 @@ def test_seek_and_lag_include_new_partitions(store: jjq.Store, topic: jjq.Topic,
 
 
 @pytest.mark.parametrize("start", ["latest", {0: 1}, -1])
+@pytest.mark.slow
 def test_subscriber_created_by_a_stale_handle_includes_new_partitions(
     store: jjq.Store, topic: jjq.Topic, elsewhere: jjq.Store, start: object
 ) -> None:
@@ -159,6 +161,7 @@ def receive_all(channel: jjq.Channel, most: int = 10) -> set[bytes]:
 @pytest.mark.parametrize("start", ["earliest", "latest"])
 @pytest.mark.parametrize("joined", [False, True])
 @pytest.mark.sampled(fast=4)
+@pytest.mark.slow
 def test_channel_delivers_all_records_of_new_partitions(
     store: jjq.Store, topic: jjq.Topic, elsewhere: jjq.Store, start: str, joined: bool
 ) -> None:
@@ -205,6 +208,7 @@ def test_busy_channel_picks_up_new_partitions(store: jjq.Store, topic: jjq.Topic
 # --- reading, following, publish and subscribe -----------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_stale_handle_reads_all_partitions(store: jjq.Store, topic: jjq.Topic, elsewhere: jjq.Store) -> None:
     handle = elsewhere.topic("t")
     grow(store).push(b"new", partition=4)

@@ -86,6 +86,7 @@ def test_records_without_a_key_rotate_among_partitions(store: jjq.Store) -> None
 
 
 @pytest.mark.parametrize("rows", [0, 1, 3, 5000])
+@pytest.mark.slow
 def test_table_round_trips(store: jjq.Store, rows: int) -> None:
     topic = store.create_topic("t", schema=FLIGHTS)
     table = pa.table(
@@ -195,6 +196,7 @@ def test_segments_report_their_time_range_including_the_active_one(
     assert found == [("rolled", 10**15 + 2, 10**15 + 9), ("active", 10**15 + 3, 10**15 + 8)]
 
 
+@pytest.mark.slow
 def test_large_table_is_staged_and_linked_atomically(reopen: Callable[..., jjq.Store]) -> None:
     topic = reopen(maintenance=False).create_topic("t", segment_bytes=16 << 20)
     big = pa.table({"value": [b"x" * 1000] * 40_000})
@@ -278,6 +280,7 @@ def test_every_kind_of_start_and_end(store: jjq.Store, start: object, end: objec
     ("start", "end"), [(2, 1), ({0: 2}, {0: 1}), (1, {0: 0}), ("latest", "earliest"), ("end", "beginning")]
 )
 @pytest.mark.parametrize("on_data_loss", ["error", "skip"])
+@pytest.mark.slow
 def test_an_end_before_the_start_is_refused(topic: jjq.Topic, start: object, end: object, on_data_loss: str) -> None:
     with pytest.raises(jjq.InvalidArgument, match=mentioning("start", "end")):
         topic.read(start=start, end=end, on_data_loss=on_data_loss)

@@ -59,6 +59,7 @@ def test_skipping_subscriber_gets_every_new_record_once(directory, reopen, poll_
 
 
 @pytest.mark.parametrize("write", WRITES)
+@pytest.mark.slow
 def test_channel_delivers_every_new_record(directory, reopen, write):
     def consume(store):
         with store.channel("t", "c", create=True) as channel:

@@ -49,6 +49,7 @@ def staged(store: jjq.Store, *each: dict[str, Any]) -> list[jjq.StagedFile]:
         ("map<int8,float>", [(1, 0.5)], "map<int16,double>", [(300, 0.1)], "map<int16,double>"),
     ],
 )
+@pytest.mark.slow
 def test_types_widen_without_loss(store: jjq.Store, old: str, first: Any, given: str, second: Any, merged: str) -> None:
     topic = store.create_topic("t", schema={"a": old}, sync="none")
     topic.push_many([{"a": first}, {}])
@@ -180,6 +181,7 @@ def test_stale_handles_round_only_columns_that_are_still_float(store: jjq.Store)
     assert rows(topic)[2:] == [expected] * 10
 
 
+@pytest.mark.slow
 def test_dead_letters_follow_the_schema(store: jjq.Store) -> None:
     topic = store.create_topic("t", schema=OLD, sync="none")
     topic.push_many([OLD_ROW] * 2)

@@ -231,6 +231,7 @@ def test_or_is_pushed_down_only_if_both_sides_can_be():
     assert analyse(simple & other, schema)[1] == analyse(simple, schema)[1] is not None
 
 
+@pytest.mark.slow
 def test_commit_to_two_topics_is_seen_completely_or_not_at_all(store, monkeypatch):
     topics = [store.create_topic(name, schema={"n": int}, partitions=2, sync="none") for name in ("debits", "credits")]
     for partition in (0, 1):

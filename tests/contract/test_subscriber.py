@@ -69,6 +69,7 @@ def test_existing_subscriber_with_another_data_loss_policy_is_refused(store: jjq
 
 
 @pytest.mark.parametrize("name", ["", "../x", "a/b", "a" * 300, "nul\0", "имя", "-x", " a", "x#ephemeral"])
+@pytest.mark.slow
 def test_a_bad_name_is_refused_before_anything_happens(store: jjq.Store, topic: jjq.Topic, name: str) -> None:
     with pytest.raises(jjq.InvalidName):
         store.create_subscriber("letters", name)
@@ -142,6 +143,7 @@ def test_subscriber_starts_at_the_given_position(
         ({7: 0}, jjq.InvalidArgument),
     ],
 )  # fmt: skip
+@pytest.mark.slow
 def test_invalid_start_creates_no_subscriber(
     store: jjq.Store, topic: jjq.Topic, start: object, error: type[Exception]
 ) -> None:

@@ -75,6 +75,7 @@ def test_peek_pins_the_partition_for_the_next_pop(store: jjq.Store) -> None:
         assert subscriber.pop() == seen
 
 
+@pytest.mark.slow
 def test_pop_rotates_among_partitions(store: jjq.Store) -> None:
     topic = store.create_topic("t", partitions=3)
     for partition, count in enumerate((90, 5, 5)):
@@ -169,6 +170,7 @@ def test_polling_one_record_at_a_time_starves_no_partition(store: jjq.Store) -> 
     assert [subscriber.poll(1)[0].partition for _ in range(12)] == [0, 1, 2] * 4
 
 
+@pytest.mark.slow
 def test_single_record_consumers_starve_no_partition(store: jjq.Store) -> None:
     topic = store.create_topic("t", partitions=3)
     for partition in range(3):
@@ -311,6 +313,7 @@ WAITS: dict[str, Callable[[jjq.Subscriber], object]] = {
 
 @pytest.mark.parametrize("wait", WAITS.values(), ids=WAITS.keys())
 @pytest.mark.sampled(fast=4)
+@pytest.mark.slow
 def test_waiting_consumer_gets_the_record_whenever_it_is_pushed(
     store: jjq.Store, topic: jjq.Topic, reopen: Reopen, wait: Callable[[jjq.Subscriber], object]
 ) -> None:

@@ -76,6 +76,7 @@ def test_files_staged_before_a_swap_are_not_committed(store, topic, inline_bytes
     assert store.topic("letters").describe()["replaced"]["records"] == 4
 
 
+@pytest.mark.slow
 def test_swaps_among_writers_lose_no_acknowledged_record(store, reopen):
     store.create_topic("letters", partitions=2, sync="none")
 

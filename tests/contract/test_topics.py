@@ -174,6 +174,7 @@ def test_existing_topic_is_reused_if_its_settings_match(store: jjq.Store) -> Non
         ),
     ],
 )
+@pytest.mark.slow
 def test_existing_topic_with_other_settings_is_refused(
     store: jjq.Store, given: dict[str, Any], error: type[jjq.JjqError], says: str
 ) -> None:
@@ -287,6 +288,7 @@ def test_invalid_settings_list_the_valid_values(store: jjq.Store, settings: dict
         (pa.decimal128(10, 2), pa.decimal128(10, 2)),
     ],
 )
+@pytest.mark.slow
 def test_types_that_differ_only_in_encoding_become_the_plain_one(
     store: jjq.Store, kind: pa.DataType, stored: pa.DataType
 ) -> None:

@@ -34,6 +34,7 @@ def numbers(store):
 
 
 @pytest.mark.parametrize("sealed", [False, True])
+@pytest.mark.slow
 def test_partition_starts_at_the_exact_offset(store, numbers, location, sealed):
     if sealed:
         store.maintain()

@@ -52,6 +52,7 @@ def test_writer_batch_is_applied_once(store: jjq.Store, caplog: pytest.LogCaptur
     assert topic.read().read_all().num_rows == 9
 
 
+@pytest.mark.slow
 def test_only_the_last_hundred_batches_of_a_writer_are_remembered(store: jjq.Store) -> None:
     topic = store.create_topic("t")
     store.commit(staged(store, b"a"), "w", 20)

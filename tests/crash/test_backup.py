@@ -84,6 +84,7 @@ def contents(path):
     return {each: each.read_bytes() for each in path.rglob("*") if each.is_file()}
 
 
+@pytest.mark.slow
 def test_backup_copies_only_what_changed(store, path, copy):
     calls = []
     first = backup(store, copy, lambda *call: calls.append(call[:2]))
@@ -96,6 +97,7 @@ def test_backup_copies_only_what_changed(store, path, copy):
     assert state(copy) == state(path)
 
 
+@pytest.mark.slow
 def test_deleted_data_leaves_the_backup_and_unknown_files_stay(store, path, copy):
     backup(store, copy)
     change_everything(store)
@@ -107,6 +109,7 @@ def test_deleted_data_leaves_the_backup_and_unknown_files_stay(store, path, copy
     assert len(list((copy / "topics").iterdir())) == 2
 
 
+@pytest.mark.slow
 def test_catalog_of_a_backup_can_be_rebuilt(store, path, copy):
     backup(store, copy)
     change_everything(store)
@@ -375,6 +378,7 @@ def test_truncated_active_index_is_not_taken_for_the_end(store, path, copy):
         backup(store, copy)
 
 
+@pytest.mark.slow
 def test_files_deleted_from_a_backup_are_copied_again(store, path, copy):
     backup(store, copy)
     for each in paths(copy, "*.arrow*"):
@@ -446,6 +450,7 @@ def test_restored_store_keeps_bases_consumers_writers_and_tokens(store, path, co
 
 
 @pytest.mark.parametrize("first", ["copy", "later"])
+@pytest.mark.slow
 def test_checkpoint_of_one_restored_store_reports_the_loss_in_the_next(path, copy, place, first):
     with jjq.open(path, maintenance=False) as store:
         store.create_topic("t").push(b"saved")

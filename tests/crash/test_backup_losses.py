@@ -99,6 +99,7 @@ def test_topic_that_was_lost_with_the_catalog_is_kept(path, copy):
 @pytest.mark.parametrize("later_loads", [0, 2])
 @pytest.mark.parametrize("restore", [restore_backup, shutil.copytree])
 @pytest.mark.parametrize("lost", [("t", 1000, 2000), ("new", 0, 1000)])
+@pytest.mark.slow
 def test_records_that_are_newer_than_a_restored_backup_are_kept(path, copy, place, lost, restore, later_loads):
     backup(path, place / "older")
     load(path, lost[0])
@@ -111,6 +112,7 @@ def test_records_that_are_newer_than_a_restored_backup_are_kept(path, copy, plac
 
 
 @pytest.mark.parametrize("lost", [("t", 1000, 2000), ("new", 0, 1000)])
+@pytest.mark.slow
 def test_records_written_between_two_restores_of_one_backup_are_kept(path, copy, place, lost):
     backup(path, place / "older")
     go_back(path, place / "older")
@@ -122,6 +124,7 @@ def test_records_written_between_two_restores_of_one_backup_are_kept(path, copy,
 
 
 @pytest.mark.parametrize("accident", ["repair", "restore", "cold restore"])
+@pytest.mark.slow
 def test_correction_does_not_hide_an_earlier_loss(path, copy, place, accident):
     if accident == "cold restore":
         with jjq.open(path, maintenance=False) as store:
@@ -146,6 +149,7 @@ def test_correction_does_not_hide_an_earlier_loss(path, copy, place, accident):
     assert refused_range(path, copy) == ("t", 1000, 2000)
 
 
+@pytest.mark.slow
 def test_topic_that_a_restore_turned_back_into_a_draft_is_kept(path, copy, place):
     with jjq.open(path, maintenance=False) as store:
         (draft := store.draft_topic("t", mode="overwrite")).push({"n": 1})
@@ -181,6 +185,7 @@ def test_cold_restore_accepts_the_root_of_a_new_disk(path, place):
 
 
 @pytest.mark.parametrize("earlier", ["nothing", "restore", "rebuild"])
+@pytest.mark.slow
 def test_deliberate_deletions_reach_every_backup(path, copy, place, earlier):
     for name in ("deleted", "emptied", "expired", "replaced", "reverted"):
         load(path, name)

@@ -89,6 +89,7 @@ def test_nothing_is_appended_when_the_file_and_its_index_are_empty(path: Path) -
 
 @pytest.mark.parametrize("rolled", [False, True], ids=["active", "rolled"])
 @pytest.mark.parametrize("entries", [1, 2, len(VALUES)])
+@pytest.mark.slow
 def test_rebuilt_catalog_finds_records_missing_from_the_index(entries: int, rolled: bool, path: Path) -> None:
     """Appends do not sync the index, so a power cut may leave a new file with an empty one."""
     if rolled:

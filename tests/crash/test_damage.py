@@ -208,6 +208,7 @@ def test_truncation_at_any_byte_is_detected(damaged: Damaged) -> None:
 
 
 @pytest.mark.parametrize("read", READERS.values(), ids=READERS)
+@pytest.mark.slow
 def test_a_missing_file_is_noticed(damaged: Damaged, read: Read) -> None:
     damaged.path.unlink()
     damaged.store.topic("t").reader.close()
@@ -216,6 +217,7 @@ def test_a_missing_file_is_noticed(damaged: Damaged, read: Read) -> None:
 
 @pytest.mark.sampled(fast=3)
 @pytest.mark.parametrize("read", READERS.values(), ids=READERS)
+@pytest.mark.slow
 def test_misdirected_block_is_detected(damaged: Damaged, read: Read) -> None:
     whole = damaged.whole
     for source in range(0, len(whole), 256):
@@ -370,6 +372,7 @@ def test_follower_gets_the_intact_records_before_the_damage(tmp_path: Path) -> N
 
 @pytest.mark.parametrize("state", ["active", "rolled"])
 @pytest.mark.parametrize("damaged", [3, 6, 9])
+@pytest.mark.slow
 def test_records_before_a_damaged_index_entry_are_read(damaged: int, state: str, tmp_path: Path) -> None:
     with jjq.open(tmp_path, maintenance=False) as store:
         topic = store.create_topic("t")

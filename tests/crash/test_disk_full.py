@@ -243,6 +243,7 @@ def test_opening_a_catalog_on_a_full_disk_reports_it_and_repair_does_not_rebuild
     assert_intact(path)
 
 
+@pytest.mark.slow
 def test_stage_on_a_full_disk_returns_no_files_with_duplicate_or_missing_rows(place: Path) -> None:
     # Large inputs are flushed before the stage ends.
     rows = pa.table({"value": [b"%d" % n + b"x" * 1000 for n in range(9000)]})

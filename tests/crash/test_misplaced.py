@@ -116,6 +116,7 @@ def test_non_regular_file_at_an_object_path_is_moved_away_and_pushed_again(
 
 
 @pytest.mark.parametrize("moved", ["topics", "topics/*", "topics/*/0", "links", "quarantine", "objects"])
+@pytest.mark.slow
 def test_a_directory_may_be_a_link_to_another_disk(moved: str, place: Path) -> None:
     make(place / "store")
     with jjq.open(place / "store") as store:
@@ -178,6 +179,7 @@ def test_damage_is_moved_to_quarantine_across_disks(place: Path, monkeypatch: py
 
 
 @pytest.mark.parametrize("name", [b"no \xff\xfe text", b"two\nlines and ' \" %20 # ?"])
+@pytest.mark.slow
 def test_store_works_under_any_directory_name(name: bytes, place: Path) -> None:
     path = place / os.fsdecode(name)
     before = make(path)

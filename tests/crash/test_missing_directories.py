@@ -40,6 +40,7 @@ def found_and_repaired(path: Path) -> RepairReport:
 
 
 @pytest.mark.parametrize("replaced", [False, True])
+@pytest.mark.slow
 def test_a_store_without_its_topics_loses_their_records_but_not_the_topics(place: Path, replaced: bool) -> None:
     path = place / "store"
     make(path)
@@ -62,6 +63,7 @@ def test_a_store_without_its_topics_loses_their_records_but_not_the_topics(place
         assert store.topic("other").push(b"y").offset == 0
 
 
+@pytest.mark.slow
 def test_missing_topic_directory_does_not_affect_other_topics(place: Path) -> None:
     path = place / "store"
     directories = make(path)
@@ -75,6 +77,7 @@ def test_missing_topic_directory_does_not_affect_other_topics(place: Path) -> No
         assert store.topic("other").read().read_all()["value"].to_pylist() == [b"x"]
 
 
+@pytest.mark.slow
 def test_missing_partition_directory_does_not_affect_other_partitions(place: Path) -> None:
     path = place / "store"
     directories = make(path)
@@ -114,6 +117,7 @@ def test_catalog_backup_identifies_the_lost_topics(place: Path) -> None:
         assert [each.name for each in store.topics()] == ["other", "t"]
 
 
+@pytest.mark.slow
 def test_a_topic_that_was_deleted_after_the_backup_stays_deleted(place: Path) -> None:
     path = place / "store"
     make(path)
@@ -127,6 +131,7 @@ def test_a_topic_that_was_deleted_after_the_backup_stays_deleted(place: Path) ->
         assert [each.name for each in store.topics()] == ["t"]
 
 
+@pytest.mark.slow
 def test_active_file_of_an_old_catalog_is_not_lost_if_it_was_compacted(place: Path) -> None:
     path = place / "store"
     with jjq.open(path) as store:

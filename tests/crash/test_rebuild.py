@@ -126,6 +126,7 @@ def test_rebuild_restores_everything(made: Path, lose: Callable[[Path], None], m
     assert_intact(path)
 
 
+@pytest.mark.slow
 def test_catalog_can_be_rebuilt_repeatedly(made: Path, place: Path) -> None:
     path = copy_store(made, place / "store")
     with jjq.open(path) as store:
@@ -462,6 +463,7 @@ def test_damaged_header_is_not_mistaken_for_a_new_schema(
     assert_intact(path)
 
 
+@pytest.mark.slow
 def test_missing_identity_is_recreated(made: Path, place: Path) -> None:
     path = copy_store(made, place / "store")
     with jjq.open(path) as store:

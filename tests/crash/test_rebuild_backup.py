@@ -47,6 +47,7 @@ def test_cursors_come_from_the_backup(place: Path) -> None:
     assert_intact(path)
 
 
+@pytest.mark.slow
 def test_objects_referenced_since_the_backup_are_kept(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Covers objects that were being uploaded during the backup, and objects that were pushed again."""
     path = place / "store"
@@ -75,6 +76,7 @@ def test_objects_referenced_since_the_backup_are_kept(place: Path, monkeypatch: 
         assert_intact(store)
 
 
+@pytest.mark.slow
 def test_restoring_an_old_catalog_loses_nothing(place: Path) -> None:
     path = place / "store"
     with jjq.open(path) as store:
@@ -117,6 +119,7 @@ def make_grown(path: Path) -> dict[str, pa.Table]:
 
 @pytest.mark.parametrize("lose", [lose_catalog, damage_catalog, empty_catalog])
 @pytest.mark.parametrize("known", [True, False])
+@pytest.mark.slow
 def test_partitions_added_since_the_backup_are_recovered(
     lose: Callable[[Path], None], known: bool, place: Path
 ) -> None:

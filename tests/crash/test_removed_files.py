@@ -233,6 +233,7 @@ def test_nothing_is_acknowledged_into_a_file_that_was_removed(
 
 @pytest.mark.parametrize("sync", ["always", "interval", "none"])
 @pytest.mark.parametrize("what", ["the store", "a partition"])
+@pytest.mark.slow
 def test_nothing_is_acknowledged_into_a_directory_replaced_by_a_copy(
     store: jjq.Store, tmp_path: Path, sync: str, what: str
 ) -> None:

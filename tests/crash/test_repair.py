@@ -170,6 +170,7 @@ def test_a_damaged_or_missing_index_costs_nothing(made: Any, state: str, place: 
 
 @pytest.mark.sampled(fast=1)
 @pytest.mark.parametrize("state", ["sealed", "rolled", "active"])
+@pytest.mark.slow
 def test_zeroed_range_loses_only_its_own_records(made: Any, state: str, place: Path) -> None:
     template, before = made
     info = file_of(template, state)
@@ -184,6 +185,7 @@ def test_zeroed_range_loses_only_its_own_records(made: Any, state: str, place: P
 
 
 @pytest.mark.parametrize("state", ["sealed", "rolled", "active"])
+@pytest.mark.slow
 def test_a_missing_file_costs_its_records_and_no_others(made: Any, state: str, place: Path) -> None:
     template, before = made
     info = file_of(template, state)
@@ -195,6 +197,7 @@ def test_a_missing_file_costs_its_records_and_no_others(made: Any, state: str, p
     check_repaired(path, before, report, ENDS)
 
 
+@pytest.mark.slow
 def test_wrong_catalog_row_is_corrected(made: Any, place: Path) -> None:
     template, before = made
     path = copy_store(template, place / "store")
@@ -235,6 +238,7 @@ def gap(place: Path) -> Path:
     return path
 
 
+@pytest.mark.slow
 def test_subscriber_gets_intact_records_before_a_gap_and_learns_of_every_loss(gap: Path) -> None:
     with jjq.open(gap) as store:
         told = store.create_subscriber("t", "told")
@@ -354,6 +358,7 @@ def test_a_store_that_is_open_is_not_repaired(made: Any, place: Path) -> None:
         repair(place / "nowhere")
 
 
+@pytest.mark.slow
 def test_unknown_files_are_quarantined(made: Any, place: Path) -> None:
     template, before = made
     path = copy_store(template, place / "store")

@@ -73,6 +73,7 @@ def test_a_change_of_names_happens_entirely_or_not_at_all(tmp_path, kind):
             return
 
 
+@pytest.mark.slow
 def test_a_rebuilt_catalog_keeps_hidden_topics_but_no_refused_commit(tmp_path):
     with jjq.open(tmp_path, maintenance=False) as store:
         replace(store, b"first")

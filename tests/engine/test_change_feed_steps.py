@@ -36,6 +36,7 @@ def records_read(monkeypatch):
     return counts
 
 
+@pytest.mark.slow
 def test_interleaved_replays_read_each_record_a_few_times(store, records_read):
     topic = rewritten(store, 100, 60)
     assert store.maintain().snapshots

@@ -93,6 +93,7 @@ def test_a_pattern_subscription_sees_only_visible_names(store):
         assert next(each["channel"] for each in messages if each["data"] == b"renamed") == b"u"
 
 
+@pytest.mark.slow
 def test_a_restore_from_the_cold_store_keeps_both_topics(tmp_path):
     with jjq.open(tmp_path / "store", maintenance=False) as store:
         store.set_cold_store((tmp_path / "cold").as_uri())

@@ -60,6 +60,7 @@ def log_rows(monkeypatch):
 
 
 @pytest.mark.parametrize("settings", [{}, {"sequence_by": "n"}, {"compression": "zstd", "partitions": 1}], ids=str)
+@pytest.mark.slow
 def test_a_read_is_a_snapshot_and_its_tail(store, log_rows, settings):
     topic = create(store, **settings)
     change(topic, 500)
@@ -167,6 +168,7 @@ def test_a_missing_or_damaged_snapshot_is_rebuilt(tmp_path, log_rows, fault, not
         assert log_rows == []
 
 
+@pytest.mark.slow
 def test_damage_anywhere_in_a_snapshot_changes_no_answer(tmp_path):
     with jjq.open(tmp_path, maintenance=False) as store:
         change(topic := create(store, partitions=1), 300)

@@ -27,6 +27,7 @@ def create(store, name="t", **settings):
 
 
 @pytest.mark.parametrize("settings", [{}, {"sequence_by": "n"}], ids=str)
+@pytest.mark.slow
 def test_lookups_match_a_dictionary_and_scan_each_record_once(store, scanned, settings):
     topic, chance, table = create(store, **settings), random.Random(0), {}
     sizes = [2000, *chance.choices([1, 1, 1, 3, 40], k=40)]

@@ -62,6 +62,7 @@ def test_update_that_changes_the_key_deletes_the_old_row(store):
 
 
 @pytest.mark.parametrize("key_schema", [True, False])
+@pytest.mark.slow
 def test_tombstone_alone_is_a_delete(store, key_schema):
     table, query = table_of(store, key_schema=key_schema), Query(store)
     for number in (1, 2, 3):
@@ -230,6 +231,7 @@ def test_unchanged_value_without_an_earlier_row_stops(store, op):
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize("partitions", [1, 3])
 @pytest.mark.parametrize("seed", range(5))
+@pytest.mark.slow
 def test_random_changes_with_repeated_events_match_the_table(store, partitions, seed):
     rng, rows = random.Random(seed), {}
     table, query = table_of(store, partitions=partitions), Query(store)
@@ -286,6 +288,7 @@ def test_columns_can_be_added_widened_and_dropped(store):
 
 
 @pytest.mark.parametrize("columns", [COLUMNS | {"new": TEXT | {"default": "x"}}, {"id": INT, "n": INT, "new": TEXT}])
+@pytest.mark.slow
 def test_column_with_unseen_values_needs_consent(store, columns):
     table, query = table_of(store), Query(store)
     table.insert(id=1, n=1, note="a")

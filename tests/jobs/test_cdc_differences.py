@@ -133,6 +133,7 @@ def test_generated_column_is_noted_once_and_may_return_in_a_snapshot(query):
 @pytest.mark.parametrize(
     ("kind", "value", "stops"), [(TEXTS, ["new"], True), (TEXTS, None, False), (OPTIONAL, 2, False)]
 )
+@pytest.mark.slow
 def test_new_column_whose_default_is_not_in_the_schema(query, kind, value, stops):
     table = table_of(query.store, {"id": INT})
     table.insert(id=1)
@@ -147,6 +148,7 @@ def test_new_column_whose_default_is_not_in_the_schema(query, kind, value, stops
 
 @pytest.mark.parametrize("event_between", [False, True])
 @pytest.mark.parametrize("restart_between", [False, True])
+@pytest.mark.slow
 def test_replaced_column_loses_its_old_values(query, event_between, restart_between):
     table = table_of(query.store, {"id": INT, "note": TEXT, "n": INT})
     table.insert(id=1, note="old", n=1)
@@ -306,6 +308,7 @@ def test_placeholders_are_looked_up_without_reading_the_history(query):
     assert current(query.store) == [(0, 1, "long 0"), (5, 1, "long 1")]
 
 
+@pytest.mark.slow
 def test_earlier_rows_are_found_after_their_history_is_dropped(query):
     table = table_of(query.store)
     for key in (1, 2):

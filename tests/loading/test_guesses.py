@@ -104,6 +104,7 @@ def test_final_total_stops_the_load_only_if_it_is_a_sum(path, columns, batch_byt
 
 @BATCHES
 @pytest.mark.parametrize("columns", [None, "n:int64 v:double"])
+@pytest.mark.slow
 def test_decimal_mark_holds_for_every_batch(path, capsys, columns, batch_bytes):
     table = load(path, column(*["7.250"] * 5, "3,5"), columns, batch_bytes=batch_bytes)
     assert table["v"].to_pylist() == [7250] * 5 + [3.5]

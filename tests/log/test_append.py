@@ -146,6 +146,7 @@ class Interrupting:
 
 @pytest.mark.parametrize("sync", ["always", "interval"])
 @pytest.mark.parametrize("many", [False, True], ids=["one", "many"])
+@pytest.mark.slow
 def test_records_that_an_interrupted_push_made_visible_stay(store: jjq.Store, many: bool, sync: str) -> None:
     topic = store.create_topic("t", sync=sync, sync_interval_ms=3_600_000)
     number, interrupted = 0, True
@@ -202,6 +203,7 @@ def test_any_amount_appended_by_others_is_picked_up(store: jjq.Store, count: int
 
 @pytest.mark.parametrize("sync", ["always", "interval", "none"])
 @pytest.mark.parametrize("entry", [0, 1, 2])
+@pytest.mark.slow
 def test_damage_in_appends_by_others_is_reported_and_nothing_is_appended(
     store: jjq.Store, entry: int, sync: str
 ) -> None:

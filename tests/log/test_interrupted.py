@@ -72,6 +72,7 @@ def noted_closing() -> tuple[Callable[[int], None], list[int]]:
 @pytest.mark.parametrize(
     ("code", "line"), places(PartitionLog.forget_active, ActiveFile.close_descriptors, StreamReader.close), ids=named
 )
+@pytest.mark.slow
 def test_closed_file_is_never_used_or_closed_again_after_an_interrupt(
     code: CodeType, line: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -93,6 +94,7 @@ def test_closed_file_is_never_used_or_closed_again_after_an_interrupt(
 @pytest.mark.parametrize(
     ("code", "line"), places(SealedWriter.finish, SealedWriter.abandon, SealedWriter._close), ids=named
 )
+@pytest.mark.slow
 def test_interrupt_while_closing_a_staged_file_leaves_no_file_and_no_double_close(
     code: CodeType, line: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -110,6 +112,7 @@ def test_interrupt_while_closing_a_staged_file_leaves_no_file_and_no_double_clos
 
 
 @pytest.mark.parametrize(("code", "line"), places(PartitionWriter._end), ids=named)
+@pytest.mark.slow
 def test_interrupt_while_listing_a_full_file_removes_it_once(
     code: CodeType, line: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -131,6 +134,7 @@ def test_interrupt_while_listing_a_full_file_removes_it_once(
 
 
 @pytest.mark.parametrize(("code", "line"), places(PartitionLog._listed_file_locked), ids=named)
+@pytest.mark.slow
 def test_pushes_continue_after_an_interrupted_commit(code: CodeType, line: int, tmp_path: Path) -> None:
     with jjq.open(tmp_path, maintenance=False) as store, jjq.open(tmp_path, maintenance=False) as other:
         topic = store.create_topic("t")
@@ -147,6 +151,7 @@ def test_pushes_continue_after_an_interrupted_commit(code: CodeType, line: int, 
 @pytest.mark.parametrize(
     ("code", "line"), places(Producer.push, Producer._add_locked, Batch.add, threading.Thread.start), ids=named
 )
+@pytest.mark.slow
 def test_producer_writes_accepted_records_after_an_interrupt(
     code: CodeType, line: int, begun: bool, tmp_path: Path
 ) -> None:
@@ -264,6 +269,7 @@ def test_interrupt_at_any_function_entry_leaves_no_file_locked(write: str, tmp_p
             files.close(fd)
 
 
+@pytest.mark.slow
 def test_interrupt_while_reopening_the_catalog_leaves_it_usable(tmp_path: Path) -> None:
     def at_line(number: int) -> Callable[[FrameType, str, Any], Any]:
         left = itertools.count(number, -1)

@@ -85,6 +85,7 @@ def test_narrowing_keeps_named_structs_whole_and_one_field_of_tested_ones():
 
 @pytest.mark.parametrize("has_layout", [True, False])
 @pytest.mark.parametrize("compression", [None, "zstd", "lz4"])
+@pytest.mark.slow
 def test_any_choice_of_fields_has_the_written_values(tmp_path, monkeypatch, open_file, compression, has_layout):
     monkeypatch.setattr(layout, "SMALL_FILE_BYTES", 0 if has_layout else 1 << 30)
     file, paths = open_file(write(tmp_path, compression)), leaf_paths(USER)

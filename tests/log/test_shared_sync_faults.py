@@ -299,6 +299,7 @@ def test_incomplete_request_is_not_written(
 
 
 @pytest.mark.parametrize("at", range(0, peer_sync.ANSWER.size + 4, 12))
+@pytest.mark.slow
 def test_incomplete_answer_is_ignored(path: Path, pushers: Callable[[int], list[Pusher]], at: int) -> None:
     one, other = pushers(2)
     waits = other.log._waiting

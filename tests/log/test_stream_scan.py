@@ -24,6 +24,7 @@ def fill(store):
     return topic, StreamReader(path.parent, path.stem, store.context.metadata(topic.id).physical(topic.schema_version))
 
 
+@pytest.mark.slow
 def test_small_messages_are_joined(store):
     topic, reader = fill(store)
     with reader:

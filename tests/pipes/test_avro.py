@@ -152,6 +152,7 @@ def test_deletes_by_avro_and_text_keys(registry):
 
 
 @pytest.mark.parametrize("status", [302, 401, 404, 500])
+@pytest.mark.slow
 def test_failing_registry_rejects_nothing(registry, status):
     values = serialized(registry.url, "int", [1])
     decoder, registry.status = Decoder(Decoding(format="avro", registry=registry.url)), status

@@ -29,6 +29,7 @@ def drafts(store):
     return [each.name for each in store.context.catalog.topics() if each.name.startswith("#new")]
 
 
+@pytest.mark.slow
 def test_altered_pipe_keeps_its_backlog(store, through_broker):
     piped(store, {"id": 0}, *({"id": n, "at": n} for n in range(1, 6)), key="id", schema=AT, timezone="Asia/Tokyo")
     store.alter_topic("orders", retention="1 us")
@@ -64,6 +65,7 @@ def test_key_of_an_unusable_type_can_be_altered(store):
     assert (progress(store), column(store)) == (("running", 0, 1, 0), ["1.5"])
 
 
+@pytest.mark.slow
 def test_rebuild_replaces_the_table_and_its_dead_letters(store, through_broker):
     store.create_topic("table", schema=AT, retention="30 days")
     source = piped(store, {"id": 1}, {"id": 2, "at": 5}, b"junk", {"id": 3, "ID": 0})
@@ -137,6 +139,7 @@ def test_rebuild_removes_rows_only_if_told_to(store, loss):
 
 @pytest.mark.embedded
 @pytest.mark.parametrize("expected", [[], [5]], ids=["delete", "update"])
+@pytest.mark.slow
 def test_write_during_a_rebuild_stops_it(store, expected):
     piped(store, {"id": 1, "n": 1}, key="id")
     store.rebuild_pipe("table", wait=False)
@@ -192,6 +195,7 @@ def test_rival_runners_rebuild_and_change_types_under_load(store, location, monk
 
 
 @pytest.mark.parametrize("lost", ["target", "catalog"])
+@pytest.mark.slow
 def test_rebuild_is_the_remedy_for_a_stop(tmp_path, lost):
     with jjq.open(tmp_path / "store", maintenance=False) as store:
         source = piped(store, {"id": 1})
@@ -296,6 +300,7 @@ def test_retry_rescues_if_the_original_pipe_does(store, on_error, rescued):
 
 
 @pytest.mark.parametrize("on_error", ["stop", "rescue"])
+@pytest.mark.slow
 def test_rebuild_passes_the_records_that_were_skipped(store, on_error):
     source = piped(store, {"id": 1}, b"junk", {"id": 2}, key="id", on_error=on_error)
     store.resume_pipe("table", skip=True)
@@ -310,6 +315,7 @@ def test_rebuild_passes_the_records_that_were_skipped(store, on_error):
 
 
 @pytest.mark.embedded
+@pytest.mark.slow
 def test_rebuild_stops_at_a_skipped_record_whose_retry_became_a_row(store):
     piped(store, {"id": 1}, {"id": 2, "at": 1}, key="id", schema=AT)
     store.resume_pipe("table", skip=True)
@@ -339,6 +345,7 @@ def test_retry_loses_ties_and_follows_the_deletes_of_a_later_pipe(store):
     assert (column(store), column(store, "at")) == ([2], [None])
 
 
+@pytest.mark.slow
 def test_declarations_and_positions_outlast_a_pipe_and_a_revert(store):
     source = piped(store, {"id": 1}, schema={"id": str})
     store.delete_pipe("table")
@@ -367,6 +374,7 @@ def test_table_of_an_earlier_version_does_not_guess_a_time_zone(store):
 
 
 @pytest.mark.embedded
+@pytest.mark.slow
 def test_new_pipe_is_not_advised_to_revive_the_last_rows(store):
     source = piped(store, {"id": 1}, {"id": 2})
     for end in (2, 3):
@@ -384,6 +392,7 @@ def test_new_pipe_is_not_advised_to_revive_the_last_rows(store):
 @pytest.mark.parametrize(
     ("conditions", "kept"), [(["id = 4", "id = 3", "id = 2"], [1]), (["id > 0"], []), (["true"], [])]
 )
+@pytest.mark.slow
 def test_positions_outlast_any_number_of_corrections(store, conditions, kept):
     source = piped(store, *({"id": n} for n in (1, 2, 3, 4)))
     store.rebuild_pipe("table")

@@ -50,6 +50,7 @@ def test_records_of_an_earlier_source_with_the_same_name(store, key, first):
 
 @pytest.mark.embedded
 @pytest.mark.parametrize("change", ["delete", "update", "null", "empty"])
+@pytest.mark.slow
 def test_correction_that_the_history_no_longer_shows(store, change):
     piped(store, {"id": 1, "n": 1}, {"id": 2, "n": 2}, key="id", history="1 us")
     table = store.topic("table")
@@ -75,12 +76,14 @@ def test_altered_setting_would_change_earlier_rows(store, settings):
 
 @pytest.mark.embedded
 @pytest.mark.parametrize("other", [1, 7], ids=["wrong row", "no row"])
+@pytest.mark.slow
 def test_tombstone_of_the_former_key(store, other):
     push(piped(store, {"id": 1, "n": 2}, {"id": 2, "n": other}, key="id"), None, key=b"1")
     store.run_pipes()
     assert needs_consent(store, key="n")["before"]["rows"] == 1
 
 
+@pytest.mark.slow
 def test_added_columns_keep_their_type_and_position(store, through_broker):
     source = piped(store, {"id": 1, "n": 1}, schema={"n": "int16"})
     store.alter_topic(
@@ -144,6 +147,7 @@ def test_write_just_before_the_swap_is_not_lost(store, monkeypatch, writer):
 
 @pytest.mark.embedded
 @pytest.mark.parametrize("retention", [None, "365 days"])
+@pytest.mark.slow
 def test_trimmed_rows_would_return(store, retention):
     piped(store, {"id": 1}, {"id": 2})
     store.alter_topic("table", retention=retention)
@@ -154,6 +158,7 @@ def test_trimmed_rows_would_return(store, retention):
 
 @pytest.mark.embedded
 @pytest.mark.parametrize("settings", [{"timezone": "Europe/Paris"}, {"schema": {"at": "timestamp_ntz"}}])
+@pytest.mark.slow
 def test_new_zone_or_type_moves_times_only_by_hours(store, settings):
     piped(store, {"at": 1767261600}, {"at": "2026-01-01T09:00:00"}, schema=AT, epoch_unit="s")
     store.rebuild_pipe("table", timezone="Asia/Tokyo")
@@ -165,6 +170,7 @@ def test_new_zone_or_type_moves_times_only_by_hours(store, settings):
 
 @pytest.mark.embedded
 @pytest.mark.parametrize("name", ["at", "a.t"])
+@pytest.mark.slow
 def test_rescued_values_would_be_removed(store, name):
     exact = "2026-01-01T10:00:00.123456789Z"
     piped(store, {"n": 1}, {"n": 2}, {"n": "3", name: exact}, on_error="rescue")
@@ -211,6 +217,7 @@ def test_pipe_does_not_warn_of_its_own_reads_of_a_compacted_table(store, caplog)
 
 @pytest.mark.embedded
 @pytest.mark.parametrize("condition", ["id = 1", "id > 0"])
+@pytest.mark.slow
 def test_rows_that_were_deleted_between_two_pipes_would_return(store, condition):
     source = piped(store, {"id": 1}, {"id": 2})
     store.delete_pipe("table")
@@ -266,6 +273,7 @@ def test_new_type_or_unit_does_not_hide_a_correction(store, value, corrected, se
 
 @pytest.mark.embedded
 @pytest.mark.parametrize("erased", ["value", "column"])
+@pytest.mark.slow
 def test_erased_value_would_return_beside_a_rescued_one(store, erased):
     piped(store, {"n": 1}, {"n": 2}, {"n": "x", "mail": "a"}, on_error="rescue")
     kept = {"mail": None} if erased == "value" else {}

@@ -39,6 +39,7 @@ def follow(store, advice, **settings):
     store.resume_pipe("orders", skip=not settings)
 
 
+@pytest.mark.slow
 def test_each_kind_of_event_is_applied_once(store, through_broker, caplog):
     table = table_of(store)
     mirror(store, history="1 day", partitions=2)
@@ -132,6 +133,7 @@ def test_flattened_key_change_stops_if_its_earlier_row_is_uncertain(store, parti
 
 @pytest.mark.embedded
 @pytest.mark.parametrize("count", [1, 4, 7])
+@pytest.mark.slow
 def test_flattened_events_can_be_repeated(store, count):
     table = table_of(store, flattened=True)
     for number in (1, 2):
@@ -372,6 +374,7 @@ def test_declared_names_match_fields_in_any_case(store, flattened, has_schema):
 
 @pytest.mark.embedded
 @pytest.mark.parametrize("is_one_batch", [True, False])
+@pytest.mark.slow
 def test_unchanged_value_is_not_taken_from_before_a_dead_letter(store, is_one_batch):
     table = table_of(store)
     mirror(store, on_error="dead_letter")
@@ -403,6 +406,7 @@ def test_digits_that_are_also_base64_need_a_setting(store, through_broker, decim
 @pytest.mark.embedded
 @pytest.mark.parametrize("name", ["source", "before", "after"])
 @pytest.mark.parametrize("flattened", [False, True, "without markers"])
+@pytest.mark.slow
 def test_columns_can_have_the_names_of_an_envelope(store, name, flattened):
     labels = {"type": "map", "keys": TEXT, "values": TEXT, "optional": True}
     table = table_of(store, {"id": INT, "op": TEXT, name: labels}, flattened=flattened)

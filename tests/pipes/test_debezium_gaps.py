@@ -26,6 +26,7 @@ def retry(store):
 
 
 @pytest.mark.parametrize("is_one_batch", [True, False])
+@pytest.mark.slow
 def test_update_waits_for_the_retry_of_a_skipped_record(store, is_one_batch):
     table = with_gap(store, None)
     if not is_one_batch:
@@ -53,6 +54,7 @@ def test_snapshot_replaces_a_skipped_record_that_was_discarded(store):
 @pytest.mark.parametrize("on_error", [None, "dead_letter"])
 @pytest.mark.parametrize("remedy", ["rebuild", "rescue", "retry"])
 @pytest.mark.parametrize(("partitions", "flattened"), [(1, False), (3, False), (1, True), (1, "with positions")])
+@pytest.mark.slow
 def test_changed_key_takes_no_stale_value(store, on_error, remedy, partitions, flattened):
     table = with_gap(store, on_error, partitions=partitions, flattened=flattened)
     table.change_key({"id": 1}, id=2, n=3, note=UNCHANGED)
@@ -86,6 +88,7 @@ def test_retry_takes_no_value_from_a_superseded_letter(store):
     assert rows(store) == [(1, None, "newer", '{"n":"odd"}')]
 
 
+@pytest.mark.slow
 def test_avro_key_is_recognised_under_a_new_schema(store, registry):
     source = store.create_topic("events")
     mirror(store, registry=registry.url, on_error="dead_letter", schema={"id": int, "n": "int8"})
@@ -121,6 +124,7 @@ def test_no_value_is_taken_from_before_lost_records(store, flattened, key):
 
 @pytest.mark.embedded
 @pytest.mark.parametrize("is_one_batch", [True, False])
+@pytest.mark.slow
 def test_row_from_after_lost_records_supplies_values(store, is_one_batch):
     table = with_loss(store, partitions=2)
     table.emit("r", {"id": 1, "n": 2, "note": "new"})

@@ -111,6 +111,7 @@ def test_rounding_in_one_batch_stops_unless_the_declared_type_rules_it_out(store
 @pytest.mark.parametrize(
     ("old", "new", "op", "warnings"), [(MILLIS, MICROS, "c", 0), (LONG, INT, "c", 1), (MICROS, MILLIS, "r", 1)]
 )
+@pytest.mark.slow
 def test_finer_unit_smaller_range_and_snapshot_need_no_consent(store, reader, caplog, old, new, op, warnings):
     table, output = table_of(store), reader(store)
     send(table, 1, old, 0)
@@ -188,6 +189,7 @@ def test_json_pipe_takes_a_long_time_in_a_declared_column(column, expected):
 
 @either
 @pytest.mark.parametrize("forms", [(bool, int, int, bool), (int, bool, bool, int)], ids=["boolean", "number"])
+@pytest.mark.slow
 def test_mysql_boolean_keeps_its_first_form(store, reader, forms, caplog):
     table, output = mysql_table(store), reader(store)
     for key, form in enumerate(forms):
@@ -212,6 +214,7 @@ def test_mysql_boolean_above_one_needs_an_integer_column(store, has_schema):
 @either
 @pytest.mark.parametrize("partitions", [1, 2])
 @pytest.mark.parametrize("change", ["drop", "add", "widen"])
+@pytest.mark.slow
 def test_repeated_mysql_events_are_not_an_alteration(store, reader, partitions, change):
     table, output = mysql_table(store, partitions), reader(store)
     for key, scale in enumerate({"drop": (2, None), "add": (None, 2), "widen": (2, 4)}[change]):
@@ -281,6 +284,7 @@ LOGS = {
 @either
 @pytest.mark.parametrize("log", LOGS)
 @pytest.mark.parametrize("rounds", [True, False])
+@pytest.mark.slow
 def test_several_partitions_show_the_direction_of_a_changed_type(store, reader, caplog, log, rounds):
     table, output = PlacedTable(store), reader(store)
     old, new = (MICROS, MILLIS) if rounds else (MILLIS, MICROS)
@@ -322,6 +326,7 @@ class Shard(Table):
 
 
 @pytest.mark.parametrize(("reader", "flattened"), [(Pipe, False), (Pipe, True), (Job, False)])
+@pytest.mark.slow
 def test_routed_tables_can_have_equal_keys(store, reader, flattened):
     events, output = store.create_topic("events"), reader(store)
     a, b = (Shard(events, {"id": INT, "v": TEXT}, name=name, flattened=flattened) for name in "ab")
@@ -348,6 +353,7 @@ def test_routed_key_that_a_pipe_cannot_use_names_the_remedy(store):
 
 @either
 @pytest.mark.parametrize("partitions", [1, 3])
+@pytest.mark.slow
 def test_rounding_of_a_routed_table_that_was_idle_needs_consent(store, reader, partitions):
     events, output = store.create_topic("events", partitions=partitions, sync="none"), reader(store)
     idle, busy = (Shard(events, {}, name=name) for name in "ab")

@@ -96,6 +96,7 @@ FIRST = {"id": 1, "x": 0, "l": [None], "o": {"n": None}}
 LATER = {"id": 2, "x": 1 / 30000, "l": [{"n": 1}], "o": {"n": 10}}
 
 
+@pytest.mark.slow
 def test_rows_in_a_base_get_the_later_types(store):
     feed(store, [[FIRST | {"big": 2**60 + 1}]], key="id", history="1 us")
     wait_until(lambda: store.maintain() and store.topic("table").offsets()[0].start)
@@ -106,6 +107,7 @@ def test_rows_in_a_base_get_the_later_types(store):
         assert store.maintain().errors == store.verify().problems == []
 
 
+@pytest.mark.slow
 def test_open_subscriber_gets_the_later_types(store, through_broker):
     feed(store, [[FIRST]])
     with store.create_subscriber("table", start="earliest") as subscriber:
@@ -161,6 +163,7 @@ def test_declared_columns_and_keys_stay_exact(store):
 
 
 @pytest.mark.embedded
+@pytest.mark.slow
 def test_avro_promotes_long_to_double(store, registry):
     versions = [("long", 1), ("double", 1 / 30000), ("double", float("inf")), ("long", 2)]
     values = [serialized(registry.url, record("R", x=kind), [{"x": x}]) for kind, x in versions]

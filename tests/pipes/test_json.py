@@ -38,6 +38,7 @@ def test_times_of_common_producers(schema):
     assert decode([{"at": each} for each in TIMES], schema).rows == [{"at": each} for each in TIMES.values()]
 
 
+@pytest.mark.slow
 def test_inferred_column_does_not_guess_a_time_zone():
     local, zoned = {"at": "2024-01-01T01:00:00.123456"}, {"at": "2024-01-01T00:00:00.123456Z"}
     assert list(decode([local, zoned]).rejected) == [0]

@@ -22,6 +22,7 @@ def small_batches(monkeypatch):
 
 @pytest.mark.usefixtures("small_batches")
 @pytest.mark.parametrize("sequence_by", [None, "v"])
+@pytest.mark.slow
 def test_backlog_across_added_partitions_equals_a_model(store, sequence_by):
     source_of(store, partitions=2)
     chance, model = random.Random(1), {}
@@ -40,6 +41,7 @@ def test_backlog_across_added_partitions_equals_a_model(store, sequence_by):
 
 
 @pytest.mark.parametrize("error_s", [-3600, -5, 5, 3600, 10**9])
+@pytest.mark.slow
 def test_a_wrong_clock_does_not_reorder_other_records(store, monkeypatch, error_s):
     monkeypatch.setattr(runner, "_PIPE_BYTES", 20_000)
     monkeypatch.setattr(runner, "_MIN_PARTITION_BYTES", 10_000)

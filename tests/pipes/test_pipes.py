@@ -105,6 +105,7 @@ def test_dead_letters_and_their_retry(store, through_broker):
         store.create_pipe("table-2.dead", "other", dead_letter="orders")
 
 
+@pytest.mark.slow
 def test_inferred_double_rounds_only_for_a_pipe_that_declares_it(store, through_broker):
     source = source_of(store, {"x": 1.5})
     store.create_pipe("orders", "table")
@@ -146,6 +147,7 @@ def test_keyed_target_equals_a_model(store):
     assert dict(zip(column(store), column(store, "step"), strict=True)) == {k: v for k, v in model.items() if v}
 
 
+@pytest.mark.slow
 def test_keyed_pipe_stops_until_its_record_is_skipped(store, through_broker):
     source_of(store, {"id": 1}, {"no": "key"}, {"id": 2, "later": 1}, b"junk", {"id": 3})
     store.create_pipe("orders", "table", key="id")
@@ -397,6 +399,7 @@ def test_lost_reply_to_a_commit_repeats_nothing(store, monkeypatch):
     assert (progress(store), column(store)) == (("running", 0, 1, 0), [1])
 
 
+@pytest.mark.slow
 def test_registry_outage_delays_a_pipe(store, registry, through_broker):
     source_of(store, *serialized(registry.url, record("Order", id="long"), [{"id": 1}]))
     registry.status = 503

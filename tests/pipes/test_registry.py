@@ -26,6 +26,7 @@ def answer_first(registry, *replies):
     registry.answer = lambda *request: waiting.pop(0) if waiting else answer(*request)
 
 
+@pytest.mark.slow
 def test_requests_equal_those_of_confluents_deserializer(store, registry):
     registry.register("money", {"schema": json.dumps(record("Money", cents="long"))})
     order, references = record("Order", id="long", price="Money"), [SchemaReference("Money", "money", 1)]

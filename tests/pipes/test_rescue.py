@@ -110,6 +110,7 @@ def test_declared_columns_and_other_values_become_dead_letters(store, through_br
 
 @pytest.mark.embedded
 @pytest.mark.parametrize("bad", [{"id": "x", "v": 1}, {"id": 2, "v": "x"}, {"v": 1}, {"id": 1, "v": 2, "_deleted": 1}])
+@pytest.mark.slow
 def test_bad_key_or_sequence_stops_a_keyed_pipe(store, bad):
     source = source_of(store, {"id": 1, "v": 1})
     store.create_pipe("orders", "table", key="id", sequence_by="v", on_error="rescue")

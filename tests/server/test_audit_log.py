@@ -11,6 +11,7 @@ from jjq.server.settings import ServerSettings
 
 
 @pytest.mark.parametrize("protocol", ["flight", "http", "nsq"])
+@pytest.mark.slow
 def test_actions_are_logged_by_name(tmp_path: Path, caplog: pytest.LogCaptureFixture, protocol: str) -> None:
     actions = [(kind, verb) for kind in ("topic", "channel") for verb in ("pause", "unpause", "empty")]
     paths = {"topic": "/api/topics/t", "channel": "/api/topics/t/channels/c"}
@@ -64,6 +65,7 @@ def test_group_changes_are_logged_with_the_group(
     assert logged == [("group.reset", "g", "t"), ("group.delete", "g", None)]
 
 
+@pytest.mark.slow
 def test_corrections_of_a_keyed_topic_are_logged(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     broker = Broker(ServerSettings(store=tmp_path / "store", flight_port=0, http_port=0))
     try:

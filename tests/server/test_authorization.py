@@ -238,6 +238,7 @@ def test_flight_enforces_token_permissions(world: World, remotes: dict[str, Any]
 @pytest.mark.sampled(fast=5)
 @pytest.mark.parametrize("kind", RIGHTS)
 @pytest.mark.parametrize("operation", BY_LIST)
+@pytest.mark.slow
 def test_flight_lists_show_only_permitted_items(
     world: World, remotes: dict[str, Any], operation: str, kind: str
 ) -> None:
@@ -255,6 +256,7 @@ def test_flight_lists_show_only_permitted_items(
 
 
 @pytest.mark.parametrize("kind", STRANGERS)
+@pytest.mark.slow
 def test_flight_refuses_every_unauthenticated_call(world: World, kind: str) -> None:
     token = world.tokens[kind]
     with pytest.raises(Unauthorized), jjq.connect(world.broker.flight, token=token) as remote:
@@ -357,6 +359,7 @@ def test_http_has_operations_for_every_action_of_a_token() -> None:
 
 @pytest.mark.sampled(fast=5)
 @pytest.mark.parametrize("name", OPERATIONS)
+@pytest.mark.slow
 def test_http_asks_unauthenticated_clients_for_a_token(world: World, name: str) -> None:
     world.prepare()
     assert {kind: ask(world, OPERATIONS[name], world.tokens[kind]) for kind in STRANGERS} == dict.fromkeys(
@@ -385,6 +388,7 @@ def test_http_enforces_token_permissions(world: World, name: str) -> None:
     assert refused == {kind: kind not in allowed for kind in RIGHTS}
 
 
+@pytest.mark.slow
 def test_store_is_intact_after_all_operations(world: World) -> None:
     assert world.store.verify().ok
     with contextlib.suppress(JjqError):
@@ -482,6 +486,7 @@ def test_a_subscription_that_is_refused_holds_nothing(world: World) -> None:
 
 
 @pytest.mark.parametrize("path", ["records", "partitions/0/records/0/object"])
+@pytest.mark.slow
 def test_http_stream_ends_when_its_token_is_revoked(world: World, path: str) -> None:
     topic = world.store.create_topic("t-large", sync="none", exist_ok=True)
     topic.push_file(bytes(32 << 20))

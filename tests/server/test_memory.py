@@ -107,6 +107,7 @@ def test_one_request_at_a_time_overdraws_in_order_of_arrival():
 
 
 @pytest.mark.parametrize("push", PUSHES)
+@pytest.mark.slow
 def test_large_requests_wait_for_memory_and_small_ones_pass(ports, push):
     with ThreadPoolExecutor() as pool:
         with ports.memory.hold() as other:

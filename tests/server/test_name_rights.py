@@ -84,6 +84,7 @@ def test_a_pipe_and_a_channel_do_not_share_default_dead_letters(served):
 
 
 @pytest.mark.parametrize("exists", [False, True])
+@pytest.mark.slow
 def test_a_pipe_gives_no_right_to_the_dead_letters_of_a_deleted_channel(served, exists):
     store = served.store
     store.create_topic("public.raw")

@@ -88,6 +88,7 @@ def test_token_name_follows_the_common_naming_rule(file: TokenFile) -> None:
         file.create("a b", read=("*",))
 
 
+@pytest.mark.slow
 def test_concurrent_changes_to_the_file_lose_nothing(file: TokenFile) -> None:
     def make(number: int) -> None:
         for each in range(10):

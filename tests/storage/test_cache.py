@@ -226,6 +226,7 @@ def test_sleep_releases_segments_and_wakeup_prefetches(store: jjq.Store) -> None
     assert subscriber.pop().offset == 1
 
 
+@pytest.mark.slow
 def test_closed_or_collected_handle_holds_no_segment(store: jjq.Store) -> None:
     fill(store)
     one, two = store.create_subscriber("t", "one"), store.create_subscriber("t", "two")
@@ -251,6 +252,7 @@ def test_seek_changes_the_cached_segments(store: jjq.Store) -> None:
 
 
 @pytest.mark.parametrize("compression", [None, "zstd"])
+@pytest.mark.slow
 def test_many_subscribers_far_apart_stay_within_the_budget(tmp_path: Path, compression: str) -> None:
     budget = 2 * ROWS * VALUE_BYTES
     with jjq.open(tmp_path / "store", hot_bytes=budget, maintenance=False) as store:
@@ -312,6 +314,7 @@ def test_budget_is_a_size_in_bytes(tmp_path: Path, wrong: Any) -> None:
 
 @pytest.mark.sampled(fast=1)
 @pytest.mark.parametrize("budget", [0, 200_000, cache.DEFAULT_BYTES])
+@pytest.mark.slow
 def test_random_reads_return_the_same_records_regardless_of_caching(tmp_path: Path, budget: int) -> None:
     chance = random.Random(budget)
     with jjq.open(tmp_path / "store", hot_bytes=budget, maintenance=False) as store:

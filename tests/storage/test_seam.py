@@ -19,6 +19,7 @@ def classes(package):
 
 
 @pytest.mark.parametrize("backend", ["directory", "postgres"])
+@pytest.mark.slow
 def test_no_backend_class_extends_the_engine_the_catalog_or_a_shared_part(backend):
     others = {each.name for package in ("engine", "catalog", "storage") for each in classes(package)}
     assert not [each.name for each in classes(backend) for base in each.bases if ast.unparse(base) in others]

@@ -55,6 +55,7 @@ def values(store: jjq.Store) -> list[bytes]:
 
 
 @pytest.mark.parametrize("version", range(1, LATEST))
+@pytest.mark.slow
 def test_old_store_opens_with_all_its_data(tmp_path: Path, version: int) -> None:
     path = tmp_path / "store"
     made_by(version, path)

@@ -148,6 +148,7 @@ OPERATIONS: tuple[tuple[Any, Callable[[jjq.Store], object], str], ...] = (
 
 
 @pytest.mark.parametrize(("function", "act", "where"), OPERATIONS, ids=lambda each: getattr(each, "__qualname__", ""))
+@pytest.mark.slow
 def test_an_interrupt_right_after_a_lock_leaves_it_free(
     function: Any, act: Callable[[jjq.Store], object], where: str, tmp_path: Path
 ) -> None:

@@ -55,6 +55,7 @@ def test_settings_apply_to_all_consumers_and_change_only_if_given(store: jjq.Sto
         {"max_attempts": True},
     ],
 )
+@pytest.mark.slow
 def test_bad_settings_are_refused_before_anything_happens(
     store: jjq.Store, topic: jjq.Topic, settings: dict[str, object]
 ) -> None:
@@ -82,6 +83,7 @@ def test_channels_are_listed_by_topic_and_name(store: jjq.Store, topic: jjq.Topi
 @pytest.mark.parametrize(
     ("start", "expected"), [(None, b"abcd"), ("earliest", b"abcd"), ("latest", b""), (2, b"cd"), (-1, b"d")]
 )
+@pytest.mark.slow
 def test_channel_starts_at_the_given_position(
     store: jjq.Store, topic: jjq.Topic, start: object, expected: bytes
 ) -> None:
@@ -395,6 +397,7 @@ def test_a_push_with_a_delay_is_deferred_on_channels_only(store: jjq.Store) -> N
 
 
 @pytest.mark.parametrize("value", [None, b"", b"soon", b"-5", b"1.5", "٣".encode(), b"9" * 40])
+@pytest.mark.slow
 def test_invalid_deferral_header_defers_nothing(store: jjq.Store, value: bytes | None) -> None:
     topic = store.create_topic("letters", sync="none")
     topic.push(b"a", headers={"jjq-not-before": value})

@@ -26,6 +26,7 @@ def ready(subscriber: jjq.Subscriber) -> int:
     return sum(len(record.value) for window in subscriber._polling._windows.values() for record in window.ready)
 
 
+@pytest.mark.slow
 def test_many_partitions_are_read_no_further_than_a_poll_can_return(store: jjq.Store) -> None:
     topic = store.create_topic("t", partitions=40, sync="none")
     for partition in range(40):

@@ -35,6 +35,7 @@ def refresh_backup(store):
     assert not store.maintain().backup
 
 
+@pytest.mark.slow
 def test_catalog_backup_is_updated_without_copying_the_catalog(store, monkeypatch):
     store.maintain()
     monkeypatch.delattr(type(store.context.catalog), "backup")

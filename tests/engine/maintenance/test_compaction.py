@@ -122,6 +122,7 @@ def settled(segments: list[Segment], config: TopicConfig, fewest_files: bool = F
 
 
 @pytest.mark.parametrize("fewest_files", [False, True])
+@pytest.mark.slow
 def test_occasional_pushes_leave_as_few_files_as_commits_alone(fewest_files: bool) -> None:
     def count(share: float) -> int:
         chance, segments, config = random.Random(0), [], TopicConfig()

@@ -65,6 +65,7 @@ def link(store: jjq.Store, name: str, rows: int = 2, **commit: Any) -> None:
 # --- compacting --------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_records_of_every_kind_are_the_same_after_compacting(store: jjq.Store) -> None:
     plain = store.create_topic("plain", partitions=2, segment_bytes=8192)
     plain.push(None, key=b"tombstone", partition=0)
@@ -129,6 +130,7 @@ def test_compressed_batches_have_a_row_limit(store: jjq.Store) -> None:
     assert tables(store) == before
 
 
+@pytest.mark.slow
 def test_files_grow_to_the_size_of_a_segment_and_no_further(store: jjq.Store) -> None:
     topic = store.create_topic("t", segment_bytes=1 << 20)
     for _ in range(8):
@@ -143,6 +145,7 @@ def test_files_grow_to_the_size_of_a_segment_and_no_further(store: jjq.Store) ->
     assert tables(store) == before
 
 
+@pytest.mark.slow
 def test_small_files_of_many_commits_are_merged_in_tiers(store: jjq.Store) -> None:
     topic = store.create_topic("t")
     for batch in range(70):
@@ -298,6 +301,7 @@ def test_old_segments_expire_and_offsets_continue(store: jjq.Store) -> None:
 
 
 @pytest.mark.parametrize(("days", "rolls_after"), [(7 / 24, 1 / 24), (7, 1), (70, 1)], ids=["hours", "days", "weeks"])
+@pytest.mark.slow
 def test_a_slow_topic_expires_too(store: jjq.Store, days: float, rolls_after: float) -> None:
     topic = store.create_topic("t", retention=timedelta(days=days))
     topic.push(b"long ago")

@@ -196,6 +196,7 @@ def test_truncated_file_is_found(store: jjq.Store, state: str) -> None:
     ("state", "suffix"),
     [("sealed", ".arrow"), ("rolled", ".arrows"), ("rolled", ".index"), ("active", ".arrows"), ("active", ".index")],
 )
+@pytest.mark.slow
 def test_a_missing_file_is_found(store: jjq.Store, state: str, suffix: str) -> None:
     fill(store)
     path = Path(segment(store, state).path).with_suffix(suffix)

@@ -85,6 +85,7 @@ def test_stage_that_fails_at_any_write_leaves_no_file(
         assert fails > 3
 
 
+@pytest.mark.slow
 def test_large_piece_is_split_by_the_file_size_limit(path: Path) -> None:
     with jjq.open(path) as store:
         topic = store.create_topic("staged", segment_bytes=8 << 20)

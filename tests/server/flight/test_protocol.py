@@ -198,6 +198,7 @@ def test_damaged_batch_is_refused_and_never_read(front: RunningServer) -> None:
 
 
 @pytest.mark.parametrize("how", ["path", "append"])
+@pytest.mark.slow
 def test_batch_limit_applies_to_the_decoded_column_size(front: RunningServer, how: str) -> None:
     topic = front.store.create_topic("t", schema=pa.schema([(f"c{i}", pa.int64()) for i in range(4096)]))
     one, rows = pa.array(["x" * 1000]), 300_000
@@ -240,6 +241,7 @@ NOT_FUZZED = {"close_session", "maintain", "verify"}
 
 @pytest.mark.sampled(38, fast=8)
 @pytest.mark.parametrize("name", sorted(ACTIONS.keys() - NOT_FUZZED))
+@pytest.mark.slow
 def test_actions_answer_any_input_without_leaking_internals(front: RunningServer, name: str) -> None:
     topic = front.store.create_topic("t", exist_ok=True)
     topic.push(b"v")
@@ -297,6 +299,7 @@ def test_arbitrary_reads_are_planned_or_refused(front: RunningServer, command: d
         ("resolve", {"position": "latest", "partitions": [1, 0, 1]}, "a partition is named twice"),
     ],
 )
+@pytest.mark.slow
 def test_plan_beyond_the_available_records_is_refused(
     front: RunningServer, action: str, args: dict[str, Any], said: str
 ) -> None:
@@ -327,6 +330,7 @@ def test_pause_requires_a_boolean(front: RunningServer) -> None:
 
 
 @pytest.mark.parametrize(("host", "pid"), [("h" * 256, 7), ("a\nb", 7), ("\x1b[2J", 7), ("h", -1), ("h", 1 << 31)])
+@pytest.mark.slow
 def test_consumer_host_and_pid_are_validated(front: RunningServer, host: str, pid: int) -> None:
     topic = front.store.create_topic("t")
     channel = front.store.channel("t", "c", create=True)
@@ -338,6 +342,7 @@ def test_consumer_host_and_pid_are_validated(front: RunningServer, host: str, pi
 
 @SAFE
 @given(data=st.binary(max_size=200))
+@pytest.mark.slow
 def test_tickets_and_commands_of_any_bytes_are_refused(front: RunningServer, data: bytes) -> None:
     for ask in (
         lambda: front.client.do_get(flight.Ticket(data)).read_all(),
@@ -557,6 +562,7 @@ def test_a_ticket_may_have_a_column_that_was_added_a_moment_ago(front: RunningSe
     assert front.client.do_get(flight.Ticket(made.pack())).read_all().to_pylist() == [{"a": 1, "b": None}]
 
 
+@pytest.mark.slow
 def test_response_size_is_limited(front: RunningServer) -> None:
     """The server and the client both hold the entire response in memory, and gRPC allows up to 2 GiB."""
     topic = front.store.create_topic("t", sync="none")
@@ -578,6 +584,7 @@ def test_response_size_is_limited(front: RunningServer) -> None:
         assert followed == list(range(40))
 
 
+@pytest.mark.slow
 def test_oversized_record_is_returned_alone(front: RunningServer) -> None:
     topic = front.store.create_topic("t", sync="none")
     topic.push_many([bytes(9 << 20)] * 3 + [b"small"] * 3)

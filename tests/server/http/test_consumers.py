@@ -30,6 +30,7 @@ def test_subscriber_is_created_popped_peeked_moved_and_deleted(front: RunningSer
     assert front.code("POST", "/api/subscribers", json={"topic": "x"}) == (404, "topic_not_found")
 
 
+@pytest.mark.slow
 def test_pop_waits_and_each_record_goes_to_one_client(front: RunningServer) -> None:
     front.store.create_topic("t")
     front.json("POST", "/api/subscribers", status=201, json={"topic": "t", "name": "s"})

@@ -174,6 +174,7 @@ def test_a_lost_event_resumes_in_the_latest_lineage_before_it(front):
 
 
 @pytest.mark.parametrize("path", STREAMS)
+@pytest.mark.slow
 def test_a_stream_continues_into_a_lineage_that_lost_nothing(front, path):
     topic = front.store.create_topic("t", partitions=2, segment_rows=1)
     topic.push(b"a", partition=1)

@@ -113,6 +113,7 @@ def test_event_goes_to_a_recreated_topic(front: RunningServer) -> None:
     assert rows(front) == [("t", b"after")]
 
 
+@pytest.mark.slow
 def test_many_posts_at_once_share_a_sync(front: RunningServer, monkeypatch: pytest.MonkeyPatch) -> None:
     front.event("t", b"the topic is there")
     syncs, first, go_on = [], threading.Event(), threading.Event()
@@ -158,6 +159,7 @@ def test_follower_does_not_block_when_the_topic_does_not_exist_yet(front: Runnin
         assert events.next().id == posted
 
 
+@pytest.mark.slow
 def test_following_starts_at_any_position(front: RunningServer) -> None:
     ids = [front.event("t", b"%d" % i) for i in range(10)]
     cases = {
@@ -235,6 +237,7 @@ def test_invalid_id_is_refused(front: RunningServer, wrong: str) -> None:
     assert front.code("GET", "/api/events", headers={"Last-Event-ID": wrong}) == (400, "invalid_request")
 
 
+@pytest.mark.slow
 def test_a_pattern_is_searched_for_in_types(front: RunningServer) -> None:
     for kind in ("order.created", "order.paid", "user.created", "ORDER"):
         front.event(kind, kind.encode())
@@ -249,6 +252,7 @@ def test_a_pattern_is_searched_for_in_types(front: RunningServer) -> None:
             assert [each.data for each in events.take(len(wanted) + 1) if each.type != "end"][: len(wanted)] == wanted
 
 
+@pytest.mark.slow
 def test_filter_applies_to_history_and_live_events(front: RunningServer) -> None:
     topic_rows = [{"type": "rare" if i % 1000 == 7 else "often", "body": b"%d" % i} for i in range(10_000)]
     front.event("often", b"the topic is there")

@@ -56,6 +56,7 @@ def test_rows_and_deletes_in_every_body_format(front, users):
     assert sum(each["value"]["_deleted"] for each in front.json("GET", path)["records"]) == 5
 
 
+@pytest.mark.slow
 def test_pages_show_one_state_of_the_table(front, users):
     for name in ("first", "second"):
         users.push_many([{"id": n, "name": name} for n in range(40)])
@@ -156,6 +157,7 @@ def test_where_filters_pages_and_arrow_streams(front, users):
 
 
 @pytest.mark.parametrize(("query", "first"), [({}, 0), ({"where": "n >= 4"}, 4)])
+@pytest.mark.slow
 def test_all_records_of_a_topic_without_keys_are_paged(front, query, first):
     topic = front.store.create_topic("t", schema={"n": int}, partitions=3, sync="none")
     for partition in range(3):

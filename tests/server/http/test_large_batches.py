@@ -76,6 +76,7 @@ def test_python_reads(store, checksummed, read):
     assert SIZE <= sum(checksummed) < 3 * SIZE
 
 
+@pytest.mark.slow
 def test_redelivery(store, checksummed):
     list(receive(store))
     checksummed.clear()
@@ -91,12 +92,14 @@ def test_rolled_file_larger_than_the_hot_store(front, topic, checksummed):
     assert SIZE <= sum(checksummed) < 3 * SIZE
 
 
+@pytest.mark.slow
 def test_http_pages(front, checksummed):
     pages = [front.json("GET", f"/api/topics/t/records?start={start}&max=10") for start in range(0, len(VALUES), 10)]
     assert [record["value"].encode() for page in pages for record in page["records"]] == VALUES
     assert SIZE <= sum(checksummed) < 3 * SIZE
 
 
+@pytest.mark.slow
 def test_server_sent_events(front, checksummed):
     with front.stream("/api/topics/t/stream?start=earliest") as events:
         assert all(value.decode() in events.next().data for value in VALUES)

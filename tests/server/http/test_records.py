@@ -305,6 +305,7 @@ def test_publish_returns_the_number_of_receivers(front: RunningServer) -> None:
 # --- reading ---------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_pages_follow_each_other(front: RunningServer) -> None:
     topic = front.store.create_topic("t", partitions=3)
     for i in range(100):
@@ -454,6 +455,7 @@ def test_events_with_long_ids_reach_a_reading_client_in_pieces(serve: HttpServer
     assert not front.http._state.counters.slow_clients
 
 
+@pytest.mark.slow
 def test_followers_share_one_feed_and_need_no_threads(front: RunningServer) -> None:
     front.store.create_topic("t")
     streams = 40

@@ -21,6 +21,7 @@ def pages(front, **parameters):
 
 
 @pytest.mark.parametrize("order", ["oldest", "newest"])
+@pytest.mark.slow
 def test_search_finds_names_and_values_of_headers(front, order):
     topic = front.store.create_topic("t")
     for headers in (None, {"a": None, "trace": b"\xff4bf92f"}, {"b": b"x"}):

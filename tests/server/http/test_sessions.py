@@ -98,6 +98,7 @@ def test_a_browser_has_its_token_in_a_cookie(locked: RunningServer, tokens: dict
 
 
 @pytest.mark.parametrize("other", ['prefs={"theme":"dark"}', "name=Ann Lee", "city=Zürich", "flag", 'open="quote'])
+@pytest.mark.slow
 def test_other_cookies_do_not_block_a_login(locked: RunningServer, tokens: dict[str, str], other: str) -> None:
     own = httpx.post(f"{locked.url}/api/session", json={"token": tokens["reader"]}).headers["set-cookie"].split(";")[0]
     for cookie in (own, f"jjq-token={tokens['reader']}"):

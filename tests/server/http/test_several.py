@@ -77,6 +77,7 @@ def test_history_of_all_topics_precedes_live_records(front: RunningServer, start
         assert values(events, 1) == ["new"]
 
 
+@pytest.mark.slow
 def test_client_resumes_from_any_id_in_all_topics(front: RunningServer) -> None:
     """Includes the ID sent before the first event, and topics created while the client was disconnected."""
     topics = [front.store.create_topic(f"t.{i}", partitions=1 + i) for i in range(3)]
@@ -287,6 +288,7 @@ def test_position_drops_nonexistent_partitions(front: RunningServer) -> None:
 
 
 @pytest.mark.parametrize("path", ["/api/stream", "/api/records"])
+@pytest.mark.slow
 def test_total_partitions_are_limited_to_the_maximum_of_one_topic(front: RunningServer, path: str) -> None:
     front.store.create_topic("wide", partitions=1024, sync="none")
     assert front.client.head("/api/stream?topics=wide").status_code == 200
@@ -397,6 +399,7 @@ def test_ephemeral_topic_is_deleted_when_its_stream_ends(front: RunningServer) -
     assert [each.name for each in front.store.topics()] == ["stays"]
 
 
+@pytest.mark.slow
 def test_records_read_by_a_stream_free_room_in_a_full_topic(front: RunningServer) -> None:
     topic = front.store.create_topic("t", ephemeral=True, max_records=10, when_full="refuse")
     with front.stream("/api/stream?topics=*") as events:

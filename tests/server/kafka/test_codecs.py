@@ -174,6 +174,7 @@ def example_frames():
         yield from (frame(name, version, **fields)[4:] for version in range(api.min_version, api.max_version + 1))
 
 
+@pytest.mark.slow
 def test_every_truncated_request_is_refused():
     for data in example_frames():
         assert messages.decode(data).client_id == "test"

@@ -39,6 +39,7 @@ def test_a_full_response_encodes_no_further_partitions(broker, monkeypatch, reco
 
 
 @pytest.mark.parametrize("large", [0, 3])
+@pytest.mark.slow
 def test_a_large_record_waits_for_at_most_one_fetch(each_broker, large):
     topic = each_broker.store.create_topic("t", partitions=4)
     for partition in range(4):

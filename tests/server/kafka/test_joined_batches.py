@@ -189,6 +189,7 @@ def test_a_round_waits_only_for_as_many_requests_as_the_last_one_had(producing, 
     ],
     ids=["oversized", "malformed", "incomplete", "another API"],
 )
+@pytest.mark.slow
 def test_a_round_is_answered_whatever_arrives_during_decoding(broker, producing, monkeypatch, data):
     while_decoding(monkeypatch, lambda: producing.socket.sendall(data))
     assert producing.produce("t", sequenced(1)).base_offset == ROWS

@@ -183,6 +183,7 @@ def test_fetch_respects_limits_but_always_makes_progress(each_broker):
 
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize("max_bytes", [1, 3000, 1 << 20])
+@pytest.mark.slow
 def test_fetches_of_several_partitions_return_every_record_once(each_broker, max_bytes):
     topic = each_broker.store.create_topic("t", partitions=3, segment_rows=8)
     values = [[b"%d %d" % (partition, i) * i for i in range(15)] for partition in range(3)]
@@ -245,6 +246,7 @@ def test_recreated_topic_is_noticed_with_and_without_epochs(cluster):
 
 
 @pytest.mark.parametrize("epoch", [0, 7, 1_000_000, 2**31 - 1])
+@pytest.mark.slow
 def test_epoch_that_jjq_never_issued_does_not_move_a_position(broker, epoch):
     broker.store.create_topic("t").push_many([b"a"] * 3)
     wire = broker.wire()

@@ -42,6 +42,7 @@ def test_defaults_can_be_written_back(each_broker):
     assert after == before.changed({"kafka_settings": defaults, "segment_age": "1 day"})
 
 
+@pytest.mark.slow
 def test_retention_applies_only_with_the_delete_policy(broker):
     admin = Admin(broker.wire())
     admin.create("t", {"cleanup.policy": "compact", "retention.ms": "86400000"})

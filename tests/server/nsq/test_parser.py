@@ -91,6 +91,7 @@ def test_valid_and_invalid_commands(step: int) -> None:
             assert parse(b"NOP\n" + data, step) == [Command("NOP"), code], data
 
 
+@pytest.mark.slow
 def test_fuzzed_input_parses_the_same_however_it_is_split() -> None:
     rng, codes = random.Random(1), set()
     for _ in range(by_tier(fast=1000, default=5000, full=50_000)):
@@ -101,6 +102,7 @@ def test_fuzzed_input_parses_the_same_however_it_is_split() -> None:
     assert codes == set(INVALID)
 
 
+@pytest.mark.slow
 def test_fuzzed_connections_do_not_affect_another(serve: Serve) -> None:
     broker, rng = serve(), random.Random(2)
     bystander = broker.connect().subscribe("other", "c")

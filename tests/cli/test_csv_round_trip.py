@@ -25,7 +25,7 @@ def stored(cli):
         {"only": ["a", "", None]},
     ],
 )
-def test_changed_cells_are_refused_and_raw_keeps_them(cli, columns):
+def test_cells_altered_by_an_export_are_refused_and_survive_with_raw(cli, columns):
     create(cli, columns)
     cli.run("export", "t", "t.csv", said="code" in columns or "only" in columns)
     assert "--raw" in cli.run(*OVERWRITE, code=2, said=True).stderr
@@ -35,7 +35,7 @@ def test_changed_cells_are_refused_and_raw_keeps_them(cli, columns):
     assert repr(stored(cli)) == repr(columns)
 
 
-def test_bytes_are_refused_and_json_keeps_them(cli):
+def test_binary_values_are_refused_from_csv_and_survive_json(cli):
     create(cli, columns := {"id": [1], "photo": [b"\xff"]})
     cli.run("export", "t", "t.csv", "--raw")
     cli.error(*OVERWRITE, "--raw", code=2)

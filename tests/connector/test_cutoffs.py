@@ -81,7 +81,7 @@ def test_only_the_candidate_files_are_planned(store):
     assert scan(store, first("_timestamp", nulls_first=True)) == list(range(20))
 
 
-def test_rows_that_the_read_excludes_give_no_cutoff(store):
+def test_the_cutoff_ignores_rows_outside_the_filter_and_offsets(store):
     load(store)
     assert scan(store, first("id", 2), where="id > 4 AND ties >= 0") == [5, 6]
     assert scan(store, first("id", 2), where="id > 18")[:2] == [19, 20]
@@ -113,7 +113,7 @@ def test_a_keyed_table_takes_its_cutoff_from_current_rows(store):
     assert SHUFFLED.index(1) in scan(store, first("shuffled"))
 
 
-def test_a_plan_after_retention_has_its_own_cutoff(store):
+def test_the_cutoff_is_computed_again_after_a_trim(store):
     topic = load(store)
     reader, _ = plan(store, first("id"))
     topic.trim({0: 20, 1: 0})

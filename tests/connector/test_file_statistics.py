@@ -87,7 +87,7 @@ def test_a_narrow_filter_opens_one_file_in_any_order_of_its_terms(store, opened,
 
 
 @pytest.mark.embedded
-def test_a_broker_plans_a_wide_range_from_the_file_at_its_edge(store, opened, broker):  # noqa: F811
+def test_a_broker_opens_only_the_file_that_a_filter_partly_matches(store, opened, broker):  # noqa: F811
     load(store)
     opened.clear()
     reader = batch(broker, where=f"id IS NOT NULL AND at >= '{TIMES[55]}'")

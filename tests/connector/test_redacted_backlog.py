@@ -62,7 +62,7 @@ def test_other_redactions_leave_the_stream_running(store, open_stream, earlier, 
 
 @pytest.mark.slow
 @pytest.mark.embedded
-def test_loss_is_reported_through_a_broker(store, open_stream, broker):  # noqa: F811
+def test_erased_event_time_raises_data_loss_through_a_broker(store, open_stream, broker):  # noqa: F811
     reader = open_stream(broker)
     start, _ = advance(reader, reader.initialOffset())
     store.redact("t", "id = 50", columns=["at"])

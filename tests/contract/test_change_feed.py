@@ -206,7 +206,7 @@ def test_read_point_follows_a_rename_and_new_partitions(store):
 
 @pytest.mark.parametrize("change", ["recreate", "rename"])
 @pytest.mark.slow
-def test_time_before_a_topic_got_its_name_warns(store, caplog, change):
+def test_feed_warns_if_it_starts_before_the_topic_got_its_name(store, caplog, change):
     store.create_topic("u", schema={"id": int, "n": int}, key="id")
     point, before = jjq.ReadPoint.of(create(store, (1, 10))), moment()
     store.delete_topic("t")

@@ -40,7 +40,7 @@ def shown(store, where):
         ("score >= {}", "16777217"),
     ],
 )
-def test_rounding_that_decides_a_row_is_refused_with_an_exact_spelling(store, remaining, template, number):
+def test_condition_that_depends_on_float_rounding_is_refused_with_advice(store, remaining, template, number):
     expected = shown(store, template.format(number))
     with pytest.raises(jjq.InvalidArgument) as caught:
         store.delete_rows("t", template.format(number))
@@ -60,7 +60,7 @@ def test_rounding_that_decides_a_row_is_refused_with_an_exact_spelling(store, re
         "NOT contains(login, 'desk')",
     ],
 )
-def test_other_conditions_delete_what_the_query_shows(store, remaining, where):
+def test_unambiguous_condition_deletes_the_rows_that_sql_selects(store, remaining, where):
     expected = shown(store, where)
     assert store.delete_rows("t", where) == len(expected) > 0
     assert remaining() == {1, 2, 3} - expected

@@ -84,7 +84,7 @@ def test_a_running_overwrite_cannot_bring_the_values_back(store):
         store.swap_topic(draft)
 
 
-def test_refusals_change_nothing(store):
+def test_invalid_redactions_are_refused_and_change_nothing(store):
     topic = store.create_topic("t", schema={"user": int, "score": "float32"})
     topic.push_many([{"user": 1, "score": 0.2}, {"user": 2, "score": 0.7}])
     before = records(store, "t")

@@ -117,7 +117,7 @@ def test_rebuilds_follow_the_size_of_the_table(store):
 
 
 @pytest.mark.slow
-def test_few_earlier_snapshots_serve_feeds_in_proportion_to_their_lag(store, log_rows, monkeypatch):
+def test_a_feeds_cost_follows_its_lag_with_few_earlier_snapshots_kept(store, log_rows, monkeypatch):
     topic, usable = create(store, partitions=1), store.context.catalog.snapshots.usable
     for n in range(60):
         topic.push_many([{"id": str(key), "n": n} for key in range(10)])

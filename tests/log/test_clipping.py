@@ -17,7 +17,7 @@ from jjq.format.clipping import clipped
     ],
     ids=lambda column: str(column.type),
 )
-def test_padding_holds_no_later_row(column, start):
+def test_padding_of_a_sliced_batch_has_no_bytes_of_later_rows(column, start):
     batch = pa.record_batch({"c": column, "flag": [True] * 4, "none": pa.nulls(4)})[start:3]
     assert b"NEXT" in batch.serialize().to_pybytes()
     message = clipped(batch).serialize()

@@ -94,7 +94,7 @@ def test_any_choice_of_fields_has_the_written_values(tmp_path, monkeypatch, open
         assert read(file, *chosen).equals(expected(*chosen)), chosen
 
 
-def test_damage_fails_only_the_reads_that_use_it(tmp_path, open_file):
+def test_damaged_field_fails_only_the_reads_of_that_field(tmp_path, open_file):
     segment, path = write(tmp_path), tmp_path / "file.arrow"
     intact, spans = path.read_bytes(), open_file(segment).ranges(1, columns_of(SCHEMA, narrowed(USER, [CITY]), ()))
     assert len(spans) == 3  # with the validity of both structs

@@ -285,7 +285,7 @@ LOGS = {
 @pytest.mark.parametrize("log", LOGS)
 @pytest.mark.parametrize("rounds", [True, False])
 @pytest.mark.slow
-def test_several_partitions_show_the_direction_of_a_changed_type(store, reader, caplog, log, rounds):
+def test_type_change_across_partitions_warns_only_if_it_rounds(store, reader, caplog, log, rounds):
     table, output = PlacedTable(store), reader(store)
     old, new = (MICROS, MILLIS) if rounds else (MILLIS, MICROS)
     for key, place in enumerate(LOGS[log]):

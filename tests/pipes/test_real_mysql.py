@@ -189,7 +189,7 @@ def test_cascades_reach_the_mirror_from_mysql_9_6(db):
     assert db.rows("children", 3)[:-1] == ([(2, 9, None)] if logged else [(1, 1, None), (2, 2, 3)])
 
 
-def test_repeated_events_span_alterations(db):
+def test_events_resent_across_alter_table_leave_the_mirror_correct(db):
     db.sql("CREATE TABLE repeats (id int PRIMARY KEY, old int, price decimal(10,2))")
     db.sql("INSERT INTO repeats VALUES (1, 5, 0)")
     db.mirror("repeats")

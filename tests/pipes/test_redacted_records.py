@@ -30,7 +30,7 @@ def test_a_pipe_skips_redacted_records(store, settings):
     assert names(store) == ["Ann"]
 
 
-def test_a_pipe_that_stopped_at_a_redacted_record_forgets_it(store):
+def test_redacting_the_record_that_stopped_a_pipe_clears_its_problem(store):
     store.create_topic("raw").push_many([b'{"id": "Bob"}', PEOPLE[0]])
     store.create_pipe("raw", "people", name="p", schema={"id": int}, on_error="stop")
     assert "Bob" in store.run_pipes()[0].problem

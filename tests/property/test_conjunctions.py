@@ -16,7 +16,7 @@ ROWS = pa.RecordBatch.from_pylist(
 FEW, NONE, SEARCH = Compare(N, "less", 10), Compare(N, "less", 0), Matches(TEXT, "match_substring", b"3")
 
 
-def test_any_three_terms_select_their_common_rows():
+def test_and_of_three_terms_gives_the_same_rows_in_any_order():
     terms = [
         FEW,
         NONE,

@@ -137,7 +137,7 @@ def test_dropping_a_base_that_was_just_replaced_keeps_the_large_objects(shared):
     assert (store.maintain(grace_us=0).objects, len(store.list_objects())) == (0, 2)
 
 
-def test_large_backlog_moves_between_runs(shared, monkeypatch):
+def test_large_backlog_moves_to_the_bucket_between_maintenance_runs(shared, monkeypatch):
     monkeypatch.setattr(scheduler, "INTERVAL_S", 0.05)
     monkeypatch.setattr(scheduler.MaintenanceScheduler, "_maintain", lambda *_: None)
     topic = needs_sealing(shared.open(), "t")
@@ -157,7 +157,7 @@ def test_large_rolled_segment_is_sealed_before_it_is_merged(shared):
         assert (outputs(store.maintain()), rolled(topic)) == (1, 0)
 
 
-def test_held_topic_is_sealed_but_not_merged(shared):
+def test_topic_locked_for_a_rewrite_is_sealed_but_not_merged(shared):
     one, two = shared.open(), shared.open()
     topic = needs_merge(one, "t")
     with claims.hold_topic(one.context, topic.row, 0) as held, claims.hold_topic(two.context, topic.row, 0) as rival:

@@ -72,7 +72,7 @@ def test_rare_match_fetches_one_field_and_one_batch(read, rows):
     assert sum(lengths) < 1.1 * FIELD + 21 * FIELD / BATCHES + OPENING
 
 
-def test_frequent_matches_fetch_only_a_sample_twice(read, rows):
+def test_probing_stops_after_a_sample_if_most_batches_match(read, rows):
     found, lengths = read(narrowed(rows.schema, zip(["c0", "c1", "c2"])), where="c0 != 4611686018427387904")
     assert found == rows.select(["c0", "c1", "c2"])
     assert sum(lengths) < 3.7 * FIELD + OPENING

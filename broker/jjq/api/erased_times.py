@@ -14,7 +14,7 @@ _KEPT = 8  # older entries are merged
 
 
 class ErasedTimes(NamedTuple):
-    """A part of the topic's entry "redacted". `spans` has a partition, start and end for each affected partition."""
+    """The time columns that a redaction erased. `spans` has a partition, start and end for each affected partition."""
 
     finished_at: int | None
     columns: Sequence[str]

@@ -99,7 +99,7 @@ class TypeChanges:
                         self._compare(event, last.names, layout.sent_types, stops=is_sorted and event.op != SNAPSHOT)
                         self._tables[table] = Types(layout.sent_types, event.position or last.position)
                         break
-                    if not is_ordered:  # it may be late, and not repeated
+                    if not is_ordered:  # an older event may be a late arrival instead of a repeat
                         self._compare(event, layout.sent_types, last.names, stops=False)
 
     def _begin(self, event: Event) -> None:

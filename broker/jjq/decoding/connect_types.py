@@ -271,7 +271,7 @@ def _logical(schema: ConnectSchema, column: pa.DataType, exact: bool) -> Declare
         return _decimal(column.precision, column.scale, scale)
     if exact and column == NEW:
         return _decimal(digits, scale)
-    if exact and column == pa.string():  # which holds any number of digits
+    if exact and column == pa.string():  # text holds any number of digits
         return Declared(column, lambda value: str(_number(value, scale)))
     if exact:  # the caller converts it to the declared type
         return Declared(NEW, lambda value: _number(value, scale))

@@ -25,7 +25,7 @@ from jjq.errors import SchemaMismatch
 _PARSER = json.JSONDecoder(parse_float=Decimal, object_pairs_hook=unique)
 _FIRST_ROWS = 10_000  # from which a new schema is inferred
 _CHUNK_ROWS = 500  # that are converted one by one because of an unusual record
-_BULK_BYTES = 4096  # fewer are converted one by one in less time than the bulk parser takes to start
+_BULK_BYTES = 4096  # a smaller batch is converted row by row, because the bulk parser is slow to start
 _MAX_EMPTY = 1000
 # Matches each fraction that an inferred double may refuse: one with over 17 digits, or a large or tiny one.
 _LONG_FRACTION = r"[:,\[]\s*-?(?:{})".format(

@@ -62,7 +62,7 @@ class RedactionWatch:
         return time.monotonic() >= self._due_at
 
     def check(self, has_buffers: bool) -> bool:
-        """Returns whether the buffers must be dropped. Without any, it needs no query."""
+        """Returns whether the buffers must be dropped. It queries the catalog only if `has_buffers` is set."""
         began, before = time.monotonic(), self.seen
         if has_buffers:
             with contextlib.suppress(StoreError, TopicDeleted):  # buffered records are still delivered

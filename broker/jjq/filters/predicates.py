@@ -19,7 +19,7 @@ from jjq.format.fields import values_at
 from jjq.format.statistics import Bounds
 
 _MANY_ROWS = 4096  # with fewer, selecting the remaining rows costs more than testing them all
-_FEW_LEFT = 0.25  # likewise with a larger share
+_FEW_LEFT = 0.25  # select the remaining rows only if their share is about this small
 _ORDERINGS: dict[str, Callable[[Any, Any], bool]] = {
     "less": operator.lt,
     "less_equal": operator.le,

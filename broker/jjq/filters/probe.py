@@ -11,8 +11,8 @@ from jjq.format import layout
 from jjq.format.projection import output_schema
 from jjq.model import Slice
 
-_ROUND_BYTES = 512 << 20  # of slices that are probed before their matches are read
-_ROUND_FILES = 32  # so that they are all still open
+_ROUND_BYTES = 512 << 20  # this much data is probed before its matches are read
+_ROUND_FILES = 32  # few enough that the probed files are still open when their matches are read
 
 Selection = tuple[pa.Schema, Sequence[str]]  # columns and metadata
 

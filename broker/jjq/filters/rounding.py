@@ -13,7 +13,7 @@ from jjq.filters.predicates import Junction
 
 @dataclass(frozen=True)
 class BothReadings(Junction):
-    """The OR of a condition's two readings, so that pruning keeps the rows of both. They must agree on every row."""
+    """A condition as Spark and as DuckDB evaluate it. Pruning keeps the rows of both, and they must agree on each."""
 
     literals: tuple[str, ...] = ()
 

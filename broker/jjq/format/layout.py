@@ -53,7 +53,7 @@ class Layout:
         self._first_buffers = tuple(accumulate(map(codec.buffers_of, own), initial=0))
         self.column_buffers = codec.first_buffers(self._schema)
         self.has_structs = len(walked) > len(self._schema)
-        self._crcs = struct.Struct(f"<{len(walked) * self.has_structs}I")  # otherwise the head has them
+        self._crcs = struct.Struct(f"<{len(walked) * self.has_structs}I")  # without structs, the head's CRCs suffice
         self._stream_head = functools.lru_cache(maxsize=8)(self._make_stream_head)
 
     def ranges(self, head: bytes, body_length: int) -> list[Range]:

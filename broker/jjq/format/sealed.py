@@ -396,7 +396,7 @@ class SealedReader:
         return [(position + meta + ranges[i][0], position + meta + ranges[i][1]) for i in columns]
 
     def matches_footer(self, number: int) -> bool:
-        """Whether the footer's layout of a batch, if it has one, is right."""
+        """Whether the footer's layout matches the batch. True if the footer has no layout."""
         position, meta, body_length = self._blocks[number]
         body = self._range(position + meta, body_length)
         return not self._entries or self._entries[number] == self._layout.entry(self._head(number).data, body)

@@ -11,7 +11,7 @@ from jjq.format import type_index
 from jjq.format.sealed import COMPRESSED_ROWS, SEALED_BATCH_BYTES, rebatch
 from jjq.model import Segment, TopicRow
 
-TOPIC_BYTES = 96 << 20  # the total for one compressed batch per partition, since a consumer reads them side by side
+TOPIC_BYTES = 96 << 20  # divided among the partitions, because a consumer holds one decoded batch of each
 _LARGEST_BYTES = 16 << 20
 
 
@@ -30,7 +30,7 @@ class BatchSize:
                 rows = max(COMPRESSED_ROWS, len(batch) * self._share // batch.nbytes)
                 yield from rebatch([batch], self.bytes, rows)
             elif self.bytes > SEALED_BATCH_BYTES and len(batch) <= COMPRESSED_ROWS:
-                yield from rebatch([batch], SEALED_BATCH_BYTES)  # readers recognise a large batch by its rows
+                yield from rebatch([batch], SEALED_BATCH_BYTES)  # readers detect large batches only by row count
             else:
                 yield batch
 

@@ -33,7 +33,7 @@ from jjq.system.descriptors import READERS
 DEFAULT_BYTES = 256 << 20
 _MAX_FILES = 64  # each open file costs descriptors or a mapping
 _MAX_PREFETCHES = 64  # queued prefetches; the oldest are dropped
-_CONSUMER_PARTS = 4  # a consumer without pins decodes a large batch this often, and holds one part at a time
+_CONSUMER_PARTS = 4  # consumers other than subscribers keep one such part of a large batch, and decode it for each
 _IDLE_S = 10.0  # the prefetch thread exits after this long without work
 
 

@@ -22,7 +22,7 @@ from jjq.format.sealed import SealedReader
 from jjq.format.statistics import Bounds, of_record_times
 from jjq.model import Segment, Slice
 
-MAX_COLUMNS = 16  # in the catalog, for each file
+MAX_COLUMNS = 16  # the catalog keeps the statistics of this many columns of each file
 FEW_FILES = 8  # opening this many at once takes as long as opening one, so the catalog is not needed
 FOOTERS_AT_ONCE = 16
 _REMEMBERED = 1 << 14  # statistics in memory, a few hundred bytes each

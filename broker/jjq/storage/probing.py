@@ -14,7 +14,7 @@ from jjq.format.stream import add_span
 from jjq.model import Slice
 from jjq.storage.bucket.reader import OpenFile, read_ahead
 
-_SAMPLE_BATCHES = 4  # from then on, probing stops if most batches have matched
+_SAMPLE_BATCHES = 4  # after this many batches, probing stops if most of them have matched
 
 
 def matching(slices: Sequence[Slice], probe: Probe, open_file: OpenFile) -> list[Slice]:

@@ -139,7 +139,7 @@ class _Search:
                     yield _Candidate(file.partition, start, end, bounds)
 
     def _best(self, candidates: Iterable[_Candidate]) -> list[_Candidate]:
-        """The leading candidates that have enough rows, and a few more if their values overlap."""
+        """Take the first candidates until they have enough rows, and then a few whose values overlap theirs."""
         descending, limit = self._first.descending, self._first.limit
         known = [one for one in candidates if one.bounds.low is not None and one.bounds.high is not None]
         known.sort(key=lambda one: one.bounds.high if descending else one.bounds.low, reverse=descending)

@@ -195,7 +195,7 @@ class Replica:
 
     def _save_types(self, stage: jjq.Stage, topic: jjq.Topic | None, types: dict[str, Types]) -> None:
         """One table in one partition needs no saved types, because the events before a micro-batch show them."""
-        is_changed = types != self._types or self._tables is None  # or the output is new
+        is_changed = types != self._types or self._tables is None  # a new output has no saved types
         if topic is not None and is_changed and (len(types) > 1 or self._store.topic(self._source).partitions > 1):
             SavedTypes(self._store, topic).stage(stage, types)
 

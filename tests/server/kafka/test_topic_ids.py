@@ -41,7 +41,7 @@ def test_each_topic_has_its_own_id_on_every_broker(each_broker, location, serve)
     assert [by_id(wire, first["t"]), by_id(wire, first["u"], "")] == [(0, "t", 3), (0, "u", 1)]
 
 
-def test_id_never_returns_or_moves_to_another_name(cluster):
+def test_topic_id_is_never_reused_after_a_revert_or_rename(cluster):
     store, wire, seen = cluster.store, cluster.wire(), [uuid.UUID(int=7)]
     for change in (
         lambda: store.create_topic("t"),

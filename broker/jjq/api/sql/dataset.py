@@ -29,7 +29,7 @@ class TopicDataset(dataset.Dataset):  # type: ignore[misc]
 
     def __init__(self, topic: Topic, point: ReadPoint, *, current: bool, on_data_loss: str) -> None:
         self._name, self._topic, self._point, self._current = topic.name, topic, point, current
-        self._is_counted = not current and on_data_loss == "error"  # it has a row for each planned offset
+        self._is_counted = not current and on_data_loss == "error"  # then offsets alone give the row count
         self._read = functools.partial(
             topic.read, end=point.ends, partitions=list(point.ends), latest_by_key=current, on_data_loss=on_data_loss
         )
@@ -45,7 +45,7 @@ class TopicDataset(dataset.Dataset):  # type: ignore[misc]
             source.rows = functools.partial(int, self._estimated_rows())
             connection._register_arrow_source(name, source)
         except (ImportError, AttributeError, TypeError):
-            connection.execute("SET disabled_optimizers = 'build_side_probe_side'")  # it would guess from row widths
+            connection.execute("SET disabled_optimizers = 'build_side_probe_side'")  # DuckDB would guess the sizes
             connection.register(name, self)
 
     def _estimated_rows(self) -> int:

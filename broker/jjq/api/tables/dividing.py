@@ -83,7 +83,7 @@ def divide(topic: TableSource, parts: Sequence[Part], where: Filter | None, spli
         tails[part.rows.partition] if part.log is None else intersect(part.log, part.rows.spans) for part in parts
     ]
     if where is not None:
-        with contextlib.suppress(DamagedSegment, DataLoss):  # the read applies its policy
+        with contextlib.suppress(DamagedSegment, DataLoss):  # the later read reports or skips the loss
             kept = where.prune_all(logs, topic.reader)
     for part, log, tail in zip(parts, logs, kept, strict=True):
         edge = (log[0].start if log else part.rows.end) if part.log is None else part.base_end or 0

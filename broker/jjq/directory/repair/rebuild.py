@@ -415,7 +415,7 @@ class Rebuild:
         """Marks replaced and expired files as garbage. Other unused files remain unknown."""
         used = {each.segment.uuid for each in chain}
         replaced = {uuid for each in chain for uuid in each.replaces}
-        # The inputs of an input may also still exist.
+        # A replaced file may itself have replaced files that still exist.
         while more := {uuid for each in found if each.segment.uuid in replaced for uuid in each.replaces} - replaced:
             replaced |= more
         gone = replaced | {each.segment.uuid for each in found if each.segment.end <= start}

@@ -24,7 +24,7 @@ from jjq.model import Slice, TablePart, TableSnapshot
 _SCAN_BYTES = 16 << 20  # of the rows that are compared with the keys at once
 _GAP_BYTES = 1 << 20  # wanted records that are further apart are read separately
 _LOOKUP_ROWS = 300  # a snapshot's index finds a key in about the time of scanning this many rows
-_CACHED_SEGMENTS = 64  # the newest of a tail, which have most of the earlier rows
+_CACHED_SEGMENTS = 64  # only a tail's newest segments are cached, since they have most of the earlier rows
 _AHEAD_BYTES = 1 << 20  # a snapshot of up to this size is fetched from object storage before its turn
 
 
@@ -52,7 +52,8 @@ class EarlierRecords:
         tails = {plan.part.partition: tail for plan, tail in planned if tail}
         snapshots = [plan.snapshot for plan, _ in planned if plan.snapshot]
         segments = [piece.segment for tail in tails.values() for piece in tail[-_CACHED_SEGMENTS:]]
-        for segment in (*(snapshot.file for snapshot in snapshots), *segments):  # the cache may not take them all
+        # Snapshots first, in case the cache fills.
+        for segment in (*(snapshot.file for snapshot in snapshots), *segments):
             cache_on_disk(self._locator.context, segment)
         winners = dict(self._in_tails(tails, records))
         for file in reading.for_each(self._locator.context, self._open, snapshots):

@@ -32,7 +32,7 @@ from jjq.storage.upkeep import Batches, Housekeeping, MaintenanceRun, PartitionS
 STEP_ERRORS = (JjqError, OSError, pa.ArrowException)
 _UPLOAD_BYTES = 128 << 20  # of outputs that wait in the temporary directory
 _UPLOAD_FILES = 256
-_CLAIM_BYTES = 64 << 20  # of the inputs that are claimed together
+_CLAIM_BYTES = 64 << 20  # one claim covers jobs with about this much input
 
 
 class _Job(NamedTuple):

@@ -75,7 +75,7 @@ class Snapshots:
             self._catalog.snapshots.drop(list(own), self.due_at())
 
     def _superseded(self, snapshots: Iterable[TableSnapshot]) -> list[TableSnapshot]:
-        """The earlier caches that are too old, or too close to others. The number that stay is logarithmic."""
+        """The earlier caches to drop: old ones, and those too near the next. The kept ones thin out with age."""
         usual = KEPT_IN_BUCKET_US if self._housekeeping.writes_to_bucket else KEPT_ON_DISK_US
         kept_us, found = usual if self._run.grace_us is None else self._run.grace_us, []
         for _, own in itertools.groupby(snapshots, lambda each: (each.topic_id, each.partition, each.is_base)):

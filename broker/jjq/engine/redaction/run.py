@@ -38,7 +38,7 @@ from jjq.storage.contracts import OffsetRange
 from jjq.storage.rewriter import SegmentWriter
 from jjq.storage.upkeep import Batches
 
-WAIT_S = 600.0  # for maintenance
+WAIT_S = 600.0  # how long a redaction waits for running maintenance
 _ONE_OUTPUT = {"segment_bytes": 1 << 40}  # repair prefers a copy to its original only if it has all the offsets
 
 

@@ -84,7 +84,7 @@ def _tail_changes(locator: Locator, plans: Sequence[Plan]) -> list[dict[bytes, C
             if is_complete or size / len(later[0]) * (part.end - index.end) <= tail_index.MAX_BYTES:
                 later = later if is_complete else latest.winners(itertools.chain([later], unread))
                 indexes.extend((topic.id, part.partition), index, later, part.end)
-            else:  # the index may not fit
+            else:  # an index might exceed its memory limit, so scan for the keys
                 keys = pa.array(part.keys or (), pa.large_binary())
                 matches = (tail_index.scan(changes, keys) for changes in itertools.chain([later], unread))
                 later = latest.winners(changes for changes in matches if len(changes[0]))

@@ -8,7 +8,7 @@ _READ, _WRITE, _CREATE, _DELETE, _ALTER, _DESCRIBE = (1 << code for code in rang
 _DESCRIBE_CONFIGS, _ALTER_CONFIGS, _IDEMPOTENT_WRITE = (1 << code for code in range(10, 13))
 _ON_TOPIC = {"read": _READ, "write": _WRITE, "admin": _CREATE | _DELETE | _ALTER | _ALTER_CONFIGS}
 
-ON_GROUP = _READ | _DELETE | _DESCRIBE  # one permission covers all three
+ON_GROUP = _READ | _DELETE | _DESCRIBE  # a token that may use a group has all three operations
 
 
 def on_topic(caller: Caller, name: str) -> int:

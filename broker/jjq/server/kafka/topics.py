@@ -20,7 +20,7 @@ from jjq.server.operations.internals import internals
 
 _TOPIC, _BROKER = 2, 4  # resource types
 _FROM_TOPIC, _FROM_DEFAULT = 1, 5  # sources of a configuration value
-_BY_ID_FROM = 12  # a version of Metadata
+_BY_ID_FROM = 12  # the first Metadata version that accepts topic IDs
 
 
 def kafka_id(topic_id: str, created_at: int) -> bytes:

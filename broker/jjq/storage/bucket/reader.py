@@ -40,11 +40,11 @@ _RUN_BYTES = 2 << 20
 _TAIL_BYTES = 32 << 10  # enough for most footers
 _SMALL_PART_BYTES = 1 << 20  # a part of a pack is fetched at once, because its readers usually follow the log's end
 _CACHED_BYTES = 40 << 20  # per file
-_GAP_BYTES = 128 << 10  # between two ranges; fetching it costs about as much as another request
+_GAP_BYTES = 128 << 10  # a smaller gap between two ranges costs less to fetch than another request
 _RUN_REQUESTS = 8
-_REQUEST_BYTES = READ_AHEAD_BYTES // WIDTH  # the least that a request for columns takes from a budget
+_REQUEST_BYTES = READ_AHEAD_BYTES // WIDTH  # each request is charged at least this many bytes
 SLICES_AHEAD = 8
-_FILES_AHEAD = 4  # opened, however large they are
+_FILES_AHEAD = 4  # this many files are opened in advance, whatever their size
 
 OpenFile = Callable[[Slice, Segment], SealedReader]
 _Run = tuple[int, Columns | None]  # a run's number, and the columns that are fetched of it

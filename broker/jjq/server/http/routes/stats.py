@@ -31,7 +31,7 @@ Result = TypeVar("Result")
 
 _EVERY_S = 2.0
 _SCRAPE_TIMEOUT_S = 10.0  # Prometheus's default
-_SCRAPE_SHARE = 0.75  # of the timeout; the rest is for rendering and sending
+_SCRAPE_SHARE = 0.75  # the share of the timeout spent collecting; the rest is for rendering and sending
 
 
 def visible(request: Request, found: dict[str, Any]) -> dict[str, Any]:

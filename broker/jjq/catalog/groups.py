@@ -56,6 +56,7 @@ class GroupState(NamedTuple):
     used_at: int | None = None
     has_epochs: bool = False
     membership: Membership | None = None
+    kind: str = "classic"  # of the latest members, even if they have left
 
     @property
     def members(self) -> list[SavedMember]:
@@ -95,7 +96,9 @@ class GroupCatalog:
                 tx.run("next_group_generation", name=name, protocol_type=membership.protocol_type)
                 generation = int(tx.rows("group", name=name)[0][0])
             text = json.dumps(membership._asdict() | {"members": [each._asdict() for each in membership.members]})
-            values = _renewal(name, new, lifetime_s, now) | {"membership": text if membership.members else ""}
+            values = _renewal(name, new, lifetime_s, now) | {"membership": text}
+            if not membership.members:  # only its kind counts, and older versions must not load it
+                values |= {"until": 0, "membership": "" if membership.kind == "classic" else text}
             tx.run("set_group_membership", generation=generation, **values)
         return new, generation
 
@@ -220,13 +223,14 @@ def check_unused(name: str, state: GroupState) -> None:
 def _state(row: Sequence[Any] | None) -> GroupState:
     if row is None:
         return GroupState()
-    revision, generation, used_at, has_epochs, text = row
-    membership = None
-    if text:
-        found = json.loads(text)
-        found["members"] = [SavedMember(*map(each.get, SavedMember._fields)) for each in found["members"]]
-        membership = Membership(*map(found.get, Membership._fields))
-    return GroupState(revision, generation, used_at, bool(has_epochs), membership)
+    revision, generation, used_at, has_epochs, text, is_renewed = row
+    state = GroupState(revision, generation, used_at, bool(has_epochs))
+    if not text:
+        return state
+    found = json.loads(text)
+    found["members"] = [SavedMember(*map(each.get, SavedMember._fields)) for each in found["members"]]
+    membership = Membership(*map(found.get, Membership._fields))
+    return state._replace(membership=membership if is_renewed and membership.members else None, kind=membership.kind)
 
 
 def _renewal(name: str, revision: str, lifetime_s: float, now: int) -> dict[str, Any]:

@@ -2,12 +2,12 @@
 
 -- name: group_state
 SELECT s.revision, s.generation, s.used_at, s.has_epochs,
-CASE WHEN s.generation = g.generation AND s.members_until > :now THEN s.membership ELSE '' END
+CASE WHEN s.generation = g.generation THEN s.membership ELSE '' END, s.members_until > :now
 FROM group_states s JOIN consumer_groups g ON g.name = s.name WHERE s.name = :name
 
 -- name: group_states
 SELECT s.name, s.revision, s.generation, s.used_at, s.has_epochs,
-CASE WHEN s.generation = g.generation AND s.members_until > :now THEN s.membership ELSE '' END
+CASE WHEN s.generation = g.generation THEN s.membership ELSE '' END, s.members_until > :now
 FROM group_states s JOIN consumer_groups g ON g.name = s.name
 
 -- name: set_group_membership

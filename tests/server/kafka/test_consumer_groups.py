@@ -201,6 +201,22 @@ def test_only_an_empty_group_changes_protocol_and_it_keeps_its_offsets(each_brok
     assert each_broker.store.group("g").protocol == "classic"
 
 
+def test_empty_group_has_the_type_of_its_last_members(each_broker):
+    each_broker.store.create_topic("t")
+    member = Member(each_broker)
+
+    def listed():
+        return [(group.group_type, group.group_state) for group in member.wire.call("ListGroups").groups]
+
+    assert (member.beat(), member.send(member_epoch=-1).error_code, member.wire.commit("g", "t", 0)) == ([0], 0, 0)
+    assert (listed(), member.describe().group_state) == ([("consumer", "Empty")], "Empty")
+    assert each_broker.store.group("g").state == "empty"
+    classic = ClassicMember(each_broker).settle()
+    assert member.describe().error_code == Code.GROUP_ID_NOT_FOUND
+    classic.wire.call("LeaveGroup", group_id="g", members=[{"member_id": classic.id}])
+    assert (listed(), member.describe().error_code) == ([("classic", "Empty")], Code.GROUP_ID_NOT_FOUND)
+
+
 def test_every_interface_shows_the_group(serve, tmp_path, capsys):
     first, _ = revoking(broker := serve(http=True, http_port=0))
     broker.store.topic("t").push(b"a")

@@ -244,9 +244,13 @@ class Coordinator:
         replies = []
         for name in request.body.group_ids:
             try:
-                if not isinstance(group := await self._admit(client, name), SavedConsumerGroup):
-                    raise KafkaError(Code.GROUP_ID_NOT_FOUND, "the group has no member with group.protocol=consumer")
-                replies.append({"group_id": name} | consumer_messages.description(group.value))
+                if isinstance(group := await self._admit(client, name), SavedConsumerGroup):
+                    value = group.value
+                elif not group.members and group.loaded_kind == SavedConsumerGroup.kind:
+                    value = ConsumerGroup(group.saved_generation)
+                else:
+                    raise KafkaError(Code.GROUP_ID_NOT_FOUND, "the group does not use group.protocol=consumer")
+                replies.append({"group_id": name} | consumer_messages.description(value))
                 if request.body.include_authorized_operations:
                     replies[-1]["authorized_operations"] = permissions.ON_GROUP
             except KafkaError as error:
@@ -261,9 +265,8 @@ class Coordinator:
         def visible() -> list[Reply]:
             nodes, offsets, found = self._state.nodes(), self._catalog.all_offsets(), []
             saved = {
-                name: (group.membership.state, group.membership.kind, group.topics)
+                name: (group.membership.state if group.membership else EMPTY, group.kind, group.topics)
                 for name, group in self._catalog.states().items()
-                if group.membership
             }
             for name, protocol_type in self._catalog.protocol_types().items():
                 state, kind, topics = active.get(name) or saved.get(name) or (EMPTY, SavedGroup.kind, set())

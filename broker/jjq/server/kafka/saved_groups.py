@@ -65,7 +65,7 @@ class SavedGroup(Group, _Saved):
     def __init__(self, owner: SavedGroups, name: str, saved: GroupState) -> None:
         Group.__init__(self, self._start_generation, self._save_soon)
         _Saved.__init__(self, owner, name, saved)
-        self._unsaved = False
+        self._unsaved, self.loaded_kind = False, saved.kind
         if (found := saved.membership) is not None:
             self.protocol_type, self.protocol, self.leader = found.protocol_type, found.protocol, found.leader
             members = [_loaded(each, found.protocol_type) for each in found.members]

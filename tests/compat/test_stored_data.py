@@ -102,7 +102,7 @@ def test_query_resumes_from_released_checkpoint_exactly_once(tmp_path: Path) -> 
             found[release.unpack("catalog_checkpoint", tmp_path / f"{state}-catalog-{release}")] = "catalog"
         for release in since(V0_7):
             found[release.unpack("spark_4_0_checkpoint", tmp_path / f"{state}-4.0-{release}")] = "catalog"
-        for release in by_tier(default=[], full=[V0_5, V0_6]):
+        for release in by_tier(default=[], full=since(V0_5)):
             found[release.unpack("txn_checkpoint", tmp_path / f"{state}-txn-{release}")] = "txn"
         for release in by_tier(default=[], full=since(V0_3)):
             found[release.unpack("batches_checkpoints", tmp_path / f"{state}-batches-{release}") / "stopped"] = (
@@ -127,8 +127,7 @@ def test_query_resumes_from_released_checkpoint_exactly_once(tmp_path: Path) -> 
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("release", since(V0_6), ids=str)
 def test_ordered_replay_and_feed_resume_from_released_checkpoints(tmp_path: Path, release: Release) -> None:
-    replay = V0_6.unpack("ordered_checkpoint", tmp_path / "ordered")
-    feed = release.unpack("feed_checkpoint", tmp_path / "feed")
+    replay, feed = (release.unpack(f"{name}_checkpoint", tmp_path / name) for name in ("ordered", "feed"))
     assert 0 < len(numbers(replay, "sink")) < 12
     (feed / "checkpoint/commits/1").unlink()
     run_python("-m", "tests.compat.probes.query", f"replay={replay}", f"feed={feed}")

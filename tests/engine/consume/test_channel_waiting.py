@@ -278,6 +278,8 @@ def test_a_waiting_consumer_sees_the_changes_of_another_process(store, location,
     topic.push({"n": 4})
     elsewhere("t.empty(); s.alter_topic('t', partitions=2).push({'n': 5}, partition=1)")
     assert received() == [({"n": 5, "name": None}, 1)]
+    elsewhere("import pyarrow; t.push_table(pyarrow.table({'n': [6], 'new': [True]}), merge_schema=True)")
+    assert received() == [({"n": 6, "name": None, "new": True}, 1)]
     elsewhere("s.delete_channel('t', 'c0')")
     with pytest.raises(jjq.ChannelNotFound):
         channel.receive(timeout=None)

@@ -34,9 +34,15 @@ class _Partition:
     """The watched files of one follower. Implements `AppendObserver`."""
 
     def __init__(
-        self, followers: Followers, follower: Follower, metadata: TopicMetadata, unwatched: set[Follower]
+        self,
+        followers: Followers,
+        follower: Follower,
+        metadata: TopicMetadata,
+        source: DirectorySource,
+        unwatched: set[Follower],
     ) -> None:
         self._followers, self.follower, self.metadata, self._unwatched = followers, follower, metadata, unwatched
+        self.files, self.directory = source.live, source.directory / str(follower.key[1])
         self.lock, self.index = FileWatch(self._lock_written), FileWatch(self._index_written)
         self.listed: tuple[object, ...] | None = None  # the catalog's last answer
         self.row: PartitionRow | None = None
@@ -46,6 +52,8 @@ class _Partition:
 
     def _lock_written(self) -> None:
         self._unwatched.add(self.follower)
+        if not self.follower.listeners:  # it has ended, so no check would remove it
+            self._unwatched.discard(self.follower)
         self.follower.notify(is_append=False)
 
     def _index_written(self) -> None:
@@ -100,7 +108,6 @@ class DirectoryWatch:
         self._followers, self._catalog, self._metadata, self._open_source = followers, catalog, metadata, source
         self._boot_id, self._observers, self._read_only = boot_id, observers, read_only
         self._partitions: dict[Follower, _Partition] = {}
-        self._sources: dict[str, DirectorySource] = {}
         self._unwatched: set[Follower] = set()
         self._polled: set[Follower] = set()  # their files could not be watched
         observers.clear()
@@ -122,14 +129,16 @@ class DirectoryWatch:
         if self._read_only:  # another machine may be writing
             return [None] * len(followers)
         now, partitions = time.monotonic(), list(map(self._partition, followers))
-        if with_starts or not all(self._is_listed(partition, now) for partition in partitions):
-            try:
+        try:
+            if with_starts or not all(self._is_listed(partition, now) for partition in partitions):
                 self._unwatched.difference_update(followers)
                 self._list(partitions, now)
-            except BaseException:
-                self._unwatched.update(followers)
-                raise
-        return [self._tail(partition, now) for partition in partitions]
+            return [self._tail(partition, now) for partition in partitions]
+        except BaseException:
+            self._unwatched.update(followers)
+            raise
+        finally:
+            self._release_ended(partitions)
 
     def _is_listed(self, partition: _Partition, now: float) -> bool:
         tail, is_recent = partition.follower.tail, now < partition.listed_at + _CATALOG_S
@@ -137,22 +146,16 @@ class DirectoryWatch:
 
     def _partition(self, follower: Follower) -> _Partition:
         if (partition := self._partitions.get(follower)) is None:
-            metadata = self._metadata.of(follower.key[0])
-            partition = self._partitions[follower] = _Partition(self._followers, follower, metadata, self._unwatched)
+            metadata, source = self._metadata.of(follower.key[0]), self._open_source(follower.key[0], "")
+            partition = _Partition(self._followers, follower, metadata, source, self._unwatched)
+            self._partitions[follower] = partition
         if not partition.lock.path:  # before the catalog is read, so that no later change is missed
-            lock = self._directory(follower) / "lock"
+            lock = partition.directory / "lock"
             with contextlib.suppress(OSError):
                 if not lock.exists():
                     lock.touch()
             partition.lock.move(lock)
         return partition
-
-    def _source(self, follower: Follower) -> DirectorySource:
-        topic_id = follower.key[0]
-        return self._sources.get(topic_id) or self._sources.setdefault(topic_id, self._open_source(topic_id, ""))
-
-    def _directory(self, follower: Follower) -> Path:
-        return self._source(follower).directory / str(follower.key[1])
 
     def _list(self, partitions: Sequence[_Partition], now: float) -> None:
         """Reads the partitions' rows, and watches their active files."""
@@ -167,7 +170,7 @@ class DirectoryWatch:
             self._stop_observing(partition)
             row = partition.row = PartitionRow(*listed[2:]) if listed else None
             partition.name, partition.partitions = listed[:2] if listed else ("", 0)
-            index = self._directory(follower) / f"{row.active}{layout.INDEX}" if row and row.active else None
+            index = partition.directory / f"{row.active}{layout.INDEX}" if row and row.active else None
             if partition.watch_index(index) and partition.lock.path:
                 self._polled.discard(follower)
                 if row is not None and row.active is not None:
@@ -185,7 +188,7 @@ class DirectoryWatch:
         active, partition.read_at = None, now
         if row.active is not None:
             try:
-                with self._source(follower).live.reader(row) as reader:
+                with partition.files.reader(row) as reader:
                     last = reader.last()
                 partition.metadata.template(row.active_schema)  # so that an append needs no query
             except (FileNotFoundError, JjqError):
@@ -199,13 +202,17 @@ class DirectoryWatch:
         return Tail(offsets, partition.name, partition.partitions, (row.active, partition.name), active)
 
     def load(self, wanted: Sequence[tuple[Follower, Segment, int]]) -> list[RecentBatch | None]:
-        return [self._load(*each) for each in wanted]
+        partitions = [each for follower, _, _ in wanted if (each := self._partitions.get(follower))]
+        try:
+            return [self._load(*each) for each in wanted]
+        finally:
+            self._release_ended(partitions)
 
     def _load(self, follower: Follower, active: Segment, start: int) -> RecentBatch | None:
         partition, version, count = self._partitions.get(follower), active.schema_version, active.end - start
         if partition is None or (row := partition.row) is None or row.active != active.uuid:
             return None
-        with contextlib.suppress(FileNotFoundError, JjqError), self._source(follower).live.reader(row) as reader:
+        with contextlib.suppress(FileNotFoundError, JjqError), partition.files.reader(row) as reader:
             if len(rows := reader.singles(start)[0][:count]) < count:
                 return from_scan(reader.scan(start, active.end), start, active.end, partition.metadata, version)
             if (size := sum(len(key or b"") + len(value or b"") for _, key, value in rows)) <= MAX_BYTES:
@@ -213,17 +220,20 @@ class DirectoryWatch:
         return None
 
     def forget(self, follower: Follower) -> None:
-        if (partition := self._partitions.pop(follower, None)) is not None:
-            self._stop_observing(partition)
-            partition.lock.move(None)
-            partition.index.move(None)
-        self._unwatched.discard(follower)
-        self._polled.discard(follower)
-        topic_id, number = follower.key
-        if (source := self._sources.get(topic_id)) is not None:
-            source.live.release_files(number)
-            if not self._followers.all(topic_id):
-                self._sources.pop(topic_id, None)
+        if (partition := self._partitions.get(follower)) is not None:
+            self._release_ended([partition])
+
+    def _release_ended(self, partitions: Sequence[_Partition]) -> None:
+        """A check or load calls this too, because it may have reopened the files of a follower that ended meanwhile."""
+        for partition in partitions:
+            if not (follower := partition.follower).listeners:
+                self._partitions.pop(follower, None)
+                self._stop_observing(partition)
+                partition.lock.move(None)
+                partition.index.move(None)
+                partition.files.release_files(follower.key[1])
+                self._unwatched.discard(follower)
+                self._polled.discard(follower)
 
     def _stop_observing(self, partition: _Partition) -> None:
         if (row := partition.row) and row.active and self._observers.get(row.active) is partition:

@@ -21,6 +21,7 @@ _NO_PARTITIONS: dict[int, Follower] = {}
 
 Position = tuple[str, int, int]  # topic ID, partition and offset
 _Reading = list[tuple[Follower, int]]
+_Reader = tuple[Collection[Key], set[Follower], weakref.ref[Listener]]
 
 
 class Followers:
@@ -34,7 +35,7 @@ class Followers:
         self._mutex = threading.RLock()  # never held during I/O
         self._checking = threading.Lock()
         self._topics: dict[str, dict[int, Follower]] = {}
-        self._readers: dict[weakref.ref[Listener], tuple[Collection[Key], set[Follower]]] = {}
+        self._readers: dict[weakref.ref[Listener], _Reader] = {}
         self._collected: deque[weakref.ref[Listener]] = deque()  # listeners that were never closed
         self._sizes: OrderedDict[Follower, int] = OrderedDict()  # the least recently written first
         self._sweep_at = 0.0
@@ -52,7 +53,7 @@ class Followers:
 
     def follow(self, listener: Listener, keys: Collection[Key]) -> bool:
         """Makes changes to exactly these partitions wake a listener. Returns False if it must also poll."""
-        known, followers = self._readers.get(weakref.ref(listener), (None, set[Follower]()))
+        known, followers, _ = self._readers.get(weakref.ref(listener), (None, set[Follower](), None))
         due = self.watch.unwatched()
         if known != keys:
             reference = weakref.ref(listener, self._collected.append)
@@ -90,15 +91,16 @@ class Followers:
     def _assign(self, reference: weakref.ref[Listener], keys: Collection[Key]) -> set[Follower]:
         followers, ended = set(), []
         with self._mutex:
-            before = self._readers.pop(reference, ((), set[Follower]()))[1]
-            for follower in before:
-                follower.listeners.discard(reference)
+            # A listener keeps its first reference, because a dead reference equals only itself.
+            _, before, reference = self._readers.pop(reference, ((), set[Follower](), reference))
             for key in keys:
                 follower = self.get(*key) or self._topics.setdefault(key[0], {}).setdefault(key[1], Follower(key))
                 follower.listeners.add(reference)
                 followers.add(follower)
+            for follower in before - followers:  # other threads take a follower without listeners to have ended
+                follower.listeners.discard(reference)
             if keys:
-                self._readers[reference] = keys, followers
+                self._readers[reference] = keys, followers, reference
             for follower in before:
                 if not follower.listeners:
                     topic_id, partition = follower.key

@@ -1,4 +1,4 @@
-"""Each way in which a filter skips files or batches gives the rows of a plain read.
+"""Each way in which a read skips files, batches or keys gives the rows of a plain read.
 
 The thresholds are lowered, so that a few hundred rows take the same paths as a large table.
 """
@@ -12,13 +12,17 @@ import pyarrow as pa
 import pytest
 
 import jjq
+from jjq.engine.change_feed import indexes
 from jjq.filters import predicates, probe
 from jjq.server.auth.guard import Guard
 from jjq.server.flight.server import FlightServer
 from jjq.server.settings import ServerSettings
 from jjq.storage import batch_size, probing
+from tests.connector.test_broker import batch, broker  # noqa: F401 - a fixture
+from tests.support import readers
 from tests.support.cold import evict_everything
 from tests.support.layouts import new_files
+from tests.support.tables import pass_history, scanned, small_snapshots, snapshot_paths
 
 FILES, FILE_ROWS, BATCH_ROWS = 10, 24, 4
 SEALED = FILES * FILE_ROWS
@@ -70,6 +74,12 @@ def fill(store):
     topic.push_table(rows.slice(SEALED), partition=0, timestamp="at")
 
 
+@pytest.fixture
+def store(tmp_path):
+    with jjq.open(tmp_path / "store", maintenance=False) as opened:
+        yield opened
+
+
 @pytest.fixture(scope="module", params=["local", "evicted", "broker"])
 def topic(request, tmp_path_factory):
     directory = tmp_path_factory.mktemp("skipped")
@@ -107,3 +117,35 @@ def test_probing_keeps_only_the_batch_with_a_rare_match(topic, monkeypatch):
     monkeypatch.setattr(probing._Search, "spans", recorded)
     assert topic.read(where="contains(tag, '101')", end=SEALED // 2).read_all()["id"].to_pylist() == [101]
     assert kept == [(52, 56)]
+
+
+def test_a_brokers_client_that_reads_files_directly_gives_the_same_rows(store, broker, monkeypatch):  # noqa: F811
+    fill(store)
+    monkeypatch.setattr(probe, "layout", mock.Mock(SMALL_FILE_BYTES=0))
+    rows = store.topic("t").read(metadata=METADATA).read_all().to_pylist()
+    for where, matches in list(FILTERS.items())[:6]:
+        reader = batch(broker, path=store.path, where=where)
+        found = [row["id"] for row in readers.rows(reader, reader.partitions())]
+        assert found == [row["id"] for row in rows if matches(row)], where
+
+
+def test_repeated_lookups_in_an_archived_snapshot_give_the_rows_of_the_log(store, tmp_path):
+    table = store.create_topic("t", schema={"id": int, "n": int}, key="id", history="1 day")
+    table.push_many([{"id": n % 20, "n": n} for n in range(50)])
+    expected = {row["id"]: row["n"] for row in scanned(table, ["_key", "_partition", "_offset"])}
+    store.set_cold_store((tmp_path / "cold").as_uri())
+    with small_snapshots():
+        pass_history(store)
+        evict_everything(store)
+    [local] = snapshot_paths(store)
+    local.unlink()  # as after a restore from the bucket
+    for _ in range(2):  # the second round reads the disk cache
+        assert {key: table.get(key)["n"] for key in expected} == expected
+
+
+def test_a_binary_search_of_a_feeds_index_finds_the_same_keys_as_a_scan(monkeypatch):
+    monkeypatch.setattr(indexes, "_SEARCH_FROM", 0)
+    monkeypatch.setattr(indexes, "_SEARCH_ROWS", 0)
+    for size in range(1, 10):
+        run = pa.array(range(0, 2 * size, 2)), pa.array(range(size))
+        assert list(indexes.search([run], pa.array(range(-1, 20)))) == [run]

@@ -16,7 +16,7 @@ from jjq.format.layout import Columns
 from jjq.storage.bucket.disk_cache import DISK
 
 _PIECE_BYTES = 512 << 10
-_IDLE_S = 60.0  # an unused batch goes within twice this time, so that erased values do not stay on disk
+_IDLE_S = 60.0  # an unused batch is dropped within twice this time, since another process may have redacted it
 
 BatchId = tuple[str, int, Columns | None]  # the segment, the batch's number in it, and the decoded columns
 

@@ -52,6 +52,7 @@ class Redaction:
         self._selection = Selection(topic, where, columns)
         self._erased_times: list[ErasedTimes] = []
         self._keys_end: dict[str, int] = {}
+        self._replaced: set[str] = set()  # segment IDs
         self._effects = redaction_state.unreported_effects(topic.row)
 
     def steps(self, only_count: bool) -> Iterator[RedactionStep]:
@@ -177,6 +178,7 @@ class Redaction:
                 garbage, due_at = segment_keys(topic.id, partition, [segment]), context.now_us() + GRACE_US
                 if not context.catalog.history.swap(*output.rewrite, garbage, due_at, drop_references):
                     return None
+                self._replaced.add(segment.uuid)
         except (DamagedSegment, StoreError):
             if output.segments or context.catalog.segment(segment.uuid) is not None:
                 raise
@@ -215,6 +217,8 @@ class Redaction:
         self._context.catalog.driver.rows("erase_old_pages")
         self._mark(finished=True)
         time.sleep(redaction_state.RECHECK_S)
+        # During the wait, a consumer could still write an old batch to the disk cache.
+        self._context.hot.large.forget(self._replaced)
 
 
 def _by_slice(plan: Sequence[Slice], offsets: pa.Array) -> Iterator[OffsetRange]:

@@ -103,7 +103,6 @@ def test_a_task_gets_the_same_rows_after_its_snapshot_is_replaced(store):
     assert rows(*planned) == expected
 
 
-@pytest.mark.slow
 def test_a_filter_on_the_whole_key_is_a_lookup(store):
     change(topic := create(store, key=["day", "id"], partitions=8), 400)
     expected = [row for row in scanned(topic, METADATA) if row["day"] == "é" and row["id"] in (1, 2, 3)]
@@ -152,7 +151,6 @@ def test_a_stream_that_would_miss_a_delete_stops(store):
         table(store, endingTimestamp="-1 hour")
 
 
-@pytest.mark.slow
 def test_a_first_micro_batch_survives_a_move_of_the_base_unless_an_option_splits_it(store, monkeypatch):
     def planned(**options):
         reader = stream(store, startingOffsets="earliest", **options)

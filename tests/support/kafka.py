@@ -207,6 +207,8 @@ class Clients:
         defaults = {"auto_offset_reset": "earliest", "enable_auto_commit": False, "fetch_max_wait_ms": 100}
         consumer = kafka.KafkaConsumer(*topics, bootstrap_servers=self.address, **defaults | config)
         self.opened.callback(consumer.close)
+        if topics:  # kafka-python drops the request for their metadata if an earlier one is still unanswered
+            consumer.topics()
         return consumer
 
 

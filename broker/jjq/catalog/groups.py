@@ -216,7 +216,7 @@ def check_unused(name: str, state: GroupState) -> None:
     if state.members:
         raise GroupBusy(
             f"group {short_repr(name)} has {counted(len(state.members), 'member')}; stop its consumers first, and wait "
-            "for the session of any that has crashed to time out"
+            "for the session of any static or crashed member to time out"
         )
 
 

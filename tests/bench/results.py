@@ -28,10 +28,12 @@ class Grid(NamedTuple):
     pattern: str
     cell: str = "{result} ({ratio})"
     has_baseline: bool = False  # in the last column, so it must be the same for all variants
+    baseline_rows: bool = False  # each baseline has a row of its own
 
     def lines(self, rows: list[list[str]]) -> list[list[str]]:
         cells: dict[str, dict[str, list[str]]] = {}
         baselines, column = {}, ""
+        rows = self._with_baselines(rows) if self.baseline_rows else rows
         for what, result, baseline, other, ratio in rows:
             (what, download), (baseline, other_download) = _split_download(what), _split_download(baseline)
             found = re.fullmatch(self.pattern, what.strip("*"))
@@ -46,6 +48,13 @@ class Grid(NamedTuple):
         body = ([name, *(", ".join(row.get(column, ())) for column in columns)] for name, row in cells.items())
         return [[self.title, *columns], *body]
 
+    def _with_baselines(self, rows: list[list[str]]) -> list[list[str]]:
+        results = {}
+        for what, result, baseline, other, _ in rows:
+            results[baseline + what[re.fullmatch(self.pattern, what).end("row") :]] = other
+            results[what] = result
+        return [[what, result.removesuffix(" cores"), "", "", ""] for what, result in results.items()]
+
 
 _BOTH = "{result} against {other}: {ratio}"
 GRIDS = {
@@ -59,6 +68,9 @@ GRIDS = {
         "Two processes against one", r"sealing by two processes (?P<row>.*), (?P<column>.*)", _BOTH
     ),
     "kafka-port-rates": Grid("Client", r"(?P<row>.*), (?P<column>\w+)", "{result}, {ratio}", has_baseline=True),
+    "services": Grid(
+        "Broker or clients", r"(?P<row>.*), (?P<column>idle|\S+ records/s): .*", "{result}", baseline_rows=True
+    ),
     "table-large": Grid("Step", r"(?P<column>.*) of a (?P<row>.*), [\d,]+ keys"),
 }
 

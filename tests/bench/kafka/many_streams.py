@@ -108,7 +108,10 @@ def _start(source: str, options: dict[str, str], name: str, checkpoint: str) -> 
         return rows.writeStream.toTable(f"jjq.{name}_out", checkpointLocation=checkpoint)
     rows = session().readStream.format(source).load(**options, subscribe=name, startingOffsets="earliest")
     writer = rows.select("key", "value").writeStream.format(source)
-    return writer.start(**options, topic=f"{name}_out", checkpointLocation=checkpoint)
+    query = writer.start(**options, topic=f"{name}_out", checkpointLocation=checkpoint)
+    while query.status["message"].startswith("Initializing"):  # Spark gives each Python source only 10 s to start
+        query.awaitTermination(0.1)
+    return query
 
 
 @needs_servers

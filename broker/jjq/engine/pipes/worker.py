@@ -164,7 +164,8 @@ class Worker:
             move = replace(
                 move, rescued=len(kept) - decoded.columns[decoded.schema.names.index(RESCUED.name)].null_count
             )
-        with staging.EngineStage(self._context, inline_bytes=staging.INLINE_BYTES) as stage:
+        stage = staging.EngineStage(self._context, inline_bytes=staging.INLINE_BYTES)
+        with stage:
             if target is not None and len(kept) and not _stage_rows(stage, target, decoded, kept, refused):
                 return False
             keep_objects = self._stage_letters(stage, records, decoded.rejected) if decoded.rejected else None

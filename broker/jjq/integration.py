@@ -25,6 +25,7 @@ from jjq.api.tables.planning import (
     following_bases,
     lookup_parts,
     plan_first_batch,
+    refuse_omitted_base,
     stream_starts,
     warn_of_omitted_base,
 )
@@ -199,6 +200,7 @@ __all__ = [
     "read_latest",
     "read_parts",
     "record_keys",
+    "refuse_omitted_base",
     "reject_tilde",
     "run_with_call",
     "short_repr",

@@ -2,6 +2,7 @@
 
 import random
 
+import pyarrow as pa
 import pytest
 
 import jjq
@@ -10,6 +11,7 @@ from pyspark_jjq.read.legacy_stream import LegacyStreamReader
 from tests.connector.test_catalog import Adapter
 from tests.readers.model import moment
 from tests.support import readers
+from tests.support.tables import pass_history
 
 
 @pytest.fixture
@@ -180,3 +182,25 @@ def test_overwrite_of_an_empty_table_counts_as_an_append(store):
     replace(store, 1)
     replace(store, 2)
     assert drain(reader, at)[1] == [1]
+
+
+def test_stream_warns_once_when_it_skips_a_replacement_that_only_added_rows(store, topic, caplog):
+    at, _ = drain(reader := skipping(store))
+    store.overwrite_topic("t", [{"id": 1}], "id = 1")
+    store.overwrite_topic("t", pa.table({"id": [3], "_timestamp": [moment()]}), "id = 3")
+    push(store, 4)
+    assert drain(reader, at)[1] == [4]
+    assert (caplog.text.count("skipChangeCommits"), "version 3" in caplog.text) == (1, True)
+
+
+def test_version_is_not_read_without_the_rows_in_its_base(store):
+    topic = store.create_topic("t", schema={"id": int}, key="id", history="1 day", sync="none")
+    topic.push({"id": 1})
+    pass_history(store)
+    store.overwrite_topic("t", [{"id": 2}], "id = 2")
+    for read in (lambda: topic.read(version=2), readers.batch(store, versionAsOf=2).partitions):
+        with pytest.raises(jjq.DataLoss):
+            read()
+    reader = readers.batch(store, versionAsOf=2, latestByKey=True)
+    assert ids(readers.rows(reader, reader.partitions())) == ids(topic.table(version=2).to_pylist()) == [1, 2]
+    assert ids(topic.read(1, version=2).read_all().to_pylist()) == [2]

@@ -176,3 +176,18 @@ def test_following_subscriber_moves_to_the_end_of_a_replacement(store):
     topic.set_following("s", False)
     with pytest.raises(jjq.TopicInUse):
         store.overwrite_topic("t", rows(3))
+
+
+def test_last_records_of_a_version_count_from_its_own_end(store):
+    topic = create(store)
+    store.commit(staged(store, 1, 2, 3, partition=0))
+    topic.push_many(rows(4), partition=0)
+    assert [ids(topic, version=1, start=start) for start in (-2, {0: -1}, -9)] == [[2, 3], [3], [1, 2, 3]]
+
+
+def test_emptying_does_not_count_the_rows_of_an_earlier_trim(store):
+    topic = create(store)
+    store.commit(staged(store, 1, 2, 3, partition=0))
+    topic.trim({0: 2})
+    topic.empty()
+    assert [(version.operation, version.rows_removed) for version in topic.versions(2)] == [("empty", 1), ("trim", 2)]

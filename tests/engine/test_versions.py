@@ -126,3 +126,17 @@ def test_commands_list_and_restore_versions(tmp_path):
         assert [found["version"] for found in json.loads(run("versions", "t", "--limit=2", "--json").stdout)] == [2, 1]
         assert [run("restore", "t", "--yes", *given).code for given in ([], ["--version", "1"])] == [2, 0]
         assert ids(store.topic("t")) == [1, 2]
+
+
+@pytest.mark.parametrize("is_altered", [True, False])
+def test_version_with_all_rows_in_the_base_is_refused_after_emptying(store, is_altered):
+    topic = create(store, key="id", history="1 day")
+    topic.push_many(rows(1, 2))
+    pass_history(store)
+    if is_altered:
+        store.alter_topic("t", add_columns={"note": str})
+    topic.empty()
+    emptied, before = topic.versions(2)
+    with pytest.raises(jjq.DataLoss):
+        topic.table(version=before.version)
+    assert (before.readable, ids(topic, version=emptied.version)) == (False, [])

@@ -24,7 +24,7 @@ from jjq.api.objects import ObjectRecord, Source, record_of
 from jjq.api.tables.change_feed import open_feed
 from jjq.api.tables.compatibility import ReleasedTableReads
 from jjq.api.tables.past import topic_to_read_at, version_of
-from jjq.api.tables.planning import warn_of_omitted_base
+from jjq.api.tables.planning import refuse_omitted_base, warn_of_omitted_base
 from jjq.api.tables.reading import lookup, open_scan
 from jjq.api.tables.scan import Scan
 from jjq.api.topic_log import TopicLog, TopicReader
@@ -363,7 +363,10 @@ class Topic(HidesInternals, ReleasedTableReads):
             if end != "latest" or skip:
                 raise InvalidArgument("version cannot be combined with end or on_data_loss='skip'; remove one of them")
             past = version_of(self, version)
+            start = past.start_of(start)
             rows = past.topic.read(start, past.ends, columns, metadata, partitions, latest_by_key=current, where=where)
+            if not current:
+                refuse_omitted_base(past.topic, start, partitions)
             version_of(self, version)
             return rows
         if current or where is not None:

@@ -122,7 +122,7 @@ def record_alteration(tx: Statements, old: TopicRow, new: TopicRow, now: int) ->
     offsets, last = [PartitionOffsets(*row[:4]) for row in rows], _version_row(rows[0][5:]) if rows[0][4] else None
     before, summary = State.of(old, offsets[: old.partitions]), Summary("alter")
     if is_emptied:  # the starts have moved already
-        before = before._replace(starts=last.state.starts if last and last.state.topic_id == new.id else 0)
+        before, now = before._replace(starts=new.config[EMPTIED]["removed_before"]), new.config[EMPTIED]["at"]
         summary = Summary("empty", 0, before.records if _counts_rows(new) else None)
     _add(tx, new, last, before, State.of(new, offsets), summary, now)
 

@@ -62,7 +62,7 @@ def list_versions(context: Context, topic: TopicRow, count: int | None, newest: 
             number,
             at,
             *summary,
-            state.topic_id in checks and checks[state.topic_id](state),
+            state.topic_id in checks and checks[state.topic_id](state, at),
             state.topic_id,
             state.places,
         )
@@ -70,12 +70,12 @@ def list_versions(context: Context, topic: TopicRow, count: int | None, newest: 
     ]
 
 
-def _completeness(context: Context, topic: TopicRow) -> Callable[[versions.State], bool]:
-    """Returns a test of whether the topic has all records of a state. The test makes no requests."""
+def _completeness(context: Context, topic: TopicRow) -> Callable[[versions.State, int], bool]:
+    """Returns a test of whether the topic has all records of a state from a given time. It makes no requests."""
     try:
         now = context.reader(topic.id, topic.name).source.offsets(range(context.catalog.partition_count(topic.id)))
     except (TopicDeleted, DamagedSegment):
-        return lambda _: False
+        return lambda *_: False
     lost = dict(context.catalog.driver.rows("first_lost_offsets", topic_id=topic.id))
     intact = [replace(bounds, end=lost.get(bounds.partition, bounds.end)) for bounds in now]
     lineages = collections.defaultdict(list)
@@ -86,7 +86,12 @@ def _completeness(context: Context, topic: TopicRow) -> Callable[[versions.State
     def reused(partition: int, end: int, lineage: int) -> int | None:
         return min((start for number, start in lineages[partition] if number > lineage and start < end), default=None)
 
-    return lambda state: find_gap(topic, intact, state.places, state.starts, reused)[1] is None
+    def is_complete(state: versions.State, recorded_at: int) -> bool:
+        if recorded_at < last_emptied(topic) and any(state.ends):  # no offset moves if all rows were in the base
+            return False
+        return find_gap(topic, intact, state.places, state.starts, reused)[1] is None
+
+    return is_complete
 
 
 class LastLoad(NamedTuple):

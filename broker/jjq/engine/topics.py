@@ -214,13 +214,15 @@ def empty(context: Context, topic: TopicState) -> None:
 
     def drop_records(lock: TopicLock) -> None:
         lock.close_active("emptied")
-        ranges = [OffsetRange(row.partition, 0, row.end_offset) for row in context.catalog.partitions(topic.id)]
+        rows = context.catalog.partitions(topic.id)
+        ranges = [OffsetRange(row.partition, 0, row.end_offset) for row in rows]
         covered = context.reader(topic.id, topic.name).source.cover(ranges)
         garbage = [key for offsets, segments in covered for key in segment_keys(topic.id, offsets.partition, segments)]
         ends = {each.partition: each.end for each in ranges}
         context.catalog.history.advance_starts(topic.id, ends, garbage, context.now_us() + GRACE_US, move_cursors=True)
         # Lets a latest-by-key read tell this from expiry.
         emptied = {"at": context.now_us(), "offsets": [ends[partition] for partition in sorted(ends)]}
+        emptied["removed_before"] = sum(row.start_offset for row in rows)  # for the row count of its version
         lock.save(replace(topic.row, config=topic.row.config | {EMPTIED: emptied}))
 
     _change(context, topic, drop_records)

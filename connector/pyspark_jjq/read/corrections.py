@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import logging
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import NamedTuple
@@ -20,6 +21,7 @@ from pyspark_jjq.read.offsets import Offsets, Position, TopicPositions
 from pyspark_jjq.read.ranges import LossPolicy
 from pyspark_jjq.stores import TopicView, pinned_topic, view_of
 
+_log = logging.getLogger("jjq.spark")
 _OPTION = "skipChangeCommits"
 _NEW_CHECKPOINT = "run the query with a new checkpoint into a new or emptied target"
 
@@ -29,6 +31,7 @@ class Stretch(NamedTuple):
 
     start: TopicPositions
     end: TopicPositions | None
+    swap: Version | None = None  # the replacement before it
 
 
 def _ends(version: Version) -> TopicPositions:
@@ -64,7 +67,7 @@ def stretches(versions: Sequence[Version], start: TopicPositions, goal: str) -> 
     ):
         return None
     starts, ends = [start, *(_start_after(new) for _, new in swaps)], [*(_ends(old) for old, _ in swaps), None]
-    return list(map(Stretch, starts, ends))
+    return list(map(Stretch, starts, ends, [None, *(new for _, new in swaps)]))
 
 
 class SkippedCorrections:
@@ -75,6 +78,7 @@ class SkippedCorrections:
         self._schemas = {topic.name: topic.schema for topic in topics}
         self.starts: dict[str, TopicPositions] = {}  # by name, where the stream enters the topics of the last `views`
         self.unfinished: set[str] = set()  # the IDs of those topics that come before their goal
+        self._warned: dict[str, int] = {}  # by name, the last version that caused a warning
         if options.skip_change_commits and (options.change_feed or any(topic.key for topic in topics)):
             raise InvalidArgument(
                 f"{_OPTION} is for the records of a topic without a key; a keyed topic's stream receives corrections as "
@@ -92,7 +96,7 @@ class SkippedCorrections:
             if known.id == goal == views[name].id:
                 continue
             if (found := next(self.unread(name, known, goal), None)) is not None:
-                (self.starts[name], end), topic = found
+                (self.starts[name], end, _), topic = found
                 offsets = topic.offsets()
                 if end is not None:
                     self.unfinished.add(topic.id)
@@ -113,7 +117,9 @@ class SkippedCorrections:
         self._check_columns(self._schemas.get(name, last.schema), last)
         with contextlib.suppress(TopicDeleted):  # a restarted query has the new columns
             self._check_columns(last.pinned(start.id).schema, last)
-        for first, end in found:
+        for first, end, swap in found:
+            if swap is not None:
+                self._warn_of_skipped_additions(name, swap)
             if end is None:
                 yield Stretch(self._assigned(name, first), None), last
             elif _is_before(first, end := self._assigned(name, end)):
@@ -129,6 +135,19 @@ class SkippedCorrections:
                 else:
                     self._check_columns(topic.schema, last)
                     yield Stretch(self._assigned(name, first), end), topic
+
+    def _warn_of_skipped_additions(self, name: str, swap: Version) -> None:
+        """A write that removed nothing looks like an append to its author, who expects the stream to get its rows."""
+        is_skipped = swap.rows_removed == 0 and swap.rows_added and _start_after(swap) == _ends(swap)
+        if is_skipped and swap.version > self._warned.get(name, -1):
+            self._warned[name] = swap.version
+            _log.warning(
+                "%s passes over version %d of topic %r, which only added rows but replaced the topic, as a revert or an "
+                "overwrite with the column _timestamp does. This query gets only rows that are appended",
+                _OPTION,
+                swap.version,
+                name,
+            )
 
     def _assigned(self, name: str, at: TopicPositions) -> TopicPositions:
         if (assigned := self._options.selection.assigned) is None:

@@ -28,6 +28,7 @@ from jjq.integration import (
     plan_pieces,
     read_feed,
     read_parts,
+    refuse_omitted_base,
     warn_of_omitted_base,
 )
 from pyspark_jjq.errors import message_first
@@ -257,7 +258,7 @@ class BatchReader(DataSourceReader):
                     if options.latest_by_key or self._with_base:
                         divided += self._scan(view, own, policy)
                     else:
-                        self._warn_of_base(view, own)
+                        self._check_base(view, own)
                         planned = self._slices(view, start, end, policy)
                         slices += prune_slices(options, self.rows, view, (planned[p] for p in own if p in planned))
                 except TopicDeleted:
@@ -268,10 +269,11 @@ class BatchReader(DataSourceReader):
             open_topics(options.path, options.selection)
         return slices, divided
 
-    def _warn_of_base(self, view: TopicView, partitions: Sequence[int]) -> None:
+    def _check_base(self, view: TopicView, partitions: Sequence[int]) -> None:
         if any(each.start for each in view.offsets.values()):
             start = scans.position(self.options, self.options.starting or EARLIEST, view)
-            warn_of_omitted_base(pinned_topic(self.options.path, view.id), start, partitions)
+            report = warn_of_omitted_base if self.options.selection.version is None else refuse_omitted_base
+            report(pinned_topic(self.options.path, view.id), start, partitions)
 
     def _scan(self, view: TopicView, partitions: Sequence[int], policy: ranges.LossPolicy) -> list[Divided]:
         options, log = self.options, scans.SparkLog.of(self.options, view, policy)

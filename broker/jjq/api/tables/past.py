@@ -21,7 +21,7 @@ from jjq.base.clock import iso
 from jjq.config import has_bases
 from jjq.errors import DataLoss, InvalidArgument, TopicDeleted
 from jjq.model import PartitionOffsets, Place, TopicRow
-from jjq.start import At
+from jjq.start import At, Last, parse_for
 
 Source = TypeVar("Source", bound=TableSource)
 Reused = Callable[[int, int, int], int | None]  # as `TopicReader.check_lineage`
@@ -62,6 +62,16 @@ class Past(Generic[Source]):
     @property
     def places(self) -> dict[int, Place]:
         return {bounds.partition: (bounds.end, bounds.lineage) for bounds in self.offsets}
+
+    def start_of(self, start: Any) -> Any:
+        """Makes a start such as -10 count back from these ends, rather than from the topic's current ones."""
+        parsed = parse_for(start, self.topic.partitions)
+        offsets = {
+            bounds.partition: max(bounds.start, bounds.end - last.count)
+            for bounds in self.offsets
+            if isinstance(last := parsed.get(bounds.partition), Last)
+        }
+        return {**start, **offsets} if isinstance(start, Mapping) else offsets or start
 
     def require(self, action: str) -> Past[Source]:
         """Raises DataLoss if there is a gap. `action` continues "the topic cannot be"."""

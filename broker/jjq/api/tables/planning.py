@@ -174,6 +174,20 @@ def warn_of_omitted_base(topic: TableSource, start: Any, partitions: Iterable[in
         )
 
 
+def refuse_omitted_base(topic: TableSource, start: Any, partitions: Iterable[int] | None) -> None:
+    """`warn_of_omitted_base` for a version, which is never read in part."""
+    if rows := omitted_base_rows(topic, start, partitions):
+        raise DataLoss(
+            f"this version of topic {topic.name!r} includes {counted(rows, 'row')} from before its history, so read it "
+            "by key (latest_by_key=True, or latestByKey in Spark)",
+            topic=topic.name,
+            partition=0,
+            asked=0,
+            earliest=0,
+            lost=rows,
+        )
+
+
 def stream_starts(log: LogAccess, start: Any, partitions: Iterable[int]) -> dict[int, int]:
     """The first offset of the table, in the partitions where a stream begins with the rows of a base."""
     found, is_earliest = log.topic._bases(), history.is_earliest(log.topic, start)

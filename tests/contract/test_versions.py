@@ -191,3 +191,30 @@ def test_emptying_does_not_count_the_rows_of_an_earlier_trim(store):
     topic.trim({0: 2})
     topic.empty()
     assert [(version.operation, version.rows_removed) for version in topic.versions(2)] == [("empty", 1), ("trim", 2)]
+
+
+@pytest.mark.parametrize("key", [None, "id"])
+def test_sql_reads_the_version_of_its_call_after_replacements(store, key):
+    create(store, key=key).push_many(rows(1, 2))
+    whole = store.sql("FROM t")
+    queries = [store.sql(f"SELECT {text}") for text in ("count(*) FROM t", "sum(id) FROM t", "id FROM t WHERE day < 2")]
+    for _ in range(2):
+        store.swap_topic(store.draft_topic("t", mode="overwrite")).push_many(rows(7))
+    assert [query.fetchall() for query in queries] == [[(2,)], [(3,)], [(1,)]]
+    with pytest.raises(jjq.CommitConflict):
+        store.overwrite_topic("t", whole)
+
+
+@pytest.mark.embedded
+def test_sql_starts_again_if_a_swap_interrupts_its_binding(store, monkeypatch):
+    create(store).push_many(rows(1))
+    offsets, pending = jjq.Store.offsets, [rows(2)]
+
+    def offsets_then_swap(*arguments):
+        found = offsets(*arguments)
+        if pending:
+            store.overwrite_topic("t", pending.pop())
+        return found
+
+    monkeypatch.setattr(jjq.Store, "offsets", offsets_then_swap)
+    assert store.sql("SELECT id FROM t").fetchall() == [(2,)]

@@ -17,7 +17,7 @@ from jjq.api.tables.planning import warn_of_omitted_base
 from jjq.api.tables.scan import Scan
 from jjq.api.topic import Topic
 from jjq.columns.schema import METADATA_TYPES
-from jjq.errors import InvalidArgument, SchemaMismatch
+from jjq.errors import InvalidArgument, SchemaMismatch, TopicDeleted
 from jjq.filters.from_arrow import analyse
 from jjq.format.projection import output_schema
 
@@ -28,12 +28,17 @@ class TopicDataset(dataset.Dataset):  # type: ignore[misc]
     """The rows up to a point, with all metadata columns. Only the members that DuckDB uses are implemented."""
 
     def __init__(self, topic: Topic, point: ReadPoint, *, current: bool, on_data_loss: str) -> None:
-        self._name, self._topic, self._point, self._current = topic.name, topic, point, current
+        self._name, self._topic, self._point, self._current = topic.name, topic.pinned(), point, current
+        self._by_name = topic
         self._is_counted = not current and on_data_loss == "error"  # then offsets alone give the row count
         self._read = functools.partial(
-            topic.read, end=point.ends, partitions=list(point.ends), latest_by_key=current, on_data_loss=on_data_loss
+            self._read_even_if_replaced,
+            end=point.ends,
+            partitions=list(point.ends),
+            latest_by_key=current,
+            on_data_loss=on_data_loss,
         )
-        schema = output_schema(*Scan(topic, metadata=list(METADATA_TYPES), current=current).selection())
+        schema = output_schema(*Scan(self._topic, metadata=list(METADATA_TYPES), current=current).selection())
         self.names: list[str] = schema.names
         # DuckDB asks for the first column if it needs none, as for count(*). This one is not stored in files.
         self._schema = pa.schema(sorted(schema, key=lambda field: field.name != "_partition"))
@@ -94,6 +99,12 @@ class TopicDataset(dataset.Dataset):  # type: ignore[misc]
             with contextlib.suppress(InvalidArgument):  # the store cannot apply this filter, so only Arrow does
                 return read(where=where)
         return read()
+
+    def _read_even_if_replaced(self, **options: Any) -> pa.RecordBatchReader:
+        try:
+            return self._by_name.read(**options)  # a broker answers this in one round trip
+        except TopicDeleted:
+            return self._topic.read(**options)
 
     def _partition_numbers(self) -> Iterator[pa.RecordBatch]:
         """The column `_partition`, from the plan alone. Planning reports lost records, as it does for a read."""

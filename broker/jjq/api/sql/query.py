@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import glob
 import os
 from collections.abc import Callable, Mapping, Sequence
@@ -15,7 +16,7 @@ from jjq.api.topic import Topic
 from jjq.api.views import Views, find_view
 from jjq.api.writes.provenance import note_reads
 from jjq.columns.schema import METADATA_TYPES
-from jjq.errors import Forbidden, InvalidArgument, InvalidName, TopicNotFound
+from jjq.errors import Forbidden, InvalidArgument, InvalidName, TopicDeleted, TopicNotFound
 from jjq.model import TopicOffsets
 
 _SETTINGS: dict[str, Any] = {
@@ -72,15 +73,16 @@ class Query:
     def _resolve(self, paths: Sequence[tuple[str, ...]]) -> dict[tuple[str, ...], str]:
         """Returns each table's topic name. Takes all ends at one moment, so that no commit is seen in part."""
         for _ in range(_ATTEMPTS):
-            found = {path: topic for path in paths if (topic := self._find(path)) is not None}
-            topics = {topic.name: topic for topic in found.values()}
-            rows = {name: topic.row for name, topic in topics.items()}
-            ends = self._offsets(list(topics))
-            if all(name in ends and ends[name].id == topic.id for name, topic in topics.items()):
-                for name, topic in topics.items():
-                    self._points[name] = topic, ReadPoint._at(rows[name], ends[name].partitions)
-                    topic.refresh()  # its columns now hold every record before the ends
-                return {path: topic.name for path, topic in found.items()}
+            with contextlib.suppress(TopicDeleted):
+                found = {path: topic for path in paths if (topic := self._find(path)) is not None}
+                topics = {topic.name: topic for topic in found.values()}
+                rows = {name: topic.row for name, topic in topics.items()}
+                ends = self._offsets(list(topics))
+                if all(name in ends and ends[name].id == topic.id for name, topic in topics.items()):
+                    for name, topic in topics.items():
+                        self._points[name] = topic, ReadPoint._at(rows[name], ends[name].partitions)
+                        topic.refresh()  # its columns now hold every record before the ends
+                    return {path: topic.name for path, topic in found.items()}
         raise TopicNotFound("the query's topics were replaced or renamed while it started; run it again")
 
     def _find(self, path: Sequence[str]) -> Topic | None:

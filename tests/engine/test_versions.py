@@ -140,3 +140,37 @@ def test_version_with_all_rows_in_the_base_is_refused_after_emptying(store, is_a
     with pytest.raises(jjq.DataLoss):
         topic.table(version=before.version)
     assert (before.readable, ids(topic, version=emptied.version)) == (False, [])
+
+
+@pytest.mark.slow
+def test_migration_keeps_retired_topics_following_subscribers_and_dead_letter_sources(tmp_path, database):
+    def state(store):
+        return store.topic("t").versions(), store.context.catalog.driver.rows("letter_sources")
+
+    with jjq.open(tmp_path / "store", maintenance=False) as store:
+        store.create_topic("jobs").push(b"x")
+        with store.channel("jobs", "workers", create=True, max_attempts=1, dead_letter="failed") as channel:
+            channel.receive()[0].requeue()
+        topic = create(store)
+        store.create_subscriber("t", "s")
+        topic.set_following("s", True)
+        for n in range(5):
+            store.overwrite_topic("t", rows(n))
+        assert all(before := state(store))
+    migration.migrate(tmp_path / "store", database.url, data=(tmp_path / "data").as_uri())
+    with jjq.open(database.url, maintenance=False) as store:
+        assert state(store) == before
+        assert ids(store.overwrite_topic("t", rows(9))) == [9]
+
+
+def test_subscriber_still_follows_replacements_after_a_repair(tmp_path):
+    with jjq.open(tmp_path, maintenance=False) as store:
+        topic = create(store)
+        store.create_subscriber("t", "s")
+        topic.set_following("s", True)
+        store.maintain()  # copies the catalog
+    (tmp_path / "catalog.db").unlink()
+    recovery.repair(tmp_path)
+    with jjq.open(tmp_path, maintenance=False) as store:
+        store.overwrite_topic("t", rows(1)).push_many(rows(2))
+        assert store.subscriber("s").pop().value["id"] == 2

@@ -3,6 +3,3 @@ SELECT substr(key, 6) FROM meta WHERE key > 'view ' AND key < 'view!' ORDER BY k
 
 -- name: view_entries
 SELECT key, value FROM meta WHERE key > 'view ' AND key < 'view!'
-
--- name: drop_views
-DELETE FROM meta WHERE key > 'view ' AND key < 'view!'

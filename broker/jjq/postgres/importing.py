@@ -19,6 +19,11 @@ from jjq.storage.bucket.cold import GRACE, ColdStore
 
 _RECEIPT = "migration"  # a key in the meta table
 _NOT_COPIED = ("meta", "garbage", "uploads")  # they describe the directory and its cold store
+# The prefixes of the keys in the meta table that describe topics, views, consumers and writers.
+_COPIED_KEYS = (
+    "view ", "retired ", "follows ", "last load ", "overwrites ", "first table ", "dead letters ", "channel letters ",
+    "letters ", "append only ",
+)  # fmt: skip
 _ADJUSTMENTS = """
 UPDATE partitions SET active = NULL, boot_id = 'shared';
 UPDATE topics SET config = regexp_replace(config, '"boot_id": "[^"]+"', '"boot_id": "shared"');
@@ -95,9 +100,12 @@ class Import:
             self._execute(tx, _ADJUSTMENTS)
             for (namespace,) in source.execute(QUERIES["namespaces"]):
                 self._catalog.set_namespace(namespace, True)
-            tx.run("drop_views")  # those of an interrupted migration
-            for key, definition in source.execute(QUERIES["view_entries"]):
-                self._catalog.set_meta(key, definition)
+            for prefix in _COPIED_KEYS:  # an interrupted migration may have left some
+                self._execute(tx, "DELETE FROM meta WHERE starts_with(key, %s)", prefix)
+            entries = source.execute("SELECT key, value FROM meta")
+            tx.run_many(
+                "set_meta", [{"key": key, "value": value} for key, value in entries if key.startswith(_COPIED_KEYS)]
+            )
             for (grace_us,) in source.execute(QUERIES["meta"], {"key": GRACE}):
                 self._catalog.set_meta(GRACE, grace_us)
             if tokens is not None:

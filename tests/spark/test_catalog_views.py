@@ -1,12 +1,12 @@
 """Stored views. tests/compat/test_spark_versions.py repeats these on older versions."""
 
 import pytest
-from pyspark_jjq.topics.versions import SPARK
 
 from jjq.integration import stored_views
 from jjq.server.auth.tokens import TokenFile
 from jjq.server.settings import tokens_in
 from pyspark_jjq import register_catalog
+from pyspark_jjq.versions import SPARK
 from tests.spark.test_catalog_changes import ANN, BOB, CY, store, stored  # noqa: F401
 from tests.spark.test_catalog_writes import refused
 from tests.support.brokers import serving

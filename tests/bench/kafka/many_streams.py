@@ -8,7 +8,6 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-import psycopg
 from confluent_kafka import Producer
 from pyspark.sql.streaming import StreamingQuery
 
@@ -124,14 +123,10 @@ def ten_streams(run: Run, kafka: Kafka) -> list[Row]:
                 ours[label] = streams.through_jjq(store, source)
         theirs = streams.through_kafka(kafka)
         with services.Postgres(shared_preload_libraries="pg_stat_statements") as postgres, services.Minio() as minio:
-            url = postgres.new_database().url
-            with (
-                jjq.open(url, data=minio.new_bucket().url, maintenance=False) as store,
-                psycopg.connect(url, autocommit=True) as connection,
-            ):
-                connection.execute("CREATE EXTENSION pg_stat_statements")
-                count = "SELECT sum(calls)::bigint FROM pg_stat_statements"
-                shared = streams.through_jjq(store, "catalog", lambda: connection.execute(count).fetchone()[0])
+            postgres.sql("CREATE EXTENSION pg_stat_statements")
+            count = "SELECT sum(calls) FROM pg_stat_statements"
+            with jjq.open(postgres.new_database().url, data=minio.new_bucket().url, maintenance=False) as store:
+                shared = streams.through_jjq(store, "catalog", lambda: int(postgres.sql(count)))
     peer = "Kafka, with its broker"
     rows = [
         Row(f"ten streams, {label}: {what}", peer, unit, [figures[figure]], [theirs[figure]])

@@ -35,7 +35,8 @@ final class CallLimit {
       while (waiting.getFirst() != caller || counted() >= limit) {
         wait(SLOW_MS / 10);
       }
-      countsUntil.put(caller, Long.valueOf(now() + (now() < hasWorkerUntil ? SLOW_MS : SLOW_WITH_START_MS)));
+      boolean startsWorker = this == START_SOURCE || now() >= hasWorkerUntil; // each source has a process of its own
+      countsUntil.put(caller, Long.valueOf(now() + (startsWorker ? SLOW_WITH_START_MS : SLOW_MS)));
     } catch (InterruptedException stopped) {
       throw new UncheckedIOException(new InterruptedIOException()); // Spark recognises this as the stop of a query
     } finally {

@@ -45,10 +45,12 @@ def test_a_push_between_a_poll_and_the_pause_ends_the_pause(store: jjq.Store) ->
 class Query:
     """Polls a source on a simulated clock, and records its pauses instead of making them."""
 
-    def __init__(self, store: jjq.Store, monkeypatch: pytest.MonkeyPatch) -> None:
+    def __init__(self, store: jjq.Store, monkeypatch: pytest.MonkeyPatch, poll_s: float = 0.001) -> None:
         self.topic, self.now = store.create_topic("t"), 0.0
         self.reader = stream(store)
         self.reader._idle = idle_wait.IdleWait(self.reader.options.path, lambda: self.now)
+        schedule = self.reader._idle.schedule
+        monkeypatch.setattr(self.reader._idle, "schedule", lambda _, **options: schedule(poll_s, **options))
         self.at = json_round_trip(self.reader.initialOffset())
         monkeypatch.setattr(jjq.Store, "await_records", lambda _, __, seconds: setattr(self, "now", self.now + seconds))
 
@@ -81,6 +83,13 @@ def test_quiet_source_does_not_pause_while_another_has_records(store, monkeypatc
 
 def test_source_adds_no_pause_to_a_trigger_interval(store, monkeypatch):
     assert Query(store, monkeypatch).pauses(8, gap=0.1) == [0] * 8
+
+
+@pytest.mark.parametrize(("sources", "poll_s"), [(2, 0.04), (10, 0.004)])
+def test_source_pauses_although_other_sources_take_time_to_poll(store, monkeypatch, sources, poll_s):
+    query, gap = Query(store, monkeypatch, poll_s), 0.01 + (sources - 1) * poll_s
+    assert query.pauses(8, gap)[-1] == pytest.approx(0.3 - gap)
+    assert query.pauses(1, gap=0.3) == [0]  # another source has made the pause
 
 
 def test_partitions_stay_followed_between_waits_until_they_are_unused(store, monkeypatch):

@@ -13,13 +13,11 @@ from collections.abc import Callable, Collection
 from jjq import JjqError
 from pyspark_jjq.stores import TopicView, polled_store
 
-FIRST_PAUSE_S, LONGEST_PAUSE_S = (
-    0.01,
-    0.3,
-)  # pauses double, so that processAllAvailable returns soon after a micro-batch
-SPARK_PAUSE_S = 0.03  # a longer gap between two polls means that a trigger or another source sets the pace
-_QUIET_SHARE = 100  # a pause is at most one part in this many of the time since another source had records
-_POLL_SHARE = 10  # without notifications, polls take a tenth of a core
+FIRST_PAUSE_S = 0.01  # pauses start short and double, so that processAllAvailable returns soon after a micro-batch
+LONGEST_PAUSE_S = 0.3
+SPARK_PAUSE_S = 0.03  # a longer gap between two polls comes from a trigger or from other sources
+_QUIET_SHARE = 100  # a pause is at most 1% of the time since another source had records
+_POLL_SHARE = 10  # polls may take a tenth of the time
 
 
 class IdleWait:
@@ -36,7 +34,11 @@ class IdleWait:
         """Wait until the pause is over or a watched partition grows."""
         now = self._clock()
         pause = min(self._pause_s, (now - self._other_source_at) / _QUIET_SHARE)
-        if pause < FIRST_PAUSE_S or now - self._polled_at > SPARK_PAUSE_S:
+        if (gap := now - self._polled_at) > SPARK_PAUSE_S:
+            if gap > SPARK_PAUSE_S + self._poll_cost_s * _POLL_SHARE:  # polls are already rare enough
+                return
+            pause -= gap
+        if pause < FIRST_PAUSE_S:
             return
         if self._ends:
             try:

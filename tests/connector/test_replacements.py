@@ -184,13 +184,65 @@ def test_overwrite_of_an_empty_table_counts_as_an_append(store):
     assert drain(reader, at)[1] == [1]
 
 
-def test_stream_warns_once_when_it_skips_a_replacement_that_only_added_rows(store, topic, caplog):
-    at, _ = drain(reader := skipping(store))
-    store.overwrite_topic("t", [{"id": 1}], "id = 1")
-    store.overwrite_topic("t", pa.table({"id": [3], "_timestamp": [moment()]}), "id = 3")
+def load_with_time(store, n, time):
+    store.overwrite_topic("t", pa.table({"id": [n], "_timestamp": [time]}), f"id = {n}")
+
+
+def test_stream_gets_a_new_day_that_is_loaded_with_timestamps(store, topic):
     push(store, 4)
-    assert drain(reader, at)[1] == [4]
-    assert (caplog.text.count("skipChangeCommits"), "version 3" in caplog.text) == (1, True)
+    at, _ = drain(reader := skipping(store, subscriber="s", maxOffsetsPerTrigger=1))
+    topic.trim({0: 1})
+    load_with_time(store, 5, time := moment())
+    load_with_time(store, 6, time)
+    push(store, 7)
+    assert drain(reader, at)[1] == [5, 6, 7]
+
+
+def test_stream_stops_at_new_rows_that_are_sorted_among_those_it_has_read(store, topic):
+    time = moment()
+    push(store, 4)
+    at, _ = drain(reader := skipping(store))
+    load_with_time(store, 5, time)
+    push(store, 6)
+    with pytest.raises(jjq.DataLoss):
+        drain(reader, at)
+    assert drain(skipping(store, failOnDataLoss=False), at)[1] == [6]
+    assert drain(skipping(store))[1] == [1, 2, 4, 5, 6]
+
+
+def test_stream_gets_reverted_appends_unless_it_started_later(store, topic):
+    at, _ = drain(reader := skipping(store))
+    replace(store, 0)
+    push(store, 3)
+    store.revert_topic("t", force=True)
+    later, found = drain(skipping(store))
+    push(store, 4)
+    legacy = LegacyStreamReader(reader.options, reader.rows, [store.topic("t")])
+    end = readers.json_round_trip(legacy.latestOffset())
+    assert drain(reader, at)[1] == ids(readers.rows(legacy, legacy.partitions(at, end))) == [3, 4]
+    assert (found, drain(skipping(store), later)[1], drain(skipping(store), end)[1]) == ([1, 2], [4], [])
+    store.erase_replaced("t")
+    with pytest.raises(jjq.DataLoss):
+        drain(skipping(store), at)
+
+
+@pytest.mark.parametrize("options", [{"subscriber": "s"}, {"maxOffsetsPerTrigger": 1}], ids=str)
+def test_stream_gets_each_appended_row_once_across_reverts(store, topic, options):
+    rng, appended = random.Random(1), [1, 2]
+    at, found = drain(reader := skipping(store, **options))
+    replace(store, 0)
+    for n in range(3, 25):
+        if rng.random() < 0.6:
+            push(store, n)
+            appended.append(n)
+        if rng.random() < 0.7:
+            store.revert_topic("t", force=True)
+        if rng.random() < 0.2:
+            reader = skipping(store, **options)
+        if rng.random() < 0.5:
+            at, rows = readers.advance(reader, at)
+            found += ids(rows)
+    assert sorted(found + drain(reader, at)[1]) == appended
 
 
 def test_version_is_not_read_without_the_rows_in_its_base(store):

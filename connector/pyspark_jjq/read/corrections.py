@@ -1,13 +1,12 @@
 """The option skipChangeCommits: a stream finishes a replaced topic, and continues where the correction left the new one.
 
-The table's versions say where that is. The checkpoint needs nothing new, as a micro-batch's `since` has such a start.
+The table's versions say where that is. A revert brings back a topic with its offsets, so a position also has a version.
 """
 
 from __future__ import annotations
 
 import contextlib
 import itertools
-import logging
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import NamedTuple
@@ -17,11 +16,11 @@ import pyarrow as pa
 from jjq import InvalidArgument, SchemaMismatch, Topic, TopicDeleted, Version
 from jjq.integration import UNKNOWN_REPLACEMENT, holds_fields
 from pyspark_jjq.options.parse import SourceOptions
+from pyspark_jjq.read.added_rows import first_added_offsets
 from pyspark_jjq.read.offsets import Offsets, Position, TopicPositions
 from pyspark_jjq.read.ranges import LossPolicy
 from pyspark_jjq.stores import TopicView, pinned_topic, view_of
 
-_log = logging.getLogger("jjq.spark")
 _OPTION = "skipChangeCommits"
 _NEW_CHECKPOINT = "run the query with a new checkpoint into a new or emptied target"
 
@@ -31,23 +30,16 @@ class Stretch(NamedTuple):
 
     start: TopicPositions
     end: TopicPositions | None
-    swap: Version | None = None  # the replacement before it
+    swap: tuple[Version, Version] | None = None  # the versions before and after the replacement that began it
 
 
 def _ends(version: Version) -> TopicPositions:
-    return TopicPositions(version.topic_id, {p: Position(*place) for p, place in enumerate(version.places)})
+    places = {p: Position(*place) for p, place in enumerate(version.places)}
+    return TopicPositions(version.topic_id, places, version=version.version)
 
 
 def _is_before(start: TopicPositions, end: TopicPositions) -> bool:
     return any(start.partitions.get(p, Position(0, 0)).offset < at.offset for p, at in end.partitions.items())
-
-
-def _start_after(swap: Version) -> TopicPositions:
-    """Overwriting an empty table changes no row, so its rows count as appended."""
-    ends = _ends(swap)
-    if swap.operation == "revert" or (swap.rows_removed, swap.rows_added) != (0, sum(end for end, _ in swap.places)):
-        return ends
-    return replace(ends, partitions={p: replace(at, offset=0) for p, at in ends.partitions.items()})
 
 
 def stretches(versions: Sequence[Version], start: TopicPositions, goal: str) -> list[Stretch] | None:
@@ -56,9 +48,14 @@ def stretches(versions: Sequence[Version], start: TopicPositions, goal: str) -> 
     while swaps and swaps[-1][1].topic_id != goal:
         swaps.pop()
     exits = [i for i, (old, _) in enumerate(swaps) if old.topic_id == start.id and not _is_before(_ends(old), start)]
-    if not exits:
+    passed = None if start.version is None else sum(new.version <= start.version for _, new in swaps)
+    if passed in exits:
+        exits = [passed]
+    elif start.id == goal:
+        return [Stretch(start, None)]
+    elif not exits:
         return None
-    # After reverts, the position fits several periods. The last will do, unless that skips records that came back.
+    # A position without a version may fit several periods. The last will do, unless that skips records that came back.
     between, swaps = itertools.pairwise(swaps[exits[0] : exits[-1] + 1]), swaps[exits[-1] :]
     skipped = {first.topic_id for (_, first), (last, _) in between if _is_before(_ends(first), _ends(last))}
     if any(
@@ -66,8 +63,8 @@ def stretches(versions: Sequence[Version], start: TopicPositions, goal: str) -> 
         for old, new in swaps
     ):
         return None
-    starts, ends = [start, *(_start_after(new) for _, new in swaps)], [*(_ends(old) for old, _ in swaps), None]
-    return list(map(Stretch, starts, ends, [None, *(new for _, new in swaps)]))
+    starts = [replace(start, version=swaps[0][0].version), *(_ends(new) for _, new in swaps)]
+    return list(map(Stretch, starts, [*(_ends(old) for old, _ in swaps), None], [None, *swaps]))
 
 
 class SkippedCorrections:
@@ -78,13 +75,26 @@ class SkippedCorrections:
         self._schemas = {topic.name: topic.schema for topic in topics}
         self.starts: dict[str, TopicPositions] = {}  # by name, where the stream enters the topics of the last `views`
         self.unfinished: set[str] = set()  # the IDs of those topics that come before their goal
-        self._warned: dict[str, int] = {}  # by name, the last version that caused a warning
+        self._current: dict[
+            str, tuple[object, int | None]
+        ] = {}  # by name, a state with no stretch left, and its version
         if options.skip_change_commits and (options.change_feed or any(topic.key for topic in topics)):
             raise InvalidArgument(
                 f"{_OPTION} is for the records of a topic without a key; a keyed topic's stream receives corrections as "
                 "changes, and a change feed would be wrong without them. Remove the option",
                 option=_OPTION,
             )
+
+    def with_versions(self, at: Offsets) -> Offsets:
+        """Give each position that has no version the latest one of its topic."""
+        topics = dict(at.topics)
+        for name, known in at.topics.items() if self._options.skip_change_commits else ():
+            if known.version is None:
+                with contextlib.suppress(TopicDeleted):
+                    versions = pinned_topic(self._options.path, known.id).versions()
+                    latest = next((each.version for each in versions if each.topic_id == known.id), 0)
+                    topics[name] = replace(known, version=latest)
+        return replace(at, topics=topics)
 
     def views(self, at: Offsets, current: Mapping[str, TopicView], target: Offsets | None) -> dict[str, TopicView]:
         """Return, for each name, the first topic that has unread records. `target` is that of an AvailableNow query."""
@@ -93,10 +103,19 @@ class SkippedCorrections:
             if name not in views or known.gone:
                 continue
             goal = target.topics[name].id if target and name in target.topics else views[name].id
+            state = None
             if known.id == goal == views[name].id:
-                continue
+                with contextlib.suppress(TopicDeleted):
+                    state = goal, known.version, pinned_topic(self._options.path, goal).row.swap.swapped_at
+                if name in self._current and self._current[name][0] == state:
+                    self.starts[name] = replace(known, version=self._current[name][1])
+                    continue
             if (found := next(self.unread(name, known, goal), None)) is not None:
-                (self.starts[name], end, _), topic = found
+                (first, end, _), topic = found
+                self.starts[name] = replace(known, version=first.version) if first.id == known.id else first
+                if state and end is None:
+                    self._current[name] = state, first.version
+                    continue
                 offsets = topic.offsets()
                 if end is not None:
                     self.unfinished.add(topic.id)
@@ -106,20 +125,25 @@ class SkippedCorrections:
                 views[name] = replace(view_of(topic, offsets), name=name)
         return views
 
-    def unread(self, name: str, start: TopicPositions, goal: str) -> Iterator[tuple[Stretch, Topic]]:
+    def unread(
+        self, name: str, start: TopicPositions, goal: str, up_to: int | None = None
+    ) -> Iterator[tuple[Stretch, Topic]]:
         """Yield the stretches with unread records, and then that of `goal`. Yields nothing if no versions lead there."""
         try:
             last = pinned_topic(self._options.path, goal)
         except TopicDeleted:
             return
-        if (found := [Stretch(start, None)] if start.id == goal else stretches(last.versions(), start, goal)) is None:
+        if (found := stretches(last.versions(up_to=up_to), start, goal)) is None:
+            return
+        if len(found) == 1:
+            yield found[0], last
             return
         self._check_columns(self._schemas.get(name, last.schema), last)
         with contextlib.suppress(TopicDeleted):  # a restarted query has the new columns
             self._check_columns(last.pinned(start.id).schema, last)
         for first, end, swap in found:
             if swap is not None:
-                self._warn_of_skipped_additions(name, swap)
+                first = self._start_after(name, last, *swap)
             if end is None:
                 yield Stretch(self._assigned(name, first), None), last
             elif _is_before(first, end := self._assigned(name, end)):
@@ -136,18 +160,25 @@ class SkippedCorrections:
                     self._check_columns(topic.schema, last)
                     yield Stretch(self._assigned(name, first), end), topic
 
-    def _warn_of_skipped_additions(self, name: str, swap: Version) -> None:
-        """A write that removed nothing looks like an append to its author, who expects the stream to get its rows."""
-        is_skipped = swap.rows_removed == 0 and swap.rows_added and _start_after(swap) == _ends(swap)
-        if is_skipped and swap.version > self._warned.get(name, -1):
-            self._warned[name] = swap.version
-            _log.warning(
-                "%s passes over version %d of topic %r, which only added rows but replaced the topic, as a revert or an "
-                "overwrite with the column _timestamp does. This query gets only rows that are appended",
-                _OPTION,
-                swap.version,
-                name,
+    def _start_after(self, name: str, table: Topic, before: Version, swap: Version) -> TopicPositions:
+        """The rows of an overwrite that removed none count as appended, even if it replaced the topic."""
+        ends = _ends(swap)
+        if swap.operation == "revert" or swap.rows_removed != 0 or not swap.rows_added:
+            return ends
+        if swap.rows_added == sum(end for end, _ in swap.places):
+            offsets = [0] * len(swap.places)
+        elif swap.operation != "overwrite":
+            return ends
+        elif not (offsets := first_added_offsets(table, before, swap)):
+            self._policy.lost(
+                f"version {swap.version} of topic {name!r} only added rows, but {_OPTION} cannot tell them from those "
+                "that this query has read: their _timestamp sorted them among the others, or the replaced topic is no "
+                f"longer kept. To get them, {_NEW_CHECKPOINT}",
+                topic=name,
+                id=swap.topic_id,
             )
+            return ends
+        return replace(ends, partitions={p: replace(at, offset=offsets[p]) for p, at in ends.partitions.items()})
 
     def _assigned(self, name: str, at: TopicPositions) -> TopicPositions:
         if (assigned := self._options.selection.assigned) is None:

@@ -72,7 +72,7 @@ class LegacyStreamReader(BaseStreamReader):
         views = snapshot(self.options.path, self.options.selection)
         self._check_rows(views)
         ends = Offsets({name: ranges.positions(view, end=True) for name, view in views.items()})
-        return {**ends.to_json(), INITIAL: initial}
+        return {**self._corrections.with_versions(ends).to_json(), INITIAL: initial}
 
     @message_first()
     def partitions(self, start: dict[str, object], end: dict[str, object]) -> Sequence[InputPartition]:

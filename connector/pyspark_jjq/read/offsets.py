@@ -3,6 +3,7 @@
 The format is `{"v":1,"topics":{"flights":{"id":"6f…","0":[1200,0],"1":[990,0]}}}`: each partition's next offset and
 lineage. Spark compares offsets as JSON text, so topics and partitions are sorted. A missing partition keeps its entry,
 or it would be read from 0 if it returned. A deleted topic gets `"gone":true` so that it is reported only once.
+With skipChangeCommits, a topic also has `"version"`: the stream has passed the replacements up to that version.
 
 A micro-batch's end may also have `"since":{…}`: the start of each partition that the previous offsets lack (all of
 them, in the first micro-batch). Spark does not store the initial offsets. It asks again when it repeats the first
@@ -45,6 +46,7 @@ class TopicPositions:
     id: str
     partitions: Mapping[int, Position]
     gone: bool = False
+    version: int | None = field(default=None, compare=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,6 +125,7 @@ def _to_json(topics: Mapping[str, TopicPositions]) -> dict[str, Any]:
         name: {
             "id": topic.id,
             **({"gone": True} if topic.gone else {}),
+            **({} if topic.version is None else {"version": topic.version}),
             **{str(p): [at.offset, at.lineage] for p, at in sorted(topic.partitions.items())},
         }
         for name, topic in sorted(topics.items())
@@ -134,10 +137,12 @@ def _topics(value: Any) -> dict[str, TopicPositions]:
 
 
 def _topic(inside: Mapping[str, Any]) -> TopicPositions:
-    partitions = {_partition(p): _position(at) for p, at in inside.items() if p not in ("id", "gone")}
+    partitions = {_partition(p): _position(at) for p, at in inside.items() if p not in ("id", "gone", "version")}
     if inside.get("gone", True) is not True:
         raise TypeError("gone")
-    return TopicPositions(_text(inside["id"]), partitions, "gone" in inside)
+    if type(inside.get("version", 0)) is not int:
+        raise TypeError("version")
+    return TopicPositions(_text(inside["id"]), partitions, "gone" in inside, inside.get("version"))
 
 
 def _text(value: Any) -> str:

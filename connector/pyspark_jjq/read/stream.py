@@ -126,7 +126,7 @@ class BaseStreamReader(DataSourceStreamReader):
                 name: scans.before_bases(self.options, views[name], at, boundary, self.policy)
                 for name, at in found.items()
             }
-        return Offsets(found)
+        return Offsets(found) if end else self._corrections.with_versions(Offsets(found))
 
     def _next_end(self, start: dict[str, object], *, limited: bool) -> dict[str, object]:
         """Return the end of the next micro-batch, or `start` unchanged if there is nothing to read."""
@@ -242,8 +242,9 @@ class BaseStreamReader(DataSourceStreamReader):
             if rows > 0:
                 reached[name][p] = Position(bases[name, p].offset + rows, bases[name, p].lineage)
         # Keep absent topics, or they would be read from the start if they returned.
-        now = {name: TopicPositions(views[name].id, at) for name, at in reached.items()}
-        end = Offsets({**start.topics, **gone, **now}, since)
+        passed = {name: at.version for name, at in self._corrections.starts.items()}
+        now = {name: TopicPositions(views[name].id, at, version=passed.get(name)) for name, at in reached.items()}
+        end = Offsets({**start.topics, **gone, **self._corrections.with_versions(Offsets(now)).topics}, since)
         if column is not None:
             unread = [views[name] for name in {name for (name, _), rows in backlog.items() if rows}]
             fixed = Backlog(column, NULL_TIME, end.topics, self._batches.last_redactions(unread))
@@ -433,8 +434,8 @@ class BaseStreamReader(DataSourceStreamReader):
         """Apply skipChangeCommits to an end that was chosen without the start. Also returns the start that remains."""
         topics, tasks = dict(start.topics), []
         for name, known in start.topics.items() if self.options.skip_change_commits else ():
-            if name in end.topics and end.topics[name].id != known.id and not known.gone:
-                for stretch, _ in self._corrections.unread(name, known, end.topics[name].id):
+            if (last := end.topics.get(name)) and not known.gone:
+                for stretch, _ in self._corrections.unread(name, known, last.id, last.version):
                     topics[name] = stretch.start
                     if stretch.end is not None:
                         tasks += self._batches.plan(Offsets({name: stretch.start}), Offsets({name: stretch.end}))

@@ -218,3 +218,23 @@ def test_sql_starts_again_if_a_swap_interrupts_its_binding(store, monkeypatch):
 
     monkeypatch.setattr(jjq.Store, "offsets", offsets_then_swap)
     assert store.sql("SELECT id FROM t").fetchall() == [(2,)]
+
+
+@pytest.mark.parametrize(
+    "options", [{}, {"where": "id > 0"}, {"start": "-1 day"}, {"start": -1, "on_data_loss": "skip"}], ids=str
+)
+def test_read_finishes_if_a_swap_interrupts_its_planning(store, monkeypatch, options):
+    topic = create(store)
+    topic.push_many(rows(0, 1), partition=0)
+    topic.trim({0: 1})
+    select, drafts = jjq.Topic.select, [store.draft_topic("t", mode="overwrite")]
+
+    def swap_then_select(*arguments):
+        if drafts:
+            store.swap_topic(drafts.pop())
+        return select(*arguments)
+
+    monkeypatch.setattr(jjq.Topic, "select", swap_then_select)
+    assert topic.read(**options).read_all()["id"].to_pylist() == [1]
+    with pytest.raises(jjq.TopicDeleted):
+        topic.read(**options)

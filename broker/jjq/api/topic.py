@@ -385,7 +385,7 @@ class Topic(HidesInternals, ReleasedTableReads):
             rows = pa.RecordBatchReader.from_batches(output_schema(user, added), batches)
         # A partition that is read from offset 0 has no base.
         if not current and any(starts.get(each) != 0 for each in partitions or range(self.partitions)):
-            warn_of_omitted_base(self, start, partitions)
+            warn_of_omitted_base(self.pinned(), start, partitions)
         return rows
 
     def _table_at(self, end: Any) -> Topic:

@@ -17,7 +17,7 @@ from jjq.api.tables.scan import Part, Scan
 from jjq.api.tables.source import LogAccess, TableSource
 from jjq.api.topic_state import TopicState
 from jjq.columns import compute as pc
-from jjq.errors import DamagedSegment, DataLoss, SchemaMismatch
+from jjq.errors import DamagedSegment, DataLoss, SchemaMismatch, TopicDeleted
 from jjq.filters.pruning import intersect, spans_of
 from jjq.format.projection import output_schema
 from jjq.format.sealed import BATCH_BYTES, rebatch
@@ -36,7 +36,12 @@ def open_scan(scan: Scan) -> tuple[list[Part], pa.RecordBatchReader]:
         rows = read_parts(log, parts, user, metadata, BATCH_BYTES, scan.where)
         return parts, pa.RecordBatchReader.from_batches(output_schema(user, metadata), rows)
 
-    return planning.following_bases(scan.topic, attempt)
+    try:
+        return planning.following_bases(scan.topic, attempt)
+    except TopicDeleted:  # a swap may have come after the refresh
+        if scan.topic._is_pinned:
+            raise
+    return open_scan(replace(scan, topic=scan.topic.pinned()))
 
 
 def read_parts(

@@ -7,6 +7,7 @@ import pytest
 import jjq
 from jjq import migration, recovery
 from jjq.catalog import versions
+from jjq.catalog.channels import set_append_only
 from jjq.engine import hidden_topics
 from tests.compat.harness import V0_7, run_cli
 from tests.contract.test_versions import create, history, ids, rows, staged
@@ -174,3 +175,26 @@ def test_subscriber_still_follows_replacements_after_a_repair(tmp_path):
     with jjq.open(tmp_path, maintenance=False) as store:
         store.overwrite_topic("t", rows(1)).push_many(rows(2))
         assert store.subscriber("s").pop().value["id"] == 2
+
+
+def test_repair_keeps_the_sources_and_restrictions_of_dead_letters(tmp_path):
+    def entries(store):
+        _, found = store.context.catalog.driver.table("meta")
+        return {key: value for key, value in found if "letters " in key or key.startswith("append only ")}
+
+    with jjq.open(tmp_path, maintenance=False) as store:
+        store.create_topic("jobs").push(b"x")
+        for name in ("first", "second"):
+            with store.channel("jobs", name, create=True, max_attempts=1, dead_letter="failed") as channel:
+                store.topic("jobs").push(b"x")
+                channel.receive()[0].requeue()
+        _, channels = store.context.catalog.driver.table("channels")
+        with store.context.catalog.driver.write(durable=False) as tx:
+            set_append_only(tx, channels[0][0], True)
+        assert {key.split()[0] for key in entries(store)} >= {"dead", "letters", "append"}
+        before = entries(store)
+        store.maintain()  # copies the catalog
+    (tmp_path / "catalog.db").unlink()
+    recovery.repair(tmp_path)
+    with jjq.open(tmp_path, maintenance=False) as store:
+        assert entries(store) == before

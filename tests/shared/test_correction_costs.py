@@ -1,5 +1,8 @@
 """The round trips of a correction do not depend on the number of partitions."""
 
+from dataclasses import replace
+
+import pyarrow as pa
 import pytest
 
 import jjq
@@ -48,3 +51,13 @@ def test_frequent_swaps_and_their_versions_cost_the_same_at_any_count(shared):
             store.swap_topic(store.draft_topic("t")).versions()
         found.append(swapping.round_trips)
     assert min(found[-3:]) <= min(found[5:8]), found
+
+
+def test_version_of_an_alteration_costs_no_round_trip(shared):
+    store = shared.open()
+    topic = store.create_topic("t", schema={"id": int})
+    schema = topic.schema.append(pa.field("name", pa.string()))
+    with counting() as altering:
+        store.context.catalog.alter_topic(replace(topic.row, schema=schema, schema_version=2), "shared", 0)
+    assert (store.topic("t").schema, topic.versions()[0].operation) == (schema, "alter")
+    assert altering.round_trips == 6  # as in 0.7.0: two reads and two writes between BEGIN and COMMIT

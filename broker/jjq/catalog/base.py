@@ -32,9 +32,9 @@ from jjq.catalog.rows import (
     insert_topic,
     schema_of_bytes,
     topic_row,
+    topic_update,
     transaction,
     unpack_positions,
-    update_topic,
 )
 from jjq.catalog.snapshot_rows import drop_snapshots
 from jjq.catalog.snapshots import SnapshotCatalog
@@ -339,17 +339,16 @@ class Catalog:
     def alter_topic(self, after: TopicRow, boot_id: str, prefix_max_ts: int) -> None:
         """Saves new settings, a new schema or more partitions. Consumers start new partitions at offset 0."""
         with self.driver.write(durable=True) as tx:
-            row = tx.row("topic_by_id", id=after.id)
-            if row is None:
+            if not (rows := tx.rows("topic_with_each_schema", id=after.id)):
                 raise self.deleted(after.id)
+            row, schemas = rows[0], [after.schema, *(schema_of_bytes(each[6]) for each in rows)]
             if after.schema_version != row[4]:
                 insert_schema(tx, after.id, after.schema_version, after.schema)
-            update_topic(tx, after)
             if after.partitions > row[2]:
                 self._add_partitions(tx, after, range(row[2], after.partitions), boot_id, prefix_max_ts)
                 tx.run("fill_cursors", topic_id=after.id)
                 tx.run("fill_channel_partitions", topic_id=after.id)
-            versions.record_alteration(tx, topic_row(row), after, self.driver.now_us())
+            versions.save_alteration(tx, topic_row(row), after, topic_update(after, schemas), self.driver.now_us())
 
     @transaction
     def drop_topic(self, topic_id: str, garbage: Sequence[str], due_at: int) -> None:

@@ -17,6 +17,11 @@ FROM topics t JOIN topic_schemas s ON s.topic_id = t.id AND s.version = t.schema
 SELECT t.id, t.name, t.partitions, t.config, t.schema_version, t.created_at, s.schema
 FROM topics t JOIN topic_schemas s ON s.topic_id = t.id AND s.version = t.schema_version WHERE t.id = :id
 
+-- name: topic_with_each_schema
+-- The current schema comes first.
+SELECT t.id, t.name, t.partitions, t.config, t.schema_version, t.created_at, s.schema
+FROM topics t JOIN topic_schemas s ON s.topic_id = t.id WHERE t.id = :id ORDER BY s.version <> t.schema_version
+
 -- name: topics
 SELECT t.id, t.name, t.partitions, t.config, t.schema_version, t.created_at, s.schema
 FROM topics t JOIN topic_schemas s ON s.topic_id = t.id AND s.version = t.schema_version ORDER BY t.name
@@ -57,6 +62,15 @@ DELETE FROM segments WHERE topic_id = :topic_id
 
 -- name: drop_meta
 DELETE FROM meta WHERE key = :key
+
+-- name: meta_entries
+SELECT key, value FROM meta
+
+-- name: possible_meta_keys
+-- The entries of existing topics, consumers and writers that a repair keeps. Those with offsets may be out of date.
+SELECT 'dead letters ' || id FROM topics UNION ALL SELECT 'channel letters ' || id FROM topics
+UNION ALL SELECT 'append only ' || id FROM channels UNION ALL SELECT 'follows ' || id FROM subscribers
+UNION ALL SELECT 'first table ' || id FROM writers
 
 -- name: drop_topic_meta
 DELETE FROM meta WHERE key IN ('dead letters ' || :topic_id, 'channel letters ' || :topic_id, 'overwrites ' || :topic_id,

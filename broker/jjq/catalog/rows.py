@@ -152,8 +152,13 @@ def insert_topic(tx: Statements, topic: TopicRow, schemas: Mapping[int, pa.Schem
 def update_topic(tx: Statements, topic: TopicRow) -> None:
     """Saves a topic's settings, partition count and schema version. New schemas must be inserted first."""
     schemas = [schema_of_bytes(data) for _, data in tx.rows("topic_schemas", topic_id=topic.id)]
+    tx.run("update_topic", **topic_update(topic, schemas))
+
+
+def topic_update(topic: TopicRow, schemas: Iterable[pa.Schema | None]) -> dict[str, Any]:
+    """The values of the statement `update_topic`, given all of the topic's schemas."""
     config = _stored_config(topic, schemas)
-    tx.run("update_topic", id=topic.id, config=config, schema_version=topic.schema_version, partitions=topic.partitions)
+    return {"id": topic.id, "config": config, "schema_version": topic.schema_version, "partitions": topic.partitions}
 
 
 def _stored_config(topic: TopicRow, schemas: Iterable[pa.Schema | None]) -> str:

@@ -112,11 +112,12 @@ def record_rename(tx: Statements, topic: TopicRow, before: State, after: State) 
     _record(tx, topic, before, after, Summary("rename"), topic.named_at)
 
 
-def record_alteration(tx: Statements, old: TopicRow, new: TopicRow, now: int) -> None:
-    """Records new columns or partitions, or an emptying. Other settings are not part of a version."""
+def save_alteration(tx: Statements, old: TopicRow, new: TopicRow, update: dict[str, Any], now: int) -> None:
+    """Runs `update_topic` with `update`. New columns or partitions, or an emptying, get a version in that round trip."""
     is_emptied = old.config.get(EMPTIED) != new.config.get(EMPTIED)
     is_altered = (old.schema_version, old.partitions) != (new.schema_version, new.partitions)
     if is_hidden(new.name) or not (is_emptied or is_altered):
+        tx.run("update_topic", **update)
         return
     rows = tx.rows("offsets_and_last_version", topic_id=new.id, origin=new.origin)
     offsets, last = [PartitionOffsets(*row[:4]) for row in rows], _version_row(rows[0][5:]) if rows[0][4] else None
@@ -124,7 +125,7 @@ def record_alteration(tx: Statements, old: TopicRow, new: TopicRow, now: int) ->
     if is_emptied:  # the starts have moved already
         before, now = before._replace(starts=new.config[EMPTIED]["removed_before"]), new.config[EMPTIED]["at"]
         summary = Summary("empty", 0, before.records if _counts_rows(new) else None)
-    _add(tx, new, last, before, State.of(new, offsets), summary, now)
+    _add(tx, new, last, before, State.of(new, offsets), summary, now, update)
 
 
 def _record(tx: Statements, topic: TopicRow, before: State | None, after: State, summary: Summary, now: int) -> None:
@@ -139,6 +140,7 @@ def _add(
     after: State,
     summary: Summary,
     now: int,
+    update: dict[str, Any] | None = None,
 ) -> None:
     number, earliest = (last.number + 1, last.recorded_at) if last else (0, 0)
     rows = []
@@ -149,7 +151,10 @@ def _add(
         found = Summary(UNKNOWN, before.records, None) if last and not same else _unrecorded(topic, same, before)
         rows.append(VersionRow(number, max(earliest, now - 1), found, before))
     rows.append(VersionRow(number + len(rows), max(earliest, now), summary, after))
-    tx.run_many("add_version", [_values(topic, row) for row in rows])
+    if update is None:
+        tx.run_many("add_version", [_values(topic, row) for row in rows])
+    else:  # both statements take `schema_version`, and the last row has the new one
+        tx.run_both("update_topic", "add_version", [update | _values(topic, row) for row in rows])
     if rows[-1].number % _THIN_EVERY < len(rows) < rows[-1].number:
         tx.run("thin_versions", origin=topic.origin)
 

@@ -136,6 +136,11 @@ def carry_over(older: Catalog, catalog: Catalog) -> None:
             "drop_lost_pushed",
         ):
             tx.run(statement)
+        entries = dict(older.driver.rows("meta_entries"))
+        kept = {key for (key,) in tx.rows("possible_meta_keys")}
+        # A redaction also looks for the dead letters of a source that is gone.
+        kept |= {key for key in entries if key.startswith("letters ") and f"dead letters {key.split()[-1]}" in kept}
+        tx.run_many("set_meta", [{"key": key, "value": value} for key, value in entries.items() if key in kept])
         tx.run("stop_pipes", problem=_STALE_PIPE)
         # Records pushed since the backup may also refer to these objects.
         tx.run("doubt_object_references", now=now_us())

@@ -455,8 +455,6 @@ class Rebuild:
             for row in older.subscribers():
                 if row.topic_id in self._topics and not is_hidden(self._topics[row.topic_id].row.name):
                     catalog.add_subscriber(row, older.cursors(row.id))
-                    if follows := older.meta(key := f"follows {row.id}"):
-                        catalog.set_meta(key, follows)
             for name, offsets in older.groups.all_offsets().items():
                 catalog.groups.commit(name, None, offsets)
             for name in older.namespaces():

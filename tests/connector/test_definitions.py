@@ -1,9 +1,10 @@
-"""The catalog's accepted formats and column defaults, without a JVM."""
+"""The catalog's accepted formats, column defaults and views, without a JVM."""
 
 import pytest
 from pyspark.sql.types import LongType, StructField, StructType
 
 import jjq
+from jjq.integration import stored_views
 from tests.connector.test_catalog import ID, Adapter
 
 pytestmark = pytest.mark.embedded
@@ -28,3 +29,12 @@ def test_a_stream_must_have_the_columns_with_defaults(store):
     with pytest.raises(jjq.SchemaMismatch):
         source.streamWriter(StructType([ID]), False)
     assert source.streamWriter(StructType([ID, column]), False).target.wanted.names == ["id", "n"]
+
+
+@pytest.mark.parametrize("mode", ["EVOLUTION", "TYPE EVOLUTION"])
+def test_a_view_with_schema_evolution_is_refused(store, mode):
+    adapter, view = Adapter(store), {"schema_mode": "COMPENSATION"}
+    adapter.ask("put_view", name="v", mode="create", view=view)
+    with pytest.raises(jjq.InvalidArgument):
+        adapter.ask("put_view", name="v", mode="replace", view={"schema_mode": mode})
+    assert stored_views(store).get("v") == view

@@ -43,6 +43,11 @@ def load(request: Request, name: str) -> dict[str, Any] | None:
 
 def put(request: Request) -> bool:
     name, topic, definition = _new_name(request), topic_of(request), dict(request["view"])
+    if (mode := definition.get("schema_mode")) in ("EVOLUTION", "TYPE EVOLUTION"):
+        raise InvalidArgument(
+            "Spark evolves views only in its session catalog, so this view would fail once its tables' columns change; "
+            f"remove WITH SCHEMA {mode}, and run CREATE OR REPLACE VIEW after such a change"
+        )
     if (known := view_of(request, topic)) is None and topic is not None:
         return False
     if definition.get("catalog") == request["catalog"]:  # another session may give this catalog another name

@@ -21,6 +21,7 @@ from pyspark_jjq import versions
 
 log = logging.getLogger("jjq.spark")
 
+TIMESTAMP_TYPES = {"producer": 0, "broker": 1}  # Kafka's codes for CreateTime and LogAppendTime
 DETAILS = b"jjq.spark"  # JSON with any of "type", "collation", "udt" and "metadata"
 # Column metadata that describes one query or table rather than the data.
 _TRANSIENT = (

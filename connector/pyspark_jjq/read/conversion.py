@@ -7,11 +7,8 @@ import pyarrow as pa
 from jjq import SchemaMismatch, Topic
 from jjq.integration import CHANGE_TYPE, INSERT, Probe, as_version, leaf_paths, narrowed, paths
 from pyspark_jjq.read.rows import METADATA_TYPES, Rows
-from pyspark_jjq.schemas import spark_field
+from pyspark_jjq.schemas import TIMESTAMP_TYPES, spark_field
 from pyspark_jjq.session_tables import is_table, widening_advice
-
-# Kafka's codes for CreateTime and LogAppendTime.
-_TIMESTAMP_TYPES = {"producer": 0, "broker": 1}
 
 
 class Converter:
@@ -21,7 +18,7 @@ class Converter:
         rows.check_types(topic)  # the topic may have gained a column since the query started
         self._rows, self._is_keyed = rows, bool(topic.key)
         self._stored = rows.stored_names(topic)
-        self._timestamp_type = _TIMESTAMP_TYPES[topic.config.timestamps]
+        self._timestamp_type = TIMESTAMP_TYPES[topic.config.timestamps]
         self._constants: dict[str, pa.Array] = {}
         names = list(dict.fromkeys(self._stored.values())) or ["_offset"]  # one column is needed for the row count
         self.columns = [name for name in names if name not in METADATA_TYPES]

@@ -7,9 +7,11 @@ from dataclasses import dataclass, replace
 import pyarrow as pa
 from pyspark.sql.types import BooleanType, IntegerType, LongType, StructField, StructType
 
-from jjq import ReadPoint
+from jjq import InvalidArgument, ReadPoint, Topic
 from jjq.integration import EditRecords, conform
+from jjq.integration import compute as pc
 from pyspark_jjq.options.parse import SinkOptions
+from pyspark_jjq.schemas import TIMESTAMP_TYPES
 from pyspark_jjq.stores import open_store
 from pyspark_jjq.write.destination import Destination, Staging, destination
 
@@ -48,8 +50,20 @@ class EditedRows(Destination):
             batch = batch.filter(batch["_offset"].is_valid())
         if len(batch):
             if self.wanted is None:
+                _check_constants(staging.topic(self.plan.read_at.topic), batch)
                 values = batch.select(["value", *_KAFKA_METADATA])
             else:  # an error names the table's own column
                 (values,) = conform(pa.table(batch.select(self.schema.names)), self.wanted).to_batches()
             columns = [*batch.columns[-len(EDIT_COLUMNS) :], *values.columns]
             staging.admitted.append(self.plan.stage_edits(staging.stage, staging.topic, columns))
+
+
+def _check_constants(topic: Topic, edits: pa.RecordBatch) -> None:
+    """Refuse an update of the columns that describe the topic. Records do not store them, so the commit cannot check."""
+    is_update = pc.invert(edits[EDIT_COLUMNS[-1].name])
+    for name, value in (("topic", topic.name), ("timestampType", TIMESTAMP_TYPES[topic.config.timestamps])):
+        if set(edits[name].filter(is_update).unique().to_pylist()) - {value}:
+            raise InvalidArgument(
+                f"an update cannot change the column {name} of table {topic.name!r}, so nothing was written; "
+                "change only value and headers"
+            )

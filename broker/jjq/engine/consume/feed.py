@@ -363,24 +363,33 @@ class Feed:
 
         It stops at the first record that does not fit, but always takes at least one if there is any.
         """
+        begun: dict[int, int] = {}
         try:
-            if wait and not (most == 1 and self._has_next()) and self._follow(wait):
-                return []
-            taken, newest = self._take_many(most, most_bytes), self._newest
-            is_batch = newest and len(taken) == len(newest) and all(map(operator.is_, taken, newest))
-            return newest if newest and is_batch and self._shared else taken
-        finally:
-            self._live.clear()
-            self._newest = None
+            try:
+                if wait and not (most == 1 and self._has_next()) and self._follow(wait):
+                    return []
+                taken, newest = self._take_many(most, most_bytes, begun), self._newest
+                is_batch = newest and len(taken) == len(newest) and all(map(operator.is_, taken, newest))
+                return newest if newest and is_batch and self._shared else taken
+            finally:
+                self._newest = None
+                self._live.clear()
+        except JjqError:
+            raise
+        except BaseException:  # after an interrupt the caller gets nothing, so rewind
+            for partition, position in begun.items():
+                self._windows[partition].offset = position
+                self.forget(partition)
+            raise
 
-    def _take_many(self, most: int, most_bytes: int) -> list[Record]:
+    def _take_many(self, most: int, most_bytes: int, begun: dict[int, int]) -> list[Record]:
+        """`begun` collects the positions before the take."""
         if checked := self._reader.may_have_grown:  # one query for each take is enough
             self._grow()
         self._raise_held()
         even = -(-most // max(1, len(self._order)))
         taken: list[Record] = []
         budget = _ByteBudget(most_bytes)
-        begun: dict[int, int] = {}
         ends: dict[int, int] = {}
         try:
             self._refresh(ends)
@@ -388,7 +397,7 @@ class Feed:
                 before, unseen = len(taken), deque(self._rotation())
                 while unseen and len(taken) < most and not budget.is_full():
                     live = self._enough(unseen, most - len(taken), even, budget.left)
-                    begun = {partition: self._windows[partition].offset for partition in live} | begun
+                    begun |= {each: self._windows[each].offset for each in live if each not in begun}
                     self._take_evenly(taken, live, most, budget)
                 if len(taken) in (before, most) or budget.is_full() or not self._refresh(ends):
                     break
@@ -396,14 +405,9 @@ class Feed:
             if not taken:
                 raise
             return taken  # they have left their windows; the error recurs on the next call
-        except BaseException:  # after an interrupt the caller gets nothing, so rewind
-            for partition, position in begun.items():
-                self._windows[partition].offset = position
-                self.forget(partition)
-            raise
         if not taken:
             self._raise_held(nothing_else=True)
-        return taken if taken or checked or not self._grow() else self._take_many(most, most_bytes)
+        return taken if taken or checked or not self._grow() else self._take_many(most, most_bytes, begun)
 
     def _take_evenly(self, taken: list[Record], live: list[int], most: int, budget: _ByteBudget) -> None:
         while live and len(taken) < most and not budget.is_full():
@@ -438,6 +442,7 @@ class Feed:
                 window.ready.clear()
             else:
                 taken += [window.ready.popleft() for _ in range(part)]
+                window.at_end = False  # the log may grow before the rest is taken
             window.offset = taken[-1].offset + 1
             if window.wants_prefetch:
                 self._reader.prefetch(window)

@@ -66,8 +66,8 @@ def _refuse(request: Request) -> None:
     raise InvalidArgument(_REFUSALS.get(request.get("statement", ""), _OLD_JAR))
 
 
-def _reader(request: Request) -> tuple[TableReader, dict[str, Any], bool]:
-    """Return the reader, the query's moment with this table in it, and whether each offset is a row."""
+def _reader(request: Request) -> tuple[TableReader, dict[str, Any], Topic]:
+    """Return the reader, the query's moment with this table in it, and the topic that it reads."""
     table = Table.from_json(request["table"])
     version = {} if table.version is None else {"versionasof": str(table.version)}
     options = parse_source(Connection(request["store"]).batch(table.topic, request["options"]) | version)
@@ -78,11 +78,7 @@ def _reader(request: Request) -> tuple[TableReader, dict[str, Any], bool]:
         table = replace(table, schema=StructType([narrowed.get(field.name, field) for field in table.schema]))
     point, moment = point_in(request, table, topic, options) if "moment" in request else (None, {})
     ends = None if point is None else point.places
-    return (
-        TableReader(table, topic, options, columns, request.get("filters", ()), ends),
-        moment,
-        is_counted(table, topic),
-    )
+    return TableReader(table, topic, options, columns, request.get("filters", ()), ends), moment, topic
 
 
 def _read_format(request: Request, schema: StructType) -> dict[str, Any]:
@@ -105,17 +101,17 @@ def _scan(request: Request) -> Answer:
 
 
 def _count(request: Request) -> Answer:
-    reader, moment, counted = _reader({**request, "columns": ()})
+    reader, moment, _ = _reader({**request, "columns": ()})
     # A table may have been replaced by a keyed one since Spark loaded it.
-    count = reader.count() if counted else sum(len(rows) for task in reader.partitions() for rows in reader.read(task))
+    count = reader.count() if reader.is_counted else sum(len(rows) for task in reader.partitions() for rows in reader.read(task))
     return Answer({"count": count, "moment": moment})
 
 
 def _size(request: Request) -> Answer:
     # Spark adds a null check for every join key. It is rarely worth the cost of statistics and a sample.
     filters = [each for each in request.get("filters", ()) if each.get("name") != "IS_NOT_NULL"]
-    reader, _, _ = _reader({**request, "filters": filters})
-    return Answer({"bytes": reader.size()})
+    reader, _, topic = _reader({**request, "filters": filters})
+    return Answer({"bytes": reader.size(topic)})
 
 
 def _stream(request: Request) -> Answer:

@@ -76,7 +76,7 @@ class TableReader(BatchReader):
         ends: Ends | None,
     ) -> None:
         table.check_feed(options)
-        self._table, self._ends = table, ends
+        self._table, self._ends, self.is_counted = table, ends, is_counted(table, topic)
         options, timely = replace(options, latest_by_key=table.latest), ALWAYS
         if table.as_of_us is not None:
             if options.ending is not None:
@@ -150,10 +150,10 @@ class TableReader(BatchReader):
         return in_log + sum(own.rows_in(piece) for own in divided for piece in own.pieces)
 
     @message_first()
-    def size(self) -> int:
+    def size(self, topic: Topic) -> int:
         """The size that Spark compares with its broadcast threshold."""
         planned, divided = with_retries(self._plan)
-        return estimate(pinned_topic(self.options.path, self._table.id), self.rows, planned, divided)
+        return estimate(topic.pinned(), self.rows, planned, divided)
 
 
 def _read_share(topic: Topic, rows: Rows) -> float:

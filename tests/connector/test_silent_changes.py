@@ -7,6 +7,7 @@ import pyarrow as pa
 import pytest
 
 import jjq
+from jjq.api.features import Features
 from jjq.api.writes.corrections import EVERY_ROW, Correction
 from jjq.client.connection import Connection
 from pyspark_jjq.options.parse import parse_sink
@@ -17,13 +18,13 @@ from tests.support.writers import save, sink
 
 @pytest.mark.slow
 def test_an_older_broker_gets_the_plain_name_of_an_application(tmp_path, monkeypatch):
-    greet, act, names = Connection.greet, Connection.act, set()
+    announced, act, names = Features.announced, Connection.act, set()
 
     def record(self, action, **args):
         names.add(args.get("writer_id"))
         return act(self, action, **args)
 
-    monkeypatch.setattr(Connection, "greet", lambda self: greet(self) | {"table_writers": None})
+    monkeypatch.setattr(Features, "announced", lambda hello: announced(hello | {"table_writers": None}))
     monkeypatch.setattr(Connection, "act", record)
     with serving(tmp_path / "served") as broker:
         for version in (1, 2):

@@ -35,7 +35,9 @@ def test_every_catalog_transaction_is_retried():
     methods = [method for each in classes("catalog") for method in each.body if isinstance(method, ast.FunctionDef)]
     opening = [each for each in methods if re.search(r"with \S*driver\b.*\.(write|snapshot)\(", ast.unparse(each))]
     assert len(opening) > 20
-    assert not [each.name for each in opening if "transaction" not in map(ast.unparse, each.decorator_list)]
+    undecorated = [each for each in opening if "transaction" not in map(ast.unparse, each.decorator_list)]
+    assert [each.name for each in undecorated] == ["_commit"]  # of channel requests, which chooses its driver first
+    assert "driver.retry(transaction)" in ast.unparse(undecorated[0])
 
 
 def test_both_backends_get_every_added_table(tmp_path, shared):

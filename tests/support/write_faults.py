@@ -8,6 +8,8 @@ import pytest
 import jjq
 from jjq.api.topic_state import partition_of
 from jjq.directory.log.partition import PartitionLog
+from jjq.format.codec import NO_PRODUCER
+from jjq.format.requests import one_request
 from jjq.postgres.appender import PostgresAppender
 
 VALUES = [b"%d" % n for n in range(20)]
@@ -35,12 +37,17 @@ def fail_partition(monkeypatch: pytest.MonkeyPatch, partition: int, *, after_wri
     def local(log, request):
         write(log.partition, request, partial(append_local, log, request))
 
+    def local_value(log, version, value, partition_count, key, push_id=NO_PRODUCER):
+        local(log, request := one_request(version, value, partition_count, key, push_id))
+        return request.offset, request.timestamp
+
     def shared(appender, topic_id, requests, partition_count):
         """Gives each partition its own statement, as happens when the requests are of mixed sizes."""
         for pair in requests:
             write(*pair, partial(append_shared, appender, topic_id, [pair], partition_count))
 
     monkeypatch.setattr(PartitionLog, "append", local)
+    monkeypatch.setattr(PartitionLog, "append_value", local_value)
     monkeypatch.setattr(PostgresAppender, "append", shared)
 
 

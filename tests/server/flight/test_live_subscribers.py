@@ -43,7 +43,7 @@ class Crowd:
 
     def wait(self, call=lambda subscriber: subscriber.poll(timeout=None)):
         futures = [self.pool.submit(call, each) for each in self.subscribers]
-        until(lambda: len(self.sleeping) == COUNT)
+        until(lambda: sum(map(self.store.context.followers.has_reader, self.sleeping.copy())) == COUNT)
         return futures
 
 

@@ -175,7 +175,7 @@ def test_tab_order_reaches_records_and_dialogs_return_the_focus(console: Console
     console.open("topic/notes")
     console.see("#records-note", "0 records")
     keys = console.browser.keys
-    keys("Tab", "Enter", *["Tab"] * 14)  # the skip link, one alert, seven tabs and the form
+    keys("Tab", "Enter", *["Tab"] * 15)  # the skip link, one alert, eight tabs and the form
     assert console.texts(":focus") == ["Push…"]
     keys("Enter", "007", "Tab", "k", "Enter")
     console.expect_column("Value", ["007"])

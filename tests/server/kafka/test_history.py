@@ -27,10 +27,10 @@ from jjq.server.kafka.produce import Round
 
 checked, lethal, write, count = sys.argv.pop(1) == "True", int(sys.argv.pop(1)), Round.write, itertools.count(1)
 
-def write_and_die(self):
+def write_and_die(self, **options):
     for each in () if checked else self._writes:
         each.request.sequenced = None
-    write(self)
+    write(self, **options)
     if next(count) == lethal:
         os.kill(os.getpid(), signal.SIGKILL)
 

@@ -10,13 +10,13 @@ from typing import Any
 from pyspark.sql.datasource import DataSourceReader
 from pyspark.sql.types import StringType, StructField, StructType
 
-from jjq import InvalidArgument, TopicDeleted
+from jjq import InvalidArgument, Topic, TopicDeleted
 from pyspark_jjq.catalog import ddl, deletes, description, namespaces, real_time, version_tables, views, writes
 from pyspark_jjq.catalog.cutoffs import FirstRows
 from pyspark_jjq.catalog.moment import point_in, topic_in
 from pyspark_jjq.catalog.names import CHANGES, Request
 from pyspark_jjq.catalog.options import Connection
-from pyspark_jjq.catalog.scan import TableReader, is_counted
+from pyspark_jjq.catalog.scan import TableReader
 from pyspark_jjq.catalog.table import Table
 from pyspark_jjq.options.parse import parse_source, warn_ignored
 from pyspark_jjq.read import columnar
@@ -103,7 +103,11 @@ def _scan(request: Request) -> Answer:
 def _count(request: Request) -> Answer:
     reader, moment, _ = _reader({**request, "columns": ()})
     # A table may have been replaced by a keyed one since Spark loaded it.
-    count = reader.count() if reader.is_counted else sum(len(rows) for task in reader.partitions() for rows in reader.read(task))
+    count = (
+        reader.count()
+        if reader.is_counted
+        else sum(len(rows) for task in reader.partitions() for rows in reader.read(task))
+    )
     return Answer({"count": count, "moment": moment})
 
 

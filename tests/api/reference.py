@@ -36,6 +36,11 @@ LINKS = {
     "`jjq.TopicConfig`": "[`jjq.TopicConfig`](topics.md#settings)",
     "`docs/reference/storage.md`": "the [storage reference](storage.md#statistics)",
 }
+# Another page repeats the middle paragraphs of these docstrings, so a link takes their place.
+ELSEWHERE = {
+    jjq.Store.create_pipe: "The other arguments are the [pipe's settings](pipes.md#settings).",
+    jjq.Topic.change_feed: "See the [rows](../guides/change-feed.md#read-the-feed) and [rules](tables.md#change-feeds).",
+}
 WIDTH = 120
 HEADING_WIDTH = 64  # a signature up to this length is its own heading
 
@@ -66,6 +71,9 @@ def signature(name: str, function: Any, returns: str | None = None) -> str:
 
 def description(member: Any) -> str:
     text = inspect.getdoc(member) or ""
+    if member in ELSEWHERE:
+        first, *_, last = text.split("\n\n")
+        text = "\n\n".join([first, ELSEWHERE[member], last])
     for old, new in LINKS.items():
         text = text.replace(old, new)
     return "\n\n".join(

@@ -21,6 +21,7 @@ from jjq import Stage, model, pipe_settings, reports
 from jjq.api import groups
 from jjq.api.accumulator import PushFuture
 from jjq.api.producer import Producer
+from jjq.base import versions
 from jjq.columns.schema import METADATA_TYPES
 from jjq.config import TopicConfig
 from jjq.directory.log import peer_sync
@@ -88,7 +89,7 @@ def test_the_python_reference_is_current() -> None:
 
 _VALUES = {
     name: kind
-    for module in (groups, model, objects, pipe_settings, reports)
+    for module in (groups, model, objects, pipe_settings, reports, versions)
     for name, kind in vars(module).items()
     if dataclasses.is_dataclass(kind) or hasattr(kind, "_fields")
 }

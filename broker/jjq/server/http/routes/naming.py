@@ -97,7 +97,7 @@ async def list_versions(request: Request) -> dict[str, Any]:
     "DELETE",
     "/api/topics/{topic}/replaced",
     "topic.erase",
-    "Delete the topic that this one replaced, and all its drafts.",
+    "Delete all topics that this one replaced, and all its drafts.",
     parameters=[TOPIC],
 )
 async def erase_replaced(request: Request) -> None:

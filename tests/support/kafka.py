@@ -92,13 +92,17 @@ class Wire:
         self.send_together([(api, version, fields)])
 
     def send_together(self, requests):
+        self.socket.sendall(self.frames(requests))
+
+    def frames(self, requests):
+        """The bytes of requests that the caller sends itself."""
         frames = []
         for api, version, fields in requests:
             number = next(self._numbers)
             frames.append(frame(api, version, number, **fields))
             if fields.get("acks") != 0:
                 self._sent.append((BY_NAME[api], version, number))
-        self.socket.sendall(b"".join(frames))
+        return b"".join(frames)
 
     def read_frame(self):
         return self._read(int.from_bytes(self._read(4)))

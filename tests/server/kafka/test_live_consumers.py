@@ -385,3 +385,20 @@ def test_the_event_loop_never_syncs(broker, settings, monkeypatch):
     assert offsets == list(range(1, 11))
     assert threads
     assert "jjq-kafka" not in threads
+
+
+def test_a_request_that_arrives_during_a_partly_written_round_is_stored(broker, monkeypatch):
+    monkeypatch.setattr("jjq.server.kafka.connection._ARRIVAL_S", 60)
+    monkeypatch.setattr("jjq.server.operations.topics._FRESH_S", 3600)
+    topic, wire = create(broker.store), broker.wire()
+    broker.store.create_topic("synced")
+    for name in ("synced", "t", "t"):
+        wire.produce(name, batch([b"earlier"]))
+    both = produce_fields("t", batch([b"a"]))
+    both["topic_data"] += produce_fields("synced", batch([b"a"]))["topic_data"]
+    data = wire.frames([("Produce", None, both), ("Produce", None, produce_fields("t", batch([b"b"])))])
+    wire.socket.sendall(data[:-1])
+    until(lambda: topic.offsets()[0].end == 4)  # the event loop has written to the unsynced topic
+    wire.socket.sendall(data[-1:])
+    offsets = [wire.receive().responses[0].partition_responses[0].base_offset for _ in range(2)]
+    assert (offsets, topic.read().read_all()["value"].to_pylist()[3:]) == ([3, 4], [b"a", b"b"])

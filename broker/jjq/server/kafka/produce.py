@@ -84,6 +84,7 @@ class _Write:
     partition: int
     request: Append
     replies: list[tuple[int, Reply]]  # the record count and reply of each batch in the request
+    is_answered: bool = False
 
     @property
     def key(self) -> tuple[str, int, int]:
@@ -103,8 +104,7 @@ class Round:
         self._undecoded: deque[list[_Received]] = deque()
         self._joint_budget = Budget(0, use_memory=self._use_memory)  # for the headers of batches that are joined
         self._writes: list[_Write] = []
-        self._answered: set[str] = set()  # topic IDs
-        self._is_paid = False  # charged to the token's rate
+        self._has_begun = False  # it was charged to the token's rate, and may be partly written
         self._records = self._bytes = self._batches = 0
         self.replies: list[tuple[Request, Reply]] = []
         self.hold_s = math.inf  # how long the requests can wait without their client sending them again
@@ -116,7 +116,7 @@ class Round:
     @property
     def wants_more(self) -> bool:
         """Whether to read requests that have arrived meanwhile. An idempotent producer has only a few in flight."""
-        return len(self.replies) < REMEMBERED and self._has_room
+        return len(self.replies) < REMEMBERED and self._has_room and not self._has_begun
 
     @property
     def needs_sync(self) -> bool:
@@ -265,12 +265,12 @@ class Round:
 
     def write(self, *, may_block: bool = True) -> None:
         """Raises TooManyRequests, without writing, while the token is over its rate. It continues after WouldBlock."""
-        if self._writes and not self._is_paid:
+        if self._writes and not self._has_begun:
             self._client.caller.spend(self._records, self._bytes)
-            self._is_paid = True
+            self._has_begun = True
         by_topic: dict[str, list[_Write]] = {}
         for write in self._writes:
-            if write.topic.id not in self._answered:
+            if not write.is_answered:
                 by_topic.setdefault(write.topic.id, []).append(write)
         # A shared store sends the first topic at once, and the concurrent others in one more round trip.
         is_concurrent = len(by_topic) > 2 and not self._client.state.is_local
@@ -305,8 +305,8 @@ class Round:
             failure = client.translate(error, Code.INVALID_RECORD)
             if failure.code == Code.CORRUPT_MESSAGE:  # the partition is damaged, not the batch
                 failure.code = Code.KAFKA_STORAGE_ERROR
-        self._answered.add(topic.id)
         for write in writes:
+            write.is_answered = True
             request, sequenced = write.request, write.request.sequenced
             failed = client.failed_batches.get(write.key)
             if (refusal := _error_of(request, failure)) is not None:

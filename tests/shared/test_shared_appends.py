@@ -134,3 +134,18 @@ def test_a_resent_batch_is_not_handed_to_followers(store, monkeypatch, identity)
     for together in (requests[:2], requests[2:]):
         appender.append(topic.id, [(0, request) for request in together], 0)
     assert ([request.offset for request in requests], handed) == ([2, 2, 2], requests[:1])
+
+
+def test_a_committed_push_succeeds_if_its_schema_cannot_be_read_for_followers(store, monkeypatch):
+    (topic,), context = warm_topics(store, 1), store.context
+    subscriber = store.create_subscriber(name="live", topic=topic.name, start="latest")
+    wait_until(lambda: not subscriber.poll(timeout=0.05) and context.followers.get(topic.id, 0))
+
+    def unreachable(_):
+        raise jjq.StoreError("the database is unreachable")
+
+    with monkeypatch.context() as patch:
+        context.storage.metadata.forget()  # as after a failover
+        patch.setattr(context.catalog, "schemas", unreachable)
+        assert topic.push(b"v").offset == 2
+    assert [record.value for record in subscriber.poll(timeout=30)] == [b"v"]

@@ -247,7 +247,7 @@ class PostgresAppender:
             self._notifications.announce_to_others(topic.id, appended)
 
     def _hand_over(self, definition: Definition, batch: _Batch, sent_at: float) -> bool:
-        """Gives a committed batch to its partition's follower. Returns False if there is none, or it is too large."""
+        """Gives a committed batch to its partition's follower. Returns False if readers must get it from the store."""
         topic, first = definition.row, batch.requests[0]
         if (follower := self._followers.get(topic.id, batch.partition)) is None:
             return False
@@ -255,7 +255,10 @@ class PostgresAppender:
         if len(data := b"".join((message.head, *message.body))) > MAX_BYTES:
             return False
         metadata, version = self._metadata.of(topic.id), topic.schema_version
-        recent = from_message(first.offset, message.rows, data, message.layout, message.min_ts, metadata, version)
+        try:
+            recent = from_message(first.offset, message.rows, data, message.layout, message.min_ts, metadata, version)
+        except JjqError:  # a failover drops the cached schemas, but a committed append must not fail
+            return False
         self._followers.add(follower, (topic.name, definition.fields["tag"]), [recent], sent_at)
         return True
 

@@ -88,6 +88,21 @@ def test_refused_batches_are_counted_by_topic_and_logged_at_a_limited_rate(serve
     assert "campaign" in logged.message
 
 
+def test_a_refusal_is_counted_once_if_its_request_moves_to_a_thread(serve, monkeypatch):
+    monkeypatch.setattr("jjq.server.operations.topics._FRESH_S", 3600)
+    broker = serve(http=True, http_port=0)
+    for name in ("cached", "uncached"):
+        broker.store.create_topic(name, sync="none")
+    wire = broker.wire()
+    wire.produce("cached", batch([b"a"]))
+    both = produce_fields("cached", batch([b"b"])[:-1] + b"!")
+    both["topic_data"] += produce_fields("uncached", batch([b"c"]))["topic_data"]
+    codes = [each.partition_responses[0].error_code for each in wire.call("Produce", **both).responses]
+    lines = httpx.get(f"{broker.http}/metrics", trust_env=False).text.splitlines()
+    counts = [each.split()[-1] for each in lines if each.startswith("jjq_kafka_refused_batches_total")]
+    assert (codes, counts) == ([Code.CORRUPT_MESSAGE, Code.NONE], ["1.0"])
+
+
 @pytest.fixture
 def throttled(serve):
     """A broker whose rate is used up for about two seconds."""

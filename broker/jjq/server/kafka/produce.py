@@ -5,10 +5,11 @@ Most of the cost is per batch, so a partition's small batches are also decoded t
 
 from __future__ import annotations
 
+import functools
 import math
 import secrets
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
@@ -175,12 +176,13 @@ class Round:
         """Add all batches of a request, or none."""
         budget = Budget(self._client.state.settings.max_request_bytes, use_memory=self._use_memory)
         before = len(self._received), self._bytes, self._batches, self._decoded, self.largest
+        refusals: list[Callable[[], None]] = []  # recorded last, because an interrupted request is added again
         try:
-            return [
+            topics = [
                 {
                     "name": topic.name,
                     "partition_responses": [
-                        self._add(request, topic.name, each, budget) for each in topic.partition_data
+                        self._add(request, topic.name, each, budget, refusals) for each in topic.partition_data
                     ],
                 }
                 for topic in request.body.topic_data
@@ -189,6 +191,9 @@ class Round:
             count, self._bytes, self._batches, self._decoded, self.largest = before
             del self._received[count:]
             raise
+        for refuse in refusals:
+            refuse()
+        return topics
 
     def _use_memory(self, size: int) -> None:
         """This runs in a thread pool, so it must not wait. The request is decoded again instead.
@@ -208,7 +213,7 @@ class Round:
         self._memory.grow(total - self._charged)
         self._charged = total
 
-    def _add(self, request: Request, name: str, data: Any, budget: Budget) -> Reply:
+    def _add(self, request: Request, name: str, data: Any, budget: Budget, refusals: list[Callable[[], None]]) -> Reply:
         client, reply = self._client, {"index": data.index}
         self._batches, topic = self._batches + 1, None
         try:
@@ -227,7 +232,11 @@ class Round:
                 self._bytes, self.largest = self._bytes + len(batch.body), max(self.largest, len(batch.body))
                 self._received.append(_Received(topic, data.index, batch, sequence_of(data.records), budget, reply))
         except KafkaError as error:
-            self._refuse(name[: _MAX_TOPIC_NAME + 1], reply, sequence_of(data.records), error, exists=topic is not None)
+            name, sequenced = name[: _MAX_TOPIC_NAME + 1], sequence_of(data.records)
+            refusal = KafkaError(
+                error.code, error.message, *error.records
+            )  # a traceback would keep the batch in memory
+            refusals.append(functools.partial(self._refuse, name, reply, sequenced, refusal, exists=topic is not None))
         return reply
 
     def _decode(self, group: list[_Received], budget: Budget) -> bool:

@@ -32,7 +32,7 @@ def view_in(location):
 def test_a_backup_and_a_rebuilt_catalog_have_the_views(path):
     for file in path.glob("catalog.db*"):
         file.unlink()
-    recovery.repair(path)
+    assert any(" views " in note for note in recovery.repair(path).notes)  # they may be an hour old
     assert view_in(path) == view_in(path.with_name("backup")) == VIEW
 
 

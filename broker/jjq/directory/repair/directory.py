@@ -163,11 +163,11 @@ class DirectoryRepair:
 
     def _consumer_note(self, backup: Catalog | None) -> str:
         if backup is None:
-            return "no backup of the catalog was found, so subscribers and channels must be recreated"
+            return "no backup of the catalog was found, so subscribers, channels and views must be recreated"
         modified = iso(layout.modified_us(self.root / layout.BACKUP))
         return (
-            f"subscribers and channels were restored from the catalog backup dated {modified}; records read since "
-            f"then may be delivered again, and newer subscribers and channels must be recreated"
+            f"subscribers, channels and views were restored from the catalog backup dated {modified}; records read "
+            "since then may be delivered again. Recreate newer subscribers and channels, and repeat changes to views"
         )
 
     def restore_partition(self, topic: TopicRow, partition: int) -> None:

@@ -1,7 +1,7 @@
 """The catalog's accepted formats, column defaults and views, without a JVM."""
 
 import pytest
-from pyspark.sql.types import LongType, StructField, StructType
+from pyspark.sql.types import CharType, LongType, StructField, StructType
 
 import jjq
 from jjq.integration import stored_views
@@ -29,6 +29,16 @@ def test_a_stream_must_have_the_columns_with_defaults(store):
     with pytest.raises(jjq.SchemaMismatch):
         source.streamWriter(StructType([ID]), False)
     assert source.streamWriter(StructType([ID, column]), False).target.wanted.names == ["id", "n"]
+
+
+def test_the_default_of_a_char_column_is_padded_only_for_writes(store):
+    adapter = Adapter(store)
+    adapter.create("t", StructField("c", CharType(3), metadata={"CURRENT_DEFAULT": "'a'"}))
+    shown, written = (
+        adapter.ask("load", name="t", privileges=privileges)["columns"]["fields"][0]["metadata"]["CURRENT_DEFAULT"]
+        for privileges in ([], ["INSERT"])
+    )
+    assert (shown, "rpad(" in written) == ("'a'", True)  # tests/spark/test_catalog_edits.py checks the rows
 
 
 @pytest.mark.parametrize("mode", ["EVOLUTION", "TYPE EVOLUTION"])

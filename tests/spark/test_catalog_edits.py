@@ -4,6 +4,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pytest
 
+from pyspark_jjq.versions import SPARK
 from tests.spark.test_catalog_changes import ANN, BOB, CY, store, stored  # noqa: F401
 from tests.spark.test_catalog_writes import UPSERT, refused
 
@@ -82,3 +83,19 @@ def test_a_shuffled_merge_of_many_chunks_keeps_the_order(spark, store):
     spark.sql(f"MERGE INTO jjq.t USING ({source}) s ON t.id = s.id {UPSERT} WHEN NOT MATCHED BY SOURCE THEN DELETE")
     found = store.topic("t").read().read_all()
     assert found["id"] == pc.utf8_rtrim_whitespace(found["text"]).cast(pa.int64()) == pa.chunked_array([ids])
+
+
+@pytest.mark.parametrize("properties", ["", "TBLPROPERTIES (key 'id,c')"], ids=["plain", "keyed"])
+def test_a_merge_fits_defaults_to_the_length_of_their_columns(spark, store, request, properties):
+    if SPARK < (4, 3):  # as the reference advises
+        spark.conf.set("spark.sql.readSideCharPadding", False)
+        request.addfinalizer(lambda: spark.conf.unset("spark.sql.readSideCharPadding"))
+    columns = "id INT, c CHAR(3) DEFAULT 'é', v VARCHAR(2) DEFAULT 'b   ', n CHAR(1) DEFAULT NULL"
+    insert = "MERGE INTO jjq.t USING (SELECT {} i) ON id = i {} WHEN NOT MATCHED THEN INSERT (id) VALUES (i)"
+    spark.sql(f"CREATE TABLE jjq.t ({columns}) {properties}")
+    spark.sql(insert.format(1, ""))
+    spark.sql(insert.format(2, "WHEN MATCHED THEN DELETE"))
+    spark.sql("INSERT INTO jjq.t (id, c) VALUES (3, DEFAULT)")
+    refused(spark, "ALTER TABLE jjq.t ALTER COLUMN V SET DEFAULT 'long'", "EXCEED_LIMIT_LENGTH")
+    assert stored(store, "t") == [(n, "é  ", "b ", None) for n in (1, 2, 3)]
+    assert "DEFAULT 'é'" in spark.sql("SHOW CREATE TABLE jjq.t").first()[0]

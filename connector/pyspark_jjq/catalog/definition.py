@@ -16,6 +16,7 @@ from pyspark_jjq.schemas import topic_schema
 from pyspark_jjq.write.columns import check_names
 
 LENGTH_KEY = "__CHAR_VARCHAR_TYPE_STRING"  # the metadata of a string column that is CHAR or VARCHAR
+DEFAULT_KEY = "CURRENT_DEFAULT"  # the metadata with a column's default, as SQL
 
 _PROVIDERS = ("jjq", "parquet")  # saveAsTable and toTable name Spark's default format unless they are given one
 _FROM_SPARK = ("provider", "owner", "table_type")

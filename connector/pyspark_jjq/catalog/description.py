@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import re
 from dataclasses import replace
 from typing import Any
 
@@ -11,6 +12,7 @@ from pyspark.sql.types import BooleanType, StructField, StructType
 from jjq import InvalidArgument, Topic
 from jjq.integration import DELETED
 from pyspark_jjq.catalog import views
+from pyspark_jjq.catalog.definition import DEFAULT_KEY, LENGTH_KEY
 from pyspark_jjq.catalog.names import CHANGES, Request, is_changes, topic_of
 from pyspark_jjq.catalog.options import Connection, merges_schema, reads_change_feed
 from pyspark_jjq.catalog.properties import PROVIDER, properties_of
@@ -42,6 +44,9 @@ def describe(request: Request, topic: Topic, future_name: str | None = None) -> 
     if row_changes is not None and privileges & {"UPDATE", "DELETE"}:
         for index in row_changes["row_id"]:  # Spark refuses a nullable row ID
             columns[index].nullable = False
+    if "INSERT" in privileges:
+        for column in columns:
+            _fit_default(column)
     metadata, edits_rows = table.metadata, not topic.key and bool(privileges)
     if edits_rows:
         row_id = {field.name: StructField(field.name, field.dataType, nullable=False) for field in ROW_ID}
@@ -63,6 +68,16 @@ def describe(request: Request, topic: Topic, future_name: str | None = None) -> 
         "row_changes": row_changes,
         "edit_columns": StructType([*table.schema, *EDIT_COLUMNS]).jsonValue() if edits_rows else None,
     }
+
+
+def _fit_default(column: StructField) -> None:
+    """Pad or trim a default to its column's length, which Spark does not do if a MERGE's INSERT omits the column."""
+    declared = re.match(r"(char|varchar)\((\d+)\)", column.metadata.get(LENGTH_KEY, ""))
+    if declared and DEFAULT_KEY in column.metadata:
+        kind, length = declared.groups()
+        text = f"CAST(({column.metadata[DEFAULT_KEY]}) AS STRING)"
+        width = f"greatest({length}, length(rtrim({text})))"  # only spaces may be cut off
+        column.metadata[DEFAULT_KEY] = f"rpad({text}, {width})" if kind == "char" else f"substr({text}, 1, {width})"
 
 
 def _partitioning(topic: Topic) -> list[str]:

@@ -11,6 +11,7 @@ from pyspark.sql.types import StructType
 from jjq import InvalidArgument, ReadPoint, SchemaMismatch, Topic
 from jjq.integration import Predicate, WriterBatch, check_may_change, last_redacted, warn_of_unknown_read
 from pyspark_jjq.catalog import rewrites
+from pyspark_jjq.catalog.definition import DEFAULT_KEY
 from pyspark_jjq.catalog.filters import translate_exactly
 from pyspark_jjq.catalog.moment import point_in, removed_in
 from pyspark_jjq.catalog.names import CHANGES, Request, store_of
@@ -91,7 +92,7 @@ def check_defaults(request: Request, schema: StructType) -> None:
     """Spark fills in no defaults in a stream, or if it does not match the query's columns with the table's."""
     given = set(map(str.lower, schema.names))
     for column in request["table"]["schema"]["fields"]:
-        default = column["metadata"].get("CURRENT_DEFAULT", "NULL")
+        default = column["metadata"].get(DEFAULT_KEY, "NULL")
         if default.upper() != "NULL" and column["name"].lower() not in given:
             raise SchemaMismatch(
                 f"Spark does not apply the default of column {column['name']!r} in this kind of write; add the column "

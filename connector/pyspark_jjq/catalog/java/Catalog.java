@@ -16,6 +16,8 @@ import org.apache.spark.sql.catalyst.analysis.NamespaceAlreadyExistsException;
 import org.apache.spark.sql.catalyst.analysis.NoSuchNamespaceException;
 import org.apache.spark.sql.catalyst.analysis.NoSuchTableException;
 import org.apache.spark.sql.catalyst.analysis.TableAlreadyExistsException;
+import org.apache.spark.sql.catalyst.util.CharVarcharUtils;
+import org.apache.spark.sql.catalyst.util.ResolveDefaultColumns;
 import org.apache.spark.sql.connector.catalog.Identifier;
 import org.apache.spark.sql.connector.catalog.NamespaceChange;
 import org.apache.spark.sql.connector.catalog.StagedTable;
@@ -27,6 +29,7 @@ import org.apache.spark.sql.connector.catalog.TableChange;
 import org.apache.spark.sql.connector.catalog.TableWritePrivilege;
 import org.apache.spark.sql.connector.expressions.Transform;
 import org.apache.spark.sql.internal.SQLConf;
+import org.apache.spark.sql.types.StructField;
 import org.apache.spark.sql.types.StructType;
 import org.apache.spark.sql.util.CaseInsensitiveStringMap;
 import scala.util.Failure;
@@ -207,11 +210,21 @@ public final class Catalog implements StagingTableCatalog,
         retyped.addPOJO(((TableChange.UpdateColumnType) change).fieldNames());
       } else if (change instanceof TableChange.AddColumn && ((TableChange.AddColumn) change).defaultValue() != null) {
         throw Call.refuse("default");
+      } else if (change instanceof TableChange.UpdateColumnDefaultValue) {
+        checkDefault(table.schemaAfter(changes), ((TableChange.ColumnChange) change).fieldNames()[0]);
       } else if (!(change instanceof TableChange.ColumnChange)) {
         throw Call.refuse("constraint");
       }
     }
     return change("alter", arguments.put("schema", table.schemaAfter(changes).json()));
+  }
+
+  /** Spark checks a default against the length of CHAR or VARCHAR in CREATE TABLE, but not in SET DEFAULT or MERGE. */
+  private static void checkDefault(StructType schema, String name) {
+    StructField column = CharVarcharUtils.getRawSchema(schema).apply(name);
+    if (column.metadata().contains("CURRENT_DEFAULT")) {
+      ResolveDefaultColumns.analyze(column, "ALTER TABLE", "CURRENT_DEFAULT");
+    }
   }
 
   @Override

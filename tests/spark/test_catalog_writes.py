@@ -255,6 +255,9 @@ def test_defaults_apply_to_new_rows_and_survive_show_create_table(spark, store):
     with pytest.raises(Exception, match="SchemaMismatch"):
         spark.sql("SELECT 4 AS id").write.saveAsTable("jjq.t", mode="overwrite", replaceWhere="id = 4")
     assert sorted(spark.table("jjq.t").collect()) == [(1, 7, None), (2, 7, "new"), (3, None, "new")]
+    spark.sql("ALTER TABLE jjq.t ADD COLUMN added INT")
+    spark.sql("INSERT INTO jjq.t (id, added) VALUES (0, 5)")
+    assert sorted(spark.table("jjq.t").collect())[:2] == [(0, None, "new", 5), (1, 7, None, None)]
 
 
 @pytest.mark.exhaustive

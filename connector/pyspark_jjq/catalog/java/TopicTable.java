@@ -179,9 +179,10 @@ final class TopicTable implements SupportsRead, SupportsWrite, SupportsMetadataC
   }
   // end
 
+  /** Spark adds a column to a table with defaults only if the format is one of its own. */
   StructType schemaAfter(TableChange[] changes) {
     return CatalogV2Util.applySchemaChanges(
-        schema, CollectionConverters.asScala(Arrays.asList(changes)).toList(), Option.apply("jjq"), "ALTER TABLE");
+        schema, CollectionConverters.asScala(Arrays.asList(changes)).toList(), Option.apply("parquet"), "ALTER TABLE");
   }
 
   /** The columns of a write by position. Spark has already named them, unless the table accepts any schema. */

@@ -41,6 +41,16 @@ def test_the_default_of_a_char_column_is_padded_only_for_writes(store):
     assert (shown, "rpad(" in written) == ("'a'", True)  # tests/spark/test_catalog_edits.py checks the rows
 
 
+def test_a_char_column_takes_only_the_binary_collation(store):
+    def create(collation):
+        Adapter(store).create("t", StructField("c", CharType(3), metadata={"__COLLATIONS": {"c": collation}}))
+
+    with pytest.raises(jjq.InvalidArgument):
+        create("spark.UTF8_LCASE")
+    create("spark.UTF8_BINARY")  # as SHOW CREATE TABLE prints it
+    assert store.topic("t").schema.names == ["c"]
+
+
 @pytest.mark.parametrize("mode", ["EVOLUTION", "TYPE EVOLUTION"])
 def test_a_view_with_schema_evolution_is_refused(store, mode):
     adapter, view = Adapter(store), {"schema_mode": "COMPENSATION"}

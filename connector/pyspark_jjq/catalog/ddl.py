@@ -43,7 +43,14 @@ _REWRITE = (
 
 
 def _schema(request: Request) -> StructType:
-    return StructType.fromJson(json.loads(request["schema"]))
+    schema = json.loads(request["schema"])
+    for column in schema["fields"]:  # PySpark would drop these collations
+        collation = column["metadata"].get("__COLLATIONS", {}).get(column["name"], "").rpartition(".")[2]
+        if str(column["type"]).startswith(("char(", "varchar(")) and collation not in ("", "UTF8_BINARY"):
+            raise InvalidArgument(
+                f"column {column['name']!r} cannot have both a length and a collation; use STRING COLLATE {collation}"
+            )
+    return StructType.fromJson(schema)
 
 
 def _arguments(request: Request) -> dict[str, Any]:

@@ -95,7 +95,7 @@ def test_a_merge_fits_defaults_to_the_length_of_their_columns(spark, store, requ
     spark.sql(f"CREATE TABLE jjq.t ({columns}) {properties}")
     spark.sql(insert.format(1, ""))
     spark.sql(insert.format(2, "WHEN MATCHED THEN DELETE"))
-    spark.sql("INSERT INTO jjq.t (id, c) VALUES (3, DEFAULT)")
+    spark.sql("INSERT INTO jjq.t VALUES (3, DEFAULT, DEFAULT, DEFAULT)")
     refused(spark, "ALTER TABLE jjq.t ALTER COLUMN V SET DEFAULT 'long'", "EXCEED_LIMIT_LENGTH")
     assert stored(store, "t") == [(n, "é  ", "b ", None) for n in (1, 2, 3)]
     assert "DEFAULT 'é'" in spark.sql("SHOW CREATE TABLE jjq.t").first()[0]

@@ -249,14 +249,15 @@ def test_defaults_apply_to_new_rows_and_survive_show_create_table(spark, store):
     spark.sql("ALTER TABLE jjq.first ALTER COLUMN n SET DEFAULT 7")
     spark.sql(spark.sql("SHOW CREATE TABLE jjq.first").first()[0].replace("first", "t"))
     spark.sql("INSERT INTO jjq.t VALUES (1, DEFAULT, NULL)")
-    spark.sql("INSERT INTO jjq.t (id) VALUES (2)")
+    values = "(id) VALUES (2)" if SPARK >= (4, 1) else "VALUES (2, DEFAULT, DEFAULT)"  # 4.0 needs every column
+    spark.sql(f"INSERT INTO jjq.t {values}")
     spark.sql("ALTER TABLE jjq.t ALTER COLUMN n DROP DEFAULT")
     spark.sql("MERGE INTO jjq.t USING (SELECT 3 id) s ON false WHEN NOT MATCHED THEN INSERT (id) VALUES (s.id)")
     with pytest.raises(Exception, match="SchemaMismatch"):
         spark.sql("SELECT 4 AS id").write.saveAsTable("jjq.t", mode="overwrite", replaceWhere="id = 4")
     assert sorted(spark.table("jjq.t").collect()) == [(1, 7, None), (2, 7, "new"), (3, None, "new")]
     spark.sql("ALTER TABLE jjq.t ADD COLUMN added INT")
-    spark.sql("INSERT INTO jjq.t (id, added) VALUES (0, 5)")
+    spark.sql("INSERT INTO jjq.t VALUES (0, DEFAULT, DEFAULT, 5)")
     assert sorted(spark.table("jjq.t").collect())[:2] == [(0, None, "new", 5), (1, 7, None, None)]
 
 

@@ -22,6 +22,7 @@ from jjq.format.requests import Append, MorePartitions, as_batch, byte_strings
 
 # An open stream occupies a broker thread, and opening one costs about as much as an append.
 _IDLE_S = 1.0
+_COMPACT_BYTES = 64 << 10
 _NO_HEADERS = null_headers(1)
 
 Key = tuple[str, int, str | None]  # topic ID, schema version, and the topic's name if the broker checks it
@@ -196,6 +197,13 @@ class Streams:
         leak(idle)
 
 
+def _is_one_value(request: Append) -> bool:
+    """Whether the compact encoding can carry a request."""
+    extras = request.batch, request.row_format, request.headers, request.stamps
+    is_plain = request.rows == 1 and request.size <= _COMPACT_BYTES and all(each is None for each in extras)
+    return is_plain and type(request.values[0]) is bytes
+
+
 class RemoteLog:
     """The remote `Appender` of one partition."""
 
@@ -203,6 +211,12 @@ class RemoteLog:
         self._streams, self._topic_id, self._name, self._partition = streams, topic_id, name, partition
 
     def append(self, request: Append) -> None:
+        if _is_one_value(request):
+            key = request.keys[0] if request.keys else None
+            request.offset, request.timestamp = self.append_value(
+                request.version, request.values[0], request.partition_count, key
+            )
+            return
         about: dict[str, Any] = {"partition": self._partition, "among": request.partition_count}
         if request.stamps is not None:
             about["stamps"] = list(request.stamps)

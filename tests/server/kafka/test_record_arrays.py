@@ -124,3 +124,15 @@ for module in pkgutil.walk_packages(jjq.server.__path__, "jjq.server."):
 print("jjq.server.kafka.record_arrays" in sys.modules, "pandas" in sys.modules)
 """
     assert subprocess.check_output([sys.executable, "-c", program], text=True).split() == ["True", "False"]
+
+
+def test_rounding_timestamps_does_not_import_pandas():
+    """A live fetch does this on the event loop, where the import would delay every client."""
+    program = """
+import sys, pyarrow as pa
+from jjq.columns.buffers import integers
+from jjq.server.kafka.record_arrays import milliseconds
+assert milliseconds(integers([0, 1999, -1], pa.timestamp("us"))[1:]).to_pylist() == [1, -1]
+assert "pandas" not in sys.modules
+"""
+    subprocess.run([sys.executable, "-c", program], check=True)

@@ -71,7 +71,8 @@ def encode(columns: Columns, append_time: bool, max_bytes: int, overhead: int) -
 
 def milliseconds(timestamps: pa.Array) -> pa.Array:
     """Round timestamps in microseconds down."""
-    return pa.array(_numbers(timestamps) // 1000)
+    rounded = pa.py_buffer(_numbers(timestamps) // 1000)  # pa.array would import pandas
+    return pa.Array.from_buffers(pa.int64(), len(timestamps), [None, rounded])
 
 
 def _numbers(column: pa.Array) -> Numbers:

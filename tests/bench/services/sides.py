@@ -41,7 +41,8 @@ class Side:
 
 
 SIDES = {
-    "kafka": Side("Kafka", broker="kafka", peers=(), warm_up=(2000, 30)),  # for Java's compiler
+    # Java's compiler must have finished before the low rates, where it would be most of the CPU time.
+    "kafka": Side("Kafka", broker="kafka", rates=(2000, 500, 100, 0), peers=(), warm_up=(1000, 75)),
     "jjq-kafka": Side("Kafka's clients"),
     "jjq-synced": Side("Kafka's clients, synced", rates=(500,), sync="always"),
     "jjq-shared": Side("Kafka's clients, shared store", rates=(500,), sync="always", shared=True),

@@ -113,7 +113,7 @@ def record_rename(tx: Statements, topic: TopicRow, before: State, after: State) 
 
 
 def save_alteration(tx: Statements, old: TopicRow, new: TopicRow, update: dict[str, Any], now: int) -> None:
-    """Runs `update_topic` with `update`. New columns or partitions, or an emptying, get a version in that round trip."""
+    """Updates a topic. The same round trip records a version if it gains columns or partitions, or is emptied."""
     is_emptied = old.config.get(EMPTIED) != new.config.get(EMPTIED)
     is_altered = (old.schema_version, old.partitions) != (new.schema_version, new.partitions)
     if is_hidden(new.name) or not (is_emptied or is_altered):

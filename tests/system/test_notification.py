@@ -1,13 +1,16 @@
 """A wait ends on a file write, an explicit wake-up or a timeout. It never spins and never misses a write."""
 
 import asyncio
+import contextlib
 import os
 import queue
 import subprocess
 import sys
 import threading
+import time
 import warnings
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -158,6 +161,30 @@ def test_remaining_waiters_are_woken_after_the_reading_thread_leaves(
         assert ended.get(timeout=30) == (number, True)
     for waiter in waiters:
         waiter.join()
+    for listener in listeners:
+        listener.close()
+
+
+@pytest.mark.skipif(not sys.platform.startswith("linux"), reason="inotify is Linux's")
+@pytest.mark.parametrize("start", ["before", "during"])
+def test_threads_are_woken_after_a_loop_stops_reading_events(bell, alone, start):
+    watcher, listeners = notification._get_watcher(), [Listener(lambda: [bell]) for _ in range(2)]
+    waits = []
+
+    def start_waiting():
+        waits.append(pool.submit(listeners[len(waits)].sleep, listeners[len(waits)].arm(), 30))
+        while not waits[-1].done() and any(each._bells for each in listeners) + len(watcher._waiters) < len(waits):
+            time.sleep(0.001)
+
+    with contextlib.closing(asyncio.new_event_loop()) as loop, ThreadPoolExecutor(2) as pool:
+        if start == "before":
+            start_waiting()
+        with notification.read_in(loop):
+            if start == "during":
+                start_waiting()
+        start_waiting()
+        bell.write_bytes(b"x")
+        assert [each.result() for each in waits] == [True, True]
     for listener in listeners:
         listener.close()
 

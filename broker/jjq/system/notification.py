@@ -83,7 +83,7 @@ class _Watcher:
             token = object()
             try:
                 with self._mutex:
-                    if self._reader_token is None:
+                    if self._needs_reader():
                         self._reader_token = token
                     else:
                         self._waiters[token] = listener
@@ -91,7 +91,7 @@ class _Watcher:
                     if self._read(listener, armed, left):
                         return True
                 else:
-                    listener.wait(lambda: listener.woken(armed) or self._reader_token is None, left)
+                    listener.wait(lambda: listener.woken(armed) or self._needs_reader(), left)
             finally:
                 try:
                     self._leave(token)
@@ -100,13 +100,16 @@ class _Watcher:
                     raise
         return listener.woken(armed)
 
+    def _needs_reader(self) -> bool:
+        return self._reader_token is None and self._loop is None
+
     def _leave(self, token: object) -> None:
         with self._mutex:
             if self._reader_token is token:
                 self._reader_token = None
             self._waiters.pop(token, None)
             # The newest waiter will stay longest, which minimises handovers.
-            following = None if self._reader_token else next(reversed(self._waiters.values()), None)
+            following = next(reversed(self._waiters.values()), None) if self._needs_reader() else None
         if following is not None:
             following.recheck()
 
@@ -161,10 +164,13 @@ class _Watcher:
 
     @contextlib.contextmanager
     def read_in(self, loop: asyncio.AbstractEventLoop) -> Iterator[None]:
-        """Makes an event loop the reader of events, unless another loop is."""
+        """Makes an event loop the reader of events, unless another loop is.
+
+        A thread that is already reading keeps its token until it wakes, because only one thread may use `_poll`.
+        """
         with self._mutex:
             if is_first := self._loop is None:
-                self._loop = self._reader_token = loop
+                self._loop = loop
                 loop.add_reader(self._inotify.fd, self.dispatch)
         try:
             yield

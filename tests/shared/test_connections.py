@@ -1,5 +1,6 @@
 """Poolers, forks, lost replies, restarts, failovers and expired heartbeats."""
 
+import contextlib
 import multiprocessing
 import socket
 from concurrent.futures import ThreadPoolExecutor
@@ -7,9 +8,11 @@ from concurrent.futures import ThreadPoolExecutor
 import psycopg
 import pyarrow as pa
 import pytest
+from psycopg_pool import PoolTimeout
 
 import jjq
 from jjq.postgres import heartbeats, notifications
+from jjq.postgres.database import Database
 from tests.support import readers, services
 from tests.support.proxy import proxy
 from tests.support.service_fixtures import required
@@ -87,6 +90,26 @@ def test_threads_share_a_bounded_pool_whose_idle_connections_close(shared, datab
     idle = shared.open(idle_s=1, application_name="idle")
     wait_until(lambda: not shared.sql("SELECT 1 FROM pg_stat_activity WHERE application_name = 'idle'"))
     assert len(values(idle.topic("t"))) == 64
+
+
+def test_a_caller_stays_in_the_pools_queue_longer_only_while_it_moves(shared, monkeypatch):
+    database = Database(shared.open().context.storage.database.url)
+    pool, waits = database._open_pool(False), []
+    getconn = pool.getconn
+
+    def time_out_three_times(seconds):
+        waits.append(seconds)
+        monkeypatch.setattr(pool, "getconn", getconn)
+        if len(waits) == 1:
+            database.call(lambda connection: None)  # another caller is served first
+        if len(waits) < 3:
+            monkeypatch.setattr(pool, "getconn", time_out_three_times)
+        raise PoolTimeout
+
+    monkeypatch.setattr(pool, "getconn", time_out_three_times)
+    with contextlib.closing(database):
+        assert database.call(lambda connection: list(connection.execute("SELECT 1"))) == [(1,)]
+    assert waits == [0.25, 3.0, 0.25]
 
 
 def test_a_forked_child_leaves_the_parents_connections_and_locks(shared):

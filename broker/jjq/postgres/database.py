@@ -46,6 +46,7 @@ _KEEPALIVES = {
     "tcp_user_timeout": "tcp_user_timeout",
 }
 _CLOCK_STEP_US = 500_000
+_POOL_WAIT_S, _BUSY_POOL_WAIT_S = 0.25, 3.0  # between a waiting caller's checks for a failure to connect
 MIN_REPLY_S = 12.0  # a statement may have to wait until a frozen client has lost its locks
 _inherited: list[object] = []  # pools of parent processes, which must be neither used nor closed
 
@@ -111,6 +112,7 @@ class Database:
         self.reply_s = max(url.retry_s / 2, MIN_REPLY_S)  # leaves time for a second attempt, on another server
         self._mutex = threading.Lock()
         self._pools: dict[bool, tuple[_Pool, weakref.finalize[Any, Any]]] = {}  # by `reserved`
+        self._served = {False: 0, True: 0}  # how many connections each pool has handed out
         self._distrusted_at = 0.0  # connections opened before this time are not used again
 
     def now_us(self) -> int:
@@ -141,11 +143,14 @@ class Database:
 
     def _acquire(self, reserved: bool) -> Connection:
         asked, earlier = time.monotonic(), self.connector.failure
+        wait_s = _POOL_WAIT_S
         while True:
+            served = self._served[reserved]
             with contextlib.suppress(PoolTimeout, PoolClosed):
-                connection = self._open_pool(reserved).getconn(0.25)
+                connection = self._open_pool(reserved).getconn(wait_s)
                 connection.reserved, connection.reply_s = reserved, self.reply_s
                 if connection.opened_at > self._distrusted_at:
+                    self._served[reserved] += 1
                     return connection
                 connection.close()
                 self.release(connection)
@@ -153,6 +158,8 @@ class Database:
                 started, error = failure
                 if started >= asked or _is_transient(error):  # an older attempt may have had an older password
                     raise psycopg.OperationalError(str(error))
+            # A timeout sends the caller to the back of the pool's queue, so it waits longer while that queue moves.
+            wait_s = _POOL_WAIT_S if served == self._served[reserved] else _BUSY_POOL_WAIT_S
 
     def release(self, connection: Connection) -> None:
         """Returns a connection to the pool, and rolls back its transaction if it has one."""

@@ -9,7 +9,7 @@ import pytest
 from jjq.catalog.rows import start_lineage, update_partition
 from jjq.server.kafka.codes import Code
 from tests.server.kafka.test_records import end_of_epoch, send
-from tests.support.kafka import deliver, poll, records_in, until
+from tests.support.kafka import deliver, fetch_fields, poll, records_in, until
 
 
 def begin_lineage(store, number, offset):
@@ -135,6 +135,24 @@ def test_idle_kafka_python_consumer_notices_a_swap_while_it_was_disconnected(ser
     broker.store.swap_topic(draft)
     serve(kafka_port=int(broker.address.rpartition(":")[2]))
     assert poll(consumer, 1)[0].value == b"a"
+
+
+@pytest.mark.parametrize(
+    ("name", "version", "offset", "first"),
+    [
+        ("kafka-python", 11, 1, Code.FENCED_LEADER_EPOCH),
+        ("kafka-python", 11, 0, 0),
+        ("kafka-python", 8, 1, 0),
+        ("librdkafka", 11, 1, 0),
+    ],
+)
+def test_kafka_python_is_fenced_once_if_it_continues_without_an_epoch(broker, name, version, offset, first):
+    broker.store.create_topic("t").push_many([b"a", b"b"])
+    wire = broker.wire()
+    wire.call("ApiVersions", client_software_name=name, client_software_version="3.0.13")
+    replies = [wire.call("Fetch", version, **fetch_fields("t", offset)).responses[0].partitions[0] for _ in range(2)]
+    assert [reply.error_code for reply in replies] == [first, 0]
+    assert len(records_in(replies[1].records)) == 2 - offset
 
 
 @pytest.mark.parametrize(

@@ -189,7 +189,9 @@ class _Fetch:
 
     def _check(self, cursor: _Cursor, part: Part) -> None:
         topic, offsets, served = part.wanted.topic, part.offsets, self._served(cursor)
-        check_epoch(cursor.epoch, epoch_of(topic.created_at, offsets.lineage))
+        check_epoch(cursor.epoch, epoch := epoch_of(topic.created_at, offsets.lineage))
+        if self._client.needs_idle_epochs and cursor.offset and not cursor.chunks:
+            idle_epochs.require_validation(self._client, self._version, cursor.position[:2], cursor.epoch, epoch)
         cursor.reply |= {
             "high_watermark": offsets.end,
             "last_stable_offset": offsets.end,

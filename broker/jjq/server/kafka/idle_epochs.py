@@ -8,15 +8,30 @@ from __future__ import annotations
 
 from typing import Any
 
-from jjq.server.kafka.epochs import is_own
+from jjq.server.kafka.codes import Code, KafkaError
+from jjq.server.kafka.epochs import NO_EPOCH, is_own
 from jjq.server.kafka.messages import Reply, Request
 from jjq.server.kafka.records import encode_gap
+from jjq.server.kafka.state import Client
+
+_EPOCHS_FROM = 9  # the first version of Fetch that has leader epochs
 
 
 def is_needed(api_versions: Request) -> bool:
     """Whether the client is kafka-python 3. Earlier versions do not validate their positions."""
     body = api_versions.body
     return bool(body and body.client_software_name == "kafka-python" and body.client_software_version.startswith("3."))
+
+
+def require_validation(client: Client, version: int, key: tuple[str, int], claimed: int, current: int) -> None:
+    """Fence a fetch that has no epoch, which makes the client validate its position in that partition.
+
+    The client discards the epochs of a topic whose ID has changed. It is fenced only once in each epoch, so that it
+    still makes progress if it never sends one.
+    """
+    if claimed == NO_EPOCH and version >= _EPOCHS_FROM and client.fenced_epochs.get(key) != current:
+        client.fenced_epochs[key] = current
+        raise KafkaError(Code.FENCED_LEADER_EPOCH)
 
 
 def add(fetch: Request, reply: Reply) -> None:

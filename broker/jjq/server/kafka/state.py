@@ -177,6 +177,7 @@ class Client:
     failed_batches: dict[tuple[str, int, int], Failed] = field(default_factory=dict)  # by topic, partition and producer
     fetches: int = 0
     needs_idle_epochs: bool = False
+    fenced_epochs: dict[tuple[str, int], int] = field(default_factory=dict)  # see `idle_epochs.require_validation`
     quiet: dict[tuple[str, int], Quiet] = field(default_factory=dict)
     is_live: bool = False  # the last fetch reached the ends of its partitions
     settled: set[tuple[str, int]] = field(default_factory=set)  # IDs and creation times of topics past `hold_s`

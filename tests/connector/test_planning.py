@@ -148,6 +148,16 @@ def test_the_task_count_follows_the_data_and_its_partitions() -> None:
     assert len(sizes([[Piece(0, 1000, 10 * MB)] for _ in range(100)])) == 100
 
 
+@pytest.mark.parametrize("at_least", [2, 3, 7, 100])
+@pytest.mark.parametrize("sizes", [[(3, 100)], [(7, 0)], [(1, MB), (9, 90)], [(5, 11), (2, 3), (1, 1)]])
+def test_minimum_task_count_holds_despite_rounding_and_uneven_rows(sizes, at_least):
+    ranges = [[Piece(10 * number, 10 * number + rows, size)] for number, (rows, size) in enumerate(sizes)]
+    planned = tasks(ranges, lambda _: 0, at_least)
+    offsets = [offset for task in planned for piece in task for offset in range(piece.start, piece.end)]
+    assert sorted(offsets) == [offset for (piece,) in ranges for offset in range(piece.start, piece.end)]
+    assert min(at_least, len(offsets)) <= len(planned) <= len(offsets)
+
+
 @pytest.mark.parametrize(("cores", "count"), [(1, 2), (2, 2), (4, 4), (64, 4)])
 def test_a_small_driver_reads_two_similar_partitions_in_two_tasks(cores: int, count: int) -> None:
     ranges = [[Piece(0, 1000, 99 * MB)], [Piece(0, 1000, 101 * MB)]]

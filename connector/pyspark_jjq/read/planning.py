@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import bisect
+import heapq
 import math
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from dataclasses import dataclass
@@ -178,9 +179,24 @@ def tasks(
     weighted = [[_Weighted(r, r.start, r.end, r.bytes + open_bytes(r)) for r in each] for each in ranges]
     done = [tuple(each.piece for each in task) for task in _by_size(weighted, 1, few, read_share)]
     if len(done) < at_least:
-        done = max(done, _by_size(ranges, at_least, few, read_share), key=len)
+        done = _halve_largest(max(done, _by_size(ranges, at_least, few, read_share), key=len), at_least)
     if max_rows is not None:
         done = [part for task in done for part in cut_rows(task, max_rows)]
+    return done
+
+
+def _halve_largest(done: list[tuple[AnyRange, ...]], at_least: int) -> list[tuple[AnyRange, ...]]:
+    """Split tasks until there are `at_least`. Sizes alone can give fewer, because a record cannot be split."""
+    while len(done) < at_least:
+        rows = [sum(piece.end - piece.start for piece in task) for task in done]
+        sizes = {index: sum(piece.bytes for piece in task) for index, task in enumerate(done) if rows[index] > 1}
+        if not (largest := set(heapq.nlargest(at_least - len(done), sizes, key=sizes.__getitem__))):
+            break
+        done = [
+            part
+            for index, task in enumerate(done)
+            for part in (cut_rows(task, -(-rows[index] // 2)) if index in largest else [task])
+        ]
     return done
 
 

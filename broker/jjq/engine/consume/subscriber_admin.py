@@ -12,7 +12,7 @@ from jjq.engine.consume import warming
 from jjq.engine.consume.cursors import resolve_positions
 from jjq.engine.consume.subscriber import EngineSubscriber
 from jjq.engine.topic_log import all_topics, find_topic
-from jjq.errors import Hint, InvalidArgument, SubscriberExists, SubscriberNotFound
+from jjq.errors import Hint, InvalidArgument, SubscriberExists, SubscriberNotFound, TopicNotFound
 from jjq.model import SubscriberRow
 from jjq.storage.context import Context
 
@@ -62,8 +62,11 @@ def find(context: Context, name: str) -> Subscriber:
             f"there is no subscriber {name!r} in {context.location}{'; that is a topic' if is_topic else ''}",
             hint=Hint(similar) if similar else hint,
         )
-    topic = find_topic(context, row.topic)
-    if topic.id != row.topic_id:  # the topic was just deleted and recreated
+    try:
+        topic = find_topic(context, row.topic)
+    except TopicNotFound:
+        topic = None
+    if topic is None or topic.id != row.topic_id:  # the topic was just deleted, and perhaps recreated
         raise SubscriberNotFound(f"there is no subscriber {name!r} in {context.location}")
     return EngineSubscriber(context, topic, row)
 

@@ -6,23 +6,22 @@ import re
 from importlib import resources
 
 
-def load_queries(package: str) -> dict[str, str]:
-    """Loads the named statements from all queries*.sql files."""
-    found: dict[str, str] = {}
-    for entry in resources.files(package).iterdir():
-        if entry.name.startswith("queries") and entry.name.endswith(".sql"):
-            parts = re.split(r"^-- name: (\w+)\n", entry.read_text(encoding="utf-8"), flags=re.MULTILINE)
-            found.update((name, body.strip()) for name, body in zip(parts[1::2], parts[2::2], strict=True))
-    return found
-
-
-QUERIES = load_queries("jjq.catalog")
-
-
 def load_scripts(package: str, folder: str) -> dict[str, str]:
     """Loads a folder's SQL files, by name without the suffix and in name order."""
     entries = sorted(resources.files(package).joinpath(folder).iterdir(), key=lambda entry: entry.name)
     return {e.name.removesuffix(".sql"): e.read_text(encoding="utf-8") for e in entries if e.name.endswith(".sql")}
+
+
+def load_queries(package: str) -> dict[str, str]:
+    """Loads the named statements from all files in a package's `queries` folder."""
+    found: dict[str, str] = {}
+    for script in load_scripts(package, "queries").values():
+        parts = re.split(r"^-- name: (\w+)\n", script, flags=re.MULTILINE)
+        found.update((name, body.strip()) for name, body in zip(parts[1::2], parts[2::2], strict=True))
+    return found
+
+
+QUERIES = load_queries("jjq.catalog")
 
 
 def migrations() -> list[tuple[int, str]]:

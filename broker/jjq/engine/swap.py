@@ -29,7 +29,7 @@ from jjq.catalog.views import check_no_view
 from jjq.catalog.writers import add_batch, known_batch
 from jjq.columns.declared_key import without_deleted
 from jjq.config import TopicConfig
-from jjq.engine import following, hidden_topics, succession, topics
+from jjq.engine import hidden_topics, subscriber_moves, succession, topics
 from jjq.engine.drafts import add_staged
 from jjq.engine.early_closes import close_early
 from jjq.engine.hidden_topics import KEPT_US, draft_to_swap, earlier_name, erase_after_rename
@@ -301,7 +301,7 @@ def _move(
                     if not is_hidden(name := renamed[i].name):
                         renamed[i], ends = _take_name(tx, found[source], renamed[i], found.get(name), offsets, label)
                         for subscriber in followers.get(name, ()):
-                            moved_subscribers.append(following.move(tx, subscriber, renamed[i].id, ends))
+                            moved_subscribers.append(subscriber_moves.move(tx, subscriber, renamed[i].id, ends))
                     update_topic(tx, renamed[i])
                 return renamed
 

@@ -18,7 +18,7 @@ from jjq.api.topic_state import TopicState
 from jjq.base.versions import Version
 from jjq.catalog.commit_times import seeks_by_commit
 from jjq.config import has_snapshots
-from jjq.engine import following, hidden_topics, past, topics
+from jjq.engine import hidden_topics, past, subscriber_moves, topics
 from jjq.engine.change_feed.steps import FeedRead
 from jjq.engine.snapshots import reading
 from jjq.engine.write import ephemeral, objects, staging, trimming
@@ -179,7 +179,7 @@ class EngineTopicLog(TopicLog):
 
     def set_following(self, subscriber: str, follows: bool) -> None:
         self._context.check_open(write=True)
-        following.set_following(self._context.catalog, self._id, subscriber, follows)
+        subscriber_moves.set_following(self._context.catalog, self._id, subscriber, follows)
 
     def plan_intact(self, ranges: Mapping[int, tuple[int, int]]) -> dict[int, list[Slice]]:
         return self.reader.plan_intact(OffsetRange(partition, *each) for partition, each in ranges.items())

@@ -10,7 +10,7 @@ from pyspark.find_spark_home import _find_spark_home
 
 import jjq
 from pyspark_jjq.versions import SPARK
-from tests.spark.test_deploy import HERE, last_line, run
+from tests.spark.test_deploy import PROGRAMS, last_line, run
 
 pytestmark = [pytest.mark.exhaustive, pytest.mark.spark, pytest.mark.timeout(900)]
 JVM = "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC"
@@ -40,7 +40,7 @@ def test_tasks_run_the_shipped_python_and_report_a_bad_row(tmp_path, master, dri
     variables |= {"SPARK_HOME": _find_spark_home(), "PYTHONPATH": os.environ.get("PYTHONPATH", "")}
     with jjq.open(tmp_path / "store", maintenance=False) as store:
         store.create_topic("t", schema={"text": str}).push_many([{"text": "1"}, {"text": "bad"}])
-        rows, error = last_line(run(*command, HERE / "archive_job.py", store.path, where=tmp_path, **variables))
+        rows, error = last_line(run(*command, PROGRAMS / "archive_job.py", store.path, where=tmp_path, **variables))
         assert rows == [["1"], ["bad"]]
         if SPARK >= (4, 2):
             assert "CAST_INVALID_INPUT" in error

@@ -69,7 +69,7 @@ def test_replay_equals_the_batch_query(spark, tmp_path, operator, form):
 
 
 def test_driver_warns_once_of_each_replay_that_may_lose_rows(tmp_path):
-    command = [sys.executable, Path(__file__).with_name("warnings_job.py")]
+    command = [sys.executable, Path(__file__).with_name("programs") / "warnings_job.py"]
     environment = os.environ | submit.spark_environment()
     done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr

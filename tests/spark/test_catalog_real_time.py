@@ -14,7 +14,7 @@ from pyspark.errors import StreamingQueryException
 
 import jjq
 from pyspark_jjq import register_catalog
-from tests.spark.real_time_job import SETTINGS, writer_of
+from tests.spark.programs.real_time_job import SETTINGS, writer_of
 from tests.spark.test_catalog_columnar import NESTED, VALUES, draw
 from tests.support.brokers import create_token_secret, serving
 from tests.support.cluster import wait_until
@@ -179,7 +179,7 @@ def test_no_row_is_lost_when_a_child_an_executor_and_the_driver_are_killed(store
 
     @contextlib.contextmanager
     def running(master):
-        job = Path(__file__).with_name("real_time_job.py")
+        job = Path(__file__).with_name("programs") / "real_time_job.py"
         command = [spark_home / "bin" / "spark-submit", "--master", master, job, store.location, checkpoint]
         variables = os.environ | {"PYSPARK_PYTHON": sys.executable, "SPARK_LOCAL_IP": "127.0.0.1"}
         with subprocess.Popen(command, env=variables, cwd=checkpoint.parent, process_group=0) as process:

@@ -22,7 +22,7 @@ from tests.support.cluster import wait_until
 from tests.support.services import free_port
 from tests.support.stores import assert_intact
 
-HERE = Path(__file__).parent
+PROGRAMS = Path(__file__).with_name("programs")
 pytestmark = [pytest.mark.soak, pytest.mark.timeout(600)]
 CONNECT = ("grpc", "grpc_status", "zstandard")
 with_connect = pytest.mark.skipif(
@@ -77,7 +77,7 @@ def test_spark_submit_to_a_cluster_of_two_executors(store: jjq.Store, spark_home
         "--master",
         "local-cluster[2,1,1024]",
         *(part for name, value in confs.items() for part in ("--conf", f"{name}={value}")),
-        HERE / "cluster_job.py",
+        PROGRAMS / "cluster_job.py",
         store.path,
         tmp_path / "checkpoint",
         where=tmp_path,
@@ -90,7 +90,7 @@ def test_spark_submit_to_a_cluster_of_two_executors(store: jjq.Store, spark_home
 
 @with_connect
 def test_a_spark_connect_client_reads_and_writes(store: jjq.Store, tmp_path: Path) -> None:
-    told = last_line(run(sys.executable, HERE / "connect_job.py", store.path, where=tmp_path))
+    told = last_line(run(sys.executable, PROGRAMS / "connect_job.py", store.path, where=tmp_path))
     assert told.pop("client") == "pyspark.sql.connect.session"
     assert "TopicNotFound" in told.pop("error")
     assert told == {"schema": "struct<carrier:string,delay:int>", "rows": [["AA", 4], ["UA", 31]], "table": 2}
@@ -101,7 +101,7 @@ def test_a_spark_connect_client_reads_and_writes(store: jjq.Store, tmp_path: Pat
 
 @with_connect
 def test_write_batches_tells_queries_apart_on_spark_connect(store: jjq.Store, tmp_path: Path) -> None:
-    job = HERE / "connect_batches_job.py"
+    job = PROGRAMS / "connect_batches_job.py"
     queries = last_line(run(sys.executable, job, store.path, tmp_path / "checkpoints", where=tmp_path))
     assert rows(store, "copies") == sorted(rows(store, "flights") * 2, key=str)
     assert sorted(each.query_id for each in store.writers()) == sorted(queries)
@@ -118,7 +118,7 @@ def test_a_declarative_pipeline_reads_one_topic_and_writes_another_once(
         f"libraries:\n  - glob:\n      include: definitions.py\n"
         f"configuration:\n  jjq.store: {store.path}\n  spark.sql.shuffle.partitions: '2'\n"
     )
-    (tmp_path / "definitions.py").symlink_to(HERE / "pipeline.py")
+    (tmp_path / "definitions.py").symlink_to(PROGRAMS / "pipeline.py")
     for expected in ([31], [31, 40]):
         command = (spark_home / "bin" / "spark-pipelines", "run", "--spec", spec, "--conf", "spark.ui.enabled=false")
         run(*command, where=tmp_path)
@@ -135,14 +135,14 @@ def catalog_jar(tmp_path: Path) -> Path:
 def test_executors_get_the_catalog_jar(store: jjq.Store, spark_home: Path, tmp_path: Path) -> None:
     settings = ("spark.ui.enabled=false", f"spark.executor.extraJavaOptions={os.environ['SPARK_SUBMIT_OPTS']}")
     cluster = ("--master", "local-cluster[1,2,1024]", *(word for each in settings for word in ("--conf", each)))
-    job = (HERE / "catalog_job.py", store.path)
+    job = (PROGRAMS / "catalog_job.py", store.path)
     run(spark_home / "bin" / "spark-submit", *cluster, *job, where=tmp_path, XDG_CACHE_HOME=str(tmp_path / "a b"))
     assert rows(store, "copy") == [{"carrier": "UA", "delay": 31}]
 
 
 @with_connect
 def test_the_catalog_works_on_spark_connect(store: jjq.Store, catalog_jar: Path, tmp_path: Path) -> None:
-    run(sys.executable, HERE / "catalog_job.py", store.path, catalog_jar, where=tmp_path)
+    run(sys.executable, PROGRAMS / "catalog_job.py", store.path, catalog_jar, where=tmp_path)
     assert rows(store, "copy") == [{"carrier": "UA", "delay": 31}]
 
 

@@ -16,8 +16,8 @@ from pyspark.sql import DataFrame, SparkSession
 
 import jjq
 from pyspark_jjq import write_batches
-from tests.spark.killed_worker import KilledSource
-from tests.spark.sinks_without import SOURCES
+from tests.spark.programs.killed_worker import KilledSource
+from tests.spark.programs.sinks_without import SOURCES
 from tests.support.stores import assert_intact, paths
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -72,7 +72,7 @@ def forget_commit(checkpoint: Path, batch: int) -> None:
 def program(name: str, *arguments: str) -> subprocess.CompletedProcess[str]:
     environment = os.environ | {"PYSPARK_PYTHON": sys.executable, "SPARK_LOCAL_IP": "127.0.0.1"}
     environment["PYTHONPATH"] = os.pathsep.join([str(ROOT), *filter(None, [os.environ.get("PYTHONPATH")])])
-    command = [sys.executable, str(ROOT / "tests" / "spark" / name), *arguments]
+    command = [sys.executable, str(ROOT / "tests" / "spark" / "programs" / name), *arguments]
     return subprocess.run(command, env=environment, capture_output=True, text=True, check=False, cwd=ROOT)
 
 

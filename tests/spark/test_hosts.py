@@ -144,7 +144,7 @@ def submit(driver, spark_home, jvm):
         "job",
         *(f"SPARK_LAUNCHER_OPTS={JVM}", spark_home / "bin" / "spark-submit"),
         *(f"--conf={name}={value}" for name, value in settings.items()),
-        *(Path(__file__).with_name("hosts_job.py"), FLIGHT, f"{CHECKPOINTS}/copy"),
+        *(Path(__file__).with_name("programs") / "hosts_job.py", FLIGHT, f"{CHECKPOINTS}/copy"),
         *("--store", STORE, "--checkpoint", f"{CHECKPOINTS}/delays", "--rows", ROWS_PER_BATCH),
     )
 
@@ -244,7 +244,9 @@ def test_results_are_exact_after_a_worker_and_a_broker_are_cut_off(hosts, spark_
 
     job = submit(driver, spark_home, jvm)
     bootstrap = ",".join(f"{name}:9092" for name in BROKERS)
-    kafka = client.start("kafka", sys.executable, Path(__file__).with_name("hosts_kafka_client.py"), bootstrap)
+    kafka = client.start(
+        "kafka", sys.executable, Path(__file__).with_name("programs") / "hosts_kafka_client.py", bootstrap
+    )
     (started,) = wait_until(lambda: events(kafka, "started"))
     assert started["brokers"] == list(BROKERS)
     broker = hosts[started["coordinator"]]

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 from pyspark.sql import SparkSession
 
-from tests.spark.notebooks import NOTEBOOKS, execute, load, save
+from tests.support.notebooks import NOTEBOOKS, execute, load, save
 
 ROOT = Path(__file__).resolve().parents[2]
 

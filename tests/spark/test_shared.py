@@ -38,7 +38,7 @@ def test_executors_with_their_own_directories_write_once_over_few_connections(da
             spark_home / "bin" / "spark-submit",
             *("--master", "local-cluster[2,1,1024]"),
             *(part for name, value in settings.items() for part in ("--conf", f"{name}={value}")),
-            Path(__file__).with_name("shared_job.py"),
+            Path(__file__).with_name("programs") / "shared_job.py",
             shared.url.replace("@", ":s3cret@"),
             where=tmp_path / "driver",
         )

@@ -286,7 +286,7 @@ def test_a_dataframe_is_planned_when_it_is_first_used(spark: SparkSession, store
 
 @pytest.mark.soak
 def test_each_use_of_kafka_options_warns_once(tmp_path: Path) -> None:
-    program = Path(__file__).with_name("kafka_options_job.py")
+    program = Path(__file__).with_name("programs") / "kafka_options_job.py"
     environment = os.environ | {"PYSPARK_PYTHON": sys.executable, "SPARK_LOCAL_IP": "127.0.0.1"}
     command = [sys.executable, str(program), str(tmp_path / "store"), str(tmp_path / "checkpoint")]
     done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)

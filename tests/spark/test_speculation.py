@@ -12,7 +12,7 @@ import pyspark
 import pytest
 
 import jjq
-from tests.spark.speculated_task import BATCH_ROWS
+from tests.spark.programs.speculated_task import BATCH_ROWS
 from tests.support.stores import assert_intact
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -91,7 +91,11 @@ def test_concurrent_attempts_of_a_task_write_its_rows_once(cluster: str, tmp_pat
         targets = [f"jjq={who}={who}" for who in ("second", "first", "both")]
         command = [str(PYSPARK / "bin" / "spark-submit"), "--master", cluster, "--driver-memory", "1g"]
         command += [part for name, value in CONFS.items() for part in ("--conf", f"{name}={value}")]
-        command += [str(ROOT / "tests" / "spark" / "speculated_task.py"), str(store.path), str(tmp_path / "scratch")]
+        command += [
+            str(ROOT / "tests" / "spark" / "programs" / "speculated_task.py"),
+            str(store.path),
+            str(tmp_path / "scratch"),
+        ]
         done = subprocess.run(
             [*command, *targets, "without_staging=pushed=both"],
             env=ENVIRONMENT,

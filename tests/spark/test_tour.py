@@ -6,7 +6,7 @@ import pytest
 
 import pyspark_jjq
 from pyspark_jjq.testing import topics
-from tests.spark.real_time_job import SETTINGS, writer_of
+from tests.spark.programs.real_time_job import SETTINGS, writer_of
 from tests.spark.test_catalog_changes import ANN, BOB, CY, store, stored  # noqa: F401
 from tests.spark.test_catalog_real_time import await_rows
 from tests.spark.test_catalog_writes import UPSERT, refused

@@ -14,7 +14,7 @@ import pyarrow as pa
 from pyspark import TaskContext
 from pyspark.sql import SparkSession
 
-from tests.spark.sinks_without import SOURCES
+from tests.spark.programs.sinks_without import SOURCES
 
 WAIT_TIMEOUT_S = 200.0
 PAUSE_S = 0.01

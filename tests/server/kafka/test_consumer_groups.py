@@ -114,7 +114,7 @@ def test_idle_heartbeats_save_nothing_whatever_the_order_of_topics(broker):
 
 @pytest.mark.slow
 def test_idle_heartbeats_make_no_query_of_their_own(shared, serve, monkeypatch):
-    for name in ("state._NODES_FRESH_S", "subscriptions._FRESH_S", "saved_groups.RENEW_S"):
+    for name in ("state._NODES_FRESH_S", "groups.subscriptions._FRESH_S", "groups.saved_groups.RENEW_S"):
         monkeypatch.setattr(f"jjq.server.kafka.{name}", 3600)
     broker = serve(shared.url)
     broker.store.create_topic("t")
@@ -149,7 +149,7 @@ def test_static_member_gets_its_partitions_back_until_it_is_removed(serve):
 
 
 def test_members_get_only_the_topics_that_their_token_may_read(serve, tmp_path, monkeypatch):
-    monkeypatch.setattr("jjq.server.kafka.subscriptions._FRESH_S", 0)
+    monkeypatch.setattr("jjq.server.kafka.groups.subscriptions._FRESH_S", 0)
     secrets = [create_token_secret(tmp_path / "store", name, read=f"{name}*") for name in "tu"]
     broker = serve()
     member, stranger = Member(broker, topics=[], subscribed_topic_regex=r"\w\d"), Member(broker, topics=["u1"])
@@ -164,7 +164,7 @@ def test_members_get_only_the_topics_that_their_token_may_read(serve, tmp_path, 
 def test_patterns_do_not_backtrack_and_have_a_time_limit(broker, monkeypatch):
     broker.store.create_topic("a" * 200)
     assert Member(broker, subscribed_topic_regex="(a+)+b").beat() == []
-    monkeypatch.setattr("jjq.server.kafka.subscriptions._MATCH_S", -1)
+    monkeypatch.setattr("jjq.server.kafka.groups.subscriptions._MATCH_S", -1)
     assert Member(broker, subscribed_topic_regex="(a+)+c").beat() == Code.INVALID_REGULAR_EXPRESSION
 
 

@@ -8,10 +8,10 @@ from dataclasses import dataclass, field
 import pytest
 
 from jjq.catalog.groups import GroupState, Membership, SavedMember
-from jjq.server.kafka.assignors import ListedTopic, ranges, uniform
 from jjq.server.kafka.codes import Code, KafkaError
-from jjq.server.kafka.consumer_group import AWAY, JOIN, LEAVE, ConsumerGroup, Heartbeat, Profile
-from jjq.server.kafka.consumer_membership import from_state, to_membership
+from jjq.server.kafka.groups.assignors import ListedTopic, ranges, uniform
+from jjq.server.kafka.groups.consumer_group import AWAY, JOIN, LEAVE, ConsumerGroup, Heartbeat, Profile
+from jjq.server.kafka.groups.consumer_membership import from_state, to_membership
 
 NAMES = "abc"
 

@@ -99,7 +99,7 @@ def test_routes_show_and_change_only_the_topics_of_a_token(tmp_path, serve):
 
 
 def test_unused_groups_expire_unless_they_have_members_or_retention_waits_for_them(location, serve, monkeypatch):
-    monkeypatch.setattr("jjq.server.kafka.expiry.INTERVAL_S", 0.05)
+    monkeypatch.setattr("jjq.server.kafka.groups.expiry.INTERVAL_S", 0.05)
     first = serve(location)
     first.store.create_topic("t", retention_waits=["awaited"])
     Member(first).settle()

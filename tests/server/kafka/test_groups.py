@@ -79,7 +79,7 @@ def test_rebalance_fences_the_previous_generation(broker):
 
 
 def test_members_that_start_together_share_the_first_generation(broker, monkeypatch):
-    monkeypatch.setattr("jjq.server.kafka.group.INITIAL_DELAY_S", 1)
+    monkeypatch.setattr("jjq.server.kafka.groups.group.INITIAL_DELAY_S", 1)
     members = [Member(broker) for _ in range(3)]
     for each in members:
         each.start_join()
@@ -161,7 +161,7 @@ def test_members_continue_after_a_restart_of_the_broker(location, serve):
 
 
 def test_saved_members_last_only_while_their_coordinator_renews_them(serve, monkeypatch):
-    monkeypatch.setattr("jjq.server.kafka.saved_groups.RENEW_S", 0.05)
+    monkeypatch.setattr("jjq.server.kafka.groups.saved_groups.RENEW_S", 0.05)
     broker = serve()
     catalog, member = broker.store.context.catalog.groups, Member(broker, session_timeout_ms=1000).settle()
     saved_at = catalog.state("g").used_at

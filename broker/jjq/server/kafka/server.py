@@ -14,8 +14,8 @@ from jjq.base.clock import parse_duration
 from jjq.server.auth.guard import Guard
 from jjq.server.counters import Requests
 from jjq.server.kafka.connection import Connection
-from jjq.server.kafka.coordinator import Coordinator
-from jjq.server.kafka.expiry import start_expiry
+from jjq.server.kafka.groups.coordinator import Coordinator
+from jjq.server.kafka.groups.expiry import start_expiry
 from jjq.server.kafka.session import Handler, Session, handlers
 from jjq.server.kafka.state import Client, Node, State, log
 from jjq.server.protocols import ProtocolServer

@@ -14,7 +14,7 @@ from jjq.errors import TooManyRequests, Unauthorized
 from jjq.server.counters import Requests
 from jjq.server.kafka import fetch, idle_epochs, logs, offsets, produce, topics
 from jjq.server.kafka.codes import Code, ProtocolError, storage_error_in
-from jjq.server.kafka.coordinator import Coordinator, find_coordinator
+from jjq.server.kafka.groups.coordinator import Coordinator, find_coordinator
 from jjq.server.kafka.messages import APIS, PRODUCE, Reply, Request, api_of, decode, encode
 from jjq.server.kafka.state import Client
 from jjq.server.kafka.throttle import Throttle

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
-from jjq.server.kafka.assignors import ListedTopic, Partition
-from jjq.server.kafka.consumer_group import ConsumerGroup, Member, Profile
+from jjq.server.kafka.groups.assignors import ListedTopic, Partition
+from jjq.server.kafka.groups.consumer_group import ConsumerGroup, Member, Profile
 from jjq.server.operations.internals import GroupState, Membership, SavedMember
 
 _COMMON = ("instance_id", "client_id", "host", "session_s", "rebalance_s")  # fields of `Profile` and `SavedMember`

@@ -15,9 +15,9 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
-from jjq.server.kafka.assignors import ASSIGNORS, DEFAULT, Partition, Topics
 from jjq.server.kafka.codes import Code, KafkaError
-from jjq.server.kafka.group import EMPTY, STABLE
+from jjq.server.kafka.groups.assignors import ASSIGNORS, DEFAULT, Partition, Topics
+from jjq.server.kafka.groups.group import EMPTY, STABLE
 
 JOIN, LEAVE, AWAY = 0, -1, -2  # epochs in a heartbeat; a static member that is away keeps its target
 RECONCILING = "Reconciling"

@@ -15,9 +15,9 @@ from typing import Any, TypeVar
 
 from jjq.errors import JjqError, StoreReadOnly, Unauthorized
 from jjq.server.kafka.codes import Code, KafkaError
-from jjq.server.kafka.consumer_group import ConsumerGroup
-from jjq.server.kafka.consumer_membership import from_state, to_membership
-from jjq.server.kafka.group import STABLE, Application, Group, Member
+from jjq.server.kafka.groups.consumer_group import ConsumerGroup
+from jjq.server.kafka.groups.consumer_membership import from_state, to_membership
+from jjq.server.kafka.groups.group import STABLE, Application, Group, Member
 from jjq.server.kafka.messages import assigned_partitions
 from jjq.server.kafka.state import State
 from jjq.server.operations.internals import GroupState, Membership, SavedMember, cluster_of, internals

@@ -7,13 +7,13 @@ from typing import Any
 
 from jjq.api.groups import MAX_NAME
 from jjq.base.checks import short_repr
-from jjq.server.kafka.assignors import ASSIGNORS, Partition, Topics
 from jjq.server.kafka.codes import Code, KafkaError
-from jjq.server.kafka.commits import USE
-from jjq.server.kafka.consumer_group import AWAY, JOIN, ConsumerGroup, Heartbeat, Profile
+from jjq.server.kafka.groups.assignors import ASSIGNORS, Partition, Topics
+from jjq.server.kafka.groups.commits import USE
+from jjq.server.kafka.groups.consumer_group import AWAY, JOIN, ConsumerGroup, Heartbeat, Profile
+from jjq.server.kafka.groups.subscriptions import matching
 from jjq.server.kafka.messages import Reply, Request
 from jjq.server.kafka.state import Client
-from jjq.server.kafka.subscriptions import matching
 
 _INTERVAL_S = 5.0
 _WAITING_INTERVAL_S = 0.5  # for a member that has not reached its target

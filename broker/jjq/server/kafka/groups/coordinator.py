@@ -11,16 +11,17 @@ import time
 import uuid
 from typing import Any
 
-from jjq.server.kafka import commits, consumer_messages, permissions
+from jjq.server.kafka import permissions
 from jjq.server.kafka.codes import Code, KafkaError, ProtocolError
-from jjq.server.kafka.commits import USE
-from jjq.server.kafka.consumer_group import JOIN, ConsumerGroup
-from jjq.server.kafka.group import EMPTY, STABLE, Application
+from jjq.server.kafka.groups import commits, consumer_messages
+from jjq.server.kafka.groups.commits import USE
+from jjq.server.kafka.groups.consumer_group import JOIN, ConsumerGroup
+from jjq.server.kafka.groups.group import EMPTY, STABLE, Application
+from jjq.server.kafka.groups.saved_groups import AnyGroup, SavedConsumerGroup, SavedGroup, SavedGroups
+from jjq.server.kafka.groups.subscriptions import TopicList
 from jjq.server.kafka.messages import Reply, Request, subscribed_topics
 from jjq.server.kafka.produce import NO_TRANSACTIONS
-from jjq.server.kafka.saved_groups import AnyGroup, SavedConsumerGroup, SavedGroup, SavedGroups
 from jjq.server.kafka.state import Client, Nodes, State
-from jjq.server.kafka.subscriptions import TopicList
 from jjq.server.operations.internals import GroupState
 
 _GROUP = 0  # the type of a coordinator's key; the other is a transaction

@@ -11,8 +11,8 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from jjq.base.checks import short_repr
-from jjq.server.kafka.assignors import ListedTopic, Topics
 from jjq.server.kafka.codes import Code, KafkaError
+from jjq.server.kafka.groups.assignors import ListedTopic, Topics
 from jjq.server.kafka.topics import kafka_id
 from jjq.server.operations.internals import internals
 from jjq.store import Store

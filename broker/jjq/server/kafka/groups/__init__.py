@@ -1,0 +1,1 @@
+"""Consumer groups: their coordinator, the classic and consumer protocols, and committed offsets."""

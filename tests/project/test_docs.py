@@ -30,7 +30,7 @@ from jjq.errors import JjqError
 from jjq.format import codec as fmt
 from jjq.server.settings import ServerSettings
 from tests.api import reference
-from tests.support.examples import blocks, python_blocks, run_block
+from tests.support.examples import blocks, python_blocks, run_block, statements
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGES = sorted([*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md")])
@@ -222,6 +222,15 @@ def test_examples_run_in_order(name: str, tmp_path: Path, monkeypatch: pytest.Mo
             path = os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]])
             environment = os.environ | {"PATH": path, "JJQ_STORE": "data/jjq"}
             subprocess.run(["sh", "-euc", block.code], env=environment, check=True)
+
+
+@pytest.mark.parametrize("path", PAGES, ids=lambda path: str(path.relative_to(ROOT)))
+def test_example_results_are_checked_and_fit_in_80_columns(path: Path) -> None:
+    """The site shows 80 columns at a width of 1,280 pixels. Put a longer result on the next line."""
+    for block in python_blocks(path):
+        results = [line for line in block.code.splitlines() if "# ->" in line]
+        assert [line for line in results if len(line) > 80] == []
+        assert len(results) == sum(wanted is not None for _, wanted in statements(block)), f"line {block.line}"
 
 
 def test_no_example_creates_the_events_topic() -> None:

@@ -36,12 +36,21 @@ def blocks(path: Path, language: str) -> list[Block]:
     return found
 
 
+def statements(block: Block) -> list[tuple[ast.stmt, str | None]]:
+    """Each statement with the result that a `# ->` comment gives, at the end of its last line or on the next line."""
+    lines = [*block.code.splitlines(), ""]
+    found = []
+    for node in ast.parse("\n" * (block.line - 1) + block.code).body:
+        last = (node.end_lineno or 0) - block.line
+        _, arrow, wanted = lines[last + lines[last + 1].startswith("# -> ")].partition("# -> ")
+        found.append((node, wanted if arrow else None))
+    return found
+
+
 def run_block(path: Path, block: Block, names: dict[str, Any]) -> None:
     """Run a block and check each `# -> value` comment against its expression. `...` matches any text."""
-    lines = block.code.splitlines()
-    for node in ast.parse("\n" * (block.line - 1) + block.code).body:
-        _, arrow, wanted = lines[(node.end_lineno or 0) - block.line].partition("# -> ")
-        if not arrow:
+    for node, wanted in statements(block):
+        if wanted is None:
             exec(compile(ast.Module([node], []), str(path), "exec"), names)
             continue
         assert isinstance(node, ast.Expr), f"line {node.lineno}: `# ->` must follow an expression"

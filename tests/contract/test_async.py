@@ -325,7 +325,8 @@ def test_wait_after_a_cancelled_wait_reuses_its_request(
 
     for _ in range(3):
         channel.ack_many(channel.receive())
-    remote = isinstance(channel, RemoteChannel)
+    if remote := isinstance(channel, RemoteChannel):  # a current broker ends a channel's cancelled request instead
+        channel._session.features = channel._session.features._replace(releases=False)
     [delivery], asked = asyncio.run(run(channel, push))
     assert (delivery.record.value, asked) == (b"d", 2 if remote else 0)
     [message], asked = asyncio.run(run(subscription, lambda: other.publish("news", b"1")))

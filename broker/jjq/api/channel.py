@@ -5,6 +5,7 @@ An unacknowledged record is delivered again when its consumer times out, requeue
 
 from __future__ import annotations
 
+import contextlib
 from abc import abstractmethod
 from collections import deque
 from collections.abc import AsyncIterator, Iterable, Iterator
@@ -14,10 +15,11 @@ from typing import Any
 
 from jjq.api.handle import Handle, HidesInternals, StoreState, embedded_only
 from jjq.api.topic import Topic
+from jjq.base.awaiting import in_thread
 from jjq.base.checks import byte_limit, check_int, list_of, short_repr, timeout_s
 from jjq.columns.deferral import delay_us
 from jjq.columns.records import fitting
-from jjq.errors import DeliveryExpired, InvalidArgument
+from jjq.errors import DeliveryExpired, InvalidArgument, JjqError
 from jjq.model import EPHEMERAL, TAKE_BYTES, ChannelCounts, ChannelRow, ConsumerInfo, Record, check_name
 
 MAX_IN_FLIGHT = 1000
@@ -37,8 +39,14 @@ def dead_letter_name(topic: str, channel: str, chosen: str | None) -> str:
     return check_name(name, "topic")
 
 
+def _check_reason(reason: object) -> str | None:
+    if not isinstance(reason, str | None):
+        raise InvalidArgument(f"reason must be a str, not {short_repr(reason)}")
+    return reason
+
+
 class Delivery:
-    """A delivered record, which the consumer must acknowledge, requeue or touch.
+    """A delivered record, which the consumer must acknowledge, requeue, release or reject.
 
     `attempts` includes this delivery. Settling it twice in the same way has no effect. The methods raise
     DeliveryExpired if the consumer no longer holds it, and ChannelNotFound or TopicDeleted after a deletion.
@@ -73,6 +81,34 @@ class Delivery:
         """Restarts the ack timeout."""
         self._channel.touch_many((self,))
 
+    def release(self) -> None:
+        """Returns the record for redelivery at once, without using an attempt."""
+        self._channel.release_many((self,))
+
+    def reject(self, reason: str | None = None) -> None:
+        """Makes the record a dead letter at once, however many attempts it has left."""
+        self._channel.reject_many((self,), reason)
+
+    async def aack(self) -> None:
+        """The awaitable form of `ack`."""
+        await in_thread(self.ack)
+
+    async def arequeue(self, delay: float | timedelta = 0.0, reason: str | None = None) -> None:
+        """The awaitable form of `requeue`."""
+        await in_thread(lambda: self.requeue(delay, reason))
+
+    async def atouch(self) -> None:
+        """The awaitable form of `touch`."""
+        await in_thread(self.touch)
+
+    async def arelease(self) -> None:
+        """The awaitable form of `release`."""
+        await in_thread(self.release)
+
+    async def areject(self, reason: str | None = None) -> None:
+        """The awaitable form of `reject`."""
+        await in_thread(lambda: self.reject(reason))
+
 
 class Channel(HidesInternals, Handle):
     """One consumer of a channel. Close it, or use a `with` block, to release its unsettled deliveries.
@@ -89,7 +125,7 @@ class Channel(HidesInternals, Handle):
         self._topic, self.row, self._max_in_flight = topic, row, max_in_flight
         self._consumer_id: str | None = None  # set by the first receive
         self._process: tuple[str, int] | None = None
-        self._ahead: deque[Delivery] = deque()  # received by an async iteration that was then cancelled
+        self._ahead: deque[Delivery] = deque()  # received, but not yet returned to a caller
 
     @property
     def id(self) -> int:
@@ -150,10 +186,20 @@ class Channel(HidesInternals, Handle):
         Their keys, values and headers total at most `max_bytes` (a number, a size such as `"16MB"`, or None for no
         limit). A larger record is returned alone. A record that does not fit stays available and uses no attempt.
         """
-        most, seconds = check_int(max_records, "max_records", 1), timeout_s(timeout)
-        most_bytes = byte_limit(max_bytes, "max_bytes")
+        return self._receive(*self._check_receive(max_records, timeout, max_bytes))
+
+    async def areceive(
+        self, max_records: int = 1, timeout: float | None = 0.0, *, max_bytes: int | str | None = TAKE_BYTES
+    ) -> list[Delivery]:
+        """The awaitable form of `receive`. If it is cancelled, no record uses an attempt."""
+        return await self._areceive(*self._check_receive(max_records, timeout, max_bytes))
+
+    def _check_receive(
+        self, max_records: int, timeout: float | None, max_bytes: int | str | None
+    ) -> tuple[int, float | None, int]:
+        checked = check_int(max_records, "max_records", 1), timeout_s(timeout), byte_limit(max_bytes, "max_bytes")
         self._check_writable("receive")
-        return self._receive(most, seconds, most_bytes)
+        return checked
 
     def __iter__(self) -> Iterator[Delivery]:
         """Yields one delivery at a time, forever. Settle each in the loop. Receiving in batches is faster."""
@@ -165,16 +211,18 @@ class Channel(HidesInternals, Handle):
         return self._deliveries_async()
 
     async def _deliveries_async(self) -> AsyncIterator[Delivery]:
-        self._check_writable("receive")
         while True:
-            while (delivery := self._take_ahead()) is None:
-                await self._prefetch()
-            yield delivery
+            for delivery in await self.areceive(timeout=None):
+                yield delivery
 
-    def _take_ahead(self) -> Delivery | None:
-        with self._mutex:
-            self._check_open()
-            return self._ahead.popleft() if self._ahead else None
+    def _give_back(self, deliveries: list[Delivery]) -> None:
+        """Releases deliveries that no caller has seen. If that fails, they time out or return when the handle closes."""
+        if deliveries:
+            with contextlib.suppress(JjqError):
+                self._settle(deliveries, "released")
+
+    def _interrupt(self) -> None:
+        """Makes this handle's waiting receives return at once, if the backend can."""
 
     def _take_many_ahead(self, most: int, most_bytes: int) -> list[Delivery]:
         count = fitting([each.record for each in self._ahead], most, most_bytes)
@@ -189,13 +237,41 @@ class Channel(HidesInternals, Handle):
     ) -> None:
         """Returns records for redelivery after `delay` seconds. Those on their last attempt become dead letters."""
         delay_us(delay)
-        if not isinstance(reason, str | None):
-            raise InvalidArgument(f"reason must be a str, not {short_repr(reason)}")
-        self._settle_many(deliveries, "requeued", delay=delay, reason=reason)
+        self._settle_many(deliveries, "requeued", delay=delay, reason=_check_reason(reason))
+
+    def release_many(self, deliveries: Iterable[Delivery]) -> None:
+        """Returns records for redelivery at once, without using an attempt."""
+        self._settle_many(deliveries, "released")
+
+    def reject_many(self, deliveries: Iterable[Delivery], reason: str | None = None) -> None:
+        """Makes records dead letters at once."""
+        self._settle_many(deliveries, "rejected", reason=_check_reason(reason))
 
     def touch_many(self, deliveries: Iterable[Delivery]) -> None:
         """Restarts the ack timeout of these deliveries."""
         self._settle_many(deliveries, "touched")
+
+    async def aack_many(self, deliveries: Iterable[Delivery]) -> None:
+        """The awaitable form of `ack_many`."""
+        await in_thread(lambda: self.ack_many(deliveries))
+
+    async def arequeue_many(
+        self, deliveries: Iterable[Delivery], delay: float | timedelta = 0.0, reason: str | None = None
+    ) -> None:
+        """The awaitable form of `requeue_many`."""
+        await in_thread(lambda: self.requeue_many(deliveries, delay, reason))
+
+    async def arelease_many(self, deliveries: Iterable[Delivery]) -> None:
+        """The awaitable form of `release_many`."""
+        await in_thread(lambda: self.release_many(deliveries))
+
+    async def areject_many(self, deliveries: Iterable[Delivery], reason: str | None = None) -> None:
+        """The awaitable form of `reject_many`."""
+        await in_thread(lambda: self.reject_many(deliveries, reason))
+
+    async def atouch_many(self, deliveries: Iterable[Delivery]) -> None:
+        """The awaitable form of `touch_many`."""
+        await in_thread(lambda: self.touch_many(deliveries))
 
     def _settle_many(self, deliveries: Iterable[Delivery], how: str, **options: Any) -> None:
         self._check_open()
@@ -206,12 +282,12 @@ class Channel(HidesInternals, Handle):
                 raise InvalidArgument(
                     f"{each!r} does not belong to channel {self.name!r} of topic {self._topic.name!r}"
                 )
-            if each._settled is None:
+            if each._settled in (None, "expired"):
                 chosen.append(each)
             elif each._settled != how:
                 raise InvalidArgument(f"{each!r} cannot be {how}")
-        if chosen:
-            self._settle(chosen, how, **options)
+        if held := [each for each in chosen if not each.expired]:
+            self._settle(held, how, **options)
         if expired := [each.record for each in chosen if each._settled == "expired"]:
             subject = f"{len(expired)} of {len(chosen)} deliveries" if len(chosen) > 1 else "the delivery"
             raise DeliveryExpired(
@@ -295,8 +371,8 @@ class Channel(HidesInternals, Handle):
         """`receive` with checked arguments."""
 
     @abstractmethod
-    async def _prefetch(self) -> None:
-        """Waits for a delivery and leaves it in `_ahead`, even if cancelled. May return without one."""
+    async def _areceive(self, most: int, seconds: float | None, most_bytes: int) -> list[Delivery]:
+        """`areceive` with checked arguments. If it is cancelled, it passes what it has leased to `_give_back`."""
 
     @abstractmethod
     def _settle(self, deliveries: list[Delivery], how: str, **options: Any) -> None:

@@ -21,6 +21,7 @@ class Features(NamedTuple):
     redacts: bool = True
     views: bool = True
     loads: bool = True  # an overwrite of a topic without a key can be committed as an append
+    releases: bool = True  # deliveries can be released and rejected, and a waiting receive can be interrupted
 
     @classmethod
     def announced(cls, hello: Mapping[str, Any]) -> Features:

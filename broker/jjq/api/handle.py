@@ -6,6 +6,7 @@ import threading
 from abc import ABC, abstractmethod
 from typing import ClassVar, Protocol, Self
 
+from jjq.base.awaiting import in_thread
 from jjq.errors import InvalidArgument, StoreClosed, StoreReadOnly
 
 
@@ -48,10 +49,23 @@ class Handle(ABC):
     def __exit__(self, *_: object) -> None:
         self.close()
 
+    async def aclose(self) -> None:
+        """The awaitable form of `close`."""
+        await in_thread(self.close)
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.aclose()
+
     def _check_open(self, write: bool = False) -> None:
         if self._closed:
-            raise StoreClosed(f"the handle {self!r} was closed; get another from store.{self._factory}()")
+            raise self._closed_error()
         self._store.check_open(write)
+
+    def _closed_error(self) -> StoreClosed:
+        return StoreClosed(f"the handle {self!r} was closed; get another from store.{self._factory}()")
 
     def _check_writable(self, operation: str) -> None:
         self._check_open()

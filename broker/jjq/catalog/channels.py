@@ -246,6 +246,11 @@ class ChannelState:
         """Extends leases to `deadline`. Returns the new leases, and the records that the consumer no longer held."""
         return self._move_all(marks, deadline, None, now)
 
+    def give_back(self, marks: Sequence[Mark], now: int) -> list[Mark]:
+        """Makes records available and restores their attempt. Returns those that the consumer no longer held."""
+        # A due time of 0 puts a record before newer ones of its key, whatever a consumer's clock says.
+        return self._move_all(marks, 0, "released", now, count="returned")[1]
+
     @transaction
     def _move_all(
         self, marks: Sequence[Mark], due: int, reason: str | None, now: int, count: str | None = None
@@ -256,7 +261,7 @@ class ChannelState:
             changes = LeaseChanges(tx, self.id)
             for mark, held in zip(marks, find_leases(tx, [(self.id, each) for each in marks]), strict=True):
                 done = 0
-                for part, lease in self._move(changes, mark, held, due, reason, keep=count is None):
+                for part, lease in self._move(changes, mark, held, due, reason, count):
                     moved.append((part, lease))
                     done |= part.bits
                 if count is not None:
@@ -269,15 +274,19 @@ class ChannelState:
         return moved, late
 
     def _move(
-        self, changes: LeaseChanges, mark: Mark, lease: Lease | None, due: int, reason: str | None, keep: bool
+        self, changes: LeaseChanges, mark: Mark, lease: Lease | None, due: int, reason: str | None, count: str | None
     ) -> Iterator[tuple[Mark, Lease]]:
-        """Changes the due time of records, splitting their lease if necessary. `keep` retains the consumer."""
+        """Changes the due time of records, splitting their lease if necessary. `count` is None for a touch.
+
+        Returned records always get a new lease, because the old ID with one attempt less may name an earlier delivery.
+        """
+        keep, is_returned = count is None, count == "returned"
         if lease is None or (keep and lease.consumer is None):
             return
         bits = mark.within(lease)
         shift = lease.start - mark.base
         consumer = lease.consumer if keep else None
-        if bits and bits == lease.undone:
+        if bits and bits == lease.undone and not is_returned:
             lease.consumer, lease.due, lease.reason = consumer, due, reason
             changes.save(lease)
             yield part_of(mark, bits, shift), lease
@@ -291,7 +300,7 @@ class ChannelState:
                 lease.start + last,
                 0,
                 last - first,
-                lease.attempts,
+                lease.attempts - is_returned,
                 consumer,
                 due,
                 lease.key,

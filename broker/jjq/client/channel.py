@@ -2,35 +2,111 @@
 
 from __future__ import annotations
 
+import contextlib
+import functools
 import os
+import threading
+import time
+from collections.abc import Iterator
 from typing import Any
 
 from jjq import wire
 from jjq.api.channel import Channel, Delivery
+from jjq.api.features import require
+from jjq.base.awaiting import in_thread
 from jjq.base.clock import host
 from jjq.client.handle import RemoteHandle
+from jjq.client.session import Session
+from jjq.errors import JjqError
 from jjq.model import TAKE_BYTES, ChannelCounts, ConsumerInfo
+
+_CLOSING_S = 2.0  # how long `close` waits for the replies of other threads' receives
 
 
 class RemoteChannel(RemoteHandle, Channel):
+    def __init__(self, session: Session, *args: Any) -> None:
+        super().__init__(session, *args)
+        self._busy: set[int] = set()  # the threads that may hold deliveries which no caller has seen
+        self._closing = False
+
     def _about(self) -> dict[str, Any]:
         process = self._process or (host(), os.getpid())
         return {"channel": [self._topic.id, self.name, self.id, self._max_in_flight, *process]}
 
     def _receive(self, most: int, seconds: float | None, most_bytes: int) -> list[Delivery]:
         for wait in self._session.connection.waits(seconds):
-            while self._lost and not self._ahead:
-                self._fetch(most, 0.0, most_bytes)
-            if not self._ahead:
-                self._fetch(most, wait, most_bytes)
-            with self._mutex:
-                if self._ahead:
-                    return self._take_many_ahead(most, most_bytes)
+            self._fetch(most, wait, most_bytes)
+            if found := self._take_ahead(most, most_bytes):
+                return found
         return []
 
-    def _fetch(self, most: int, wait: float, most_bytes: int = TAKE_BYTES) -> None:
+    async def _areceive(self, most: int, seconds: float | None, most_bytes: int) -> list[Delivery]:
+        for wait in self._session.connection.waits(seconds, in_thread=True):
+            fetch = functools.partial(self._fetch, most, wait, most_bytes)
+            if self._session.features.releases or seconds is not None:
+                await in_thread(fetch, undo=lambda _: self._return_ahead(), interrupt=self._interrupt)
+            elif not self._ahead:  # an older broker cannot end a cancelled request, so it is reused
+                await self._wait_once(lambda wait: self._fetch(most, wait, most_bytes))
+            if found := self._take_ahead(most, most_bytes):
+                return found
+        return []
+
+    def _take_ahead(self, most: int, most_bytes: int) -> list[Delivery]:
+        with self._mutex:
+            self._check_open()
+            return self._take_many_ahead(most, most_bytes) if self._ahead and not self._closing else []
+
+    @contextlib.contextmanager
+    def _holding(self) -> Iterator[None]:
+        try:
+            self._busy.add(threading.get_ident())
+            yield
+        finally:
+            self._busy.discard(threading.get_ident())
+
+    def _fetch(self, most: int, wait: float, most_bytes: int) -> None:
+        """Fills an empty buffer, first with the replies that earlier calls missed."""
         limit = {} if most_bytes == TAKE_BYTES else {"max_bytes": most_bytes}  # older brokers reject the argument
-        self._take("receive", wait, self._keep, max_records=most, **limit)
+        with self._holding():
+            if self._closing:
+                raise self._closed_error()
+            while self._lost and not self._ahead:
+                self._take("receive", 0.0, self._keep, max_records=most, **limit)
+            if not self._ahead:
+                self._take("receive", wait, self._keep, max_records=most, **limit)
+
+    def _interrupt(self) -> None:
+        if self._session.features.releases and not self._closed:
+            self._session.connection.tell("interrupt_receive", handle=self._handle, **self._about())
+
+    def _return_ahead(self) -> None:
+        """An older broker cannot release them, so they stay for the next caller."""
+        if self._session.features.releases:
+            with self._holding():
+                with self._mutex:
+                    unseen = list(self._ahead)
+                    self._ahead.clear()
+                self._give_back(unseen)
+
+    def close(self) -> None:
+        try:
+            if not self._closed and not self._closing and self._session.features.releases:
+                self._closing = True
+                with contextlib.suppress(JjqError), self._session.connection.retrying_until(time.monotonic):
+                    self._end_receives()
+        finally:
+            super().close()
+
+    def _end_receives(self) -> None:
+        """Releases the deliveries that are still on their way, because the broker's `close` would count an attempt."""
+        deadline, pause = time.monotonic() + _CLOSING_S, 0.002
+        self._session.check_open()
+        while self._busy - {threading.get_ident()} and time.monotonic() < deadline:
+            self._interrupt()  # again, since it can overtake the receive
+            time.sleep(pause := min(0.1, 2 * pause))
+        while self._lost:
+            self._take("receive", 0.0, self._keep, max_records=1)
+        self._return_ahead()
 
     def _keep(self, reply: dict[str, Any]) -> None:
         self._consumer_id = str(self._handle)
@@ -39,10 +115,9 @@ class RemoteChannel(RemoteHandle, Channel):
         with self._mutex:
             self._ahead.extend(found)
 
-    async def _prefetch(self) -> None:
-        await self._wait_once(lambda wait: self._fetch(1, wait))
-
     def _settle(self, deliveries: list[Delivery], how: str, **options: Any) -> None:
+        if how in ("released", "rejected"):
+            require(self._session.current_features().releases, "release or reject a delivery")
         owners: dict[Any, list[Delivery]] = {}  # the broker knows a delivery only under the handle that received it
         for each in deliveries:
             owners.setdefault(each._channel, []).append(each)

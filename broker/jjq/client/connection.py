@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 import logging
+import math
 import os
 import re
 import threading
@@ -89,6 +90,11 @@ class _Number:
             del self._connection._outstanding[self.id]
 
 
+class _RetryLimit(threading.local):
+    def __init__(self) -> None:
+        self.deadline: Callable[[], float] = lambda: math.inf
+
+
 class LostReply:
     """A request that may have run without its reply arriving. The broker keeps the reply while this object lives."""
 
@@ -140,6 +146,7 @@ class Connection:
         self._state = ""
         self.ping_now = False
         self._closed = threading.Event()
+        self._limit = _RetryLimit()
         self._numbers = itertools.count(1)
         self._outstanding: dict[int, None] = {}  # unanswered request numbers, ascending
         self._lost: weakref.WeakValueDictionary[int, LostReply] = weakref.WeakValueDictionary()
@@ -222,19 +229,27 @@ class Connection:
         """Allocates the next request number."""
         return _Number(self)
 
-    def wait_s(self, left: float | None) -> float:
-        """The wait of the next request, given the seconds left."""
-        most = _WAIT_MAIN_S if threading.current_thread() is threading.main_thread() else _WAIT_S
+    def wait_s(self, left: float | None, *, in_thread: bool = False) -> float:
+        """The wait of the next request, given the seconds left. With `in_thread`, another thread sends it."""
+        most = _WAIT_S if in_thread or threading.current_thread() is not threading.main_thread() else _WAIT_MAIN_S
         return most if left is None else min(most, left)
 
-    def waits(self, seconds: float | None) -> Iterator[float]:
-        """Splits a timeout into the waits of successive requests. Yields at least once."""
+    def waits(self, seconds: float | None, *, in_thread: bool = False) -> Iterator[float]:
+        """Splits a timeout into the waits of successive requests, which may end early. Yields at least once."""
         deadline = None if seconds is None else time.monotonic() + seconds
         while True:
-            left = None if deadline is None else max(0.0, deadline - time.monotonic())
-            yield (wait := self.wait_s(left))
-            if wait == left:
+            yield self.wait_s(None if deadline is None else max(0.0, deadline - time.monotonic()), in_thread=in_thread)
+            if deadline is not None and time.monotonic() >= deadline:
                 return
+
+    @contextlib.contextmanager
+    def retrying_until(self, deadline: Callable[[], float]) -> Iterator[None]:
+        """Within the block, this thread stops retrying at `deadline()`, a monotonic time, if `retry_s` ends later."""
+        before, self._limit.deadline = self._limit.deadline, deadline
+        try:
+            yield
+        finally:
+            self._limit.deadline = before
 
     def options(self, timeout: float | None = None) -> flight.FlightCallOptions:
         return flight.FlightCallOptions(timeout=timeout, headers=self._headers, read_options=READ_OPTIONS)
@@ -261,7 +276,7 @@ class Connection:
                     self._set_state("connected")
                     if repeatable and self.is_outage(known):
                         deadline = deadline or time.monotonic() + self.retry_s
-                        if time.monotonic() + (pause := backoff.next()) < deadline:
+                        if time.monotonic() + (pause := backoff.next()) < min(deadline, self._limit.deadline()):
                             repeated = repeated or known.outcome is not None
                             self._closed.wait(pause)
                             self.ping()  # leaves the broker if it has dropped out of the cluster
@@ -286,7 +301,8 @@ class Connection:
                 hint = hint or ("" if self.broker else probe_tls(failure, self.address))
                 now = time.monotonic()
             pause, repeated = backoff.next(), True
-            if now + pause > deadline or (hint and not self.broker):  # retrying cannot fix a wrong setting
+            is_misconfigured = hint and not self.broker  # retrying cannot fix a wrong setting
+            if now + pause > min(deadline, self._limit.deadline()) or is_misconfigured:
                 unknown = "" if safe else "; the request may have been executed"
                 raise BrokerUnavailable(
                     f"the broker at {self.brokers} cannot be reached ({failure_reason(failure)}){unknown}; "

@@ -216,7 +216,7 @@ def test_late_acknowledgement_is_reported_and_the_rest_are_applied(consumer: Con
     # The other two were not redelivered, so settling them still counts.
     assert (slow.counts().acked, slow.counts().in_flight) == (2, 2)
     for each in mine[:2]:
-        with pytest.raises(jjq.InvalidArgument):
+        with pytest.raises(jjq.DeliveryExpired):
             each.ack()
 
 
@@ -232,7 +232,7 @@ def test_later_of_two_deliveries_of_a_record_counts(consumer: Consumer, clock: C
     assert (handle.counts().acked, handle.counts().in_flight) == (1, 0)
     assert mentions(caught.value, "'work'")
     after.ack()  # repeating the acknowledgement is still allowed
-    with pytest.raises(jjq.InvalidArgument):
+    with pytest.raises(jjq.DeliveryExpired):
         before.ack()
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import logging
 import os
@@ -14,6 +15,7 @@ from typing import Any, NamedTuple
 
 from jjq.api.channel import MAX_IN_FLIGHT, Channel, Delivery
 from jjq.api.topic import Topic
+from jjq.base.awaiting import in_thread
 from jjq.base.blocking import WouldBlock
 from jjq.base.checks import MAX_INT
 from jjq.base.clock import host, now_us, parse_duration
@@ -98,15 +100,27 @@ class EngineChannel(Channel):
         attempt = functools.partial(self.poll, most, most_bytes)
         return wait_for_records(attempt, seconds, self._listener, self.seconds_until_due) or []
 
-    async def _prefetch(self) -> None:
-        await until_records(self._receive_ahead, self._listener, self.seconds_until_due)
+    async def _areceive(self, most: int, seconds: float | None, most_bytes: int) -> list[Delivery]:
+        import asyncio
 
-    def _receive_ahead(self, wait: Wait) -> bool:
-        with self._mutex:
-            self._check_open()
-            if not self._ahead:
-                self._ahead.extend(self.poll(1, MAX_INT, wait))
-            return bool(self._ahead)
+        def receive_ahead(wait: Wait) -> bool:
+            with self._mutex:
+                self._check_open()
+                if not self._ahead:
+                    self._ahead.extend(self.poll(most, most_bytes, wait))
+                return bool(self._ahead)
+
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                while seconds != 0:
+                    await until_records(receive_ahead, self._listener, self.seconds_until_due)
+                    if self._mutex.acquire(blocking=False):
+                        try:
+                            if self._ahead:
+                                return self._take_many_ahead(most, most_bytes)
+                        finally:
+                            self._mutex.release()
+        return await in_thread(lambda: self.poll(most, most_bytes, None), undo=self._give_back)
 
     def join(self, ack_timeout: float | None = None) -> str:
         with self._mutex:
@@ -310,6 +324,13 @@ class EngineChannel(Channel):
                 each for each in leases if self.max_attempts is not None and each.attempts >= self.max_attempts
             ]:
                 self._bury(dead, now)
+        elif how == "rejected":
+            # No consumer can take them before they are buried. If that fails, they return after the ack timeout.
+            leases, late = self._state.requeue(marks, now + self.row.ack_timeout_us, options["reason"] or how, now)
+            if leases:
+                self._bury(leases, now)
+        elif how == "released":
+            late = self._state.give_back(marks, now)
         else:
             moved, late = self._state.touch(marks, now + self.row.ack_timeout_us, now)
             renewed = {key: lease for mark, lease in moved for key in _keys(mark)}
@@ -321,7 +342,7 @@ class EngineChannel(Channel):
         expired, state = {key for mark in late for key in _keys(mark)}, None if how == "touched" else how
         for each in deliveries:
             each._settled = "expired" if expired and _key(each) in expired else state
-        if how == "requeued" or (how == "acknowledged" and self.ordered):
+        if how in ("requeued", "released", "rejected") or (how == "acknowledged" and self.ordered):
             self._notify()
         elif self._may_be_full:
             self._listener.wake()  # another thread may be waiting for max_in_flight
@@ -427,9 +448,11 @@ class EngineChannel(Channel):
         with self._mutex:
             consumer = self._consumer_id
             self._reader.forget()
+            unseen = list(self._ahead)
             self._ahead.clear()
             if consumer is not None:
                 try:
+                    self._give_back(unseen)
                     self._state.release(consumer, self._clock(), "its consumer closed")
                 finally:
                     self._leave()

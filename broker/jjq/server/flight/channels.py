@@ -18,7 +18,13 @@ from jjq.server.operations.rights import get_channel
 
 _HOST_CHARS, _MAX_PID = 255, (1 << 31) - 1
 _GRACE_S = 60.0  # how long after its timeout a delivery can still be settled
-_SETTLEMENTS = {"acknowledged": "ack", "requeued": "requeue", "touched": "touch"}
+_SETTLEMENTS = {
+    "acknowledged": "ack",
+    "requeued": "requeue",
+    "released": "release",
+    "rejected": "reject",
+    "touched": "touch",
+}
 
 
 @action
@@ -83,14 +89,20 @@ def receive(
 
 
 @action
+def interrupt_receive(call: Call, handle: int, channel: Any) -> None:
+    """Make the handle's waiting receives return at once."""
+    _channel(call, handle, channel).channel._interrupt()  # noqa: SLF001
+
+
+@action
 def settle(
     call: Call, handle: int, channel: Any, deliveries: Sequence[str], how: Any, delay: Any = 0.0, reason: Any = None
 ) -> list[Any]:
-    """Acknowledge, requeue or touch deliveries. Return the IDs that are no longer in flight."""
+    """Settle or touch deliveries. Return the IDs that are no longer in flight."""
     tracker = _channel(call, handle, channel)
     if not isinstance(how, str) or how not in _SETTLEMENTS:
         raise InvalidArgument(f"how must be one of {', '.join(_SETTLEMENTS)}, not {short_repr(how)}")
-    options = {"delay": delay, "reason": reason} if how == "requeued" else {}
+    options = {"requeued": {"delay": delay, "reason": reason}, "rejected": {"reason": reason}}.get(how, {})
     return tracker.settle(_SETTLEMENTS[how], texts(deliveries, "deliveries"), **options)
 
 

@@ -52,7 +52,7 @@ class DeliveryTracker:
         return received
 
     def settle(self, action: str, ids: Sequence[str], **options: Any) -> list[str]:
-        """Apply "ack", "requeue" or "touch" to deliveries. Return the IDs that were unknown or had expired."""
+        """Apply "ack", "requeue", "release", "reject" or "touch". Return the IDs that were unknown or had expired."""
         known = self._find(ids)
         with contextlib.suppress(DeliveryExpired):  # the unexpired deliveries are still settled
             getattr(self.channel, f"{action}_many")(known.values(), **options)

@@ -1,0 +1,55 @@
+"""Lets a coroutine await a blocking call."""
+
+from __future__ import annotations
+
+import contextvars
+import logging
+import os
+import sys
+from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor
+from typing import TypeVar
+
+Result = TypeVar("Result")
+
+_executors: dict[int, ThreadPoolExecutor] = {}  # by process, because threads do not survive a fork
+
+
+def executor() -> ThreadPoolExecutor:
+    """It reuses idle threads and has no limit, so a call never queues behind calls that wait for records."""
+    pid = os.getpid()
+    return _executors.get(pid) or _executors.setdefault(pid, ThreadPoolExecutor(sys.maxsize, "jjq-await"))
+
+
+async def in_thread(
+    call: Callable[[], Result],
+    *,
+    undo: Callable[[Result], object] | None = None,
+    interrupt: Callable[[], object] | None = None,
+) -> Result:
+    """Runs `call` in a thread and returns its result.
+
+    Cancellation does not stop a call that has begun. `interrupt` can then make it return sooner, and `undo` gets the
+    result that the caller missed. Both run in a thread.
+    """
+    import asyncio
+
+    future: Future[Result] = executor().submit(contextvars.copy_context().run, call)
+    try:
+        return await asyncio.wrap_future(future)
+    except asyncio.CancelledError:
+        if not future.cancel() and (undo or interrupt):
+            executor().submit(_clean_up, future, undo, interrupt)
+        raise
+
+
+def _clean_up(
+    future: Future[Result], undo: Callable[[Result], object] | None, interrupt: Callable[[], object] | None
+) -> None:
+    try:
+        if interrupt is not None and not future.done():
+            interrupt()
+        if undo is not None and future.exception() is None:
+            undo(future.result())
+    except Exception:
+        logging.getLogger("jjq").exception("cannot undo a cancelled call")

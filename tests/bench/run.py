@@ -6,7 +6,9 @@ import contextlib
 import cProfile
 import os
 import platform
+import shlex
 import shutil
+import sysconfig
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -19,6 +21,7 @@ from jjq.system.platform import file_system
 Figure = TypeVar("Figure")
 
 CACHE = Path.home() / ".cache" / "jjq-bench"
+_SPEED_OPTIONS = ("optimizations", "lto", "bolt", "jit", "tail-call", "shared", "gil", "pydebug")
 
 
 class Run:
@@ -116,6 +119,13 @@ def package(name: str) -> str:
         return ""
 
 
+def python_build() -> str:
+    """Python's compiler, and the options of `configure` that affect its speed, such as `--enable-optimizations`."""
+    given = shlex.split(sysconfig.get_config_var("CONFIG_ARGS") or "")
+    flags = [flag for flag in given if flag.startswith("--") and any(n in flag.split("=")[0] for n in _SPEED_OPTIONS)]
+    return " ".join([platform.python_compiler().strip(), *flags])
+
+
 def machine(directory: Path) -> dict[str, str]:
     """Describe the hardware and software that affect the results."""
     model, memory = platform.processor() or platform.machine(), 0
@@ -129,5 +139,6 @@ def machine(directory: Path) -> dict[str, str]:
         "memory": f"{memory / 1e9:.0f} GB",
         "system": f"{platform.system()} {platform.release().split('-')[0]}, {file_system(directory) or 'unknown file system'}",
         "python": platform.python_version(),
+        "python_build": python_build(),
     }
     return facts | {name: found for name in ("pyarrow", "pyspark") if (found := package(name))}

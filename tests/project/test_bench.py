@@ -3,18 +3,21 @@
 import importlib
 import json
 import os
+import sysconfig
 from pathlib import Path
+from xml.etree import ElementTree as ET
 
 import pytest
 
-from tests.bench import HEADLINE, MODULES, Benchmark, kafka, services
+from tests.bench import HEADLINE, MODULES, Benchmark, headlines, kafka, services
 from tests.bench import __main__ as command
 from tests.bench.__main__ import main
 from tests.bench.kafka import MEASURED, environment
 from tests.bench.kafka.artifacts import Artifacts, Missing, jars
 from tests.bench.kafka.broker import free_ports
+from tests.bench.layouts import LAYOUTS, comparisons
 from tests.bench.results import PAGE, TABLE, Results
-from tests.bench.run import Run
+from tests.bench.run import Run, machine
 from tests.bench.table import Row, at_least, at_most_more, plain
 
 # Spark benchmarks take at least Spark's startup time, and Kafka comparisons download Kafka.
@@ -81,10 +84,46 @@ def test_a_release_is_measured_under_its_own_name(tmp_path, capfd):
 
 
 def test_the_published_tables_match_the_saved_results():
-    page, results = PAGE.read_text(encoding="utf-8"), Results()
-    assert results.render(page) == page, "run: python -m tests.bench.results"
-    published = {name.partition("@")[0] for _, names in TABLE.findall(page) for name in names.split()}
+    for path, text in Results().documents().items():
+        assert path.read_text(encoding="utf-8") == text, "run: python -m tests.bench.results"
+    page = PAGE.read_text(encoding="utf-8")
+    published = {name.partition("@")[0] for _, names, _ in TABLE.findall(page) for name in names.split()}
     assert set(HEADLINE) <= published <= command.benchmarks().keys()
+
+
+def test_each_quantity_has_a_column():
+    assert comparisons([["read", "2/s", "peer", "4/s", "0.50 (0.40–0.60)"]]) == [
+        ["Workload", "jjq", "peer", "Ratio", "Range"],
+        ["read", "2/s", "4/s", "0.50", "0.40–0.60"],
+    ]
+    rows = [["a, idle: median", "1 s", "peer", "2 s", "0.50"], ["a, idle: p99", "3 s", "peer", "4 s", "0.75"]]
+    assert LAYOUTS["services"](rows)[1:] == [["peer", "idle", "2 s", "4 s"], ["a", "idle", "1 s", "3 s"]]
+
+
+def test_the_chart_draws_rates_and_times_as_ratios_of_time():
+    entries = {
+        "kafka-schema": {"rows": [["Spark batch read", "4k/s", "peer", "1k/s", "4.00 (3.00–5.00)"]]},
+        "delta-update": {"rows": [["UPDATE", "2 s", "peer", "1 s", "2.00"]]},
+    }
+    ratios = headlines.time_ratios(entries)
+    assert [ratio for group in ratios.values() for ratio in group.values()] == [0.25, 2]
+    bars = ET.fromstring(headlines.chart(ratios)).findall("{*}rect[@x]")
+    (left, quarter), (one, double) = ((float(bar.get("x")), float(bar.get("width"))) for bar in bars)
+    assert (left + quarter, quarter) == pytest.approx((one, 2 * double), abs=0.2)
+
+
+def test_every_headline_names_a_row_of_its_benchmark():
+    found = {label for group in headlines.time_ratios(Results().entries).values() for label in group}
+    missing = [line for group in headlines.HEADLINES.values() for line in group if line.label not in found]
+    unmeasured = {f"{side.label}, 500 records/s: median" for side in services.SIDES.values() if 500 in side.rates}
+    assert [line for line in missing if line.workload not in unmeasured] == []
+
+
+def test_results_record_the_options_that_python_was_built_with(tmp_path, monkeypatch):
+    monkeypatch.setitem(sysconfig.get_config_vars(), "CONFIG_ARGS", "'--prefix=/shared' '--enable-optimizations'")
+    build = machine(tmp_path)["python_build"]
+    assert build.endswith(" --enable-optimizations")
+    assert "prefix" not in build
 
 
 def test_an_unknown_name_is_refused_with_the_known_ones(capsys: pytest.CaptureFixture[str]) -> None:

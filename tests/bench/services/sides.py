@@ -45,13 +45,19 @@ SIDES = {
     "kafka": Side("Kafka", broker="kafka", rates=(2000, 500, 100, 0), peers=(), warm_up=(1000, 75)),
     "jjq-kafka": Side("Kafka's clients"),
     "jjq-synced": Side("Kafka's clients, synced", rates=(500,), sync="always"),
-    "jjq-shared": Side("Kafka's clients, shared store", rates=(500,), sync="always", shared=True),
+    "jjq-shared": Side("Kafka's clients, shared store", rates=(100, 500), sync="always", shared=True),
     "jjq-tls": Side("Kafka's clients, tokens and TLS", rates=(500,), secure=True),
     "jjq-pipes": Side("Kafka's clients, five pipes", rates=(100, 500), pipes=5),
     "nsqd": Side("nsqd", "nsq", broker="nsqd", peers=()),
     "jjq-nsq": Side("NSQ's clients", "nsq", peers=("kafka", "nsqd"), partitions=1),
     "jjq-subscribers": Side("subscribers", "subscribers"),
+    "jjq-subscribers-synced": Side("subscribers, synced", "subscribers", rates=(500,), sync="always"),
+    "jjq-subscribers-shared": Side(
+        "subscribers, shared store", "subscribers", rates=(100, 500), sync="always", shared=True
+    ),
     "jjq-channels": Side("channels", "channels"),
+    "jjq-channels-synced": Side("channels, synced", "channels", rates=(500,), sync="always"),
+    "jjq-channels-shared": Side("channels, shared store", "channels", rates=(100, 500), sync="always", shared=True),
 }
 
 

@@ -1,0 +1,114 @@
+"""The headline ratios, as the README's table and as the chart in `docs/benchmarks.md`."""
+
+import math
+import re
+from html import escape
+from typing import Any, NamedTuple
+
+from tests.bench.layouts import Lines
+
+
+class Headline(NamedTuple):
+    """`workload` and `baseline` are patterns for the row of a benchmark. If several rows match, the first counts."""
+
+    label: str
+    benchmark: str
+    workload: str
+    baseline: str = ""
+
+
+def _single_records(label: str, side: str) -> Headline:
+    return Headline(label, "services", f"{side}, 500 records/s: median", "Kafka$")
+
+
+HEADLINES = {
+    "Spark, against its connector for Kafka": (
+        Headline("Read 100-byte values", "kafka-source", "Spark batch read, 100 B"),
+        Headline("Read nine columns, which Kafka keeps as JSON", "kafka-schema", "Spark batch read"),
+        Headline("Write 100-byte values, with Kafka tuned", "kafka-sink", ".* 100 B", ".*large batches"),
+        Headline("Write 1 KB values, with Kafka tuned", "kafka-sink", ".* 1 KB", ".*large batches"),
+    ),
+    "Kafka's clients in bulk, against Kafka": (
+        Headline("Produce 100-byte values", "kafka-port-rates", "Java producer tool, 100 B, synced"),
+        Headline("Consume 1 KB values", "kafka-port-rates", "Java consumer tool, 1 KB, synced"),
+    ),
+    "Median delivery of 500 single records a second, against Kafka": (
+        _single_records("Kafka's clients", "Kafka's clients, synced"),
+        _single_records("Kafka's clients, unsynced", "Kafka's clients"),
+        _single_records("jjq's client with subscribers", "subscribers, synced"),
+        _single_records("jjq's client with subscribers, unsynced", "subscribers"),
+        _single_records("jjq's client with channels", "channels, synced"),
+        _single_records("jjq's client with channels, unsynced", "channels"),
+    ),
+    "Spark SQL, against Delta Lake": (
+        Headline("22 queries derived from TPC-H (unaudited), scale 1", "delta-tpch", "All 22 queries, scale 1, zstd"),
+        Headline("The same at scale 10", "delta-tpch-10", "All 22 queries"),
+        Headline("MERGE of 1% of the keys", "delta-keyed", "MERGE"),
+        Headline("UPDATE of every row", "delta-update", "UPDATE"),
+        Headline("13 queries on events in a bucket, 1 partition", "delta-history", r"\**Geometric mean, 1 "),
+        Headline("The same with 24 partitions", "delta-history", r"\**Geometric mean, 24 "),
+    ),
+}
+Ratios = dict[str, dict[str, float]]
+_WIDTH, _LINE, _PLOT_LEFT, _PLOT_WIDTH = 700, 22, 370, 290
+_FASTER, _SLOWER = "#1f6fb2", "#c8551b"
+
+
+def time_ratios(entries: dict[str, Any]) -> Ratios:
+    """jjq's time divided by the baseline's, by group and label. Leaves out a headline that has no result."""
+    ratios: Ratios = {}
+    for group, headlines in HEADLINES.items():
+        for headline in headlines:
+            for what, result, baseline, _, ratio in entries.get(headline.benchmark, {}).get("rows", ()):
+                if re.match(headline.workload, what) and re.match(headline.baseline, baseline):
+                    median = float(ratio.split()[0])
+                    ratios.setdefault(group, {})[headline.label] = 1 / median if result.endswith("/s") else median
+                    break
+    return ratios
+
+
+def _rounded(ratio: float) -> str:
+    return f"{ratio:.{0 if ratio >= 10 else 1 if ratio >= 2 else 2}f}"
+
+
+def table(ratios: Ratios) -> Lines:
+    lines = [["Workload", "Time"]]
+    for group, figures in ratios.items():
+        lines += [[f"**{group}**", ""], *([label, _rounded(ratio)] for label, ratio in figures.items())]
+    return lines
+
+
+def chart(ratios: Ratios) -> str:
+    """An SVG image with a bar from 1 to each ratio, on a logarithmic axis."""
+    powers = [math.log10(ratio) for figures in ratios.values() for ratio in figures.values()]
+    low, high = math.floor(min(-1, *powers)), math.ceil(max(1, *powers))
+
+    def x(ratio: float) -> float:
+        return round(_PLOT_LEFT + _PLOT_WIDTH * (math.log10(ratio) - low) / (high - low), 1)
+
+    def text(left: float, y: int, content: str, attributes: str = "") -> str:
+        return f'<text x="{left:g}" y="{y}"{attributes}>{escape(content, quote=False)}</text>'
+
+    title = "jjq's time divided by the other system's. Below 1, jjq is faster."
+    shapes, y = [text(10, _LINE, title, ' font-size="15"')], 2 * _LINE
+    for group, figures in ratios.items():
+        y += _LINE // 2
+        shapes.append(text(10, y, group, ' font-weight="bold"'))
+        top = y + 6
+        bars = []
+        for label, ratio in figures.items():
+            y += _LINE
+            left, right = sorted((x(1), x(ratio)))
+            colour = _FASTER if ratio < 1 else _SLOWER
+            bars.append(f'<rect x="{left:g}" y="{y - 12}" width="{right - left:.1f}" height="15" fill="{colour}"/>')
+            bars += [text(20, y, label), text(right + 5, y, _rounded(ratio))]
+        for power in range(low, high + 1):
+            colour = "#ddd" if power else "#444"
+            shapes.append(f'<path d="M{x(10**power):g} {top}V{y + 8}" stroke="{colour}"/>')
+        shapes += bars
+        y += _LINE
+    shapes += [text(x(10**power), y + 4, f"{10**power:g}", ' text-anchor="middle"') for power in range(low, high + 1)]
+    size = f'width="{_WIDTH}" height="{y + 16}" viewBox="0 0 {_WIDTH} {y + 16}"'
+    start = f'<svg xmlns="http://www.w3.org/2000/svg" {size} font-family="sans-serif" font-size="13" fill="#222">'
+    background = '<rect width="100%" height="100%" fill="#fff"/>'
+    return "\n".join([start, f"<title>{title}</title>", background, *shapes, "</svg>\n"])

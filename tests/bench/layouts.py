@@ -1,0 +1,87 @@
+"""Arranges saved results as tables with one quantity in each column. The first line of a table has its headings.
+
+A saved row has the workload, its result, the baseline, the baseline's result, and the ratio with its range.
+"""
+
+import itertools
+import re
+from collections.abc import Iterable
+from typing import NamedTuple
+
+Lines = list[list[str]]
+
+
+def comparisons(rows: Lines) -> Lines:
+    """The default layout: one line for each comparison. A baseline that all of them share becomes a heading."""
+    lines = [["Workload", "jjq", "Baseline", "Its result", "Ratio", "Range"]]
+    for previous, row in itertools.pairwise([[], *rows]):
+        ratio, _, spread = row[4].removesuffix(")").partition(" (")
+        lines.append([*(["", ""] if row[:2] == previous[:2] else row[:2]), *row[2:4], ratio, spread])
+    if len({row[2] for row in rows}) == 1:
+        lines[0][3] = rows[0][2]
+        lines = [line[:2] + line[3:] for line in lines]
+    return lines if any(line[-1] for line in lines[1:]) else [line[:-1] for line in lines]
+
+
+def _grouped(headings: tuple[str, str], cells: Iterable[tuple[str, str, str, str]]) -> Lines:
+    """Takes (group, case, quantity, value). Returns a line for each case, and names each group once."""
+    groups: dict[str, dict[str, dict[str, str]]] = {}
+    quantities: dict[str, None] = {}
+    for group, case, name, value in cells:
+        quantity = f"{name}, cores" if value.endswith(" cores") else name
+        groups.setdefault(group, {}).setdefault(case, {})[quantity] = value.removesuffix(" cores")
+        quantities[quantity] = None
+    lines = [[*headings, *(name if name == "p99" else name[0].upper() + name[1:] for name in quantities)]]
+    for group, cases in groups.items():
+        for index, (case, values) in enumerate(cases.items()):
+            lines.append(["" if index else group, case, *(values.get(name, "") for name in quantities)])
+    return lines
+
+
+class Quantities(NamedTuple):
+    """The layout for results that are quantities of one run, such as its median, p99 and CPU time.
+
+    `pattern` finds the `group`, `case` and `quantity` in a workload's name. If a name does not match, the table has the
+    default layout.
+    """
+
+    headings: tuple[str, str]
+    pattern: str
+    baseline_rows: bool = False  # each baseline is a group of its own
+
+    def __call__(self, rows: Lines) -> Lines:
+        cells = []
+        for what, result, baseline, other, _ in rows:
+            if not (found := re.fullmatch(self.pattern, what)):
+                return comparisons(rows)
+            if self.baseline_rows:
+                cells.append((baseline, found["case"], found["quantity"], other))
+            cells.append((found["group"], found["case"], found["quantity"], result))
+        return _grouped(self.headings, cells)
+
+
+def _bucket_queries(rows: Lines) -> Lines:
+    """Lines for jjq's tables and for Delta Lake's. Their names end with the download and the number of requests."""
+    name = re.compile(
+        r"(?P<name>.*?)(, (?P<table>\d+ partitions?))?( \((?P<size>.* MB), (?P<requests>.*) requests?\))?"
+    )
+    cells, table = [], ""
+    for what, result, baseline, other, ratio in rows:
+        ours, theirs = name.fullmatch(what.strip("*")), name.fullmatch(baseline)
+        table = ours["table"] or table  # only the first row of a table names it
+        for side, found, time, share in ((theirs["name"], theirs, other, ""), (f"jjq, {table}", ours, result, ratio)):
+            values = {"time": time, "ratio": share, "download": found["size"], "requests": found["requests"]}
+            cells += [(ours["name"], side, quantity, value or "") for quantity, value in values.items()]
+    return _grouped(("Query", "Table"), cells)
+
+
+# By the benchmarks that a table lists.
+LAYOUTS = {
+    "compressed-replays": Quantities(
+        ("Consumer", "Partitions"), r"(?P<quantity>.*): (?P<group>.*), 24 partitions, (?P<case>.*)"
+    ),
+    "delta-history": _bucket_queries,
+    "services": Quantities(
+        ("Broker or clients", "Load"), r"(?P<group>.*), (?P<case>idle|\S+ records/s): (?P<quantity>.*)", True
+    ),
+}

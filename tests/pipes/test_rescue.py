@@ -18,6 +18,21 @@ SCHEMA = {
 }
 
 
+def test_rebuild_with_rescue_loads_the_kinds_of_event_that_exceeded_max_columns(store):
+    events = [{"type": f"k{kind}", f"k{kind}": {f"f{n}": n for n in range(40)}} for kind in range(20)]
+    store.create_topic("hooks").push_many([json.dumps(event) for event in events])
+    store.create_pipe("hooks", "table")
+    assert store.run_pipes()[0].dead > 0
+
+    rebuilt = store.rebuild_pipe("table", on_error="rescue")
+    assert (rebuilt.rows, rebuilt.dead) == (20, 0)
+    for event, row in zip(events, store.topic("table").read().read_all().to_pylist(), strict=True):
+        kind = event["type"]
+        rescued = json.loads(row["_rescued"] or "{}")  # the whole object, or single fields by their paths
+        fields = {path.removeprefix(f"{kind}."): value for path, value in rescued.items() if path != kind}
+        assert (row.get(kind) or {}) | rescued.get(kind, {}) | fields == event[kind]
+
+
 @pytest.mark.parametrize(
     ("value", "kept", "rescued"),
     [

@@ -1,4 +1,4 @@
-"""What a process knows about the end of one partition, and when a read may rely on that."""
+"""The cached end of one partition, and the rules for when a read may use it without asking the store."""
 
 from __future__ import annotations
 
@@ -15,34 +15,34 @@ from jjq.system.notification import Listener
 Key = tuple[str, int]  # topic ID and partition
 
 _LIVE_ROWS = 1024  # a consumer that lags by more catches up from storage
-_VALID_S = 0.1  # a read that has been waiting for longer does not use older knowledge of its records
+_VALID_S = 0.1  # a waiting read returns cached records only if they were known to be valid this recently
 _notices = itertools.count(1)
 
 
 class Wait(NamedTuple):
-    """One attempt of a read that waits for records. The read began at this `time.monotonic`.
+    """One attempt of a read that waits for records. `began` is the `time.monotonic` at which the read started.
 
-    Any attempt gives only records that the store had after `began`. Only the last is sure to see every earlier write,
-    because the others rely on notifications.
+    Every attempt returns only records that were still in the store at some time after `began`. Only the last attempt
+    is sure to see all writes from before `began`, because earlier attempts rely on notifications, which can be late.
     """
 
     began: float
     is_last: bool = False
 
     def oldest_check(self, now: float, poll_s: float) -> float:
-        """The time of the oldest check of the offsets that this attempt may rely on."""
+        """Return the earliest time at which the offsets may have been checked for this attempt to use them."""
         return max(now - poll_s, self.began) if self.is_last else now - poll_s
 
 
 class Tail(NamedTuple):
-    """The end of a partition at one moment. `name` and `partitions` are its topic's."""
+    """The end of a partition at one moment. `name` and `partitions` are the topic's name and partition count."""
 
     offsets: PartitionOffsets
     name: str
     partitions: int
     tag: Hashable  # changes whenever the records in memory may have changed in the store
-    active: Segment | None  # as of the last check
-    batches: tuple[RecentBatch, ...] = ()  # consecutive
+    active: Segment | None  # the active segment, as the last check of the store found it
+    batches: tuple[RecentBatch, ...] = ()  # the records held in memory, in order and without gaps
 
     def after(self, offset: int) -> tuple[RecentBatch, ...] | None:
         """The batches with all records from an offset on, or None if some are not in memory."""
@@ -77,10 +77,10 @@ class Follower:
         self.tail: Tail | None = None
         self.listeners: set[weakref.ref[Listener]] = set()
         self.checked_at = float("-inf")  # when the last check of the store began
-        self.notice = self.seen = 0  # the last notification, and the last one before that check
+        self.notice = self.seen = 0  # numbers of the latest notification, and of the latest before that check
 
     def notify(self, *, is_append: bool) -> None:
-        """The partition has changed, and only the store knows how."""
+        """Mark the tail as stale, and wake the readers so that they check the store."""
         self.notice = next(_notices)
         self.wake(is_append=is_append)
 
@@ -102,7 +102,7 @@ class Follower:
 
 
 class LogWatch(Protocol):
-    """A backend's part in following partitions. It calls `Follower.notify` for the writes of other processes.
+    """The interface through which followers check a store. It calls `Follower.notify` when another process writes.
 
     Only one thread at a time calls `check` and `load`.
     """
@@ -120,13 +120,16 @@ class LogWatch(Protocol):
         """The followers that get no notifications until their next check."""
 
     def notifies(self, followers: set[Follower]) -> bool:
-        """Whether all these checked followers get notifications. If not, their readers poll."""
+        """Whether all these followers, which have been checked, get notifications. If not, their readers must poll."""
 
     def check(self, followers: Sequence[Follower], *, with_starts: bool) -> list[Tail | None]:
-        """The current tails, in one statement. Unless `with_starts` is set, their start offsets may be a second old."""
+        """Return the current tails with one statement. Without `with_starts`, start offsets may be a second old."""
 
     def load(self, wanted: Sequence[tuple[Follower, Segment, int]]) -> list[RecentBatch | None]:
-        """The records of active segments from an offset on. None leaves them, and any error, to a planned read."""
+        """Read each active segment from the given offset.
+
+        Returns None for a segment that it cannot load. The reader then plans an ordinary read, which reports any error.
+        """
 
     def forget(self, follower: Follower) -> None:
-        """Frees what is held for a follower that has ended."""
+        """Release the resources of a follower that has no readers left."""

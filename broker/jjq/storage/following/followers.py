@@ -1,4 +1,4 @@
-"""The followers of one store: their readers, their shared checks and their memory."""
+"""Tracks which readers follow which partitions, checks the store once for all of them, and limits the cache's size."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ from jjq.storage.following.recent import RecentBatch
 from jjq.system.notification import Listener, dispatch_unread
 
 MEMORY_BYTES = 32 << 20
-_MAX_BATCHES = 64  # of one partition; storage decodes more than this faster, because it joins them
-_PATIENCE_S = 1.0  # a reader waits this long for another's check, and then asks the store itself
-_SWEEP_SHARE = 20  # checks of all partitions take at most one part of the time in this many
+_MAX_BATCHES = 64  # for each partition; more are faster to read from storage, which joins them before decoding
+_PATIENCE_S = 1.0  # a reader waits this long for another reader's check, and then asks the store itself
+_SWEEP_SHARE = 20  # checks of all partitions use at most 1/20 (5%) of a core
 _NO_PARTITIONS: dict[int, Follower] = {}
 
 Position = tuple[str, int, int]  # topic ID, partition and offset
@@ -25,7 +25,7 @@ _Reader = tuple[Collection[Key], set[Follower], weakref.ref[Listener]]
 
 
 class Followers:
-    """Thread-safe. A partition is followed while an armed listener names it."""
+    """The followed partitions of one store. A partition is followed while any listener waits for it. Thread-safe."""
 
     def __init__(self, watch: Callable[[Followers], LogWatch]) -> None:
         self._new_watch = watch
@@ -36,7 +36,7 @@ class Followers:
         self._checking = threading.Lock()
         self._topics: dict[str, dict[int, Follower]] = {}
         self._readers: dict[weakref.ref[Listener], _Reader] = {}
-        self._collected: deque[weakref.ref[Listener]] = deque()  # listeners that were never closed
+        self._collected: deque[weakref.ref[Listener]] = deque()  # listeners that were garbage-collected while open
         self._sizes: OrderedDict[Follower, int] = OrderedDict()  # the least recently written first
         self._sweep_at = 0.0
         self.size = 0
@@ -66,7 +66,7 @@ class Followers:
             except BaseException:
                 self.leave(listener)  # so that the next call starts again
                 raise
-        if listener.is_closed:  # by another thread, meanwhile
+        if listener.is_closed:  # another thread closed it during this call
             self.leave(listener)
         self._drop_collected()
         return self.watch.notifies(followers)
@@ -91,13 +91,14 @@ class Followers:
     def _assign(self, reference: weakref.ref[Listener], keys: Collection[Key]) -> set[Follower]:
         followers, ended = set(), []
         with self._mutex:
-            # A listener keeps its first reference, because a dead reference equals only itself.
+            # Reuse the listener's first weak reference. Once the listener is collected, no other one compares equal.
             _, before, reference = self._readers.pop(reference, ((), set[Follower](), reference))
             for key in keys:
                 follower = self.get(*key) or self._topics.setdefault(key[0], {}).setdefault(key[1], Follower(key))
                 follower.listeners.add(reference)
                 followers.add(follower)
-            for follower in before - followers:  # other threads take a follower without listeners to have ended
+            # Remove only after adding, because other threads treat a follower without listeners as ended.
+            for follower in before - followers:
                 follower.listeners.discard(reference)
             if keys:
                 self._readers[reference] = keys, followers, reference
@@ -116,7 +117,7 @@ class Followers:
     # Reading
 
     def peek(self, positions: Sequence[Position], wait: Wait, *, has_received: bool = False) -> list[Tail] | None:
-        """Like `poll` for an event loop: it never blocks, and gives None unless memory answers for all positions."""
+        """A form of `poll` for event loops, which never blocks. Returns None unless all positions are cached."""
         now, tails, topics = time.monotonic(), [], self._topics
         oldest = wait.oldest_check(now, self.watch.poll_s)
         for topic_id, partition, offset in positions:
@@ -129,9 +130,11 @@ class Followers:
                 if not has_received and follower.may_have_lost(offset, wait, now):
                     if self.watch.is_remote:
                         return None
-                    self.watch.receive()  # a local store notifies before any change to these records returns
+                    # A local store sends its notification before a change to these records returns, so pending
+                    # notifications reveal every such change.
+                    self.watch.receive()
                     return self.peek(positions, wait, has_received=True)
-                if follower.tail is not tail:  # `may_have_lost` answered for a later one
+                if follower.tail is not tail:  # the tail was replaced, so `may_have_lost` may have checked the new one
                     return None
             tails.append(tail)
         return tails
@@ -146,7 +149,7 @@ class Followers:
             return tails
         found = [(self.get(topic_id, partition), offset) for topic_id, partition, offset in positions]
         reading = [(follower, offset) for follower, offset in found if follower and not _lags(follower.tail, offset)]
-        # In a remote store, the statement for one lagging position answers for the others too.
+        # If any position lags in a remote store, the reader must query the store anyway, and that query covers all.
         if not reading or (self.watch.is_remote and len(reading) < len(found)) or not self._update(reading, wait):
             return [None] * len(found)
         current = {follower: follower.tail for follower, _ in reading}
@@ -156,7 +159,10 @@ class Followers:
         ]
 
     def _update(self, reading: _Reading, wait: Wait) -> bool:
-        """Checks the store and loads new records, unless another reader just has. Returns False if that one hangs."""
+        """Check the store and load new records, unless another reader has just done so.
+
+        Returns False if another reader's check does not finish in time.
+        """
         acquired: list[bool] = []
         try:
             # One call acquires the lock and records that, so an interrupt cannot come in between.
@@ -177,7 +183,7 @@ class Followers:
         if not due:
             return
         is_idle = wait.is_last or any(0 < follower.checked_at < now - poll_s for follower in due)
-        if is_idle and now >= self._sweep_at:  # the other idle readers would soon need a check each
+        if is_idle and now >= self._sweep_at:  # check all partitions, or each idle reader would soon check its own
             self._drop_collected()
             cpu_before = time.thread_time()
             self._check(self.all(), now, with_starts=True)
@@ -188,7 +194,7 @@ class Followers:
             )
 
     def _check(self, followers: Iterable[Follower], began: float | None = None, *, with_starts: bool) -> None:
-        """`began` is a time after which the caller has received the notifications."""
+        """Refresh the followers' tails. Pass `began` only if pending notifications were received after that time."""
         if began is None:
             began = time.monotonic()
             self.watch.receive()
@@ -230,7 +236,7 @@ class Followers:
     # Writing
 
     def add(self, follower: Follower, tag: Hashable, batches: Sequence[RecentBatch], valid_at: float) -> None:
-        """Hands over this process's consecutive batches, once other readers can see them.
+        """Cache consecutive batches that this process has written. Call it only once they are visible in the store.
 
         If they do not continue the known tail, readers get them from the store instead.
         """
@@ -268,19 +274,22 @@ class Followers:
 
 
 def _memory(batches: Sequence[RecentBatch]) -> int:
-    """An estimate that includes the Python objects and the consumers' forms."""
+    """Estimate the batches' memory, including Python objects and the converted copies kept for consumers."""
     return 4 * sum([batch.size for batch in batches]) + 300 * (batches[-1].end - batches[0].base)
 
 
 def _lags(tail: Tail | None, offset: int) -> bool:
-    """Whether a reader is known to need records that no follower would load."""
+    """Whether a reader at this offset is too far behind for the cache, and must read from storage."""
     if tail is None or offset >= tail.offsets.end:
         return False
     return tail.after(offset) is None and tail.load_from(offset) is None
 
 
 def _merged(known: Tail | None, found: Tail | None, earlier: Tail | None) -> Tail | None:
-    """The tail after a check, which began at the tail `earlier`. This process may have appended since."""
+    """Combine the tail that a check `found` with the `known` one, keeping this process's appends during the check.
+
+    `earlier` is the tail that was known when the check began.
+    """
     if known is None or found is None or earlier is None or found is known:
         return found
     offsets = found.offsets
@@ -293,7 +302,7 @@ def _merged(known: Tail | None, found: Tail | None, earlier: Tail | None) -> Tai
 
 
 def _spliced(batches: tuple[RecentBatch, ...], loaded: RecentBatch) -> tuple[RecentBatch, ...]:
-    """A loaded batch, with the held ones that lead up to it or continue it."""
+    """Return the loaded batch, together with the cached batches that adjoin it on either side."""
     before = [batch for batch in batches if batch.end <= loaded.base]
     after = [batch for batch in batches if batch.base >= loaded.end]
     return (

@@ -1,4 +1,4 @@
-"""A partition's newest records in memory, with the forms in which consumers have received them."""
+"""A partition's newest records in memory. Each conversion of them is kept, so that consumers can share it."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ PlainRow = tuple[int, bytes | None, bytes | None]  # timestamp, key and value of
 class RecentBatch:
     """The records `[base, end)`, as the stored message, as its physical columns or as plain rows.
 
-    `valid_at` is a `time.monotonic` at which nothing had yet removed or changed them.
+    `valid_at` is a `time.monotonic` at which the store was known to still have these records, unchanged.
     """
 
     __slots__ = ("_data", "base", "end", "forms", "plain", "schema", "size", "valid_at", "version")
@@ -39,12 +39,12 @@ class RecentBatch:
     ) -> None:
         self.base, self.end, self.size, self._data = base, base + rows, size, data
         self.version, self.schema = version, metadata.physical(version)
-        self.plain = data if isinstance(data, list) else None  # converting these needs no Arrow, which is slower
+        self.plain = data if isinstance(data, list) else None  # plain rows convert faster without Arrow
         self.forms: dict[Hashable, Any] = {}
         self.valid_at = float("-inf")
 
     def form(self, key: Hashable, convert: Callable[[], Form]) -> Form:
-        """The result of `convert`, which is kept for the other consumers."""
+        """Return the conversion named `key`. Only the first consumer to ask for it calls `convert`."""
         found: Form | None = self.forms.get(key)
         if found is None:
             found = self.forms[key] = convert()

@@ -238,3 +238,55 @@ def test_read_finishes_if_a_swap_interrupts_its_planning(store, monkeypatch, opt
     assert topic.read(**options).read_all()["id"].to_pylist() == [1]
     with pytest.raises(jjq.TopicDeleted):
         topic.read(**options)
+
+
+@pytest.mark.parametrize("setting", [{"retention_segments": 10}, {"retention_segments": 10, "key": "id"}], ids=str)
+def test_closing_a_segment_for_a_swap_is_no_conflict(store, setting):
+    create(store, **setting).push_many(rows(1, 2))
+    store.delete_rows("t", "id = 1")
+    store.topic("t").push_many(rows(3))
+    assert ids(store.swap_topic(store.draft_topic("t", mode="overwrite"))) == []
+    draft = store.draft_topic("t", mode="overwrite")
+    store.alter_topic("t", retention_segments=20)
+    with pytest.raises(jjq.CommitConflict):
+        store.swap_topic(draft)
+
+
+def test_restore_undoes_the_settings_of_a_replacement_but_not_later_ones(store, caplog):
+    expected = create(store, comment="Sales", properties={"jjq.partitionedBy": "day"}).config
+    store.commit(staged(store, 1, 2))
+    store.swap_topic(store.draft_topic("t", mode="replace", schema={"id": int}, retention="1 hour")).push({"id": 5})
+    store.delete_rows("t", "id = 5")
+    mistake = store.alter_topic("t", segment_rows=500).config
+    caplog.clear()
+    topic = store.restore_topic("t", version=1)
+    assert (ids(topic), topic.config, caplog.text) == ([1, 2], expected.changed({"segment_rows": 500}), "")
+    assert store.restore_topic("t", version=topic.versions()[1].version).config == mistake
+    assert "retention from none" in caplog.text
+
+
+def test_restore_past_a_correction_keeps_a_retention_that_was_raised_later(store):
+    create(store, retention="1 hour")
+    store.commit(staged(store, 1, 2))
+    store.delete_rows("t", "id = 1")
+    raised = store.alter_topic("t", retention="1 day", properties={"owner": "finance"}).config
+    topic = store.restore_topic("t", version=1)
+    assert (ids(topic), topic.config) == ([1, 2], raised)
+
+
+def test_restore_past_a_revert_undoes_its_settings(store):
+    create(store)
+    replacement = store.swap_topic(store.draft_topic("t", mode="overwrite", comment="new"))
+    store.revert_topic("t")
+    assert store.restore_topic("t", version=1).config == replacement.config
+
+
+def test_restore_keeps_an_added_column_and_records_a_version_only_if_rows_change(store):
+    create(store)
+    store.commit(staged(store, 1))
+    store.alter_topic("t", add_columns={"note": str})
+    assert store.restore_topic("t", version=1).versions()[0].operation == "alter"
+    store.topic("t").push({"id": 2, "note": "x"})
+    topic = store.restore_topic("t", version=1)
+    assert topic.read().read_all().to_pylist() == [{"id": 1, "day": 1, "note": None}]
+    assert topic.versions()[0].operation == "restore"

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
+
+_ANY_SETTING = "*"
 
 
 class SwapRecord(NamedTuple):
@@ -18,6 +20,7 @@ class SwapRecord(NamedTuple):
     current_during: Sequence[Sequence[int]] = ()  # the start and end of finished periods in which it was visible
     last_visible_as: str | None = None
     first_epoch_s: int = 0  # see engine/succession.py
+    changed_settings: Mapping[str, int] = {}  # when a replacement or revert of the table last changed each setting
     # Only a draft has the following.
     mode: str | None = None
     replaces: Sequence[Any] | None = None  # with `removed`, a `SwapState`
@@ -36,6 +39,18 @@ class SwapRecord(NamedTuple):
     def last_replaced_at(self) -> int:
         """When the topic last took the place of another, also by a revert, or 0."""
         return (self.swapped_at or self.history_from) if self.history_from or len(self.names) > 1 else 0
+
+    @property
+    def _setting_changes(self) -> Mapping[str, int]:
+        """A replacement by an older release may have changed any setting."""
+        return self.changed_settings or {_ANY_SETTING: self.last_replaced_at}
+
+    def has_changed(self, setting: str, since: int) -> bool:
+        """Whether a replacement or revert changed a setting at that time or later."""
+        return any(self._setting_changes.get(name, 0) >= since for name in (setting, _ANY_SETTING))
+
+    def after_replacing(self, old: SwapRecord, changed: Iterable[str]) -> SwapRecord:
+        return self._replace(changed_settings={**old._setting_changes, **dict.fromkeys(changed, self.at)})
 
     def was_current(self, time_us: int) -> bool:
         """Whether the topic is known to have been visible at a time before `at`."""

@@ -148,7 +148,8 @@ def restore(cli: Invocation, topic: str, time: Any, version: int | None, yes: bo
         if not (yes or plan.changes_nothing):
             later = output.count(sum(correction.point.ends.values()) - sum(plan.ends.values()), "record")
             undone = f"the last {later}" if plan.source is handle else "every later write and replacement"
-            _ask(f"This undoes {undone} of topic {topic}.", replaces=plan.replaces_topic)
+            lowered = plan.shortened_retention and f" It lowers {plan.shortened_retention}."
+            _ask(f"This undoes {undone} of topic {topic}.{lowered}", replaces=plan.replaces_topic)
         with progress_bar(f"restore {topic}", quiet=cli.json, in_bytes=False) as report:
             plan.run(report)
     outcome = "has not changed since then" if plan.changes_nothing else "restored"

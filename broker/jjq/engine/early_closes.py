@@ -12,7 +12,7 @@ from jjq.storage.contracts import OffsetRange, TopicLock
 from jjq.storage.retention import expired
 from jjq.storage.upkeep import Expired
 
-_ENTRY = "closed_early"  # beside a topic's stored settings: the partition and end offset of each such segment
+CLOSED_EARLY = "closed_early"  # beside a topic's stored settings: the partition and end offset of each such segment
 
 
 def close_early(context: Context, lock: TopicLock, topic: TopicRow) -> TopicRow:
@@ -28,8 +28,8 @@ def close_early(context: Context, lock: TopicLock, topic: TopicRow) -> TopicRow:
         covered = source.cover([OffsetRange(partition, 0, end) for partition, end in sorted(after)])
         remaining = {(offsets.partition, segment.end) for offsets, segments in covered for segment in segments}
         topic = context.topic_row(topic.id)
-        ends = closed | remaining.intersection(map(tuple, topic.config.get(_ENTRY, ())))
-        topic = replace(topic, config=topic.config | {_ENTRY: sorted(map(list, ends))})
+        ends = closed | remaining.intersection(map(tuple, topic.config.get(CLOSED_EARLY, ())))
+        topic = replace(topic, config=topic.config | {CLOSED_EARLY: sorted(map(list, ends))})
         lock.save(topic)
     return topic
 
@@ -37,11 +37,13 @@ def close_early(context: Context, lock: TopicLock, topic: TopicRow) -> TopicRow:
 def still_expired(context: Context, topic: TopicRow, due: Sequence[Expired], now: int) -> Sequence[Expired]:
     """Shortens the expired prefixes that a backend has found by counting every segment."""
     config = TopicConfig.from_dict(topic.config)
-    if config.retention_segments is None or _ENTRY not in topic.config:
+    if config.retention_segments is None or CLOSED_EARLY not in topic.config:
         return due
     found, source = [], context.reader(topic.id, topic.name).source
     listings = source.listing([prefix.partition for prefix in due])
-    stored = context.topic_row(topic.id).config.get(_ENTRY, ())  # read last, so that it covers the listed segments
+    stored = context.topic_row(topic.id).config.get(
+        CLOSED_EARLY, ()
+    )  # read last, so that it covers the listed segments
     for prefix, (segments, active_id) in zip(due, listings, strict=True):
         closed = [segment for segment in segments if segment.uuid != active_id]
         active_bytes = next((segment.length for segment in segments[len(closed) :] if segment.rows), None)

@@ -351,6 +351,8 @@ def _take_name(
     tx: Statements, source: TopicRow, new: TopicRow, old: TopicRow | None, offsets: _Offsets, label: _Label | None
 ) -> tuple[TopicRow, list[PartitionOffsets]]:
     """Finishes renaming `source` to `new`, in the place of `old`. Returns the topic to save, and its offsets."""
+    if old is not None:
+        new = _noting_changed_settings(old, new)
     issued_s = succession.last_epoch_s(old, offsets(old.id)) if old else 0
     new, ends = succession.begin(tx, new, offsets(new.id), was_draft=source.name.startswith(DRAFT), issued_s=issued_s)
     after = versions.State.of(new, ends)
@@ -361,6 +363,13 @@ def _take_name(
         change = label.change or Change(source.swap.mode or "replace")
         versions.record_swap(tx, before, (new, after), change, label.writer)
     return new, ends
+
+
+def _noting_changed_settings(old: TopicRow, new: TopicRow) -> TopicRow:
+    """A restore undoes these changes, but not those of `alter_topic`."""
+    before, after = (TopicConfig.from_dict(row.config).to_dict() for row in (old, new))
+    state = new.swap.after_replacing(old.swap, (name for name in after if before[name] != after[name]))
+    return replace(new, config=new.config | {SWAP: state.stored()})
 
 
 def check_unused(context: Context, name: str, *, pipes: Collection[str] = ()) -> None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import logging
+import math
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from typing import Any
@@ -22,6 +24,7 @@ from jjq.base.clock import format_duration, iso
 from jjq.base.versions import Change
 from jjq.columns import compute as pc
 from jjq.columns.declared_key import DELETED, without_deleted
+from jjq.config import TopicConfig, written
 from jjq.errors import DataLoss, Hint, InvalidArgument
 from jjq.format.sealed import rebatch
 from jjq.model import StagedFile, TableRead
@@ -31,6 +34,8 @@ from jjq.start import At, parse
 _CHUNK_BYTES = 64 << 20  # each comparison with the changed keys visits all of them
 _LOOKUP_KEYS = 1000  # more keys are found by a scan
 _STRUCTURE = ("key", "sequence_by", "cleanup_policy", "timestamps")
+_LIMITS = ("retention_us", "retention_bytes", "retention_segments", "history_us")
+_log = logging.getLogger("jjq.topic")
 
 
 class Restore:
@@ -43,6 +48,7 @@ class Restore:
         self._removed: int | None = None  # the rows that `run` removes, unless it replaces all
         past = self._locate()
         self.source, self.ends, self._places = past.topic, past.ends, past.places
+        self._config = self._earlier_config()
         if isinstance(self._when, At):
             _check_time(past, self._when.us)
         elif isinstance(self._when, ReadPoint) and not is_revert:
@@ -79,18 +85,47 @@ class Restore:
                 self._locate()  # records may have expired before they were copied
             replace(plan, change=Change(self._operation, self._removed)).commit(store, files)
         if self.replaces_topic:
-            warn_of_retention(self._topic)
+            warn_of_retention(
+                self.source if self._config.retention_us == self.source.config.retention_us else self._topic
+            )
+        if lowered := self.shortened_retention:
+            _log.warning(
+                "the restore of topic %r lowered %s; `jjq topic alter` changes that", self._topic.name, lowered
+            )
+
+    def _earlier_config(self) -> TopicConfig:
+        """The current settings, except for those that a replacement has changed since the source was current."""
+        topic, source = self._topic, self.source
+        if source is topic:
+            return topic.config
+        if (source.schema is None) != (topic.schema is None) or any(
+            getattr(source.config, name) != getattr(topic.config, name) for name in _STRUCTURE
+        ):
+            return source.config
+        since = source.row.swap.swapped_at
+        changed = {name for name in source.config.to_dict() if topic.row.swap.has_changed(name, since)}
+        if not changed.isdisjoint(_LIMITS):  # some of them exclude each other
+            changed.update(_LIMITS)
+        return replace(topic.config, **{name: getattr(source.config, name) for name in changed})
+
+    @property
+    def shortened_retention(self) -> str:
+        """Describes the limits that the restore lowers, if there are any."""
+        limits = ((name, getattr(self._topic.config, name), getattr(self._config, name)) for name in _LIMITS)
+        return ", ".join(
+            f"{name.removesuffix('_us')} from {written(name, now)} to {written(name, earlier)}"
+            for name, now, earlier in limits
+            if (earlier or math.inf) < (now or math.inf)
+        )
 
     def _begin_swap(self) -> Swap:
-        """Also restores the columns and partitions, and the settings if the replacement changed the kind of topic."""
+        """The draft has the earlier columns, partitions and settings."""
         topic, source = self._topic, self.source
         schema = without_deleted(source.schema) if source.key else source.schema
         mode, settings = "overwrite", {}
-        if (schema is None) != (topic.schema is None) or any(
-            getattr(source.config, name) != getattr(topic.config, name) for name in _STRUCTURE
-        ):
+        if self._config != topic.config or (schema is None) != (topic.schema is None):
             mode = "replace"
-            for name, value in source.config.to_dict().items():
+            for name, value in self._config.to_dict().items():
                 settings[name.removesuffix("_us")] = format_duration(value) if value and name.endswith("_us") else value
         return Swap.begin(
             self._store, topic.name, mode, self._point, schema=schema, partitions=source.partitions, **settings

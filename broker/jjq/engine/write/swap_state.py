@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from jjq.api.writes.preconditions import Precondition
 from jjq.base.swap_record import SwapRecord
+from jjq.engine.early_closes import CLOSED_EARLY
 from jjq.errors import Hint
 from jjq.model import PartitionOffsets, TopicRow
 
@@ -24,7 +25,10 @@ class SwapState(NamedTuple):
 
     @classmethod
     def of(cls, row: TopicRow, offsets: Sequence[PartitionOffsets]) -> SwapState:
-        definition = zlib.crc32(json.dumps([row.partitions, row.schema_version, row.config], sort_keys=True).encode())
+        config = {
+            name: value for name, value in row.config.items() if name != CLOSED_EARLY
+        }  # the swap itself adds that
+        definition = zlib.crc32(json.dumps([row.partitions, row.schema_version, config], sort_keys=True).encode())
         records, lineages = sum(each.end for each in offsets), sum(each.lineage for each in offsets)
         return cls(row.id, definition, records, lineages, sum(each.start for each in offsets))
 

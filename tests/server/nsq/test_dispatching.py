@@ -1,6 +1,7 @@
 """Ready consumers share a thread, and none can hold up the others."""
 
 import fcntl
+import select
 import threading
 
 from jjq.engine.consume.channel_reader import ChannelReader
@@ -94,3 +95,16 @@ def test_small_unsynced_pushes_need_no_thread_and_never_block_the_loop(broker, m
     assert (broker.values("locked"), broker.values("t")) == ([b"a", b"b"], [b"a", b"PUB t\n", b"b", b"cd"])
     broker.store.delete_topic("t")
     assert (waiting.call(pub("t", b"new")), broker.values("t")) == (b"OK", [b"new"])
+
+
+def test_ready_consumers_of_a_channel_share_its_messages(broker):
+    producer, consumers = broker.connect(), [broker.connect().subscribe("t", "c", 100) for _ in range(4)]
+    counts = {consumer.socket: 0 for consumer in consumers}
+    for _ in range(60):
+        for consumer in consumers:
+            consumer.assert_idle()
+        assert producer.call(pub("t", b"job")) == b"OK"
+        [ready] = select.select(list(counts), [], [], 30)[0]
+        next(consumer for consumer in consumers if consumer.socket is ready).message()
+        counts[ready] += 1
+    assert min(counts.values()) >= 3

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import random
 from typing import Any, TypeVar
 
 from jjq.server.operations.internals import Steps, channels_of
@@ -48,7 +49,9 @@ class Dispatcher:
             return
         if self._deferral is not None:
             self._deferral.cancel()
-        batch = {call: future for call, future in self._ready.items() if not future.cancelled()}
+        # Consumers wake in the same order each time, and the first of a channel takes all that it has room for.
+        ready = random.sample(list(self._ready.items()), len(self._ready))
+        batch = {call: future for call, future in ready if not future.cancelled()}
         self._ready, self._deferral, self._is_due = {}, None, False
         if batch:
             loop, previous = asyncio.get_running_loop(), work.set(Work.OTHER)

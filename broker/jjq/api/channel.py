@@ -6,15 +6,19 @@ An unacknowledged record is delivered again when its consumer times out, requeue
 from __future__ import annotations
 
 import contextlib
+import inspect
+import threading
 from abc import abstractmethod
 from collections import deque
-from collections.abc import AsyncIterator, Iterable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
 from dataclasses import asdict
 from datetime import timedelta
 from typing import Any
 
 from jjq.api.handle import Handle, HidesInternals, StoreState, embedded_only
+from jjq.api.runners import TaskRunner, ThreadRunner
 from jjq.api.topic import Topic
+from jjq.api.worker import Flag, WorkerSettings
 from jjq.base.awaiting import in_thread
 from jjq.base.checks import byte_limit, check_int, list_of, short_repr, timeout_s
 from jjq.columns.deferral import delay_us
@@ -52,11 +56,12 @@ class Delivery:
     DeliveryExpired if the consumer no longer holds it, and ChannelNotFound or TopicDeleted after a deletion.
     """
 
-    __slots__ = ("_channel", "_lease", "_settled", "attempts", "record")
+    __slots__ = ("_channel", "_lease", "_lock", "_settled", "attempts", "record")
 
     def __init__(self, channel: Channel, record: Record, lease: Any, attempts: int) -> None:
         self._channel, self._lease = channel, lease  # the backend's reference to this delivery
         self._settled: str | None = None
+        self._lock: threading.RLock | None = None  # keeps a worker's touch apart from its handler's calls
         self.record = record
         self.attempts = attempts
 
@@ -215,6 +220,69 @@ class Channel(HidesInternals, Handle):
             for delivery in await self.areceive(timeout=None):
                 yield delivery
 
+    def run(
+        self,
+        handler: Callable[[Delivery], object],
+        *,
+        concurrency: int = 1,
+        retry_delay: float | timedelta = 1.0,
+        time_limit: float | timedelta | None = None,
+        grace: float | timedelta | None = 25.0,
+        stop: Flag | None = None,
+    ) -> None:
+        """Calls `handler` with each delivery, in `concurrency` threads, until it is stopped.
+
+        A return acknowledges the delivery, unless the handler has settled it. An exception is logged, and requeues it
+        after `retry_delay` seconds, which double with each attempt up to ten minutes. A running job is touched for at
+        most `time_limit` seconds. Outages of the broker or database are outlasted; other errors of the store are raised.
+
+        It stops when the event `stop` is set or, in the main thread, on SIGTERM or Ctrl-C. Jobs that have not started
+        then use no attempt, and running ones get `grace` seconds to finish.
+        """
+        settings = self._worker_settings(handler, concurrency, retry_delay, time_limit, grace, stop)
+        if inspect.iscoroutinefunction(handler):
+            raise InvalidArgument("the handler is a coroutine function; use `await channel.arun(...)`")
+        ThreadRunner(self, handler, settings).run()
+
+    async def arun(
+        self,
+        handler: Callable[[Delivery], Awaitable[object]],
+        *,
+        concurrency: int = 1,
+        retry_delay: float | timedelta = 1.0,
+        time_limit: float | timedelta | None = None,
+        grace: float | timedelta | None = 25.0,
+        stop: Flag | None = None,
+    ) -> None:
+        """Like `run`, with a task for each job. Cancelling it also stops it, with the same grace period.
+
+        A job that exceeds `time_limit` or `grace` is cancelled and requeued.
+        """
+        settings = self._worker_settings(handler, concurrency, retry_delay, time_limit, grace, stop)
+        await TaskRunner(self, handler, settings).run()
+
+    def _worker_settings(
+        self, handler: object, concurrency: int, retry_delay: object, time_limit: object, grace: object, stop: Any
+    ) -> WorkerSettings:
+        if not callable(handler) or inspect.isgeneratorfunction(handler) or inspect.isasyncgenfunction(handler):
+            raise InvalidArgument(f"handler must be a function that takes a delivery, not {short_repr(handler)}")
+        if check_int(concurrency, "concurrency", 1) > self._max_in_flight:
+            raise InvalidArgument(
+                f"concurrency is {concurrency}, but this consumer may hold only {self._max_in_flight} deliveries; "
+                f"open the channel with max_in_flight={concurrency}"
+            )
+        if stop is not None and not callable(getattr(stop, "is_set", None)):
+            raise InvalidArgument(f"stop must be an event, such as a threading.Event, not {short_repr(stop)}")
+        limit_s = None if time_limit is None else delay_us(time_limit, "time_limit") / 1e6
+        grace_s = None if grace is None else delay_us(grace, "grace") / 1e6
+        self._check_writable("receive")
+        return WorkerSettings(concurrency, delay_us(retry_delay, "retry_delay") / 1e6, limit_s, grace_s, stop)
+
+    @property
+    def _releases(self) -> bool:
+        """Whether the store can release deliveries. An older broker cannot."""
+        return True
+
     def _give_back(self, deliveries: list[Delivery]) -> None:
         """Releases deliveries that no caller has seen. If that fails, they time out or return when the handle closes."""
         if deliveries:
@@ -275,8 +343,15 @@ class Channel(HidesInternals, Handle):
 
     def _settle_many(self, deliveries: Iterable[Delivery], how: str, **options: Any) -> None:
         self._check_open()
+        given = list_of(deliveries, Delivery, "expected a list of deliveries from receive")
+        with contextlib.ExitStack() as locks:
+            for lock in sorted((each._lock for each in given if each._lock is not None), key=id):
+                locks.enter_context(lock)
+            self._settle_locked(given, how, **options)
+
+    def _settle_locked(self, deliveries: Iterable[Delivery], how: str, **options: Any) -> None:
         chosen: list[Delivery] = []
-        for each in list_of(deliveries, Delivery, "expected a list of deliveries from receive"):
+        for each in deliveries:
             owner = each._channel
             if owner is not self and (owner.id, owner._store.identity) != (self.id, self._store.identity):
                 raise InvalidArgument(

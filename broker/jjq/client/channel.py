@@ -29,6 +29,10 @@ class RemoteChannel(RemoteHandle, Channel):
         self._busy: set[int] = set()  # the threads that may hold deliveries which no caller has seen
         self._closing = False
 
+    @property
+    def _releases(self) -> bool:
+        return self._session.features.releases
+
     def _about(self) -> dict[str, Any]:
         process = self._process or (host(), os.getpid())
         return {"channel": [self._topic.id, self.name, self.id, self._max_in_flight, *process]}
@@ -43,7 +47,7 @@ class RemoteChannel(RemoteHandle, Channel):
     async def _areceive(self, most: int, seconds: float | None, most_bytes: int) -> list[Delivery]:
         for wait in self._session.connection.waits(seconds, in_thread=True):
             fetch = functools.partial(self._fetch, most, wait, most_bytes)
-            if self._session.features.releases or seconds is not None:
+            if self._releases or seconds is not None:
                 await in_thread(fetch, undo=lambda _: self._return_ahead(), interrupt=self._interrupt)
             elif not self._ahead:  # an older broker cannot end a cancelled request, so it is reused
                 await self._wait_once(lambda wait: self._fetch(most, wait, most_bytes))
@@ -76,12 +80,12 @@ class RemoteChannel(RemoteHandle, Channel):
                 self._take("receive", wait, self._keep, max_records=most, **limit)
 
     def _interrupt(self) -> None:
-        if self._session.features.releases and not self._closed:
+        if self._releases and not self._closed:
             self._session.connection.tell("interrupt_receive", handle=self._handle, **self._about())
 
     def _return_ahead(self) -> None:
         """An older broker cannot release them, so they stay for the next caller."""
-        if self._session.features.releases:
+        if self._releases:
             with self._holding():
                 with self._mutex:
                     unseen = list(self._ahead)
@@ -90,7 +94,7 @@ class RemoteChannel(RemoteHandle, Channel):
 
     def close(self) -> None:
         try:
-            if not self._closed and not self._closing and self._session.features.releases:
+            if not self._closed and not self._closing and self._releases:
                 self._closing = True
                 with contextlib.suppress(JjqError), self._session.connection.retrying_until(time.monotonic):
                     self._end_receives()

@@ -1,0 +1,283 @@
+"""The deliveries of `Channel.run` and `Channel.arun`, from receiving to settling. `jjq.api.runners` calls the handler.
+
+One thread receives and another settles and touches, so each request carries all the work that arose during the last.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import math
+import threading
+import time
+import traceback
+from collections import deque
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from typing import Any, Protocol
+
+from jjq.base.backoff import Backoff
+from jjq.errors import BrokerUnavailable, DeliveryExpired, JjqError, StoreClosed, StoreError
+
+log = logging.getLogger("jjq.worker")
+
+_WAIT_S = 1.0  # of one receive
+_AHEAD_S = 0.05  # the jobs that are received in advance should start within this time
+_STALE_S = 0.5  # those that have not started after this time go to other workers
+_LONGEST_DELAY_S = 600.0
+_FLUSH_S = 3.0  # for the last requests, after the grace period
+_REASON_CHARS = 1000
+
+Settlement = tuple[Any, ...]  # the name of a channel's method, and its arguments after the deliveries
+ACK: Settlement = ("ack_many",)
+RELEASE: Settlement = ("release_many",)
+
+
+class Flag(Protocol):
+    """An event of `threading`, `asyncio` or `multiprocessing`."""
+
+    def is_set(self) -> bool: ...
+
+
+@dataclass(frozen=True, slots=True)
+class WorkerSettings:
+    concurrency: int
+    retry_delay_s: float
+    time_limit_s: float | None
+    grace_s: float | None
+    stop: Flag | None
+
+
+@dataclass(eq=False, slots=True)
+class Job:
+    """Times are monotonic."""
+
+    delivery: Any
+    received_at: float
+    touched_at: float
+    started_at: float = math.inf
+
+
+class Worker:
+    """Thread-safe. `on_change` is called from any thread when jobs can start or the worker has failed."""
+
+    def __init__(self, channel: Any, settings: WorkerSettings, on_change: Callable[[], object]) -> None:
+        self._channel, self._settings, self._on_change = channel, settings, on_change
+        self._mutex = threading.Lock()
+        self._has_room, self._has_jobs, self._has_results = (threading.Condition(self._mutex) for _ in range(3))
+        self._waiting: deque[Job] = deque()
+        self._running: set[Job] = set()
+        self._results: dict[Settlement, list[Job]] = {}
+        self._job_s = math.inf  # the recent mean duration of a job
+        self._is_retrying = False  # the last receive returned a redelivery
+        self._is_settler_idle = False  # it has no timer, because there was nothing to touch
+        self._is_ending = False
+        self.is_stopping = False  # a signal handler may set it, without the mutex
+        self.error: BaseException | None = None
+        self._receiver = threading.Thread(target=self._guard, args=(self._receive,), name="jjq-receive", daemon=True)
+        self._settler = threading.Thread(target=self._guard, args=(self._settle,), name="jjq-settle", daemon=True)
+
+    def start(self) -> None:
+        self._settler.start()
+        self._receiver.start()
+
+    @property
+    def must_stop(self) -> bool:
+        return self.is_stopping or (self._settings.stop is not None and self._settings.stop.is_set())
+
+    @property
+    def is_busy(self) -> bool:
+        return bool(self._running)
+
+    def take(self, *, wait: bool) -> Job | None:
+        """Starts the next job. Returns None once the worker is stopping or, without `wait`, if none can start."""
+        with self._mutex:
+            while not self.must_stop:
+                if self._waiting and len(self._running) < self._settings.concurrency:
+                    job = self._waiting.popleft()
+                    if not job.delivery.expired:
+                        job.started_at = time.monotonic()
+                        self._running.add(job)
+                        return job
+                    self._has_room.notify()
+                elif wait:
+                    self._has_jobs.wait()
+                else:
+                    break
+        return None
+
+    def finish(self, job: Job, settlement: Settlement) -> None:
+        """Queues the settlement of a running job. It does not apply if the handler has settled the delivery."""
+        took = time.monotonic() - job.started_at
+        with self._mutex:
+            self._running.discard(job)
+            self._job_s = took if self._job_s == math.inf else 0.9 * self._job_s + 0.1 * took
+            self._queue_locked(settlement, [job])
+            if self._room_locked():
+                self._has_room.notify()
+
+    def failure(self, job: Job, error: BaseException) -> Settlement:
+        """Logs the exception of a handler, and returns the settlement that it calls for."""
+        log.error("the handler failed on %r", job.delivery, exc_info=error)
+        if not isinstance(error, Exception):
+            self.fail(error)
+        return self.retry(job, "".join(traceback.format_exception_only(error)).strip())
+
+    def retry(self, job: Job, reason: str) -> Settlement:
+        first = self._settings.retry_delay_s
+        delay = min(first * 2 ** min(job.delivery.attempts - 1, 40), max(first, _LONGEST_DELAY_S))
+        return "requeue_many", delay, reason.encode(errors="backslashreplace").decode()[:_REASON_CHARS]
+
+    def fail(self, error: BaseException) -> None:
+        """Stops the worker. The caller of `run` gets the first such error."""
+        self.error, self.is_stopping = self.error or error, True
+        self._on_change()
+
+    def stop(self) -> None:
+        """Starts no more jobs, and releases those that are waiting."""
+        with self._mutex:
+            self.is_stopping = True
+            self._release_waiting_locked()
+            self._has_jobs.notify_all()
+            self._has_room.notify()
+
+    def end(self) -> None:
+        """Waits for the last requests, after `stop`. Jobs that still run are no longer touched or settled."""
+        deadline = time.monotonic() + _FLUSH_S
+        while self._receiver.is_alive() and time.monotonic() < deadline:
+            self._channel._interrupt()  # again, since it can overtake the receive
+            self._receiver.join(0.05)
+        with self._mutex:
+            self._is_ending = True
+            self._has_results.notify()
+        self._settler.join(max(deadline - time.monotonic(), _WAIT_S))
+        if self._running or self._settler.is_alive():
+            log.warning("%r stopped with unsettled jobs, which will be delivered again", self._channel)
+
+    def _guard(self, loop: Callable[[], None]) -> None:
+        try:
+            loop()
+        except BaseException as error:  # noqa: BLE001 - `run` raises it
+            self.fail(error)
+
+    def _outlast(self, error: JjqError, backoff: Backoff) -> None:
+        """Pauses after an outage of the broker, database or bucket. Raises any other error."""
+        self._channel._check_open()  # otherwise, StoreClosed comes from a broker that is stopping
+        if not (error.retryable or isinstance(error, BrokerUnavailable | StoreError | StoreClosed)):
+            raise error
+        log.warning("%r: %s; trying again in %.1f s", self._channel, error, backoff.delay)
+        time.sleep(backoff.next())
+
+    def _room_locked(self) -> int:
+        """The number of jobs to receive now."""
+        concurrency, ahead = self._settings.concurrency, 0
+        # A crash uses an attempt of every job that the process holds. So none waits behind a job that may have caused
+        # a crash before, and none waits on its only attempt.
+        if self._channel._releases and self._channel.max_attempts != 1 and not self._is_retrying:
+            spare = (self._channel.max_in_flight - concurrency) // 2  # the rest is for unsent acknowledgements
+            ahead = min(spare, int(concurrency * _AHEAD_S / max(self._job_s, 1e-6)))
+        room = concurrency + ahead - len(self._running) - len(self._waiting)
+        return room if room > ahead // 2 else 0
+
+    def _receive(self) -> None:
+        backoff = None
+        while True:
+            with self._mutex:
+                self._has_room.wait_for(lambda: self.must_stop or self._room_locked())
+                room = self._room_locked()
+            if self.must_stop:
+                return
+            try:
+                deliveries = self._channel.receive(max(room, 1), _WAIT_S)
+            except JjqError as error:
+                self._outlast(error, backoff := backoff or _backoff())
+                continue
+            backoff = None
+            if deliveries and self.must_stop:
+                self._channel._give_back(deliveries)
+            elif deliveries:
+                self._add(deliveries)
+
+    def _add(self, deliveries: list[Any]) -> None:
+        now = time.monotonic()
+        for delivery in deliveries:
+            delivery._lock = threading.RLock()
+        with self._mutex:
+            self._is_retrying = any(delivery.attempts > 1 for delivery in deliveries)
+            self._waiting.extend(Job(delivery, now, now) for delivery in deliveries)
+            if self.is_stopping:
+                self._release_waiting_locked()
+            self._has_jobs.notify(len(deliveries))
+            if self._is_settler_idle:
+                self._has_results.notify()
+        self._on_change()
+
+    def _queue_locked(self, settlement: Settlement, jobs: Iterable[Job]) -> None:
+        if not self._results:
+            self._has_results.notify()
+        self._results.setdefault(settlement, []).extend(jobs)
+
+    def _release_waiting_locked(self) -> None:
+        if self._waiting and self._channel._releases:
+            self._queue_locked(RELEASE, self._waiting)
+            self._waiting.clear()
+
+    def _settle(self) -> None:
+        touch_s = self._channel.ack_timeout / 3
+        tick_s, check_at = min(touch_s, _STALE_S) / 2, 0.0
+        while True:
+            with self._mutex:
+                if not self._results and not self._is_ending:
+                    self._is_settler_idle = not (self._running or self._waiting)
+                    self._has_results.wait(None if self._is_settler_idle else check_at - time.monotonic())
+                    self._is_settler_idle = False
+                due: list[Job] = []
+                if (now := time.monotonic()) >= check_at:
+                    due, check_at = self._review_locked(now, touch_s), now + tick_s
+                results, self._results = self._results, {}
+                if self._is_ending and not results:
+                    return
+            for settlement, jobs in [(("touch_many",), due), *results.items()]:
+                self._send(settlement, jobs)
+
+    def _review_locked(self, now: float, touch_s: float) -> list[Job]:
+        """Releases jobs that wait behind slow ones. Returns the jobs to touch."""
+        if self._waiting and now - self._waiting[0].received_at > _STALE_S:
+            self._job_s = math.inf
+            self._release_waiting_locked()
+            self._has_room.notify()
+        limit = math.inf if self._settings.time_limit_s is None else self._settings.time_limit_s
+        held = [job for job in (*self._running, *self._waiting) if now - job.started_at < limit]
+        if all(now - job.touched_at < touch_s for job in held):
+            return []
+        for job in held:
+            job.touched_at = now
+        return held
+
+    def _send(self, settlement: Settlement, jobs: list[Job]) -> None:
+        method, *arguments = settlement
+        backoff = None
+        while jobs:
+            try:
+                with contextlib.ExitStack() as locks:
+                    # A locked delivery is being settled or touched by its handler, whose call must not delay the others.
+                    wait = method != "touch_many"
+                    locked = [job.delivery for job in jobs if job.delivery._lock.acquire(blocking=wait)]
+                    locks.callback(_unlock, locked)
+                    if held := [delivery for delivery in locked if delivery._settled is None]:
+                        getattr(self._channel, method)(held, *arguments)
+                return
+            except DeliveryExpired as error:
+                log.warning("%s", error)
+                return
+            except JjqError as error:
+                self._outlast(error, backoff := backoff or _backoff())
+
+
+def _unlock(deliveries: list[Any]) -> None:
+    for delivery in deliveries:
+        delivery._lock.release()
+
+
+def _backoff() -> Backoff:
+    return Backoff(0.1, 2.0, jitter=True)

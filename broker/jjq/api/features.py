@@ -21,6 +21,7 @@ class Features(NamedTuple):
     redacts: bool = True
     views: bool = True
     loads: bool = True  # an overwrite of a topic without a key can be committed as an append
+    keeps_segments: bool = True  # the store can give a draft the records that a correction leaves unchanged
     releases: bool = True  # deliveries can be released and rejected, and a waiting receive can be interrupted
 
     @classmethod

@@ -10,6 +10,7 @@ import json
 import logging
 import uuid
 from collections.abc import Iterable, Sequence
+from dataclasses import replace
 from pathlib import Path
 
 import pyarrow as pa
@@ -26,6 +27,7 @@ from jjq.format.sealed import SealedWriter, file_crc, sealed_path
 from jjq.format.stream import missing_directory
 from jjq.model import Segment, StagedFile, TableSnapshot, TopicRow, segment_to_json
 from jjq.storage.contracts import CommitBatch, Committed
+from jjq.storage.kept_files import KeptFile
 from jjq.storage.schema_changes import SchemaChanges
 from jjq.storage.topic_cache import TopicCache
 from jjq.storage.upkeep import Rewrite
@@ -95,6 +97,10 @@ class DirectorySink:
 
     def _check(self, file: StagedFile, *, checksum: bool) -> None:
         """Raises StagedFileMissing if the file is gone or, with `checksum`, has changed."""
+        if isinstance(file, KeptFile):
+            if file.key is not None:  # the commit checks that its upload is pending
+                return
+            checksum = False
         path, problem = self._path(file), "is gone"
         with contextlib.suppress(FileNotFoundError):
             path.stat()
@@ -148,7 +154,7 @@ class DirectorySink:
                 segments[key] = [closed] if closed else []
                 for file in by_partition.get(key, ()):  # none if it is closed only because the schema changes
                     segment = staged_segment(changes.versioned(file), base, prefix, appended_at)
-                    segments[key].append(segment)
+                    segments[key].append(replace(segment, key=file.key) if isinstance(file, KeptFile) else segment)
                     base, prefix = segment.end, segment.prefix_max_ts
                     positions.setdefault(file.topic, {})[file.partition] = (bases[key], base)
             locks.check()

@@ -14,6 +14,7 @@ from jjq.catalog.base import Catalog
 from jjq.directory import layout, provenance, root
 from jjq.directory.appender import DirectoryAppender
 from jjq.directory.coordinator import LocalCoordinator
+from jjq.directory.copier import DirectoryCopier
 from jjq.directory.objects import ObjectFiles
 from jjq.directory.segments import PartitionFiles
 from jjq.directory.sink import DirectorySink
@@ -60,6 +61,7 @@ class DirectoryStorage:
         self.logs = self.appender.partitions
         self.topics = DirectoryTopics(self.path, self.catalog, self.metadata, self.logs, self.boot_id, self.source)
         self.sink = DirectorySink(self.path, self.catalog, self.metadata, self.logs, self.boot_id)
+        self.copier = DirectoryCopier(self.path, self.catalog, self.sink, self.cold)
         self.objects = ObjectFiles(self.path)
         self.coordinator = LocalCoordinator(self.path, self.catalog.check_not_replaced)
         self.followers = Followers(self._watch)

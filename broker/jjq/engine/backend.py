@@ -23,7 +23,7 @@ from jjq.api.topic_state import Timestamp
 from jjq.base.patterns import glob
 from jjq.catalog.groups import GroupCatalog
 from jjq.catalog.views import ViewCatalog
-from jjq.engine import conditions, hidden_topics, swap, topics
+from jjq.engine import conditions, drafts, hidden_topics, swap, topics
 from jjq.engine.awaited_ends import AwaitedEnds
 from jjq.engine.consume import channel_admin, feed, groups, subscriber_admin, warming
 from jjq.engine.consume.channel import EngineChannel, all_channels
@@ -130,6 +130,9 @@ class Engine(Backend):
     def swap_topic(self, name: str, expected: TopicOffsets | None, batch: CommitRequest) -> Topic:
         batch = table_writers.resolve(self.context, batch, name)
         return open_topic(self.context, swap.swap_once(self.context, name, expected, batch))
+
+    def fill_draft(self, draft_id: str, source_id: str, parts: Sequence[StagedFile | Slice]) -> None:
+        drafts.fill(self.context, draft_id, source_id, parts)
 
     def revert_topic(self, store: Any, name: str, force: bool, authorize: Callable[[TopicRow], object] = bool) -> Topic:
         return open_topic(self.context, swap.revert(self.context, store, name, force, authorize))

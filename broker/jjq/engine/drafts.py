@@ -1,20 +1,33 @@
-"""Fills a draft within the engine, for the swaps whose records a client cannot copy itself."""
+"""Fills a draft within the engine, with the records that a client need not or cannot copy itself."""
 
 from __future__ import annotations
 
+import contextlib
 import functools
+import itertools
 from collections.abc import Iterator, Sequence
+from typing import cast
 
 import pyarrow as pa
 
 from jjq.api.stage import CommitRequest
-from jjq.api.writes.copies import stage_records
+from jjq.api.tables.source import LogAccess
+from jjq.api.topic import Topic
+from jjq.api.writes.copies import CARRIED, stage_records
+from jjq.api.writes.keeping import rounds
 from jjq.api.writes.preconditions import Precondition
 from jjq.engine.topic_log import open_topic
 from jjq.engine.write import staging
-from jjq.model import MergingFile, StagedFile, TopicRow, visible_name
+from jjq.engine.write.swap_state import SwapState, check_state
+from jjq.errors import DataLoss, InvalidArgument, JjqError, SchemaMismatch
+from jjq.filters.pruning import intersect, spans_of
+from jjq.model import DRAFT, MergingFile, Slice, StagedFile, TablePart, TopicRow, visible_name
 from jjq.storage.context import Context
+from jjq.storage.kept_files import KeptFile
 from jjq.storage.stage_writer import read_staged
+
+_Part = StagedFile | Slice
+_LAYOUT_SETTINGS = ("key", "sequence_by", "cleanup_policy")
 
 
 def add_staged(context: Context, draft: TopicRow, files: Sequence[StagedFile]) -> None:
@@ -34,3 +47,85 @@ def add_staged(context: Context, draft: TopicRow, files: Sequence[StagedFile]) -
     stage_records(new_stage, open_topic(context, draft), batches(), copies, merge_schema=merges)
     staging.commit(context, CommitRequest(copies))
     context.sink.discard(files)
+
+
+def fill(context: Context, draft_id: str, source_id: str, parts: Sequence[_Part]) -> None:
+    """See `Backend.fill_draft`. A slice's records are rewritten unless their segment can be copied as it is."""
+    context.check_open(write=True)
+    draft, source = (open_topic(context, context.topic_row(topic_id)) for topic_id in (draft_id, source_id))
+    if not draft.name.startswith(DRAFT) or visible_name(draft.name) != visible_name(source.name):
+        raise InvalidArgument(f"topic {draft.name!r} is not a draft of topic {source.name!r}")
+    if any(isinstance(part, StagedFile) and part.topic_id != draft.id for part in parts):
+        raise InvalidArgument(f"a file was not staged for the draft {draft.name!r}")
+    log, kept, rewritten = LogAccess(source.pinned(), False), list[KeptFile](), list[StagedFile]()
+    try:
+        planned = _planned(log, parts)
+        kept = context.storage.copier.copy(source.id, list(_copyable(context, source, draft, planned)))
+        copies = {file.source.uuid: file for file in kept}
+        partitions = [[copies.pop(_whole(part), part) for part in own] for own in planned]
+        files, new_stage = list[StagedFile](), functools.partial(staging.EngineStage, context)
+        for ready, runs in rounds(partitions, lambda part: isinstance(part, Slice)):
+            files += [part for part in ready if isinstance(part, StagedFile)]
+            if slices := [part for run in runs for part in run if isinstance(part, Slice)]:
+                first = len(rewritten)
+                stage_records(new_stage, draft, log.read(slices, source.select(None), CARRIED), rewritten)
+                files += rewritten[first:]
+        staging.commit(context, CommitRequest(files))
+    except BaseException as error:
+        with contextlib.suppress(JjqError):  # maintenance removes leftovers
+            context.storage.copier.discard(kept)
+            context.sink.discard(rewritten)
+        if isinstance(error, DataLoss | SchemaMismatch):
+            _check_unchanged(context, draft.row)  # a conflict is the better explanation
+        raise
+    context.storage.copier.committed(kept)
+    context.catalog.driver.retry(lambda: _copy_statistics(context, kept))
+
+
+def _planned(log: LogAccess, parts: Sequence[_Part]) -> list[list[_Part]]:
+    """The parts of each partition, with one slice for each current segment."""
+    by_partition: dict[int, list[_Part]] = {}
+    for part in parts:
+        by_partition.setdefault(part.partition, []).append(part)
+    ranges = []
+    for partition, own in by_partition.items():
+        slices = [part for part in own if isinstance(part, Slice)]
+        start, end = min((part.start for part in slices), default=0), max((part.end for part in slices), default=0)
+        ranges.append((TablePart(partition, start, end, slices[0].lineage if slices else None, ()), start, end))
+
+    def current(own: Sequence[_Part], plan: Sequence[Slice]) -> Iterator[_Part]:
+        for is_slice, group in itertools.groupby(own, lambda part: isinstance(part, Slice)):
+            run = list(group)
+            yield from intersect(plan, spans_of(cast(list[Slice], run))) if is_slice else run
+
+    return [list(current(own, plan)) for own, plan in zip(by_partition.values(), log.slices(ranges), strict=True)]
+
+
+def _whole(part: _Part) -> str:
+    """The ID of the sealed segment of which a part has every record, or else an empty text."""
+    if not isinstance(part, Slice) or (segment := part.segment) is None or segment.kind != "arrow":
+        return ""
+    return segment.uuid if (part.start, part.end) == (segment.base, segment.end) else ""
+
+
+def _copyable(context: Context, source: Topic, draft: Topic, planned: Sequence[Sequence[_Part]]) -> Iterator[KeptFile]:
+    """The segments for which a stage of the draft would write the same records to the same partition."""
+    if any(getattr(source.config, name) != getattr(draft.config, name) for name in _LAYOUT_SETTINGS):
+        return
+    schema, physical = context.metadata(draft.id).physical(draft.schema_version), context.metadata(source.id).physical
+    fits = functools.cache(lambda version: physical(version).equals(schema, check_metadata=True))
+    for part in itertools.chain(*planned) if source.partitions == draft.partitions else ():
+        if isinstance(part, Slice) and part.segment and _whole(part) and fits(part.segment.schema_version):
+            yield KeptFile.of(part.segment, draft.row, part.partition)
+
+
+def _check_unchanged(context: Context, draft: TopicRow) -> None:
+    if (old := context.catalog.topic(visible_name(draft.name))) is not None:
+        offsets = context.reader(old.id, old.name).source.offsets(range(old.partitions))
+        check_state(old.name, SwapState.seen_by(draft.swap), SwapState.of(old, offsets))
+
+
+def _copy_statistics(context: Context, kept: Sequence[KeptFile]) -> None:
+    if kept:
+        with context.catalog.driver.scoped("file statistics").write(durable=False) as tx:
+            tx.run_many("copy_file_statistics", [{"uuid": file.uuid, "source": file.source.uuid} for file in kept])

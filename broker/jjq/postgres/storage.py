@@ -17,6 +17,7 @@ from jjq.postgres.appender import PostgresAppender
 from jjq.postgres.bulk_reads import PostgresBulkReads
 from jjq.postgres.commits import Commits
 from jjq.postgres.coordinator import PostgresCoordinator
+from jjq.postgres.copier import PostgresCopier
 from jjq.postgres.database import Database
 from jjq.postgres.definitions import Backlog, Definitions
 from jjq.postgres.driver import PostgresDriver
@@ -74,6 +75,7 @@ class PostgresStorage:
         self.cluster = Cluster(self.coordinator.heartbeats, commits)
         self.bucket = Bucket(driver, self.cold)
         self.sink = PostgresSink(self.bucket, commits)
+        self.copier = PostgresCopier(driver, self.bucket)
         self.objects = PostgresObjects(driver, catalog.uploads, self.bucket)
         self.topics = PostgresTopics(driver, catalog, self._tails, notify)
         self.appender = PostgresAppender(

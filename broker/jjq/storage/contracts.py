@@ -28,6 +28,7 @@ from jjq.storage.bucket.cold import ColdStore
 from jjq.storage.cluster import Cluster
 from jjq.storage.coordinator import Coordinator
 from jjq.storage.following.followers import Followers
+from jjq.storage.kept_files import SegmentCopier
 from jjq.storage.lifecycle import Lifecycle
 from jjq.storage.objects import Upload
 from jjq.storage.statistics import Figures
@@ -407,6 +408,8 @@ class Storage(Protocol):
     def appender(self) -> Appender: ...
     @property
     def sink(self) -> SegmentSink: ...
+    @property
+    def copier(self) -> SegmentCopier: ...
     @property
     def objects(self) -> Objects: ...
 

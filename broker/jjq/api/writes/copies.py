@@ -11,7 +11,7 @@ import pyarrow as pa
 
 from jjq.api.read_point import ReadPoint
 from jjq.api.stage import Stage
-from jjq.api.tables.dividing import plan_pieces
+from jjq.api.tables.dividing import Divided, plan_pieces
 from jjq.api.tables.reading import read_parts
 from jjq.api.tables.scan import Scan
 from jjq.api.tables.source import LogAccess
@@ -37,22 +37,30 @@ class Records(NamedTuple):
     ends: Mapping[int, Place]
     current: bool = False
     progress: Progress = no_progress
+    parts: Sequence[Divided] | None = None  # some pieces from `plan`, to which reads are limited
 
     @classmethod
     def at(cls, topic: Topic, point: ReadPoint, progress: Progress = no_progress) -> Records:
         """The rows of the table at a point."""
         return cls(topic, dict(enumerate(point.places)), bool(topic.key), progress)
 
-    def read(self, names: Iterable[str], where: Filter | None = None) -> Iterator[pa.RecordBatch]:
-        """At least these columns and metadata columns. `where` only skips the files that have no match."""
+    def plan(self, where: Filter | None = None) -> list[Divided]:
+        """The partitions that have records, with at most one piece for each segment."""
+        parts = plan_pieces(self._scan(()), LogAccess(self.topic, False), where, math.inf)
+        return [part for part in parts if part.pieces]
+
+    def _scan(self, names: Iterable[str]) -> Scan:
         wanted = dict.fromkeys((*names, "_partition"))
         columns = [name for name in wanted if name not in METADATA_TYPES]
         metadata = [name for name in wanted if name in METADATA_TYPES]
-        scan = Scan(
+        return Scan(
             self.topic, columns=columns, metadata=metadata, current=self.current, with_base=True, ends=self.ends
         )
-        log = LogAccess(self.topic, False)
-        parts = [part for part in plan_pieces(scan, log, where, math.inf) if part.pieces]
+
+    def read(self, names: Iterable[str], where: Filter | None = None) -> Iterator[pa.RecordBatch]:
+        """At least these columns and metadata columns. `where` only skips the files that have no match."""
+        scan, log = self._scan(names), LogAccess(self.topic, False)
+        parts = self.plan(where) if self.parts is None else self.parts
         done, total = 0, sum(part.rows_in(piece) for part in parts for piece in part.pieces)
         for batch in read_parts(log, [part.only(part.pieces) for part in parts], *scan.selection(), SEALED_BATCH_BYTES):
             yield batch

@@ -7,7 +7,7 @@ is never swapped in. The commit reads each of its partitions beside the topic's,
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 import pyarrow as pa
@@ -15,12 +15,14 @@ import pyarrow as pa
 from jjq.api.features import require
 from jjq.api.read_point import ReadPoint
 from jjq.api.stage import Stage
+from jjq.api.tables.latest import partition_runs
 from jjq.api.topic import Topic
 from jjq.api.writes.copies import Records, by_partition
+from jjq.api.writes.keeping import Offsets, copy_records
 from jjq.api.writes.losses import is_compacted
 from jjq.api.writes.overlaps import as_overwrite
 from jjq.api.writes.overwrites import Overwrite, check_may_overwrite
-from jjq.api.writes.partial_swap import KEPT, REMOVED, Marked, checking_current, stage_remaining
+from jjq.api.writes.partial_swap import KEPT, REMOVED, Marked, check_current, remaining, warn_of_retention
 from jjq.api.writes.plan import ALL_ROWS, Admitted, Swap, WritePlan, WriterBatch, skip_if_repeated
 from jjq.api.writes.preconditions import Precondition
 from jjq.api.writes.provenance import Provenance
@@ -114,30 +116,37 @@ class EditRecords(WritePlan):
             if topic.schema_version != self.schema_version:
                 raise Precondition.SAME_DEFINITION.failed(topic.name)
             edited = store.commit([file for file in files if is_hidden(file.topic)]).positions[str(self.scratch)]
-            read = functools.partial(self._edited, topic, store.topic(str(self.scratch)), list(edited))
-            marked = read()
-            if is_compacted(topic):
-                deleted = [rows["_key"].filter(pc.equal(marks, REMOVED)) for rows, marks in read()]
-                marked = checking_current(
-                    topic, marked, pa.chunked_array(deleted, pa.binary()).drop_null().unique(), ()
-                )
-            stage_remaining(store, plan.draft, topic, marked, copies)
+            self._copy(store, plan.draft, Records.at(topic, self.read_at), list(edited), copies)
             return plan.commit(store, [*copies, *(file for file in files if not is_hidden(file.topic))], batch)
 
-    def _edited(self, topic: Topic, scratch: Topic, partitions: Sequence[int]) -> Iterator[Marked]:
-        """Yield the updated records, with marks on the deleted ones. One batch of each side is in memory."""
-        pending = {partition: _Edits(scratch, partition) for partition in partitions}
-        for batch in Records.at(topic, self.read_at).read_whole(["_offset"]):
+    def _copy(
+        self, store: WriteStore, draft: str, records: Records, partitions: list[int], copies: list[StagedFile]
+    ) -> None:
+        topic, scratch = records.topic, store.topic(str(self.scratch))
+        pending: dict[int | None, _Edits] = {partition: _Edits(scratch, partition) for partition in partitions}
+
+        def changed() -> Iterator[Offsets]:
+            with scratch.read(columns=[_OFFSET], metadata=["_partition"], partitions=partitions) as batches:
+                yield from ((p, rows[_OFFSET]) for batch in filter(len, batches) for p, rows in partition_runs(batch))
+
+        if is_compacted(topic):
+            _check_deletes(records, scratch)
+        copy_records(store, draft, records, copies, changed(), functools.partial(self._edited, pending))
+        if any(edits.peek() for edits in pending.values()):
+            raise Precondition.NOT_TRIMMED.failed(topic.name)
+        warn_of_retention(topic)
+
+    def _edited(self, pending: Mapping[int | None, _Edits], changed: Records) -> Iterator[pa.RecordBatch]:
+        """Yield the records with their updates, and without the deleted ones. One batch of each side is in memory."""
+        for batch in changed.read_whole(["_offset"]):
             for partition, records in by_partition(batch):
                 left = records
                 while partition in pending and len(left) and (due := pending[partition].take(left["_offset"][-1])):
                     count = pc.less_equal(left["_offset"], due[_OFFSET][-1]).true_count
-                    yield self._apply(left[:count], due)
+                    yield remaining(*self._apply(left[:count], due))
                     left = left[count:]
                 if len(left):
-                    yield left, pa.repeat(KEPT, len(left))
-        if any(edits.peek() for edits in pending.values()):
-            raise Precondition.NOT_TRIMMED.failed(topic.name)
+                    yield left
 
     def _apply(self, records: pa.RecordBatch, edits: pa.RecordBatch) -> Marked:
         found = pc.index_in(records["_offset"], edits[_OFFSET])
@@ -157,6 +166,25 @@ class EditRecords(WritePlan):
                     )
                 records = records.set_column(index, field, column)
         return records, pc.if_else(is_delete.fill_null(False), REMOVED, KEPT)
+
+
+def _check_deletes(records: Records, scratch: Topic) -> None:
+    """Refuse deletes that would make an older record of a key current. An update cannot change a record key."""
+    edits = scratch.read(columns=[_OFFSET, _IS_DELETE], metadata=["_partition"]).read_all()
+    if not len(deletes := edits.filter(edits[_IS_DELETE])):
+        return
+
+    @functools.cache
+    def deleted(partition: int) -> pa.ChunkedArray:
+        return deletes[_OFFSET].filter(pc.equal(deletes["_partition"], partition))
+
+    def marked() -> Iterator[Marked]:
+        for batch in records.read(["_key", "_offset"]):
+            for partition, rows in partition_runs(batch):
+                yield rows, pc.if_else(pc.is_in(rows["_offset"], deleted(partition)), REMOVED, KEPT)
+
+    keys = pa.chunked_array([rows["_key"].filter(pc.equal(marks, REMOVED)) for rows, marks in marked()], pa.binary())
+    check_current(records.topic, marked(), keys.drop_null().unique(), ())
 
 
 class _Edits:

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import itertools
 import logging
 from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
 
 import pyarrow as pa
 
 from jjq.api.partitioning import split
+from jjq.api.tables.latest import partition_runs
 from jjq.api.topic import Topic
 from jjq.api.writes.copies import Records, by_partition, matches, stage_records
+from jjq.api.writes.keeping import Offsets, copy_records
 from jjq.api.writes.losses import is_compacted, missing_record_keys
 from jjq.api.writes.target import WriteStore
 from jjq.base.checks import short_repr
@@ -22,6 +26,7 @@ from jjq.reports import no_progress
 
 KEPT, REMOVED, _NEW = range(3)  # what a correction does with a record
 Marked = tuple[pa.RecordBatch, pa.Array]  # records, and one of those values for each
+_LAST_US = 2**63 - 1
 _log = logging.getLogger("jjq.topic")
 
 
@@ -42,36 +47,62 @@ def copy_remaining(
     appended_keys: Sequence[pa.Array] = (),
     dated: Sequence[pa.RecordBatch] = (),
 ) -> int:
-    """Stage the records that do not match for the draft, and add the result to `files`. Returns how many match."""
-    topic = records.topic
-    marked: Iterable[Marked] = (
-        (batch, pc.if_else(matches(where, batch), REMOVED, KEPT)) for batch in records.read_whole(where.stored.values())
-    )
-    if dated:
-        marked = _merged_by_time(marked, _sorted_by_partition(topic, dated))
-    if is_compacted(topic):
-        matching = records._replace(progress=no_progress).matching(where, ["_key"])
-        keys = pa.chunked_array([batch["_key"] for batch in matching], pa.binary()).drop_null().unique()
-        marked = checking_current(topic, marked, keys, appended_keys)
-    return stage_remaining(store, draft, topic, marked, files)
+    """Give the draft the records that do not match, as `copy_records` does. Returns how many match."""
+    topic, searched, removed = records.topic, records._replace(progress=no_progress), 0
+    pending = _sorted_by_partition(topic, dated)
 
+    def marked(batches: Iterable[pa.RecordBatch], new: dict[int | None, pa.Table]) -> Iterable[Marked]:
+        marks = ((batch, pc.if_else(matches(where, batch), REMOVED, KEPT)) for batch in batches)
+        return _merged_by_time(marks, new) if new else marks
 
-def stage_remaining(
-    store: WriteStore, draft: str, topic: Topic, marked: Iterable[Marked], files: list[StagedFile]
-) -> int:
-    """Stage the records of `topic` that are not marked as removed, and return the number of the others."""
-    removed = 0
-
-    def remaining() -> Iterator[pa.RecordBatch]:
+    def rewrite(changed: Records) -> Iterator[pa.RecordBatch]:
         nonlocal removed
-        for batch, marks in marked:
-            stays = pc.not_equal(marks, REMOVED)
-            removed += stays.false_count
-            yield batch.filter(stays) if stays.false_count else batch
+        for batch, marks in marked(changed.read_whole(where.stored.values()), pending):
+            removed += pc.equal(marks, REMOVED).true_count
+            yield remaining(batch, marks)
 
-    stage_records(store.stage, store.topic(draft), remaining(), files)
+    if is_compacted(topic):
+        keys = pa.chunked_array([batch["_key"] for batch in searched.matching(where, ["_key"])], pa.binary())
+        new = dict(pending)
+        old = marked(searched.read(["_key", *["_timestamp"] * bool(new), *where.stored.values()]), new)
+        last = ((batch, pa.repeat(_NEW, len(batch))) for batch in _latest(new))
+        check_current(topic, itertools.chain(old, last), keys.drop_null().unique(), appended_keys)
+    changed = itertools.chain(_offsets(searched.matching(where, ["_offset"])), _insertion_points(searched, pending))
+    copy_records(store, draft, records, files, changed, rewrite)
+    if pending:
+        stage_records(store.stage, store.topic(draft), _latest(pending), files)
     warn_of_retention(topic)
     return removed
+
+
+def remaining(batch: pa.RecordBatch, marks: pa.Array) -> pa.RecordBatch:
+    stays = pc.not_equal(marks, REMOVED)
+    return batch.filter(stays) if stays.false_count else batch
+
+
+def _offsets(batches: Iterable[pa.RecordBatch]) -> Iterator[Offsets]:
+    return ((partition, rows["_offset"]) for batch in batches for partition, rows in partition_runs(batch))
+
+
+def _insertion_points(records: Records, pending: dict[int | None, pa.Table]) -> Iterator[Offsets]:
+    """The offsets of the records before which `_merged_by_time` may put a pending one."""
+    for part in records.plan() if pending else ():
+        if (new := pending.get(part.part.rows.partition)) is None:
+            continue
+        first, last = (new["_timestamp"][index].value for index in (0, -1))
+        segments = [piece for piece in part.pieces if piece.start >= part.log_start]  # a base is always rewritten
+        if later := records.topic.reader.within(segments, first + 1, _LAST_US) if segments else ():
+            for batch in records._replace(parts=[replace(part, pieces=later)]).read(["_timestamp", "_offset"]):
+                times = batch["_timestamp"].cast(pa.int64())
+                yield from _offsets([batch.filter(pc.greater(times, first))])
+                if pc.max(times).as_py() > last:
+                    break
+
+
+def _latest(pending: dict[int | None, pa.Table]) -> Iterator[pa.RecordBatch]:
+    """The records that `_merged_by_time` has left, because they follow all others."""
+    for table in pending.values():
+        yield from table.to_batches()
 
 
 def _sorted_by_partition(topic: Topic, batches: Sequence[pa.RecordBatch]) -> dict[int | None, pa.Table]:
@@ -99,12 +130,9 @@ def _merged_by_time(marked: Iterable[Marked], pending: dict[int | None, pa.Table
             order = pc.sort_indices(pa.concat_arrays([reached, *new["_timestamp"].cast(pa.int64()).chunks]))  # stable
             both = pa.concat_batches([old, *new.to_batches()])
             yield both.take(order), pa.concat_arrays([marks, pa.repeat(_NEW, due)]).take(order)
-    yield from ((batch, pa.repeat(_NEW, len(batch))) for table in pending.values() for batch in table.to_batches())
 
 
-def checking_current(
-    topic: Topic, marked: Iterable[Marked], keys: pa.Array, appended: Sequence[pa.Array]
-) -> Iterator[Marked]:
+def check_current(topic: Topic, marked: Iterable[Marked], keys: pa.Array, appended: Sequence[pa.Array]) -> None:
     """Refuse to make an outdated value of one of these keys current.
 
     That happens if a key's last record is removed and an older one ends up last, or if the correction of an older record
@@ -120,7 +148,6 @@ def checking_current(
 
     for batch, marks in marked:
         note(batch["_key"], marks)
-        yield batch, marks
     for chunk in (*appended, keys[:0]):
         note(chunk, pa.repeat(_NEW, len(chunk)))
     last = pa.concat_tables(seen).group_by("key", use_threads=False).aggregate([("before", "last"), ("after", "last")])

@@ -301,7 +301,9 @@ class Swap(WritePlan):
         for_topic = [file for file in files if not is_hidden(file.topic)]
         filled = store.commit([file for file in files if is_hidden(file.topic)])
         draft, expected = store.topic(self.draft), None
+        spans = filled.positions.get(self.draft, {})
         if self.read_at is not None:
+            spans = {bounds.partition: (0, bounds.end) for bounds in draft.offsets() if bounds.end}  # with the copies
             offsets = tuple(PartitionOffsets(p, 0, *place) for p, place in enumerate(self.read_at.places))
             expected = TopicOffsets(self.read_at.topic_id, self.read_at.topic, offsets)
         topic = store.swap_topic(
@@ -309,7 +311,7 @@ class Swap(WritePlan):
         )
         if topic.id != draft.id:
             return Commit(duplicate=True)
-        return Commit({topic.name: filled.positions.get(self.draft, {})}, transaction=filled.transaction)
+        return Commit({topic.name: spans}, transaction=filled.transaction)
 
 
 def plan_append(topic: Topic) -> Append | ChangeRows:

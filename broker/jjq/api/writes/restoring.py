@@ -16,6 +16,7 @@ from jjq.api.tables.planning import lookup_parts
 from jjq.api.topic import Topic
 from jjq.api.writes.copies import CARRIED, Records, stage_records
 from jjq.api.writes.corrections import Correction
+from jjq.api.writes.keeping import copy_records
 from jjq.api.writes.partial_swap import warn_of_retention
 from jjq.api.writes.plan import ChangeRows, Swap
 from jjq.api.writes.preconditions import check_may_change, warn_of_unknown_trim
@@ -77,8 +78,7 @@ class Restore:
             if isinstance(plan, Swap):
                 if self.source is self._topic:
                     self._removed = sum(self._point.ends.values()) - sum(self.ends.values())
-                records = Records(self.source, self._places, False, progress).read_whole()
-                stage_records(store.stage, store.topic(plan.draft), records, files)
+                copy_records(store, plan.draft, Records(self.source, self._places, False, progress), files)
             else:
                 stage_records(store.stage, self._topic, self._reversed_changes(progress), files)
             if isinstance(self._when, int):

@@ -249,7 +249,7 @@ class Archiver:
         """Updates both sidecars of a large object, since more topics may have come to refer to it."""
         path, body = self._large_objects.sidecar(file.digest), self._object_sidecar(file)
         if layout.read_json(path) != body:
-            self._objects.put(f"{file.key}{cold.SIDECAR}", _stamped(body))
+            self._objects.put(f"{file.key}{cold.SIDECAR}", stamped(body))
             layout.write_json(path, body)
 
     # Upload
@@ -261,10 +261,10 @@ class Archiver:
         if self._uploads.live(segment.uuid):  # it went first, as part of a swap
             return None
         path, key = self._path(topic_id, partition, segment), cold.segment_key(topic_id, partition, uuid.uuid4().hex)
-        segment, lineage = replace(segment, key=key), self._catalog.partition(topic_id, partition).lineage
+        segment = replace(segment, key=key)
+        sidecar = bucket_sidecar(self._catalog, topic_id, partition, segment)
         if file_crc(path) != (segment.length, segment.crc):
             raise damaged(path, 0, (segment.base, segment.end), "the file does not match the checksum in the catalog")
-        sidecar = {"topic": topic_id, "partition": partition, "lineage": lineage, "segment": segment_to_json(segment)}
         return _Upload(key, segment.uuid, path, sidecar, partial(self._note_segment, topic_id, partition, segment))
 
     def _prepare_base(self, base: TableSnapshot) -> _Upload:
@@ -294,7 +294,7 @@ class Archiver:
                     begun.append((job, upload))
         with self._reporting("archive"):
             self._objects.put_many({each.key: each.path for _, each in begun})
-            self._objects.put_many({each.key + cold.SIDECAR: _stamped(each.sidecar) for _, each in begun})
+            self._objects.put_many({each.key + cold.SIDECAR: stamped(each.sidecar) for _, each in begun})
             for job, upload in begun:
                 with self._reporting(job.label):
                     if self._uploads.finish(upload.key):  # otherwise it was dropped, and the next run aborts the upload
@@ -354,5 +354,11 @@ def _fault(job: _Eviction) -> Exception | None:
     return None
 
 
-def _stamped(sidecar: dict[str, Any]) -> bytes:
+def bucket_sidecar(catalog: Catalog, topic_id: str, partition: int, segment: Segment) -> dict[str, Any]:
+    """Describes an archived segment for a restore. Upload it as `stamped`."""
+    lineage = catalog.partition(topic_id, partition).lineage
+    return {"topic": topic_id, "partition": partition, "lineage": lineage, "segment": segment_to_json(segment)}
+
+
+def stamped(sidecar: dict[str, Any]) -> bytes:
     return layout.to_json(sidecar | {"at": now_us()})

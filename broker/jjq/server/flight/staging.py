@@ -8,8 +8,9 @@ from typing import Any
 
 from jjq.api.read_point import OverwritePoint, ReadPoint
 from jjq.api.stage import Stage
-from jjq.errors import JjqError, StoreError
-from jjq.model import StagedFile
+from jjq.base.checks import check_int
+from jjq.errors import InvalidArgument, JjqError, StoreError
+from jjq.model import Slice, StagedFile
 from jjq.server.flight.actions import Call, action, listed
 from jjq.server.operations import staging
 
@@ -120,6 +121,25 @@ def _earlier_commit(call: Call, files: list[StagedFile]) -> dict[str, Any] | Non
     for file, start in zip(files, starts, strict=True):
         positions.setdefault(file.topic, {}).setdefault(file.partition, [start, start])[1] = start + file.rows
     return {"positions": positions, "duplicate": False, "transaction": None}
+
+
+@action
+def fill_draft(call: Call, topic_id: Any, source_id: Any, parts: Any) -> None:
+    """Commit to a draft. Each part is a staged file, or `partition, start, end, lineage` in a topic of its name."""
+    draft, source = call.topic("commit", topic_id), call.topic("read", source_id)
+    given = listed(parts, "parts")
+    files = staged_files(call, [part for part in given if isinstance(part, str)])
+    staging.check_for_draft(call.store, files, call.state.staged)
+
+    def piece(part: Any) -> Slice:
+        numbers = [check_int(number, "an offset") for number in listed(part, "parts")]
+        if len(numbers) != 4:
+            raise InvalidArgument("a part must be a staged file, or a list of partition, start, end, lineage")
+        return Slice(source.id, source.name, source.check_partition(numbers[0]), numbers[1], numbers[2], numbers[3], 0)
+
+    remaining = iter(files)
+    ordered = [next(remaining) if isinstance(part, str) else piece(part) for part in given]
+    call.store.backend.fill_draft(draft.id, source.id, ordered)
 
 
 @action

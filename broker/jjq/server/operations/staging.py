@@ -55,6 +55,15 @@ def _check_carried(topic: Topic, rows: StagedRows, now_us: int) -> None:
         raise StagedFileMissing(f"the staged rows {rows.uuid} have expired or were changed; write them again")
 
 
+def check_for_draft(store: Store, files: list[StagedFile], trusted: Mapping[str, StagedFile]) -> None:
+    """Verify the files of a correction's copy. `trusted` is as in `commit`."""
+    for file in files:
+        if type(file) is not StagedFile:
+            raise InvalidArgument(f"{file.uuid} has its own rows or schema; add it to the draft with a commit")
+        if trusted.get(file.uuid) != file:
+            internals(store).check_staged(file)
+
+
 def commit(
     store: Store, caller: Caller, files: list[StagedFile], trusted: Mapping[str, StagedFile], **options: Any
 ) -> dict[str, Any]:

@@ -22,6 +22,7 @@ from jjq.system import files
 
 Fetch = Callable[[int, int], pa.Buffer]  # reads a position and a length
 _CHUNKS_IN_FLIGHT = 4
+_COPY_BYTES = 1 << 20
 
 
 class Client:
@@ -77,6 +78,15 @@ class Client:
                 self._fs.delete_file(unfinished)
         else:
             self.write(path, [data])
+
+    def copy(self, source: str, path: str) -> None:
+        """Copy an object to an unused path. A server does that by itself."""
+        if self._kind == "local":
+            with Path(source).open("rb") as file:
+                self.write(path, iter(partial(file.read, _COPY_BYTES), b""))
+            return
+        with self._requesting:
+            self._fs.copy_file(source, path)
 
     def open(self, path: str) -> tuple[int, Fetch]:
         """Return an object's length and a function that reads it. Raises FileNotFoundError."""

@@ -197,6 +197,16 @@ class ObjectStore:
             with self._beside_owner(next(iter(sources))):
                 deque(self.map(put, sources, size), maxlen=0)
 
+    def copy_many(self, sources: Mapping[str, str]) -> None:
+        """Copy entire objects, given as sources by unused key. A failure may leave partial objects."""
+
+        def copy(key: str) -> None:
+            self.request("write", key, lambda client, path: client.copy(f"{client.connect()}/{sources[key]}", path))
+
+        if sources:
+            with self._beside_owner(next(iter(sources))):
+                deque(self.map(copy, sources), maxlen=0)
+
     def sizes(self, keys: Iterable[str]) -> dict[str, int | None]:
         """`size` by key, with one request for each object."""
         objects = {key: object_of(key) for key in keys}

@@ -1,0 +1,119 @@
+"""Copies sealed files for a draft: as hard links, or within the bucket if they are evicted."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+
+from jjq.base.clock import MINUTE_US, now_us
+from jjq.catalog.base import Catalog
+from jjq.directory import layout, sidecars
+from jjq.format.sealed import sealed_path
+from jjq.storage.bucket import cold, packs
+from jjq.storage.contracts import SegmentSink
+from jjq.storage.kept_files import KeptFile, copy_objects
+from jjq.system import files
+
+_CHUNK_BYTES = 8 << 20
+_COPY_US = 60 * MINUTE_US  # maintenance aborts every pending upload that is not dated in the future
+
+
+class DirectoryCopier:
+    """Implements `SegmentCopier`. Nothing changes a sealed file in place, so topics can share one."""
+
+    def __init__(self, root: Path, catalog: Catalog, sink: SegmentSink, cold_store: cold.ColdStore) -> None:
+        self._root, self._catalog, self._sink, self._cold = root, catalog, sink, cold_store
+
+    def copy(self, source_id: str, wanted: Sequence[KeptFile]) -> list[KeptFile]:
+        linked, evicted = list[KeptFile](), list[KeptFile]()
+        try:
+            for file in wanted:
+                source = sealed_path(self._sink.location(source_id, file.partition), file.source.uuid)
+                if self._link(source, file):
+                    linked.append(file)
+                elif file.source.key is not None and packs.part_of(file.source.key) is None:
+                    evicted.append(replace(file, key=cold.staged_key(file)))
+            self._sink.persist(linked)
+            return [*linked, *self._copy_evicted(evicted)]
+        except BaseException:
+            self.discard([*wanted, *evicted])
+            raise
+
+    def _path(self, file: KeptFile) -> Path:
+        return sealed_path(self._sink.location(file.topic_id, file.partition), file.uuid)
+
+    def _link(self, source: Path, file: KeptFile) -> bool:
+        """Returns False if the source is missing or has the wrong length."""
+        path = self._path(file)
+        note = {"staged": file.uuid, "topic": file.topic_id, "partition": file.partition, "owner": None}
+        with files.translated("stage records in", path.parent):
+            try:
+                if source.stat().st_size != file.length:
+                    return False
+                fd = files.create(path.with_suffix(layout.NOTE))
+                try:
+                    files.pwrite(fd, json.dumps(note).encode(), 0)
+                finally:
+                    files.close(fd)
+                _copy_file(source, path)
+            except FileNotFoundError:
+                files.unlink(path.with_suffix(layout.NOTE))
+                return False
+        return True
+
+    def _copy_evicted(self, evicted: list[KeptFile]) -> list[KeptFile]:
+        if not evicted or self._cold.ownership_problem():
+            return []
+        pending = {"state": "pending", "evicted": 1, "now": now_us() + _COPY_US}
+        with self._catalog.driver.write(durable=True) as tx:
+            tx.run_many("add_upload", [{"key": f.key, "subject": f.uuid, "bytes": f.length} | pending for f in evicted])
+        objects, sources = self._cold.objects(), {str(file.key): str(file.source.key) for file in evicted}
+        if copy_objects(objects, sources) and objects.sizes(sources) == {file.key: file.length for file in evicted}:
+            return evicted
+        self.discard(evicted)
+        return []
+
+    def committed(self, copies: Sequence[KeptFile]) -> None:
+        """An evicted copy gets the two sidecars of an archived segment."""
+        from jjq.directory.archive.archiver import bucket_sidecar, stamped  # slow to import
+
+        in_bucket = {}
+        for file in copies:
+            if file.key is not None and (found := self._catalog.segment(file.uuid)) is not None:
+                topic_id, partition, segment = found
+                path = self._path(file).with_suffix(layout.NOTE)
+                with files.translated("write", path):
+                    sidecars.write_sidecar(path, topic_id, partition, segment, [segment], [])
+                in_bucket[file.key + cold.SIDECAR] = stamped(bucket_sidecar(self._catalog, *found))
+        if in_bucket:
+            self._cold.objects().put_many(in_bucket)
+
+    def discard(self, copies: Sequence[KeptFile]) -> None:
+        self._sink.discard(copies)
+        if keys := [{"key": file.key, "now": now_us()} for file in copies if file.key is not None]:
+            with self._catalog.driver.write(durable=True) as tx:
+                tx.run_many("abort_upload", keys)
+
+    def shared_bytes(self, topic_ids: Sequence[str]) -> dict[str, int]:
+        shared, seen = dict.fromkeys(topic_ids, 0), set[tuple[int, int]]()
+        for topic_id in topic_ids:
+            with contextlib.suppress(OSError):  # the topic was deleted
+                for path in (self._root / layout.TOPICS / topic_id).glob(f"[0-9]*/*{layout.SEALED}"):
+                    with contextlib.suppress(OSError):
+                        status = path.stat()
+                        shared[topic_id] += status.st_size * ((status.st_dev, status.st_ino) in seen)
+                        seen.add((status.st_dev, status.st_ino))
+        return shared
+
+
+def _copy_file(source: Path, target: Path) -> None:
+    with contextlib.ExitStack() as stack:
+        stack.callback(files.close, reading := files.open_ro(source))
+        stack.callback(files.close, writing := files.create(target))
+        position = 0
+        while chunk := files.pread(reading, _CHUNK_BYTES, position):
+            position += files.pwrite(writing, chunk, position)
+        files.datasync(writing)

@@ -1,0 +1,58 @@
+"""Gives a draft its own copy of sealed files without decoding them. They contain neither offsets nor a topic's ID."""
+
+from __future__ import annotations
+
+import logging
+import uuid
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Protocol
+
+from jjq.errors import ObjectStoreUnavailable
+from jjq.model import Segment, StagedFile, TopicRow
+from jjq.storage.bucket.object_store import ObjectStore
+
+_log = logging.getLogger("jjq.topic")
+
+
+@dataclass(frozen=True, slots=True)
+class KeptFile(StagedFile):
+    """A copy of a segment, which a commit need not read. Only the engine creates one; clients cannot describe it."""
+
+    source: Segment
+    key: str | None = None  # of its pending object, if a directory store has no local file for it
+
+    @classmethod
+    def of(cls, segment: Segment, draft: TopicRow, partition: int) -> KeptFile:
+        contents = segment.rows, segment.length, segment.crc, segment.meta_crc, draft.schema_version
+        times = segment.min_ts, segment.max_ts
+        return cls(draft.id, draft.name, partition, uuid.uuid4().hex, *contents, *times, segment)
+
+
+class SegmentCopier(Protocol):
+    """Creates the files of `KeptFile`s. Each topic owns its files, so deleting one topic never affects another."""
+
+    def copy(self, source_id: str, wanted: Sequence[KeptFile]) -> list[KeptFile]:
+        """Durably stages copies of a topic's segments, and returns them, perhaps with new IDs.
+
+        It leaves out those that are gone or cannot be copied as they are. After an error, nothing stays staged.
+        """
+
+    def committed(self, copies: Sequence[KeptFile]) -> None:
+        """Writes whatever repair needs to know about their offsets."""
+
+    def discard(self, copies: Sequence[KeptFile]) -> None:
+        """Removes the copies that no commit has taken."""
+
+    def shared_bytes(self, topic_ids: Sequence[str]) -> dict[str, int]:
+        """By ID, the size of a topic's files that take no space because an earlier topic in the list has them too."""
+
+
+def copy_objects(objects: ObjectStore, sources: Mapping[str, str]) -> bool:
+    """Copies objects on the server, given as sources by new key. Returns False if the caller must rewrite them."""
+    try:
+        objects.copy_many(sources)
+    except ObjectStoreUnavailable as error:  # after an outage or a loss, reading the records reports the cause
+        _log.warning("unchanged segments are rewritten, because the bucket did not copy them: %s", error)
+        return False
+    return True

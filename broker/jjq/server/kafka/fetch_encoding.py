@@ -16,7 +16,7 @@ METADATA = ("_timestamp", "_key", "_headers")
 
 def encode_recent(topic: Topic, partition: int, recent: RecentBatch, epoch: int) -> bytes:
     """Encode all of a follower's batch."""
-    if recent.plain is not None:
+    if topic.schema is None and recent.plain is not None:  # a schema with one binary `value` is stored alike
         records = [(timestamp // 1000, key, value, None) for timestamp, key, value in recent.plain]
         return encode_batches(recent.base, epoch, records, topic.config.timestamps == "broker", MAX_INT).data
     batch, pieces, done = recent.columns(topic.name, partition, topic.select(None), METADATA), [], 0

@@ -66,6 +66,7 @@ class Follower(Protocol):
 
     positions: dict[int, int]
     lineages: dict[int, int]
+    history_partition: int  # the partition of its latest chunk of history, or -1
 
     def put(self, chunk: Chunk) -> None: ...
 
@@ -291,12 +292,15 @@ class TopicFeed:
                 source.put(chunk)
 
     async def history(self, source: Follower, record_filter: RecordFilter | None) -> Chunk | None:
-        """Return the next chunk for a lagging stream, or None if it has caught up."""
+        """Return the next chunk for a lagging stream, or None if it has caught up.
+
+        The lagging partitions take turns, so that one that grows faster than the client reads cannot starve the others.
+        """
         positions = source.positions
-        after = (each for each, end in sorted(self.positions.items()) if positions.get(each, 0) < end)
-        partition = next(after, None)
-        if partition is None:
+        lagging = sorted(partition for partition, end in self.positions.items() if positions.get(partition, 0) < end)
+        if not lagging:
             return None
+        partition = source.history_partition = lagging[bisect.bisect(lagging, source.history_partition) % len(lagging)]
         start, end = positions.get(partition, 0), self.positions[partition]
         if record_filter is not None:
             return await asyncio.to_thread(self._read, partition, start, min(end, start + _SCAN_ROWS), record_filter)

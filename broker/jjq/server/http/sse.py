@@ -237,6 +237,7 @@ class TopicSource:
         self._topic, self._encoding = topic, encoding
         self.positions, self.record_filter = offsets_of(places), record_filter
         self.lineages = {partition: lineage for partition, (_, lineage) in places.items()}
+        self.history_partition = -1
         self._frame = around_offsets(topic.id, self.lineages)
         self._stream: Stream | None = None
         self._feed: TopicFeed | None = None

@@ -33,6 +33,7 @@ from tests.support.brokers import (
     start_incomplete_request,
 )
 from tests.support.certificates import Certificates
+from tests.support.kafka import until
 
 pytestmark = pytest.mark.slow
 
@@ -71,6 +72,19 @@ def test_open_file_limit_is_raised_to_the_maximum(store: Path) -> None:
             assert any("ulimit -n" in said["message"] for said in broker.log())
     finally:
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
+
+
+@pytest.mark.slow
+def test_running_out_of_descriptors_is_logged(store: Path) -> None:
+    with serving(store, "--no-http", "--kafka-port=0") as broker:
+        address = "127.0.0.1", int(broker.ready["kafka"].rpartition(":")[2])
+        limit = len(os.listdir(f"/proc/{broker.process.pid}/fd")) + 40
+        resource.prlimit(broker.process.pid, resource.RLIMIT_NOFILE, (limit, limit))
+        with contextlib.ExitStack() as opened:
+            for _ in range(60):
+                opened.enter_context(socket.create_connection(address))
+            until(lambda: any(f"{limit} open files" in said["message"] for said in broker.log()))
+        assert broker.stop() == 0
 
 
 def test_one_protocol_can_be_disabled(store: Path) -> None:

@@ -7,6 +7,7 @@ import errno
 import functools
 import logging
 import os
+import select
 import signal
 import socket
 import threading
@@ -18,6 +19,7 @@ from jjq.errors import InvalidArgument, JjqError
 from jjq.server.auth.certificates import tls_context, warn_if_expiring
 from jjq.server.auth.guard import Guard
 from jjq.server.membership import member_of
+from jjq.server.open_files import is_out_of_files
 from jjq.server.operations.internals import internals
 from jjq.server.operations.pipes import letter_routes
 from jjq.server.operations.shared_tokens import SharedTokens
@@ -33,6 +35,7 @@ _GIVE_UP = 0  # no signal has this number
 _STOP_EXTRA_S = 5.0  # time for cleanup after the grace period
 _MAX_FILES = 65536  # matches conf/jjq.service
 _OTHER_FILES = 500  # reserved for segments and locks
+_CHECK_INTERVAL_MS = 5000
 
 
 class Addresses(dict[str, str]):
@@ -164,7 +167,7 @@ def serve(settings: ServerSettings, ready: Callable[[Addresses], None]) -> None:
         try:
             ready(addresses)
             notify("READY=1")
-            caught = signals.wait()
+            caught = signals.wait(_warn_if_out_of_files)
             if caught is None:
                 raise JjqError("a protocol server exited unexpectedly; check the log and restart the broker")
             log.info("stopping", extra={"fields": {"signal": caught.name}})
@@ -185,6 +188,16 @@ def raise_file_limit(settings: ServerSettings) -> None:
         )
 
 
+def _warn_if_out_of_files() -> None:
+    """uvloop closes the connections that it cannot accept without reporting them, so the broker checks for itself."""
+    if is_out_of_files():
+        log.warning(
+            "the broker has reached its limit of %d open files, so connections and requests may fail; raise "
+            "`ulimit -n`, or lower max_connections",
+            platform.open_file_limit(),
+        )
+
+
 class _Signals:
     """Waits for a stop signal, including one that arrived before the wait.
 
@@ -198,10 +211,18 @@ class _Signals:
         self._before = {each: signal.signal(each, lambda *_: None) for each in _STOP_SIGNALS}
         return self
 
-    def wait(self) -> signal.Signals | None:
-        """Return the signal, or None after `give_up`. A further signal terminates the process."""
-        while (caught := os.read(self._read, 1)[0]) not in (*_STOP_SIGNALS, _GIVE_UP):
-            pass
+    def wait(self, check: Callable[[], object]) -> signal.Signals | None:
+        """Return the signal, or None after `give_up`, and call `check` periodically until then.
+
+        A further signal terminates the process.
+        """
+        pipe = select.poll()
+        pipe.register(self._read, select.POLLIN)
+        while True:
+            if not pipe.poll(_CHECK_INTERVAL_MS):
+                check()
+            elif (caught := os.read(self._read, 1)[0]) in (*_STOP_SIGNALS, _GIVE_UP):
+                break
         for each in _STOP_SIGNALS:
             signal.signal(each, self._before[signal.SIGTERM])  # avoids KeyboardInterrupt
         return None if caught == _GIVE_UP else signal.Signals(caught)

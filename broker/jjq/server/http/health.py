@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import errno
 import logging
 import threading
 import time
@@ -12,14 +11,13 @@ from typing import NamedTuple
 
 from jjq.base.urls import is_database_url
 from jjq.errors import JjqError
+from jjq.server.open_files import is_out_of_files
 from jjq.server.operations.internals import internals
 from jjq.server.operations.redaction import without_paths
 from jjq.store import Store
-from jjq.system import platform
 
 _FRESH_S = 1.0  # results are cached, so frequent probes are cheap
 _PATIENCE_S = 5.0  # a slower check counts as failed
-_SPARE_FILES = 16  # a request opens several files, so requests fail before the last descriptor is taken
 
 log = logging.getLogger("jjq.server.http")
 
@@ -97,16 +95,8 @@ async def check_workers() -> Verdict:
         return _NO_THREADS
 
 
-def _is_out_of_files() -> bool:
-    """Counts the open descriptors, because opening spare ones as a test could make a concurrent request fail."""
-    try:
-        return len(platform.open_descriptors()) + _SPARE_FILES > platform.open_file_limit()
-    except OSError as error:
-        return error.errno in (errno.EMFILE, errno.ENFILE)
-
-
 def probe(store: Store) -> Verdict:
-    if _is_out_of_files():
+    if is_out_of_files():
         return Verdict(False, "the broker has too many open files; raise `ulimit -n` or lower max_connections")
     try:
         internals(store).probe()

@@ -1,0 +1,17 @@
+"""Detects that the broker is running out of file descriptors."""
+
+from __future__ import annotations
+
+import errno
+
+from jjq.system import platform
+
+_SPARE_FILES = 16  # a request opens several files, so requests fail before the last descriptor is taken
+
+
+def is_out_of_files() -> bool:
+    """Counts the open descriptors, because opening spare ones as a test could make a concurrent request fail."""
+    try:
+        return len(platform.open_descriptors()) + _SPARE_FILES > platform.open_file_limit()
+    except OSError as error:
+        return error.errno in (errno.EMFILE, errno.ENFILE)

@@ -1,5 +1,6 @@
 """The requests that pipes send to a schema registry, and what they do when it lags or is busy."""
 
+import contextlib
 import json
 import ssl
 import subprocess
@@ -68,11 +69,100 @@ def test_schema_of_a_subject_that_is_not_named_after_the_topic(store, registry):
     assert progress(store) == ("running", 0, 1, 0)
 
 
+def hide(registry, monkeypatch, *subjects):
+    """Answer as Karapace does if the user may not read these subjects. Returns a function that grants the rights."""
+    monkeypatch.setenv("JJQ_REGISTRY_USER_INFO", "me:pw")
+    answer, ids = registry.answer, [f"/schemas/ids/{each}" for name in subjects for each in registry.subjects[name]]
+
+    def restricted(path, body):
+        if path.startswith(tuple(f"/subjects/{name}/" for name in subjects)):
+            return 404, {"error_code": 40401}
+        if path == "/subjects":
+            return 200, [name for name in registry.subjects if name not in subjects]
+        return NOT_FOUND if path in ids else answer(path, body)
+
+    registry.answer = restricted
+    return lambda: setattr(registry, "answer", answer)
+
+
+@pytest.mark.parametrize("hidden", ["orders-value", "money"])
+def test_schema_hidden_by_missing_rights_delays_the_pipe(store, registry, monkeypatch, hidden):
+    registry.register("money", {"schema": json.dumps(record("Money", cents="long"))})
+    order, references = record("Order", price="Money"), [SchemaReference("Money", "money", 1)]
+    source_of(store, *serialized(registry.url, order, [{"price": {"cents": 2}}], references=references))
+    grant = hide(registry, monkeypatch, hidden)
+    store.create_pipe("orders", "table", format="avro", registry=registry.url)
+    assert progress(store) == ("delayed", 1, 0, 0)
+    assert hidden in store.pipe("table").problem
+    grant()
+    assert progress(store) == ("running", 0, 1, 0)
+
+
+def test_unknown_schema_is_rejected_once_the_topics_subject_is_visible(store, registry, monkeypatch):
+    source_of(store, *serialized(registry.url, "long", [1], "other"), b"\0\0\0\0\x63\2")
+    hide(registry, monkeypatch)
+    store.create_pipe("orders", "table", format="avro", registry=registry.url)
+    assert progress(store) == ("delayed", 2, 0, 0)
+    registry.register("orders-value", {"schema": '"long"'})  # as the error advises
+    assert progress(store) == ("running", 0, 1, 1)
+
+
+def test_hidden_schema_fails_a_decoder_without_a_subject(registry, monkeypatch):
+    values = serialized(registry.url, "long", [1])
+    hide(registry, monkeypatch, "orders-value")
+    with pytest.raises(jjq.RegistryUnavailable):
+        decode(values, format="avro", registry=registry.url)
+
+
 def test_busy_registry_is_asked_again(registry):
     values = serialized(registry.url, "long", [1])
     answer_first(registry, (429, {"error_code": 429}))
     decoder = Decoder(Decoding(format="avro", registry=registry.url), retry_s=30)
     assert decode(values, decoder=decoder).rows == [{"value": 1}]
+
+
+@contextlib.contextmanager
+def serving_tls(tls):
+    """Yield the settings for a registry whose schema 1 is a long."""
+    with Registry() as registry:
+        registry.socket = tls.wrap_socket(registry.socket, server_side=True)
+        registry.register("numbers", {"schema": '"long"'})
+        threading.Thread(target=registry.serve_forever, args=(0.01,)).start()
+        try:
+            yield {"format": "avro", "registry": registry.url.replace("http", "https")}
+        finally:
+            registry.shutdown()
+
+
+def test_private_authority_that_fails_strict_checks_has_a_remedy(tmp_path, monkeypatch):
+    (tmp_path / "names").write_text("subjectAltName=IP:127.0.0.1")
+    for command in (
+        "req -x509 -newkey ed25519 -nodes -subj /CN=authority -keyout ca.key -out ca.pem",
+        "req -newkey ed25519 -nodes -subj /CN=registry -keyout key.pem -out request",
+        "x509 -req -in request -CA ca.pem -CAkey ca.key -set_serial 1 -extfile names -out cert.pem",
+    ):
+        subprocess.run(["openssl", *command.split()], check=True, capture_output=True, cwd=tmp_path)
+    tls, create = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), ssl.create_default_context
+    tls.load_cert_chain(tmp_path / "cert.pem", tmp_path / "key.pem")
+
+    def create_strict():  # as from Python 3.13
+        context = create()
+        context.verify_flags |= ssl.VERIFY_X509_STRICT
+        return context
+
+    def refusal():
+        with pytest.raises(jjq.RegistryUnavailable) as raised:
+            decode([b"\0\0\0\0\1\2"], **settings)
+        return str(raised.value)
+
+    monkeypatch.setattr(ssl, "create_default_context", create_strict)
+    with serving_tls(tls) as settings:
+        monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "ca.pem"))
+        assert "JJQ_REGISTRY_STRICT_X509=false" in refusal()
+        monkeypatch.setenv("JJQ_REGISTRY_STRICT_X509", "false")
+        assert decode([b"\0\0\0\0\1\2"], **settings).rows == [{"value": 1}]
+        monkeypatch.delenv("SSL_CERT_FILE")  # the chain is still verified
+        assert "SSL_CERT_FILE" in refusal()
 
 
 @pytest.mark.slow
@@ -86,16 +176,9 @@ def test_client_certificate_is_sent_to_the_registry(tmp_path, monkeypatch):
     tls.load_cert_chain(certificate, key, "secret")
     tls.verify_mode = ssl.CERT_REQUIRED
     monkeypatch.setenv("SSL_CERT_FILE", certificate)
-    with Registry() as registry:
-        registry.socket = tls.wrap_socket(registry.socket, server_side=True)
-        registry.register("numbers", {"schema": '"long"'})
-        threading.Thread(target=registry.serve_forever, args=(0.01,)).start()
-        settings = {"format": "avro", "registry": registry.url.replace("http", "https")}
-        try:
-            for name, value in {"CERT": certificate, "KEY": key, "KEY_PASSWORD": "secret"}.items():
-                with pytest.raises(jjq.RegistryUnavailable):
-                    decode([b"\0\0\0\0\1\2"], **settings)
-                monkeypatch.setenv(f"JJQ_REGISTRY_{name}", value)
-            assert decode([b"\0\0\0\0\1\2"], **settings).rows == [{"value": 1}]
-        finally:
-            registry.shutdown()
+    with serving_tls(tls) as settings:
+        for name, value in {"CERT": certificate, "KEY": key, "KEY_PASSWORD": "secret"}.items():
+            with pytest.raises(jjq.RegistryUnavailable):
+                decode([b"\0\0\0\0\1\2"], **settings)
+            monkeypatch.setenv(f"JJQ_REGISTRY_{name}", value)
+        assert decode([b"\0\0\0\0\1\2"], **settings).rows == [{"value": 1}]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import concurrent.futures
+import contextlib
 import http.client
 import json
 import os
@@ -30,6 +31,8 @@ _MAX_SCHEMAS = 10_000
 _LAG_S = 5.0  # how long a secondary node may take to learn of a new schema
 _TRANSIENT = (408, 429, 500, 502, 503, 504)
 _CERT, _KEY, _KEY_PASSWORD = "JJQ_REGISTRY_CERT", "JJQ_REGISTRY_KEY", "JJQ_REGISTRY_KEY_PASSWORD"
+_STRICT = "JJQ_REGISTRY_STRICT_X509"
+_STRICT_ERRORS = range(80, 95)  # OpenSSL's codes for the checks of X509_V_FLAG_X509_STRICT
 SchemaName = tuple[int, str | None]  # an ID, and the subject that tells in which of the registry's contexts it is
 
 
@@ -38,7 +41,11 @@ class SchemaPending(RegistryUnavailable):
 
 
 class _NotFound(ValueError):
-    """The registry says that it has no such subject, version or schema."""
+    """The registry says that it has no such subject, version or schema. Karapace also says so if rights are missing."""
+
+
+class _MissingReference(_NotFound):
+    """The schema exists, but one that it refers to was not found."""
 
 
 class _NoRedirects(urllib.request.HTTPRedirectHandler):
@@ -97,13 +104,28 @@ class Registry:
             left = until - time.monotonic()
             try:
                 return self._with_references(path + query, set())
-            except _NotFound:
+            except _NotFound as error:
                 if left > 0:
                     time.sleep(min(backoff.next(), left))
-                elif query:
+                elif query and not isinstance(error, _MissingReference):
                     query = ""
                 else:
+                    if schema_id and _authorization():
+                        self._check_rights(error, subject)
                     raise
+
+    def _check_rights(self, error: _NotFound, subject: str | None) -> None:
+        """Raise RegistryUnavailable if missing rights could explain "not found", so that no valid record is rejected."""
+        if isinstance(error, _MissingReference):  # a registry keeps every schema that another one refers to
+            raise self._unavailable(f"{error}, which a schema refers to; let the credentials read that subject")
+        with contextlib.suppress(_NotFound):
+            if self._get("subjects?deleted=true" if subject is None else _version_path(subject, "")):
+                return
+        which = "any subject" if subject is None else f"the subject {subject!r}"
+        raise self._unavailable(
+            f"{error}, and does not show {which} either, so rights may be missing; let the credentials read the "
+            f"records' subjects. If they already can, register a schema under {which} to have such records rejected"
+        )
 
     def _with_references(self, path: str, seen: set[str]) -> list[Any]:
         seen.add(path)
@@ -115,7 +137,10 @@ class Registry:
             for each in reply.get("references") or ():
                 prefix = context[0] if context and not _CONTEXT.match(each["subject"]) else ""
                 if (other := _version_path(prefix + each["subject"], each["version"])) not in seen:
-                    found += self._with_references(other, seen)
+                    try:
+                        found += self._with_references(other, seen)
+                    except _NotFound as error:
+                        raise _MissingReference(str(error)) from None
             return [*found, json.loads(reply["schema"])]
         except (AttributeError, KeyError, TypeError):
             raise self._unavailable("its reply has no schema") from None
@@ -137,11 +162,14 @@ class Registry:
                 time.sleep(wait)
 
     def _opener(self) -> urllib.request.OpenerDirector:
-        if not (certificate := os.environ.get(_CERT)):
+        if not self.url.lower().startswith("https:"):
             return urllib.request.build_opener(_NoRedirects)
         tls = ssl.create_default_context()
+        if os.environ.get(_STRICT, "").strip().lower() in ("0", "false"):
+            tls.verify_flags &= ~ssl.VERIFY_X509_STRICT
         try:
-            tls.load_cert_chain(certificate, os.environ.get(_KEY) or None, os.environ.get(_KEY_PASSWORD, ""))
+            if certificate := os.environ.get(_CERT):
+                tls.load_cert_chain(certificate, os.environ.get(_KEY) or None, os.environ.get(_KEY_PASSWORD, ""))
         except OSError as error:
             raise self._unavailable(
                 f"cannot load the client certificate ({error}); check {_CERT}, {_KEY} and {_KEY_PASSWORD}"
@@ -150,10 +178,8 @@ class Registry:
 
     def _get_once(self, path: str) -> Any:
         headers = {"Accept": "application/vnd.schemaregistry.v1+json, application/json"}
-        if token := os.environ.get(REGISTRY_TOKEN, "").strip():
-            headers["Authorization"] = f"Bearer {quote(token, safe='+/=:')}"
-        elif user_info := os.environ.get(REGISTRY_USER_INFO, "").strip():
-            headers["Authorization"] = f"Basic {base64.b64encode(user_info.encode()).decode()}"
+        if authorization := _authorization():
+            headers["Authorization"] = authorization
         request = urllib.request.Request(f"{self.url}/{path}", headers=headers)  # noqa: S310 - only http and https
         opener = self._opener()
         try:
@@ -170,12 +196,32 @@ class Registry:
             wait = (float(asked) if asked.isdecimal() else 0) if error.code in _TRANSIENT else None
             raise self._unavailable(f"it answered {path} with status {error.code}{advice}", wait) from None
         except (OSError, http.client.HTTPException) as error:
-            raise self._unavailable(str(getattr(error, "reason", type(error).__name__)), 0) from None
+            reason = getattr(error, "reason", type(error).__name__)
+            if isinstance(reason, ssl.SSLCertVerificationError):
+                raise self._unavailable(_certificate_advice(reason)) from None
+            raise self._unavailable(str(reason), 0) from None
         except ValueError:
             raise self._unavailable("its reply is not JSON") from None
 
     def _unavailable(self, reason: str, retry_after: float | None = None) -> RegistryUnavailable:
         return RegistryUnavailable(f"cannot use the schema registry at {self.url}: {reason}", retry_after=retry_after)
+
+
+def _authorization() -> str | None:
+    if token := os.environ.get(REGISTRY_TOKEN, "").strip():
+        return f"Bearer {quote(token, safe='+/=:')}"
+    if user_info := os.environ.get(REGISTRY_USER_INFO, "").strip():
+        return f"Basic {base64.b64encode(user_info.encode()).decode()}"
+    return None
+
+
+def _certificate_advice(error: ssl.SSLCertVerificationError) -> str:
+    if error.verify_code in _STRICT_ERRORS:
+        return (
+            f"its certificates fail the strict checks that Python applies from version 3.13 ({error.verify_message}); "
+            f"issue certificates that follow RFC 5280, or set {_STRICT}=false to verify them without these checks"
+        )
+    return f"its certificate is invalid ({error.verify_message}); for a private authority, set SSL_CERT_FILE"
 
 
 def _version_path(subject: str, version: object) -> str:

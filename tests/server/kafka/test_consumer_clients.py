@@ -118,3 +118,55 @@ def test_librdkafka_member_follows_a_swap_and_a_new_subscription(serve, monkeypa
     consumer.subscribe(["u"])
     until(lambda: consume(consumer, 1)[0].value() == b"u")
     assert store.group("g").members[0].partitions == {"u": [0]}
+
+
+@contextlib.contextmanager
+def java_member(broker, log, **properties):
+    """Yield a function that lists the values that it has read."""
+    options = [f"-D{name}={value}" for name, value in properties.items()]
+    command = [*required(java_command, SERVER), *QUICK_START, *options, HERE / "GroupMember.java", broker.address, "t"]
+    with log.open("wb") as output, subprocess.Popen(command, stdin=subprocess.PIPE, stdout=output) as process:
+        try:
+            yield lambda: [line.split()[2] for line in log.read_text().split("\n")[:-1] if " read " in line]
+            process.communicate(b"\n")
+            assert process.returncode == 0
+        finally:
+            process.kill()
+
+
+@pytest.mark.parametrize("client", ["java", "librdkafka"])
+@pytest.mark.parametrize(("old", "new"), [("classic", "consumer"), ("consumer", "classic")])
+def test_rolling_change_of_protocol_hands_over_without_an_error(broker, tmp_path, caplog, client, old, new):
+    topic = broker.store.create_topic("t")
+    topic.push(b"before")
+    first = broker.consumer("t", {"group.protocol": old})
+    first.subscribe(["t"])
+    first.commit(consume(first, 1)[0], asynchronous=False)
+    if client == "java":
+        read = broker.opened.enter_context(java_member(broker, tmp_path / "events", protocol=new))
+    else:
+        second = broker.consumer("t", {"group.protocol": new})
+        second.subscribe(["t"])
+
+        def read():
+            return [message.error() or message.value().decode() for message in second.consume(1, 0.1)]
+
+    until(lambda: read() or caplog.text.count(f"group.protocol={old}") == 2)  # the warnings are ten seconds apart
+    assert read() == []
+    first.close()
+    topic.push(b"after")
+    assert until(read) == ["after"]
+
+
+def test_java_member_with_a_pattern_continues_after_a_topic_is_replaced(serve, tmp_path, monkeypatch):
+    monkeypatch.setattr("jjq.server.kafka.epochs.MAX_HOLD_S", 2.0)  # the default, which gives each topic a new epoch
+    broker = serve(group_session_timeout_s=6)
+    store = broker.store
+    store.create_topic("t").push(b"old")
+    with java_member(broker, tmp_path / "events", pattern="t.*") as read:
+        until(lambda: read() == ["old"])
+        (draft := store.draft_topic("t")).push(b"new")
+        store.swap_topic(draft)
+        until(lambda: "new" in read())
+        store.create_topic("t2").push(b"other")
+        until(lambda: "other" in read())

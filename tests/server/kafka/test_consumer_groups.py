@@ -188,13 +188,15 @@ def test_invalid_join_creates_no_group(broker):
     assert member.send(0, member_id="").member_id == broker.store.group("g").members[0].id
 
 
-def test_only_an_empty_group_changes_protocol_and_it_keeps_its_offsets(each_broker):
+def test_member_of_the_other_protocol_waits_until_the_group_is_empty(each_broker, caplog):
     each_broker.store.create_topic("t")
     classic, member = ClassicMember(each_broker).settle(), Member(each_broker)
-    assert (classic.commit(7), member.beat()) == (0, Code.GROUP_ID_NOT_FOUND)
+    assert (classic.commit(7), member.beat()) == (0, Code.COORDINATOR_LOAD_IN_PROGRESS)
+    assert "group.protocol=classic" in caplog.text
     classic.wire.call("LeaveGroup", group_id="g", members=[{"member_id": classic.id}])
     assert (member.beat(), member.wire.committed("g", "t"), member.commit()) == ([0], 7, 0)
-    assert ClassicMember(each_broker).join().error_code == Code.INCONSISTENT_GROUP_PROTOCOL
+    assert ClassicMember(each_broker).join().error_code == Code.COORDINATOR_LOAD_IN_PROGRESS
+    assert ClassicMember(each_broker, protocol_type="connect").join().error_code == Code.INCONSISTENT_GROUP_PROTOCOL
     assert classic.commit(8) == classic.heartbeat() == Code.UNKNOWN_MEMBER_ID
     member.send(member_epoch=-1)
     assert ClassicMember(each_broker).settle().wire.committed("g", "t") == 1

@@ -16,7 +16,8 @@ from tests.support.kafka import until
 class Member:
     def __init__(self, broker, topic="t", protocols=("range",), **fields):
         self.wire, self.id, self.generation = broker.wire(), "", -1
-        subscription = struct.pack(">hih", 0, 1, len(topic)) + topic.encode() + b"\xff" * 4
+        names = [struct.pack(">h", len(name)) + name.encode() for name in topic.split()]
+        subscription = struct.pack(">hi", 0, len(names)) + b"".join(names) + b"\xff" * 4
         self.instance = {"group_instance_id": fields.pop("instance", None)}
         self.version = fields.pop("version", None)  # of JoinGroup
         self.fields = {

@@ -51,7 +51,7 @@ def test_topic_id_is_never_reused_after_a_revert_or_rename(cluster):
         lambda: store.rename_topic("u", "t"),
     ):
         change()
-        assert {by_id(wire, each) for each in seen} == {(Code.UNKNOWN_TOPIC_ID, None, 0)}
+        assert {by_id(wire, each) for each in seen} == {(Code.UNKNOWN_TOPIC_ID, "", 0)}
         seen += ids(wire).values()
     assert len(set(seen)) == 6
 
@@ -66,7 +66,7 @@ def test_token_limits_lookups_by_id_and_authorised_operations(serve, tmp_path):
     assert [root.log_in(secrets[0]), app.log_in(secrets[1])] == [0, 0]
     for name in ("t", "u", "private"):
         broker.store.create_topic(name)
-    assert by_id(app, ids(root)["private"]) == (Code.TOPIC_AUTHORIZATION_FAILED, None, 0)
+    assert by_id(app, ids(root)["private"]) == (Code.TOPIC_AUTHORIZATION_FAILED, "", 0)
     assert app.call("Metadata", topics=[{"name": "private"}]).topics[0].topic_id is None
 
     def granted(owner):

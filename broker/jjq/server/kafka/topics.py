@@ -49,7 +49,8 @@ def metadata(client: Client, request: Request) -> Reply:
     for each in ids:
         if each not in by_id or not caller.can(ANY, by_id[each]):
             code = Code.TOPIC_AUTHORIZATION_FAILED if each in by_id else Code.UNKNOWN_TOPIC_ID
-            topics.append({"name": None, "topic_id": each, "error_code": code})
+            # Kafka sends a null name. Java's consumer fails on that, and never asks for metadata again.
+            topics.append({"name": "", "topic_id": each, "error_code": code})
         elif by_id[each] not in wanted:
             names.append(by_id[each])
     factors = replicas.factors(client.state, [found[name][0] for name in names if name in found])

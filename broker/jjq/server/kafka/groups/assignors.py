@@ -29,7 +29,10 @@ def _subscribers(topics: Topics, subscriptions: Subscriptions) -> dict[str, list
 
 
 def ranges(topics: Topics, subscriptions: Subscriptions, previous: Assignment) -> Assignment:
-    """Give each member a range of each topic. Topics with the same size and subscribers are divided alike, for joins."""
+    """Give each member a range of each topic.
+
+    Topics with the same size and subscribers are divided alike, so that a member can join them by key.
+    """
     assigned: dict[str, list[Partition]] = {member: [] for member in subscriptions}
     for name, members in _subscribers(topics, subscriptions).items():
         size, extra = divmod(topics[name].partitions, len(members))
@@ -75,7 +78,10 @@ class _Share:
         self.size += 1
 
     def give_one(self, other: _Share) -> bool:
-        """Pass a partition on, if the other subscribes to any. The topics take turns, so that each is spread."""
+        """Move one partition to the other member, and return whether it subscribes to any of them.
+
+        Successive calls take from different topics, so that each topic is spread over the members.
+        """
         if (name := next(filter(other.subscribed.__contains__, self.by_topic), None)) is None:
             return False
         partitions = self.by_topic.pop(name)

@@ -1,11 +1,11 @@
-"""The committed offsets of consumer groups. These functions block, and the coordinator has admitted their client."""
+"""The committed offsets of consumer groups. These functions block, and run after the coordinator's checks."""
 
 from __future__ import annotations
 
 import contextlib
 import time
 from collections.abc import Collection, Iterator, Mapping
-from typing import Any
+from typing import Any, NoReturn
 
 from jjq.errors import JjqError
 from jjq.model import GroupOffset
@@ -26,16 +26,29 @@ _MAX_AUDITED_GROUPS = 1000  # the most groups whose audit counts one connection 
 
 
 def check_topics(client: Client, group: str, topics: Collection[str]) -> None:
-    """Tokens name topics and not groups, so a group belongs to those who may read its topics."""
-    caller = client.caller
-    if not (client.can_somewhere(USE) and all(caller.can(USE, each) for each in topics)):
-        message = f"token {caller.name!r} may not use the group {group!r}, because it may not read all of its topics"
-        client.state.refusals.warn((caller.name, group), message, topics=sorted(topics)[:20])
-        raise KafkaError(Code.GROUP_AUTHORIZATION_FAILED)
+    """Require read permission on all of these topics. Tokens have no permissions on groups themselves."""
+    if not (client.can_somewhere(USE) and all(client.caller.can(USE, name) for name in topics)):
+        _refuse(client, group, "all of the topics that the request concerns", topics)
+
+
+def check_newcomer(client: Client, group: str, subscribed: Collection[str]) -> None:
+    """A new member must be allowed to read one of the group's topics, so that strangers cannot disturb the group.
+
+    It need not read them all, because the releases of a service can have different topics and tokens.
+    """
+    topics = committed_topics(client, group).union(subscribed)
+    if topics and not any(client.caller.can(USE, name) for name in topics):
+        _refuse(client, group, "any of the group's topics", topics)
+
+
+def _refuse(client: Client, group: str, which: str, topics: Collection[str]) -> NoReturn:
+    message = f"token {client.caller.name!r} may not use the group {group!r}, because it may not read {which}"
+    client.state.refusals.warn((client.caller.name, group), message, topics=sorted(topics)[:20])
+    raise KafkaError(Code.GROUP_AUTHORIZATION_FAILED)
 
 
 def committed_topics(client: Client, group: str) -> set[str]:
-    """The topics for `check_topics` that a group has offsets in. It skips the query for a token that reads them all."""
+    """Return the topics in which a group has offsets. A token that may read every topic needs no check, and gets none."""
     if client.caller.can(USE, None):
         return set()
     return {each.topic for each in internals(client.state.store).groups.offsets(group)}
@@ -46,8 +59,8 @@ def has_epochs(body: Any) -> bool:
 
 
 def commit(client: Client, body: Any, generation: int | None) -> Codes | None:
-    """Returns None if the generation is stale."""
-    if generation is None:  # a stranger must not add a topic, which the group's owner would then need to read
+    """Store offsets, and return the errors of single partitions. Returns None if the generation is stale."""
+    if generation is None:  # otherwise a stranger could add a topic of its own to the group, and then join it
         known = committed_topics(client, body.group_id)
         if any(each.name not in known for each in body.topics):
             check_topics(client, body.group_id, known)
@@ -62,14 +75,15 @@ def commit(client: Client, body: Any, generation: int | None) -> Codes | None:
             metadata = (each.committed_metadata or "").encode()
             if len(metadata) > _MAX_METADATA:
                 raise KafkaError(Code.OFFSET_METADATA_TOO_LARGE)
-            if lineage is None and generation is None:  # it may as well have been copied from another jjq store
+            # A non-member may have copied this offset from another jjq store, so storing 0 instead could be wrong.
+            if lineage is None and generation is None:
                 message = f"refused a commit of the group {body.group_id!r}: its leader epoch is older than {name!r}"
                 client.state.refusals.warn((body.group_id, name), f"{message}; commit without an epoch")
                 raise KafkaError(Code.FENCED_LEADER_EPOCH)
         except KafkaError as error:
             codes[name, each.partition_index] = error.code
             continue
-        # A member's position in an earlier topic with this name says nothing about this one, which is still unread.
+        # Without a lineage, the member has read an earlier topic with this name. It must read this one from the start.
         offset, lineage = (0, current.lineage) if lineage is None else (each.committed_offset, lineage)
         offsets.append(GroupOffset(topic.id, name, current.partition, offset, lineage, metadata))
     catalog = internals(client.state.store).groups
@@ -110,9 +124,9 @@ def _audited(client: Client, action: str, group: str, topics: Mapping[str | None
 
 
 def committed(client: Client, body: Any, with_epochs: bool) -> list[Reply]:
-    """As in Kafka, a group gets epochs back only if it commits them.
+    """Return a group's offsets. As in Kafka, they have leader epochs only if the group commits epochs.
 
-    Sarama would repeat this epoch in every commit of its session, and so seem to be in the lost part of a failover.
+    Sarama repeats a fetched epoch in all later commits. After a failover, these would seem to refer to lost records.
     """
     caller = client.caller
     found = {(each.topic, each.partition): each for each in internals(client.state.store).groups.offsets(body.group_id)}

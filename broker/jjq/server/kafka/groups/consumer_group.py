@@ -1,10 +1,10 @@
 """The state of a group with `group.protocol=consumer` (KIP-848), as a value with pure transitions.
 
-An assignor gives each member a target. Each heartbeat moves its member one step towards that: the member first gives up
-what it must, and then gets those partitions that nobody else holds. Every step has a new member epoch, so a heartbeat's
-epoch shows which assignment its sender knew.
+An assignor gives each member a target, which is a set of partitions. Each heartbeat moves its member one step towards
+the target. The member first gives up the partitions outside it, and then gets those that no other member holds. Every
+step has a new member epoch, so a heartbeat's epoch shows which assignment its sender knew.
 
-A transition raises the group's epoch by one if its result must be saved before it is used.
+A transition that changes any saved field raises the group's epoch by one. The caller must then save the result.
 """
 
 from __future__ import annotations
@@ -19,7 +19,8 @@ from jjq.server.kafka.codes import Code, KafkaError
 from jjq.server.kafka.groups.assignors import ASSIGNORS, DEFAULT, Partition, Topics
 from jjq.server.kafka.groups.group import EMPTY, STABLE
 
-JOIN, LEAVE, AWAY = 0, -1, -2  # epochs in a heartbeat; a static member that is away keeps its target
+# Special epochs in a heartbeat. A static member sends AWAY when it stops, and keeps its target until it returns.
+JOIN, LEAVE, AWAY = 0, -1, -2
 RECONCILING = "Reconciling"
 
 
@@ -47,16 +48,16 @@ class Heartbeat(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Member:
-    """The fields that are not compared are not saved either."""
+    """One member's state. Fields with `compare=False` are kept only in memory, so changing them needs no save."""
 
     id: str
     profile: Profile
     epoch: int = JOIN
     previous_epoch: int = JOIN
     target: frozenset[Partition] = frozenset()
-    held: Mapping[Partition, int] = field(default_factory=dict)  # with the epoch of each grant
+    held: Mapping[Partition, int] = field(default_factory=dict)  # the epoch in which it got each partition
     revoking: frozenset[Partition] = frozenset()  # held until the member confirms that it gave them up
-    seen_epoch: int = field(default=JOIN, compare=False)  # the highest that it has sent
+    seen_epoch: int = field(default=JOIN, compare=False)  # the highest epoch in its heartbeats
     session_ends: float = field(default=math.inf, compare=False)
     revocation_ends: float = field(default=math.inf, compare=False)
 
@@ -75,7 +76,7 @@ class Member:
 
 @dataclass(frozen=True, slots=True)
 class ConsumerGroup:
-    """`topics` are those that the targets were computed from. Methods raise KafkaError."""
+    """A group's state. `topics` has the topics as they were when the targets were computed. Methods raise KafkaError."""
 
     epoch: int = 0
     members: Mapping[str, Member] = field(default_factory=dict)
@@ -102,7 +103,7 @@ class ConsumerGroup:
         return next((member for member in self.members.values() if member.profile.instance_id == instance_id), None)
 
     def member(self, member_id: str, instance_id: str | None = None) -> Member:
-        """An administrator may name a static member by its instance ID alone."""
+        """Return a member. With an empty `member_id`, as from an administrator, the instance ID is enough."""
         found = self.find(member_id, instance_id)
         if found is None:
             raise KafkaError(Code.UNKNOWN_MEMBER_ID)
@@ -111,14 +112,18 @@ class ConsumerGroup:
         return found
 
     def check_epoch(self, member_id: str, epoch: int, partitions: Iterable[tuple[str, int]] = ()) -> None:
-        """A request can cross a heartbeat, so an earlier epoch is valid for the partitions held ever since."""
+        """Check the member epoch of a request about offsets.
+
+        A heartbeat can raise the epoch while that request is in flight. An earlier epoch is therefore valid for the
+        partitions that the member has held ever since.
+        """
         member = self.member(member_id)
         granted = {(name, number): since for (name, _, number), since in member.held.items()}
         if not JOIN < epoch <= member.epoch or any(epoch < granted.get(key, member.epoch) for key in partitions):
             raise KafkaError(Code.STALE_MEMBER_EPOCH)
 
     def heartbeat(self, beat: Heartbeat, topics: Topics, now: float) -> ConsumerGroup:
-        """Apply a heartbeat. `topics` are those of the store."""
+        """Apply a heartbeat. `topics` lists all topics in the store."""
         if beat.epoch < JOIN:
             return _leave(self, beat, now)
         group = _join(self, beat) if beat.epoch == JOIN else self
@@ -132,7 +137,7 @@ class ConsumerGroup:
         outdated = any(topics.get(name) != self.topics.get(name) for name in beat.profile.topics)
         if outdated or known.epoch == JOIN or known.profile != beat.profile:
             group = _assign(group, topics)
-        if beat.epoch == known.epoch:  # otherwise its reply was lost, and is only repeated
+        if beat.epoch == known.epoch:  # otherwise the member missed the last reply, and gets it again
             group = _with_member(group, _step(group, group.members[known.id], beat, now))
         return _successor(self, group)
 
@@ -176,7 +181,7 @@ def _leave(group: ConsumerGroup, beat: Heartbeat, now: float) -> ConsumerGroup:
 
 
 def _assign(group: ConsumerGroup, topics: Topics) -> ConsumerGroup:
-    """Compute the targets. A static member has the same place in the order after a restart."""
+    """Compute the targets. Members are sorted by instance ID, so that a static one keeps its range after a restart."""
     members = sorted(group.members.values(), key=lambda member: (member.profile.instance_id or "", member.id))
     topics = {name: topics[name] for name in group.subscribed if name in topics}
     subscriptions = {member.id: member.profile.topics for member in members}
@@ -200,7 +205,11 @@ def _step(group: ConsumerGroup, member: Member, beat: Heartbeat, now: float) -> 
 
 
 def _free(group: ConsumerGroup, wanted: frozenset[Partition]) -> list[Partition]:
-    """Clients fetch by name, so the holder of a replaced topic's partition also holds that of its successor."""
+    """Return the wanted partitions that no member holds.
+
+    Topics are compared by name and not by ID. Clients fetch by name, so a member that holds a partition of a replaced
+    topic is already reading the new topic.
+    """
     if not wanted:
         return []
     taken = {(name, number) for member in group.members.values() for name, _, number in member.held}

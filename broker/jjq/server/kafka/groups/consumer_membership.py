@@ -1,7 +1,7 @@
 """Converts between a `ConsumerGroup` and its membership in the catalog.
 
-Older versions can list the members, and refuse to reset their group. Their brokers fail to load a member whose
-`protocols` is null, which keeps them from coordinating the group.
+The format is shared with classic groups, so older versions of jjq can list the members and refuse to reset the group.
+Their brokers must not coordinate it. Each member is therefore saved with null `protocols`, which they cannot load.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ def to_membership(group: ConsumerGroup) -> Membership:
 
 
 def from_state(saved: GroupState, now: float) -> ConsumerGroup:
-    """Both timeouts of each member start again."""
+    """Load a saved group. Each member's session and revocation timeouts restart at `now`."""
     listed = (saved.membership.assigned_topics if saved.membership else None) or {}
     topics = {name: ListedTopic(bytes.fromhex(key), size) for name, (key, size) in listed.items()}
     return ConsumerGroup(saved.generation, {member.id: _loaded(member, now) for member in saved.members}, topics)

@@ -11,14 +11,15 @@ from jjq.server.kafka.codes import Code, KafkaError
 from jjq.server.kafka.groups.assignors import ASSIGNORS, Partition, Topics
 from jjq.server.kafka.groups.commits import USE
 from jjq.server.kafka.groups.consumer_group import AWAY, JOIN, ConsumerGroup, Heartbeat, Profile
-from jjq.server.kafka.groups.subscriptions import matching
+from jjq.server.kafka.groups.subscriptions import check_size, matching
 from jjq.server.kafka.messages import Reply, Request
 from jjq.server.kafka.state import Client
 
+# Kafka's default. librdkafka also uses the interval as a heartbeat's timeout, so with a shorter one, slow replies would
+# keep a rebalance from ever ending.
 _INTERVAL_S = 5.0
-_WAITING_INTERVAL_S = 0.5  # for a member that has not reached its target
-_BEATS_PER_SESSION = 9
-_CONSUMER = 1  # the type of a member
+_MIN_BEATS_PER_SESSION = 3
+_CONSUMER = 1  # the `member_type` of a member that uses this protocol
 
 
 def check_heartbeat(body: Any) -> None:
@@ -41,7 +42,7 @@ def check_heartbeat(body: Any) -> None:
 
 
 def read_heartbeat(client: Client, request: Request, group: ConsumerGroup, topics: Topics) -> Heartbeat:
-    """Fill in the fields that a member omits because they have not changed, and find its topics. It may block."""
+    """Decode a heartbeat and resolve its subscription. Omitted fields keep their earlier values. It may block."""
     body, names = request.body, request.body.subscribed_topic_names
     known = None if body.member_epoch == JOIN else group.member(body.member_id, body.instance_id)
     sent: dict[str, Any] = {
@@ -58,6 +59,8 @@ def read_heartbeat(client: Client, request: Request, group: ConsumerGroup, topic
     profile = Profile() if known is None else known.profile
     profile = profile._replace(**{name: value for name, value in sent.items() if value is not None})
     if body.member_epoch >= JOIN:
+        texts = (*profile.names, profile.pattern, profile.rack_id or "")
+        check_size(client, body.group_id, sum(len(text.encode()) + 1 for text in texts))
         with client.translated():
             for name in names or ():
                 client.caller.may(USE, name)
@@ -68,16 +71,15 @@ def read_heartbeat(client: Client, request: Request, group: ConsumerGroup, topic
 
 
 def heartbeat_reply(body: Any, group: ConsumerGroup) -> Reply:
-    """The reply has the assignment if the client may not know it. A client sends all fields after an error."""
+    """Include the assignment if it has changed, or if the request has all fields, as it does after an error."""
     if body.member_epoch < JOIN:
         return {"member_id": body.member_id, "member_epoch": body.member_epoch}
     member = group.members[body.member_id]
-    longest_s = _INTERVAL_S if member.is_settled else _WAITING_INTERVAL_S
     is_full = body.rebalance_timeout_ms >= 0 and body.topic_partitions is not None
     return {
         "member_id": member.id,
         "member_epoch": member.epoch,
-        "heartbeat_interval_ms": int(1000 * min(longest_s, member.profile.session_s / _BEATS_PER_SESSION)),
+        "heartbeat_interval_ms": int(1000 * min(_INTERVAL_S, member.profile.session_s / _MIN_BEATS_PER_SESSION)),
         "assignment": _assignment(member.assigned) if is_full or member.epoch != body.member_epoch else None,
     }
 

@@ -1,7 +1,7 @@
 """Requests about consumer groups.
 
-One broker coordinates each group. The catalog has the group's members, its offsets and its generation, which fences
-the members of earlier ones.
+One broker coordinates each group. The catalog has the group's members, offsets and generation. It refuses a commit
+from an earlier generation.
 """
 
 from __future__ import annotations
@@ -9,26 +9,29 @@ from __future__ import annotations
 import functools
 import time
 import uuid
+from collections.abc import Collection
 from typing import Any
 
+from jjq.errors import Unauthorized
 from jjq.server.kafka import permissions
 from jjq.server.kafka.codes import Code, KafkaError, ProtocolError
 from jjq.server.kafka.groups import commits, consumer_messages
+from jjq.server.kafka.groups.assignors import Subscriptions
 from jjq.server.kafka.groups.commits import USE
 from jjq.server.kafka.groups.consumer_group import JOIN, ConsumerGroup
 from jjq.server.kafka.groups.group import EMPTY, STABLE, Application
 from jjq.server.kafka.groups.saved_groups import AnyGroup, SavedConsumerGroup, SavedGroup, SavedGroups
-from jjq.server.kafka.groups.subscriptions import TopicList
+from jjq.server.kafka.groups.subscriptions import TopicList, check_size
 from jjq.server.kafka.messages import Reply, Request, subscribed_topics
 from jjq.server.kafka.produce import NO_TRANSACTIONS
 from jjq.server.kafka.state import Client, Nodes, State
 from jjq.server.operations.internals import GroupState
 
-_GROUP = 0  # the type of a coordinator's key; the other is a transaction
+_GROUP = 0  # FindCoordinator's `key_type` for a group; 1 is for a transaction
 _SESSION_MS = range(1000, 30 * 60_000 + 1)
 _MAX_NAME = 255
 _MAX_OFFERED_IDS = 10_000
-_ID_REQUIRED_FROM, _SKIP_ASSIGNMENT_FROM = 4, 9  # versions of JoinGroup
+_ID_REQUIRED_FROM, _SKIP_ASSIGNMENT_FROM = 4, 9  # the first JoinGroup versions with these features
 _MANY_GROUPS_FROM = 8  # the first OffsetFetch version with a list of groups
 
 
@@ -40,21 +43,24 @@ def find_coordinator(client: Client, request: Request) -> Reply:
 
 
 class Coordinator:
-    """Used from the event loop."""
+    """Answers the requests about groups. Used from the event loop."""
 
     def __init__(self, state: State) -> None:
         self._state, self._groups = state, SavedGroups(state)
         self._catalog, self._call = self._groups.catalog, self._groups.call
         self._topics = TopicList(state.store)
-        self._offered: dict[tuple[str, str], bool] = {}  # groups and member IDs that have yet to join, oldest first
+        # The group and ID of each client that was given an ID but has not yet joined with it, oldest first.
+        self._offered: dict[tuple[str, str], bool] = {}
 
     async def join(self, client: Client, request: Request) -> Reply:
         body = request.body
         try:
             application = _application(client, request)
-            group = _classic(
-                await self._admit(client, body.group_id, application.topics), Code.INCONSISTENT_GROUP_PROTOCOL
-            )
+            group = await self._admit(client, body.group_id, [body.member_id], application.topics)
+            if isinstance(group, SavedConsumerGroup):
+                if application.protocol_type != "consumer":
+                    raise KafkaError(Code.INCONSISTENT_GROUP_PROTOCOL)
+                raise _wait_for_other_protocol(client, group)
             if not body.member_id and application.instance_id is None and request.version >= _ID_REQUIRED_FROM:
                 # A client that abandons its first request would otherwise come back as a second member.
                 return {"error_code": Code.MEMBER_ID_REQUIRED, "member_id": self._offer(body.group_id, application)}
@@ -65,11 +71,19 @@ class Coordinator:
                 self._check_room()
                 self._groups.keep(group)
             joined = await group.join(member_id, application, new_id)
-            if application.instance_id is not None:  # another coordinator would take its new ID for a duplicate's
+            # Save a static member's new ID. A coordinator that had the old one would fence the member.
+            if application.instance_id is not None:
                 await group.save()
         except KafkaError as error:
             return {"error_code": error.code, "member_id": body.member_id}
-        if joined.skip_assignment and request.version < _SKIP_ASSIGNMENT_FROM:  # it must not know that it leads
+        if joined.members and len(joined.members) < len(group.members):
+            message = (
+                f"some members of the group {group.name!r} get no partitions, because no member's token may read all "
+                "of the group's topics; complete the deployment, or give one member such a token"
+            )
+            self._state.refusals.warn(("leader", group.name), message)
+        # An older client cannot be told to skip the assignment, so tell it that it is not the leader.
+        if joined.skip_assignment and request.version < _SKIP_ASSIGNMENT_FROM:
             joined = joined._replace(leader=leader, members=[])
         return {
             "generation_id": joined.generation,
@@ -103,9 +117,9 @@ class Coordinator:
         body = request.body
         assignments = {each.member_id: each.assignment for each in body.assignments}
         try:
-            group = _classic(await self._admit(client, body.group_id))
+            group = _classic(await self._admit(client, body.group_id, [body.member_id]))
             assignment = await group.sync(body.member_id, body.group_instance_id, body.generation_id, assignments)
-            await group.save()  # a member gets partitions only when every later coordinator will know of it
+            await group.save()  # before the member gets partitions, so that the next coordinator knows their owner
         except KafkaError as error:
             return {"error_code": error.code}
         return {"assignment": assignment, "protocol_type": group.protocol_type, "protocol_name": group.protocol}
@@ -113,7 +127,7 @@ class Coordinator:
     async def heartbeat(self, client: Client, request: Request) -> Reply:
         body = request.body
         try:
-            group = _classic(await self._admit(client, body.group_id))
+            group = _classic(await self._admit(client, body.group_id, [body.member_id]))
             group.heartbeat(body.member_id, body.group_instance_id, body.generation_id)
         except KafkaError as error:
             return {"error_code": error.code}
@@ -121,7 +135,7 @@ class Coordinator:
 
     async def consumer_heartbeat(self, client: Client, request: Request) -> Reply:
         body, joins = request.body, request.body.member_epoch == JOIN
-        if joins and not body.member_id and request.version == 0:  # later clients choose their own IDs
+        if joins and not body.member_id and request.version == 0:  # from version 1, the client chooses its ID
             body.member_id = str(uuid.uuid4())
 
         def transition(value: ConsumerGroup) -> ConsumerGroup:
@@ -131,16 +145,16 @@ class Coordinator:
 
         try:
             consumer_messages.check_heartbeat(body)
-            group = await self._admit(client, body.group_id, frozenset() if joins else None)
+            group = await self._admit(client, body.group_id, [body.member_id], frozenset() if joins else None)
             if joins and (isinstance(group, SavedGroup) or not group.value.find(body.member_id, body.instance_id)):
                 self._check_room()
             if isinstance(group, SavedGroup):
                 if not joins:
                     raise KafkaError(Code.UNKNOWN_MEMBER_ID)
+                if group.members and group.protocol_type != "consumer":
+                    raise KafkaError(Code.GROUP_ID_NOT_FOUND, f"{group.name!r} is not a group of consumers")
                 if group.members:
-                    message = f"the group {group.name!r} has members with group.protocol=classic; stop them first"
-                    self._state.refusals.warn(("protocol", group.name), message)
-                    raise KafkaError(Code.GROUP_ID_NOT_FOUND, message)
+                    raise _wait_for_other_protocol(client, group)
                 group = self._groups.convert(group)
             return consumer_messages.heartbeat_reply(body, await group.change(transition))
         except KafkaError as error:
@@ -160,8 +174,9 @@ class Coordinator:
                 reply["error_code"] = error.code
             return reply
 
+        ids = [body.member_id] if request.version < 3 else [member.member_id for member in body.members]
         try:
-            group = await self._admit(client, body.group_id)
+            group = await self._admit(client, body.group_id, ids if all(ids) else None)  # administrators may omit IDs
             members = [await leave(each.member_id, each.group_instance_id) for each in body.members]
             reply = await leave(body.member_id, None) if request.version < 3 else {"members": members}
             if isinstance(group, SavedGroup):
@@ -178,7 +193,7 @@ class Coordinator:
             value.check_epoch(body.member_id, body.generation_id_or_member_epoch, partitions)
 
         try:
-            group = await self._admit(client, body.group_id)
+            group = await self._admit(client, body.group_id, [body.member_id])
             if isinstance(group, SavedConsumerGroup):
                 codes = await group.commit(check, functools.partial(commits.commit, client, body))
             else:
@@ -202,7 +217,7 @@ class Coordinator:
     async def fetch_offsets(self, client: Client, request: Request) -> Reply:
         async def answer(asked: Any, member_id: str | None = None, epoch: int = -1) -> Reply:
             try:
-                group = await self._admit(client, asked.group_id)
+                group = await self._admit(client, asked.group_id, [])  # each topic is authorised below
                 if isinstance(group, SavedConsumerGroup) and member_id and epoch > JOIN:
                     group.value.check_epoch(member_id, epoch)
                 topics = await self._call(commits.committed, client, asked, group.has_epochs)
@@ -241,7 +256,7 @@ class Coordinator:
         return {"groups": replies}
 
     async def consumer_describe(self, client: Client, request: Request) -> Reply:
-        """After GROUP_ID_NOT_FOUND, clients ask again with DescribeGroups."""
+        """Describe groups of the consumer protocol. Any other gets GROUP_ID_NOT_FOUND, so clients try DescribeGroups."""
         replies = []
         for name in request.body.group_ids:
             try:
@@ -259,7 +274,7 @@ class Coordinator:
         return {"groups": replies}
 
     async def list_groups(self, client: Client, request: Request) -> Reply:
-        """Clients ask every broker, so each lists the groups that it coordinates."""
+        """List only the groups that this broker coordinates, because clients ask every broker."""
         active = {name: (group.state, group.kind, set(group.topics)) for name, group in self._groups.active.items()}
         states, kinds = set(map(str.lower, request.body.states_filter)), set(map(str.lower, request.body.types_filter))
 
@@ -297,35 +312,43 @@ class Coordinator:
                 replies[-1]["error_code"] = error.code
         return {"results": replies}
 
-    async def _admit(self, client: Client, name: str, joining: frozenset[str] | None = None) -> AnyGroup:
+    async def _admit(
+        self,
+        client: Client,
+        name: str,
+        member_ids: Collection[str] | None = None,
+        joining: frozenset[str] | None = None,
+    ) -> AnyGroup:
         """Return the group, or a new empty one, if this broker coordinates it and the client may use it.
 
-        The client must be allowed to read all that the members subscribe to. One that is `joining` with topics of its
-        own must also be allowed to read those in which the group has offsets, or it could lock their readers out.
+        The client must be allowed to read the topics of the members for which it acts: those with `member_ids`, or by
+        default all members. A join passes the topics that it asks for as `joining`.
         """
         if not 0 < len(name) <= _MAX_NAME or "\0" in name:
             raise KafkaError(Code.INVALID_GROUP_ID)
 
-        def check(subscribed: frozenset[str] | None) -> tuple[Nodes, GroupState]:
+        def check(in_memory: Subscriptions | None) -> tuple[Nodes, GroupState]:
             nodes = self._state.nodes()
-            saved = self._catalog.state(name) if subscribed is None and nodes.coordinates(name) else GroupState()
-            needed = saved.topics.union(subscribed or ())
-            if joining is not None:
-                needed |= joining | commits.committed_topics(client, name)
-            commits.check_topics(client, name, needed)
+            saved = self._catalog.state(name) if in_memory is None and nodes.coordinates(name) else GroupState()
+            members = in_memory or {member.id: frozenset(member.topics) for member in saved.members}
+            named = [members[key] for key in (members if member_ids is None else member_ids) if key in members]
+            commits.check_topics(client, name, (joining or frozenset()).union(*named))
+            if joining is not None and not named and nodes.coordinates(name):
+                commits.check_newcomer(client, name, frozenset[str]().union(*members.values()))
             return nodes, saved
 
         active = self._groups.active.get(name)
-        nodes, saved = await self._call(check, None if active is None else active.topics)
+        nodes, saved = await self._call(check, None if active is None else active.subscriptions)
         if nodes.coordinates(name):
             if active is not None and active.is_stale:
                 active.close(Code.NOT_COORDINATOR)
             if active is not None and name not in self._groups.active:  # it has just been emptied or closed
-                return await self._admit(client, name, joining)
+                return await self._admit(client, name, member_ids, joining)
             return self._groups.get(name, saved)
         if (active := self._groups.active.get(name)) is not None:
             active.close(Code.NOT_COORDINATOR)
-        if nodes.replaced:  # the client would ask the same address again, so it has to connect again
+        # NOT_COORDINATOR would send the client back to this address, on the same connection. Close that instead.
+        if nodes.replaced:
             message = (
                 f"another broker also advertises {nodes.own.host}:{nodes.own.port}, so this one serves no "
                 "consumer groups; give each broker its own advertise_host or advertise_kafka_port"
@@ -335,10 +358,27 @@ class Coordinator:
         raise KafkaError(Code.NOT_COORDINATOR)
 
 
-def _classic(group: AnyGroup, refusal: Code = Code.UNKNOWN_MEMBER_ID) -> SavedGroup:
+def _classic(group: AnyGroup) -> SavedGroup:
     if isinstance(group, SavedConsumerGroup):
-        raise KafkaError(refusal)
+        raise KafkaError(Code.UNKNOWN_MEMBER_ID)
     return group
+
+
+def _wait_for_other_protocol(client: Client, group: AnyGroup) -> KafkaError:
+    """Log why a member cannot join yet, and return an error after which clients retry without failing."""
+    message = (
+        f"a new member of the group {group.name!r} is waiting until the members with group.protocol={group.kind} have "
+        "left, because a group cannot mix protocols"
+    )
+    client.state.refusals.warn(("protocol", group.name), message, client=client.host)
+    return KafkaError(Code.COORDINATOR_LOAD_IN_PROGRESS, message)
+
+
+def _is_granted(client: Client, topic: str) -> bool:
+    try:
+        return client.caller.is_granted(USE, topic)
+    except Unauthorized:  # the token was revoked while its member waited for the others
+        return False
 
 
 def _application(client: Client, request: Request) -> Application:
@@ -346,6 +386,7 @@ def _application(client: Client, request: Request) -> Application:
     if body.session_timeout_ms not in _SESSION_MS:
         raise KafkaError(Code.INVALID_SESSION_TIMEOUT)
     protocols = {each.name: each.metadata for each in body.protocols}
+    check_size(client, body.group_id, sum(len(name) + len(metadata) for name, metadata in protocols.items()))
     try:
         if len(body.protocol_type) > _MAX_NAME or "\0" in body.protocol_type:
             raise ValueError("invalid protocol type")
@@ -364,11 +405,12 @@ def _application(client: Client, request: Request) -> Application:
         body.protocol_type,
         protocols,
         topics,
+        functools.partial(_is_granted, client),
     )
 
 
 def _description(group: AnyGroup, stored_type: str | None) -> Reply:
-    """As in Kafka, a group of the other protocol looks like a missing one."""
+    """Describe a classic group. As in Kafka, the members of the consumer protocol are not shown here."""
     if isinstance(group, SavedConsumerGroup) or not group.members:
         return {"group_state": "Dead" if stored_type is None else EMPTY, "protocol_type": stored_type or ""}
     stable = group.state == STABLE

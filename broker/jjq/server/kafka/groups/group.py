@@ -18,11 +18,15 @@ from jjq.server.kafka.codes import Code, KafkaError
 EMPTY, JOINING, SYNCING, STABLE = "Empty", "PreparingRebalance", "CompletingRebalance", "Stable"
 # An empty group waits this long for further members. Clients also rely on a pause to load their topics' metadata.
 INITIAL_DELAY_S = 1.0
+_NO_PARTITIONS = bytes(6) + b"\xff" * 4  # a consumer's empty assignment; Java fails on one without any bytes
 
 
 @dataclass(frozen=True, slots=True)
 class Application:
-    """What a client sends to join. `protocols` maps names to metadata, in order of preference."""
+    """A client's request to join. `protocols` maps names to metadata, in order of preference.
+
+    `is_granted` tells, without blocking, whether the client's token may read a topic other than its own `topics`.
+    """
 
     instance_id: str | None  # set for a static member
     client_id: str
@@ -32,6 +36,10 @@ class Application:
     protocol_type: str
     protocols: Mapping[str, bytes]
     topics: frozenset[str]
+    is_granted: Callable[[str], bool] = lambda _: False
+
+    def can_read(self, topics: frozenset[str]) -> bool:
+        return all(map(self.is_granted, topics - self.topics))
 
     def new_member_id(self) -> str:
         return f"{(self.instance_id or self.client_id)[:200]}-{uuid.uuid4()}"
@@ -53,12 +61,13 @@ class Joined(NamedTuple):
     leader: str
     member_id: str
     members: list[Member]  # only for the leader
-    skip_assignment: bool = False  # the leader has restarted, and the assignments stand
+    skip_assignment: bool = False  # a static leader has restarted, and must keep the current assignments
 
 
 class Group:
-    """`next_generation` durably starts a generation or raises KafkaError.
+    """The members of a classic group, and the state of its rebalance.
 
+    `next_generation` saves and returns a new generation, or raises KafkaError.
     `changed` is called when a member has been removed or replaced, and when the assignments have arrived.
     """
 
@@ -67,7 +76,7 @@ class Group:
         self.members: dict[str, Member] = {}
         self.state, self.generation = EMPTY, -1
         self.protocol_type = self.protocol = self.leader = ""
-        self._deadline: asyncio.TimerHandle | None = None  # of the current step
+        self._deadline: asyncio.TimerHandle | None = None  # ends the current step of a rebalance
         self._completing: asyncio.Task[None] | None = None
 
     @property
@@ -88,7 +97,8 @@ class Group:
         self.protocol_type = application.protocol_type
         if known is not None and member_id:
             member = known
-            # A member that has only lost its reply needs no rebalance. A leader rejoins to change the assignments.
+            # A member that rejoins unchanged has only missed a reply, so it needs no rebalance. The leader of a stable
+            # group is the exception: it rejoins in order to change the assignments.
             settled = self.state == SYNCING or (self.state == STABLE and member.id != self.leader)
             unchanged = settled and application.protocols == member.application.protocols
             member.application = application
@@ -108,7 +118,7 @@ class Group:
             if member.joining is joining:
                 member.joining = None
                 self._keep_alive(member)
-            if not member_id:  # it has no partitions to give up
+            if not member_id:  # a new member has no partitions, so the group need not wait for it
                 self._remove(member)
             raise
 
@@ -122,7 +132,8 @@ class Group:
         if self.state == SYNCING and member.id == self.leader:
             self._enter(STABLE)
             for each in self.members.values():
-                each.assignment = assignments.get(each.id, b"")
+                is_listed = member.application.can_read(each.application.topics)
+                each.assignment = assignments.get(each.id, b"") if is_listed else _NO_PARTITIONS
                 if each.syncing is not None and not each.syncing.done():
                     each.syncing.set_result(each.assignment)
             self._changed()
@@ -152,7 +163,7 @@ class Group:
         self._remove(static or self._member(member_id, instance_id))
 
     def close(self, code: Code) -> None:
-        """Give the group up, without calling `changed`, and answer the waiting members with `code`."""
+        """Stop coordinating the group, and answer the waiting members with `code`. It does not call `changed`."""
         for member in list(self.members.values()):
             self._drop(member, code)
         self._enter(EMPTY)
@@ -187,8 +198,7 @@ class Group:
         if not self._all_joined():  # a member disconnected meanwhile
             return
         self.generation, self.protocol = generation, self._vote()
-        if self.leader not in self.members:
-            self.leader = next(iter(self.members))
+        self.leader = self._choose_leader()
         self._enter(SYNCING)
         for member in self.members.values():
             assert member.joining is not None
@@ -196,12 +206,22 @@ class Group:
             member.joining, member.assignment = None, b""
             self._keep_alive(member)
 
+    def _choose_leader(self) -> str:
+        """Prefer a member that may read all of the group's topics, then the current leader, then the oldest member.
+
+        The leader assigns the partitions, and cannot assign those of a topic that its token hides from it.
+        """
+        candidates, topics = sorted(self.members.values(), key=lambda member: member.id != self.leader), self.topics
+        return next((member for member in candidates if member.application.can_read(topics)), candidates[0]).id
+
     def _joined(self, member: Member) -> Joined:
-        members = list(self.members.values()) if member.id == self.leader else []
+        """The leader is told only of the members whose topics it may read. Any others get no partitions."""
+        listed = self.members.values() if member.id == self.leader else ()
+        members = [other for other in listed if member.application.can_read(other.application.topics)]
         return Joined(self.generation, self.protocol, self.leader, member.id, members)
 
     def _vote(self) -> str:
-        """The protocol that most members prefer, among those that all support."""
+        """Choose the protocol that most members prefer, among those that all support."""
         offers = [each.application.protocols for each in self.members.values()]
         common = set(offers[0]).intersection(*offers)
         return Counter(next(name for name in offer if name in common) for offer in offers).most_common(1)[0][0]
@@ -216,7 +236,8 @@ class Group:
         """Replace a restarted static member. Returns whether it can keep its assignment without a rebalance."""
         self._drop(old, Code.FENCED_INSTANCE_ID)
         new.assignment = old.assignment
-        if self.leader == old.id:  # only the leader's rejoining starts a rebalance when a topic has grown
+        # Keep a live leader, because it is the one that starts a rebalance when a topic gains partitions.
+        if self.leader == old.id:
             self.leader = new.id
         self._changed()
         same = new.application.topics == old.application.topics and self.protocol in new.application.protocols

@@ -15,6 +15,7 @@ from typing import Any, TypeVar
 
 from jjq.errors import JjqError, StoreReadOnly, Unauthorized
 from jjq.server.kafka.codes import Code, KafkaError
+from jjq.server.kafka.groups.assignors import Subscriptions
 from jjq.server.kafka.groups.consumer_group import ConsumerGroup
 from jjq.server.kafka.groups.consumer_membership import from_state, to_membership
 from jjq.server.kafka.groups.group import STABLE, Application, Group, Member
@@ -28,7 +29,7 @@ RENEW_S = 10.0
 
 
 class _Saved:
-    """A group's link to its copy in the catalog. Saving fails, and closes it, if another coordinator has changed that."""
+    """Saves a group in the catalog. If another coordinator has saved it meanwhile, this broker closes the group."""
 
     def __init__(self, owner: SavedGroups, name: str, saved: GroupState) -> None:
         self._owner, self.name = owner, name
@@ -40,7 +41,10 @@ class _Saved:
 
     @property
     def is_stale(self) -> bool:
-        """Whether another broker may have coordinated it meanwhile. Members that seem silent may have moved there."""
+        """Whether this broker has been cut off from the cluster since it loaded the group.
+
+        Another broker may then have coordinated the group, and received the heartbeats that this one has missed.
+        """
         cluster = cluster_of(self._owner.state.store)
         return cluster is not None and cluster.was_absent_since(self._loaded_at)
 
@@ -53,12 +57,15 @@ class _Saved:
 
 
 def _lifetime_s(sessions_s: Iterable[float]) -> float:
-    """How long saved members count without a renewal."""
+    """Return how long the saved members stay valid if no coordinator renews them."""
     return max(sessions_s, default=0) + 2 * RENEW_S
 
 
 class SavedGroup(Group, _Saved):
-    """A classic or empty group. `saved_generation` is ahead of `generation` until all members have been told."""
+    """A classic or empty group.
+
+    A new generation is saved first, as `saved_generation`. It becomes `generation` when the members' joins are answered.
+    """
 
     kind = "classic"
 
@@ -70,6 +77,10 @@ class SavedGroup(Group, _Saved):
             self.protocol_type, self.protocol, self.leader = found.protocol_type, found.protocol, found.leader
             members = [_loaded(each, found.protocol_type) for each in found.members]
             self.resume(saved.generation, members, stable=found.state == STABLE)
+
+    @property
+    def subscriptions(self) -> Subscriptions:
+        return {member.id: member.application.topics for member in self.members.values()}
 
     @property
     def lifetime_s(self) -> float:
@@ -116,7 +127,7 @@ class SavedGroup(Group, _Saved):
 
 
 class SavedConsumerGroup(_Saved):
-    """A group with `group.protocol=consumer`. Its `value` has always been saved, and each save starts a generation."""
+    """A group with `group.protocol=consumer`. A change is saved, as a new generation, before `value` shows it."""
 
     kind = "consumer"
 
@@ -132,11 +143,15 @@ class SavedConsumerGroup(_Saved):
         return self.value.members
 
     @property
+    def subscriptions(self) -> Subscriptions:
+        return {member.id: member.profile.topics for member in self.value.members.values()}
+
+    @property
     def lifetime_s(self) -> float:
         return _lifetime_s(member.profile.session_s for member in self.value.members.values())
 
     async def change(self, transition: Callable[[ConsumerGroup], ConsumerGroup]) -> ConsumerGroup:
-        """Run a transition in a thread, and save its result if that is needed. Raises KafkaError."""
+        """Run a transition in a thread, and save the result if the group's epoch has risen. Raises KafkaError."""
         async with self._saving:
             self._check_open()
             try:
@@ -151,7 +166,11 @@ class SavedConsumerGroup(_Saved):
         return value
 
     async def commit(self, check: Callable[[ConsumerGroup], None], write: Callable[[int], Result | None]) -> Result:
-        """Call `write` with the generation that passed `check`. If it returns None, repeat both while nothing changes."""
+        """Validate a commit with `check`, and then `write` it with the current generation.
+
+        `write` returns None if the generation has changed in between. The second attempt holds the lock on changes,
+        so it fails only if another broker has taken the group over.
+        """
         for guard in (contextlib.nullcontext(), self._saving):
             async with guard:
                 self._check_open()
@@ -205,7 +224,7 @@ class SavedGroups:
         self._renewing = False
 
     def get(self, name: str, saved: GroupState) -> AnyGroup:
-        """The active group, or else one with the saved members, if there are any."""
+        """Return the group from memory, or else create it from its saved state."""
         is_classic = saved.membership is None or saved.membership.kind == SavedGroup.kind
         group = self.active.get(name) or (SavedGroup if is_classic else SavedConsumerGroup)(self, name, saved)
         if group.members:
@@ -247,6 +266,11 @@ class SavedGroups:
                 await asyncio.sleep(RENEW_S)
                 with contextlib.suppress(KafkaError):
                     await self._renew()
+        except asyncio.CancelledError:
+            # The server is stopping. Cancel the members' timers, because an expiry could no longer be saved.
+            for group in list(self.active.values()):
+                group.close(Code.NOT_COORDINATOR)
+            raise
         finally:
             self._renewing = False
 

@@ -13,17 +13,19 @@ import pyarrow.compute as pc
 from jjq.base.checks import short_repr
 from jjq.server.kafka.codes import Code, KafkaError
 from jjq.server.kafka.groups.assignors import ListedTopic, Topics
+from jjq.server.kafka.state import Client
 from jjq.server.kafka.topics import kafka_id
 from jjq.server.operations.internals import internals
 from jjq.store import Store
 
+MAX_BYTES = 1 << 20  # of one member's subscription, which is saved again with every change of its group
 _FRESH_S = 1.0
-_MATCH_S = 1.0  # the CPU time for matching one pattern against all topics
+_MATCH_S = 1.0  # the limit on CPU time for matching one pattern against all topics
 _NAMES_AT_ONCE = 64
 
 
 class TopicList:
-    """The heartbeats of all groups share one query a second. Thread-safe."""
+    """Caches the list of topics for a second, so that heartbeats need no query of their own. Thread-safe."""
 
     def __init__(self, store: Store) -> None:
         self._catalog, self._mutex, self._read_at = internals(store).groups, threading.Lock(), -math.inf
@@ -39,8 +41,19 @@ class TopicList:
             return self._topics
 
 
+def check_size(client: Client, group: str, size: int) -> None:
+    """Refuse a subscription that is too large. The reason is logged, because a classic reply has no room for it."""
+    if size > MAX_BYTES:
+        message = (
+            f"a member of the group {group!r} has a subscription of {size:,} bytes, and the limit is {MAX_BYTES:,}; "
+            "divide its topics among several consumers"
+        )
+        client.state.refusals.warn(("subscription", group), message, client=client.host)
+        raise KafkaError(Code.INVALID_REQUEST, message)
+
+
 def matching(pattern: str, topics: Topics) -> frozenset[str]:
-    """The topics whose whole name matches. Raises KafkaError."""
+    """Return the topics whose whole name matches. Raises KafkaError."""
     found = _match(pattern, " ".join(topics)) if pattern else frozenset[str]()
     if isinstance(found, str):
         raise KafkaError(Code.INVALID_REGULAR_EXPRESSION, f"cannot use the pattern {short_repr(pattern)}: {found}")
@@ -53,7 +66,8 @@ def _match(pattern: str, names: str) -> frozenset[str] | str:
     rest, size, deadline = pa.array(names.split(), pa.binary()), 1, time.thread_time() + _MATCH_S
     found: list[bytes] = []
     try:
-        pc.match_substring_regex(pa.array([b""], pa.binary()), pattern)  # parentheses could hide an error
+        # Check the pattern alone first: the parentheses below would make `a)|(b` valid.
+        pc.match_substring_regex(pa.array([b""], pa.binary()), pattern)
         while len(rest):
             if time.thread_time() > deadline:
                 return "it takes too long to match; use fewer repetitions"

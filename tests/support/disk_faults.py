@@ -17,7 +17,7 @@ from types import TracebackType
 from typing import Any, Self
 
 from jjq.directory.sqlite import SqliteDriver
-from jjq.system import files
+from jjq.system import files, syncs
 
 # The operation kind of each function in jjq.system.files. PLAIN functions call others or change nothing.
 KINDS = {
@@ -96,6 +96,7 @@ class Disk:
         for name in KINDS:
             self._real[name] = getattr(files, name)
             setattr(files, name, getattr(self, f"_{name}"))
+        self._threads, syncs.MAX_THREADS = syncs.MAX_THREADS, 0  # so that the nth operation is always the same one
         self._real_write, self._real_run = SqliteDriver.write, SqliteDriver.run
         disk = self
 
@@ -116,6 +117,7 @@ class Disk:
     ) -> None:
         for name, real in self._real.items():
             setattr(files, name, real)
+        syncs.MAX_THREADS = self._threads
         SqliteDriver.write = self._real_write  # type: ignore[method-assign]
         SqliteDriver.run = self._real_run  # type: ignore[method-assign]
 

@@ -13,6 +13,7 @@ from jjq.config import GRACE_US
 from jjq.directory import layout
 from jjq.directory.log.active import AppendObserver
 from jjq.directory.log.partition import PartitionLog
+from jjq.directory.log.together import WideAppends, lock_and_run
 from jjq.directory.outdated import WriteGuard
 from jjq.directory.syncer import Syncer
 from jjq.errors import JjqError
@@ -23,7 +24,7 @@ from jjq.storage.topic_cache import TopicCache
 
 
 class DirectoryAppender:
-    """Implements `Appender`. Each partition has its own lock and file, so a set of requests is a loop.
+    """Implements `Appender`. Each partition has its own lock and file, and those of one call share their syncs.
 
     `append` can run under `without_blocking`. After WouldBlock, the requests without an offset were not attempted.
     """
@@ -34,6 +35,7 @@ class DirectoryAppender:
         self._guard = WriteGuard(root, catalog)
         self.partitions = OnFirstUse(self._open_log)
         self.observers: dict[str, AppendObserver] = {}  # by active file
+        self._wide: dict[str, WideAppends] = {}  # by topic
         self._closing: list[PartitionLog] = []
         self._mutex = threading.RLock()
         self._syncer: Syncer | None = None
@@ -60,13 +62,17 @@ class DirectoryAppender:
         by_partition: dict[int, list[Request]] = {}
         for partition, request in requests:
             by_partition.setdefault(partition, []).append(request)
-        for partition, group in sorted(by_partition.items()):
+        groups = sorted(by_partition.items())
+        for number, (partition, group) in enumerate(groups):  # noqa: B007 - the rest is written together
             log = self.partitions[topic_id, partition]
             for each in group:
                 each.partition_count = partition_count
             try:
                 if not blocking.thread.may_block:
                     log.append_now(group)
+                elif len(groups) > 1:
+                    if not log.append_unsynced(group):
+                        break
                 elif len(group) == 1:
                     log.append(group[0])
                 else:
@@ -76,11 +82,21 @@ class DirectoryAppender:
                     each.error = error if each.offset < 0 else None
                 raise
             partition_count = 0  # a push that has started precedes any new partitions
+        else:
+            return
+        parts = {self.partitions[topic_id, partition]: group for partition, group in groups[number:]}
+        (self._wide.get(topic_id) or self._wide.setdefault(topic_id, WideAppends())).append(parts, partition_count)
 
     def roll(self, topic: TopicRow, now: int) -> int:
-        return sum(self.partitions[topic.id, partition].roll_if_old(now) for partition in range(topic.partitions))
+        logs = [self.partitions[topic.id, partition] for partition in range(topic.partitions)]
+        rolled, failures = lock_and_run(logs, lambda log: log.roll_if_old_steps(now), "roll a segment of")
+        for error in failures.values():
+            raise error
+        return sum(rolled.values())
 
     def forget(self, topic_ids: Collection[str]) -> None:
+        for topic_id in topic_ids:
+            self._wide.pop(topic_id, None)
         for key in self.partitions.copy():
             if key[0] in topic_ids and (log := self.partitions.pop(key, None)) is not None:
                 log.close()
@@ -112,6 +128,7 @@ class DirectoryAppender:
 
     def after_fork(self) -> None:
         self._mutex = threading.RLock()
+        self._wide = {}
         self._syncer = None  # its thread stayed with the parent
         for log in self.partitions.values():
             log.after_fork()

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any, Self
 
 from jjq.catalog.rows import PartitionRow
 from jjq.directory.log.locking import PartitionLocks
 from jjq.directory.log.partition import PartitionLog
+from jjq.directory.log.together import run_locked
+from jjq.errors import DamagedSegment
 from jjq.model import Segment
-from jjq.system import files
+from jjq.system import descriptors
 
 Logs = Mapping[tuple[str, int], PartitionLog]
 
@@ -33,11 +35,22 @@ class LockedPartitions:
         log = self._held[topic_id, partition] = self._logs[topic_id, partition]
         self._locks.acquire(log)
 
-    def close_active(self, topic_id: str, partition: int, reason: str) -> tuple[PartitionRow, Segment | None]:
-        """Closes the active segment. Returns the partition's row and the segment, if any, to add to the catalog."""
-        log = self._held[topic_id, partition]
-        with files.translated("close a segment of", log.directory):
-            return log.close_active_locked(reason)
+    def close_active(
+        self, reason: str, *, skip_damaged: bool = False
+    ) -> dict[tuple[str, int], tuple[PartitionRow, Segment | None]]:
+        """Closes the active segments. Returns each partition's row and the segment, if any, to add to the catalog."""
+        closed: dict[PartitionLog, tuple[PartitionRow, Segment | None]] = {}
+
+        def close(logs: Sequence[PartitionLog]) -> None:
+            results, failures = run_locked({log: log.close_active_steps(reason) for log in logs}, "close a segment of")
+            closed.update(results)
+            for log, error in failures.items():
+                if not (skip_damaged and isinstance(error, DamagedSegment)):
+                    raise error
+                log.forget_active()
+
+        descriptors.in_groups(list(self._held.values()), close)
+        return {key: closed[log] for key, log in self._held.items() if log in closed}
 
     def check(self) -> None:
         """Raises if a lock was lost. Call it just before changing the catalog."""

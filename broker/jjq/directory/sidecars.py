@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import json
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, fields
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 from jjq.directory import layout
 from jjq.model import Segment, TableSnapshot, is_id, segment_from_json, segment_to_json
 from jjq.system import files
+from jjq.system.syncs import Directory, sync_all
 
 
 class Sidecar(NamedTuple):
@@ -53,11 +54,33 @@ def write_note(path: Path, topic_id: str, partition: int) -> None:
         files.close(fd)
 
 
-def write_sidecar(
-    path: Path, topic_id: str, partition: int, segment: Segment, outputs: Sequence[Segment], replaces: Sequence[str]
-) -> None:
-    """Durably replaces the writing note of a finished file with its sidecar."""
-    body = {
+def persist(notes: Mapping[Path, dict[str, Any] | None]) -> None:
+    """Makes finished files durable, and then replaces the writing note of each with its sidecar, unless that is None."""
+    bodies = {path: body for path, body in notes.items() if body is not None}
+    unfinished = {path: path.with_name(path.name + layout.UNFINISHED) for path in bodies}
+    try:
+        for path, temporary in unfinished.items():
+            files.unlink(temporary)
+            fd = files.create(temporary)
+            try:
+                files.pwrite(fd, layout.to_json(bodies[path]), 0)
+            finally:
+                files.close(fd)
+        sync_all([*(path.with_suffix(layout.SEALED) for path in notes), *unfinished.values()])
+        for path, temporary in unfinished.items():
+            files.replace(temporary, path)
+    except BaseException:
+        for temporary in unfinished.values():
+            with contextlib.suppress(OSError):
+                files.unlink(temporary)
+        raise
+    sync_all([Directory(path.parent) for path in notes])
+
+
+def sidecar(
+    topic_id: str, partition: int, segment: Segment, outputs: Sequence[Segment], replaces: Sequence[str]
+) -> dict[str, Any]:
+    return {
         "sealed": segment.uuid,
         "topic": topic_id,
         "partition": partition,
@@ -65,7 +88,13 @@ def write_sidecar(
         "outputs": [segment_to_json(each) for each in outputs],
         "replaces": list(replaces),
     }
-    files.write_small(path, layout.to_json(body))
+
+
+def write_sidecar(
+    path: Path, topic_id: str, partition: int, segment: Segment, outputs: Sequence[Segment], replaces: Sequence[str]
+) -> None:
+    """Durably writes the sidecar of a file that is already durable."""
+    files.write_small(path, layout.to_json(sidecar(topic_id, partition, segment, outputs, replaces)))
 
 
 def read_sidecar(note: dict[str, Any] | None) -> Sidecar | None:
@@ -82,9 +111,13 @@ def read_sidecar(note: dict[str, Any] | None) -> Sidecar | None:
         return None
 
 
+def base_sidecar(base: TableSnapshot) -> dict[str, Any]:
+    """Older versions leave a file with this note alone."""
+    return {"base": asdict(base)}
+
+
 def write_base(directory: Path, base: TableSnapshot) -> None:
-    """Durably replaces the note of a base's file with its sidecar, which older versions leave alone."""
-    files.write_small(directory / f"{base.uuid}{layout.NOTE}", layout.to_json({"base": asdict(base)}))
+    files.write_small(directory / f"{base.uuid}{layout.NOTE}", layout.to_json(base_sidecar(base)))
 
 
 def read_base(note: dict[str, Any] | None) -> TableSnapshot | None:

@@ -32,6 +32,7 @@ from jjq.storage.schema_changes import SchemaChanges
 from jjq.storage.topic_cache import TopicCache
 from jjq.storage.upkeep import Rewrite
 from jjq.system import files
+from jjq.system.syncs import Directory, sync_all
 
 _log = logging.getLogger("jjq.topic")
 
@@ -86,10 +87,9 @@ class DirectorySink:
         """Files are written where they stay."""
 
     def persist(self, staged: Sequence[StagedFile]) -> list[StagedFile]:
-        """Syncs the names of finished files. Their contents are already synced."""
-        for directory in sorted({self._path(file).parent for file in staged}):
-            with files.translated("sync", directory):
-                files.sync_dir(directory)
+        if paths := [self._path(file) for file in staged]:
+            with files.translated("sync", paths[0].parent):
+                sync_all([*paths, *(Directory(path.parent) for path in paths)])
         return list(staged)
 
     def local_copy(self, file: StagedFile) -> contextlib.AbstractContextManager[Path]:
@@ -140,14 +140,14 @@ class DirectorySink:
 
         self._versions.recover(batch)
         with LockedPartitions(self._logs) as locks:
-            locked = self._lock(locks, by_partition, changes)
+            self._lock(locks, by_partition, changes)
             for file in batch.staged:  # maintenance may have removed one in the meantime
                 self._check(file, checksum=False)
             if batch.check is not None:
                 batch.check()
             now = now_us()
-            for key in locked:
-                rows[key], closed = locks.close_active(*key, "linked")
+            for key, (row, closed) in locks.close_active("linked").items():
+                rows[key] = row
                 base = bases[key] = closed.end if closed else rows[key].end_offset
                 prefix = (closed or rows[key]).prefix_max_ts
                 appended_at = max(now, closed.appended_at if closed else 0)
@@ -180,10 +180,8 @@ class DirectorySink:
                 files.unlink(self._path(file).with_suffix(layout.NOTE))
         return Committed(positions, transaction)
 
-    def _lock(
-        self, locks: LockedPartitions, written: Iterable[tuple[str, int]], changes: SchemaChanges
-    ) -> list[tuple[str, int]]:
-        """Locks and returns the written partitions and all partitions of changing topics. Raises SchemaMismatch."""
+    def _lock(self, locks: LockedPartitions, written: Iterable[tuple[str, int]], changes: SchemaChanges) -> None:
+        """Locks the written partitions and all partitions of changing topics. Raises SchemaMismatch."""
         locked = []
         for topic_id, partition in sorted({(topic, 0 if topic in changes.topic_ids else p) for topic, p in written}):
             locks.acquire(topic_id, partition)
@@ -196,7 +194,6 @@ class DirectorySink:
                     locked.append((topic_id, other))
         for topic_id in dict(locked):  # before the manifest is written, from which repair could restore the commit
             self._catalog.check_current(topic_id)
-        return locked
 
     def _save_topics(self, topics: Iterable[TopicRow]) -> None:
         """A failure must not fail the commit, and maintenance tries again."""
@@ -233,10 +230,9 @@ class DirectorySink:
             fd = files.create(path)
             try:
                 files.pwrite(fd, layout.to_json(body, indent=None), 0)
-                files.datasync(fd)
+                sync_all([fd, Directory(path.parent)])
             finally:
                 files.close(fd)
-            files.sync_dir(path.parent)
 
     # Rewrites. A note beside each file lets maintenance remove it if this process dies first.
 
@@ -251,22 +247,22 @@ class DirectorySink:
             raise
 
     def persist_rewrites(self, rewrites: Sequence[Rewrite]) -> list[list[Segment]]:
+        notes = {}
         for topic_id, partition, inputs, outputs in rewrites:
             replaces = [each.uuid for each in inputs]
             for segment in outputs:
                 path = self.location(topic_id, partition) / f"{segment.uuid}{layout.NOTE}"
-                sidecars.write_sidecar(path, topic_id, partition, segment, outputs, replaces)
+                notes[path] = sidecars.sidecar(topic_id, partition, segment, outputs, replaces)
+        sidecars.persist(notes)
         return [list(each.outputs) for each in rewrites]
 
     def persist_snapshots(self, snapshots: Sequence[TableSnapshot]) -> list[TableSnapshot]:
         """A cache keeps its writing note, so that older versions know the file and may remove it."""
-        for each in snapshots:
-            directory = self.location(each.topic_id, each.partition)
-            with files.translated("sync", directory):
-                if each.is_base:
-                    sidecars.write_base(directory, each)
-                else:
-                    files.sync_dir(directory)
+        notes = {self.location(each.topic_id, each.partition) / f"{each.uuid}{layout.NOTE}": each for each in snapshots}
+        with files.translated("sync snapshots in", self._root):
+            sidecars.persist(
+                {path: sidecars.base_sidecar(each) if each.is_base else None for path, each in notes.items()}
+            )
         return list(snapshots)
 
     def discard_rewrite(self, topic_id: str, partition: int, uuids: Sequence[str]) -> None:

@@ -6,8 +6,10 @@ import logging
 import math
 import threading
 import time
+from collections.abc import Mapping
 
 from jjq.directory.log.partition import PartitionLog
+from jjq.directory.log.together import lock_and_run
 from jjq.errors import StoreClosed, TopicDeleted
 
 log = logging.getLogger("jjq.maintenance")
@@ -15,7 +17,7 @@ _RETRY_S = 1.0  # delay after a failed sync
 
 
 class Syncer:
-    """Syncs each partition one interval after its first unsynced append."""
+    """Syncs a topic's partitions together, one interval after the first unsynced append to any of them."""
 
     def __init__(self) -> None:
         self._due: dict[PartitionLog, float] = {}  # deadlines on the monotonic clock
@@ -42,21 +44,31 @@ class Syncer:
                         break
                     self._wake.wait(left)
                 stopping, now = self._stopping, time.monotonic()
-                logs = [each for each, due in self._due.items() if stopping or due <= now]
-                for each in logs:
+                topics = {
+                    each.topic_id: list[PartitionLog]() for each, due in self._due.items() if stopping or due <= now
+                }
+                for each in [each for each in self._due if each.topic_id in topics]:
+                    topics[each.topic_id].append(each)
                     del self._due[each]
-            for each in logs:
-                try:
-                    each.sync()
-                except (StoreClosed, TopicDeleted):
-                    pass
-                except Exception as error:  # noqa: BLE001 - the other partitions still need syncing
-                    # The pushes were already acknowledged. A failed sync closes the file at its last durable position.
-                    # If that also failed, the retry closes it; a repeated fsync is never trusted.
-                    log.warning("records pushed since the last sync may be lost: %s", error)
-                    self.watch(each, _RETRY_S)
+            for logs in topics.values():
+                self._sync(sorted(logs, key=lambda each: each.partition))
             if stopping:
                 return
+
+    def _sync(self, logs: list[PartitionLog]) -> None:
+        failures: Mapping[PartitionLog, Exception]
+        try:
+            for each in logs:
+                each.write_back()
+            _, failures = lock_and_run(logs, PartitionLog.sync_steps, "sync")
+        except Exception as error:  # noqa: BLE001 - the other topics still need syncing
+            failures = dict.fromkeys(logs, error)
+        for each, failure in failures.items():
+            if not isinstance(failure, (StoreClosed, TopicDeleted)):
+                # The pushes were already acknowledged. A failed sync closes the file at its last durable position.
+                # If that also failed, the retry closes it; a repeated fsync is never trusted.
+                log.warning("records pushed since the last sync may be lost: %s", failure)
+                self.watch(each, _RETRY_S)
 
     def stop(self) -> None:
         with self._mutex:

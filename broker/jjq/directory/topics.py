@@ -121,11 +121,9 @@ class _TopicLock:
 
     def close_active(self, reason: str) -> None:
         rows, segments = {}, {}
-        for partition in range(self._row.partitions):
-            row, closed = self._locks.close_active(self._row.id, partition, reason)
+        for key, (row, closed) in self._locks.close_active(reason).items():
             if row.active is not None:
-                rows[row.topic_id, partition] = row
-                segments[row.topic_id, partition] = [closed] if closed else []
+                rows[key], segments[key] = row, [closed] if closed else []
         self._locks.check()
         if rows:
             linking.link(self._catalog, rows, segments, writer=None, positions={}, now=now_us())
@@ -155,12 +153,12 @@ class _TopicLock:
                 _log.warning("could not update the metadata file of topic %r: %s", row.name, error)
 
     def drop(self, due_at: int) -> None:
-        topic_id, damaged = self._row.id, {}
-        for partition in range(self._row.partitions):
-            try:
-                self._locks.close_active(topic_id, partition, "deleted")
-            except DamagedSegment:
-                damaged[partition] = self._catalog.partition(topic_id, partition).active
+        topic_id, closed = self._row.id, self._locks.close_active("deleted", skip_damaged=True)
+        damaged = {
+            partition: self._catalog.partition(topic_id, partition).active
+            for partition in range(self._row.partitions)
+            if (topic_id, partition) not in closed
+        }
         locks = [f"subscribers/{each.id}.lock" for each in self._catalog.subscribers() if each.topic_id == topic_id]
         self._locks.check()
         self._catalog.drop_topic(topic_id, [layout.topic_key(topic_id), *locks], due_at)

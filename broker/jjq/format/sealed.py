@@ -139,7 +139,7 @@ class SealedWriter:
         return self.length - len(data)
 
     def finish(self, more_metadata: dict[bytes, bytes] | None = None) -> None:
-        """Write the footer and sync the file. The caller syncs the directory, once for all its files."""
+        """Write the footer. The caller syncs the file and its directory, together with its other files."""
         metadata = {**(self._bounds.metadata() or {}), BATCH_SUMMARIES: base64.b64encode(self._summaries)}
         metadata |= self._types.metadata() | (more_metadata or {})
         if self.length > layout.SMALL_FILE_BYTES:
@@ -151,8 +151,6 @@ class SealedWriter:
         try:
             files.pwrite(self._descriptor(), footer, self.length)
             self.length += len(footer)
-            if self.durable:
-                files.datasync(self._fd)
         finally:
             self._close()
 

@@ -6,19 +6,40 @@ files that threads are using at the moment.
 
 from __future__ import annotations
 
+import threading
 import weakref
 from collections import OrderedDict
-from collections.abc import Hashable
-from typing import Any, Protocol
+from collections.abc import Callable, Hashable, Sequence
+from typing import Any, Protocol, TypeVar
 
 from jjq.system import platform
+from jjq.system.posix import register_at_fork
 
 _MAX_LIMIT = 20_480  # a higher limit does not enlarge the pools
+_MAX_GROUP = 128  # partitions that one thread works on at once
+
+Item = TypeVar("Item")
+_group_sizes: dict[int, int] = {}  # by thread
+register_at_fork(after_in_child=_group_sizes.clear)
 
 
 def share(divisor: int) -> int:
     """The current limit on open files divided by `divisor`, and at least 1."""
     return max(1, min(platform.open_file_limit(), _MAX_LIMIT) // divisor)
+
+
+def in_groups(partitions: Sequence[Item], action: Callable[[Sequence[Item]], object]) -> None:
+    """Call `action` for consecutive groups of partitions. The groups of all threads fit in the pool of writers."""
+    thread, start = threading.get_ident(), 0
+    try:
+        while start < len(partitions):
+            _group_sizes[thread] = 0
+            free = share(16) - sum(_group_sizes.copy().values())
+            size = _group_sizes[thread] = max(1, min(free, _MAX_GROUP, len(partitions) - start))
+            action(partitions[start : start + size])
+            start += size
+    finally:
+        _group_sizes.pop(thread, None)
 
 
 class FileOwner(Protocol):

@@ -29,6 +29,7 @@ LOCK_WAIT, LOCK_TRY, _LOCK_QUERY = (getattr(fcntl, f"F_OFD_{name}", 0) for name 
 _FLOCK = struct.Struct("hhqqi4x")  # type, whence, start, length, pid
 
 _F_FULLFSYNC: int = getattr(fcntl, "F_FULLFSYNC", 0)
+FLUSHES_SEPARATELY = bool(_F_FULLFSYNC)  # fsync only hands the data to the drive, and one `sync` flushes all of it
 _UNSUPPORTED = (errno.ENOSYS, errno.EINVAL, errno.ENOTSUP, errno.ENOTTY)
 _SYNC_FILE_RANGE_WRITE = 2
 _M_ARENA_MAX = -8

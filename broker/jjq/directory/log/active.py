@@ -14,6 +14,7 @@ from typing import Any, Protocol
 import pyarrow as pa
 
 from jjq.base.blocking import before_blocking
+from jjq.directory.log.rounds import Steps, run
 from jjq.errors import DamagedSegment
 from jjq.format import codec as fmt
 from jjq.format.codec import BATCH, CLOSE, ENTRY_SIZE, NO_TS, OPEN, SYNC, SYNCED, ActiveField, Encoded, Entry
@@ -23,6 +24,7 @@ from jjq.format.template import RowsTemplate
 from jjq.model import Segment
 from jjq.storage.following.recent import MAX_BYTES
 from jjq.system import files, platform
+from jjq.system.syncs import Directory
 
 LARGE_BYTES = 1 << 20  # unsynced writes above this size start writeback immediately
 _FAILED = b"\0"  # follows the last index entry after a failed sync; no entry starts with this byte
@@ -57,7 +59,7 @@ def _preallocation(start: int, length: int) -> bytes:
 
 
 class ActiveFile:
-    """An active data file and its index. Methods ending in `_locked` require the partition lock."""
+    """An active data file and its index. Methods ending in `_locked` or `_steps` require the partition lock."""
 
     def __init__(self, directory: Path, uuid: str, fd: int, index_fd: int) -> None:
         self.directory, self.uuid = directory, uuid
@@ -85,6 +87,7 @@ class ActiveFile:
         self.synced_position = 0
         self.opened_at = 0
         self.failed = False  # a sync failed, so the unsynced records must be discarded
+        self._is_settled = False  # this process has closed and synced it
         self._observers: Mapping[str, AppendObserver] = {}
 
     def observed_by(self, observers: Mapping[str, AppendObserver]) -> ActiveFile:
@@ -93,6 +96,12 @@ class ActiveFile:
 
     @classmethod
     def create(cls, directory: Path, uuid: str, schema: pa.Schema, base: int, floor_ts: int, now: int) -> ActiveFile:
+        return run(cls.create_steps(directory, uuid, schema, base, floor_ts, now))
+
+    @classmethod
+    def create_steps(
+        cls, directory: Path, uuid: str, schema: pa.Schema, base: int, floor_ts: int, now: int
+    ) -> Steps[ActiveFile]:
         """Create the data file and index, and sync them and their directory."""
         path, index_path = stream_paths(directory, uuid)
         head = fmt.stream_head(schema)
@@ -104,9 +113,7 @@ class ActiveFile:
             index_fd = files.create(index_path)
             files.pwrite(fd, head, 0)
             files.pwrite(index_fd, packed, 0)
-            files.datasync(fd)
-            files.datasync(index_fd)
-            files.sync_dir(directory)
+            yield [fd, index_fd, Directory(directory)]
         except BaseException:
             for each in (fd, index_fd):
                 if each >= 0:
@@ -269,7 +276,10 @@ class ActiveFile:
         """Whether a writer failed or died between writing data and completing its index entry."""
         return not self._ends_locked() or self._index_size % ENTRY_SIZE != 0
 
-    def append_locked(
+    def append_locked(self, topic: bytes, partition: int, messages: Sequence[Encoded], now: int, sync: bool) -> int:
+        return run(self.append_steps(topic, partition, messages, now, sync))
+
+    def append_steps(
         self,
         topic: bytes,
         partition: int,
@@ -277,7 +287,7 @@ class ActiveFile:
         now: int,
         sync: bool,
         on_entries: EntriesCallback | None = None,
-    ) -> int:
+    ) -> Steps[int]:
         """Append messages and return the first offset. With `sync`, they are durable on return.
 
         `on_entries` runs just before the index entries are written. A failed write leaves the file torn, and a failed
@@ -335,7 +345,7 @@ class ActiveFile:
             offset += rows
             position += length
         if sync:
-            self._sync_locked()
+            yield from self._sync_data_steps()
         if on_entries is not None:
             on_entries(self._known * ENTRY_SIZE, packed)
         self._write_entries(b"".join(packed), buffers if position - start <= MAX_BYTES else None)
@@ -370,7 +380,11 @@ class ActiveFile:
             files.pwrite(self._fd, data, position)
         entry = BATCH, flags, 0, template.layout, offset, 1, position, length, ts, ts, ts, appended_at, crc
         if sync:
-            self._sync_locked()
+            try:
+                files.datasync(self._fd)
+            except OSError:
+                self._fail_locked()
+                raise
         self._write_entries(fmt.pack_entry(entry), (data,) if length <= MAX_BYTES else None)
         self.end, self.length, self.crc = offset + 1, position + length, crc
         self.appended_at = appended_at
@@ -400,13 +414,16 @@ class ActiveFile:
             raise
 
     def sync_locked(self) -> None:
+        run(self.sync_steps())
+
+    def sync_steps(self) -> Steps[None]:
         """Sync the visible records and record that in the index."""
         if self.synced or self.closed:
             return
         if self.failed:
-            self.close_locked("failed")
+            yield from self.close_steps("failed")
             return
-        self._sync_locked()
+        yield from self._sync_data_steps()
         # Add an entry: rewriting the last one could tear an entry that readers rely on.
         self._add_entry(
             Entry(
@@ -426,9 +443,9 @@ class ActiveFile:
             )
         )
 
-    def _sync_locked(self) -> None:
+    def _sync_data_steps(self) -> Steps[None]:
         try:
-            files.datasync(self._fd)
+            yield [self._fd]
         except OSError:
             self._fail_locked()
             raise
@@ -448,6 +465,9 @@ class ActiveFile:
         files.set_size(self._index_fd, self._known * ENTRY_SIZE + len(_FAILED))
 
     def close_locked(self, reason: str) -> None:
+        run(self.close_steps(reason))
+
+    def close_steps(self, reason: str) -> Steps[None]:
         """Durably close the file at its last entry.
 
         After a failed sync it closes at the last durable position, because a second sync would not cover the pages that
@@ -457,9 +477,10 @@ class ActiveFile:
             return
         before_blocking()
         if not self.failed and not self.synced:
-            self._sync_locked()
+            yield from self._sync_data_steps()
         self._write_close_locked(reason, self.synced_offset if self.failed else self.end)
-        files.datasync(self._index_fd)
+        yield [self._index_fd]
+        self._is_settled = not self.failed
 
     def _write_close_locked(self, reason: str, end: int) -> None:
         try:
@@ -488,10 +509,10 @@ class ActiveFile:
         entries = fmt.unpack_entries(files.pread(self._index_fd, self._known * ENTRY_SIZE, 0))
         return next(entry for entry in reversed(entries) if entry.kind != CLOSE and entry.end <= end)
 
-    def settle_locked(self) -> None:
+    def settle_steps(self) -> Steps[None]:
         """Sync a closed file before the catalog lists it, in case the process that closed it died first."""
-        files.datasync(self._fd)
-        files.datasync(self._index_fd)
+        if not self._is_settled:
+            yield [self._fd, self._index_fd]
 
     def highest_visible_locked(self) -> int:
         """The highest end that readers may have seen. It exceeds `end` if a failed sync discarded records."""

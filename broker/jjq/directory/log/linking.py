@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any
 
 from jjq.catalog.base import Catalog
 from jjq.catalog.commit_times import add_commit
@@ -23,7 +24,14 @@ from jjq.errors import StoreError
 from jjq.model import Segment
 
 
-def roll(
+def roll(catalog: Catalog, before: PartitionRow, **changes: Any) -> PartitionRow:
+    """`roll_in` with a transaction of its own."""
+    with catalog.driver.write(durable=True) as tx:
+        return roll_in(tx, catalog, before, **changes)
+
+
+def roll_in(
+    tx: Statements,
     catalog: Catalog,
     before: PartitionRow,
     *,
@@ -39,12 +47,11 @@ def roll(
 
     `before` is the row read under the partition lock. `lineage_start` starts a new lineage at that offset.
     """
-    with catalog.driver.write(durable=True) as tx:
-        row = _extend(catalog, tx, before, [] if closed is None else [closed])
-        if lineage_start is not None:
-            row = start_lineage(tx, row, lineage_start)
-        add_garbage(tx, garbage, due_at)
-        return update_partition(tx, row, active=active, active_schema=active_schema, boot_id=boot_id)
+    row = _extend(catalog, tx, before, [] if closed is None else [closed])
+    if lineage_start is not None:
+        row = start_lineage(tx, row, lineage_start)
+    add_garbage(tx, garbage, due_at)
+    return update_partition(tx, row, active=active, active_schema=active_schema, boot_id=boot_id)
 
 
 def _extend(catalog: Catalog, tx: Statements, before: PartitionRow, segments: Sequence[Segment]) -> PartitionRow:

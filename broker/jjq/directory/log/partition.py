@@ -9,14 +9,15 @@ from __future__ import annotations
 import os
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
-from jjq.base.blocking import WouldBlock
+from jjq.base.blocking import WouldBlock, before_blocking, without_blocking
 from jjq.base.clock import now_us
 from jjq.catalog.base import Catalog
 from jjq.directory.log.active import ActiveFile, EntriesCallback
 from jjq.directory.log.peer_sync import END_ROUND, Answer, PeerRequest, PeerSync
 from jjq.directory.log.rolling import Partition
+from jjq.directory.log.rounds import Steps, run
 from jjq.errors import StoreError
 from jjq.format.codec import ENTRY_SIZE, NO_PRODUCER, Encoded
 from jjq.format.contracts import LogSettings, TopicMetadataSource
@@ -30,6 +31,22 @@ _MAX_POLLS = 30  # checks for an answer before queueing for the lock
 _MAX_ROUNDS = 3  # after this many rounds without an answer, the lock holders are not writing for others
 
 Result = TypeVar("Result")
+
+
+class Encoding(NamedTuple):
+    """The messages of some requests in a schema version, and the requests of each message."""
+
+    version: int
+    requests: int
+    groups: list[list[Request]]
+    messages: list[Encoded]
+
+
+def _acknowledge(requests: list[Request], offset: int, stamp: int) -> None:
+    for request in requests:
+        request.timestamp = stamp if request.stamps is None else request.stamps[0]
+        request.offset = offset  # set last, because it acknowledges the request
+        offset += request.rows
 
 
 def _raise_first_error(requests: list[Request]) -> None:
@@ -89,6 +106,21 @@ class PartitionLog(Partition):
             self._mutex.release()
         _raise_first_error(requests)
 
+    def append_unsynced(self, requests: list[Request]) -> bool:
+        """`append_all`, unless that needs a sync or the catalog. After False, nothing was written."""
+        settings, first = self._settings, requests[0]
+        if settings is None or settings.sync == "always":
+            return False
+        template = self._template_for(first) if len(requests) == 1 and type(first) is Append else None
+        try:
+            with self._mutex:
+                if template is None or not without_blocking(self._run_write, self._write_row, first, template):
+                    without_blocking(self._write, requests)
+        except WouldBlock:
+            return False
+        _raise_first_error(requests)
+        return True
+
     def _template_for(self, request: Append) -> SingleRowTemplate | None:
         """The template for one small row at broker time. Synced topics gain more from writing in groups."""
         settings = self._settings
@@ -142,11 +174,7 @@ class PartitionLog(Partition):
 
     def _write(self, requests: list[Request], *, wait: bool = True) -> None:
         """Write a group and set the result of each request. The caller holds the mutex."""
-        written, offset, stamp = self._run_write(self._write_group, requests, wait)
-        for request in written:
-            request.timestamp = stamp if request.stamps is None else request.stamps[0]
-            request.offset = offset  # set last, because it acknowledges the request
-            offset += request.rows
+        self._run_write(self._write_group, requests, wait)
 
     def _run_write(self, write: Callable[..., Result], *args: Any) -> Result:
         """Call a function that takes the file lock, then unlock and schedule a background sync if one is needed."""
@@ -165,10 +193,13 @@ class PartitionLog(Partition):
                         fcntl.fcntl(self._waiting.fd, platform.LOCK_TRY, END_ROUND)
                     finally:
                         self._waiting.leave()
+        self.schedule_sync()
+        return result
+
+    def schedule_sync(self) -> None:
         settings = self._settings
         if settings is not None and settings.sync == "interval":
             self._unsynced(self, settings.sync_interval_ms / 1000)
-        return result
 
     def _write_value(
         self, value: bytes, partition_count: int, key: bytes | None, push_id: tuple[bytes, int]
@@ -188,42 +219,56 @@ class PartitionLog(Partition):
         if sync and (peers := self._peer_requests_locked(settings)):
             own = one_request(version, value, partition_count, key, push_id)
             groups, messages = encode_all([own, *peers], self._metadata, version)
-            return self._append_locked(active, [own], groups, messages, peers, now, sync)[1:]
+            return run(self._append_encoded_steps(active, [own], groups, messages, peers, now, sync))[1:]
         assert settings.template is not None
         return active.append_value_locked(
             settings.template, self._topic_bytes, self.partition, value, now, sync, key, push_id
         )
 
-    def _write_group(self, requests: list[Request], wait: bool) -> tuple[list[Request], int, int]:
-        # Encoding needs only the schema, so it happens before locking. Timestamps are assigned under the lock.
+    def encode(self, requests: list[Request]) -> Encoding:
+        """Encoding needs only the schema, so it happens before locking. Timestamps are assigned under the lock."""
         version = (self._settings or self._metadata.settings()).schema_version
-        groups, messages = encode_all(requests, self._metadata, version)
+        return Encoding(version, len(requests), *encode_all(requests, self._metadata, version))
+
+    def _write_group(self, requests: list[Request], wait: bool) -> None:
+        encoding = self.encode(requests)
         if wait:
             self._lock()
         elif not files.lock(self._lock_fd, wait=False):
             raise WouldBlock
         now = now_us()
-        active = self._ready_locked(now)
+        run(self.append_steps(requests, encoding, self._ready_locked(now), now))
+
+    def has_more_partitions_locked(self, partition_count: int) -> bool:
+        assert self._settings is not None
+        return 0 < partition_count < self._settings.partitions
+
+    def append_steps(self, requests: list[Request], encoding: Encoding, active: ActiveFile, now: int) -> Steps[None]:
+        """Append to a ready file, and set the result of each request. `encoding` is of these requests, or of more."""
         settings = self._settings
         assert settings is not None
+        sync = settings.sync == "always"
+        if sync:
+            before_blocking()
         for request in requests:
             request.error = MorePartitions() if 0 < request.partition_count < settings.partitions else None
         accepted = [request for request in requests if request.error is None]
         screened = None
         if any(request.sequenced for request in accepted):
-            screened = self._producers.screen(active, accepted, now)
+            screened = yield from self._producers.screen_steps(active, accepted, now)
             accepted = screened.new
         result: tuple[list[Request], int, int] = [], active.end, now
         if accepted:
-            if len(accepted) < len(requests) or settings.schema_version != version:
+            version, count, groups, messages = encoding
+            if len(accepted) < count or settings.schema_version != version:
                 groups, messages = encode_all(accepted, self._metadata, settings.schema_version)
             if peers := self._peer_requests_locked(settings):
                 groups.append([*peers])
                 messages += encode_all(peers, self._metadata, settings.schema_version)[1]
-            result = self._append_locked(active, accepted, groups, messages, peers, now, settings.sync == "always")
+            result = yield from self._append_encoded_steps(active, accepted, groups, messages, peers, now, sync)
         if screened is not None:
             self._producers.settle(screened, result[0])
-        return result
+        _acknowledge(*result)
 
     def _lock_or_ask(
         self, value: bytes, partition_count: int, key: bytes | None, push_id: tuple[bytes, int]
@@ -301,7 +346,7 @@ class PartitionLog(Partition):
 
         return reply
 
-    def _append_locked(
+    def _append_encoded_steps(
         self,
         active: ActiveFile,
         requests: list[Request],
@@ -310,7 +355,7 @@ class PartitionLog(Partition):
         peers: list[PeerRequest],
         now: int,
         sync: bool,
-    ) -> tuple[list[Request], int, int]:
+    ) -> Steps[tuple[list[Request], int, int]]:
         """Append this process's requests followed by those of other processes, and answer the latter.
 
         Returns this process's successful requests, their first offset and the timestamp.
@@ -322,7 +367,7 @@ class PartitionLog(Partition):
         ]
         reply = self._reply_to(peers, active, offset + sum(each.rows for each in requests), stamp) if peers else None
         try:
-            active.append_locked(self._topic_bytes, self.partition, messages, now, sync, reply)
+            yield from active.append_steps(self._topic_bytes, self.partition, messages, now, sync, reply)
         except OSError as error:
             requests = self._written_before_error_locked(active, requests, offset, error)
         return requests, offset, stamp

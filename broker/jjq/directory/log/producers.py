@@ -16,8 +16,10 @@ import pyarrow as pa
 
 from jjq.base.blocking import before_blocking
 from jjq.catalog.base import Catalog
+from jjq.catalog.rows import Statements
 from jjq.directory.log.active import ActiveFile
 from jjq.directory.log.recovery import fields_of
+from jjq.directory.log.rounds import CatalogWrite, Steps, run
 from jjq.errors import DamagedSegment
 from jjq.format.flatbuffers import NotAMessage
 from jjq.format.requests import Append, Request
@@ -45,10 +47,10 @@ class Producers:
         self._unsaved: set[int] = set()
         self._file, self._lineage, self._scanned_to = "", -1, 0
 
-    def screen(self, active: ActiveFile, requests: Sequence[Request], now: int) -> Screened:
+    def screen_steps(self, active: ActiveFile, requests: Sequence[Request], now: int) -> Steps[Screened]:
         """Check requests in the order in which they would be appended, and settle the refused ones."""
         if self._file != active.uuid and not self._is_enrolled():
-            self._catalog.driver.run("add_sequenced", durable=True, **self._key)
+            yield CatalogWrite(self._catalog, lambda tx: tx.run("add_sequenced", **self._key))
             self._begin(active)
             self._scanned_to = active.end  # no earlier message can have a sequence number
         self._catch_up(active)
@@ -86,12 +88,12 @@ class Producers:
             self._unsaved.update(screened.changed)
             self._scanned_to = end
 
-    def save(self, closed: ActiveFile) -> None:
+    def save_steps(self, closed: ActiveFile) -> Steps[None]:
         """Call before the catalog learns that the file is closed."""
         if self._file == closed.uuid or self._is_enrolled():
             with contextlib.suppress(DamagedSegment):  # a damaged file must still be closed
                 self._catch_up(closed)
-            self._save(closed.appended_at)
+            yield from self._save_steps(closed.appended_at)
 
     def _is_enrolled(self) -> bool:
         return self._catalog.driver.row("is_sequenced", **self._key) is not None
@@ -142,11 +144,11 @@ class Producers:
             self._unsaved = {
                 producer for producer in self._unsaved if self._recent[producer][-1].appended_at >= topic.named_at
             }
-        self._save(active.appended_at)
+        run(self._save_steps(active.appended_at))
         self._recent = {}
         self._file, self._lineage, self._scanned_to = active.uuid, lineage, active.base
 
-    def _save(self, now: int) -> None:
+    def _save_steps(self, now: int) -> Steps[None]:
         if not self._unsaved:
             return
         keys = [self._key | {"producer": producer} for producer in self._unsaved]
@@ -155,8 +157,11 @@ class Producers:
             for producer in self._unsaved
             for batch in self._recent[producer]
         ]
-        with self._catalog.driver.write(durable=True) as tx:
+
+        def save(tx: Statements) -> None:
             tx.run_many("drop_producer_batches", keys)
             tx.run_many("add_producer_batch", rows)
             tx.run("drop_old_producer_batches", before=now - LIFETIME_US)
+
+        yield CatalogWrite(self._catalog, save)
         self._unsaved = set()

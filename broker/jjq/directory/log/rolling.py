@@ -1,15 +1,17 @@
 """A partition's locks and the lifecycle of its active file: opening, rolling and recovery.
 
-Methods ending in `_locked` require both the mutex and the file lock. Appending is in `partition.py`.
+Methods ending in `_locked` or `_steps` require both the mutex and the file lock. `rounds.py` runs the latter.
+Appending is in `partition.py`.
 """
 
 from __future__ import annotations
 
 import contextlib
 import errno
+import functools
 import threading
 import uuid
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 
 from jjq.base.clock import now_us
@@ -20,7 +22,8 @@ from jjq.directory.log.active import LARGE_BYTES, ActiveFile, AppendObserver
 from jjq.directory.log.peer_sync import END_ROUND, PeerSync
 from jjq.directory.log.producers import Producers
 from jjq.directory.log.recovery import copy_intact, lacks_entries, survey, truncated_index
-from jjq.errors import DamagedSegment, StoreError
+from jjq.directory.log.rounds import CatalogWrite, Steps, run
+from jjq.errors import DamagedSegment, JjqError, StoreError
 from jjq.format.contracts import LogSettings, TopicMetadataSource
 from jjq.format.stream import missing_active, missing_directory, stream_paths
 from jjq.model import Segment
@@ -137,6 +140,35 @@ class Partition:
                         if self._waiting is not None:
                             fcntl.fcntl(self._waiting.fd, platform.LOCK_TRY, END_ROUND)
 
+    def hold(
+        self,
+        others: Sequence[Partition],
+        failures: dict[Partition, JjqError],
+        action: Callable[[dict[Partition, JjqError]], None],
+    ) -> None:
+        """Call `action(failures)` with this and later partitions locked, except those that it adds to `failures`.
+
+        Each lock is held by its own frame, so that no interrupt can leak it.
+        """
+        with self._mutex:
+            try:
+                try:
+                    with files.translated("lock", self.directory):
+                        self._lock()
+                except JjqError as error:
+                    failures[self] = error
+                if others:
+                    others[0].hold(others[1:], failures, action)
+                else:
+                    action(failures)
+            finally:
+                if self._lock_fd >= 0:
+                    try:
+                        files.set_lock(self._lock_fd, files.FREE)
+                    finally:
+                        if self._waiting is not None:
+                            fcntl.fcntl(self._waiting.fd, platform.LOCK_TRY, END_ROUND)
+
     @contextlib.contextmanager
     def exclusive_in(self, locks: LockSet) -> Iterator[None]:
         """Like `exclusive`, but `locks` holds the file lock and this object keeps no descriptor for it."""
@@ -190,7 +222,7 @@ class Partition:
             files.close(fd)
 
     def _ready_locked(self, now: int) -> ActiveFile:
-        """Return an active file that accepts records, first completing any unfinished roll or recovery."""
+        """`ready_steps`, with a shortcut for unsynced appends."""
         active = self._active
         if (
             active is not None
@@ -199,11 +231,15 @@ class Partition:
             and active.length < self._unchecked_length
         ):
             return active
+        return run(self.ready_steps(now))
+
+    def ready_steps(self, now: int) -> Steps[ActiveFile]:
+        """Return an active file that accepts records, first completing any unfinished roll or recovery."""
         self._check_catalog_once()
         while True:
             active = self._active
             if active is None:
-                active = self._load_locked(now)
+                active = yield from self._load_steps(now)
             if not active.ready_locked():
                 try:
                     active.refresh_locked()
@@ -211,10 +247,10 @@ class Partition:
                     self._row()  # raises TopicDeleted if deletion is the cause
                     raise
                 if active.closed:
-                    self._finish_locked(active, now)
+                    yield from self._finish_steps(active, now)
                     continue
                 if active.failed or active.torn_locked():
-                    self._close_locked(active, "torn")
+                    yield from self._close_steps(active, "torn")
                     continue
             settings = self._settings
             assert settings is not None
@@ -228,7 +264,7 @@ class Partition:
                 if due:
                     self._path_checked_at = now
             if not self._cursors_checked and self._has_cursor_beyond_locked(active):
-                active.close_locked("rolled")  # the next file begins a new lineage
+                yield from active.close_steps("rolled")  # the next file begins a new lineage
                 continue
             full, age = active.head_length + settings.segment_bytes, settings.segment_age_us
             if (
@@ -244,8 +280,8 @@ class Partition:
                     )
                 return active
             if due:
-                active.close_locked("rolled")
-                self._finish_locked(active, now)
+                yield from active.close_steps("rolled")
+                yield from self._finish_steps(active, now)
             self._path_checked_at = 0  # force a path check before rolling
 
     def _check_catalog_once(self) -> None:
@@ -277,15 +313,14 @@ class Partition:
                 errno=errno.ENOTDIR,
             )
 
-    def _load_locked(self, now: int) -> ActiveFile:
+    def _load_steps(self, now: int) -> Steps[ActiveFile]:
         self._check_lock_named()
         row = self._row()
         settings = self._metadata.settings(appending=True)
         if row.boot_id != self._boot_id:
             row = self.recover_locked(row, settings)
         if row.active is None:
-            active = self._create_locked(row.end_offset, row.prefix_max_ts, settings, now)
-            self._record_roll_locked(row, active, None, settings)
+            active = yield from self._start_steps(row, None, settings, now)
             self.notify_locked()
         else:
             active = self._open_active(row)
@@ -300,24 +335,22 @@ class Partition:
             self._catalog.check_not_replaced()
             raise missing_active(stream_paths(self.directory, row.active)[0], row.end_offset) from error
 
-    def _create_locked(self, base: int, floor_ts: int, settings: LogSettings, now: int) -> ActiveFile:
+    def _start_steps(
+        self, row: PartitionRow, closed: ActiveFile | None, settings: LogSettings, now: int
+    ) -> Steps[ActiveFile]:
+        """Create the next active file, and record it and the closed one in one transaction."""
+        base, floor_ts = (row.end_offset, row.prefix_max_ts) if closed is None else (closed.end, closed.last_ts)
         schema = self._metadata.physical(settings.schema_version)
-        return ActiveFile.create(self.directory, uuid.uuid4().hex, schema, base, floor_ts, now).observed_by(
-            self.observers
-        )
-
-    def _record_roll_locked(
-        self, row: PartitionRow, active: ActiveFile, closed: ActiveFile | None, settings: LogSettings
-    ) -> None:
-        """Record the closed file and the new active file in one transaction."""
+        active = yield from ActiveFile.create_steps(self.directory, uuid.uuid4().hex, schema, base, floor_ts, now)
         garbage: list[str] = []
         if closed is not None and not closed.rows:
             garbage = [self._relative(path.name) for path in stream_paths(self.directory, closed.uuid)]
         try:
             lineage_start = closed.end if closed is not None and self._end_moved_back_locked(closed) else None
-            linking.roll(
-                self._catalog,
-                row,
+            record = functools.partial(
+                linking.roll_in,
+                catalog=self._catalog,
+                before=row,
                 closed=closed.segment(row.active_schema) if closed is not None and closed.rows else None,
                 active=active.uuid,
                 active_schema=settings.schema_version,
@@ -326,28 +359,29 @@ class Partition:
                 garbage=garbage,
                 due_at=now_us() + self._grace_us,
             )
+            yield CatalogWrite(self._catalog, record)
         except BaseException:
             # The transaction may have committed, so keep the file. Maintenance removes it if it is unlisted.
             active.close_descriptors()
             self.forget_active()
             raise
+        return active.observed_by(self.observers)
 
-    def _finish_locked(self, closed: ActiveFile, now: int) -> None:
+    def _finish_steps(self, closed: ActiveFile, now: int) -> Steps[None]:
         """Record a closed file in the catalog and start a new one, unless another process already has."""
         row = self._row()
         if row.active != closed.uuid:
             self.forget_active()
             return
-        closed.settle_locked()
-        self._producers.save(closed)
+        yield from closed.settle_steps()
+        yield from self._producers.save_steps(closed)
         self._settings = settings = self._metadata.settings()
-        active = self._create_locked(closed.end, closed.last_ts, settings, now)
-        self._record_roll_locked(row, active, closed, settings)
+        active = yield from self._start_steps(row, closed, settings, now)
         self.forget_active()
         self._active, self._settings = active, settings
         self.notify_locked()
 
-    def close_active_locked(self, reason: str) -> tuple[PartitionRow, Segment | None]:
+    def close_active_steps(self, reason: str) -> Steps[tuple[PartitionRow, Segment | None]]:
         """Close the active file. The caller records it in its own catalog transaction.
 
         Returns the partition's row and the closed segment, which is None if it has no records.
@@ -362,24 +396,24 @@ class Partition:
             return row, None
         active = self._listed_file_locked(row)
         if not active.closed:
-            self._close_locked(active, reason)
-        active.settle_locked()
+            yield from self._close_steps(active, reason)
+        yield from active.settle_steps()
         if self._end_moved_back_locked(active):
             # Discarded records require a new lineage, which an ordinary roll starts.
-            self._finish_locked(active, now_us())
-            return self.close_active_locked(reason)
-        self._producers.save(active)
+            yield from self._finish_steps(active, now_us())
+            return (yield from self.close_active_steps(reason))
+        yield from self._producers.save_steps(active)
         segment = active.segment(row.active_schema) if active.rows else None
         self.forget_active()  # the caller may go on to close thousands more
         return row, segment
 
-    def _close_locked(self, active: ActiveFile, reason: str) -> None:
+    def _close_steps(self, active: ActiveFile, reason: str) -> Steps[None]:
         """Close a possibly torn or failed file. Raises DamagedSegment if a truncated index would lose records."""
         if active.failed:
             reason = "failed"
         elif reason not in _DROPPED and active.torn_locked() and lacks_entries(active.path, active.length):
             raise truncated_index(active.index_path, active.end)
-        active.close_locked(reason)
+        yield from active.close_steps(reason)
 
     def _listed_file_locked(self, row: PartitionRow) -> ActiveFile:
         """Open and refresh the active file listed in a catalog row."""
@@ -405,29 +439,29 @@ class Partition:
         if not active.rows:
             return False
         active.close_locked(reason)
-        self._finish_locked(active, now)
+        run(self._finish_steps(active, now))
         return True
 
-    def sync(self) -> None:
-        """Make the appends of all processes durable."""
+    def write_back(self) -> None:
+        """Do most of a large sync without blocking appends."""
         active = self._active
         if active is not None and active.length - active.synced_position >= LARGE_BYTES:
-            files.wait_written(active.path)  # do most of the work without blocking appends
-        with self.exclusive(), files.translated("sync", self.directory):
-            row = self._row()
-            if row.active is None or row.boot_id != self._boot_id:
-                return
-            self._listed_file_locked(row).sync_locked()
+            files.wait_written(active.path)
 
-    def roll_if_old(self, now: int) -> bool:
+    def sync(self) -> None:
+        with self.exclusive(), files.translated("sync", self.directory):
+            run(self.sync_steps())
+
+    def sync_steps(self) -> Steps[None]:
+        """Make the appends of all processes durable."""
+        row = self._row()
+        if row.active is not None and row.boot_id == self._boot_id:
+            yield from self._listed_file_locked(row).sync_steps()
+
+    def roll_if_old_steps(self, now: int) -> Steps[bool]:
         """Roll an idle active file that has reached its maximum age. Returns whether it did."""
-        with self.exclusive():
-            row = self._row()
-            if row.active is None:
-                return False
-            before = row.active
-            self._ready_locked(now)
-            return bool(self._row().active != before)
+        before = self._row().active
+        return before is not None and (yield from self.ready_steps(now)).uuid != before
 
     def notify_locked(self) -> None:
         """Notify readers of a change other than an append."""

@@ -1,0 +1,110 @@
+"""Runs the same work on several partitions, so that they share each round of syncs and each catalog transaction.
+
+The work on one partition is a generator of steps. It yields what must be durable before it continues, and a failure
+is raised at that `yield`. Generators hold no locks, because an interrupt can leave one unfinished.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
+from typing import Any, NamedTuple, TypeVar
+
+from jjq.base.blocking import before_blocking
+from jjq.catalog.base import Catalog
+from jjq.catalog.rows import Statements
+from jjq.errors import JjqError
+from jjq.system import syncs
+
+Key = TypeVar("Key")
+Result = TypeVar("Result")
+
+
+class CatalogWrite(NamedTuple):
+    """A part of a durable transaction."""
+
+    catalog: Catalog
+    apply: Callable[[Statements], object]
+
+
+Step = list[syncs.Target] | CatalogWrite
+Steps = Generator[Step, None, Result]
+Failure = OSError | JjqError
+
+
+def run(steps: Steps[Result]) -> Result:
+    """Run the steps of one partition."""
+    try:
+        step = next(steps)
+        while True:
+            try:
+                before_blocking()
+                if isinstance(step, CatalogWrite):
+                    _commit([step])
+                else:
+                    syncs.sync_all(step)
+            except (OSError, JjqError) as error:
+                step = steps.throw(error)
+            else:
+                step = next(steps)
+    except StopIteration as stop:
+        result: Result = stop.value
+        return result
+    finally:
+        steps.close()
+
+
+def run_together(work: Mapping[Key, Steps[Result]]) -> tuple[dict[Key, Result], dict[Key, Failure]]:
+    """Run the steps of several partitions of one store. Returns the results, and the errors of those that failed."""
+    results: dict[Key, Result] = {}
+    failures: dict[Key, Failure] = {}
+    waiting: dict[Key, Step] = {}
+    pending: dict[Key, list[syncs.Sync]] = {}
+
+    def advance(key: Key, error: BaseException | None) -> None:
+        waiting.pop(key, None)
+        try:
+            waiting[key] = next(work[key]) if error is None else work[key].throw(error)
+        except StopIteration as stop:
+            results[key] = stop.value
+        except (OSError, JjqError) as failure:
+            failures[key] = failure
+
+    try:
+        for key in work:
+            advance(key, None)
+        while waiting:
+            # Syncs go first, so that partitions with more steps catch up and join the transaction.
+            pending = {key: [*map(syncs.Sync, step)] for key, step in waiting.items() if isinstance(step, list)}
+            if pending:
+                syncs.run_round([each for own in pending.values() for each in own])
+                for key, own in pending.items():
+                    advance(key, _first_error(own))
+                continue
+            error = None
+            try:
+                _commit([step for step in waiting.values() if isinstance(step, CatalogWrite)])
+            except (OSError, JjqError) as failure:
+                error = failure
+            for key in list(waiting):
+                advance(key, error)
+    except BaseException:
+        # The kernel reports a failed sync only once, so its partition must learn of it despite the interrupt.
+        for key, own in pending.items():
+            if (missed := _first_error(own)) is not None:
+                with contextlib.suppress(Exception):
+                    work[key].throw(missed)
+        for steps in work.values():
+            steps.close()
+        raise
+    return results, failures
+
+
+def _first_error(own: Iterable[syncs.Sync]) -> Any:
+    return next((each.error for each in own if each.error is not None), None)
+
+
+def _commit(writes: Sequence[CatalogWrite]) -> None:
+    with writes[0].catalog.driver.write(durable=True) as tx:
+        for each in writes:
+            each.apply(tx)

@@ -1,0 +1,169 @@
+"""Syncs many files at once. The kernel merges syncs that run together into a few device flushes (docs/decisions/0077).
+
+Threads only help: the caller makes every sync that none has begun. So a round also completes where no thread can
+start or run, as during interpreter exit.
+"""
+
+from __future__ import annotations
+
+import _thread
+import contextlib
+import os
+import queue
+import threading
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from jjq.base.interrupts import despite_interrupts
+from jjq.system import descriptors, files, platform
+from jjq.system.posix import register_at_fork
+
+MAX_THREADS = 128
+_IDLE_S = 5.0  # after which a thread ends
+
+
+class Directory(NamedTuple):
+    """The names in a directory."""
+
+    path: Path
+
+
+Target = int | Path | Directory  # a file is given by its descriptor or its path
+
+
+class Sync:
+    """One sync in a round. It is attempted at most once, and `error` is its failure."""
+
+    def __init__(self, target: Target) -> None:
+        self.target = target
+        self.error: BaseException | None = None
+        self._lock = threading.Lock()
+        self._is_taken = False
+
+    def run(self, sync: Callable[[Target], None], caught: type[BaseException]) -> None:
+        """Make the sync, or wait for the thread that has begun it."""
+        with self._lock:
+            if not self._is_taken:
+                self._is_taken = True
+                try:
+                    sync(self.target)
+                except caught as error:
+                    self.error = error
+
+    def cancel(self) -> None:
+        with self._lock:
+            self._is_taken = True
+
+
+class _Pool:
+    """Threads that start on demand. Its counts are only hints, so it needs no lock that an interrupt could leak."""
+
+    def __init__(self) -> None:
+        self._queue: queue.SimpleQueue[tuple[Sync, Callable[[Target], None]]] = queue.SimpleQueue()
+        self._threads: set[object] = set()
+        self._idle: set[object] = set()
+
+    def offer(self, syncs: Sequence[Sync], sync: Callable[[Target], None]) -> None:
+        most = min(MAX_THREADS, descriptors.share(8))  # each may open a file
+        with contextlib.suppress(RuntimeError):  # no thread can start
+            for _ in range(min(len(syncs) - len(self._idle), most - len(self._threads))):
+                token = object()
+                _thread.start_new_thread(self._work, (token,))  # `Thread.start` would wait for each one
+                self._threads.add(token)
+        if most and self._threads:
+            for each in syncs:
+                self._queue.put((each, sync))
+
+    def _work(self, token: object) -> None:
+        with contextlib.suppress(queue.Empty):
+            while True:
+                self._idle.add(token)
+                each, sync = self._queue.get(timeout=_IDLE_S)
+                self._idle.discard(token)
+                each.run(sync, BaseException)
+                del each, sync
+        self._idle.discard(token)
+        self._threads.discard(token)
+
+
+_pool = _Pool()
+
+
+def _after_fork() -> None:
+    global _pool
+    _pool = _Pool()
+
+
+register_at_fork(after_in_child=_after_fork)
+
+
+def run_round(syncs: Sequence[Sync]) -> None:
+    """Make the syncs together, and record each failure in its `error`.
+
+    Even after an interrupt, none is still running, so the caller may close its descriptors.
+    """
+    if len(syncs) == 1 or not platform.FLUSHES_SEPARATELY:
+        _overlap(syncs, _sync)
+        return
+    _overlap(syncs, _write_back)
+    by_device: dict[int, list[Sync]] = {}
+    for each in syncs:
+        try:
+            if each.error is None:
+                name = each.target.path if isinstance(each.target, Directory) else each.target
+                by_device.setdefault(os.stat(name).st_dev, []).append(each)
+        except OSError as error:
+            each.error = error
+    for group in by_device.values():
+        try:
+            _sync(group[0].target)
+        except OSError as error:
+            for each in group:
+                each.error = error
+
+
+def sync_all(targets: Sequence[Target]) -> None:
+    """Make files and directories durable in one round. Raises the first OSError, which must not be retried."""
+    run_round(syncs := [Sync(each) for each in dict.fromkeys(targets)])
+    for each in syncs:
+        if each.error is not None:
+            raise each.error
+
+
+def _overlap(syncs: Sequence[Sync], sync: Callable[[Target], None]) -> None:
+    try:
+        if len(syncs) > 1:
+            _pool.offer(syncs[:0:-1], sync)  # the threads begin at the other end
+        for each in syncs:
+            each.run(sync, OSError)
+    except BaseException:
+        despite_interrupts(_cancel, syncs)
+        raise
+
+
+def _cancel(syncs: Sequence[Sync]) -> None:
+    for each in syncs:
+        each.cancel()
+
+
+def _sync(target: Target) -> None:
+    if isinstance(target, Directory):
+        files.sync_dir(target.path)
+    else:
+        _with_descriptor(target, files.datasync)
+
+
+def _write_back(target: Target) -> None:
+    _with_descriptor(target.path if isinstance(target, Directory) else target, os.fsync)
+
+
+def _with_descriptor(file: int | Path, call: Callable[[int], None]) -> None:
+    if isinstance(file, int):
+        call(file)
+        return
+    fd = files.open_ro(file)
+    try:
+        call(fd)
+    finally:
+        files.close(fd)

@@ -1,17 +1,18 @@
-"""`delete_rows` of a scattered 1% of a table, against the same delete with the `deltalake` package."""
+"""Corrections of a table, against the same ones with the `deltalake` package."""
 
 from __future__ import annotations
 
 import functools
 import importlib
 import sys
+from pathlib import Path
 
 import numpy as np
 import pyarrow as pa
 
 import jjq
 from tests.bench.run import Run, seconds
-from tests.bench.table import Row, at_most
+from tests.bench.table import Row, at_most, at_most_more
 from tests.support.installs import python
 
 DELTALAKE = "1.7.0"
@@ -61,4 +62,49 @@ def delete_rows(run: Run) -> list[Row]:
     ]
 
 
-BENCHMARKS = {"delete-rows": delete_rows}
+def _disk_bytes(directory: Path) -> int:
+    """A file with several links counts once."""
+    return sum({(status := path.stat()).st_ino: status.st_size for path in directory.rglob("*")}.values())
+
+
+def reload_day(run: Run) -> list[Row]:
+    """The peer's table is partitioned by day. Each round loads a day that jjq has merged into a large segment."""
+    deltalake, days, count = _deltalake(run), run.scaled(360, 12), 100_000
+
+    def day(number: int, seed: int = 0) -> pa.Table:
+        chance = np.random.default_rng([number, seed])
+        values = {name: chance.integers(0, 1 << 40, count) for name in "abcde"}
+        return pa.table({"day": np.full(count, number), **values})
+
+    numbers = [(days - 1 - 30 * turn) % days for turn in range(5)]  # a segment has about 20 days
+    with run.place() as place, jjq.open(place / "jjq", maintenance=False) as store:
+        topic = store.create_topic("t", schema=day(0).schema, compression="zstd")
+        for number in range(days):
+            topic.push_table(day(number), writer_id="daily", batch_id=number)
+            deltalake.write_deltalake(place / "delta", day(number), mode="append", partition_by=["day"])
+        store.maintain(grace_us=0)
+        calls = {
+            "jjq": functools.partial(store.overwrite_topic, "t"),
+            "delta": lambda rows, where: deltalake.write_deltalake(
+                place / "delta", rows, mode="overwrite", predicate=where
+            ),
+        }
+        added: dict[str, list[float]] = {side: [] for side in calls}
+
+        def measure(side: str) -> float:
+            number, before = numbers[len(added[side])], _disk_bytes(place / side)
+            taken = seconds(functools.partial(calls[side], day(number, seed=1), f"day = {number}"))
+            added[side].append(_disk_bytes(place / side) - before)
+            return taken
+
+        times = run.interleave({side: functools.partial(measure, side) for side in calls}, rounds=3)
+        assert store.topic("t").read(where=f"day = {days - 1}").read_all().equals(day(days - 1, seed=1))
+        assert store.topic("t").describe()["records"] == days * count
+    what, peer = f"Loading one of {days} days of {count:,} rows again", f"deltalake {DELTALAKE}"
+    return [
+        Row(what, peer, "s", times["jjq"], times["delta"], at_most(5)),
+        Row(f"{what}, added to the disk", peer, "B", added["jjq"], added["delta"], at_most_more(95e6)),
+    ]
+
+
+BENCHMARKS = {"delete-rows": delete_rows, "reload-day": reload_day}

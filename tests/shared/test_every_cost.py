@@ -23,8 +23,9 @@ from tests.support.costs import counting
 from tests.support.proxy import proxy
 from tests.support.shared import Shared
 
-N = 30_000
+N, DAY = 30_000, 3000
 CONSTANT, RESULT, TABLE = "is constant", "follows its result", "follows the table"
+SEGMENTS = "is constant, except for the requests that copy segments within the bucket"
 OPERATIONS = {}
 
 
@@ -54,6 +55,16 @@ class Tables:
         for _ in range(loads):
             topic.push_table(rows(np.arange(self.size)))
             assert self.store.maintain().errors == []
+        return topic
+
+    def create_daily(self):
+        """A topic without a key, with one segment for each DAY rows."""
+        topic = self.store.create_topic(f"t{uuid.uuid4().hex}", schema=rows([0]).schema, segment_bytes=400_000)
+        for first in range(0, self.size, DAY):
+            with self.store.stage() as stage:
+                stage.write(topic, rows(np.arange(first, first + DAY)))
+                self.store.commit(stage.finish())
+        assert self.store.maintain().errors == []
         return topic
 
     @functools.cached_property
@@ -249,7 +260,21 @@ def overwrite_all(t):
     assert written.table()["id"].to_pylist() == [7]
 
 
-@costs(TABLE)
+@costs(SEGMENTS)
+def reload_a_day(t):
+    with t.measuring(t.create_daily()) as (store, topic):
+        written = store.overwrite_topic(topic.name, rows(np.arange(DAY), 1), f"id < {DAY}")
+    assert t.store.topic(written.name).describe()["records"] == t.size
+
+
+@costs(SEGMENTS)
+def restore_a_day(t):
+    with t.measuring(t.create_daily()) as (store, topic):
+        store.restore_topic(topic.name, {0: t.size - DAY - 1})
+    assert t.store.topic(topic.name).describe()["records"] == t.size - DAY - 1
+
+
+@costs(TABLE)  # its only segment has the whole table
 def delete_without_a_key(t):
     with t.measuring(t.create(key=None)) as (store, topic):
         assert store.delete_rows(topic.name, "id = 7") == 1
@@ -297,6 +322,9 @@ def test_cost_grows_as_declared(sizes, name):
 
     few, many = cost(small, 300), cost(large, 300)
     print(f"\n{name} {growth}: {few} -> {many}, {many.bytes / large.bytes:.2f} tables")
+    if growth == SEGMENTS:
+        assert many.requests - few.requests <= 2 * (large.size - small.size) // DAY + SLACK.requests  # copy and check
+        many = many._replace(requests=few.requests)
     assert is_within(12 if growth == TABLE else 1.3, few, many)
     assert many.bytes <= tables * large.bytes
     if growth == RESULT:

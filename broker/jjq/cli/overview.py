@@ -64,7 +64,7 @@ def blocks(stats: Stats, *, busiest_first: bool = False) -> list[output.Block]:
     return [
         "\n".join(_head(stats)),
         output.Table([_topic_row(each) for each in topics]),
-        output.Table([_hidden_row(hidden) for hidden in stats.get("hidden", [])]),
+        output.Table([_hidden_row(hidden) for hidden in (*stats.get("hidden", []), *stats.get("retired", []))]),
         output.Table([_subscriber_row(each) for each in subscribers]),
         output.Table([_channel_row(each) for each in channels]),
         output.Table([_group_row(each) for each in groups]),
@@ -123,11 +123,13 @@ def per_second(value: float | None) -> str:
 
 
 def _hidden_row(topic: Stats) -> dict[str, object]:
+    """One hidden topic, or all retired topics of a name."""
     return {
-        "HIDDEN TOPIC": topic["name"],
-        "KIND": topic["kind"],
+        "HIDDEN TOPIC": topic.get("name", topic["topic"]),
+        "KIND": topic.get("kind") or f"{output.number(topic['count'])} retired",
         "SIZE": output.size(topic["bytes"]),
-        "SINCE": output.ago(topic["at"]),
+        "SHARED": output.size(topic.get("shared_bytes", 0)),
+        "SINCE": output.ago(topic["at"]) if "at" in topic else "-",
     }
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import os
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -58,7 +59,10 @@ class DirectoryCopier:
                     files.pwrite(fd, json.dumps(note).encode(), 0)
                 finally:
                     files.close(fd)
-                _copy_file(source, path)
+                try:
+                    os.link(source, path)
+                except OSError:  # some file systems have no hard links
+                    _copy_file(source, path)
             except FileNotFoundError:
                 files.unlink(path.with_suffix(layout.NOTE))
                 return False

@@ -1,7 +1,7 @@
 """Reports, erases and expires drafts and replaced topics.
 
 A replaced topic beyond the limit is *retired*: it stays for the grace period, only so that planned reads can finish.
-Swaps, reports and maintenance pass over it, so frequent swaps do not slow them down.
+Swaps and maintenance pass over it, so frequent swaps do not slow them down.
 """
 
 from __future__ import annotations
@@ -37,32 +37,34 @@ def _find(context: Context, name: str | None, *, retired: bool = False) -> list[
     return [(topic_row(row), int(row[-2]), int(row[-1])) for row in rows if name in (None, visible_name(row[1]))]
 
 
-def statistics(context: Context, name: str | None) -> list[dict[str, Any]]:
-    """The entry `hidden` of `Store.stats`."""
-    return _reports(context, _find(context, name))
-
-
-def _reports(context: Context, found: list[tuple[TopicRow, int, int]]) -> list[dict[str, Any]]:
+def statistics(context: Context, name: str | None) -> dict[str, list[dict[str, Any]]]:
+    """The entries `hidden` and `retired` of `Store.stats`. Shared bytes are also counted for a newer topic."""
+    found, retired_ids = _find(context, name, retired=True), retired(context)
+    names = {visible_name(row.name) for row, _, _ in found}
+    current = [row.id for row in context.catalog.topics(names)] if names else []
+    newest_first = sorted((row for row, _, _ in found), key=lambda row: (row.id in retired_ids, -row.created_at))
+    shared = context.storage.copier.shared_bytes([*current, *(row.id for row in newest_first)])
     drafts = [row.id for row, _, _ in found if not is_replaced(row.name)]
     used = context.storage.topics.used_bytes(drafts) if drafts else {}
-    return [
-        {
-            "topic": visible_name(row.name),
-            "kind": "replaced" if is_replaced(row.name) else "draft",
-            "name": row.name,
-            "id": row.id,
-            "at": _hidden_at(row),
-            "bytes": max(size, used.get(row.id, 0)),
-        }
-        for row, _, size in found
-    ]
+    hidden, totals = [], dict[str, dict[str, Any]]()
+    for row, _, closed_bytes in found:
+        topic, size = visible_name(row.name), max(closed_bytes, used.get(row.id, 0))
+        sizes = {"bytes": size, "shared_bytes": min(size, shared[row.id])}
+        if row.id in retired_ids:
+            total = totals.setdefault(topic, {"topic": topic})
+            total |= {key: total.get(key, 0) + value for key, value in ({"count": 1} | sizes).items()}
+        else:
+            kind = "replaced" if is_replaced(row.name) else "draft"
+            hidden.append({"topic": topic, "kind": kind, "name": row.name, "id": row.id, "at": _hidden_at(row)} | sizes)
+    return {"hidden": hidden, "retired": list(totals.values())}
 
 
 def describe(context: Context, name: str) -> dict[str, Any]:
     """The entries `replaced`, `replaced_earlier` and `drafts` of `Topic.describe`, if it has them."""
     found = _find(context, name)
-    drafts = [report for report in _reports(context, found) if report["kind"] == "draft"]
-    entries: dict[str, Any] = {"drafts": drafts} if drafts else {}
+    entries: dict[str, Any] = {}
+    if not all(is_replaced(row.name) for row, _, _ in found):
+        entries["drafts"] = [report for report in statistics(context, name)["hidden"] if report["kind"] == "draft"]
     for row, records, size in sorted(found, key=lambda entry: -_hidden_at(entry[0])):
         at = _hidden_at(row)
         kept = {"id": row.id, "at": at, "kept_until": at + KEPT_US, "records": records, "bytes": size}
@@ -73,7 +75,7 @@ def describe(context: Context, name: str) -> dict[str, Any]:
     return entries
 
 
-def replaced(context: Context, name: str) -> list[TopicRow]:
+def replaced(context: Context, name: str | None) -> list[TopicRow]:
     return [row for row, _, _ in _find(context, name) if is_replaced(row.name)]
 
 

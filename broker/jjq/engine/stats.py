@@ -63,7 +63,7 @@ def stats(context: Context, topic: str | None = None) -> dict[str, Any]:
         "at": context.now_us(),
         "store": {"path": context.location, "id": context.id, "disk_free_bytes": context.storage.free_bytes()},
         "topics": topics,
-        "hidden": hidden_topics.statistics(context, topic),
+        **hidden_topics.statistics(context, topic),
         "cold": _cold(context, cold, topics, large_objects=topic is None),
         "subscribers": [_subscriber(each, lag) for each in subscribers if (lag := figures.subscribers.get(each.id))],
         "channels": [_channel(each, found) for each in channels if (found := figures.channels.get(each.id))],

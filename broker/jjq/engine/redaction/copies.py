@@ -30,6 +30,6 @@ def find_copies(context: Context, topic: TopicRow) -> list[dict[str, str]]:
     kinds, existing = {topic.name: ""}, set(names.values())
     while new := {to: kind for source, to, kind in links if source in kinds and to not in kinds and to in existing}:
         kinds |= new
-    replaced = {hidden["topic"] for hidden in hidden_topics.statistics(context, None) if hidden["kind"] == "replaced"}
+    replaced = {visible_name(row.name) for row in hidden_topics.replaced(context, None)}
     found = [*kinds.items(), *((name, "replaced") for name in replaced.intersection(kinds))]
     return [{"topic": name, "kind": kind} for name, kind in sorted(found) if kind]

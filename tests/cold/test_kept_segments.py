@@ -1,0 +1,88 @@
+"""A correction copies the unchanged evicted segments within the bucket."""
+
+import pytest
+
+import jjq
+from jjq import recovery
+from jjq.storage.bucket.object_client import Client
+from jjq.storage.bucket.object_store import ObjectStore
+from tests.contract.test_kept_segments import contents, load
+from tests.support.cold import data_keys, maintain
+from tests.support.stores import assert_intact
+
+pytestmark = pytest.mark.slow
+DAYS = 12
+
+
+@pytest.fixture
+def evicted(store):
+    load(store, DAYS)
+    store.alter_topic("t", local_retention_bytes=0)
+    assert maintain(store).evicted == DAYS
+    return store.topic("t")
+
+
+def days(store):
+    return contents(store)["day"].unique().to_pylist()
+
+
+def test_evicted_segments_are_not_downloaded(store, evicted, bucket, bucket_proxy):
+    size, downloaded = evicted.segments()[0].bytes, bucket_proxy.downloaded
+    store.delete_rows("t", "day = 0")
+    assert bucket_proxy.downloaded - downloaded < DAYS * size / 2
+    assert [segment.local for segment in store.topic("t").segments()] == [False] * (DAYS - 1)
+    store.erase_replaced("t")
+    assert maintain(store).archived == 0
+    maintain(store)
+    assert len(data_keys(bucket)) == DAYS - 1
+    assert days(store) == list(range(1, DAYS))
+    assert_intact(store)
+
+
+def test_a_restore_from_the_bucket_and_a_rebuilt_catalog_find_the_copies(store, evicted, url, tmp_path):
+    store.delete_rows("t", "day = 0 OR (day = 5 AND n = 0)")
+    expected = contents(store)
+    recovery.restore(url, tmp_path / "early")  # the swap is not archived yet
+    maintain(store)
+    recovery.restore(url, tmp_path / "late")
+    store.close()
+    for file in (tmp_path / "store").glob("catalog*.db*"):
+        file.unlink()
+    assert recovery.repair(tmp_path / "store").lost == []
+    for name in "early", "late", "store":
+        with jjq.open(tmp_path / name, maintenance=False) as opened:
+            assert [topic.name for topic in opened.topics()] == ["t"]
+            assert days(opened) == list(range(DAYS)) if name == "early" else contents(opened) == expected
+            assert_intact(opened)
+
+
+def test_maintenance_during_the_copy_does_not_abort_it(store, evicted, monkeypatch):
+    copy_many = ObjectStore.copy_many
+    monkeypatch.setattr(ObjectStore, "copy_many", lambda *arguments: (copy_many(*arguments), maintain(store)))
+    store.delete_rows("t", "day = 0")
+    assert days(store) == list(range(1, DAYS))
+
+
+def test_segments_are_rewritten_if_the_bucket_refuses_to_copy(store, evicted, bucket, monkeypatch):
+    copy = Client.copy
+
+    def copy_and_fail(*arguments):
+        copy(*arguments)
+        raise OSError("not implemented")
+
+    monkeypatch.setattr(Client, "copy", copy_and_fail)
+    store.delete_rows("t", "day = 0")
+    store.erase_replaced("t")
+    maintain(store)
+    maintain(store)
+    assert days(store) == list(range(1, DAYS))
+    assert len(data_keys(bucket)) == len(store.topic("t").segments())
+
+
+def test_a_copy_of_the_store_leaves_the_bucket_unchanged(store, evicted, url, bucket, tmp_path):
+    recovery.restore(url, tmp_path / "copy")
+    before = bucket.sizes()
+    with jjq.open(tmp_path / "copy", maintenance=False) as copy:
+        copy.delete_rows("t", "day = 0")
+        assert days(copy) == list(range(1, DAYS))
+    assert bucket.sizes() == before

@@ -218,11 +218,12 @@ class _Signals:
         """
         pipe = select.poll()
         pipe.register(self._read, select.POLLIN)
-        while True:
-            if not pipe.poll(_CHECK_INTERVAL_MS):
+        caught = -1
+        while caught not in (*_STOP_SIGNALS, _GIVE_UP):
+            if pipe.poll(_CHECK_INTERVAL_MS):
+                caught = os.read(self._read, 1)[0]
+            else:
                 check()
-            elif (caught := os.read(self._read, 1)[0]) in (*_STOP_SIGNALS, _GIVE_UP):
-                break
         for each in _STOP_SIGNALS:
             signal.signal(each, self._before[signal.SIGTERM])  # avoids KeyboardInterrupt
         return None if caught == _GIVE_UP else signal.Signals(caught)

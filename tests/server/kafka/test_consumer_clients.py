@@ -158,9 +158,9 @@ def test_rolling_change_of_protocol_hands_over_without_an_error(broker, tmp_path
     assert until(read) == ["after"]
 
 
-def test_java_member_with_a_pattern_continues_after_a_topic_is_replaced(serve, tmp_path, monkeypatch):
+def test_java_member_with_a_pattern_continues_after_a_topic_is_replaced_or_deleted(serve, tmp_path, monkeypatch):
     monkeypatch.setattr("jjq.server.kafka.epochs.MAX_HOLD_S", 2.0)  # the default, which gives each topic a new epoch
-    broker = serve(group_session_timeout_s=6)
+    broker = serve(auto_create=False)
     store = broker.store
     store.create_topic("t").push(b"old")
     with java_member(broker, tmp_path / "events", pattern="t.*") as read:
@@ -168,5 +168,6 @@ def test_java_member_with_a_pattern_continues_after_a_topic_is_replaced(serve, t
         (draft := store.draft_topic("t")).push(b"new")
         store.swap_topic(draft)
         until(lambda: "new" in read())
+        store.delete_topic("t")  # until its next heartbeat, the member asks for the metadata of this topic's ID
         store.create_topic("t2").push(b"other")
         until(lambda: "other" in read())

@@ -113,7 +113,7 @@ def test_tables_read_during_writes_stay_the_same(reopen, prices):
 
 @pytest.mark.embedded
 def test_a_read_waits_for_an_append_that_has_its_timestamp(reopen, prices):
-    reader, append, found = reopen(read_only=True).topic("prices"), ActiveFile.append_locked, []
+    reader, append, found = reopen(read_only=True).topic("prices"), ActiveFile.append_steps, []
 
     def stalled(*arguments, **options):
         found.append(pool.submit(reader.table, now()))
@@ -121,7 +121,7 @@ def test_a_read_waits_for_an_append_that_has_its_timestamp(reopen, prices):
             found[0].result(0.2)
         return append(*arguments, **options)
 
-    with ThreadPoolExecutor(1) as pool, mock.patch.object(ActiveFile, "append_locked", stalled):
+    with ThreadPoolExecutor(1) as pool, mock.patch.object(ActiveFile, "append_steps", stalled):
         prices.push_table(rows(1, [0]))
     assert set(found[0].result()["cents"].to_pylist()) == {0, 1}
 

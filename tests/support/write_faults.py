@@ -8,6 +8,7 @@ import pytest
 import jjq
 from jjq.api.topic_state import partition_of
 from jjq.directory.log.partition import PartitionLog
+from jjq.directory.log.rounds import run
 from jjq.format.codec import NO_PRODUCER
 from jjq.format.requests import one_request
 from jjq.postgres.appender import PostgresAppender
@@ -22,6 +23,7 @@ def indexes_in(*partitions: int) -> list[int]:
 
 def fail_partition(monkeypatch: pytest.MonkeyPatch, partition: int, *, after_writing: bool = False) -> None:
     append_local, append_shared = PartitionLog.append, PostgresAppender.append
+    append_steps = PartitionLog.append_steps
 
     def write(number, request, append):
         if number != partition:
@@ -37,6 +39,12 @@ def fail_partition(monkeypatch: pytest.MonkeyPatch, partition: int, *, after_wri
     def local(log, request):
         write(log.partition, request, partial(append_local, log, request))
 
+    def local_part(log, requests, *arguments):
+        steps = append_steps(log, requests, *arguments)
+        if log.partition == partition:
+            write(log.partition, requests[0], partial(run, steps))
+        yield from steps
+
     def local_value(log, version, value, partition_count, key, push_id=NO_PRODUCER):
         local(log, request := one_request(version, value, partition_count, key, push_id))
         return request.offset, request.timestamp
@@ -47,6 +55,8 @@ def fail_partition(monkeypatch: pytest.MonkeyPatch, partition: int, *, after_wri
             write(*pair, partial(append_shared, appender, topic_id, [pair], partition_count))
 
     monkeypatch.setattr(PartitionLog, "append", local)
+    monkeypatch.setattr(PartitionLog, "append_unsynced", lambda *_: False)
+    monkeypatch.setattr(PartitionLog, "append_steps", local_part)
     monkeypatch.setattr(PartitionLog, "append_value", local_value)
     monkeypatch.setattr(PostgresAppender, "append", shared)
 

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import pyarrow as pa
 
-from jjq.api import outcomes
 from jjq.api.append import append_one
 from jjq.api.append import request as build_request
 from jjq.api.partitioning import check_route, with_declared_keys
@@ -52,8 +51,13 @@ def append_parts(
     stamps: Sequence[int] | None,
     max_record_bytes: int,
     push_id: tuple[bytes, int] | None,
-) -> list[tuple[int, int]]:
-    """`append` for a batch that consists of (partition, rows) parts, with a result for each part."""
+    written: Mapping[int, tuple[int, int]],
+) -> tuple[list[tuple[int, Append]], JjqError | None]:
+    """`append` for a batch that consists of (partition, rows) parts. Returns their requests, which have the results.
+
+    `written` has the results of the parts that an earlier attempt wrote, by partition. Once any part is written, an
+    error is returned instead of raised.
+    """
     if sum(rows for _, rows in parts) != batch.num_rows or len(dict(parts)) != len(parts):
         raise InvalidArgument("parts must name each partition once, and their rows must add up to the batch")
     requests, at = [], 0
@@ -61,18 +65,19 @@ def append_parts(
         own_stamps = None if stamps is None else stamps[at : at + rows]
         request = _checked(topic, partition, tight(batch.slice(at, rows)), own_stamps, max_record_bytes)
         request.producer, request.sequence = push_id or NO_PRODUCER
+        request.offset, request.timestamp = written.get(partition, (-1, 0))
         requests.append((partition, request))
         at += rows
     try:
-        topic._log.append_all(requests, partition_count)
+        topic._log.append_all([each for each in requests if each[0] not in written], 0 if written else partition_count)
     except MorePartitions:
         topic.refresh()
         raise
     except JjqError as error:
-        if any(request.offset >= 0 for _, request in requests):  # the reply has one outcome for all parts
-            raise outcomes.unknown(error) from error
-        raise
-    return [(request.offset, request.timestamp) for _, request in requests]
+        if all(request.offset < 0 for _, request in requests):
+            raise
+        return requests, error
+    return requests, None
 
 
 def _checked(

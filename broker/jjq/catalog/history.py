@@ -40,21 +40,43 @@ class HistoryCatalog:
         also: Callable[[Statements], None] | None = None,
     ) -> bool:
         """Replaces adjacent segments with their rewrites. Returns False, without changes, if an input is gone."""
-        place = {"topic_id": topic_id, "partition": partition}
-        span = place | {"start_offset": inputs[0].base, "end_offset": inputs[-1].end}
         with contextlib.suppress(_InputGone), self._write(topic_id) as tx:
-            if [uuid for uuid, _ in tx.rows("segments_between", **span)] != [each.uuid for each in inputs]:
+            if not self._swap(tx, topic_id, partition, inputs, outputs, garbage, due_at):
                 raise _InputGone
-            self._drop(tx, [span])
-            tx.run_many("add_segment", [place | segment_values(each) for each in outputs])
-            if keys := {each.key for each in outputs if each.key is not None}:
-                tx.run_many("finish_upload", [{"key": key} for key in keys])
-                _check_uploads(keys, {key for _, key in tx.rows("segments_between", **span)})
-            add_garbage(tx, garbage, due_at)
             if also is not None:
                 also(tx)
             return True
         return False
+
+    @transaction
+    def swap_all(
+        self, rewrites: Sequence[tuple[str, int, Sequence[Segment], Sequence[Segment]]], due_at: int
+    ) -> list[bool]:
+        """`swap` for partitions of any topics in a directory, whose transactions all exclude each other."""
+        with self._driver.write(durable=True) as tx:
+            return [self._swap(tx, *each, segment_keys(*each[:3]), due_at) for each in rewrites]
+
+    def _swap(
+        self,
+        tx: Statements,
+        topic_id: str,
+        partition: int,
+        inputs: Sequence[Segment],
+        outputs: Sequence[Segment],
+        garbage: Sequence[str],
+        due_at: int,
+    ) -> bool:
+        place = {"topic_id": topic_id, "partition": partition}
+        span = place | {"start_offset": inputs[0].base, "end_offset": inputs[-1].end}
+        if [uuid for uuid, _ in tx.rows("segments_between", **span)] != [each.uuid for each in inputs]:
+            return False
+        self._drop(tx, [span])
+        tx.run_many("add_segment", [place | segment_values(each) for each in outputs])
+        if keys := {each.key for each in outputs if each.key is not None}:
+            tx.run_many("finish_upload", [{"key": key} for key in keys])
+            _check_uploads(keys, {key for _, key in tx.rows("segments_between", **span)})
+        add_garbage(tx, garbage, due_at)
+        return True
 
     def _drop(self, tx: Statements, spans: Sequence[Mapping[str, object]]) -> None:
         _drop(tx, spans, self._driver.now_us())

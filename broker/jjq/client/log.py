@@ -88,13 +88,24 @@ class Streams:
         return self._check_reply(key[0], partition, self._exchange(key, batch, about))
 
     def append_parts(
-        self, topic_id: str, name: str | None, requests: Sequence[tuple[int, Append]], partition_count: int
+        self,
+        topic_id: str,
+        name: str | None,
+        requests: Sequence[tuple[int, Append]],
+        partition_count: int,
+        *,
+        since: bool,
     ) -> None:
-        """Sends requests of one schema version, for different partitions, as one batch."""
+        """Sends requests of one schema version, for different partitions, as one batch. See `Appender.append`.
+
+        With `since`, the broker can search each partition for its part of a resent batch.
+        """
         first = requests[0][1]
         about: dict[str, Any] = {"parts": [[number, each.rows] for number, each in requests], "among": partition_count}
         if first.stamps is not None:
             about["stamps"] = [stamp for _, each in requests for stamp in each.stamps or ()]
+        if since:
+            about["since"] = [self._end(topic_id, partition) for partition, _ in requests]
         batches = [as_batch(each) for _, each in requests]
         batch = pa.concat_batches(
             [each.cast(batches[0].schema) if each.schema != batches[0].schema else each for each in batches]
@@ -102,8 +113,15 @@ class Streams:
         reply = self._exchange((topic_id, first.version, name), batch, about)
         if "error" in reply:
             raise MorePartitions
-        for (_, request), (offset, timestamp) in zip(requests, reply["parts"], strict=True):
+        failure = wire.unpack_error(reply["failure"]) if "failure" in reply else None
+        for (partition, request), (offset, timestamp) in zip(requests, reply["parts"], strict=True):
             request.offset, request.timestamp = offset, timestamp
+            if since:
+                self._ends[topic_id, partition] = max(self._ends[topic_id, partition], offset)
+            if partition in reply.get("failed", ()):
+                request.error = failure
+        if failure is not None:
+            raise failure
 
     def _exchange(self, key: Key, batch: pa.RecordBatch, about: dict[str, Any]) -> dict[str, Any]:
         with self._connection.numbered() as number:

@@ -111,19 +111,22 @@ class RemoteTopicLog(TopicLog):
         self.appender(partition).append(request)
 
     def append_all(self, requests: Sequence[tuple[int, Append]], partition_count: int) -> None:
-        if len(requests) < 2 or not self._session.takes_parts:
+        if len(requests) < 2 or not (self._session.takes_parts or self._session.features.resumes_parts):
             super().append_all(requests, partition_count)
             return
         self._undo_rounding([request for _, request in requests])
         for group in _messages(requests, self.append_bytes // 2):  # encoding adds to the estimated sizes
             try:
                 if len(group) > 1:
-                    self._session.streams.append_parts(self._id, self._checked_name, group, partition_count)
+                    self._session.streams.append_parts(
+                        self._id, self._checked_name, group, partition_count, since=not self._session.takes_parts
+                    )
                 else:
                     super().append_all(group, partition_count)
             except JjqError as error:
-                for _, request in group:
-                    request.error = error
+                if all(request.offset < 0 for _, request in group):  # otherwise the broker has named the failed parts
+                    for _, request in group:
+                        request.error = error
                 raise
             partition_count = 0  # a push that has started precedes any new partitions
 

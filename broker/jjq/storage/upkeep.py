@@ -18,6 +18,7 @@ from jjq.reports import MaintenanceReport, Progress
 FAN_IN = 8  # how many small sealed neighbours are worth merging
 URGENT_BACKLOG = 1 / 16  # above this fraction of its limit, the backlog does not wait for the next run
 _MOST_PERIODS = 1000
+SYNC_BYTES = 16 << 20  # of outputs that share their syncs in a directory. A writer's sync may have to wait for them.
 STAGED_US = 7 * 86_400_000_000  # how long a staged file waits for its commit
 Batches = Iterator[tuple[int, pa.RecordBatch]]  # verified batches with their base offsets
 

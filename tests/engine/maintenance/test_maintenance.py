@@ -182,15 +182,15 @@ def test_files_outlive_their_rows_by_the_grace_period(store: jjq.Store) -> None:
 def test_files_emptied_during_compaction_are_not_restored(store: jjq.Store, monkeypatch: pytest.MonkeyPatch) -> None:
     topic = store.create_topic("t")
     rolled(store, "t", 3)
-    real = files.write_small
+    real = files.replace
 
-    def write(path: Path, data: bytes) -> None:
-        real(path, data)
-        if b"replaces" in data:
+    def rename(source: Path, target: Path) -> None:
+        real(source, target)
+        if b"replaces" in target.read_bytes():
             monkeypatch.undo()
             topic.empty()
 
-    monkeypatch.setattr(files, "write_small", write)
+    monkeypatch.setattr(files, "replace", rename)
     report = store.maintain()
     assert (report.compacted, report.errors) == (0, [])
     assert not paths(store.path, "*.arrow")

@@ -10,6 +10,7 @@ from typing import TypeVar
 
 from jjq.base.clock import now_us
 from jjq.directory.log import rounds
+from jjq.directory.log.active import ActiveFile
 from jjq.directory.log.partition import PartitionLog
 from jjq.directory.log.rolling import Partition
 from jjq.errors import JjqError
@@ -99,7 +100,7 @@ def _write(pushes: list[_Push]) -> None:
 
 
 def _write_group(pushes: Sequence[_Push], logs: Sequence[PartitionLog]) -> None:
-    """Write to partitions that can be open at once. A push goes no further than its first partition that is not ready."""
+    """Write to partitions that can be open at once. A push begins no further partition once one has failed."""
     pushes = [push for push in pushes if push.error is None]
     encodings, failures = {}, dict[Partition, JjqError]()
     for log in logs:
@@ -116,35 +117,38 @@ def _write_group(pushes: Sequence[_Push], logs: Sequence[PartitionLog]) -> None:
         for each in push.parts[log]:
             each.error = own
 
+    def append(log: PartitionLog, active: ActiveFile | None, now: int) -> rounds.Steps[None]:
+        own = []
+        for push in (push for push in pushes if push.error is None and log in push.parts):
+            if active is None:
+                fail(push, log, failures[log])
+            elif log.has_more_partitions_locked(push.partition_count):
+                push.error = MorePartitions()
+            else:
+                push.partition_count = 0  # a push that has started precedes any new partitions
+                own.append(push)
+        if active is None or not own:
+            return
+        try:
+            yield from log.append_steps([each for push in own for each in push.parts[log]], encodings[log], active, now)
+        except (OSError, JjqError) as error:
+            for push in own:
+                fail(push, log, _translated(error, "append to", log))
+            return
+        log.schedule_sync()
+        for push in own:
+            for each in push.parts[log]:
+                if each.error is not None:
+                    push.fail(each.error)
+
     def write(_: object) -> None:
         now = now_us()
-        ready, unready = run_locked(
-            {log: log.ready_steps(now) for log in encodings if log not in failures}, "append to"
-        )
+        steps = {log: log.ready_steps(now) for log in encodings if log not in failures}
+        ready, unready = run_locked(steps, "append to")
         failures.update(unready.items())
-        members: dict[PartitionLog, list[_Push]] = {}
-        for log in logs:
-            for push in (push for push in pushes if push.error is None and log in push.parts):
-                if log in failures:
-                    fail(push, log, failures[log])
-                elif log.has_more_partitions_locked(push.partition_count):
-                    push.error = MorePartitions()
-                else:
-                    push.partition_count = 0  # a push that has started precedes any new partitions
-                    members.setdefault(log, []).append(push)
-        steps = {
-            log: log.append_steps([each for push in own for each in push.parts[log]], encodings[log], ready[log], now)
-            for log, own in members.items()
-        }
-        _, failed = run_locked(steps, "append to")
-        for log, own in members.items():
-            log.schedule_sync()
-            for push in own:
-                if log in failed:
-                    fail(push, log, failed[log])
-                for each in push.parts[log]:
-                    if each.error is not None:
-                        push.fail(each.error)
+        _, unexpected = run_locked({log: append(log, ready.get(log), now) for log in logs}, "append to")
+        for error in unexpected.values():  # from a signal handler
+            raise error
 
     if held := list(encodings):
         held[0].hold(held[1:], failures, write)

@@ -1,7 +1,7 @@
 """Carries out compaction for a set of partitions.
 
-One thread rewrites and swaps. Around it, inputs in object storage are fetched ahead, and outputs are uploaded together,
-both across partitions. In a shared store, it claims a few partitions at a time, and leaves the rest to other processes.
+One thread rewrites and swaps. Around it, inputs in object storage are fetched ahead, and outputs are uploaded or synced
+together, both across partitions. In a shared store, it claims a few partitions at a time, and leaves the rest to other processes.
 """
 
 from __future__ import annotations
@@ -27,11 +27,12 @@ from jjq.storage.bucket.pack_downloads import PackDownloads
 from jjq.storage.bucket.reader import ColdReader
 from jjq.storage.context import Context
 from jjq.storage.rewriter import SegmentWriter
-from jjq.storage.upkeep import Batches, Housekeeping, MaintenanceRun, PartitionSegments
+from jjq.storage.upkeep import SYNC_BYTES, Batches, Housekeeping, MaintenanceRun, PartitionSegments
 
 STEP_ERRORS = (JjqError, OSError, pa.ArrowException)
 _UPLOAD_BYTES = 128 << 20  # of outputs that wait in the temporary directory
 _UPLOAD_FILES = 256
+_SWAP_INPUTS = 2 * compaction.MAX_INPUTS  # in a directory, outputs share a transaction
 _CLAIM_BYTES = 64 << 20  # one claim covers jobs with about this much input
 
 
@@ -174,7 +175,10 @@ class Compactor:
 
     def _has_room(self) -> bool:
         sizes = [each.length for _, output in self._written for each in output.segments]
-        return self._housekeeping.writes_to_bucket and len(sizes) < _UPLOAD_FILES and sum(sizes) < _UPLOAD_BYTES
+        if self._housekeeping.writes_to_bucket:
+            return len(sizes) < _UPLOAD_FILES and sum(sizes) < _UPLOAD_BYTES
+        inputs = sum(len(output.rewrite.inputs) for _, output in self._written)
+        return inputs < _SWAP_INPUTS and sum(sizes) < SYNC_BYTES
 
     def _swap_written(self) -> bool:
         """Makes the waiting outputs durable and swaps them in. Returns False if any was given up."""
@@ -183,9 +187,10 @@ class Compactor:
             with self._reporting([job for job, _ in self._written]):
                 SegmentWriter.persist([output for _, output in self._written])
                 while self._written:
-                    job, output = self._written.pop(0)
-                    with self._reporting([job]):
-                        swapped += self._swap(output)
+                    count = 1 if self._housekeeping.writes_to_bucket else waiting
+                    group, self._written = self._written[:count], self._written[count:]
+                    with self._reporting([job for job, _ in group]):
+                        swapped += self._swap([output for _, output in group])
             self._discard_written()
         return swapped == waiting
 
@@ -194,25 +199,30 @@ class Compactor:
             with contextlib.suppress(OSError, JjqError):  # a later run cleans up
                 self._written.pop()[1].discard()
 
-    def _swap(self, output: SegmentWriter) -> bool:
-        catalog, (topic_id, partition, inputs, outputs) = self._context.catalog, output.rewrite
+    def _swap(self, outputs: Sequence[SegmentWriter]) -> int:
+        """Swaps outputs in with one transaction, and returns how many were still needed."""
+        catalog, rewrites = self._context.catalog, [each.rewrite for each in outputs]
         try:
-            garbage = segment_keys(topic_id, partition, inputs)
-            swapped = catalog.history.swap(topic_id, partition, inputs, outputs, garbage, self._due_at())
+            if len(rewrites) > 1:
+                swapped = catalog.history.swap_all(rewrites, self._due_at())
+            else:
+                swapped = [catalog.history.swap(*rewrites[0], segment_keys(*rewrites[0][:3]), self._due_at())]
         except BaseException:
             # A failed transaction may still have committed. If this check also fails, a later run cleans up.
             with contextlib.suppress(OSError, JjqError):
-                if not any(catalog.segment(each.uuid) for each in outputs):
-                    output.discard()
+                for output in outputs:
+                    if not any(catalog.segment(each.uuid) for each in output.segments):
+                        output.discard()
             raise
-        if not swapped:  # the inputs were dropped in the meantime
-            output.discard()
-            return False
-        self._report.compacted += len(inputs)
-        self._report.compacted_into += len(outputs)
-        self._report.bytes_read += sum(each.length for each in inputs)
-        self._report.bytes_written += sum(each.length for each in outputs)
-        return True
+        for output, rewrite, is_swapped in zip(outputs, rewrites, swapped, strict=True):
+            if not is_swapped:  # the inputs were dropped in the meantime
+                output.discard()
+                continue
+            self._report.compacted += len(rewrite.inputs)
+            self._report.compacted_into += len(rewrite.outputs)
+            self._report.bytes_read += sum(each.length for each in rewrite.inputs)
+            self._report.bytes_written += sum(each.length for each in rewrite.outputs)
+        return sum(swapped)
 
 
 def _groups(jobs: Sequence[_Job]) -> Iterator[list[_Job]]:

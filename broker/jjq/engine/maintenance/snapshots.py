@@ -24,7 +24,7 @@ from jjq.format.codec import NO_TS
 from jjq.model import PartitionOffsets, Slice, TablePart, TableSnapshot, TopicRow
 from jjq.storage.context import Context
 from jjq.storage.snapshot_writer import STORED_METADATA, discard, write
-from jjq.storage.upkeep import Housekeeping, MaintenanceRun
+from jjq.storage.upkeep import SYNC_BYTES, Housekeeping, MaintenanceRun
 
 # A snapshot is rebuilt when its tail has half as many records as it has rows. Each record is then written three times
 # at most, on average. A tail below the minimum is as quick to scan.
@@ -152,8 +152,9 @@ class Snapshots:
     def _written(
         self, locator: Locator, planned: reading.Planned, is_base: bool, deletes_from: Mapping[int, int] | None
     ) -> Iterator[list[TableSnapshot]]:
-        """Yields groups of finished files. In a bucket, each group is uploaded together."""
+        """Yields groups of finished files. Each group is uploaded or synced together."""
         topic, group = locator.topic, list[TableSnapshot]()
+        most_bytes = _UPLOAD_BYTES if self._housekeeping.writes_to_bucket else SYNC_BYTES
         keeps_deletes = moved_keys.can_hide(topic)
         found = reading.winning_records(
             locator, planned, topic.schema or RAW, STORED_METADATA, for_snapshot=not (keeps_deletes or deletes_from)
@@ -174,7 +175,7 @@ class Snapshots:
                         self._unless_stopped(batches),
                     )
                 )
-                if not self._housekeeping.writes_to_bucket or sum(each.length for each in group) >= _UPLOAD_BYTES:
+                if sum(each.length for each in group) >= most_bytes:
                     full, group = group, []
                     yield full
         except BaseException as error:

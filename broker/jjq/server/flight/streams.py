@@ -20,7 +20,7 @@ from jjq.columns.schema import RAW
 from jjq.columns.views import buffer_bytes
 from jjq.errors import InvalidArgument, JjqError, SchemaMismatch
 from jjq.format.projection import output_schema
-from jjq.format.requests import MorePartitions
+from jjq.format.requests import Append, MorePartitions
 from jjq.format.sealed import BATCH_BYTES
 from jjq.model import PositionRange, Slice, visible_name
 from jjq.server.flight import objects
@@ -219,7 +219,7 @@ class _AppendStream:
         if batch is None or not isinstance(given, Mapping):
             raise InvalidArgument("each batch needs metadata with partition, among and stamps")
         if "parts" in given:
-            return wire.encode({"parts": self._append(batch, given)})
+            return wire.encode(self._append(batch, given))
         start, timestamp = self._append(batch, given)
         return wire.encode({"start": start, "timestamp": timestamp})
 
@@ -238,9 +238,9 @@ class _AppendStream:
             found: tuple[int, int] = session.once(number, done, act)
         return found
 
-    def _append(self, batch: pa.RecordBatch, about: Mapping[str, Any]) -> Sequence[Any]:
-        """Returns the first offset and timestamp, or a list of them if the batch has parts."""
-        call, parts = self._call, _parts(self._call, about.get("parts"))
+    def _append(self, batch: pa.RecordBatch, about: Mapping[str, Any]) -> Any:
+        """Returns the first offset and timestamp, or the reply if the batch has parts."""
+        call, parts = self._call, _parts(about["parts"]) if "parts" in about else []
         partition, partition_count = (
             check_int(about.get("partition", 0 if parts else None), "partition"),
             check_int(about.get("among", 0), "among"),
@@ -251,15 +251,16 @@ class _AppendStream:
         number = None if about.get("id") is None else check_int(about["id"], "id")
         push_id = None if number is None or self._producer is None else (self._producer, number)
 
-        def act() -> Sequence[Any]:
+        def act(written: Mapping[int, tuple[int, int]] = {}) -> Any:
             # Checked here so that the retry of a completed append is never refused.
             call.pushed_to(self._topic_id, batch.num_rows, buffer_bytes(batch), self._name)
             check_rows(topic, batch)
             if parts:
-                return append_parts(topic, parts, partition_count, batch, stamps, limit, push_id)
+                done = append_parts(topic, parts, partition_count, batch, stamps, limit, push_id, written)
+                return self._parts_reply(*done, may_be_partial="since" in about)
             return append(topic, partition, partition_count, batch, stamps, limit, push_id)
 
-        def act_unless_done() -> Sequence[Any]:
+        def act_unless_done() -> Any:
             """Append a batch unless it was written before a broker restart or a failover."""
             if push_id is None:
                 refuse_unknown()
@@ -267,29 +268,49 @@ class _AppendStream:
                 if call.state.cluster is not None:
                     # The append finds its own receipt. An error says nothing about the attempt on the other broker.
                     return act()
-                found = find_resent(topic, partition, *push_id, check_int(about.get("since"), "since"))
+                partitions = [each for each, _ in parts] or [partition]
+                starts = _search_starts(about.get("since") if parts else [about.get("since")], len(partitions))
+                found = {
+                    each: result
+                    for each, since in zip(partitions, starts, strict=True)
+                    if (result := find_resent(topic, each, *push_id, since))
+                }
             except InconclusiveSearch:
                 refuse_unknown()
             except JjqError as error:
                 raise outcomes.unknown(error) from None
-            return found or act()
+            if len(found) < len(partitions):
+                return act(found)
+            return {"parts": list(found.values())} if parts else found[partition]
 
         if number is None or self._session is None:
             return act()
         with call.state.sessions.get(self._session, call.caller.name) as session:
-            found: Sequence[Any] = call.state.sessions.once(session, about, act, act_unless_done)
-        return found
+            return call.state.sessions.once(session, about, act, act_unless_done)
+
+    def _parts_reply(
+        self, requests: Sequence[tuple[int, Append]], error: JjqError | None, *, may_be_partial: bool
+    ) -> dict[str, Any]:
+        reply: dict[str, Any] = {"parts": [(each.offset, each.timestamp) for _, each in requests]}
+        if error is None:
+            return reply
+        if not may_be_partial:
+            raise outcomes.unknown(error) from error
+        failed = [partition for partition, each in requests if each.error is not None]
+        return reply | {"failure": report(error, self._call.state), "failed": failed}
 
 
 def _is_producer(given: object) -> bool:
     return isinstance(given, bytes) and len(given) == 6 and b"\0" not in given
 
 
-def _parts(call: Call, given: object) -> list[tuple[int, int]]:
-    if given is None:
-        return []
-    if call.state.cluster is None:  # only a shared store can tell which parts of a resent batch were written
-        raise InvalidArgument("this broker takes one partition per batch; parts needs a shared store")
+def _search_starts(given: object, count: int) -> list[int]:
+    if not isinstance(given, list) or len(given) != count:
+        raise InvalidArgument("since must have one offset for each part")
+    return [check_int(each, "since") for each in given]
+
+
+def _parts(given: object) -> list[tuple[int, int]]:
     if not (isinstance(given, list) and given and all(isinstance(each, list) and len(each) == 2 for each in given)):
         raise InvalidArgument("parts must be a list of [partition, rows]")
     return [(check_int(partition, "partition"), check_int(rows, "rows", 1)) for partition, rows in given]

@@ -86,3 +86,15 @@ def test_a_copy_of_the_store_leaves_the_bucket_unchanged(store, evicted, url, bu
         copy.delete_rows("t", "day = 0")
         assert days(copy) == list(range(1, DAYS))
     assert bucket.sizes() == before
+
+
+@pytest.mark.parametrize("service", ["file", "azurite"])
+def test_other_services_copy_segments_too(tmp_path, service, request):
+    url = (tmp_path / "cold").as_uri() if service == "file" else request.getfixturevalue(service).new_bucket().url
+    with jjq.open(tmp_path / "other", maintenance=False) as store:
+        store.set_cold_store(url)
+        load(store, 3, local_retention_bytes=0)
+        store.delete_rows("t", "day = 1")
+        assert [segment.local for segment in store.topic("t").segments()] == [False, False]
+        assert days(store) == [0, 2]
+        assert_intact(store)

@@ -117,6 +117,11 @@ class Recorder(Disk):
         self.events.append(Event("link", inode, self._numbers[target.parent], target.name))
         self.events.append(Event("unlink", inode, self._numbers[source.parent], source.name))
 
+    def _link(self, source: Path, target: Path) -> None:
+        super()._link(source, target)
+        inode = self._numbers[target] = self._numbers[source]
+        self.events.append(Event("link", inode, self._numbers[target.parent], target.name))
+
     def _unlink(self, path: Path) -> None:
         there = path.exists()
         super()._unlink(path)

@@ -24,7 +24,7 @@ KINDS = {
     "create": "create", "open_rw": "open", "open_ro": "open", "open_lock": "open", "close": "close",
     "pwrite": "write", "pwrite_all": "write", "datasync": "sync", "sync_dir": "sync_dir", "make_dirs": "make_dirs",
     "replace": "replace", "unlink": "unlink", "remove_dir": "remove_dir", "pread": "read", "peek": "read", "set_size": "set_size",
-    "begin_writing": "writeback",
+    "begin_writing": "writeback", "link": "link",
 }  # fmt: skip
 PLAIN = {
     "size", "identity", "is_named", "read", "wake_watchers", "write_small", "move", "lock", "lock_fairly", "try_fair_lock", "translated", "translate", "reading",
@@ -40,6 +40,7 @@ CHANGES = (
     "sync_dir",
     "make_dirs",
     "replace",
+    "link",
     "unlink",
     "remove_dir",
     "set_size",
@@ -202,6 +203,9 @@ class Disk:
 
     def _replace(self, source: Path, target: Path) -> None:
         self._do(Operation("replace", source, target=target), lambda: self._real["replace"](source, target))
+
+    def _link(self, source: Path, target: Path) -> None:
+        self._do(Operation("link", source, target=target), lambda: self._real["link"](source, target))
 
     def _unlink(self, path: Path) -> None:
         self._do(Operation("unlink", path), lambda: self._real["unlink"](path))

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import json
-import os
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -17,6 +16,7 @@ from jjq.storage.bucket import cold, packs
 from jjq.storage.contracts import SegmentSink
 from jjq.storage.kept_files import KeptFile, copy_objects
 from jjq.system import files
+from jjq.system.syncs import Directory, sync_all
 
 _CHUNK_BYTES = 8 << 20
 _COPY_US = 60 * MINUTE_US  # maintenance aborts every pending upload that is not dated in the future
@@ -37,7 +37,8 @@ class DirectoryCopier:
                     linked.append(file)
                 elif file.source.key is not None and packs.part_of(file.source.key) is None:
                     evicted.append(replace(file, key=cold.staged_key(file)))
-            self._sink.persist(linked)
+            with files.translated("sync", self._root / layout.TOPICS):  # the contents are durable already
+                sync_all([Directory(self._path(file).parent) for file in linked])
             return [*linked, *self._copy_evicted(evicted)]
         except BaseException:
             self.discard([*wanted, *evicted])
@@ -60,7 +61,7 @@ class DirectoryCopier:
                 finally:
                     files.close(fd)
                 try:
-                    os.link(source, path)
+                    files.link(source, path)
                 except OSError:  # some file systems have no hard links
                     _copy_file(source, path)
             except FileNotFoundError:

@@ -90,7 +90,9 @@ def _planned(log: LogAccess, parts: Sequence[_Part]) -> list[list[_Part]]:
     ranges = []
     for partition, own in by_partition.items():
         slices = [part for part in own if isinstance(part, Slice)]
-        start, end = min((part.start for part in slices), default=0), max((part.end for part in slices), default=0)
+        if (edges := [edge for part in slices for edge in (part.start, part.end)]) != sorted(edges):
+            raise InvalidArgument(f"the offsets to keep in partition {partition} overlap or are out of order")
+        start, end = (edges[0], edges[-1]) if edges else (0, 0)
         ranges.append((TablePart(partition, start, end, slices[0].lineage if slices else None, ()), start, end))
 
     def current(own: Sequence[_Part], plan: Sequence[Slice]) -> Iterator[_Part]:

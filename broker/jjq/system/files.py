@@ -207,6 +207,10 @@ def replace(source: Path, target: Path) -> None:
     os.replace(source, target)
 
 
+def link(source: Path, target: Path) -> None:
+    os.link(source, target)
+
+
 def move(source: Path, target: Path) -> None:
     """Move a file, link or directory, across file systems if necessary."""
     try:

@@ -10,10 +10,11 @@ import re
 import uuid
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 from jjq.model import StagedFile
 
+File = TypeVar("File", bound=StagedFile)
 PART_BYTES = 8 << 20  # a larger file is worth its own requests
 PACK_BYTES = 64 << 20
 _VERSION_AT, _VERSION = 12, "8"  # a part's ID is a UUID of version 8. All others have version 4.
@@ -55,7 +56,7 @@ def groups(files: Iterable[StagedFile]) -> list[list[StagedFile]]:
     return [each for each in done if len(each) > 1]
 
 
-def as_parts(files: Sequence[StagedFile]) -> list[StagedFile]:
+def as_parts(files: Sequence[File]) -> list[File]:
     """The files with the IDs that they have in a new pack."""
     random = uuid.uuid4().hex
     pack = random[8:_VERSION_AT] + _VERSION + random[_VERSION_AT + 1 :]

@@ -1,0 +1,63 @@
+"""A process may die, or the power fail, at any write of a correction that keeps segments."""
+
+import itertools
+
+import pytest
+
+import jjq
+from jjq.engine.maintenance.run import Maintenance
+from jjq.storage.upkeep import STAGED_US
+from jjq.system import files
+from tests.contract.test_kept_segments import contents, load
+from tests.crash.powercut import Chance, Recorder, after_power_cut, make
+from tests.crash.test_swap_killed import rebuild
+from tests.support.cold import maintain
+from tests.support.crashes import copy_store, dies
+from tests.support.stores import assert_intact
+from tests.support.tiers import by_tier
+
+
+def test_a_killed_correction_changes_all_or_nothing_and_leaves_no_link(tmp_path):
+    with jjq.open(tmp_path / "store", maintenance=False) as store:
+        load(store, 3)
+        before = contents(store)
+    for number in itertools.count(1, by_tier(fast=23, default=7, full=1)):
+        path = copy_store(tmp_path / "store", tmp_path / str(number))
+
+        def work(path=path):
+            with jjq.open(path, maintenance=False) as store:
+                store.delete_rows("t", "day = 1 AND n = 0")
+
+        died = dies(work, number, 0.5)
+        allowed = (len(before) - 1, len(before)) if died else (len(before) - 1,)
+        with rebuild(copy_store(path, tmp_path / f"{number}-rebuilt")) as store:
+            assert len(contents(store)) in allowed, number
+        with jjq.open(path, maintenance=False) as store:
+            assert len(contents(store)) in allowed, number
+            with Maintenance(store.context, now=store.backend.now_us() + 2 * STAGED_US, grace_us=0) as later:
+                later.run()
+            maintain(store)
+            assert_intact(store)
+            assert [file.stat().st_nlink for file in path.glob("topics/*/*/*.arrow")] == [1, 1, 1], number
+        if not died:
+            assert number > 5
+            return
+
+
+@pytest.mark.parametrize("has_links", [True, False])
+def test_kept_segments_survive_a_power_cut_after_the_correction(tmp_path, monkeypatch, has_links):
+    def refuse(*_):
+        raise PermissionError
+
+    path = tmp_path / "recorded" / "store"
+    with jjq.open(path, maintenance=False) as store:
+        load(store, 3)
+    if not has_links:
+        monkeypatch.setattr(files, "link", refuse)
+    with Recorder(path.parent) as disk, jjq.open(path, maintenance=False) as store:
+        store.delete_rows("t", "day = 1")
+        events, expected, disk.on = list(disk.events), contents(store), False
+    make(after_power_cut(events, Chance()), tmp_path / "after")
+    with jjq.open(tmp_path / "after" / "store", maintenance=False) as store:
+        assert contents(store) == expected
+        assert_intact(store)

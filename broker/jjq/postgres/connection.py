@@ -22,7 +22,7 @@ class Unconfirmed(psycopg.OperationalError):
 
 class Connection(psycopg.Connection[tuple[Any, ...]]):
     reply_s = 10.0  # the longest silence during a statement
-    reserved = False  # which of the database's two pools it belongs to
+    loan: Any = None  # while a caller has it; see `Database`
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)

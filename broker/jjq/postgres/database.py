@@ -55,8 +55,25 @@ logging.getLogger("psycopg.pool").addHandler(logging.NullHandler())
 
 
 class _Pool(ConnectionPool[Connection]):
+    has_leaked = False  # it counts a connection that will never return, so it must be replaced
+
     def __del__(self) -> None:
         """`Database` closes the pool. The inherited method would wait for threads during interpreter shutdown."""
+
+
+class _Loan:
+    """One use of a pooled connection. `pool` is set from before the pool lends it until the pool has it back.
+
+    Ctrl-C can interrupt either step, even inside the pool, and no handler can then return the connection.
+    """
+
+    pool: _Pool | None = None
+
+    def write_off(self) -> None:
+        if self.pool is not None:
+            self.pool.has_leaked = True
+
+    __del__ = write_off
 
 
 class _Connector:
@@ -125,7 +142,8 @@ class Database:
         with self._mutex:
             if self.closed:
                 raise StoreClosed(f"the store at {self.url.location} was closed; open it again with jjq.open")
-            if reserved not in self._pools:
+            previous = self._pools.get(reserved)
+            if previous is None or previous[0].has_leaked:
                 pool = _Pool(
                     connection_class=self.connector,  # type: ignore[arg-type] # only `connect` is used
                     name="jjq-database",
@@ -139,16 +157,23 @@ class Database:
                 finalizer = weakref.finalize(self, pool.close, 0)
                 finalizer.atexit = False  # producers still flush at exit
                 self._pools[reserved] = pool, finalizer
+                if previous is not None and previous[1].detach():
+                    # Its waiters move to the new pool. Closing may block if the interrupt left one of its locks held.
+                    threading.Thread(target=previous[0].close, name="jjq-database-close", daemon=True).start()
             return self._pools[reserved][0]
 
-    def _acquire(self, reserved: bool) -> Connection:
+    def _acquire(self, reserved: bool, loan: _Loan) -> Connection:
         asked, earlier = time.monotonic(), self.connector.failure
         wait_s = _POOL_WAIT_S
         while True:
             served = self._served[reserved]
-            with contextlib.suppress(PoolTimeout, PoolClosed):
-                connection = self._open_pool(reserved).getconn(wait_s)
-                connection.reserved, connection.reply_s = reserved, self.reply_s
+            loan.pool = self._open_pool(reserved)
+            try:
+                connection = loan.pool.getconn(wait_s)
+            except (PoolTimeout, PoolClosed):
+                loan.pool = None
+            else:
+                connection.loan, connection.reply_s = loan, self.reply_s
                 if connection.opened_at > self._distrusted_at:
                     self._served[reserved] += 1
                     return connection
@@ -163,12 +188,17 @@ class Database:
 
     def release(self, connection: Connection) -> None:
         """Returns a connection to the pool, and rolls back its transaction if it has one."""
+        loan, connection.loan = connection.loan, None
         try:
             if connection.pgconn.transaction_status != psycopg.pq.TransactionStatus.IDLE:
                 with contextlib.suppress(psycopg.Error):
                     connection.rollback()
         finally:
-            self._pools[connection.reserved][0].putconn(connection)
+            try:
+                loan.pool.putconn(connection)
+                loan.pool = None
+            finally:
+                loan.write_off()
 
     def _distrust(self, error: psycopg.Error) -> bool:
         """Replaces all connections if the error suggests that they lead to a former primary. Returns whether it did."""
@@ -192,9 +222,9 @@ class Database:
         """
         backoff, deadline, stale, sent, reconnected = None, 0.0, self.url.pool_size, False, False
         while True:
-            connection, kept, started = None, False, time.monotonic()
+            connection, loan, kept, started = None, _Loan(), False, time.monotonic()
             try:
-                connection = self._acquire(reserved)
+                connection = self._acquire(reserved, loan)
                 result = work(connection)
                 kept = keep
                 return result
@@ -213,8 +243,12 @@ class Database:
                 if not (retry and waits) or time.monotonic() >= deadline:
                     raise self.translate(error, unknown=sent) from None
             finally:
-                if connection is not None and not kept:
-                    self.release(connection)
+                try:
+                    if connection is not None and not kept:
+                        self.release(connection)
+                finally:
+                    if not kept:
+                        loan.write_off()
             time.sleep(backoff.next())
 
     def translate(self, error: psycopg.Error, *, unknown: bool = False) -> JjqError:

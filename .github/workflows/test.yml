@@ -21,11 +21,8 @@ jobs:
     # As root on Debian, ./run installs Python's venv, Java and Chromium itself.
     container:
       image: node:22-bookworm
-      # tests/spark/test_hosts.py creates network and mount namespaces. Only the nightly run includes it.
-      options: >-
-        --init --shm-size=4g
-        ${{ (github.event_name == 'schedule' || github.event_name == 'workflow_dispatch')
-        && '--cap-add=SYS_ADMIN --cap-add=NET_ADMIN --security-opt=apparmor=unconfined' || '' }}
+      # The tests mount loop devices, and the nightly run also creates network and mount namespaces.
+      options: --init --shm-size=4g --privileged
     timeout-minutes: 360
     env:
       NIGHTLY: ${{ github.event_name == 'schedule' || github.event_name == 'workflow_dispatch' }}

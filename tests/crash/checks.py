@@ -60,3 +60,13 @@ def contents(store: jjq.Store) -> State:
             },
         }
     return state
+
+
+def assert_seeks_find_every_record(topic: jjq.Topic) -> None:
+    """A seek to the time of any record finds the first record that is not older."""
+    for partition in range(topic.partitions):
+        rows = topic.read(columns=[], metadata=["_offset", "_timestamp"], partitions=[partition]).read_all()
+        first_offsets: dict[int, int] = {}
+        for offset, time in zip(rows["_offset"].to_pylist(), rows["_timestamp"].cast("int64").to_pylist(), strict=True):
+            first_offsets.setdefault(time, offset)
+        assert {time: topic.offset_for_timestamp(time)[partition] for time in first_offsets} == first_offsets

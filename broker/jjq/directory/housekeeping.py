@@ -181,8 +181,10 @@ class DirectoryHousekeeping:
 
     def _check_note(self, topic: TopicRow, partition: int, path: Path) -> None:
         note = layout.read_json(path)
+        # A power cut can erase a note, because only sidecars are synced. Its file may still be awaiting a commit.
+        is_staged = sidecars.is_staged(note) or (note is None and layout.is_blank(path))
         if self._catalog.segment(path.stem) is not None:
-            if sidecars.is_staged(note):  # the process died after its commit
+            if is_staged:  # the process died after its commit
                 files.unlink(path)
         elif self._is_garbage(path) or self._catalog.snapshots.has(path.stem):
             return
@@ -196,7 +198,9 @@ class DirectoryHousekeeping:
         elif sidecars.is_torn_note(path, note) and self._is_old(path):
             self._remove(path)
             self._report.leftovers += 1
-        elif note is not None and sidecars.is_staged(note) and self._is_abandoned(path, note):
+        elif is_staged and self._is_abandoned(path, note or {}):
+            if note is None and self._lacks_files(topic, partition, path.parent):
+                return  # this may be a damaged sidecar, and the catalog outdated
             with self._logs[topic.id, partition].exclusive():  # excludes a concurrent commit
                 if self._catalog.segment(path.stem) is None:
                     self._remove(path.with_suffix(layout.SEALED), path)

@@ -62,9 +62,10 @@ def _is_known(root: Path, catalog: Catalog, key: str) -> bool:
     if in_use(catalog, key) or catalog.is_garbage(key) or catalog.is_garbage(layout.topic_key(match["topic"])):
         return True
     path = root / key
-    note = layout.read_json(path.with_name(match["uuid"] + layout.NOTE))
+    note = layout.read_json(note_path := path.with_name(match["uuid"] + layout.NOTE))
     return (
         sidecars.is_torn_note(path, note)
+        or (note is None and layout.is_blank(note_path))
         or sidecars.is_staged(note)
         or sidecars.is_rewrite(note)
         or (match["suffix"] in (layout.STREAM, layout.INDEX) and has_no_records(path.parent, match["uuid"]))

@@ -174,6 +174,14 @@ def read_json(path: Path) -> dict[str, Any] | None:
         return None
 
 
+def is_blank(path: Path) -> bool:
+    """Whether a small file is empty or all zeros, as a power cut leaves one that was not synced."""
+    try:
+        return not any(files.read(path))
+    except OSError:
+        return False
+
+
 def write_json(path: Path, body: dict[str, Any]) -> None:
     """Replaces a metadata file atomically and durably."""
     with files.translated("write", path):

@@ -45,6 +45,10 @@ class ManifestSweep:
             # An empty batch takes no lock, so a recent one may still be committing.
             if self._is_spent(manifest) and (manifest.segments or now_us() - layout.modified_us(path) >= GRACE_US):
                 self._remove(path)
+        for path in layout.entries(self._root / layout.MANIFESTS):
+            with contextlib.suppress(FileNotFoundError):  # a commit begins only once its manifest is durable
+                if is_id(path.stem) and now_us() - layout.modified_us(path) >= GRACE_US and layout.is_blank(path):
+                    self._remove(path)
         if was_reset := reset != self._catalog.meta(_SWEPT_RESET):
             known = {self._folder(writer.id) for writer in self._catalog.writers()}
             folders |= set(layout.entries(self._root / layout.WRITER_MANIFESTS)) - known

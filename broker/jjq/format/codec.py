@@ -270,6 +270,14 @@ def valid_prefix(data: bytes) -> list[Entry]:
     return unpack_entries(whole[:good])
 
 
+def reuse(message: pa.Buffer, field: ActiveField, entry: Entry) -> Encoded:
+    """A verified message of an active file, ready to be appended to another one."""
+    head_length = flatbuffers.PREFIX + flatbuffers.metadata_length(message[: flatbuffers.PREFIX])
+    head, body = bytearray(message[:head_length]), (message[head_length:],)
+    field_at, push_id = _field_position(head, MAGIC_ACTIVE), (field.producer, field.sequence)
+    return Encoded(head, body, entry.rows, entry.min_ts, entry.max_ts, field_at, entry.layout, *push_id)
+
+
 class SealedField(NamedTuple):
     """The metadata in a sealed batch. `first_row` is relative to the file."""
 

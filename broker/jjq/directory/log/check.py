@@ -13,6 +13,7 @@ from pathlib import Path
 import pyarrow as pa
 
 from jjq.catalog.rows import PartitionRow
+from jjq.directory import layout
 from jjq.directory.log.recovery import lacks_entries, message_at, survey, truncated_index
 from jjq.errors import DamagedSegment
 from jjq.format import codec as fmt
@@ -213,5 +214,7 @@ def has_no_records(directory: Path, uuid: str) -> bool:
         return False
     if not entries:  # its creator died after writing at most the schema
         prefix = bytes(mapped(path)[: flatbuffers.PREFIX])
+        if not any(prefix) and layout.is_blank(path):
+            return True
         return len(prefix) < flatbuffers.PREFIX or size <= flatbuffers.PREFIX + struct.unpack_from("<i", prefix, 4)[0]
     return entries[-1].kind == CLOSE or size == entries[0].length

@@ -83,20 +83,27 @@ def survey(directory: Path, row: PartitionRow, schema: pa.Schema, topic: bytes, 
 def copy_intact(
     directory: Path, row: PartitionRow, schema: pa.Schema, topic: bytes, partition: int, found: Survey
 ) -> ActiveFile:
-    """Copy the intact messages to a new, synced file. The caller holds the partition lock."""
+    """Copy the intact messages to a new, synced file. The caller holds the partition lock.
+
+    Each message keeps its bounds, append time, producer ID and sequence.
+    """
     assert row.active is not None
-    copy = ActiveFile.create(directory, uuid.uuid4().hex, schema, row.end_offset, row.prefix_max_ts, now_us())
+    entries = [entry for entry in found.entries if entry.kind == BATCH]
+    opened_at = entries[0].appended_at if entries else now_us()  # no message can be older than its file
+    # Every attempt uses the same name, so that it replaces the copy of one that was interrupted.
+    name = uuid.uuid5(uuid.UUID(row.active), "recovered").hex
+    path, index_path = stream_paths(directory, name)
+    if path.exists() and any(entry.end > found.end for entry in scan_messages(path, schema, topic, partition)[0]):
+        name = uuid.uuid4().hex  # that copy has been appended to, so the catalog is outdated and repair needs the file
+    else:
+        files.unlink(path)
+        files.unlink(index_path)
+    copy = ActiveFile.create(directory, name, schema, row.end_offset, row.prefix_max_ts, opened_at)
     try:
-        with StreamReader(directory, row.active, schema, entries=found.entries) as reader:
-            stamps = {entry.base: entry for entry in found.entries if entry.kind == fmt.BATCH}
-            marks = {field.base: field for field in fields_of(reader, found.entries) if field.producer}
-            for base, batch in reader.scan(row.end_offset, found.end):
-                entry = stamps[base]
-                message = fmt.encode(batch, entry.min_ts, entry.max_ts)
-                push_id = marks.get(base)
-                if push_id is not None:
-                    message = message._replace(producer=push_id.producer, sequence=push_id.sequence)
-                copy.append_locked(topic, partition, [message], entry.appended_at, sync=False)
+        data = mapped(stream_paths(directory, row.active)[0])
+        for entry in entries:
+            message = fmt.reuse(*message_at(data, entry.position), entry)
+            copy.append_locked(topic, partition, [message], entry.appended_at, sync=False)
         copy.sync_locked()
         if found.closed:
             copy.close_locked("recovered")

@@ -49,8 +49,8 @@ from jjq.base.names import is_hidden
 from jjq.base.run_ids import PER_TABLE, RunId, run_with_call
 from jjq.base.suggestions import did_you_mean
 from jjq.base.urls import is_connection_string, is_database_url, without_password
+from jjq.base.versions import ANY_VERSION, Change
 from jjq.base.versions import UNKNOWN as UNKNOWN_REPLACEMENT
-from jjq.base.versions import Change
 from jjq.client.detached import DetachedTopic
 from jjq.columns import compute
 from jjq.columns.casting import cast, conform, convertible
@@ -89,6 +89,7 @@ if TYPE_CHECKING:
 
 __all__ = [
     "ALL_ROWS",
+    "ANY_VERSION",
     "APPEND_ONLY",
     "CHANGE_TYPE",
     "DATABASE_BYTES",

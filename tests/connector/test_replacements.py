@@ -58,7 +58,7 @@ def test_version_and_time_are_read_with_the_columns_of_their_topic(store, topic)
     assert adapter.ask("count", table=table, moment={})["count"] == 2
     assert ids(readers.rows(reader, reader.partitions())) == [1, 2]
     listed = adapter.scan(adapter.table("t$versions"), columns=["operation", "version"])
-    assert listed == [("revert", 3), ("replace", 2), ("push", 1), ("create", 0)]
+    assert listed == [("push", 4), ("revert", 3), ("replace", 2), ("push", 1), ("create", 0)]
     topic.trim({0: 1})
     for read in (reader.partitions, lambda: adapter.scan(table, options={"failOnDataLoss": "false"})):
         with pytest.raises(jjq.DataLoss):
@@ -256,3 +256,11 @@ def test_version_is_not_read_without_the_rows_in_its_base(store):
     reader = readers.batch(store, versionAsOf=2, latestByKey=True)
     assert ids(readers.rows(reader, reader.partitions())) == ids(topic.table(version=2).to_pylist()) == [1, 2]
     assert ids(topic.read(1, version=2).read_all().to_pylist()) == [2]
+
+
+def test_stream_does_not_get_restored_rows_again_after_all_were_deleted(store, topic):
+    at, _ = drain(skipping(store))
+    store.delete_rows("t", "id > 0")
+    store.restore_topic("t", version=1)
+    push(store, 3)
+    assert drain(skipping(store), at)[1] == [3]

@@ -290,3 +290,46 @@ def test_restore_keeps_an_added_column_and_records_a_version_only_if_rows_change
     topic = store.restore_topic("t", version=1)
     assert topic.read().read_all().to_pylist() == [{"id": 1, "day": 1, "note": None}]
     assert topic.versions()[0].operation == "restore"
+
+
+@pytest.mark.parametrize("key", [None, "id"])
+def test_newest_version_of_a_listing_has_every_pushed_row(store, key, caplog):
+    topic = create(store, key=key)
+    topic.push_many(rows(1, 2))
+    assert topic.versions(up_to=9)[0].operation == "create"
+    noted = topic.versions()
+    assert (topic.versions(), noted[0].operation, noted[0].rows_added) == (noted, "push", 2)
+    topic.push_many(rows(3))
+    store.delete_rows("t", "id = 1")
+    store.topic("t").push_many(rows(4))
+    assert [found for *_, found in history(topic)][1:] == [[1, 2], [1, 2, 3], [2, 3], [2, 3, 4]]
+    assert (ids(store.restore_topic("t", version=noted[0].version)), caplog.text) == ([1, 2], "")
+
+
+def test_listing_that_cannot_write_warns_of_newer_records(store, reopen, caplog):
+    create(store).push_many(rows(1, 2, 3), partition=0)
+    topic = reopen(read_only=True).topic("t")
+    assert [version.operation for version in topic.versions()] == ["create"]
+    assert [record.args for record in caplog.records] == [("t", "3 records")]
+
+
+def test_listings_beside_commits_and_pushes_keep_the_versions_in_order(store):
+    topic = create(store)
+
+    def write(n):
+        topic.push_many(rows(n), partition=n % 2)
+        assert n in ids(topic, version=topic.versions(1)[0].version)
+        store.commit(staged(store, n + 100, partition=n % 2))
+
+    with ThreadPoolExecutor(4) as pool:
+        list(pool.map(write, range(8)))
+    counts = [len(found) for *_, found in history(topic)]
+    assert (counts, counts[-1]) == (sorted(set(counts)), 16)
+
+
+def test_atomic_push_to_one_partition_is_an_ordinary_push(store):
+    topic = create(store)
+    topic.push_many(rows(1, 2), partition=0, atomic=True)
+    assert topic.versions(1)[0].operation == "push"
+    topic.push_many(rows(*range(20)), keys=list(range(20)), atomic=True)
+    assert topic.versions(1)[0].operation == "append"

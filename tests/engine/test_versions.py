@@ -40,7 +40,7 @@ def test_only_versions_within_the_history_stay_readable(store):
         store.commit(staged(store, n))
     pass_history(store)
     topic.push_many(rows(3))
-    assert [version.readable for version in topic.versions()] == [True, False, False]
+    assert [version.readable for version in topic.versions()] == [True, True, False, False]
     assert ids(topic, version=2) == ids(store.restore_topic("t", version=2)) == [1, 2]
 
 

@@ -159,7 +159,7 @@ def http_get(read, route, query, **options):
 
 @reader("http_log", Model.records, route="records")
 @reader("http_table", Model.table, TABLES, route="table", filters=True)
-@reader("http_past", Model.past_of_topic, TABLES, route="table", past=True)
+@reader("http_past", Model.past_table, TABLES, route="table", past=True)
 def http_pages(read, route, past=False, **options):
     found, query = [], {"start": "earliest"} | ({"end": read.model.noted_time.isoformat()} if past else {})
     while True:

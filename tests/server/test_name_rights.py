@@ -4,12 +4,14 @@ import contextlib
 from types import SimpleNamespace
 
 import httpx
+import pyarrow as pa
 import pytest
 
 import jjq
 from jjq.server.auth.tokens import TokenFile
 from jjq.server.run import Broker
 from jjq.server.settings import ServerSettings, tokens_in
+from tests.readers.model import moment
 
 
 @pytest.fixture
@@ -19,6 +21,7 @@ def served(tmp_path):
         tokens = TokenFile(tokens_in(tmp_path))
         public = tokens.create("public", admin=("public.*", "orders.billing"))[0]
         both = tokens.create("both", admin=("public.*", "hr.*"))[0]
+        reader = tokens.create("reader", read=("public.*",))[0]
         broker = Broker(ServerSettings(store=tmp_path, flight_port=0, http_port=0))
         stack.callback(broker.stop)
         urls = broker.start()
@@ -26,6 +29,8 @@ def served(tmp_path):
             store=store,
             public=stack.enter_context(jjq.connect(urls.flight, token=public)),
             both=stack.enter_context(jjq.connect(urls.flight, token=both)),
+            reader=stack.enter_context(jjq.connect(urls.flight, token=reader)),
+            reader_token=reader,
             http=stack.enter_context(
                 httpx.Client(base_url=urls.http, headers={"Authorization": f"Bearer {public}"}, timeout=60)
             ),
@@ -99,3 +104,40 @@ def test_a_pipe_gives_no_right_to_the_dead_letters_of_a_deleted_channel(served, 
     assert store.topic(letters).describe()["records"] == 1
     with pytest.raises(jjq.Forbidden):
         served.public.topic(letters).read().read_all()
+
+
+def test_versions_from_under_a_former_name_hide_their_writers_and_rows(served):
+    def load(name, writer):
+        served.store.topic(name).push_table(pa.table({"id": [1, 2]}), writer_id=writer, batch_id=1)
+
+    def shown(client):
+        return [(v.writer, v.readable) for v in client.topic("public.t").versions() if v.operation == "append"]
+
+    served.store.create_topic("hr.t", schema={"id": int})
+    load("hr.t", "first")
+    before = moment().isoformat()
+    served.store.delete_rows("hr.t", "id = 1")
+    load("hr.t", "second")
+    served.store.rename_topic("hr.t", "public.t")
+    load("public.t", "third")
+    assert shown(served.store) == [("third", True), ("second", True), ("first", True)]
+    assert shown(served.public) == [("third", True), (None, True), (None, False)]
+    assert shown(served.both) == [("third", True), (None, True), ("first", True)]
+    listed = served.http.get("/api/topics/public.t/versions").json()["versions"]
+    assert {version["writer"] for version in listed} == {None, "third"}
+    cursor = f"{listed[-1]['topic_id'][:12]}=0:2"
+    for query in ({"version": 1}, {"end": before}, {"start": f"earliest~{cursor}"}):
+        response = served.http.get("/api/topics/public.t/table", params=query | {"all_records": True})
+        assert response.status_code == 403, query
+
+
+def test_only_a_token_that_may_write_records_a_version(served, caplog):
+    served.store.create_topic("public.t").push_many([b"a", b"b"])
+    reader = {"Authorization": f"Bearer {served.reader_token}"}
+    for options in ({"headers": reader}, {"params": {"record": False}}):
+        listed = served.http.get("/api/topics/public.t/versions", **options).json()
+        assert (len(listed["versions"]), listed["newer_records"]) == (1, 2)
+    assert len(served.reader.topic("public.t").versions()) == 1
+    assert [record.args for record in caplog.records if record.name == "jjq.topic"] == [("public.t", "2 records")]
+    listed = served.http.get("/api/topics/public.t/versions").json()
+    assert (len(listed["versions"]), listed["newer_records"]) == (2, 0)

@@ -23,8 +23,8 @@ from jjq.api.handle import HidesInternals
 from jjq.api.objects import ObjectRecord, Source, record_of
 from jjq.api.tables.change_feed import open_feed
 from jjq.api.tables.compatibility import ReleasedTableReads
-from jjq.api.tables.past import topic_to_read_at, version_of
-from jjq.api.tables.planning import refuse_omitted_base, warn_of_omitted_base
+from jjq.api.tables.listing import list_versions, warn_of_newer
+from jjq.api.tables.planning import warn_of_omitted_base
 from jjq.api.tables.reading import lookup, open_scan
 from jjq.api.tables.scan import Scan
 from jjq.api.topic_log import TopicLog, TopicReader
@@ -55,7 +55,7 @@ from jjq.model import (
     TopicRow,
     make_position,
 )
-from jjq.start import At, check_order, parse_for
+from jjq.start import check_order
 
 _warned_ids: set[str] = set()
 
@@ -359,19 +359,11 @@ class Topic(HidesInternals, ReleasedTableReads):
         """
         columns, metadata, partitions, where = _selection(columns, metadata, partitions, where)
         current, skip = flag(latest_by_key, "latest_by_key"), skips_loss(on_data_loss)
-        if version is not None:
-            if end != "latest" or skip:
-                raise InvalidArgument("version cannot be combined with end or on_data_loss='skip'; remove one of them")
-            past = version_of(self, version)
-            start = past.start_of(start)
-            rows = past.topic.read(start, past.ends, columns, metadata, partitions, latest_by_key=current, where=where)
-            if not current:
-                refuse_omitted_base(past.topic, start, partitions)
-            version_of(self, version)
-            return rows
-        if current or where is not None:
-            source = self._table_at(end) if current and start == "earliest" else self
-            parts, rows = open_scan(Scan(source, start, end, columns, metadata, partitions, where, current, skip=skip))
+        if current or where is not None or version is not None:
+            scan = Scan(self, start, end, columns, metadata, partitions, where, current, skip=skip, version=version)
+            parts, rows = open_scan(scan)
+            if version is not None:
+                return rows
             starts = {each.rows.partition: each.rows.start for each in parts}
         # Skipping is always done here, so that the caller's process logs it.
         elif not (skip or self._is_pinned) and (
@@ -388,21 +380,18 @@ class Topic(HidesInternals, ReleasedTableReads):
             warn_of_omitted_base(self.pinned(), start, partitions)
         return rows
 
-    def _table_at(self, end: Any) -> Topic:
-        """The topic that had the table's name just before `end`, if that is one time."""
-        ends = set() if end == "latest" else set(parse_for(end, self.partitions, "end", self._log.now_us()).values())
-        if len(ends) != 1 or not isinstance(at := ends.pop(), At):
-            return self
-        self.refresh()
-        return topic_to_read_at(self, at.us - 1)
-
     def versions(self, limit: int | None = None, *, up_to: int | None = None) -> list[Version]:
         """The table's last `limit` versions `up_to` a number, newest first. They reach past replacements and renames.
 
-        Each commit, correction, replacement and change of schema records one. Pushes get theirs from the next of those.
+        Each commit, correction, replacement and change of schema records one. Without `up_to`, this call first records
+        one for any later pushes, so the newest version is the current table. If it may not write, it logs a warning instead.
         """
-        count = None if limit is None else check_int(limit, "limit", 1)
-        return self._log.versions(count, None if up_to is None else check_int(up_to, "up_to"))
+        if up_to is not None:
+            count = None if limit is None else check_int(limit, "limit", 1)
+            return self._log.versions(count, check_int(up_to, "up_to"))
+        found, newer = list_versions(self, limit, record=True)
+        warn_of_newer(self.name, newer)
+        return found
 
     def set_following(self, subscriber: str, follows: bool) -> None:
         if follows or self._log.has_versions():

@@ -138,7 +138,10 @@ class TopicLog(TopicSource, Protocol):
         return True
 
     def versions(self, count: int | None = None, newest: int | None = None) -> list[Version]:
-        """The last `count` versions of the topic's table up to a number, newest first."""
+        """The last `count` versions of the topic's table up to a number, newest first.
+
+        Without `newest`, it first records a version for any pushes since the last one, if it may write.
+        """
 
     def for_topic(self, row: TopicRow) -> TopicLog:
         """The log of another topic in the same store."""

@@ -10,6 +10,7 @@ from jjq.errors import InvalidArgument
 
 LOAD = "load"  # an overwrite of a topic without a key that only appended
 UNKNOWN = "unknown"  # a replacement that recorded no version, and any writes after it
+ANY_VERSION = 1 << 62  # as the upper limit of a listing, it keeps the listing from recording a version
 _NAMED_BY_WRITERS = ("append", "delete", "update", "merge", "overwrite", "restore", "revert")
 
 

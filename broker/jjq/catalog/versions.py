@@ -1,12 +1,13 @@
 """Records the versions of tables. `postgres/additions/0008_versions.sql` has the same rules for a shared store's commits.
 
 Pushes, trims and older releases record nothing. A write therefore first records the state that it found, if that differs
-from the last version, so version N - 1 is always the table just before N.
+from the last version, so version N - 1 is always the table just before N. A listing records that state too.
 """
 
 from __future__ import annotations
 
 import json
+import operator
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
@@ -41,6 +42,10 @@ class State(NamedTuple):
     def records(self) -> int:
         return sum(self.ends) - max(self.starts, 0)
 
+    def includes(self, found: State) -> bool:
+        """Whether `found` has nothing new. A commit's version can have records that readers see only after their sync."""
+        return self == found._replace(ends=self.ends) and all(map(operator.le, found.ends, self.ends))
+
 
 class Summary(NamedTuple):
     operation: str
@@ -67,6 +72,10 @@ def find(reads: Statements | Driver, origin: str, count: int | None, newest: int
         "versions", origin=origin, count=count or MAX_OFFSET, newest=MAX_OFFSET if newest is None else newest
     )
     return list(map(_version_row, rows))
+
+
+def latest(reads: Statements | Driver, origin: str) -> VersionRow | None:
+    return next(iter(find(reads, origin, 1)), None)
 
 
 def _version_row(row: Sequence[Any]) -> VersionRow:
@@ -112,6 +121,13 @@ def record_rename(tx: Statements, topic: TopicRow, before: State, after: State) 
     _record(tx, topic, before, after, Summary("rename"), topic.named_at)
 
 
+def record_found(tx: Statements, topic: TopicRow, last: VersionRow | None, found: State, now: int) -> bool:
+    """Records a state that was read after the version `last`. Returns False, without that, if there is a later version."""
+    if is_next := latest(tx, topic.origin) == last:
+        _save(tx, topic, [_found_row(topic, last, found, now)])
+    return is_next
+
+
 def save_alteration(tx: Statements, old: TopicRow, new: TopicRow, update: dict[str, Any], now: int) -> None:
     """Updates a topic. The same round trip records a version if it gains columns or partitions, or is emptied."""
     is_emptied = old.config.get(EMPTIED) != new.config.get(EMPTIED)
@@ -129,7 +145,7 @@ def save_alteration(tx: Statements, old: TopicRow, new: TopicRow, update: dict[s
 
 
 def _record(tx: Statements, topic: TopicRow, before: State | None, after: State, summary: Summary, now: int) -> None:
-    _add(tx, topic, next(iter(find(tx, topic.origin, 1)), None), before, after, summary, now)
+    _add(tx, topic, latest(tx, topic.origin), before, after, summary, now)
 
 
 def _add(
@@ -142,15 +158,24 @@ def _add(
     now: int,
     update: dict[str, Any] | None = None,
 ) -> None:
-    number, earliest = (last.number + 1, last.recorded_at) if last else (0, 0)
     rows = []
     if before is not None and (last is None or last.state != before):
-        same = last.state if last and last.state.topic_id == before.topic_id else None
-        if _may_have_lost_versions(same.lineages[0] if same else 0, before.lineages[0]):
-            number = max(number, now // 1000)  # the clock is ahead of every number that was given out
-        found = Summary(UNKNOWN, before.records, None) if last and not same else _unrecorded(topic, same, before)
-        rows.append(VersionRow(number, max(earliest, now - 1), found, before))
-    rows.append(VersionRow(number + len(rows), max(earliest, now), summary, after))
+        rows.append(last := _found_row(topic, last, before, now - 1))
+    number, earliest = (last.number + 1, last.recorded_at) if last else (0, 0)
+    _save(tx, topic, [*rows, VersionRow(number, max(earliest, now), summary, after)], update)
+
+
+def _found_row(topic: TopicRow, last: VersionRow | None, found: State, now: int) -> VersionRow:
+    """The version of whatever has happened since `last` without recording one."""
+    number, earliest = (last.number + 1, last.recorded_at) if last else (0, 0)
+    same = last.state if last and last.state.topic_id == found.topic_id else None
+    if _may_have_lost_versions(same.lineages[0] if same else 0, found.lineages[0]):
+        number = max(number, now // 1000)  # the clock is ahead of every number that was given out
+    summary = Summary(UNKNOWN, found.records, None) if last and not same else _unrecorded(topic, same, found)
+    return VersionRow(number, max(earliest, now), summary, found)
+
+
+def _save(tx: Statements, topic: TopicRow, rows: Sequence[VersionRow], update: dict[str, Any] | None = None) -> None:
     if update is None:
         tx.run_many("add_version", [_values(topic, row) for row in rows])
     else:  # both statements take `schema_version`, and the last row has the new one

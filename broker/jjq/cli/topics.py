@@ -329,7 +329,7 @@ def rename(cli: Invocation, topic: str, new_name: str) -> None:
 def versions(cli: Invocation, topic: str, limit: int | None) -> None:
     """List a table's history, newest first.
 
-    To roll back, pass a version to `jjq topic restore`. Pushes get their version from the next commit or correction.
+    To roll back, pass a version to `jjq topic restore`. Recent pushes first get a version, if you may write to the topic.
     """
     with cli.open() as store:
         found = [output.with_instants(version.to_dict(), "timestamp") for version in store.topic(topic).versions(limit)]
@@ -345,7 +345,7 @@ def versions(cli: Invocation, topic: str, limit: int | None) -> None:
         }
         for version in found
     ]
-    cli.show(found, output.Table(rows, "no versions; the next commit or correction records the first"))
+    cli.show(found, output.Table(rows, "no versions"))
 
 
 @group.command(examples=["jjq topic revert totals"])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import collections
+import contextlib
 import json
 from collections.abc import Callable
 from dataclasses import replace
@@ -17,7 +18,7 @@ from jjq.catalog import versions
 from jjq.catalog.commit_times import has_commit_times, seeks_by_commit, thinned_until
 from jjq.catalog.removal_times import last_removal
 from jjq.engine import hidden_topics
-from jjq.errors import DamagedSegment, TopicDeleted
+from jjq.errors import DamagedSegment, StoreError, StoreReadOnly, TopicDeleted
 from jjq.model import PastState, TopicRow, visible_name
 from jjq.start import At
 from jjq.storage.context import Context
@@ -51,6 +52,11 @@ def check_end(context: Context, topic: TopicState, ts_us: int) -> None:
 
 def list_versions(context: Context, topic: TopicRow, count: int | None, newest: int | None) -> list[Version]:
     """See `TopicLog.versions`."""
+    if newest is None:
+        with contextlib.suppress(StoreReadOnly, StoreError, TopicDeleted, DamagedSegment):  # the caller warns of it
+            # A concurrent listing can win with an earlier state. A second winner has read the table after this call began.
+            if not _record_current(context, topic):
+                _record_current(context, topic)
     rows = versions.find(context.catalog.driver, topic.origin, count, newest)
     ids, kept = {row.state.topic_id for row in rows}, [topic]
     if ids - {topic.id}:
@@ -68,6 +74,24 @@ def list_versions(context: Context, topic: TopicRow, count: int | None, newest: 
         )
         for number, at, summary, state in rows
     ]
+
+
+def _record_current(context: Context, topic: TopicRow) -> bool:
+    """Gives a version to the pushes and trims since the last one. Returns False if another version came first."""
+    context.check_open(write=True)
+    catalog = context.catalog
+    last, row = versions.latest(catalog.driver, topic.origin), catalog.topic(visible_name(topic.name))
+    if row is None or row.origin != topic.origin:
+        return True
+    found = versions.State.of(row, context.reader(row.id, row.name).source.offsets(range(row.partitions)))
+    if last is not None and last.state.includes(found):
+        return True
+
+    def record() -> bool:
+        with context.storage.topics.lock(row.id), catalog.driver.write(durable=True) as tx:
+            return versions.record_found(tx, row, last, found, context.now_us())
+
+    return catalog.retry(record)
 
 
 def _completeness(context: Context, topic: TopicRow) -> Callable[[versions.State, int], bool]:

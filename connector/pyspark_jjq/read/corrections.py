@@ -14,7 +14,7 @@ from typing import NamedTuple
 import pyarrow as pa
 
 from jjq import InvalidArgument, SchemaMismatch, Topic, TopicDeleted, Version
-from jjq.integration import UNKNOWN_REPLACEMENT, holds_fields
+from jjq.integration import ANY_VERSION, UNKNOWN_REPLACEMENT, holds_fields
 from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.read.added_rows import first_added_offsets
 from pyspark_jjq.read.offsets import Offsets, Position, TopicPositions
@@ -91,7 +91,7 @@ class SkippedCorrections:
         for name, known in at.topics.items() if self._options.skip_change_commits else ():
             if known.version is None:
                 with contextlib.suppress(TopicDeleted):
-                    versions = pinned_topic(self._options.path, known.id).versions()
+                    versions = pinned_topic(self._options.path, known.id).versions(up_to=ANY_VERSION)
                     latest = next((each.version for each in versions if each.topic_id == known.id), 0)
                     topics[name] = replace(known, version=latest)
         return replace(at, topics=topics)
@@ -133,7 +133,7 @@ class SkippedCorrections:
             last = pinned_topic(self._options.path, goal)
         except TopicDeleted:
             return
-        if (found := stretches(last.versions(up_to=up_to), start, goal)) is None:
+        if (found := stretches(last.versions(up_to=ANY_VERSION if up_to is None else up_to), start, goal)) is None:
             return
         if len(found) == 1:
             yield found[0], last
@@ -161,9 +161,12 @@ class SkippedCorrections:
                     yield Stretch(self._assigned(name, first), end), topic
 
     def _start_after(self, name: str, table: Topic, before: Version, swap: Version) -> TopicPositions:
-        """The rows of an overwrite that removed none count as appended, even if it replaced the topic."""
+        """The rows of an overwrite that removed none count as appended, even if it replaced the topic.
+
+        Those of a restore or revert do not, because the stream has had them before.
+        """
         ends = _ends(swap)
-        if swap.operation == "revert" or swap.rows_removed != 0 or not swap.rows_added:
+        if swap.operation in ("restore", "revert") or swap.rows_removed != 0 or not swap.rows_added:
             return ends
         if swap.rows_added == sum(end for end, _ in swap.places):
             offsets = [0] * len(swap.places)

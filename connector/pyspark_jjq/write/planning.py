@@ -5,11 +5,11 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
-from typing import Literal
+from typing import Any, Literal
 
 from pyspark.sql.types import StructType
 
-from jjq import Forbidden, InvalidArgument, ReadPoint, SchemaMismatch, Topic, TopicInUse
+from jjq import Commit, Forbidden, InvalidArgument, ReadPoint, SchemaMismatch, StagedFile, Topic, TopicInUse
 from jjq.integration import (
     ALL_ROWS,
     Change,
@@ -19,6 +19,7 @@ from jjq.integration import (
     Provenance,
     Swap,
     WritePlan,
+    WriterBatch,
     check_losses,
     match_names,
     parse_where,
@@ -60,6 +61,15 @@ class Statement:
     is_dynamic: bool | None = None  # by the statement or the session; None if only the tasks can see the session's mode
 
 
+class _InsertMissing(Overwrite):
+    """A MERGE that only inserts into a table without a key. It conflicts with other such writes, but not with appends."""
+
+    def commit(
+        self, store: Any, files: Sequence[StagedFile], batch: WriterBatch | None = None, admitted: Any = ()
+    ) -> Commit:
+        return super().commit(store, files, batch, admitted) if files or batch else Commit()
+
+
 def plan_batch(options: SinkOptions, schema: StructType, overwrite: bool, statement: Statement) -> Destination:
     """Validate a batch write, and return its target with a plan."""
     if statement.draft is not None:
@@ -78,6 +88,11 @@ def plan_batch(options: SinkOptions, schema: StructType, overwrite: bool, statem
     target = destination(options, schema, streaming=False)
     if statement.read_at is None:
         return target
+    if not target.key:
+        if not open_store(options.path).backend.features().loads:
+            return target
+        rows = Provenance("itself", statement.read_at)
+        return with_plan(target, _InsertMissing(statement.read_at, rows, ALL_ROWS, matches_nothing=True))
     change = Change(
         "merge" if statement.is_merge else statement.operation, 0 if statement.operation == "update" else None
     )

@@ -45,6 +45,7 @@ def _removed_since(topic: TableSource, time_us: int, removed_at: int) -> DataLos
         f"{iso(removed_at)}",
         hint=Hint(
             "use a later time",
+            http="use a later time, or add on_data_loss=skip to get only the rows that remain",
             spark="use a later time, or set the option failOnDataLoss to false to get only the rows that remain",
         ),
         topic=topic.name,

@@ -9,15 +9,17 @@ import contextlib
 import enum
 import logging
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, Generic, TypeVar
 
 from jjq.api.read_point import ReadPoint, last_emptied
 from jjq.api.tables import history
 from jjq.api.tables.as_of import ends_as_of
+from jjq.api.tables.scan import Scan
 from jjq.api.tables.source import TableSource
 from jjq.base.checks import check_int
 from jjq.base.clock import iso
+from jjq.base.versions import ANY_VERSION
 from jjq.config import has_bases
 from jjq.errors import DataLoss, InvalidArgument, TopicDeleted
 from jjq.model import PartitionOffsets, Place, TopicRow
@@ -33,6 +35,7 @@ class Gap(enum.Enum):
 
     REPLACED = "was corrected or replaced"
     NOT_KEPT = "was replaced, and no topic of that time is kept"
+    NOT_CREATED = "did not exist yet"
     EMPTIED = "was emptied"
     TRIMMED = "had records removed"
     EXPIRED = "had records removed beyond the end of that state"
@@ -41,7 +44,8 @@ class Gap(enum.Enum):
     FORGOTTEN = "has dropped that version from its list"
 
 
-INCOMPLETE = frozenset(Gap) - {Gap.REPLACED}
+INCOMPLETE = frozenset(Gap) - {Gap.REPLACED, Gap.NOT_CREATED}
+_OF_TOPIC = frozenset({Gap.NOT_KEPT, Gap.NOT_CREATED})
 _OF_OFFSETS = frozenset({Gap.TRIMMED, Gap.EXPIRED, Gap.LOST})
 
 
@@ -96,8 +100,9 @@ def locate(
 ) -> Past[Source]:
     """Finds an earlier state of a refreshed topic's table. An integer is a version, and a time is inclusive.
 
-    The result may have a replaced topic, unless `gaps` has `Gap.REPLACED`. For a read point, it looks only for the given
-    gaps, and has offsets only if they are needed for that. Raises InvalidArgument for a state that never existed.
+    The result may have a replaced topic, unless `gaps` has `Gap.REPLACED`. For a read point or a time, it looks only
+    for the given gaps, and has offsets only if they are needed for that. Raises InvalidArgument for a state that never
+    existed.
     """
     if isinstance(when, At):
         return _at_time(topic, when.us, gaps)
@@ -111,6 +116,42 @@ def locate(
 def version_of(topic: Source, version: object) -> Past[Source]:
     """A version for reading. Call it again after planning, in case records were removed in between. Raises DataLoss."""
     return locate(topic.pinned(), check_int(version, "version")).require(f"read as of version {version}")
+
+
+def topic_to_read_at(topic: Source, time_us: int) -> Source:
+    """The topic that had a table's rows at a time. Raises DataLoss."""
+    return _to_read_at(topic, time_us, _OF_TOPIC).topic
+
+
+def _to_read_at(topic: Source, time_us: int, gaps: Collection[Gap]) -> Past[Source]:
+    """With producer timestamps, a time selects among the current records."""
+    if topic.config.timestamps == "producer":
+        return Past(topic)
+    return locate(topic, At(time_us), gaps).require(f"read as it was at {iso(time_us)}")
+
+
+def resolve_scan(scan: Scan) -> Scan:
+    """Points a scan of an earlier table at the topic that had its rows. The scan's topic must have been refreshed."""
+    return scan if scan.is_resolved else replace(_resolved(scan), is_resolved=True)
+
+
+def _resolved(scan: Scan) -> Scan:
+    topic = scan.topic
+    if scan.version is not None:
+        if scan.end != "latest" or scan.skip:
+            raise InvalidArgument("version cannot be combined with end or on_data_loss='skip'; remove one of them")
+        past = version_of(topic, scan.version)
+        return replace(scan, topic=past.topic, start=past.start_of(scan.start), end=past.ends)
+    if scan.end == "latest" or scan.start != "earliest" or not (scan.current or scan.as_of):
+        return scan
+    ends = set(parse_for(scan.end, topic.partitions, "end", topic._log.now_us()).values())
+    if len(ends) != 1 or not isinstance(at := ends.pop(), At):
+        return scan
+    if scan.current:  # the planner checks the history of a read by key
+        return replace(scan, topic=topic_to_read_at(topic, at.us - 1))
+    past = _to_read_at(topic, at.us - 1, _OF_TOPIC | ({Gap.LOST} if scan.skip else _OF_OFFSETS))
+    offsets = {bounds.partition: max(bounds.start, bounds.end) for bounds in past.offsets}
+    return replace(scan, topic=past.topic, end=offsets or scan.end)
 
 
 def find_gap(
@@ -157,7 +198,7 @@ def _at_point(topic: Source, point: ReadPoint, gaps: Collection[Gap]) -> Past[So
     if point.topic_id != topic.id:
         if Gap.REPLACED in gaps:
             return Past(topic, gap=Gap.REPLACED)
-        if point.topic_id not in _replaced_ids(topic):
+        if point.topic_id not in replaced_ids(topic):
             raise InvalidArgument(
                 f"the read point is neither of topic {topic.name!r} nor of a replaced one that is still kept"
             )
@@ -172,10 +213,10 @@ def _at_point(topic: Source, point: ReadPoint, gaps: Collection[Gap]) -> Past[So
 def _at_version(topic: Source, number: int) -> Past[Source]:
     version = next((found for found in topic._log.versions(1, number) if found.version == number), None)
     if version is None:
-        latest = [found.version for found in topic._log.versions(1)]
+        latest = [found.version for found in topic._log.versions(1, ANY_VERSION)]
         if latest and number < latest[0]:
             return Past(topic, gap=Gap.FORGOTTEN)
-        known = f"its latest is {latest[0]}" if latest else "its next commit or correction records the first"
+        known = f"its latest is {latest[0]}" if latest else "listing its versions records the first"
         raise InvalidArgument(f"topic {topic.name!r} has no version {number}; {known}", topic=topic.name)
     if version.readable:
         with contextlib.suppress(TopicDeleted):
@@ -185,21 +226,27 @@ def _at_version(topic: Source, number: int) -> Past[Source]:
 
 
 def _at_time(topic: Source, time_us: int, gaps: Collection[Gap]) -> Past[Source]:
-    if (source := topic_at(topic, time_us)) is None:
+    if (source := _topic_at(topic, time_us)) is None:
         return Past(topic, gap=Gap.NOT_KEPT)
+    if Gap.NOT_CREATED in gaps and source is not topic:
+        swap = source.row.swap
+        if swap.current_during and not swap.was_current(time_us):  # an overwrite from an empty result would erase it
+            return Past(topic, gap=Gap.NOT_CREATED)
+    if _OF_OFFSETS.isdisjoint(gaps):
+        return Past(source)
     try:
-        ends = ends_as_of(source, time_us, with_base=True)
+        ends = ends_as_of(source, time_us, with_base=True, skip=Gap.TRIMMED not in gaps)
     except DataLoss as loss:
         return Past(source, gap=Gap.TRIMMED, loss=loss)
     return _at_ends(source, source.offsets(), dict(enumerate(ends)), gaps)
 
 
-def topic_at(topic: Source, time_us: int) -> Source | None:
+def _topic_at(topic: Source, time_us: int) -> Source | None:
     """The topic that had the table's name at a time, or None if that is no longer kept."""
     if time_us >= topic.row.swap.swapped_at or topic.row.swap.was_current(time_us):
         return topic
     candidates = [topic]
-    for topic_id in _replaced_ids(topic):
+    for topic_id in replaced_ids(topic):
         with contextlib.suppress(TopicDeleted):
             candidates.append(topic.pinned(topic_id))
             if candidates[-1].row.swap.was_current(time_us):
@@ -208,15 +255,7 @@ def topic_at(topic: Source, time_us: int) -> Source | None:
     return max(possible, key=lambda candidate: candidate.row.swap.history_from, default=None)
 
 
-def topic_to_read_at(topic: Source, time_us: int) -> Source:
-    """`topic_at` for a read. With producer timestamps, a time selects among the current records. Raises DataLoss."""
-    source = topic if topic.config.timestamps == "producer" else topic_at(topic, time_us)
-    if source and source is not topic and source.row.swap.current_during and not source.row.swap.was_current(time_us):
-        source = None  # the table did not exist yet, and an overwrite from an empty result would erase it
-    return source or Past(topic, gap=Gap.NOT_KEPT).require(f"read as it was at {iso(time_us)}").topic
-
-
-def _replaced_ids(topic: TableSource) -> list[str]:
+def replaced_ids(topic: TableSource) -> list[str]:
     described = topic._log.describe(topic)
     return [kept["id"] for kept in (described.get("replaced"), *described.get("replaced_earlier", ())) if kept]
 
@@ -237,7 +276,7 @@ def _check_offsets_are_own(topic: TableSource, ends: Mapping[int, int]) -> None:
     """Offsets do not name their topic. Refuses those at which only a replaced one is known to have ended."""
     matching = [
         version
-        for version in (topic._log.versions() if topic._log.has_versions() else ())
+        for version in (topic._log.versions(None, ANY_VERSION) if topic._log.has_versions() else ())
         if ends.items() <= {partition: end for partition, (end, _) in enumerate(version.places)}.items()
     ]
     event = f"topic {topic.name!r} was corrected or replaced at {iso(topic.row.swap.last_replaced_at)}"

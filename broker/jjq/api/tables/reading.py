@@ -11,7 +11,7 @@ from typing import Any
 import pyarrow as pa
 
 from jjq.api import row_keys
-from jjq.api.tables import erased_keys, latest, planning
+from jjq.api.tables import erased_keys, latest, past, planning
 from jjq.api.tables.merging import merged
 from jjq.api.tables.scan import Part, Scan
 from jjq.api.tables.source import LogAccess, TableSource
@@ -24,14 +24,22 @@ from jjq.format.sealed import BATCH_BYTES, rebatch
 from jjq.model import Slice, TableRead
 
 
-def open_scan(scan: Scan) -> tuple[list[Part], pa.RecordBatchReader]:
-    """Plans a scan, and returns its parts and their rows."""
-    scan.topic.refresh()
+def open_scan(given: Scan) -> tuple[list[Part], pa.RecordBatchReader]:
+    """Plans a scan, and returns its parts and their rows. Those of an earlier table may be from a replaced topic."""
+    if given.version is None:
+        given.topic.refresh()
+    scan = past.resolve_scan(given)
+    if scan.topic is not given.topic:
+        scan.topic.refresh()
     scan.selection()  # reports unknown columns before any planning error
     log = LogAccess(scan.topic, scan.skip)
 
     def attempt() -> tuple[list[Part], pa.RecordBatchReader]:
         parts = planning.plan(scan, log)
+        if scan.version is not None:
+            if not scan.current:
+                planning.refuse_omitted_base(scan.topic, scan.start, scan.partitions)
+            past.version_of(given.topic, scan.version)  # records may have been removed during planning
         user, metadata = scan.selection()
         rows = read_parts(log, parts, user, metadata, BATCH_BYTES, scan.where)
         return parts, pa.RecordBatchReader.from_batches(output_schema(user, metadata), rows)
@@ -41,7 +49,7 @@ def open_scan(scan: Scan) -> tuple[list[Part], pa.RecordBatchReader]:
     except TopicDeleted:  # a swap may have come after the refresh
         if scan.topic._is_pinned:
             raise
-    return open_scan(replace(scan, topic=scan.topic.pinned()))
+    return open_scan(replace(given, topic=given.topic.pinned()))
 
 
 def read_parts(

@@ -32,6 +32,9 @@ class Scan:
     ends: Mapping[int, Place] = field(default_factory=dict)  # from an earlier moment; later records are ignored
     changes: bool = False  # with `with_base`, the change feed of those rows
     from_point: bool = False  # `start` is from a read point, so its offsets are known to be of this topic
+    version: int | None = None  # in place of `end`
+    as_of: bool = False  # without `current`, a time as `end` means the table at that time, not a range of timestamps
+    is_resolved: bool = False  # by `past.resolve_scan`
 
     def selection(self) -> tuple[pa.Schema, tuple[str, ...]]:
         """The columns and metadata of the result."""

@@ -5,8 +5,10 @@ from __future__ import annotations
 from typing import Any
 
 from jjq import wire
+from jjq.api.tables.listing import list_versions
 from jjq.api.topic import Topic
 from jjq.base.checks import check_int, flag
+from jjq.base.versions import ANY_VERSION
 from jjq.errors import InvalidArgument
 from jjq.model import PartitionOffsets, TopicOffsets, check_name
 from jjq.server.flight.actions import Call, action, listed, named_values, pack_topic
@@ -67,8 +69,16 @@ def revert_topic(call: Call, name: Any, force: Any = False) -> dict[str, Any]:
 
 @action
 def versions(call: Call, topic_id: Any, count: Any = None, newest: Any = None) -> list[dict[str, Any]]:
-    """List the last `count` versions of a topic's table up to the number `newest`."""
-    found = call.topic("read", topic_id).versions(count, up_to=newest)
+    """List the last `count` versions of a topic's table up to the number `newest`.
+
+    Without `newest`, a caller that may write first records a version for the latest pushes.
+    """
+    topic = call.topic("read", topic_id)
+    if newest is None and call.can("push", topic.name):
+        found, _ = list_versions(topic, count, record=True)  # the client warns of newer records
+    else:
+        found = topic.versions(count, up_to=ANY_VERSION if newest is None else newest)
+    found = rights.visible_versions(call.store, call.caller, topic, found)
     return [version.to_dict() | {"places": list(map(list, version.places))} for version in found]
 
 

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import Any
 
 from jjq.api.channel import Channel
 from jjq.api.topic import Topic
 from jjq.base.checks import flag
-from jjq.errors import Forbidden
+from jjq.base.versions import ANY_VERSION, Version
+from jjq.errors import Forbidden, TopicDeleted
 from jjq.model import TopicRow, check_name, is_replaced
 from jjq.server.auth.guard import NEEDS, Caller
 from jjq.server.operations.internals import AppendOnly, dead_letter_use, internals
@@ -65,6 +68,39 @@ def check_former_name(caller: Caller, operation: str, topic: TopicRow) -> None:
             caller.may(NEEDS[operation], topic.last_visible_as, named=False)
         except Forbidden as error:
             raise Forbidden(f"the replaced topic keeps the permissions of its former name: {error.message}") from None
+
+
+def visible_versions(store: Store, caller: Caller, topic: Topic, found: list[Version]) -> list[Version]:
+    """Hide the writers of versions from under a name that the caller may not read, and mark those it cannot read.
+
+    Only a replaced topic that is still kept tells a former name. Without that, the caller must be able to read every topic.
+    """
+    if caller.can(NEEDS["read"], None) or not any(v.writer or (v.readable and v.topic_id != topic.id) for v in found):
+        return found
+    listed = topic.versions(up_to=ANY_VERSION)
+    if not any(version.operation == "rename" for version in listed):
+        return found
+    may_read: dict[str, bool] = {}
+    for topic_id in {version.topic_id for version in listed if version.readable}:
+        with contextlib.suppress(TopicDeleted):
+            if is_replaced((row := store.topic_by_id(topic_id).row).name):
+                may_read[topic_id] = caller.can(NEEDS["read"], row.last_visible_as)
+    shown, seen, is_shown = set(), set(), True
+    for version in listed:  # newest first
+        if version.topic_id not in seen:  # the topic's last version, under the name that it last had
+            seen.add(version.topic_id)
+            is_shown = may_read.get(version.topic_id, is_shown)
+        if is_shown:
+            shown.add(version.version)
+        is_shown &= version.operation != "rename"
+    return [
+        replace(
+            version,
+            writer=version.writer if version.version in shown else None,
+            readable=version.readable and may_read.get(version.topic_id, True),
+        )
+        for version in found
+    ]
 
 
 def revert_topic(store: Store, caller: Caller, name: Any, force: Any) -> Topic:

@@ -9,6 +9,7 @@ from msgspec import Meta
 
 from jjq.api.data_loss import ON_DATA_LOSS
 from jjq.api.row_keys import from_text
+from jjq.api.tables.past import replaced_ids, resolve_scan
 from jjq.api.tables.reading import open_scan
 from jjq.api.tables.scan import Part, Scan
 from jjq.api.topic import Topic
@@ -17,7 +18,7 @@ from jjq.base.clock import iso
 from jjq.columns.records import METADATA, to_records
 from jjq.model import Positions, Record
 from jjq.server.http.bodies import Body, check, parse_json
-from jjq.server.http.cursors import checked_start, format_cursor, moved, places_of
+from jjq.server.http.cursors import checked_start, format_cursor, moved, parse_cursor, places_of, topic_key
 from jjq.server.http.errors import RequestError
 from jjq.server.http.parameters import PARTITION_FILTER, TOPIC, max_records
 from jjq.server.http.records import plain_bytes, record_json
@@ -25,9 +26,11 @@ from jjq.server.http.requests import Request
 from jjq.server.http.responses import PUSHED, RECORD, shape
 from jjq.server.http.routes.push import pushed
 from jjq.server.http.routes.read import names_in
+from jjq.server.http.routes.topics import described_columns
 from jjq.server.http.routing import JSON, Table, query
 from jjq.server.operations.json_rows import row_for
 from jjq.server.operations.limits import RESPONSE_BYTES, bytes_of
+from jjq.server.operations.rights import check_former_name
 
 table = Table("Records")
 _UNTIL = "~"  # joins the parts of a page's `next`: where to continue, where the table ends, and any producer time
@@ -51,6 +54,7 @@ class DeletedKeys(Body):
         TOPIC,
         query("start", "`next` from a response, or a position before which records are ignored.", default="earliest"),
         query("end", "The offsets or time at which to read the table; `latest` by default."),
+        query("version", "A version at which to read the table, in place of `end`.", int),
         query("key", "Look up this key in the current table. A key of several columns is a JSON array or object."),
         query("columns", "Comma-separated column names."),
         query("where", "A SQL predicate that the rows must match. Repeat it for every page."),
@@ -59,40 +63,63 @@ class DeletedKeys(Body):
         PARTITION_FILTER,
         query("on_data_loss", "`skip` accepts expired, damaged and keyless records.", Literal[ON_DATA_LOSS]),
     ],
-    returns=shape("TablePage", "`next` is null on the last page.", records=[RECORD], next=str | None),
+    returns=shape(
+        "TablePage",
+        "`next` is null on the last page. `columns` is as in the topic's description, at that time or version.",
+        records=[RECORD],
+        next=str | None,
+        columns=list | None,
+    ),
 )
 async def read_table(request: Request) -> Any:
     topic = await request.run(request.topic)
     if request.arguments["key"] is not None and topic.key:
         return await request.answer(await request.run(_row, topic, request.arguments))
     async with request.state.searches:  # reads every key
-        return await request.answer(
-            await request.run(_page if request.arguments["key"] is None else _row, topic, request.arguments)
-        )
+        if request.arguments["key"] is not None:
+            return await request.answer(await request.run(_row, topic, request.arguments))
+        return await request.answer(await request.run(_page, request, topic))
 
 
 def _row(topic: Topic, given: dict[str, Any]) -> dict[str, Any]:
     if (
         given["start"] not in (None, "earliest")
         or given["end"] not in (None, "latest")
+        or given["version"] is not None
         or given["partition"] is not None
         or given["where"] is not None
         or given["all_records"]
     ):
         raise RequestError(
-            "key looks up the current row, so it cannot be combined with start, end, partition, where or all_records"
+            "key looks up the current row, so it takes no start, end, version, partition, where or all_records"
         )
     topic.refresh()
     key, columns, policy = from_text(topic, given["key"]), names_in(given["columns"]), given["on_data_loss"] or "error"
     rows = topic.get_many([key], columns=columns, metadata=METADATA, on_data_loss=policy)
     records = (to_records(topic.name, each, topic.schema is None and columns != []) for each in rows.to_batches())
-    return {"records": [record_json(each) for some in records for each in some], "next": None}
+    return _answer(topic, [record for some in records for record in some], None)
 
 
-def _page(topic: Topic, given: dict[str, Any]) -> dict[str, Any]:
+def _answer(topic: Topic, records: list[Record], following: str | None) -> dict[str, Any]:
+    return {"records": list(map(record_json, records)), "next": following, "columns": described_columns(topic)}
+
+
+def _topic_of_table(request: Request, topic: Topic, topic_id: str) -> Topic:
+    """Open the topic that an earlier table is read from, if the caller has the rights to it."""
+    if topic_id == topic.id:
+        return topic
+    check_former_name(request.caller, "read", request.store.topic_by_id(topic_id).row)
+    return topic.pinned(topic_id)
+
+
+def _page(request: Request, topic: Topic) -> dict[str, Any]:
     """A later page is a read from a later start: the records that survive there are those of the whole range."""
+    given = request.arguments
     start, _, until = (given["start"] or "earliest").partition(_UNTIL)
     until, _, moment = until.partition(_UNTIL)
+    if until and topic_key(topic.id) not in (cursor := parse_cursor(until) or {}):
+        kept = (topic_id for topic_id in replaced_ids(topic) if topic_key(topic_id) in cursor)
+        topic = _topic_of_table(request, topic, next(kept, topic.id))
     scan = Scan(
         topic,
         checked_start(start, lambda: topic),
@@ -104,7 +131,11 @@ def _page(topic: Topic, given: dict[str, Any]) -> dict[str, Any]:
         current=not given["all_records"],
         skip=given["on_data_loss"] == "skip",
         ends=places_of(topic, until) if moment else {},
+        version=None if until else given["version"],
+        as_of=True,
     )
+    scan = resolve_scan(scan)  # before the read, whose errors may describe a topic that the caller must not see
+    topic = _topic_of_table(request, topic, scan.topic.id)
     records: list[Record] = []
     size, raw = 0, topic.schema is None and scan.columns != []
     parts, rows = open_scan(scan)
@@ -112,10 +143,10 @@ def _page(topic: Topic, given: dict[str, Any]) -> dict[str, Any]:
         chunks = (batch.slice(at, _DECODED_ROWS) for batch in rows for at in range(0, len(batch), _DECODED_ROWS))
         for record in (each for chunk in chunks for each in to_records(topic.name, chunk, raw)):
             if len(records) == given["max"] or size >= RESPONSE_BYTES:
-                return {"records": list(map(record_json, records)), "next": _next_page(parts, record)}
+                return _answer(topic, records, _next_page(parts, record))
             records.append(record)
             size += bytes_of(record)
-    return {"records": list(map(record_json, records)), "next": None}
+    return _answer(topic, records, None)
 
 
 def _next_page(parts: list[Part], record: Record) -> str:

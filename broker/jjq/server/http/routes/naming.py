@@ -6,6 +6,7 @@ from typing import Any
 
 from starlette.responses import Response
 
+from jjq.api.tables.listing import list_versions as versions_of
 from jjq.base.clock import iso
 from jjq.model import check_name
 from jjq.server.auth.guard import ANY, NEEDS
@@ -84,13 +85,26 @@ _VERSION = shape(
     "/api/topics/{topic}/versions",
     "read",
     "List a table's versions, newest first.",
-    parameters=[TOPIC, query("limit", "The most versions to return.", int)],
-    returns=shape("Versions", "A table's versions.", versions=[_VERSION]),
+    parameters=[
+        TOPIC,
+        query("limit", "The most versions to return.", int),
+        query("record", "First record a version for the latest pushes, if the caller may write.", bool, default=True),
+    ],
+    returns=shape(
+        "Versions", "`newer_records` counts those after the newest version.", versions=[_VERSION], newer_records=int
+    ),
 )
 async def list_versions(request: Request) -> dict[str, Any]:
-    given = request.arguments
-    found = await request.run(lambda: request.store.topic(given["topic"]).versions(given["limit"]))
-    return {"versions": [version.to_dict() | {"timestamp": iso(version.timestamp)} for version in found]}
+    return await request.run(_versions, request)
+
+
+def _versions(request: Request) -> dict[str, Any]:
+    topic, limit = request.topic(), request.arguments["limit"]
+    record = request.arguments["record"] is not False and request.caller.can(NEEDS["push"], topic.name)
+    found, newer = versions_of(topic, limit, record=record)
+    found = rights.visible_versions(request.store, request.caller, topic, found)
+    listed = [version.to_dict() | {"timestamp": iso(version.timestamp)} for version in found]
+    return {"versions": listed, "newer_records": newer}
 
 
 @table.operation(

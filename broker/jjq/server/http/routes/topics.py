@@ -98,9 +98,14 @@ def described(topic: Topic) -> dict[str, Any]:
         kept.update({name: instant(kept[name]) for name in ("at", "kept_until")})
     for draft in found.get("drafts", ()):
         draft["at"] = instant(draft["at"])
-    # `schema` is an object, and JavaScript reorders keys that look like numbers.
-    columns = [{"name": each.name, "type": str(each.type), "nullable": each.nullable} for each in topic.schema or ()]
-    return {**found, "created_at": instant(found["created_at"]), "paused": topic.paused, "columns": columns or None}
+    columns = described_columns(topic)
+    return {**found, "created_at": instant(found["created_at"]), "paused": topic.paused, "columns": columns}
+
+
+def described_columns(topic: Topic) -> list[dict[str, Any]] | None:
+    """A list, because JavaScript reorders the keys of an object that look like numbers."""
+    fields = topic.schema or ()
+    return [{"name": field.name, "type": str(field.type), "nullable": field.nullable} for field in fields] or None
 
 
 @table.operation(

@@ -1,4 +1,4 @@
-// The Table tab: all records or the latest of each key, now or at an earlier time.
+// The Table tab: all records or the latest of each key, now or at an earlier time or version.
 
 import { button, dangerButton, form, notify, submitButton } from "./actions.js";
 import { apiPath, get, request } from "./api.js";
@@ -13,6 +13,7 @@ const PAGE_ROWS = 50;
 
 export function latestTab(topic, session) {
   const end = input("end", { placeholder: "now, or -1 hour, 2026-01-31 12:00", size: 36 });
+  const version = input("version", { placeholder: "latest", size: 8, inputmode: "numeric" });
   const where = input("where", { placeholder: topic.columns ? "country = 'NO' AND total > 100" : "_key >= 'a'", size: 36 });
   const skip = input("skip", { type: "checkbox" });
   const note = element("p", { id: "table-note", class: "hint", role: "status" });
@@ -22,13 +23,23 @@ export function latestTab(topic, session) {
   const byKey = input("latest", { type: "checkbox" });
   const isTable = Boolean(key) || topic.config.cleanup_policy === "compact";
   const mayDelete = session.can.includes("write") && (key || !topic.columns);
-  const columns = topic.columns?.filter(({ name }) => !key || name !== "_deleted");
-  const list = recordTable({ columns }, mayDelete ? [{ title: "Actions", node: deleteButton }] : []);
+  const listHolder = element("div");
+  let list = null;
+  let listed = null;  // the columns of `list`, as JSON
   let records = [];
   let query = null;  // replaced by each new query, so that late responses are discarded
 
+  // An earlier table can have other columns.
+  function useColumns(all) {
+    const columns = all?.filter(({ name }) => !key || name !== "_deleted");
+    if (list && listed === JSON.stringify(columns)) return;
+    listed = JSON.stringify(columns);
+    list = recordTable({ columns }, mayDelete ? [{ title: "Actions", node: deleteButton }] : []);
+    listHolder.replaceChildren(list.node);
+  }
+
   function deleteButton(record) {
-    if (query.all_records) return element("span");
+    if (query.all_records || query.end || query.version) return element("span");
     // A delete with the row's own sequence wins, because it is the later record.
     const names = sequence ? [...key, sequence] : key;
     const keys = [key ? Object.fromEntries(names.map((name) => [name, record.value[name]])) : record.key];
@@ -44,20 +55,23 @@ export function latestTab(topic, session) {
     const page = await get(apiPath("topics", topic.name, "table"), current);
     if (current !== query) return;
     current.start = page.next;
+    useColumns(page.columns);
     list.update(records = records.concat(page.records));
     more.hidden = page.next === null;
-    setText(note, `${count(records.length, current.all_records ? "record" : "key")}${more.hidden ? "" : " shown"}${current.end && ` as of ${current.end}`}`);
+    const when = current.version ? ` in version ${current.version}` : current.end && ` as of ${current.end}`;
+    setText(note, `${count(records.length, current.all_records ? "record" : "key")}${more.hidden ? "" : " shown"}${when}`);
   }
 
   // Opening a link must not add to the history, or the Back button could never leave it.
   function load(fromAddress = false) {
     const current = query = {
-      key: wanted.value, where: where.value.trim(), end: enteredPosition(end), on_data_loss: skip.checked ? "skip" : "", max: PAGE_ROWS,
+      key: wanted.value, where: where.value.trim(), end: enteredPosition(end), version: version.value.trim(),
+      on_data_loss: skip.checked ? "skip" : "", max: PAGE_ROWS,
       all_records: byKey.checked || wanted.value ? "" : "true",
     };
     const latest = byKey.checked === isTable ? "" : String(byKey.checked);
     about.hidden = Boolean(current.all_records);
-    if (!fromAddress) showInAddress(topic.name, "table", { key: current.key, where: current.where, end: current.end, latest });
+    if (!fromAddress) showInAddress(topic.name, "table", { key: current.key, where: current.where, end: current.end, version: current.version, latest });
     list.update(records = []);
     more.hidden = true;
     setText(note, "Loading…");
@@ -67,15 +81,17 @@ export function latestTab(topic, session) {
   }
 
   end.value = currentRoute().parameters.get("end") ?? "";
+  version.value = currentRoute().parameters.get("version") ?? "";
   wanted.value = currentRoute().parameters.get("key") ?? "";
   where.value = currentRoute().parameters.get("where") ?? "";
   byKey.checked = Boolean(key) || (currentRoute().parameters.get("latest") ?? String(isTable)) === "true";
   for (const box of [skip, byKey]) box.addEventListener("change", () => load());
   const controls = form({ class: "row" }, load,
-    field("Key", wanted), field("Filter (SQL)", where), field("As of time (UTC)", end), submitButton("Show"),
+    field("Key", wanted), field("Filter (SQL)", where), field("As of time (UTC)", end), field("Version", version), submitButton("Show"),
     ...(key ? [] : [element("label", { class: "check" }, byKey, "Latest of each key")]),
     element("label", { class: "check" }, skip, "Skip expired and keyless records"));
   const about = hint(`The latest record${sequence ? ` by ${sequence}` : ""} of each ${key ? `key (${key.join(", ")})` : "record key"}, without deleted keys.`);
+  useColumns(topic.columns);
   load(true);
-  return { node: element("section", { class: "card" }, about, controls, note, list.node, row(more)), close() { query = null; } };
+  return { node: element("section", { class: "card" }, about, controls, note, listHolder, row(more)), close() { query = null; } };
 }

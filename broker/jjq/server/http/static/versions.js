@@ -1,31 +1,53 @@
-// The Versions tab. The list can be long, so it is reloaded only on request.
+// The Versions tab. The list can be long, so it is reloaded only on request. It never records a version.
 
-import { button, showError } from "./actions.js";
+import { button, copyButton, openDialog, showError } from "./actions.js";
 import { apiPath, get } from "./api.js";
-import { card } from "./dom.js";
-import { number, time } from "./format.js";
+import { card, element, hint, setText } from "./dom.js";
+import { count, number, time } from "./format.js";
+import { topicHash } from "./routes.js";
 import { numberColumn, table, textColumn } from "./table.js";
 
+function showRestore(topic, version) {
+  const command = element("pre", { id: "restore-command" }, `jjq topic restore --version ${version} ${topic.name.startsWith("-") ? "-- " : ""}${topic.name}`);
+  openDialog({
+    title: `Restore version ${version}`,
+    content: [element("p", {}, "This command undoes every later write. Add the option that selects your store or broker."), command],
+    extraButtons: [copyButton(command)],
+  });
+}
+
 export function versionsTab(topic) {
+  const rowsLink = ({ version, readable }) => (readable
+    ? element("a", { href: `${topicHash(topic.name, "table")}?version=${version}`, "aria-label": `Rows of version ${version}` }, String(version))
+    : String(version));
+  const restoreButton = ({ version, readable }) => (readable
+    ? button("Restore…", () => showRestore(topic, version), { "aria-label": `Restore version ${version}` })
+    : "");
+  const newer = hint();
+  newer.id = "newer-records";
   const list = table({
     id: "versions",
     label: "Versions",
-    key: (entry) => String(entry.version),
+    key: (entry) => `${entry.version} ${entry.readable}`,
     empty: "The next commit or correction records this topic's first version.",
     columns: [
-      textColumn("Version", (entry) => String(entry.version)),
+      { title: "Version", node: rowsLink },
       textColumn("Time (UTC)", (entry) => time(entry.timestamp)),
       textColumn("Operation", (entry) => entry.operation),
       numberColumn("Rows added", (entry) => number(entry.rows_added)),
       numberColumn("Rows removed", (entry) => number(entry.rows_removed)),
       textColumn("Writer", (entry) => entry.writer ?? "–"),
       textColumn("Readable", (entry) => (entry.readable ? "yes" : "no")),
+      { title: "Actions", node: restoreButton },
     ],
   });
 
   async function load() {
-    list.update((await get(apiPath("topics", topic.name, "versions"))).versions);
+    const { versions, newer_records: records } = await get(apiPath("topics", topic.name, "versions"), { record: "false" });
+    list.update(versions);
+    newer.hidden = !records;
+    setText(newer, `The topic has ${count(records, "record")} after its newest version. To give them a version, run: jjq topic versions ${topic.name}`);
   }
   load().catch(showError);
-  return { node: card("Versions", [button("Refresh", load)], list.node) };
+  return { node: card("Versions", [button("Refresh", load)], newer, list.node) };
 }

@@ -14,6 +14,7 @@ import pyarrow as pa
 
 from jjq._ranges import PositionRange as PositionRange
 from jjq.base.checks import unique
+from jjq.base.instances import to_instance
 from jjq.base.names import DRAFT as DRAFT
 from jjq.base.names import check_name as check_name
 from jjq.base.names import check_named as check_named
@@ -93,6 +94,9 @@ class Positions(Sequence[Position]):
         return self._each
 
 
+Instance = TypeVar("Instance")
+
+
 class Record(NamedTuple):
     """One record as a consumer gets it.
 
@@ -107,6 +111,15 @@ class Record(NamedTuple):
     key: bytes | None
     headers: list[tuple[str, bytes | None]] | None
     value: Any
+
+    def to(self, kind: type[Instance]) -> Instance:
+        """Rebuilds a dataclass, pydantic model, named tuple or typed dict from the columns. Raises SchemaMismatch.
+
+        A field takes its default if its column is missing, or is null although its type does not allow None.
+        """
+        subject = f"record {self.partition}:{self.offset} of topic {self.topic!r}"
+        instance: Instance = to_instance(kind, self.value, subject)
+        return instance
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,6 +10,7 @@ from typing import IO, Any
 import pyarrow as pa
 
 from jjq.api import notebook
+from jjq.api.async_methods import AsyncClosing
 from jjq.api.backend import Backend
 from jjq.api.channel import MAX_IN_FLIGHT, NOT_GIVEN, Channel
 from jjq.api.correction_methods import CorrectionMethods
@@ -19,10 +20,9 @@ from jjq.api.handle import HidesInternals
 from jjq.api.objects import digest_of
 from jjq.api.pipes import PipeMethods, Pipes
 from jjq.api.producer import Producer, close_all
-from jjq.api.pubsub import PubSub
+from jjq.api.pubsub_methods import PubSubMethods
 from jjq.api.read_point import ReadPoint
 from jjq.api.redaction import RedactionMethods
-from jjq.api.redis_compat import Name, SubscriberCounts, as_payload, as_text, text_list
 from jjq.api.sql.methods import SqlMethods
 from jjq.api.stage import Stage, check_commit, check_staged
 from jjq.api.subscriber import Subscriber
@@ -31,7 +31,6 @@ from jjq.api.topic_log import TopicReader
 from jjq.api.topic_methods import TopicMethods
 from jjq.base.checks import check_int, flag, list_of
 from jjq.base.clock import now_us
-from jjq.base.patterns import check_pattern
 from jjq.base.suggestions import keywords, suggest_keywords
 from jjq.base.urls import is_database_url
 from jjq.catalog.garbage import SUFFIXES, partition_key
@@ -134,7 +133,17 @@ def connect(
 
 
 @suggest_keywords("create_subscriber", "channel", "stage", "commit", "verify")
-class Store(HidesInternals, GroupMethods, TopicMethods, CorrectionMethods, RedactionMethods, PipeMethods, SqlMethods):
+class Store(
+    AsyncClosing,
+    PubSubMethods,
+    HidesInternals,
+    GroupMethods,
+    TopicMethods,
+    CorrectionMethods,
+    RedactionMethods,
+    PipeMethods,
+    SqlMethods,
+):
     """An open store. Close it, or use a `with` block.
 
     It is thread-safe. An embedded store also works in forked children; a remote one does not. `location` is its
@@ -487,29 +496,6 @@ class Store(HidesInternals, GroupMethods, TopicMethods, CorrectionMethods, Redac
     def list_objects(self) -> list[ObjectInfo]:
         """The stored objects, sorted by hash."""
         return self._open().list_objects()
-
-    def pubsub(self, **settings: Any) -> PubSub:
-        """Creates a subscription to topics by name and pattern; see `jjq.PubSub`."""
-        return self._open(write=True).pubsub(settings)
-
-    def publish(self, name: Name, data: bytes | str | float) -> int:
-        """Pushes a message, creating an ephemeral topic if needed. Returns the number of matching subscriptions.
-
-        A subscription that matches by name and by pattern counts, and receives the message, once for each match.
-        """
-        return self._open(write=True).publish(check_name(as_text(name), "topic"), as_payload(data))
-
-    def pubsub_channels(self, pattern: Name = "*") -> list[str]:
-        """The subscribed names that match `pattern`."""
-        return self.backend.pubsub_channels(check_pattern(as_text(pattern)))
-
-    def pubsub_numsub(self, *names: Name) -> dict[str, int]:
-        """The number of live subscriptions to each name."""
-        return SubscriberCounts(self.backend.pubsub_numsub(text_list(names)))
-
-    def pubsub_numpat(self) -> int:
-        """The number of distinct subscribed patterns."""
-        return self.backend.pubsub_numpat()
 
     def producer(self, **settings: Any) -> Producer:
         """Creates a batching producer; see `jjq.Producer` for the settings."""

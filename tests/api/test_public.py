@@ -41,7 +41,7 @@ def test_subscriber_lists_only_its_public_members(tmp_path) -> None:
         store.create_topic("t")
         subscriber = store.create_subscriber("t")
         assert [name for name in dir(subscriber) if not name.startswith("_")] == [
-            "aclose", "close", "commit", "created_at", "describe", "id", "lag", "name", "on_data_loss", "peek", "poll", "pop",
+            "aclose", "acommit", "apoll", "close", "commit", "created_at", "describe", "id", "lag", "name", "on_data_loss", "peek", "poll", "pop",
             "positions", "seek", "skipped", "sleep", "topic", "wakeup",
         ]  # fmt: skip
         assert subscriber.polled() == {}

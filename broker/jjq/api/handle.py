@@ -6,7 +6,7 @@ import threading
 from abc import ABC, abstractmethod
 from typing import ClassVar, Protocol, Self
 
-from jjq.base.awaiting import in_thread
+from jjq.api.async_methods import AsyncClosing
 from jjq.errors import InvalidArgument, StoreClosed, StoreReadOnly
 
 
@@ -31,7 +31,7 @@ class HidesInternals:
         return [name for name in super().__dir__() if name not in self._internal]
 
 
-class Handle(ABC):
+class Handle(AsyncClosing, ABC):
     _factory: str  # the Store method that returns such a handle
 
     def __init__(self, store: StoreState) -> None:
@@ -48,16 +48,6 @@ class Handle(ABC):
 
     def __exit__(self, *_: object) -> None:
         self.close()
-
-    async def aclose(self) -> None:
-        """The awaitable form of `close`."""
-        await in_thread(self.close)
-
-    async def __aenter__(self) -> Self:
-        return self
-
-    async def __aexit__(self, *_: object) -> None:
-        await self.aclose()
 
     def _check_open(self, write: bool = False) -> None:
         if self._closed:

@@ -27,10 +27,12 @@ from jjq.api import append
 from jjq.api.accumulator import Batch, OverflowFuture, PushFuture, write_together
 from jjq.api.topic import Topic
 from jjq.api.topic_state import Headers, Timestamp
-from jjq.base.backoff import Backoff
+from jjq.base.awaiting import in_thread, on_event_loop
+from jjq.base.backoff import Backoff, retrying_until
 from jjq.base.checks import between, check_int, counted, live_members, short_repr, timeout_s
 from jjq.base.suggestions import suggest_keywords
 from jjq.columns.buffers import Key, key_to_bytes
+from jjq.columns.deferral import Delay, defer, delay_us
 from jjq.columns.headers import check_headers, headers_size
 from jjq.columns.row_format import RowFormat
 from jjq.errors import BrokerUnavailable, InvalidArgument, JjqError, StoreClosed, TopicDeleted, TopicNotFound
@@ -129,6 +131,7 @@ class Producer:
         headers: Headers = None,
         timestamp: Timestamp = None,
         partition: int | None = None,
+        delay: Delay = None,
     ) -> PushFuture:
         """Queues a record, with the arguments of `Topic.push`. Blocks only when the window is full.
 
@@ -141,8 +144,10 @@ class Producer:
         target = self._topics.get(topic) if type(topic) is str else None
         if target is None:
             target = self._topics[topic] = self._first_use(
-                topic, value, key=key, headers=headers, timestamp=timestamp, partition=partition
+                topic, value, key=key, headers=headers, timestamp=timestamp, partition=partition, delay=delay
             )
+        if delay is not None:
+            headers = defer(None if headers is None else check_headers(headers), target._log.now_us() + delay_us(delay))
         if target._row_format is not None:
             try:
                 row_format, data, size = target._check_row(value)  # here, so that a bad row fails alone
@@ -219,7 +224,7 @@ class Producer:
 
     def _may_overflow_locked(self) -> bool:
         """Whether to accept a record beyond the window, because waiting for room would block an event loop."""
-        if not _on_event_loop():
+        if not on_event_loop():
             return False
         batches = {*self._writing, *self._ready, *self._open.values()}
         return sum(each.overflow for each in batches if not each.finished) < _OVERFLOW_BYTES
@@ -347,10 +352,16 @@ class Producer:
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        import asyncio  # slow to import
+        await self.aclose()
 
+    async def aflush(self, timeout: float | None = None) -> None:
+        """The awaitable form of `flush`."""
+        await in_thread(lambda: self.flush(timeout))
+
+    async def aclose(self) -> None:
+        """The awaitable form of `close`."""
         self._end()  # here, in case the wait is cancelled before its thread starts
-        await asyncio.to_thread(self.close)
+        await in_thread(self.close)
 
     def __repr__(self) -> str:
         state = "closed" if self._closed else "open"
@@ -360,6 +371,10 @@ class Producer:
         with self._mutex:
             if self._thread is not threading.current_thread():
                 return  # the start was interrupted; the next push starts another thread
+        with retrying_until(lambda: self._until):
+            self._write_all()
+
+    def _write_all(self) -> None:
         while True:
             with self._mutex:
                 first = self._next_locked()
@@ -512,18 +527,6 @@ class Producer:
         self._begin()
         for batch in batches:
             batch.leave_to_parent()
-
-
-def _on_event_loop() -> bool:
-    if "asyncio" not in sys.modules:
-        return False
-    import asyncio
-
-    try:
-        asyncio.get_running_loop()
-    except RuntimeError:
-        return False
-    return True
 
 
 def close_all(store: ProducerStore | None = None) -> None:

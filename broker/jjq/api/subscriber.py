@@ -17,6 +17,7 @@ from typing import Any
 from jjq.api import notebook
 from jjq.api.handle import Handle, HidesInternals, StoreState, embedded_only
 from jjq.api.topic import Topic
+from jjq.base.awaiting import in_thread, with_lock
 from jjq.base.checks import byte_limit, check_int, timeout_s
 from jjq.errors import SubscriberBusy
 from jjq.model import TAKE_BYTES, PartitionLag, Place, Record, SubscriberRow
@@ -107,6 +108,25 @@ class Subscriber(HidesInternals, Handle):
         with self._consuming():
             return self._poll(most, seconds, most_bytes)
 
+    async def apoll(
+        self, max_records: int = 500, timeout: float | None = 0.0, *, max_bytes: int | str | None = TAKE_BYTES
+    ) -> list[Record]:
+        """The awaitable form of `poll`. If it is cancelled, its records stay for the next poll and are not committed."""
+        most, most_bytes = check_int(max_records, "max_records", 1), byte_limit(max_bytes, "max_bytes")
+        return await self._poll_async(most, timeout_s(timeout), most_bytes)
+
+    async def _poll_async(
+        self, most: int, seconds: float | None, most_bytes: int, *, iterating: bool = False
+    ) -> list[Record]:
+        me = object()
+        try:
+            await with_lock(self._mutex, lambda: self._claim(me))
+            await (in_thread(self._take_lock) if self._lacks_lock() else with_lock(self._mutex, self._take_lock))
+            return await self._apoll(most, seconds, most_bytes, iterating=iterating)
+        finally:
+            if self._consumer is me:
+                self._consumer = None
+
     def __iter__(self) -> Iterator[Record]:
         """Yields records from the cursor on, forever. A `commit` in the loop includes the current record."""
         self._check_open()
@@ -129,13 +149,14 @@ class Subscriber(HidesInternals, Handle):
         return self._records_async()
 
     async def _records_async(self) -> AsyncIterator[Record]:
-        with self._consuming():
+        def begin() -> None:
+            self._claim(None)
             self._iterating = threading.get_ident()
+
+        await with_lock(self._mutex, begin)
         try:
             while True:
-                with self._consuming():
-                    record = await self._next_record_async()
-                yield record
+                yield (await self._poll_async(1, None, TAKE_BYTES, iterating=True))[0]
         finally:
             self._iterating = None
 
@@ -144,18 +165,25 @@ class Subscriber(HidesInternals, Handle):
         """Makes this thread the subscriber's only consumer, across handles and processes."""
         me = object()
         try:
-            with self._mutex:
-                if self._consumer is not None or self._iterating not in (None, threading.get_ident()):
-                    raise SubscriberBusy(
-                        f"another thread is polling subscriber {self.name!r} through this handle; use pop to share a "
-                        "subscriber"
-                    )
-                self._consumer = me
+            self._claim(me)
             self._take_lock()
             yield
         finally:
             if self._consumer is me:
                 self._consumer = None
+
+    def _claim(self, consumer: object) -> None:
+        with self._mutex:
+            if self._consumer is not None or self._iterating not in (None, threading.get_ident()):
+                raise SubscriberBusy(
+                    f"another thread is polling subscriber {self.name!r} through this handle; use pop to share a "
+                    "subscriber"
+                )
+            self._consumer = consumer
+
+    async def acommit(self) -> None:
+        """The awaitable form of `commit`."""
+        await in_thread(self.commit)
 
     def commit(self) -> None:
         """Moves the cursor past every record that this handle has polled, but never backwards.
@@ -250,12 +278,16 @@ class Subscriber(HidesInternals, Handle):
         """Waits for the next record of an iterator."""
 
     @abstractmethod
-    async def _next_record_async(self) -> Record:
-        """Like `_next_record`. Cancellation must not lose a record."""
+    async def _apoll(self, most: int, seconds: float | None, most_bytes: int, *, iterating: bool) -> list[Record]:
+        """Reads ahead in a thread and takes the records on the event loop, so that cancellation loses none."""
 
     @abstractmethod
     def _commit(self) -> bool:
         """Commits under the mutex. Returns False if the handle has not been used."""
+
+    def _lacks_lock(self) -> bool:
+        """Whether `_take_lock` would ask the store."""
+        return False
 
     def _take_lock(self) -> None:
         """Excludes other handles from polling, where the backend does not do so as part of the poll."""

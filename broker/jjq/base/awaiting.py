@@ -6,6 +6,7 @@ import contextvars
 import logging
 import os
 import sys
+import threading
 from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import TypeVar
@@ -13,6 +14,18 @@ from typing import TypeVar
 Result = TypeVar("Result")
 
 _executors: dict[int, ThreadPoolExecutor] = {}  # by process, because threads do not survive a fork
+
+
+def on_event_loop() -> bool:
+    if "asyncio" not in sys.modules:
+        return False
+    import asyncio
+
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        return False
+    return True
 
 
 def executor() -> ThreadPoolExecutor:
@@ -41,6 +54,18 @@ async def in_thread(
         if not future.cancel() and (undo or interrupt):
             executor().submit(_clean_up, future, undo, interrupt)
         raise
+
+
+async def with_lock(lock: threading.RLock, call: Callable[[], Result]) -> Result:
+    """Runs a quick call on the event loop under a lock, which another thread may hold during I/O."""
+    while not lock.acquire(blocking=False):
+        import asyncio
+
+        await asyncio.sleep(0.002)
+    try:
+        return call()
+    finally:
+        lock.release()
 
 
 def _clean_up(

@@ -2,7 +2,29 @@
 
 from __future__ import annotations
 
+import contextlib
+import math
 import random
+import threading
+from collections.abc import Callable, Iterator
+
+
+class _RetryLimit(threading.local):
+    def __init__(self) -> None:
+        self.deadline: Callable[[], float] = lambda: math.inf
+
+
+retry_limit = _RetryLimit()
+
+
+@contextlib.contextmanager
+def retrying_until(deadline: Callable[[], float]) -> Iterator[None]:
+    """Within the block, this thread's requests to a broker are not retried after `deadline()`, a monotonic time."""
+    before, retry_limit.deadline = retry_limit.deadline, deadline
+    try:
+        yield
+    finally:
+        retry_limit.deadline = before
 
 
 class Backoff:

@@ -10,6 +10,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from pyarrow.flight import FlightUnavailableError
+
 from jjq import wire
 from jjq.base.checks import short_repr
 from jjq.base.urls import is_loopback
@@ -89,6 +91,12 @@ def failure_reason(error: Exception) -> str:
         text,
     )
     return found.group(1) if found else text[:200]
+
+
+def is_unsent(error: Exception) -> bool:
+    """Whether gRPC had no connection to send the request on. It reports this only before any server has seen it."""
+    pattern = "failed to connect to all addresses|DNS resolution failed|errors resolving"
+    return isinstance(error, FlightUnavailableError) and re.search(pattern, str(error)) is not None
 
 
 def setting_hint(error: Exception, address: Address) -> str:

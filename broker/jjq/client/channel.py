@@ -13,7 +13,8 @@ from typing import Any
 from jjq import wire
 from jjq.api.channel import Channel, Delivery
 from jjq.api.features import require
-from jjq.base.awaiting import in_thread
+from jjq.base.awaiting import in_thread, with_lock
+from jjq.base.backoff import retrying_until
 from jjq.base.clock import host
 from jjq.client.handle import RemoteHandle
 from jjq.client.session import Session
@@ -46,12 +47,13 @@ class RemoteChannel(RemoteHandle, Channel):
 
     async def _areceive(self, most: int, seconds: float | None, most_bytes: int) -> list[Delivery]:
         for wait in self._session.connection.waits(seconds, in_thread=True):
-            fetch = functools.partial(self._fetch, most, wait, most_bytes)
-            if self._releases or seconds is not None:
-                await in_thread(fetch, undo=lambda _: self._return_ahead(), interrupt=self._interrupt)
+            fetch = functools.partial(self._fetch, most, most_bytes=most_bytes)
+            if self._releases:
+                request = functools.partial(fetch, wait)
+                await in_thread(request, undo=lambda _: self._return_ahead(), interrupt=self._interrupt)
             elif not self._ahead:  # an older broker cannot end a cancelled request, so it is reused
-                await self._wait_once(lambda wait: self._fetch(most, wait, most_bytes))
-            if found := self._take_ahead(most, most_bytes):
+                await self._wait_once(fetch, wait)
+            if found := await with_lock(self._mutex, lambda: self._take_ahead(most, most_bytes)):
                 return found
         return []
 
@@ -96,7 +98,7 @@ class RemoteChannel(RemoteHandle, Channel):
         try:
             if not self._closed and not self._closing and self._releases:
                 self._closing = True
-                with contextlib.suppress(JjqError), self._session.connection.retrying_until(time.monotonic):
+                with contextlib.suppress(JjqError), retrying_until(time.monotonic):
                     self._end_receives()
         finally:
             super().close()

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import itertools
 import logging
-import math
 import os
 import re
 import threading
@@ -20,9 +19,18 @@ from pyarrow import flight
 
 from jjq import wire
 from jjq.api import outcomes
-from jjq.base.backoff import Backoff
+from jjq.base.backoff import Backoff, retry_limit
 from jjq.base.checks import between
-from jjq.client.address import GUESSES, Address, client_options, failure_reason, known_error, probe_tls, setting_hint
+from jjq.client.address import (
+    GUESSES,
+    Address,
+    client_options,
+    failure_reason,
+    is_unsent,
+    known_error,
+    probe_tls,
+    setting_hint,
+)
 from jjq.client.alignment import READ_OPTIONS
 from jjq.client.brokers import Brokers, Link
 from jjq.errors import BrokerUnavailable, InvalidArgument, JjqError, StoreClosed, StoreError, TooManyRequests
@@ -65,11 +73,13 @@ class _Number:
 
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
-        self._first: tuple[str, str] | None = None  # the session and broker of the first attempt
+        self._first: tuple[str, str] | None = None  # the session and broker of the first attempt that may have run
 
     def fields(self, client: Link, repeated: bool) -> dict[str, Any]:
         """The retry fields of one attempt. An empty `broker` says that earlier attempts went to another session."""
-        session, broker = self._first = self._first or (client.session, self._connection.broker)
+        if self._first is None or not repeated:
+            self._first = client.session, self._connection.broker
+        session, broker = self._first
         broker = broker if session == client.session else ""
         fields = {"session": client.session, "broker": broker, "id": self.id, "done": self.done, "again": repeated}
         if self._connection._lost:
@@ -88,11 +98,6 @@ class _Number:
     def __exit__(self, *_: object) -> None:
         with self._connection._mutex:
             del self._connection._outstanding[self.id]
-
-
-class _RetryLimit(threading.local):
-    def __init__(self) -> None:
-        self.deadline: Callable[[], float] = lambda: math.inf
 
 
 class LostReply:
@@ -146,7 +151,6 @@ class Connection:
         self._state = ""
         self.ping_now = False
         self._closed = threading.Event()
-        self._limit = _RetryLimit()
         self._numbers = itertools.count(1)
         self._outstanding: dict[int, None] = {}  # unanswered request numbers, ascending
         self._lost: weakref.WeakValueDictionary[int, LostReply] = weakref.WeakValueDictionary()
@@ -242,20 +246,13 @@ class Connection:
             if deadline is not None and time.monotonic() >= deadline:
                 return
 
-    @contextlib.contextmanager
-    def retrying_until(self, deadline: Callable[[], float]) -> Iterator[None]:
-        """Within the block, this thread stops retrying at `deadline()`, a monotonic time, if `retry_s` ends later."""
-        before, self._limit.deadline = self._limit.deadline, deadline
-        try:
-            yield
-        finally:
-            self._limit.deadline = before
-
     def options(self, timeout: float | None = None) -> flight.FlightCallOptions:
         return flight.FlightCallOptions(timeout=timeout, headers=self._headers, read_options=READ_OPTIONS)
 
     def persist(self, act: Callable[[Link, bool], Answer], *, safe: bool = True, repeatable: bool = True) -> Answer:
         """Calls `act(client, repeated)`, retrying after connection failures. `safe` means that it changes nothing.
+
+        `repeated` means that an earlier attempt may have reached a broker.
 
         In a cluster, a `repeatable` request is also retried while its broker cannot reach the database or the bucket.
         """
@@ -276,7 +273,7 @@ class Connection:
                     self._set_state("connected")
                     if repeatable and self.is_outage(known):
                         deadline = deadline or time.monotonic() + self.retry_s
-                        if time.monotonic() + (pause := backoff.next()) < min(deadline, self._limit.deadline()):
+                        if time.monotonic() + (pause := backoff.next()) < min(deadline, retry_limit.deadline()):
                             repeated = repeated or known.outcome is not None
                             self._closed.wait(pause)
                             self.ping()  # leaves the broker if it has dropped out of the cluster
@@ -291,7 +288,8 @@ class Connection:
                     raise outcomes.unknown(known) from None
                 failure = error
             self.lose(client)
-            self._check_open_after(sent=not safe)
+            repeated = repeated or not (client is None or is_unsent(failure))
+            self._check_open_after(sent=repeated and not safe)
             if isinstance(failure, pa.ArrowNotImplementedError):
                 raise BrokerUnavailable(f"the server at {self.address} is not a jjq broker") from failure
             now = time.monotonic()
@@ -300,14 +298,14 @@ class Connection:
                 deadline = now + self.retry_s
                 hint = hint or ("" if self.broker else probe_tls(failure, self.address))
                 now = time.monotonic()
-            pause, repeated = backoff.next(), True
+            pause, may_have_run = backoff.next(), repeated and not safe
             is_misconfigured = hint and not self.broker  # retrying cannot fix a wrong setting
-            if now + pause > min(deadline, self._limit.deadline()) or is_misconfigured:
-                unknown = "" if safe else "; the request may have been executed"
+            if now + pause > min(deadline, retry_limit.deadline()) or is_misconfigured:
+                unknown = "; the request may have been executed" if may_have_run else ""
                 raise BrokerUnavailable(
                     f"the broker at {self.brokers} cannot be reached ({failure_reason(failure)}){unknown}; "
                     f"{hint or GUESSES[self.address.tls]}",
-                    outcome="not done" if safe else "unknown",
+                    outcome="unknown" if may_have_run else "not done",
                 ) from failure
             log.info(
                 "the connection to %s was lost (%s); trying again in %.2f s",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from abc import abstractmethod
 from collections.abc import Callable
 from concurrent.futures import Future
@@ -26,7 +27,7 @@ class RemoteHandle(Handle):
         self._handle = next(session.handle_numbers)
         self._asked = False
         self._lost: list[LostReply] = []
-        self._left: list[Future[None]] = []  # requests whose coroutines were cancelled
+        self._left: list[Future[object]] = []  # requests whose coroutines were cancelled
 
     def __del__(self) -> None:
         if getattr(self, "_asked", False) and not self._closed:
@@ -57,22 +58,22 @@ class RemoteHandle(Handle):
             self._check_open()
             raise
 
-    async def _wait_once(self, ask_ahead: Callable[[float], None]) -> None:
-        """Runs one waiting request in a thread. `ask_ahead` buffers its result for the next caller.
+    async def _wait_once(self, ask_ahead: Callable[[float], object], wait: float) -> None:
+        """Runs one request, which waits `wait` seconds, in a thread. `ask_ahead` buffers its result for the next caller.
 
         The request of a cancelled coroutine is reused, because it may take the record that a new one would wait for.
         """
-        future = self._cancelled_request() or self._session.executor.submit(
-            ask_ahead, self._session.connection.wait_s(None)
-        )
+        reused = self._cancelled_request()
+        future = reused or self._session.executor.submit(ask_ahead, wait)
         try:
-            await asyncio.wrap_future(future)
-        except asyncio.CancelledError:
-            if not future.cancel():
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(wait if reused else None):
+                    await asyncio.wrap_future(future)
+        finally:
+            if not future.done() and not future.cancel():
                 self._left.append(future)
-            raise
 
-    def _cancelled_request(self) -> Future[None] | None:
+    def _cancelled_request(self) -> Future[object] | None:
         while True:
             try:
                 future = self._left.pop()

@@ -40,7 +40,7 @@ class RemotePubSub(RemoteHandle, PubSub):
 
     async def _prefetch(self) -> None:
         if not self._waiting:
-            await self._wait_once(self._fetch)
+            await self._wait_once(self._fetch, self._session.connection.wait_s(None))
 
     def _fetch(self, wait: float) -> None:
         self._check_open()

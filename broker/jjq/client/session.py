@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import sys
 from collections import deque
 from concurrent.futures import ThreadPoolExecutor
 
@@ -15,8 +16,6 @@ from jjq.client.connection import Connection
 from jjq.client.direct_read import DirectReader
 from jjq.client.log import Streams
 from jjq.errors import InvalidArgument, StoreReadOnly
-
-_MAX_WAITING = 512  # each waiting coroutine needs a thread; further ones queue
 
 
 class Session:
@@ -41,7 +40,7 @@ class Session:
         self.handle_numbers = itertools.count(1)
         self.abandoned: deque[int] = deque()  # handles that were garbage collected without being closed
         self.streams = Streams(connection)
-        self.executor = ThreadPoolExecutor(_MAX_WAITING, thread_name_prefix="jjq-wait")
+        self.executor = ThreadPoolExecutor(sys.maxsize, "jjq-wait")  # no request may queue behind waiting ones
         connection.idle.append(self._close_abandoned)
         connection.start()
 

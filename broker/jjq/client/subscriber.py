@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import asyncio
+import functools
 import itertools
 import threading
 import time
@@ -12,6 +12,7 @@ from typing import Any
 from jjq import wire
 from jjq.api.subscriber import Subscriber
 from jjq.api.topic import Topic
+from jjq.base.awaiting import with_lock
 from jjq.client.handle import RemoteHandle
 from jjq.client.session import Session
 from jjq.columns.records import fitting
@@ -184,14 +185,18 @@ class RemoteSubscriber(RemoteHandle, Subscriber):
         with self._mutex:
             return self._take_locked()
 
-    async def _next_record_async(self) -> Record:
-        while not self._ahead:
-            # Records fetched for a cancelled wait stay in the buffer.
-            wait = self._session.connection.wait_s(None)
-            await asyncio.wrap_future(self._session.executor.submit(self._fetch_once, _AHEAD, wait))
-        with self._mutex:
+    async def _apoll(self, most: int, seconds: float | None, most_bytes: int, *, iterating: bool) -> list[Record]:
+        def take() -> list[Record]:
             self._check_open()
-            return self._take_locked()
+            return self._poll(most, 0.0, most_bytes) if self._ahead else []
+
+        fetch = functools.partial(self._fetch_once, _AHEAD if iterating else most, most_bytes=most_bytes)
+        for wait in self._session.connection.waits(seconds, in_thread=True):
+            if not self._ahead:
+                await self._wait_once(fetch, wait)
+            if found := await with_lock(self._mutex, take):
+                return found
+        return []
 
     def _commit(self) -> bool:
         if self._taken:

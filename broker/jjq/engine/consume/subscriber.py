@@ -12,12 +12,14 @@ from typing import Any, TypeVar
 
 from jjq.api.subscriber import Subscriber
 from jjq.api.topic import Topic
+from jjq.base.awaiting import in_thread, with_lock
 from jjq.catalog.base import fenced
+from jjq.columns.records import bytes_of
 from jjq.engine.consume import warming
 from jjq.engine.consume.cursors import lags_of, resolve_positions
 from jjq.engine.consume.feed import Feed
 from jjq.engine.consume.live import until_records, wait_for_records
-from jjq.errors import DataLoss, Hint, StoreError, SubscriberBusy, SubscriberNotFound, TopicDeleted
+from jjq.errors import DataLoss, Hint, JjqError, StoreError, SubscriberBusy, SubscriberNotFound, TopicDeleted
 from jjq.model import TAKE_BYTES, PartitionLag, Place, Record, SubscriberRow
 from jjq.storage.context import Context
 from jjq.storage.coordinator import Lock
@@ -141,24 +143,46 @@ class EngineSubscriber(Subscriber):
                     pass  # the poll meets it again, and applies the policy
         return self._poll(1, None, TAKE_BYTES)[0]
 
-    async def _next_record_async(self) -> Record:
-        if time.monotonic() >= self._recheck_at:
-            await until_records(self._read_ahead, self._listener)
-        while (record := self._poll_ready()) is None:
-            await until_records(self._read_ahead, self._listener)
-        return record
+    async def _apoll(self, most: int, seconds: float | None, most_bytes: int, *, iterating: bool) -> list[Record]:
+        take = functools.partial(with_lock, self._mutex, lambda: self._take_ready(most, most_bytes))
+        if iterating and time.monotonic() < self._recheck_at and (found := await take()):
+            return found
+        import asyncio
 
-    def _poll_ready(self) -> Record | None:
-        """Takes a decoded record, if there is one, without I/O."""
-        with self._mutex:
-            self._check_open()
-            feed = self._polling
-            partition = None if feed is None else feed.ready()
-            return None if feed is None or partition is None else feed.take(partition)
+        read_ahead = functools.partial(self._read_ahead, most)
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                while seconds != 0:
+                    await until_records(read_ahead, self._listener)
+                    if found := await take():
+                        return found
+        while await in_thread(lambda: read_ahead(None)):
+            if found := await take():
+                return found
+        return []
 
-    def _read_ahead(self, wait: Wait) -> bool:
+    def _take_ready(self, most: int, most_bytes: int) -> list[Record]:
+        """Takes decoded records without I/O, under the mutex."""
+        self._check_open()
+        found: list[Record] = []
+        while len(found) < most and (feed := self._polling) is not None and (partition := feed.ready()) is not None:
+            if most > 1 and (most_bytes := most_bytes - bytes_of(feed.head(partition))) < 0 and found:
+                break
+            found.append(feed.take(partition))
+        return found
+
+    def _read_ahead(self, most: int, wait: Wait | None) -> bool:
         """Reads ahead without taking a record. Returns whether there is one."""
-        return self._polled_by(lambda feed: feed.buffered() is not None or feed.waiting(wait) is not None, wait)
+
+        def read(feed: Feed) -> bool:
+            if feed.buffered() is None and feed.waiting(wait) is None:
+                return False
+            for partition in feed.places() if most > 1 else ():
+                with contextlib.suppress(JjqError):  # it recurs after the records of the other partitions
+                    feed.has(partition)
+            return True
+
+        return self._polled_by(read, wait)
 
     def _poll_once(self, most: int, most_bytes: int = TAKE_BYTES, wait: Wait | None = None) -> list[Record]:
         return self._polled_by(lambda feed: feed.take_many(most, most_bytes, wait), wait)
@@ -244,6 +268,9 @@ class EngineSubscriber(Subscriber):
                 self._commit_locked({p: min(place, polled[p]) for p, place in places.items() if p in polled})
             else:
                 self.cursors()  # raises when the subscriber is gone
+
+    def _lacks_lock(self) -> bool:
+        return self._fenced or (self._lock is None and not self._context.read_only)
 
     def _take_lock(self) -> None:
         with self._mutex:

@@ -1,0 +1,91 @@
+"""Calls to a broker that has stopped or does not answer."""
+
+import asyncio
+import threading
+import time
+
+import pytest
+
+import jjq
+from jjq.server.auth.guard import Guard
+from jjq.server.flight.server import FlightServer
+from jjq.server.settings import ServerSettings
+
+
+@pytest.fixture
+def start(tmp_path):
+    servers = []
+
+    def begin(port=0):
+        settings = ServerSettings(store=tmp_path, flight_port=port)
+        servers.append(FlightServer(embedded, settings, Guard(settings)))
+        return servers[-1], servers[-1].start()
+
+    with jjq.open(tmp_path, maintenance=False) as embedded:
+        yield begin
+        for server in servers:
+            server.stop(30)
+
+
+def stop(server, store):
+    """Stops the broker, and lets the client notice, so that no request is written to the dead connection."""
+    store.backend._session.streams.close()
+    server.stop(30)
+    store.backend.connection.ping()
+
+
+def test_request_that_was_never_sent_can_be_repeated(start):
+    server, port = start()
+    with jjq.connect(f"jjq://127.0.0.1:{port}", retry_s=0.1) as store:
+        topic = store.create_topic("t")
+        topic.push(b"first")
+        stop(server, store)
+        for call in (lambda: store.publish("t", b"x"), lambda: topic.push(b"x"), lambda: topic.push_many([b"x"] * 2)):
+            with pytest.raises(jjq.BrokerUnavailable) as raised:
+                call()
+            assert (raised.value.outcome, raised.value.retryable) == (None, True)
+
+
+def test_publish_that_was_never_sent_reaches_the_restarted_broker(start):
+    server, port = start()
+    with jjq.connect(f"jjq://127.0.0.1:{port}") as store:
+        topic = store.create_topic("t")
+        stop(server, store)
+        connection = store.backend.connection
+        lose, restarted = connection.lose, []
+        connection.lose = lambda link: (restarted or restarted.append(start(port)), lose(link))
+        assert store.publish("t", b"once") == 0
+        assert restarted
+        assert topic.read().read_all()["value"].to_pylist() == [b"once"]
+
+
+def test_waiting_coroutines_do_not_delay_another(start):
+    with jjq.connect(f"jjq://127.0.0.1:{start()[1]}") as store:
+        store.create_topic("t").push(b"x")
+        idle, busy, answer = store.create_subscriber("t"), store.create_subscriber("t"), threading.Event()
+
+        async def main():
+            waits = [asyncio.create_task(idle._wait_once(answer.wait, 60)) for _ in range(600)]
+            try:
+                return await asyncio.wait_for(busy.apoll(), 30)
+            finally:
+                answer.set()
+                await asyncio.wait(waits)
+
+        assert [each.value for each in asyncio.run(main())] == [b"x"]
+
+
+def test_producer_close_stops_retrying_at_the_delivery_timeout(start):
+    server, port = start()
+    with jjq.connect(f"jjq://127.0.0.1:{port}", retry_s=3600) as store:
+        failed = []
+        producer = store.producer(delivery_timeout_s=0.2, linger_ms=0, on_error=failed.append)
+        producer.push("t", b"first").result()
+        stop(server, store)
+        producer.push("t", b"second")
+        while not store.backend.connection._outstanding:  # the retries begin before the close
+            time.sleep(0.001)
+        producer.close()
+        assert [(type(each.exception()), each.exception().outcome) for each in failed] == [
+            (jjq.BrokerUnavailable, None)
+        ]

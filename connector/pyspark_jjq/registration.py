@@ -6,6 +6,7 @@ Spark imports this module on every data source lookup, so other imports are insi
 from __future__ import annotations
 
 import contextlib
+import logging
 import os
 import re
 import shutil
@@ -17,7 +18,10 @@ if TYPE_CHECKING:
     from pyspark import SparkContext
     from pyspark.sql import SparkSession
 
+log = logging.getLogger("jjq.spark")
+
 CATALOG_CLASS = "jjq.spark.Catalog"
+_ADAPTER_SETTING = "spark.jjq.formatAdapter"
 # Spark copies the settings that begin with "spark" into each job, and so into its event log. Options that can hold
 # credentials have another prefix, whose word "secret" makes Spark redact them everywhere else.
 _SECRET_PREFIX, _SECRET_OPTIONS = "jjq.secret", ("token", "url", "data")
@@ -25,21 +29,36 @@ _MUTABLE_LOADER = "org.apache.spark.util.MutableURLClassLoader"
 
 
 def register(spark: SparkSession) -> None:
-    """Make `format("jjq")` available in a session, and run it with `PYSPARK_PYTHON`.
+    """Run `format("jjq")` through jjq's adapter, which adds update mode, pruned reads and limits on every Spark.
 
-    Otherwise, Spark searches for the source once, with `PYSPARK_DRIVER_PYTHON`, and runs that program on executors too.
-    `register_catalog` calls this, except on Spark Connect.
+    The first call on a machine compiles the adapter. If that fails, it logs a warning, and the format runs without it.
+    A Spark Connect server must already have the adapter.
+
+    The source also runs with `PYSPARK_PYTHON` from then on. Otherwise, Spark searches for it once, with
+    `PYSPARK_DRIVER_PYTHON`, and runs that program on executors too. `register_catalog` does all this, except on Spark
+    Connect.
     """
     if _is_remote(spark):
         _register_source(spark)
         return
+    _register_locally(spark)
+    if (spark.conf.get(_ADAPTER_SETTING, None) or "").strip().lower() == "false":
+        return
+    try:
+        _add_jar(spark)
+    except Exception as error:  # noqa: BLE001 - a vendor's Spark can refuse in any way
+        reason = str(error).strip().partition("\n")[0]
+        log.warning('format("jjq") runs without its adapter, so it has no update mode or pruning: %s', reason)
+
+
+def _register_locally(spark: SparkSession) -> None:
     context = spark.sparkContext
     with _activated(spark):
         configured, context.pythonExec = context.pythonExec, _task_python(spark)
         try:
             sources = spark._jsparkSession.sessionState().dataSourceManager()
-            if sources.dataSourceExists("jjq"):
-                _configure(sources.lookupDataSource("jjq").dataSourceCls(), context)
+            if name := next(filter(sources.dataSourceExists, ("jjq", "jjq_python")), None):
+                _configure(sources.lookupDataSource(name).dataSourceCls(), context)
             else:
                 _register_source(spark)
         finally:
@@ -66,13 +85,14 @@ def _configure(function: Any, context: SparkContext) -> None:
 def _register_source(spark: SparkSession) -> None:
     from pyspark.errors import AnalysisException
 
-    from pyspark_jjq.source import DefaultSource
+    from pyspark_jjq.source import AdapterSource, DefaultSource
 
     try:
         spark.dataSource.register(DefaultSource)
     except AnalysisException as error:
         if error.getCondition() != "DATA_SOURCE_ALREADY_EXISTS":
             raise
+        spark.dataSource.register(AdapterSource)
 
 
 def _task_python(spark: SparkSession) -> str:
@@ -122,7 +142,7 @@ def register_catalog(spark: SparkSession, name: str = "jjq", **options: Any) -> 
             f"on Spark Connect, catalog {name!r} keeps the options that it has; choose another name, or start a new session"
         )
     if not remote:
-        register(spark)
+        _register_locally(spark)
         _add_jar(spark)
     for key in earlier.keys() - settings.keys():
         spark.conf.unset(key)
@@ -163,9 +183,13 @@ def _add_jar(spark: SparkSession) -> None:
     from pyspark_jjq.catalog.jar import cached_jar
 
     jvm: Any = spark._jvm
+    loader, outermost = jvm.java.lang.Thread.currentThread().getContextClassLoader(), None
+    if loader.getResource("jjq/spark/Catalog.class") and not loader.getResource("jjq/DefaultSource.class"):
+        # Its classes would be mixed with the new ones.
+        log.warning('format("jjq") cannot use the older jar of this session; write it again with `jjq spark-jar`')
+        return
     system = jvm.java.lang.System
     jar = cached_jar(spark.version, system.getProperty("java.home"), system.getProperty("java.class.path"))
-    loader, outermost = jvm.java.lang.Thread.currentThread().getContextClassLoader(), None
     while loader is not None and is_instance_of(spark.sparkContext._gateway, loader, "java.net.URLClassLoader"):
         loader, outermost = loader.getParent(), loader
     if outermost is not None and is_instance_of(spark.sparkContext._gateway, outermost, _MUTABLE_LOADER):

@@ -33,8 +33,8 @@ class DefaultSource(DataSource):
 
     _warned = False  # whether ignored options were logged; pickled copies inherit this
     _inferred = False  # whether Spark asked for the schema, which it does unless the user or a table supplies one
-    _is_table = False  # whether the catalog asked for the read
-    _scan: DataSourceReader | None = None  # the read that the catalog asked for
+    _has_adapter = False  # whether the adapter asked for the stream
+    _scan: DataSourceReader | None = None  # the read that the adapter asked for
     _message_columns: dict[str, Any] | None = None  # the schema inside the messages of a columnar stream
 
     @classmethod
@@ -102,7 +102,7 @@ class DefaultSource(DataSource):
         rows = Rows.of(topics, schema, options, inferred=self._inferred)
         rows = replace(rows, as_messages=self._message_columns is not None)
         if not versions.ADMISSION_CONTROL:
-            return LegacyStreamReader(options, rows, topics, is_table=self._is_table)
+            return LegacyStreamReader(options, rows, topics, has_adapter=self._has_adapter)
         from pyspark_jjq.read.admission_stream import StreamReader
 
         return StreamReader(options, rows, topics)
@@ -133,13 +133,14 @@ class DefaultSource(DataSource):
         return with_feed_option(self.options[REQUEST_OPTION])
 
     def _answer_catalog(self) -> StructType:
-        """Answer a request of the catalog's adapter. For a read, this source then stands for that read."""
+        """Answer a request of the adapter. For a read, this source then stands for that read."""
         from pyspark_jjq.catalog.requests import answer
 
         given = answer(self._request())
-        self._scan, self.options, self._inferred = given.reader, dict(given.options or {}), True
-        if given.options:
-            self._is_table, self._message_columns = True, given.reply.get("columns")
+        self._scan, self.options, self._inferred = given.reader, dict(given.options or {}), given.inferred
+        if given.options is not None:
+            self._has_adapter, self._message_columns = True, given.reply.get("columns")
+            self._warned = given.inferred and "name" in given.reply  # `schema` has warned at load()
         return given.as_schema()
 
     def _parsed(self, given: Mapping[str, str]) -> SourceOptions:
@@ -150,3 +151,11 @@ class DefaultSource(DataSource):
             warn_ignored(options.ignored)
             self._warned = True
         return options
+
+
+class AdapterSource(DefaultSource):
+    """The same source for the adapter to call, if Spark refuses to register `jjq` because the adapter has that name."""
+
+    @classmethod
+    def name(cls) -> str:
+        return "jjq_python"

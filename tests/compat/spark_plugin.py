@@ -5,10 +5,14 @@ from collections.abc import Iterator
 import pytest
 from pyspark.sql import SparkSession
 
+import pyspark_jjq
+from tests.support.adapter import ADAPTER_SETTING, USES_ADAPTER
+
 
 @pytest.fixture(scope="session")
 def spark(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SparkSession]:
     settings = {
+        ADAPTER_SETTING: USES_ADAPTER,
         "spark.ui.enabled": False,
         "spark.sql.session.timeZone": "Europe/Berlin",
         "spark.sql.warehouse.dir": str(tmp_path_factory.mktemp("warehouse")),
@@ -16,4 +20,5 @@ def spark(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SparkSession]:
     }
     with SparkSession.builder.master("local[1]").config(map=settings).getOrCreate() as session:
         print(f"Spark {session.version}")
+        pyspark_jjq.register(session)
         yield session

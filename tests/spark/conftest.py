@@ -16,7 +16,9 @@ import pytest
 from pyspark import SparkContext
 from pyspark.sql import SparkSession
 
+import pyspark_jjq
 from spark_jobs import submit
+from tests.support.adapter import ADAPTER_SETTING, USES_ADAPTER
 from tests.support.readers import close_stores
 
 CHECKPOINT_FILES = (
@@ -101,9 +103,11 @@ def spark(tmp_path_factory: pytest.TempPathFactory, spark_home: Path) -> Iterato
             .config("spark.local.dir", str(scratch / "local"))
             .config("spark.sql.streaming.checkpointFileManagerClass", CHECKPOINT_FILES)
             .config("spark.sql.execution.pyspark.udf.faulthandler.enabled", "true")
+            .config(ADAPTER_SETTING, USES_ADAPTER)
             .getOrCreate()
         )
         session.sparkContext.setLogLevel("ERROR")
+        pyspark_jjq.register(session)
         yield session
         for query in session.streams.active:
             query.stop()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import logging
 from typing import Any
 
 import pyarrow as pa
@@ -35,6 +36,8 @@ from pyspark_jjq.write.partition_columns import (
     partition_columns,
     resolve_columns,
 )
+
+log = logging.getLogger("jjq.spark")
 
 _REWRITE = (
     "In SQL, rewrite it with CREATE OR REPLACE TABLE … TBLPROPERTIES (…) AS SELECT from the same table. "
@@ -96,9 +99,16 @@ def create(request: Request) -> dict[str, Any] | None:
     if view_of(request, None) is not None:
         return None
     try:
-        return describe(request, store_of(request, create=True).create_topic(name, **arguments))
+        topic = store_of(request, create=True).create_topic(name, **arguments)
     except TopicExists:
         return None
+    if request.get("for_stream") and not topic.key and looks_like_kafka(_schema(request)):
+        log.warning(
+            "toTable has created topic %r with a schema, so Kafka's consumers get no key, and each row as JSON. For "
+            'plain keys and values, write with format("jjq"), or first create the topic with `jjq topic create`',
+            name,
+        )
+    return describe(request, topic)
 
 
 def prepare(request: Request) -> dict[str, Any]:

@@ -8,21 +8,23 @@ import pickle
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from pyspark.sql.types import StructType
+from pyspark.sql.types import StructField, StructType
 
 from jjq import Forbidden, InvalidArgument, Store
+from pyspark_jjq.catalog.format_reads import FormatRead, without_column_options
 from pyspark_jjq.catalog.names import Request
 from pyspark_jjq.catalog.options import Connection
 from pyspark_jjq.catalog.table import Table
-from pyspark_jjq.catalog.writes import check_defaults, check_update_mode
-from pyspark_jjq.options.parse import parse_sink, parse_source
+from pyspark_jjq.catalog.writes import check_defaults, check_update_mode, sink_options_of
+from pyspark_jjq.options.parse import parse_source
 from pyspark_jjq.read import columnar
-from pyspark_jjq.read.rows import Rows
+from pyspark_jjq.read.rows import METADATA_TYPES, Rows
 from pyspark_jjq.real_time.sink import Sink
 from pyspark_jjq.real_time.source import Source
+from pyspark_jjq.session_tables import to_read
 from pyspark_jjq.stores import open_store
 from pyspark_jjq.write.destination import destination
-from pyspark_jjq.write.writer import warn_if_new
+from pyspark_jjq.write.writer import sink_options, store_for_stream, warn_if_new
 
 _MICRO_BATCH_READS = (
     *("eventTimeOrder", "latestByKey", "readChangeFeed", "maxRecordsPerPartition", "skipChangeCommits"),
@@ -33,33 +35,49 @@ _MICRO_BATCH_WRITES = ("writerId", "batchId", "txnAppId", "txnVersion")
 
 
 def source(request: Request) -> dict[str, Any]:
-    table = Table.from_json(request["table"])
-    given = Connection(request["store"]).stream(table.topic, request["options"])
-    _refuse(given, _MICRO_BATCH_READS, "has no batches of a known size")
+    if "format" in request:
+        read = FormatRead.of(request)
+        given, whole = to_read(read.given, read.schema), read.schema
+    else:
+        table = Table.from_json(request["table"])
+        given = Connection(request["store"]).stream(table.topic, request["options"])
+        whole = table.select([*table.schema.names, *request.get("columns", ())])
+    _refuse(
+        {name.lower(): value for name, value in given.items()}, _MICRO_BATCH_READS, "has no batches of a known size"
+    )
     options = parse_source(given)
-    place = map(table.metadata_name, ("_partition", "_offset"))
-    schema = table.select([*request.get("columns", ()), *table.schema.names, *place])
+    if len(options.selection.names) != 1:
+        raise InvalidArgument(
+            f"real-time mode reads one topic by its name, not {options.selection}; use another trigger, or a union of "
+            "one read for each topic"
+        )
+    topic = open_store(options.path).topic(options.selection.names[0])
+    place = {name if topic.schema is not None else name[1:]: METADATA_TYPES[name] for name in ("_partition", "_offset")}
+    fields = {name: StructField(name, kind) for name, kind in place.items()} | {field.name: field for field in whole}
+    schema = StructType([fields[name] for name in dict.fromkeys([*request.get("columns", ()), *whole.names, *place])])
     for field in schema:
         if not columnar.is_used("true", StructType([field])):
             raise InvalidArgument(
                 f"real-time mode cannot read column {field.name!r} of type {field.dataType.simpleString()}; use "
                 "another trigger"
             )
-    topic = open_store(options.path).topic(table.topic)
-    rows = Rows.of([topic], schema, options, inferred=True)
-    return {"role": _pickled(Source(options, rows, topic)), "tasks": options.min_partitions or 1}
+    rows = Rows.of([topic], schema, without_column_options(options), inferred="format" not in request or read.inferred)
+    return {"role": _pickled(Source(options, rows, topic)), "topic": topic.name, "tasks": options.min_partitions or 1}
 
 
 def sink(request: Request) -> dict[str, Any]:
-    given = Connection(request["store"]).write(request["table"]["topic"], request["options"])
+    given = sink_options_of(request)
     _refuse(given, _MICRO_BATCH_WRITES, "writes at least once")
-    options, schema = parse_sink(given), StructType.fromJson(request["schema"])
+    schema = StructType.fromJson(request["schema"])
+    options = sink_options(given, schema)
     check_defaults(request, schema)
     target = destination(options, schema, streaming=True)
-    if request["aggregates"]:  # Spark requires update mode even of a query that only appends
+    if "format" in request:
+        store_for_stream(target, request["batch"])  # creates a missing topic
+    elif request["aggregates"]:  # Spark requires update mode even of a query that only appends
         check_update_mode(target)
     target.warn()
-    if request.get("resumes"):
+    if request.get("resumes") and "table" in request:
         warn_if_new(open_store(options.path).topic(request["table"]["topic"]))
     if "query_id" in request:
         _forget_unfinished(open_store(options.path), request["query_id"], request["batch"])

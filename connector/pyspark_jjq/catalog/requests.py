@@ -13,10 +13,11 @@ from pyspark.sql.types import StringType, StructField, StructType
 from jjq import InvalidArgument, Topic, TopicDeleted
 from pyspark_jjq.catalog import ddl, deletes, description, namespaces, real_time, version_tables, views, writes
 from pyspark_jjq.catalog.cutoffs import FirstRows
+from pyspark_jjq.catalog.format_reads import FormatRead, FormatReader
 from pyspark_jjq.catalog.moment import point_in, topic_in
 from pyspark_jjq.catalog.names import CHANGES, Request
 from pyspark_jjq.catalog.options import Connection
-from pyspark_jjq.catalog.scan import TableReader
+from pyspark_jjq.catalog.scan import QueryReader, TableReader
 from pyspark_jjq.catalog.table import Table
 from pyspark_jjq.options.parse import parse_source, warn_ignored
 from pyspark_jjq.read import columnar
@@ -45,6 +46,7 @@ class Answer:
     reply: Any
     reader: DataSourceReader | None = None
     options: Mapping[str, str] | None = None
+    inferred: bool = True  # the stream's columns came from its topics
 
     def as_schema(self) -> StructType:
         return StructType([StructField("answer", StringType(), metadata={"answer": json.dumps(self.reply)})])
@@ -66,8 +68,11 @@ def _refuse(request: Request) -> None:
     raise InvalidArgument(_REFUSALS.get(request.get("statement", ""), _OLD_JAR))
 
 
-def _reader(request: Request) -> tuple[TableReader, dict[str, Any], Topic]:
-    """Return the reader, the query's moment with this table in it, and the topic that it reads."""
+def _reader(request: Request) -> tuple[QueryReader, dict[str, Any], Topic | None]:
+    """Return the reader, the request's moment with this table in it, and the topic if the catalog has named it."""
+    if "format" in request:
+        reader = FormatReader(request)
+        return reader, reader.moment, None
     table = Table.from_json(request["table"])
     version = {} if table.version is None else {"versionasof": str(table.version)}
     options = parse_source(Connection(request["store"]).batch(table.topic, request["options"]) | version)
@@ -92,7 +97,7 @@ def _scan(request: Request) -> Answer:
     reader, moment, _ = _reader(request)
     reader.first_rows = [FirstRows(**first) for first in request.get("firstRows", ())]
     reader.cores = request.get("cores")
-    warn_ignored(reader.options.ignored)
+    warn_ignored(() if "format" in request else reader.options.ignored)
     reply = _read_format(request, reader.rows.schema)
     reader.rows = replace(reader.rows, as_messages="columns" in reply)
     filters = zip(request.get("filters", ()), request.get("filterTexts", ()), strict=False)
@@ -114,11 +119,23 @@ def _count(request: Request) -> Answer:
 def _size(request: Request) -> Answer:
     # Spark adds a null check for every join key. It is rarely worth the cost of statistics and a sample.
     filters = [each for each in request.get("filters", ()) if each.get("name") != "IS_NOT_NULL"]
-    reader, _, topic = _reader({**request, "filters": filters})
-    return Answer({"bytes": reader.size(topic)})
+    reader, moment, topic = _reader({**request, "filters": filters})
+    return Answer({"bytes": reader.size(topic), "moment": moment})
+
+
+def _format_stream(request: Request) -> Answer:
+    read = FormatRead.of(request)
+    options, reply = (
+        read.options(),
+        _read_format(request, read.select([*request.get("columns", ()), *read.schema.names])),
+    )
+    reply |= {"ordered": options.event_time_order is not None, "name": str(options.selection)}
+    return Answer(reply, options=read.given, inferred=read.inferred)
 
 
 def _stream(request: Request) -> Answer:
+    if "format" in request:
+        return _format_stream(request)
     table = Table.from_json(request["table"])
     options = Connection(request["store"]).stream(table.topic, request["options"])
     table.check_feed(parsed := parse_source(options))

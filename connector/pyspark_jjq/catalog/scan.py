@@ -23,6 +23,7 @@ from pyspark_jjq.predicate_columns import comparable
 from pyspark_jjq.read.ranges import LossPolicy
 from pyspark_jjq.read.reader import BatchReader, LivePartition, SlicePartition, input_partitions, read_slices
 from pyspark_jjq.read.rows import Rows
+from pyspark_jjq.read.scans import await_ending
 from pyspark_jjq.read.table_tasks import split_bytes
 from pyspark_jjq.stores import TopicView, pinned_topic, view_of, with_retries
 
@@ -30,6 +31,7 @@ Ends = Sequence[Sequence[int]]  # the end offset and lineage of each partition
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _GUESSED_BYTES = 20  # of a value whose length varies
+_MAX_SIZED_TOPICS = 8  # the estimate samples each
 
 
 def current_offsets(table: Table, topic: Topic) -> Sequence[PartitionOffsets]:
@@ -60,11 +62,94 @@ class _FilteredTask(SlicePartition):
         self.where = where
 
 
-class TableReader(BatchReader):
-    """A read of a table up to the ends that all scans of its query share, or without those to its current ends."""
+class QueryReader(BatchReader):
+    """A read of the columns and rows that one query needs."""
 
     first_rows: Sequence[FirstRows] = ()  # if given, the query needs only these rows
     cores: int | None = None  # of Spark's executors
+    is_counted = True  # it has one row for each offset in its range
+
+    def __init__(
+        self,
+        options: SourceOptions,
+        rows: Rows,
+        topic_ids: Sequence[str],
+        topics: Sequence[Topic],
+        *,
+        with_base: bool = False,
+    ) -> None:
+        """`topic_ids` are the topics of the plan, and none if the tasks choose them."""
+        super().__init__(options, rows, with_base=with_base)
+        self._topic_ids = topic_ids
+        self._read_share = max((_read_share(topic, rows) for topic in topics), default=1.0)
+
+    def uses(self, condition: Node) -> bool:
+        """Return whether one of the query's filters rules out any rows before they reach Spark."""
+        return translate([condition], {each.name: each for each in self.rows.schema}) != ALWAYS
+
+    def _plan(self, share: LivePartition | None = None) -> tuple[list[list[Slice]], list[Divided]]:
+        planned, divided = super()._plan(share)
+        self._planned_where = self.rows.where
+        # A task that skips lost records could skip the rows that gave the cutoff.
+        if not self.first_rows or not self.options.fail_on_data_loss or self._with_base:
+            return planned, divided
+        if len(self._topic_ids) != 1 or self.options.include_deletes:
+            return planned, divided
+        topic = pinned_topic(self.options.path, self._topic_ids[0])
+        if (reached := cutoff(topic, self.rows, self.first_rows, planned, divided)) is None:
+            return planned, divided
+        self._planned_where = all_of([self.rows.where or ALWAYS, reached])
+        where, parts = Filter(self._planned_where, self.rows.prunable_names(topic)), [own.part for own in divided]
+        return where.prune_all(planned, topic.reader), divide(topic, parts, where, split_bytes(self.options))
+
+    def partitions(self) -> Sequence[InputPartition]:
+        if self.options.live_read:
+            return super().partitions()
+        tasks = cast(list[SlicePartition], super().partitions())
+        may_pack = len(self._topic_ids) == 1 and not any(task.parts for task in tasks)
+        if may_pack and self.cores and len(tasks) > self.cores:
+            # A task that spans several partitions fetches them concurrently, and pays Spark's overhead once.
+            options = replace(self.options, min_partitions=max(self.cores, self.options.min_partitions or 1))
+            packed = input_partitions(options, [[piece for task in tasks for piece in task.value]], self._read_share)
+            tasks = min(tasks, cast(list[SlicePartition], packed), key=len)
+        return [_FilteredTask(task, self._planned_where) for task in tasks]
+
+    def read(self, partition: InputPartition) -> Iterator[pa.RecordBatch]:
+        if isinstance(partition, LivePartition):
+            yield from super().read(partition)
+        elif isinstance(partition, _FilteredTask):  # Spark supplies a placeholder partition for an empty plan
+            rows = replace(self.rows, where=partition.where)
+            yield from read_slices(self.options, rows, LossPolicy(self.options.fail_on_data_loss), partition)
+
+    @message_first()
+    def count(self) -> int:
+        """The number of records in the range. Planning reports lost records, as it does for a read."""
+        planned, divided = with_retries(self._plan)
+        in_log = sum(piece.end - piece.start for own in planned for piece in own)
+        return in_log + sum(own.rows_in(piece) for own in divided for piece in own.pieces)
+
+    @message_first()
+    def size(self, topic: Topic | None = None) -> int | None:
+        """The size that Spark compares with its broadcast threshold, unless it may change or takes too long to find.
+
+        `topic` is the only topic of the read, if the caller has it.
+        """
+        if self.options.live_read or len(self._topic_ids) > _MAX_SIZED_TOPICS:
+            return None
+        planned, divided = with_retries(self._plan)
+        return sum(
+            estimate(
+                topic.pinned() if topic else pinned_topic(self.options.path, topic_id),
+                self.rows,
+                [own for own in planned if own and own[0].topic_id == topic_id],
+                [own for own in divided if own.part.topic_id == topic_id],
+            )
+            for topic_id in {own[0].topic_id for own in planned if own} | {own.part.topic_id for own in divided}
+        )
+
+
+class TableReader(QueryReader):
+    """A read of a table up to the ends that all scans of its query share, or without those to its current ends."""
 
     def __init__(
         self,
@@ -91,17 +176,12 @@ class TableReader(BatchReader):
         rows = Rows.of([topic], schema, options, pruned=True)
         where = all_of([rows.where or ALWAYS, timely, translate(filters, {each.name: each for each in schema})])
         rows, with_base = replace(rows, where=None if where == ALWAYS else where), _is_compacted(topic)
-        super().__init__(options, rows, with_base=with_base)
-        self._read_share = _read_share(topic, rows)
-
-    def uses(self, condition: Node) -> bool:
-        """Return whether one of the query's filters rules out any rows before they reach Spark."""
-        return translate([condition], {each.name: each for each in self.rows.schema}) != ALWAYS
+        super().__init__(options, rows, [table.id], [topic], with_base=with_base)
 
     def _views(self) -> dict[str, TopicView]:
         topic = pinned_topic(self.options.path, self._table.id)
         if self._table.as_of_us is None:
-            self._await_ending()
+            await_ending(self.options)
         view = view_of(topic, current_offsets(self._table, topic) if self._ends is None else topic.offsets())
         if self._ends is not None:
             offsets = {
@@ -114,46 +194,6 @@ class TableReader(BatchReader):
             ends = ends_as_of(topic, self._table.as_of_us, with_base=self._with_base, skip=skip)
             view = replace(view, offsets={p: replace(at, end=min(at.end, ends[p])) for p, at in view.offsets.items()})
         return {view.name: view}
-
-    def _plan(self, share: LivePartition | None = None) -> tuple[list[list[Slice]], list[Divided]]:
-        planned, divided = super()._plan(share)
-        self._planned_where = self.rows.where
-        # A task that skips lost records could skip the rows that gave the cutoff.
-        if not self.first_rows or not self.options.fail_on_data_loss or self._with_base:
-            return planned, divided
-        topic = pinned_topic(self.options.path, self._table.id)
-        if (reached := cutoff(topic, self.rows, self.first_rows, planned, divided)) is None:
-            return planned, divided
-        self._planned_where = all_of([self.rows.where or ALWAYS, reached])
-        where, parts = Filter(self._planned_where, self.rows.prunable_names(topic)), [own.part for own in divided]
-        return where.prune_all(planned, topic.reader), divide(topic, parts, where, split_bytes(self.options))
-
-    def partitions(self) -> Sequence[InputPartition]:
-        tasks = cast(list[SlicePartition], super().partitions())
-        if self.cores and len(tasks) > self.cores and not any(task.parts for task in tasks):
-            # A task that spans several partitions fetches them concurrently, and pays Spark's overhead once.
-            options = replace(self.options, min_partitions=max(self.cores, self.options.min_partitions or 1))
-            packed = input_partitions(options, [[piece for task in tasks for piece in task.value]], self._read_share)
-            tasks = min(tasks, cast(list[SlicePartition], packed), key=len)
-        return [_FilteredTask(task, self._planned_where) for task in tasks]
-
-    def read(self, partition: InputPartition) -> Iterator[pa.RecordBatch]:
-        if isinstance(partition, _FilteredTask):  # Spark supplies a placeholder partition for an empty plan
-            rows = replace(self.rows, where=partition.where)
-            yield from read_slices(self.options, rows, LossPolicy(self.options.fail_on_data_loss), partition)
-
-    @message_first()
-    def count(self) -> int:
-        """The number of records in the range. Planning reports lost records, as it does for a read."""
-        planned, divided = with_retries(self._plan)
-        in_log = sum(piece.end - piece.start for own in planned for piece in own)
-        return in_log + sum(own.rows_in(piece) for own in divided for piece in own.pieces)
-
-    @message_first()
-    def size(self, topic: Topic) -> int:
-        """The size that Spark compares with its broadcast threshold."""
-        planned, divided = with_retries(self._plan)
-        return estimate(topic.pinned(), self.rows, planned, divided)
 
 
 def _read_share(topic: Topic, rows: Rows) -> float:

@@ -2,23 +2,26 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
 from pyspark.sql.types import StructType
 
-from jjq import InvalidArgument, ReadPoint, SchemaMismatch, Topic
+from jjq import InvalidArgument, ReadPoint, SchemaMismatch, StoreNotFound, Topic
 from jjq.integration import Predicate, WriterBatch, check_may_change, last_redacted, warn_of_unknown_read
 from pyspark_jjq.catalog import rewrites
 from pyspark_jjq.catalog.definition import DEFAULT_KEY
 from pyspark_jjq.catalog.filters import translate_exactly
+from pyspark_jjq.catalog.format_reads import options_of, points_of
 from pyspark_jjq.catalog.moment import point_in, removed_in
 from pyspark_jjq.catalog.names import CHANGES, Request, store_of
 from pyspark_jjq.catalog.options import Connection, merges_schema
 from pyspark_jjq.catalog.table import Table
 from pyspark_jjq.options.parse import parse_sink, parse_source
-from pyspark_jjq.stores import find_topic
+from pyspark_jjq.stores import find_topic, open_store
 from pyspark_jjq.write import writer
 from pyspark_jjq.write.checkpoints import digest
 from pyspark_jjq.write.destination import Destination
@@ -26,6 +29,8 @@ from pyspark_jjq.write.identity import QUERY_ID, RUN_ID, SOURCE_OPTION, run_id_o
 from pyspark_jjq.write.partition_columns import partition_columns
 from pyspark_jjq.write.planning import Statement
 from pyspark_jjq.write.transactions import batch_owner
+
+_ASYNC_PROGRESS = "asyncprogresstrackingenabled"
 
 
 def begin(request: Request) -> dict[str, Any]:
@@ -54,6 +59,8 @@ def begin(request: Request) -> dict[str, Any]:
 
 def batch_writer(text: str, schema: StructType) -> writer.BatchWriter:
     request = json.loads(text)
+    if "format" in request:
+        return _format_writer(request, schema)
     if request.get("reads_cache") and (request.get("overwrite") or "draft" in request):
         raise InvalidArgument(
             f"table {request['table']['topic']!r} cannot be overwritten from a cached copy of itself, which may lack "
@@ -88,10 +95,31 @@ def batch_writer(text: str, schema: StructType) -> writer.BatchWriter:
     return found
 
 
+def _format_writer(request: Request, schema: StructType) -> writer.BatchWriter:
+    given, statement = _options(request), Statement()
+    if overwrite := request.get("overwrite", False):
+        options = writer.sink_options(given, schema)
+        with contextlib.suppress(StoreNotFound):
+            if options.topic is not None and (topic := find_topic(open_store(options.path), options.topic)):
+                statement = _format_overwrite(topic, points_of(request["reads"], topic))
+    return writer.BatchWriter(given, schema, overwrite, statement)
+
+
+def _format_overwrite(topic: Topic, points: Sequence[ReadPoint | None]) -> Statement:
+    """The overwrite must not undo what was written after the earliest of its reads."""
+    if known := [point for point in points if point is not None]:
+        if None in points:
+            warn_of_unknown_read(topic.row.origin, topic.name)
+        earliest = min(known, key=lambda point: (point.topic_id == topic.id, point.emptied_at, point.places))
+        return Statement(read_at=earliest, source="itself")
+    # Collected rows may still be the topic's own, so the format never detaches large objects.
+    return Statement(source="unknown" if points or topic.describe().get("has_objects") else "elsewhere")
+
+
 def check_defaults(request: Request, schema: StructType) -> None:
     """Spark fills in no defaults in a stream, or if it does not match the query's columns with the table's."""
     given = set(map(str.lower, schema.names))
-    for column in request["table"]["schema"]["fields"]:
+    for column in request["table"]["schema"]["fields"] if "table" in request else ():
         default = column["metadata"].get(DEFAULT_KEY, "NULL")
         if default.upper() != "NULL" and column["name"].lower() not in given:
             raise SchemaMismatch(
@@ -111,14 +139,17 @@ def stream_writer(text: str, schema: StructType, complete: bool) -> writer.Strea
     request = json.loads(text)
     check_defaults(request, schema)
     overwrite, is_first = request.get("overwrite", complete), request.get("is_first", False)
+    if "format" in request:  # update mode appends, as in Kafka's sink
+        return writer.StreamWriter(_options(request), schema, overwrite)
     found = writer.StreamWriter(_options(request), schema, overwrite, is_table=True, is_first=is_first)
-    if request.get("output_mode") == "Update":
+    if request.get("output_mode") == "Update" and request.get("aggregates", True):
         check_update_mode(found.target)
     return found
 
 
 def check_update_mode(target: Destination) -> None:
-    if not target.key:
+    """For a query that aggregates. A topic without a schema is a log of keys and values, so it takes every result."""
+    if not target.key and target.wanted is not None:
         raise InvalidArgument(
             f"update mode needs a key to replace the earlier results, but table {target.options.topic!r} has none; "
             "write to a new table that is created with the grouping columns as its key"
@@ -136,7 +167,16 @@ def batch_of(request: Request) -> WriterBatch | None:
 
 def _options(request: Request) -> dict[str, str]:
     source = {SOURCE_OPTION: digest(request["offset_log"].encode())} if "offset_log" in request else {}
-    return Connection(request["store"]).write(request["table"]["topic"], request["options"]) | source
+    return sink_options_of(request) | source
+
+
+def sink_options_of(request: Request) -> dict[str, str]:
+    if "format" not in request:
+        return Connection(request["store"]).write(request["table"]["topic"], request["options"])
+    given = options_of(request)
+    if given.get(_ASYNC_PROGRESS, "").lower() == "false":  # real-time mode needs this option
+        del given[_ASYNC_PROGRESS]
+    return given
 
 
 def target_of(request: Request, table: Table) -> Topic:

@@ -24,6 +24,7 @@ from pyspark_jjq.jobs.checks import Refused, find_topic
 from pyspark_jjq.jobs.flags import as_local
 from pyspark_jjq.options.parse import parse_source
 from pyspark_jjq.read.event_time.column import why_unordered
+from pyspark_jjq.registration import register
 
 FAILED, REFUSED, INTERRUPTED = 1, 2, 130  # exit codes
 
@@ -57,12 +58,13 @@ def time_order(options: argparse.Namespace, column: str) -> dict[str, str]:
 
 @contextlib.contextmanager
 def session(name: str, given: SparkSession | None = None) -> Iterator[SparkSession]:
-    """Yield the given session, or start one and stop it at the end."""
+    """Yield the given session, or start one with jjq's adapter and stop it at the end."""
     if given is not None:
         yield given
         return
     spark = SparkSession.builder.appName(name).getOrCreate()
     try:
+        register(spark)
         yield spark
     finally:
         spark.stop()

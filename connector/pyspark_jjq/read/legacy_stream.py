@@ -3,7 +3,7 @@
 Every micro-batch starts where the previous one ended, so the start is unknown only in the first trigger of a run. That
 trigger returns the ends of all partitions, and `partitions` checks for data loss when it learns the start.
 
-The catalog's adapter supplies both in its requests, so a table's stream works as on later versions.
+The adapter supplies both in its requests, so its streams work as on later versions.
 """
 
 from __future__ import annotations
@@ -45,9 +45,11 @@ def _refuse_limits(options: SourceOptions, advice: str) -> None:
 
 
 class LegacyStreamReader(BaseStreamReader):
-    def __init__(self, options: SourceOptions, rows: Rows, topics: Sequence[Topic], *, is_table: bool = False) -> None:
-        if not is_table:
-            _refuse_limits(options, "read a table of jjq's catalog instead (pyspark_jjq.register_catalog)")
+    def __init__(
+        self, options: SourceOptions, rows: Rows, topics: Sequence[Topic], *, has_adapter: bool = False
+    ) -> None:
+        if not has_adapter:
+            _refuse_limits(options, "call pyspark_jjq.register(spark) before load(),")
         super().__init__(options, rows, topics)
         self._last: dict[str, object] | None = None
 

@@ -24,6 +24,7 @@ from jjq.integration import (
     Divided,
     Filter,
     Part,
+    Predicate,
     Scan,
     plan_pieces,
     read_feed,
@@ -39,7 +40,7 @@ from pyspark_jjq.read.columnar import messages
 from pyspark_jjq.read.conversion import Converter
 from pyspark_jjq.read.event_time.column import NULL_TIME, TimeRange, find_column, selection
 from pyspark_jjq.read.event_time.redactions import report_erased_times
-from pyspark_jjq.read.offsets import TopicPositions
+from pyspark_jjq.read.offsets import Position, TopicPositions
 from pyspark_jjq.read.planning import PACKED_BYTES, tasks
 from pyspark_jjq.read.rows import Rows
 from pyspark_jjq.stores import (
@@ -52,6 +53,8 @@ from pyspark_jjq.stores import (
     snapshot,
     with_retries,
 )
+
+_POSITION_COLUMNS = ("_topic", "_partition", "_offset")
 
 
 class SlicePartition(InputPartition):
@@ -203,6 +206,8 @@ class BatchReader(DataSourceReader):
     """One read of a range that is fixed when the query is planned, or with liveRead when each task starts."""
 
     _read_share = 1.0  # see `planning.tasks`
+    _pushed: Predicate | None = None  # the query's filters, with pushDownPredicate
+    _declared: Rows | None = None  # all columns of the DataFrame, if `rows` has only those of one query
 
     def __init__(self, options: SourceOptions, rows: Rows, *, with_base: bool = False) -> None:
         """`with_base` is that of `Scan`."""
@@ -228,12 +233,11 @@ class BatchReader(DataSourceReader):
 
     def _views(self) -> dict[str, TopicView]:
         """Return the state of the topics that the read covers. It must ignore records beyond these ends."""
-        self._await_ending()
+        scans.await_ending(self.options)
         return snapshot(self.options.path, self.options.selection, must_exist=True)
 
-    def _await_ending(self) -> None:
-        if self.options.latest_by_key or self.options.fail_on_data_loss:  # also refuses a time before a replacement
-            scans.await_ending(self.options)
+    def _ranges(self, views: Mapping[str, TopicView]) -> list[tuple[TopicView, TopicPositions, TopicPositions]]:
+        return ranges.batch_ranges(self.options, views)
 
     def _partitions(self, share: LivePartition | None = None) -> list[InputPartition]:
         options = self.options
@@ -250,11 +254,11 @@ class BatchReader(DataSourceReader):
         slices: list[list[Slice]] = []
         divided: list[Divided] = []
         try:
-            for view, start, end in ranges.batch_ranges(options, views):
+            for view, start, end in self._ranges(views):
                 own = [p for p in view.offsets if share is None or share.owns(view.name, p)]
                 try:
                     if options.live_read:
-                        self.rows.check(open_store(options.path).topic_by_id(view.id))
+                        (self._declared or self.rows).check(open_store(options.path).topic_by_id(view.id))
                     if options.latest_by_key or self._with_base:
                         divided += self._scan(view, own, policy)
                     else:
@@ -294,7 +298,18 @@ class BatchReader(DataSourceReader):
     def _slices(
         self, topic: TopicView, start: TopicPositions, end: TopicPositions, policy: ranges.LossPolicy
     ) -> dict[int, list[Slice]]:
-        return ranges.plan_all(topic, ranges.between(start, end), policy)
+        """Plan each partition. Ranges that pushed filters exclude are not checked for data loss."""
+        if self._pushed is None:
+            return ranges.plan_all(topic, ranges.between(start, end), policy)
+        names = {name.removeprefix("_") if self.rows.kafka else name: name for name in _POSITION_COLUMNS}
+        wanted: dict[int, tuple[Position, Position]] = {}
+        for p, first in start.partitions.items():
+            last = end.partitions[p]
+            if first.offset < last.offset:
+                requested = Slice(topic.id, topic.name, p, first.offset, last.offset, last.lineage, 0)
+                if kept := Filter(self._pushed, names).prune([requested], topic.reader):
+                    wanted[p] = replace(first, offset=kept[0].start), replace(last, offset=kept[-1].end)
+        return ranges.plan_all(topic, wanted, policy)
 
     def read(self, partition: InputPartition) -> Iterator[pa.RecordBatch]:
         planned = [partition]

@@ -35,6 +35,8 @@ def await_ending(options: SourceOptions) -> None:
     """Wait for the writes that belong to the table at the ending time. Call this before reading the partitions' ends."""
     if not isinstance(ending := options.ending, Instant | TimesByTopic):
         return
+    if not (options.latest_by_key or options.fail_on_data_loss):  # it also refuses a time before a replacement
+        return
     for topic in open_topics(options.path, options.selection):
         if isinstance(ending, Instant):
             us = ending.at_us(store_time_us(open_store(options.path)))

@@ -2,7 +2,7 @@
 
 Spark keeps each reader in its own Python process for the lifetime of the query.
 
-The catalog's adapter has requests for which Spark's protocol has no call. It sends one in place of the offsets of
+The adapter has requests for which Spark's protocol has no call. It sends one in place of the offsets of
 `commit`, and gets the answer from the next `latestOffset`.
 """
 
@@ -152,7 +152,7 @@ class BaseStreamReader(DataSourceStreamReader):
         if self.options.ending is not None and self._target is None:
             raise InvalidArgument(
                 "an ending option on a stream requires .trigger(availableNow=True), and that all sources of the query "
-                "support it; add the trigger, or if it is set, read this topic through jjq's catalog"
+                "support it; add the trigger, or if it is set, call pyspark_jjq.register(spark) before load()"
             )
         views = snapshot(self.options.path, self.options.selection)
         self._idle.watch(views.values())

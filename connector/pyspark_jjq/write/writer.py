@@ -175,7 +175,7 @@ def abort_messages(target: Destination, messages: Sequence[WriterCommitMessage |
             log.warning("%s of a failed write left for maintenance: %s", counted(len(files), "staged file"), error)
 
 
-def _options(given: Mapping[str, str], schema: StructType) -> SinkOptions:
+def sink_options(given: Mapping[str, str], schema: StructType) -> SinkOptions:
     options = parse_sink(to_write({k: v for k, v in given.items() if k not in (RUN_OPTION, SOURCE_OPTION)}, schema))
     if options.writer_id is not None and not (options.is_per_table and options.batch_id is not None):
         check_name(options.writer_id, "writer")
@@ -212,7 +212,7 @@ class BatchWriter(DataSourceArrowWriter):
     ) -> None:
         # `write_batches` names the run, which the tasks of Spark Connect do not know.
         self.run = Run(*given[RUN_OPTION].split(maxsplit=1)) if RUN_OPTION in given else None
-        self.options = options = _options(given, schema)
+        self.options = options = sink_options(given, schema)
         self.source = given.get(SOURCE_OPTION, "")
         if (options.writer_id is None) != (options.batch_id is None):
             raise InvalidArgument(
@@ -270,7 +270,7 @@ class StreamWriter(DataSourceStreamArrowWriter):
     ) -> None:
         """`is_first` marks the first micro-batch of a run of `toTable`, for which Spark has created a missing table."""
         self.source, self.is_first = given.get(SOURCE_OPTION, ""), is_first
-        self.options = options = _options(given, schema)
+        self.options = options = sink_options(given, schema)
         if options.batch_id is not None:
             raise InvalidArgument("batchId is for batch writes: in a stream Spark numbers the batches; remove it")
         self.target = destination(options, schema, streaming=True, overwrite=overwrite)

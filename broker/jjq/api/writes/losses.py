@@ -67,9 +67,9 @@ def missing_record_keys(name: str) -> InvalidArgument:
 def warn_of_unknown_read(origin: str, name: str) -> None:
     """Warns once for each process and table."""
     _log.warning(
-        'if the rows that overwrite topic %r were read from it, format("jjq") cannot tell when, so the overwrite '
-        "undoes any change since then, and drops headers, record keys and times. To correct a topic, read and write "
-        "it through the SQL catalog (pyspark_jjq.register_catalog)",
+        "if the rows that overwrite topic %r were read from it, jjq cannot tell when, so the overwrite "
+        "undoes any change since then, and drops headers, record keys and times. To correct a topic, call "
+        'pyspark_jjq.register(spark), and both read and write it with format("jjq"), without liveRead or assign',
         name,
     )
 

@@ -5,6 +5,7 @@ import com.fasterxml.jackson.databind.ObjectMapper;
 import com.fasterxml.jackson.databind.node.ObjectNode;
 import java.io.IOException;
 import java.util.Collections;
+import org.apache.spark.sql.classic.SparkSession;
 import org.apache.spark.sql.connector.catalog.SupportsRead;
 import org.apache.spark.sql.connector.catalog.SupportsWrite;
 import org.apache.spark.sql.connector.catalog.Table;
@@ -13,6 +14,7 @@ import org.apache.spark.sql.connector.expressions.Transform;
 import org.apache.spark.sql.connector.read.Scan;
 import org.apache.spark.sql.connector.write.LogicalWriteInfo;
 import org.apache.spark.sql.connector.write.Write;
+import org.apache.spark.sql.execution.datasources.DataSourceManager;
 import org.apache.spark.sql.types.DataType;
 import org.apache.spark.sql.types.StructType;
 import org.apache.spark.sql.util.CaseInsensitiveStringMap;
@@ -34,15 +36,26 @@ final class Call {
   }
 
   /** Spark has no public way to create a Python data source. */
-  private static TableProvider newSource() {
+  static TableProvider newSource() {
     try {
       Class<?> type = Class.forName("org.apache.spark.sql.execution.datasources.v2.python.PythonDataSourceV2");
       Object source = type.getConstructor().newInstance();
-      type.getMethod("setShortName", String.class).invoke(source, "jjq");
+      type.getMethod("setShortName", String.class).invoke(source, sourceName());
       return (TableProvider) source;
     } catch (ReflectiveOperationException error) {
-      throw new IllegalStateException("jjq's catalog does not work on this Spark; use format(\"jjq\")", error);
+      throw unsupported(error);
     }
+  }
+
+  /** See AdapterSource in source.py. */
+  private static String sourceName() {
+    DataSourceManager sources = SparkSession.active().sessionState().dataSourceManager();
+    return !sources.dataSourceExists("jjq") && sources.dataSourceExists("jjq_python") ? "jjq_python" : "jjq";
+  }
+
+  static IllegalStateException unsupported(Throwable cause) {
+    return new IllegalStateException(
+        "jjq's adapter does not work on this Spark; use format(\"jjq\"), and set spark.jjq.formatAdapter to false", cause);
   }
 
   static StructType schema(JsonNode json) {

@@ -422,7 +422,7 @@ public final class Catalog implements StagingTableCatalog,
     return table;
   }
 
-  private static boolean isCalledBy(String type, String method) {
+  static boolean isCalledBy(String type, String method) {
     for (StackTraceElement frame : Thread.currentThread().getStackTrace()) {
       if (frame.getClassName().endsWith(type) && frame.getMethodName().contains(method)) {
         return true;

@@ -181,9 +181,7 @@ final class Child {
 
     Program(JsonNode answer) {
       role = Base64.getDecoder().decode(answer.get("role").asText());
-      PythonDataSourceV2 source = new PythonDataSourceV2();
-      source.setShortName("jjq");
-      PythonFunction function = source.source().dataSourceCls();
+      PythonFunction function = ((PythonDataSourceV2) Call.newSource()).source().dataSourceCls();
       python = function.pythonExec();
       environment = new HashMap<String, String>(function.envVars());
       includes = new ArrayList<String>(function.pythonIncludes());

@@ -9,12 +9,14 @@ import org.apache.spark.sql.types.StructType;
 
 /** Python's write of one micro-batch, within the driver's limit on concurrent calls. */
 final class MicroBatchWrite implements StreamingWrite {
-  private final TopicTable table;
+  private final BaseTable table;
+  private final String topic;
   private final StreamingWrite python;
   private final StructType schema;
 
-  MicroBatchWrite(TopicTable table, StreamingWrite python, StructType schema) {
+  MicroBatchWrite(BaseTable table, String topic, StreamingWrite python, StructType schema) {
     this.table = table;
+    this.topic = topic;
     this.python = python;
     this.schema = schema;
   }
@@ -40,7 +42,7 @@ final class MicroBatchWrite implements StreamingWrite {
       CallLimit.COMMIT.leave();
     }
     table.hasStreamed = true;
-    Plans.refreshCaches(table.topic());
+    Plans.refreshCaches(topic);
   }
 
   @Override

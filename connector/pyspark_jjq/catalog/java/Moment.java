@@ -8,13 +8,14 @@ import com.fasterxml.jackson.databind.node.ObjectNode;
  *
  * <p>Spark does not tell a scan its query. But one thread builds all scans of a query before it plans any, so they share
  * the thread's moment until one of them is planned. A moment is therefore never earlier than its scans, and every
- * micro-batch has a new one.
+ * micro-batch has a new one. A DataFrame of format("jjq") has a moment of its own instead.
  */
 final class Moment {
   private static final ThreadLocal<Moment> OPEN = new ThreadLocal<Moment>();
 
   private volatile boolean closed;
-  private JsonNode ends = Call.JSON.createObjectNode();
+  private volatile JsonNode ends = Call.JSON.createObjectNode();
+  private TopicScan lastScan;
 
   @SuppressWarnings("cast")
   static Moment ofQuery() {
@@ -37,5 +38,17 @@ final class Moment {
   JsonNode keep(JsonNode answer) {
     ends = answer.get("moment");
     return answer;
+  }
+
+  JsonNode ends() {
+    return ends;
+  }
+
+  /** A repeated scan keeps its plan, as the static side of a stream's join does in every micro-batch. */
+  synchronized TopicScan reuse(TopicScan scan) {
+    if (!scan.equals(lastScan)) {
+      lastScan = scan;
+    }
+    return lastScan;
   }
 }

@@ -44,7 +44,7 @@ final class NewTable implements StagedTable, SupportsWrite {
   }
 
   TopicTable create() throws TableAlreadyExistsException {
-    JsonNode answer = new Call("create", arguments).answer();
+    JsonNode answer = new Call("create", arguments.put("for_stream", Catalog.isCalledBy(".DataStreamWriter", "toTable"))).answer();
     if (answer.isNull()) {
       throw new TableAlreadyExistsException(id);
     }
@@ -73,7 +73,7 @@ final class NewTable implements StagedTable, SupportsWrite {
     TopicTable table = new TopicTable(arguments.get("store"), prepared);
     ObjectNode write = table.arguments(info.options());
     write.setAll((ObjectNode) prepared.get("write"));
-    return new TopicWrite(table, write, info.queryId(), info.schema());
+    return new TopicWrite(table, table.topic(), write, info.queryId(), info.schema());
   }
 
   /** With a query, the commit of the write has already published the table. */

@@ -80,8 +80,8 @@ final class OrderedStreams {
     }
     if (hasOtherSources && time != NO_BACKLOG) {
       hasOtherSources = false;
-      LoggerFactory.getLogger("jjq.spark").warn("the watermark of " + streams + " is shared with a source that is not a"
-          + " catalog's table with eventTimeOrder, so it may drop rows as late; call withWatermark on each source before"
+      LoggerFactory.getLogger("jjq.spark").warn("the watermark of " + streams + " is shared with a source that jjq's"
+          + " adapter does not read with eventTimeOrder, so it may drop rows as late; call withWatermark on each source before"
           + " the union or join, and leave multipleWatermarkPolicy at min");
     }
   }

@@ -34,8 +34,7 @@ final class Plans {
   /** Adds how the running statement produces its rows to the arguments of its write. */
   static void describeWrite(ObjectNode arguments, TopicTable table) {
     String topic = table.topic();
-    String execution = SparkSession.active().sparkContext().getLocalProperty(SQLExecution.EXECUTION_ID_KEY());
-    QueryExecution query = SQLExecution.getQueryExecution(Long.parseLong(execution));
+    QueryExecution query = running();
     arguments.put("reads_cache", countReads(query.withCachedData(), topic) < countReads(query.normalized(), topic));
     for (Object node : nodes(query.analyzed())) {
       if (node instanceof V2WriteCommand) {
@@ -50,6 +49,29 @@ final class Plans {
     }
   }
 
+  private static QueryExecution running() {
+    String execution = SparkSession.active().sparkContext().getLocalProperty(SQLExecution.EXECUTION_ID_KEY());
+    return SQLExecution.getQueryExecution(Long.parseLong(execution));
+  }
+
+  /** Adds the moment of each read of format("jjq") in the running write, and null for any other read of the topic. */
+  static void describeFormatReads(ArrayNode reads, String topic) {
+    for (Object node : nodes(running().analyzed())) {
+      if (node instanceof DataSourceV2Relation) {
+        DataSourceV2Relation read = (DataSourceV2Relation) node;
+        if (read.table() instanceof FormatTable) {
+          reads.add(((FormatTable) read.table()).moment(read.options()).ends());
+        } else if (read.table() instanceof TopicTable ? ((TopicTable) read.table()).topic().equals(topic) : isFormat(read, topic)) {
+          reads.addNull();
+        }
+      }
+    }
+  }
+
+  private static boolean isFormat(DataSourceV2Relation read, String topic) {
+    return read.table().name().startsWith("jjq") && read.options().containsValue(topic);
+  }
+
   /** Adds the columns of each read of the written table, or null for a read with format("jjq"). */
   private static void describeOwnReads(ArrayNode reads, V2WriteCommand write, TopicTable target) {
     for (Object node : nodes(write.query())) {
@@ -59,7 +81,7 @@ final class Plans {
           if (target.hasTopicOf((TopicTable) read.table())) {
             reads.add(((LogicalPlan) node).schema().json());
           }
-        } else if (read.table().name().equals("jjq") && read.options().containsValue(target.topic())) {
+        } else if (isFormat(read, target.topic())) {
           reads.addNull();
         }
       }

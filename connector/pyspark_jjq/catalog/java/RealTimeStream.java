@@ -34,6 +34,7 @@ final class RealTimeStream extends TopicStream implements SupportsRealTimeMode {
   private final StructType schema;
   private final Path startFile;
   private RealTimeReads reads; // null in micro-batch mode
+  private String topic;
   private long wantedTasks;
   private int tasks;
   private int stalledBatches;
@@ -57,6 +58,7 @@ final class RealTimeStream extends TopicStream implements SupportsRealTimeMode {
       failures.register(session.sparkContext(), scala.Option.apply((String) null), true); // also counts failed tasks
     }
     reads = new RealTimeReads(new Child.Program(answer), schema, failures);
+    topic = answer.get("topic").asText();
     wantedTasks = answer.get("tasks").asLong();
   }
 
@@ -131,7 +133,7 @@ final class RealTimeStream extends TopicStream implements SupportsRealTimeMode {
   }
 
   private JsonNode topicIn(JsonNode offset) {
-    return (JsonNode) (Object) offset.get("topics").path(arguments.at("/table/topic").asText());
+    return (JsonNode) (Object) offset.get("topics").path(topic);
   }
 
   /**

@@ -81,7 +81,7 @@ final class RowChanges implements SupportsDelta, RowLevelOperationBuilder {
     if (!rules.has("row_id")) {
       arguments.put("edits_rows", true);
     }
-    return new Builder(new TopicWrite(table, arguments, info.queryId(), Call.schema(rules.get("columns"))), rules);
+    return new Builder(new TopicWrite(table, table.topic(), arguments, info.queryId(), Call.schema(rules.get("columns"))), rules);
   }
 
   private static final class Builder implements DeltaWriteBuilder, DeltaWrite, RequiresDistributionAndOrdering {

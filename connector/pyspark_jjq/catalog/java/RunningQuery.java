@@ -104,7 +104,7 @@ final class RunningQuery {
     try {
       return query.getClass().getMethod(name).invoke(query);
     } catch (ReflectiveOperationException error) {
-      throw new IllegalStateException("jjq's catalog does not work on this Spark; use format(\"jjq\")", error);
+      throw Call.unsupported(error);
     }
   }
 }

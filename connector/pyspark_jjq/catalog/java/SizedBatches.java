@@ -81,7 +81,7 @@ final class SizedBatches implements DataWriterFactory, StreamingDataWriterFactor
         }
       });
       if (!rows.isExhausted) {
-        throw new IllegalStateException("jjq's catalog cannot write arrays or maps on this Spark; use format(\"jjq\")");
+        throw Call.unsupported(new IllegalStateException("Spark has not written all rows"));
       }
     }
 

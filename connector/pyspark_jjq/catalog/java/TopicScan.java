@@ -26,7 +26,7 @@ final class TopicScan implements SupportsReportStatistics, SupportsRuntimeV2Filt
   static final String COLUMNAR = "spark.jjq.columnarReads";
   private static final int MAX_RUNTIME_VALUES = 4096; // eleven years of days; each is compared with every file
 
-  private final Moment moment = Moment.ofQuery();
+  private final Moment moment;
   private final String name;
   private final ObjectNode arguments;
   private final StructType schema;
@@ -38,7 +38,8 @@ final class TopicScan implements SupportsReportStatistics, SupportsRuntimeV2Filt
   private JsonNode size;
   private volatile boolean isStream;
 
-  TopicScan(String name, ObjectNode arguments, StructType schema, boolean takesRuntimeFilters) {
+  TopicScan(String name, ObjectNode arguments, StructType schema, boolean takesRuntimeFilters, Moment moment) {
+    this.moment = moment;
     this.name = name;
     this.arguments = arguments;
     this.schema = schema;
@@ -57,15 +58,21 @@ final class TopicScan implements SupportsReportStatistics, SupportsRuntimeV2Filt
 
   @Override
   public synchronized Statistics estimateStatistics() {
-    if (size == null && !isStream) {
-      size = new Call("size", arguments).answer();
+    if (size == null && !isStream) { // the table's size says nothing about a later micro-batch
+      size = arguments.has("format") ? fixedSize() : new Call("size", arguments).answer();
     }
-    // The table's size says nothing about a later micro-batch.
-    final OptionalLong bytes = isStream ? OptionalLong.empty() : OptionalLong.of(size.get("bytes").asLong());
+    boolean isKnown = !isStream && size.hasNonNull("bytes");
+    final OptionalLong bytes = isKnown ? OptionalLong.of(size.get("bytes").asLong()) : OptionalLong.empty();
     return new Statistics() {
       @Override public OptionalLong sizeInBytes() { return bytes; }
       @Override public OptionalLong numRows() { return OptionalLong.empty(); }
     };
+  }
+
+  private JsonNode fixedSize() {
+    synchronized (moment) {
+      return moment.keep(new Call("size", moment.addTo(arguments)).answer());
+    }
   }
 
   @Override
@@ -82,10 +89,11 @@ final class TopicScan implements SupportsReportStatistics, SupportsRuntimeV2Filt
     CallLimit.START_SOURCE.enter();
     try {
       answer = call.answer();
-      python = call.scan(Call.schema(answer.get("schema"))).toMicroBatchStream(checkpoint); // Spark allows it 10 s to start
+      python = SourceProcess.start(call.scan(Call.schema(answer.get("schema"))), checkpoint);
     } finally {
       CallLimit.START_SOURCE.leave();
     }
+    String name = answer.has("name") ? answer.get("name").asText() : this.name;
     StructType columns = answer.has("columns") ? Call.schema(answer.get("columns")) : null;
     TopicStream stream = new TopicStream(name, python, columns);
     // since Spark 4.2

@@ -2,10 +2,8 @@ package jjq.spark;
 
 import com.fasterxml.jackson.databind.node.ArrayNode;
 import com.fasterxml.jackson.databind.node.ObjectNode;
-import com.fasterxml.jackson.databind.node.POJONode;
 import java.util.HashSet;
 import java.util.Locale;
-import java.util.Map;
 import java.util.Set;
 import org.apache.spark.sql.catalyst.InternalRow;
 import org.apache.spark.sql.catalyst.expressions.GenericInternalRow;
@@ -35,18 +33,22 @@ import org.apache.spark.unsafe.types.UTF8String;
 /** Collects the columns, filters and order of one reference to a table. */
 final class TopicScanBuilder
     implements SupportsPushDownRequiredColumns, SupportsPushDownV2Filters, SupportsPushDownAggregates, SupportsPushDownTopN {
-  private final TopicTable table;
+  private final BaseTable table;
   private final ObjectNode arguments;
   private final boolean counted; // Python can count the rows without reading them
+  private final boolean hasWhere; // that option may test fields that Spark does not ask for
+  private final Moment fixed; // null if the read has the moment of its query
   private StructType schema;
   private boolean counts;
   private boolean takesRuntimeFilters = true;
 
-  TopicScanBuilder(TopicTable table, ObjectNode arguments, boolean counted) {
+  TopicScanBuilder(BaseTable table, ObjectNode arguments, boolean counted, boolean hasWhere, Moment fixed) {
     this.table = table;
     this.arguments = arguments;
     this.counted = counted;
-    schema = table.schema();
+    this.hasWhere = hasWhere;
+    this.fixed = fixed;
+    schema = table.schema;
   }
 
   /** For the target of a MERGE, UPDATE or DELETE, which Spark would otherwise read twice to find a runtime filter. */
@@ -60,11 +62,6 @@ final class TopicScanBuilder
     ArrayNode columns = arguments.putArray("columns");
     StructType structs = new StructType();
     schema = new StructType();
-    // The option may test fields that Spark does not ask for.
-    boolean hasWhere = false;
-    for (Object option : ((Map<?, ?>) ((POJONode) arguments.get("options")).getPojo()).keySet()) {
-      hasWhere |= "where".equalsIgnoreCase((String) option);
-    }
     for (StructField used : wanted.fields()) {
       StructField whole = table.field(used.name());
       StructField field = hasWhere ? whole : narrowed(whole, used);
@@ -191,7 +188,12 @@ final class TopicScanBuilder
   @Override
   public Scan build() {
     ObjectNode built = arguments.deepCopy();
-    return counts ? (Scan) new Count(built) : new TopicScan(table.name(), built, schema, takesRuntimeFilters);
+    Moment moment = fixed == null ? Moment.ofQuery() : fixed;
+    if (counts) {
+      return new Count(built, moment);
+    }
+    TopicScan scan = new TopicScan(table.name(), built, schema, takesRuntimeFilters, moment);
+    return fixed == null ? scan : fixed.reuse(scan);
   }
 
   /**
@@ -199,10 +201,11 @@ final class TopicScanBuilder
    * partial counts. So n rows are reported as n - 1, n - 1 and 2 - n, whose sum is n, and whose distinct sum is 1.
    */
   private static final class Count implements LocalScan {
-    private final Moment moment = Moment.ofQuery();
+    private final Moment moment;
     private final ObjectNode arguments;
 
-    Count(ObjectNode arguments) {
+    Count(ObjectNode arguments, Moment moment) {
+      this.moment = moment;
       this.arguments = arguments;
     }
 

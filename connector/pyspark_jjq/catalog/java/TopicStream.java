@@ -134,7 +134,7 @@ class TopicStream implements MicroBatchStream, AcceptsLatestSeenOffset, ReportsS
       prepareForTriggerAvailableNow(); // an ending option still applies
       LoggerFactory.getLogger("jjq.spark").warn("another source of this query does not support availableNow, so Spark"
           + " reads " + this + " in one micro-batch without limits, and runs no closing batch for windows; if that source"
-          + " is format(\"jjq\"), read its table in the catalog instead");
+          + " is format(\"jjq\"), call pyspark_jjq.register(spark) before its load()");
     }
     if (Watermarks.exist()) {
       tell(request("watermark"));

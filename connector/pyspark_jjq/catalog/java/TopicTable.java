@@ -3,7 +3,6 @@ package jjq.spark;
 import com.fasterxml.jackson.databind.JsonNode;
 import com.fasterxml.jackson.databind.node.ObjectNode;
 import java.util.Arrays;
-import java.util.HashSet;
 import java.util.Map;
 import java.util.Set;
 import java.util.TreeMap;
@@ -12,9 +11,7 @@ import org.apache.spark.sql.connector.catalog.CatalogV2Util;
 import org.apache.spark.sql.connector.catalog.MetadataColumn;
 import org.apache.spark.sql.connector.catalog.SupportsDeleteV2;
 import org.apache.spark.sql.connector.catalog.SupportsMetadataColumns;
-import org.apache.spark.sql.connector.catalog.SupportsRead;
 import org.apache.spark.sql.connector.catalog.SupportsRowLevelOperations;
-import org.apache.spark.sql.connector.catalog.SupportsWrite;
 import org.apache.spark.sql.connector.catalog.TableCapability;
 import org.apache.spark.sql.connector.catalog.TableChange;
 import org.apache.spark.sql.connector.expressions.Expressions;
@@ -34,33 +31,25 @@ import scala.Option;
 import scala.jdk.javaapi.CollectionConverters;
 
 /** A table as Python has described it. Only requests include the store's options, so plans never show a token. */
-final class TopicTable implements SupportsRead, SupportsWrite, SupportsMetadataColumns, SupportsDeleteV2,
+final class TopicTable extends BaseTable implements SupportsMetadataColumns, SupportsDeleteV2,
     // since Spark 4.3
     org.apache.spark.sql.connector.catalog.SupportsSchemaEvolution,
     // end
     SupportsRowLevelOperations {
   private final JsonNode store;
   private final JsonNode description;
-  private final StructType schema;
   private final StructType metadata;
-  volatile boolean hasStreamed; // each run of a query loads its target anew
 
   TopicTable(JsonNode store, JsonNode description) {
+    super(Call.schema(description.get("columns")));
     this.store = store;
     this.description = description;
-    schema = Call.schema(description.get("columns"));
     metadata = Call.schema(description.get("metadata"));
   }
 
   @Override
   public String name() {
     return description.get("name").asText();
-  }
-
-  @Override
-  @SuppressWarnings("deprecation") // required by Spark 4.0
-  public StructType schema() {
-    return schema;
   }
 
   @Override
@@ -98,12 +87,7 @@ final class TopicTable implements SupportsRead, SupportsWrite, SupportsMetadataC
 
   @Override
   public Set<TableCapability> capabilities() {
-    Set<TableCapability> capabilities = new HashSet<TableCapability>();
-    capabilities.add(TableCapability.BATCH_READ);
-    capabilities.add(TableCapability.BATCH_WRITE);
-    capabilities.add(TableCapability.MICRO_BATCH_READ);
-    capabilities.add(TableCapability.STREAMING_WRITE);
-    capabilities.add(TableCapability.TRUNCATE);
+    Set<TableCapability> capabilities = super.capabilities();
     capabilities.add(TableCapability.OVERWRITE_BY_FILTER);
     capabilities.add(TableCapability.OVERWRITE_DYNAMIC);
     // since Spark 4.3
@@ -117,12 +101,13 @@ final class TopicTable implements SupportsRead, SupportsWrite, SupportsMetadataC
 
   @Override
   public ScanBuilder newScanBuilder(CaseInsensitiveStringMap options) {
-    return new TopicScanBuilder(this, arguments(options), options.isEmpty() && description.get("counted").asBoolean());
+    boolean counted = options.isEmpty() && description.get("counted").asBoolean();
+    return new TopicScanBuilder(this, arguments(options), counted, options.containsKey("where"), null);
   }
 
   @Override
   public WriteBuilder newWriteBuilder(LogicalWriteInfo info) {
-    return new TopicWrite(this, arguments(info.options()), info.queryId(), info.schema());
+    return new TopicWrite(this, topic(), arguments(info.options()), info.queryId(), info.schema());
   }
 
   @Override
@@ -185,8 +170,25 @@ final class TopicTable implements SupportsRead, SupportsWrite, SupportsMetadataC
         schema, CollectionConverters.asScala(Arrays.asList(changes)).toList(), Option.apply("parquet"), "ALTER TABLE");
   }
 
+  @Override
+  StructType beginWrite(ObjectNode arguments, StructType given, Moment moment, String topic) {
+    Plans.describeWrite(Session.describe(arguments), this);
+    if (arguments.has("overwrite") || arguments.has("changes_rows") || arguments.get("merges").asBoolean()) {
+      synchronized (moment) {
+        arguments.setAll((ObjectNode) moment.keep(new Call("begin", moment.addTo(arguments)).answer()));
+      }
+    }
+    arguments.remove(Arrays.asList("moment", "sql")); // every task gets the request
+    return arguments.get("by_name").asBoolean() ? given : nameByPosition(given);
+  }
+
+  @Override
+  void committed() {
+    Session.committed();
+  }
+
   /** The columns of a write by position. Spark has already named them, unless the table accepts any schema. */
-  StructType nameByPosition(StructType given) {
+  private StructType nameByPosition(StructType given) {
     if (!description.get("any_schema").asBoolean()) {
       return given;
     }
@@ -213,7 +215,7 @@ final class TopicTable implements SupportsRead, SupportsWrite, SupportsMetadataC
         || (topic().equals(other.topic()) && store.equals(other.store));
   }
 
-  /** A column or a metadata column. */
+  @Override
   StructField field(String name) {
     return schema.getFieldIndex(name).isDefined() ? schema.apply(name) : metadata.apply(name);
   }
@@ -237,10 +239,5 @@ final class TopicTable implements SupportsRead, SupportsWrite, SupportsMetadataC
   @Override
   public int hashCode() {
     return description.get("table").hashCode();
-  }
-
-  @Override
-  public String toString() {
-    return name();
   }
 }

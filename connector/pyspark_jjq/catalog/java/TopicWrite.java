@@ -1,7 +1,6 @@
 package jjq.spark;
 
 import com.fasterxml.jackson.databind.node.ObjectNode;
-import java.util.Arrays;
 import org.apache.spark.sql.connector.expressions.filter.Predicate;
 import org.apache.spark.sql.connector.metric.CustomMetric;
 import org.apache.spark.sql.connector.write.BatchWrite;
@@ -19,13 +18,15 @@ import org.apache.spark.sql.types.StructType;
 /** One write to a table. It shares the moment of its statement's scans, so Python knows what the statement has read. */
 final class TopicWrite implements SupportsOverwriteV2, SupportsDynamicOverwrite, SupportsStreamingUpdateAsAppend, Write {
   private final Moment moment = Moment.ofQuery();
-  private final TopicTable table;
+  private final BaseTable table;
+  private final String topic; // null if the rows name their topics
   private final ObjectNode arguments;
   private final String queryId;
   private final StructType schema;
 
-  TopicWrite(TopicTable table, ObjectNode arguments, String queryId, StructType schema) {
+  TopicWrite(BaseTable table, String topic, ObjectNode arguments, String queryId, StructType schema) {
     this.table = table;
+    this.topic = topic;
     this.arguments = arguments;
     this.queryId = queryId;
     this.schema = schema;
@@ -62,16 +63,10 @@ final class TopicWrite implements SupportsOverwriteV2, SupportsDynamicOverwrite,
   @Override
   public BatchWrite toBatch() {
     RunningQuery.describe(arguments);
-    Plans.describeWrite(Session.describe(arguments), table);
-    if (arguments.has("overwrite") || arguments.has("changes_rows") || arguments.get("merges").asBoolean()) {
-      synchronized (moment) {
-        arguments.setAll((ObjectNode) moment.keep(new Call("begin", moment.addTo(arguments)).answer()));
-      }
-    }
-    arguments.remove(Arrays.asList("moment", "sql")); // every task gets the request
-    final StructType named = arguments.get("by_name").asBoolean() ? schema : table.nameByPosition(schema);
+    final StructType named = table.beginWrite(arguments, schema, moment, topic);
     final BatchWrite python = new Call("write", arguments).write(queryId, named).toBatch();
-    final String changed = table.topic();
+    final BaseTable target = table;
+    final String changed = topic;
     return new BatchWrite() {
       @Override
       public DataWriterFactory createBatchWriterFactory(PhysicalWriteInfo info) {
@@ -81,7 +76,7 @@ final class TopicWrite implements SupportsOverwriteV2, SupportsDynamicOverwrite,
       @Override
       public void commit(WriterCommitMessage[] messages) {
         python.commit(messages);
-        Session.committed();
+        target.committed();
         Plans.refreshCaches(changed);
       }
 
@@ -96,12 +91,12 @@ final class TopicWrite implements SupportsOverwriteV2, SupportsDynamicOverwrite,
   public StreamingWrite toStreaming() {
     // since Spark 4.2
     if (RunningQuery.isRealTime()) {
-      return RealTimeWrite.of(arguments, schema, table.topic());
+      return RealTimeWrite.of(arguments, schema, topic);
     }
     // end
     RunningQuery.describe(arguments);
-    arguments.put("is_first", !table.hasStreamed);
-    return new MicroBatchWrite(table, new Call("write", arguments).write(queryId, schema).toStreaming(), schema);
+    arguments.put("is_first", !table.hasStreamed).put("aggregates", RunningQuery.aggregates());
+    return new MicroBatchWrite(table, topic, new Call("write", arguments).write(queryId, schema).toStreaming(), schema);
   }
 
   @Override

@@ -1,0 +1,46 @@
+package jjq.spark;
+
+import org.apache.spark.sql.connector.read.Scan;
+import org.apache.spark.sql.connector.read.streaming.MicroBatchStream;
+import org.slf4j.LoggerFactory;
+
+/** Starts the Python process of a stream's source, and makes sure that it ends with the query. */
+final class SourceProcess {
+  private static final int ATTEMPTS = 4; // Spark allows each 10 s, which a busy driver can exceed
+
+  private SourceProcess() {}
+
+  /** Call this from the thread of the query. */
+  static MicroBatchStream start(Scan scan, String checkpoint) {
+    for (int attempt = 1; attempt < ATTEMPTS; attempt++) {
+      try {
+        return stoppedWithQuery(scan.toMicroBatchStream(checkpoint));
+      } catch (Exception error) {
+        if (Thread.currentThread().isInterrupted() || !String.valueOf(error.getMessage()).contains("failed to connect back")) {
+          org.apache.spark.unsafe.Platform.throwException(error); // Spark's exceptions are checked, but not declared
+        }
+        LoggerFactory.getLogger("jjq.spark").warn("the Python process of a source did not start in time; trying again");
+      }
+    }
+    return stoppedWithQuery(scan.toMicroBatchStream(checkpoint));
+  }
+
+  /** Spark stops a query's sources only if it has created all of them. A second stop has no effect. */
+  private static MicroBatchStream stoppedWithQuery(final MicroBatchStream python) {
+    final Thread query = Thread.currentThread();
+    Thread watcher = new Thread("jjq source of " + query.getName()) {
+      @Override
+      public void run() {
+        try {
+          query.join();
+        } catch (InterruptedException exiting) {
+          return;
+        }
+        python.stop();
+      }
+    };
+    watcher.setDaemon(true);
+    watcher.start();
+    return python;
+  }
+}

@@ -2,13 +2,16 @@
 
 import pytest
 
+from tests.support.adapter import ADAPTER_VARIABLE
 from tests.support.installs import pyspark, python
 
 pytestmark = [pytest.mark.exhaustive, pytest.mark.spark, pytest.mark.timeout(1800)]
 
 
 @pytest.mark.parametrize("version", ["4.0.0", "4.1.0", "4.2.0"])
-def test_types_filters_and_streams(version: str) -> None:
+@pytest.mark.parametrize("adapter", ["true", "false"])
+def test_types_filters_and_streams(version: str, adapter: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(ADAPTER_VARIABLE, adapter)
     options = ["-qs", "--tb=short", "-Wignore", "--noconftest", "-p", "tests.compat.spark_plugin"]
     output = python("-m", "pytest", *options, "tests/spark/test_every_version.py", path=(pyspark(version),))
     assert f"Spark {version}" in output
@@ -38,6 +41,13 @@ def test_catalog(version: str) -> None:
 def test_tasks_run_in_the_shipped_environment(version: str) -> None:
     options = ["-q", "--all", "--tb=short", "-Wignore", "--noconftest"]
     assert "2 passed" in python("-m", "pytest", *options, "tests/spark/test_archives.py", path=(pyspark(version),))
+
+
+def test_what_the_adapter_adds_to_the_format_on_the_oldest_spark() -> None:
+    options = ["-qs", "--all", "--tb=short", "-Wignore", "--noconftest", "-p", "tests.compat.spark_plugin"]
+    output = python("-m", "pytest", *options, "tests/spark/test_format_adapter.py", path=(pyspark("4.0.0"),))
+    assert "Spark 4.0.0" in output
+    assert " passed" in output
 
 
 def test_real_time_mode_on_its_oldest_spark() -> None:

@@ -55,7 +55,7 @@ def test_an_overwrite_of_rows_with_objects_needs_rows_from_elsewhere(store, key)
         ("id", {"headers": {"a": "b"}}, "itself", ["headers"]),
         (None, {"key": "k"}, "itself", ["timestamps", "record keys"]),
         (None, {"key": "k"}, "elsewhere", []),
-        (None, {}, "unknown", ["record keys", "headers", "register_catalog"]),
+        (None, {}, "unknown", ["record keys", "headers", "pyspark_jjq.register"]),
     ],
 )
 @pytest.mark.slow
@@ -63,7 +63,7 @@ def test_a_rewrite_warns_of_the_metadata_that_it_drops(store, caplog, key, recor
     store.create_topic("t", schema=SCHEMA, key=key).push({"id": 1}, **record)
     save(sink(store), ROW, overwrite=True, source=source)
     assert [
-        each for each in ("timestamps", "record keys", "headers", "register_catalog") if each in caplog.text
+        each for each in ("timestamps", "record keys", "headers", "pyspark_jjq.register") if each in caplog.text
     ] == words
 
 

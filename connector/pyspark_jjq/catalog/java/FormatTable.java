@@ -49,6 +49,7 @@ final class FormatTable extends BaseTable {
   }
 
   @Override
+  @SuppressWarnings("cast") // Janino has no generics
   public WriteBuilder newWriteBuilder(LogicalWriteInfo info) {
     ObjectNode arguments = arguments(info.options());
     arguments.putObject("format");

@@ -1,0 +1,41 @@
+"""Calls `register` while a stream runs, and then counts the flights of a store in update mode.
+
+Arguments: the store, and the jar of a Spark Connect server to start. Without a jar, the session is spark-submit's.
+"""
+
+import sys
+
+from pyspark.sql import SparkSession
+
+import jjq
+import pyspark_jjq
+
+path, *jar = sys.argv[1:]
+builder = SparkSession.builder.config("spark.sql.shuffle.partitions", "1")
+spark = (builder.remote("local[2]").config("spark.jars", *jar) if jar else builder).getOrCreate()
+
+
+def flights():
+    return spark.readStream.format("jjq").load(path, topic="flights", startingOffsets="earliest")
+
+
+def write_late(frame, _):
+    frame.where("delay > 15").write.format("jjq").mode("append").save(path, topic="late")
+
+
+running = [
+    flights().writeStream.format("jjq").start(path, topic="copy", checkpointLocation="copy"),
+    flights().writeStream.foreachBatch(write_late).start(checkpointLocation="late"),
+]
+for query in running:
+    query.processAllAvailable()
+pyspark_jjq.register(spark)
+with jjq.open(path) as store:
+    store.topic("flights").push({"carrier": "UA", "delay": 40})
+for query in running:
+    query.processAllAvailable()
+    query.stop()
+counts = flights().groupBy("carrier").count().writeStream.format("jjq").outputMode("update").trigger(availableNow=True)
+counts.start(path, topic="counts", key="carrier", checkpointLocation="counts").awaitTermination()
+assert spark.read.format("jjq").load(path, topic="late").select("delay").collect() == [(31,), (40,)]
+spark.stop()

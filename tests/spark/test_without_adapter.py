@@ -1,0 +1,41 @@
+"""Repeats the tests of format("jjq") as a plain Python source. The shared session runs them through the adapter."""
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.support.adapter import ADAPTER_VARIABLE
+
+QUICK = ("every_version", "async_progress", "keyed_reads")
+OTHERS = ("broker", "exactly_once", "loss", "modes", "restarts", "sink", "source", "source_options", "tables")
+
+
+def passes(name, monkeypatch, *options):
+    monkeypatch.setenv(ADAPTER_VARIABLE, "false")
+    command = [
+        sys.executable,
+        "-m",
+        "pytest",
+        "-q",
+        "--tb=short",
+        *options,
+        Path(__file__).with_name(f"test_{name}.py"),
+    ]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert (done.returncode, " passed" in done.stdout) == (0, True), done.stdout[-5000:]
+
+
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("name", QUICK)
+@pytest.mark.sampled(1)
+def test_a_short_file_passes(name, monkeypatch):
+    passes(name, monkeypatch)
+
+
+@pytest.mark.exhaustive
+@pytest.mark.timeout(1800)
+@pytest.mark.parametrize("name", OTHERS)
+def test_a_long_file_passes(name, monkeypatch):
+    passes(name, monkeypatch, "--all")

@@ -17,8 +17,10 @@ from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql.streaming import StreamingQuery
 
 import jjq
+from pyspark_jjq import register
 from tests.bench.run import Run, rate
 from tests.bench.spark_limits import FilesSource, MemorySource, NullSink
+from tests.support.adapter import ADAPTER_SETTING
 from tests.support.services import use_dummy_credentials
 
 # As in conf/spark-defaults.conf: without it half of a micro-batch's time is Spark forking chmod for its checkpoint.
@@ -39,6 +41,7 @@ def session() -> SparkSession:
         .config("spark.driver.bindAddress", "127.0.0.1")
         .config("spark.sql.session.timeZone", "UTC")
         .config("spark.sql.streaming.checkpointFileManagerClass", CHECKPOINT_FILES)
+        .config(ADAPTER_SETTING, "false")  # the upper bounds are plain Python sources too
         .getOrCreate()
     )
     spark.sparkContext.setLogLevel("ERROR")
@@ -46,6 +49,17 @@ def session() -> SparkSession:
     spark.dataSource.register(FilesSource)
     spark.dataSource.register(NullSink)
     return spark
+
+
+@contextlib.contextmanager
+def with_adapter() -> Iterator[None]:
+    """Run format("jjq") through the adapter."""
+    session().conf.set(ADAPTER_SETTING, "true")
+    try:
+        register(session())
+        yield
+    finally:
+        session().conf.set(ADAPTER_SETTING, "false")
 
 
 def memory(rows: int, **options: Any) -> DataFrame:

@@ -67,7 +67,7 @@ def job(cli: Invocation, path: bool, name: str, arguments: Sequence[str]) -> Non
 def demo(cli: Invocation, fast: bool, keep: bool, picture: str) -> None:
     """Stream a year of flights through Spark and check the result.
 
-    The demo needs Spark 4.2 or later. It works in a temporary directory, or in a new one named with --store.
+    The demo needs Spark. It works in a temporary directory, or in a new one named with --store.
     """
     if cli.broker:
         raise UsageError("the demo creates its own stores; remove --broker")

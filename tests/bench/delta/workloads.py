@@ -16,12 +16,13 @@ import pyarrow.compute as pc
 from tests.bench import keyed as changes
 from tests.bench.delta import PEER
 from tests.bench.run import Run, seconds
-from tests.bench.spark_session import Place, session
+from tests.bench.spark_session import Place, session, with_adapter
 from tests.bench.table import Row, at_most
 
 PARTITIONS = 2
 BATCH_ROWS = 250_000
 WARM_UP = 3  # further runs of a query before it is timed, for the JVM's compiler
+_LOADED = 'format("jjq")'
 
 
 def wide(start: int, count: int) -> pa.Table:
@@ -58,8 +59,12 @@ def _delta_path(table: str) -> str | None:
     return table.removeprefix("delta.").strip("`") if table.startswith("delta.") else None
 
 
-def _query(run: Run, tables: tuple[str, str], what: str, text: str, target: float) -> Row:
+def _query(
+    run: Run, tables: tuple[str, str], what: str, text: str, target: float, peer: str = PEER, here: Place | None = None
+) -> Row:
     def result(table: str) -> list[object]:
+        if table == _LOADED:  # every query loads its table, as one of the catalog does
+            return sorted(session().sql(text.format("{frame}"), frame=here.read("flights")).collect())
         return sorted(session().sql(text.format(table)).collect())
 
     for _ in range(run.amount(WARM_UP, 1)):
@@ -67,7 +72,7 @@ def _query(run: Run, tables: tuple[str, str], what: str, text: str, target: floa
     ours, theirs = run.interleave(
         {each: functools.partial(seconds, lambda t=each: result(t)) for each in tables}
     ).values()
-    return Row(what, PEER, "s", ours, theirs, at_most(target))
+    return Row(what, peer, "s", ours, theirs, at_most(target))
 
 
 def queries(run: Run, here: Place) -> list[Row]:
@@ -75,12 +80,18 @@ def queries(run: Run, here: Place) -> list[Row]:
     tables, of = _fill(here, "flights", count), f"{count:,} rows"
     every_column = "SELECT count(*), sum(hash(*)) FROM {} WHERE "
     recent = f"id >= {count - count // 100}"
-    return [
-        _query(run, tables, f"group by, on 2 of 20 columns, {of}", "SELECT carrier, sum(delay) FROM {} GROUP BY 1", 1),
-        _query(run, tables, f"filter that keeps a scattered 1% of {of}", every_column + "delay = 7", 0.7),
-        _query(run, tables, f"filter that keeps the last 1% of {of}", every_column + recent, 0.7),
-        _query(run, tables, f"count of {of}", "SELECT count(*) FROM {}", 1.5),
+    cases = [
+        (f"group by, on 2 of 20 columns, {of}", "SELECT carrier, sum(delay) FROM {} GROUP BY 1", 1),
+        (f"filter that keeps a scattered 1% of {of}", every_column + "delay = 7", 0.7),
+        (f"filter that keeps the last 1% of {of}", every_column + recent, 0.7),
+        (f"count of {of}", "SELECT count(*) FROM {}", 1.5),
     ]
+    rows = [_query(run, tables, *case) for case in cases]
+    with with_adapter():
+        both = _LOADED, tables[0]
+        return rows + [
+            _query(run, both, f'format("jjq"): {what}', text, 1.15, "catalog", here) for what, text, _ in cases
+        ]
 
 
 def keyed(run: Run, here: Place) -> list[Row]:

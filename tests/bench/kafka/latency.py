@@ -14,7 +14,7 @@ from tests.bench.kafka.broker import CONSUMER, Kafka
 from tests.bench.kafka.latency_clients import SENDS_PER_S, consuming, producing
 from tests.bench.run import Run, percentile
 from tests.bench.shared import needs_servers, shared_store
-from tests.bench.spark_session import session
+from tests.bench.spark_session import session, with_adapter
 from tests.bench.table import Row, at_most
 from tests.support.brokers import serving
 
@@ -36,6 +36,16 @@ class _Streams:
         with self._run.place() as checkpoint:
             query = _triggered(writer, mode, checkpoint).toTable(f"jjq.`{mode}-out`")
             return self._measure(query, "jjq", store.location, mode)
+
+    def through_format(self, store: jjq.Store, mode: str) -> list[float]:
+        topic = f"format-{mode}"
+        for name in (topic, f"{topic}-out"):
+            store.create_topic(name, schema={"id": int, "sent": float})
+        with with_adapter(), self._run.place() as checkpoint:
+            rows = session().readStream.format("jjq").load(store.location, topic=topic, startingOffsets="earliest")
+            writer = rows.where("id >= 0").writeStream.format("jjq").option("asyncProgressTrackingEnabled", False)
+            query = _triggered(writer, mode, checkpoint).start(store.location, topic=f"{topic}-out")
+            return self._measure(query, "jjq", store.location, topic)
 
     def through_kafka(self, kafka: Kafka, mode: str) -> list[float]:
         kafka.create([mode, f"{mode}-out"], 1)
@@ -78,6 +88,7 @@ def end_to_end(rate: int, run: Run, kafka: Kafka) -> list[Row]:
     with run.place() as directory:
         with jjq.open(directory / "store", maintenance=False) as store:
             ours = {(mode, "catalog"): streams.through_catalog(store, mode) for mode in (MICRO, REAL)}
+            formats = {mode: streams.through_format(store, mode) for mode in (MICRO, REAL)}
         with shared_store(maintenance=False) as (store, _):
             ours[REAL, "shared store"] = streams.through_catalog(store, REAL)
         with serving(directory / "served", "--kafka-port", "0") as served:
@@ -96,4 +107,14 @@ def end_to_end(rate: int, run: Run, kafka: Kafka) -> list[Row]:
         )
         for (mode, path), taken in ours.items()
         for percent in (50, 99)
+    ] + [
+        Row(
+            f'{rate:,} rows/s, {mode}, format("jjq"), p50',
+            "catalog",
+            "s",
+            [percentile(taken, 50)],
+            [percentile(ours[mode, "catalog"], 50)],
+            at_most(1.15),
+        )
+        for mode, taken in formats.items()
     ]

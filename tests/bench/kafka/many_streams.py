@@ -18,11 +18,12 @@ from tests.bench.kafka.port import CLIENT
 from tests.bench.run import Run, cpu_s
 from tests.bench.shared import needs_servers
 from tests.bench.spark_memory import descendants
-from tests.bench.spark_session import session
-from tests.bench.table import Row
+from tests.bench.spark_session import session, with_adapter
+from tests.bench.table import Row, at_most
 from tests.support import services
 
 PARTITIONS, KEYS, VALUE = 6, [str(number) for number in range(60)], b"x" * 200
+CATALOG, FORMAT, PLAIN = "catalog", 'format("jjq")', "without the adapter"
 
 
 def _cpu_s_of(action: Callable[[], object]) -> float:
@@ -117,10 +118,11 @@ def _start(source: str, options: dict[str, str], name: str, checkpoint: str) -> 
 def ten_streams(run: Run, kafka: Kafka) -> list[Row]:
     streams, ours = _Streams(run), {}
     with run.place() as directory:
-        # The catalog is first, because the workers of format("jjq") outlive their queries.
-        for label, source in (("catalog", "catalog"), ('format("jjq")', "jjq")):
-            with jjq.open(directory / source, maintenance=False) as store:
-                ours[label] = streams.through_jjq(store, source)
+        # The plain source is last, because its workers outlive their queries.
+        for number, label in enumerate((CATALOG, FORMAT, PLAIN)):
+            adapter = with_adapter() if label == FORMAT else contextlib.nullcontext()
+            with jjq.open(directory / str(number), maintenance=False) as store, adapter:
+                ours[label] = streams.through_jjq(store, "catalog" if label == CATALOG else "jjq")
         theirs = streams.through_kafka(kafka)
         with services.Postgres(shared_preload_libraries="pg_stat_statements") as postgres, services.Minio() as minio:
             postgres.sql("CREATE EXTENSION pg_stat_statements")
@@ -133,10 +135,20 @@ def ten_streams(run: Run, kafka: Kafka) -> list[Row]:
         for figure, what, unit in (("idle", "CPU while idle", " cores"), ("batch", "CPU for a micro-batch", "s"))
         for label, figures in (*ours.items(), ("shared store", shared))
     ]
-    memory = [[figures["memory"]] for figures in ours.values()]
+    memory = {label: [figures["memory"]] for label, figures in ours.items()}
+    batch = {label: [figures["batch"]] for label, figures in ours.items()}
     return [
         *rows,
-        Row("ten streams, catalog: Python's memory", 'format("jjq")', "B", *memory),
+        Row("ten streams, catalog: Python's memory", PLAIN, "B", memory[CATALOG], memory[PLAIN]),
+        Row(f"ten streams, {FORMAT}: Python's memory", CATALOG, "B", memory[FORMAT], memory[CATALOG], at_most(1.15)),
+        Row(
+            f"ten streams, {FORMAT}: CPU against the catalog",
+            CATALOG,
+            "s",
+            batch[FORMAT],
+            batch[CATALOG],
+            at_most(1.15),
+        ),
         Row(
             "ten streams, shared store: statements while idle",
             "one for each stream",

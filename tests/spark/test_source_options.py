@@ -15,6 +15,7 @@ from pyspark.sql import DataFrame, Row, SparkSession
 from pyspark.sql.streaming import StreamingQuery
 
 import jjq
+from tests.support.adapter import USES_ADAPTER
 
 PUSHDOWN = "spark.sql.python.filterPushdown.enabled"
 
@@ -248,7 +249,8 @@ def test_dataframe_may_have_many_filters_without_pushdown(
 
 
 @pytest.mark.xfail(
-    reason="Spark 4.3 keeps one plan of a Python source a load(); once it does not, pushing can be the default"
+    not USES_ADAPTER,
+    reason="Spark 4.3 keeps one plan of a Python source a load(); once it does not, pushing can be the default",
 )
 def test_one_dataframe_may_have_many_pushed_filters(pushing: SparkSession, store: jjq.Store, hours: jjq.Topic) -> None:
     frame = read(pushing, store, pushDownPredicate=True)
@@ -266,6 +268,7 @@ def test_each_pushed_filter_has_a_dataframe_of_its_own(
     assert (minutes_of(first), minutes_of(second), minutes_of(first)) == ([0, 1, 2], [5, 6], [0, 1, 2])
 
 
+@pytest.mark.skipif(USES_ADAPTER, reason="the adapter needs no setting to push filters")
 def test_filters_that_spark_does_not_push_are_not_promised(
     spark: SparkSession, store: jjq.Store, hours: jjq.Topic
 ) -> None:

@@ -28,7 +28,7 @@ from jjq.engine.awaited_ends import AwaitedEnds
 from jjq.engine.consume import channel_admin, feed, groups, subscriber_admin, warming
 from jjq.engine.consume.channel import EngineChannel, all_channels
 from jjq.engine.consume.pubsub import EnginePubSub
-from jjq.engine.maintenance.scheduler import MaintenanceScheduler, is_attended, reduce_backlog
+from jjq.engine.maintenance.scheduler import MaintenanceScheduler, is_attended, reduce_backlog, release_files_while_open
 from jjq.engine.pipes.admin import EnginePipes
 from jjq.engine.read import WaitingRead
 from jjq.engine.topic_log import all_topics, find_topic, log_reader, open_topic
@@ -285,7 +285,9 @@ class Engine(Backend):
     def maintain(self, progress: Progress | None, grace_us: int | None) -> MaintenanceReport:
         from jjq.engine.maintenance.run import maintain
 
-        return maintain(self.context, progress, grace_us=grace_us)
+        report = maintain(self.context, progress, grace_us=grace_us)
+        self.context.release_removed_files()
+        return report
 
     def set_cold_store(self, url: object, adopt: bool) -> None:
         self.context.check_open(write=True)
@@ -311,6 +313,8 @@ class Engine(Backend):
     def begin_serving(self) -> None:
         """Allows background maintenance, even of a copy that has not been written to."""
         self.context.is_live = True
+        if self.context.scheduler is None:
+            release_files_while_open(self.context)
 
     def warm(self) -> None:
         """Starts to load the archived segments at which subscribers are waiting."""

@@ -8,11 +8,13 @@ When a window runs low, a background thread prefetches the next one.
 from __future__ import annotations
 
 import contextlib
+import os
 import threading
 import weakref
 from collections import OrderedDict
 from collections.abc import Callable, Hashable, Iterable, Sequence
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any, cast
 
 import pyarrow as pa
@@ -200,6 +202,18 @@ class HotStore:
         with self._mutex:
             fetched = sum(entry.file.mapped for entry in self._entries.values() if isinstance(entry.file, ColdReader))
         return fetched < self.budget_bytes // 4
+
+    def open_path(self, uuid: str) -> Path | None:
+        file = None if (entry := self._entries.get(uuid)) is None else entry.file
+        return None if file is None or isinstance(file, ColdReader) else file.path
+
+    def release_removed(self) -> None:
+        """Drops the files that have been removed, pinned or not, because a mapping keeps their disk space in use."""
+        with self._mutex:
+            uuids = list(self._entries)
+        for uuid in uuids:
+            if (path := self.open_path(uuid)) is not None and not os.path.exists(path):
+                self.release_files(uuid)
 
     def release_files(self, uuid: str) -> bool:
         """Drop a segment's reader. It closes its files as soon as no thread is using it."""

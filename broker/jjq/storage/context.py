@@ -15,6 +15,7 @@ from jjq.storage.cache import HotStore
 from jjq.storage.contracts import Storage, WatchedTopic
 from jjq.storage.following.follower import Key
 from jjq.storage.reader import LogReader
+from jjq.system.descriptors import READERS, WRITERS
 from jjq.system.notification import Listener
 from jjq.system.posix import register_at_fork
 
@@ -120,6 +121,12 @@ class Context:
             for key in self._readers.copy():
                 if key[0] in deleted and (reader := self._readers.pop(key, None)) is not None:
                     reader.close()
+
+    def release_removed_files(self) -> None:
+        """Frees the disk space of segments that any process has removed since this one used them."""
+        self.hot.release_removed()
+        READERS.release_removed()
+        WRITERS.release_removed()
 
     def listen(
         self, topics: Callable[[], Iterable[WatchedTopic]], *, channel: int | None = None, topic_list: bool = False

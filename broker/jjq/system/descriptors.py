@@ -6,10 +6,12 @@ files that threads are using at the moment.
 
 from __future__ import annotations
 
+import os
 import threading
 import weakref
 from collections import OrderedDict
 from collections.abc import Callable, Hashable, Sequence
+from pathlib import Path
 from typing import Any, Protocol, TypeVar
 
 from jjq.system import platform
@@ -46,6 +48,9 @@ class FileOwner(Protocol):
     def release_files(self, key: Any, /) -> bool:
         """Close the files registered under `key`, or return False if they are in use. Never waits for their user."""
 
+    def open_path(self, key: Any, /) -> Path | None:
+        """The data file that is open under `key`, if any."""
+
 
 class FilePool:
     """Closes the files that were opened longest ago when there are too many.
@@ -77,6 +82,13 @@ class FilePool:
     def remove(self, owner: FileOwner, key: Hashable = None) -> None:
         """Unregister files that their owner is about to close."""
         self._owners.pop((id(owner), key), None)
+
+    def release_removed(self) -> None:
+        """Close the files that have been removed, because they take disk space for as long as they are open."""
+        for entry in list(self._owners):
+            owner = reference() if (reference := self._owners.get(entry)) else None
+            if owner is not None and (path := owner.open_path(entry[1])) and not os.path.exists(path):
+                owner.release_files(entry[1])
 
 
 WRITERS = FilePool(16)  # up to four descriptors each: lock, data, index and `waiting`

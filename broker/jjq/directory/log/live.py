@@ -6,6 +6,7 @@ import contextlib
 import itertools
 import threading
 from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
 
 import pyarrow as pa
 
@@ -52,6 +53,9 @@ class LiveFiles:
                 self._readers[row.partition] = reader
                 READERS.add(self, row.partition)
             yield reader
+
+    def open_path(self, partition: int) -> Path | None:
+        return None if (reader := self._readers.get(partition)) is None else reader.path
 
     def release_files(self, partition: int) -> bool:
         """Drop a partition's reader. It closes its files as soon as no thread is using it."""

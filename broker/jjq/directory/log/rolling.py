@@ -181,6 +181,9 @@ class Partition:
             finally:
                 self._suspend()
 
+    def open_path(self, _key: object) -> Path | None:
+        return None if (active := self._active) is None else active.path
+
     def release_files(self, _key: object) -> bool:
         """Close all files until the next use. Returns False if a thread is using them."""
         acquired: list[bool] = []

@@ -85,6 +85,7 @@ class MaintenanceScheduler:
         self._run_began, failed = time.monotonic(), True
         try:
             context.release_deleted()
+            context.release_removed_files()
             self.turn(context)
             failed = self._has_errors
         finally:
@@ -146,6 +147,19 @@ class MaintenanceScheduler:
         for thread in self._threads:
             if thread is not threading.current_thread():
                 thread.join()
+
+
+def release_files_while_open(context: Context) -> None:
+    """Frees the space of removed segments in a broker that leaves maintenance to other processes."""
+    reference = weakref.ref(context)
+
+    def repeat() -> None:
+        while (current := reference()) is not None and not current.closed:
+            current.release_removed_files()
+            del current
+            time.sleep(INTERVAL_S)
+
+    threading.Thread(target=repeat, name="jjq-removed-files", daemon=True).start()
 
 
 def _log_errors(context: Context, work: Maintenance) -> None:

@@ -40,6 +40,7 @@ MODULES = (
     "files",
     "decoding",
     "contention",
+    "slow_disk",
     "segments",
     "ageing",
     "consume",

@@ -10,6 +10,7 @@ from tests.spark.programs.real_time_job import SETTINGS, writer_of
 from tests.spark.test_catalog_changes import ANN, BOB, CY, store, stored  # noqa: F401
 from tests.spark.test_catalog_real_time import await_rows
 from tests.spark.test_catalog_writes import UPSERT, refused
+from tests.support.adapter import ADAPTER_SETTING
 from tests.support.brokers import serving
 
 # ruff: noqa: F811
@@ -31,15 +32,24 @@ def batches_through_a_broker(spark, store, _):
     assert stored(store, "copy") == [BOB, CY]
 
 
-def decoded_stream_with_a_repeated_batch(spark, store, checkpoint):
+def decoded_stream_without_the_adapter(spark, store, checkpoint):
     store.create_topic("json").push_many(['{"n": 1}', '{"n": 2}'])
-    source = spark.readStream.format("jjq").load(store.location, topic="json", startingOffsets="earliest")
+    plain = spark.newSession()
+    plain.conf.set(ADAPTER_SETTING, False)
+    source = plain.readStream.format("jjq").load(store.location, topic="json", startingOffsets="earliest")
     writer = pyspark_jjq.decode(source, schema="n int").select("n").writeStream.format("jjq")
     for _ in range(2):
         finish(writer.options(path=store.location, topic="decoded"), checkpoint)
         for name in ("0", ".0.crc"):
             (checkpoint / "commits" / name).unlink()
     assert stored(store, "decoded") == [(1,), (2,)]
+
+
+def format_in_update_mode(spark, store, checkpoint):
+    source = spark.readStream.format("jjq").load(store.location, topic="log", startingOffsets="earliest")
+    writer = source.groupBy("id").count().writeStream.format("jjq").outputMode("update")
+    finish(writer.options(path=store.location, topic="counts", key="id"), checkpoint)
+    assert stored(store, "counts") == [(1, 1), (2, 1), (3, 1)]
 
 
 def helpers_for_tests(spark, _, directory):
@@ -124,7 +134,8 @@ def real_time_mode(spark, store, checkpoint):
 
 STEPS = (
     batches_through_a_broker,
-    decoded_stream_with_a_repeated_batch,
+    decoded_stream_without_the_adapter,
+    format_in_update_mode,
     helpers_for_tests,
     queries,
     changes_and_time_travel,

@@ -37,11 +37,11 @@ _MICRO_BATCH_WRITES = ("writerId", "batchId", "txnAppId", "txnVersion")
 def source(request: Request) -> dict[str, Any]:
     if "format" in request:
         read = FormatRead.of(request)
-        given, whole = to_read(read.given, read.schema), read.schema
+        given, whole, inferred = to_read(read.given, read.schema), read.schema, read.inferred
     else:
         table = Table.from_json(request["table"])
         given = Connection(request["store"]).stream(table.topic, request["options"])
-        whole = table.select([*table.schema.names, *request.get("columns", ())])
+        whole, inferred = table.select([*table.schema.names, *request.get("columns", ())]), True
     _refuse(
         {name.lower(): value for name, value in given.items()}, _MICRO_BATCH_READS, "has no batches of a known size"
     )
@@ -61,7 +61,7 @@ def source(request: Request) -> dict[str, Any]:
                 f"real-time mode cannot read column {field.name!r} of type {field.dataType.simpleString()}; use "
                 "another trigger"
             )
-    rows = Rows.of([topic], schema, without_column_options(options), inferred="format" not in request or read.inferred)
+    rows = Rows.of([topic], schema, without_column_options(options), inferred=inferred)
     return {"role": _pickled(Source(options, rows, topic)), "topic": topic.name, "tasks": options.min_partitions or 1}
 
 

@@ -35,6 +35,7 @@ nav:
           - guides/choosing-a-consumer.md
           - guides/consuming.md
           - guides/channels.md
+          - guides/services.md
           - guides/exactly-once.md
       - Tables:
           - guides/keyed-topics.md

@@ -77,6 +77,14 @@ def test_handle_that_is_busy_in_a_thread_does_not_block_the_loop(store, topic, k
     assert in_time != [False]
 
 
+def test_coroutine_pushes(store, topic):
+    async def main():
+        return await topic.apush(b"e", key=b"k"), await topic.apush_many([b"f", b"g"], keys=[b"l", b"m"])
+
+    assert asyncio.run(main())[0].offset == 4
+    assert [each.key for each in store.create_subscriber("letters", start=4).poll()] == [b"k", b"l", b"m"]
+
+
 def test_coroutine_publishes(store):
     async def main():
         async with store.pubsub(ignore_subscribe_messages=True) as subscription:

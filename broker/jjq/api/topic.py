@@ -11,6 +11,7 @@ from typing import Any
 import pyarrow as pa
 
 from jjq.api import append, notebook, polars_scan, row_keys
+from jjq.api.async_methods import AsyncTopicMethods
 from jjq.api.data_loss import (
     check_on_data_loss,
     plan_or_raise,
@@ -72,7 +73,7 @@ def _selection(
 
 
 @suggest_keywords("change_feed", "get", "get_many", "push_file", "push_many", "push_table", "read")
-class Topic(HidesInternals, ReleasedTableReads):
+class Topic(HidesInternals, AsyncTopicMethods, ReleasedTableReads):
     """A thread-safe handle for one topic. It is bound to the topic's `id`, not to a name that may be reused."""
 
     _internal = frozenset({

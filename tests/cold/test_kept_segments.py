@@ -60,6 +60,7 @@ def test_maintenance_during_the_copy_does_not_abort_it(store, evicted, monkeypat
     copy_many = ObjectStore.copy_many
     monkeypatch.setattr(ObjectStore, "copy_many", lambda *arguments: (copy_many(*arguments), maintain(store)))
     store.delete_rows("t", "day = 0")
+    assert not any(segment.local for segment in store.topic("t").segments())
     assert days(store) == list(range(1, DAYS))
 
 

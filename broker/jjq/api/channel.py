@@ -18,7 +18,7 @@ from typing import Any
 from jjq.api.handle import Handle, HidesInternals, StoreState, embedded_only
 from jjq.api.runners import TaskRunner, ThreadRunner
 from jjq.api.topic import Topic
-from jjq.api.worker import Flag, WorkerSettings
+from jjq.api.worker import Flag, WorkerSettings, locked
 from jjq.base.awaiting import in_thread
 from jjq.base.checks import byte_limit, check_int, list_of, short_repr, timeout_s
 from jjq.columns.deferral import delay_us
@@ -344,9 +344,8 @@ class Channel(HidesInternals, Handle):
     def _settle_many(self, deliveries: Iterable[Delivery], how: str, **options: Any) -> None:
         self._check_open()
         given = list_of(deliveries, Delivery, "expected a list of deliveries from receive")
-        with contextlib.ExitStack() as locks:
-            for lock in sorted((each._lock for each in given if each._lock is not None), key=id):
-                locks.enter_context(lock)
+        has_locks = any(each._lock is not None for each in given)
+        with locked(given) if has_locks else contextlib.nullcontext():
             self._settle_locked(given, how, **options)
 
     def _settle_locked(self, deliveries: Iterable[Delivery], how: str, **options: Any) -> None:

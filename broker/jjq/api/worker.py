@@ -12,7 +12,7 @@ import threading
 import time
 import traceback
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any, Protocol
 
@@ -193,7 +193,7 @@ class Worker:
                 self._outlast(error, backoff := backoff or _backoff())
                 continue
             backoff = None
-            if deliveries and self.must_stop:
+            if deliveries and self._is_ending:  # the settler may have ended
                 self._channel._give_back(deliveries)
             elif deliveries:
                 self._add(deliveries)
@@ -259,12 +259,9 @@ class Worker:
         backoff = None
         while jobs:
             try:
-                with contextlib.ExitStack() as locks:
-                    # A locked delivery is being settled or touched by its handler, whose call must not delay the others.
-                    wait = method != "touch_many"
-                    locked = [job.delivery for job in jobs if job.delivery._lock.acquire(blocking=wait)]
-                    locks.callback(_unlock, locked)
-                    if held := [delivery for delivery in locked if delivery._settled is None]:
+                # A touch skips a delivery that its handler is settling or touching, rather than delay the others.
+                with locked([job.delivery for job in jobs], wait=method != "touch_many") as deliveries:
+                    if held := [delivery for delivery in deliveries if delivery._settled is None]:
                         getattr(self._channel, method)(held, *arguments)
                 return
             except DeliveryExpired as error:
@@ -274,9 +271,17 @@ class Worker:
                 self._outlast(error, backoff := backoff or _backoff())
 
 
-def _unlock(deliveries: list[Any]) -> None:
-    for delivery in deliveries:
-        delivery._lock.release()
+@contextlib.contextmanager
+def locked(deliveries: list[Any], *, wait: bool = True) -> Iterator[list[Any]]:
+    """Locks a worker's deliveries, always in the same order. Yields those that are not locked by another thread."""
+    with contextlib.ExitStack() as stack:
+        busy = set()
+        for lock in sorted((delivery._lock for delivery in deliveries if delivery._lock is not None), key=id):
+            if lock.acquire(blocking=wait):
+                stack.callback(lock.release)
+            else:
+                busy.add(lock)
+        yield [delivery for delivery in deliveries if delivery._lock not in busy]
 
 
 def _backoff() -> Backoff:

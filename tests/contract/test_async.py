@@ -48,6 +48,8 @@ def sleeps(*handles: Any) -> Callable[[], bool]:
     def asleep() -> bool:
         if isinstance(handles[0], RemoteSubscriber | RemoteChannel | RemotePubSub):
             return len(handles[0]._session.connection._outstanding) >= len(handles)
+        if isinstance(handles[0], jjq.Channel):
+            return all(each._receives and not each._owner._dealing.may_have_more for each in handles)
         return all(each._listener._bells for each in handles)
 
     return asleep
@@ -208,9 +210,9 @@ def test_cancellation_that_coincides_with_a_record_ends_the_task(store: jjq.Stor
                 handle = store.pubsub(ignore_subscribe_messages=True)
                 handle.subscribe("letters")
             task = asyncio.ensure_future(first(handle, 1_000_000))
-            while not handle._listener._bells:
+            while not sleeps(handle)():
                 await asyncio.sleep(0)
-            (bell,) = handle._listener._bells
+            (bell,) = [each.wake for each in handle._receives] if kind == "channel" else handle._listener._bells
             bell()  # notify as a push would
             await asyncio.sleep(0)
             task.cancel()
@@ -282,7 +284,7 @@ def test_delivery_received_by_a_cancelled_wait_comes_next(store: jjq.Store, topi
     channel = store.channel("letters", "work", create=True, max_in_flight=1)
 
     async def run() -> list[jjq.Delivery]:
-        with channel._mutex:
+        with channel._mutex if isinstance(channel, RemoteChannel) else channel._own().rounds:
             task = asyncio.ensure_future(first(channel, 1))
             for _ in range(20):
                 await asyncio.sleep(0)

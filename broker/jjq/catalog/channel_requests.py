@@ -80,11 +80,11 @@ class ChannelRequests:
         self._open: _Group | None = None
         self._running: _Group | None = None
 
-    def serve(self, request: Request) -> None:
-        """Waits for the channel's lock if necessary."""
-        self._join([request], may_wait=True)
-        if not request.is_served:
-            self._commit([request], may_wait=True)
+    def serve(self, *requests: Request) -> None:
+        """Serves requests of one channel, and waits for its lock if necessary."""
+        self._join(requests, may_wait=True)
+        if unserved := [request for request in requests if not request.is_served]:
+            self._commit(unserved, may_wait=True)
 
     def lose(self, channel: ChannelState, marks: Sequence[Mark], now: int) -> None:
         """Finishes records that can no longer be read."""
@@ -107,7 +107,7 @@ class ChannelRequests:
                 self._running = own
                 self._close(own)
                 taken, own.requests = [each for each in own.requests if not each.is_served], []
-                self._commit(taken, may_wait and len(taken) == 1)
+                self._commit(taken, may_wait and len(taken) == len(requests))
                 self._running = None if self._running is own else self._running
                 return
         with group.lock:
@@ -139,7 +139,7 @@ class ChannelRequests:
             driver.retry(transaction)
         except BaseException as error:
             for request in affected:
-                request.error = copy.copy(error) if isinstance(error, JjqError) else _interrupted()
+                request.error = copy.copy(error) if isinstance(error, JjqError) else _interrupted(error)
             if may_wait or not isinstance(error, JjqError if affected else Exception):
                 raise
         finally:
@@ -157,8 +157,10 @@ def _wait_for(group: _Group) -> None:
             pass
 
 
-def _interrupted() -> StoreError:
-    return StoreError("the thread that served this call was interrupted; it may have taken effect", outcome="unknown")
+def _interrupted(cause: BaseException) -> StoreError:
+    error = StoreError("the thread that served this call was interrupted; it may have taken effect", outcome="unknown")
+    error.__cause__ = cause
+    return error
 
 
 def _apply(tx: Statements, requests: Sequence[Request]) -> None:

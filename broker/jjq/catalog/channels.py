@@ -169,9 +169,9 @@ class ChannelState:
         """Returns (ID, host, PID, start time, records in flight) for each consumer."""
         return self._driver.rows("channel_consumers", channel_id=self.id, now=now)
 
-    def holders(self, but: str) -> list[str]:
-        """Returns the consumers, other than `but`, that have records in flight."""
-        return [row[0] for row in self._driver.rows("holders", channel_id=self.id, consumer_id=but)]
+    def holders(self) -> list[str]:
+        """Returns the consumers that have records in flight."""
+        return [row[0] for row in self._driver.rows("holders", channel_id=self.id, consumer_id="")]
 
     @transaction
     def release(self, consumer: str, now: int, reason: str) -> int:

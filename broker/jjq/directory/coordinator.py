@@ -7,6 +7,7 @@
 | `pubsub/<id>.lock` and `.json` | Locked while the subscription lives; its names and patterns |
 | `topics/<id>/holders/<id>` | Locked while the holder lives; its next offset in each partition |
 | `channels/<id>/ring`, `catalog.lock`, a partition's `lock` | Written to wake listeners |
+| `channels/<id>/ring` | Also locked by the process that watches the channel |
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from __future__ import annotations
 import contextlib
 import json
 import struct
+import threading
 import time
 import uuid
 import weakref
@@ -22,13 +24,14 @@ from pathlib import Path
 
 from jjq.base.patterns import glob
 from jjq.storage.coordinator import Duty, Subscription
-from jjq.system import files
+from jjq.system import descriptors, files
 from jjq.system.liveness import LivenessLock, is_locked
 from jjq.system.notification import Listener
 from jjq.system.posix import register_at_fork
 
 _INT64 = struct.Struct("<q")
 _STALE_S = 60.0  # a younger consumer file may not be locked yet
+_IDLE_S = 5.0  # the thread of a watch lock ends after this long without a wait
 
 
 class FileLock:
@@ -51,6 +54,71 @@ class FileLock:
 
 _locks: weakref.WeakSet[FileLock] = weakref.WeakSet()
 register_at_fork(after_in_child=lambda: [lock.close() for lock in list(_locks)])  # type: ignore[func-returns-value]
+
+
+class FileWatchLock:
+    """Implements `WatchLock`. A wait for a file lock cannot be cancelled, so it has a thread of its own."""
+
+    def __init__(self, path: Path, acquired: Callable[[], None]) -> None:
+        self._file, self._acquired = FileLock(path), acquired
+        self._mutex = threading.RLock()
+        self._queued = threading.Condition(self._mutex)
+        self.is_held = self._is_wanted = self._is_queued = self._has_thread = self._is_closed = False
+        _watch_locks.add(self)
+
+    def acquire(self) -> bool:
+        with self._mutex:
+            self._is_wanted = not self._is_closed
+            if self._is_wanted and not (self.is_held or self._is_queued):
+                try:
+                    self.is_held = files.try_fair_lock(self._file.fd)
+                except OSError:  # watching without the lock only costs more
+                    self.is_held = True
+                if not self.is_held:
+                    self._is_queued = True
+                    self._queued.notify()
+                    if not self._has_thread:
+                        threading.Thread(target=self._run, name="jjq-watch-lock", daemon=True).start()
+                        self._has_thread = True
+            return self.is_held
+
+    def release(self) -> None:
+        with self._mutex:
+            self._is_wanted = False
+            if self.is_held:
+                with contextlib.suppress(OSError):
+                    files.set_lock(self._file.fd, files.FREE)
+                self.is_held = False
+
+    def _run(self) -> None:
+        while True:
+            with contextlib.suppress(OSError):
+                files.lock_fairly(self._file.fd)
+            with self._mutex:
+                self._is_queued, self.is_held = False, True
+                if not (is_wanted := self._is_wanted):
+                    self.release()
+            if is_wanted:
+                self._acquired()
+            with self._mutex:
+                self._queued.wait_for(lambda: self._is_queued or self._is_closed, _IDLE_S)
+                if not self._is_queued:
+                    self._has_thread = False
+                    if self._is_closed:
+                        self._file.close()
+                    return
+
+    def close(self) -> None:
+        with self._mutex:
+            self.release()
+            self._is_closed = True
+            self._queued.notify()
+            if not self._has_thread:
+                self._file.close()
+        _watch_locks.discard(self)
+
+
+_watch_locks: weakref.WeakSet[FileWatchLock] = weakref.WeakSet()
 
 
 def _remove(*paths: Path) -> None:
@@ -139,6 +207,7 @@ class LocalCoordinator:
 
     def __init__(self, root: Path, check_store: Callable[[], None]) -> None:
         self._root, self._check_store = root, check_store
+        self._joins_until_sweep: dict[int, int] = {}  # by channel ID
 
     def listener(self, follow: Callable[[], bool], channel: int | None, topic_list: bool) -> Listener:
         paths = [self._root / "catalog.lock"] if topic_list else []
@@ -189,22 +258,38 @@ class LocalCoordinator:
         self._check_store()
         directory = self._channel(channel_id)
         with files.translated("join a channel in", directory):
-            for path in _entries(directory):  # remove the files of consumers that died before reaching the catalog
-                with contextlib.suppress(OSError):
-                    if path.suffix == ".lock" and time.time() - path.stat().st_mtime > _STALE_S and not is_locked(path):
-                        files.unlink(path)
+            self._sweep(channel_id)
             files.make_dirs(directory, within=self._root)
             files.close(files.open_lock(directory / "ring"))
             return LivenessLock(self._root, directory / f"{consumer}.lock")
 
-    def consumer_is_alive(self, channel_id: int, consumer: str) -> bool:
-        return is_locked(self._channel(channel_id) / f"{consumer}.lock")
+    def _sweep(self, channel_id: int) -> None:
+        """Removes the files of consumers that died before reaching the catalog. A large pool does so less often."""
+        left = self._joins_until_sweep[channel_id] = self._joins_until_sweep.get(channel_id, 0) - 1
+        if left > 0:
+            return
+        paths = _entries(self._channel(channel_id))
+        self._joins_until_sweep[channel_id] = len(paths) // 2
+        for path in paths:
+            with contextlib.suppress(OSError):
+                if path.suffix == ".lock" and time.time() - path.stat().st_mtime > _STALE_S and not is_locked(path):
+                    files.unlink(path)
+
+    def dead_consumers(self, channel_id: int, consumers: Collection[str]) -> list[str]:
+        directory = self._channel(channel_id)
+        return [consumer for consumer in consumers if not is_locked(directory / f"{consumer}.lock")]
+
+    def watch_lock(self, channel_id: int, acquired: Callable[[], None]) -> FileWatchLock | None:
+        if len(_watch_locks) >= descriptors.share(32):  # each needs a descriptor
+            return None
+        return FileWatchLock(self._channel(channel_id) / "ring", acquired)
 
     def forget_consumer(self, channel_id: int, consumer: str) -> None:
         _remove(self._channel(channel_id) / f"{consumer}.lock")
 
     def forget_channel(self, channel_id: int) -> None:
         self.notify_channel(channel_id)
+        self._joins_until_sweep.pop(channel_id, None)
         with contextlib.suppress(OSError):
             _remove(*_entries(self._channel(channel_id)))
             files.remove_dir(self._channel(channel_id))

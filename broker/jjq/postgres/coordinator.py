@@ -118,8 +118,14 @@ class PostgresCoordinator:
     def join_channel(self, channel_id: int, consumer: str) -> Heartbeat:
         return self.heartbeats.join(f"consumer {consumer}")
 
-    def consumer_is_alive(self, channel_id: int, consumer: str) -> bool:
-        return bool(self.heartbeats.members(f"consumer {consumer}"))
+    def dead_consumers(self, channel_id: int, consumers: Collection[str]) -> list[str]:
+        self.heartbeats.flush()
+        scopes = {f"consumer {consumer}": consumer for consumer in consumers}
+        live = {scope for (scope,) in self._driver.rows("live_scopes", scopes=list(scopes))} if scopes else set()
+        return [consumer for scope, consumer in scopes.items() if scope not in live]
+
+    def watch_lock(self, channel_id: int, acquired: Callable[[], None]) -> None:
+        """Handing a lock from one machine to the next would cost as much as waking them all."""
 
     def forget_consumer(self, channel_id: int, consumer: str) -> None:
         """Maintenance removes expired heartbeats."""

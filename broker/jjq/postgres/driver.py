@@ -26,6 +26,7 @@ from jjq.model import is_id
 from jjq.postgres import replication, sql
 from jjq.postgres.connection import Connection
 from jjq.postgres.database import NEW_SERVER, Database, Result
+from jjq.postgres.lock_queue import queue_for
 
 Row = tuple[Any, ...]
 MIN_SERVER = 13
@@ -134,7 +135,7 @@ class PostgresDriver:
         self.database, self.read_only = database, read_only
         self.schema, self._location = database.url.schema, database.url.location
         self.store_id = ""
-        self._scope = 0
+        self._scope, self._is_channel = 0, False
         self._enclosing = _Enclosing()
         self._additions = set(sql.ADDITIONS)  # those that the store may lack; shared with scoped drivers
 
@@ -144,7 +145,7 @@ class PostgresDriver:
     def scoped(self, name: str) -> PostgresDriver:
         """A driver whose writes run concurrently with those of other scopes, but not with unscoped ones."""
         driver = copy.copy(self)
-        driver._scope = _lock_key(name)
+        driver._scope, driver._is_channel = _lock_key(name), name.startswith("channel ")
         return driver
 
     # Opening
@@ -326,7 +327,9 @@ class PostgresDriver:
             yield tx
             return
         receipt, committing = uuid.uuid4().hex, False
-        connection = self.database.call(functools.partial(self._begin_write, receipt), keep=True)
+        begin = functools.partial(self.database.call, functools.partial(self._begin_write, receipt), keep=True)
+        # A channel has many more consumers than the pool has connections.
+        connection = queue_for((self.database, self._scope)).wait(begin) if self._is_channel else begin()
         try:
             yield Transaction(self.database, connection)
             committing, connection.reply_s = True, self.database.reply_s

@@ -32,6 +32,18 @@ class Lock(Protocol):
         """Releases the lock. In a forked child, the parent keeps it."""
 
 
+class WatchLock(Protocol):
+    """Chooses the one process that a channel's new records wake. No method blocks."""
+
+    is_held: bool
+
+    def acquire(self) -> bool:
+        """Returns whether the lock is held. If not, this process queues for it until `release`."""
+
+    def release(self) -> None: ...
+    def close(self) -> None: ...
+
+
 class Membership(Protocol):
     """Shows other processes that a consumer is alive."""
 
@@ -117,8 +129,14 @@ class Coordinator(Protocol):
     def join_channel(self, channel_id: int, consumer: str) -> Membership:
         """Registers a live consumer."""
 
-    def consumer_is_alive(self, channel_id: int, consumer: str) -> bool:
-        """Whether a consumer's membership still exists."""
+    def dead_consumers(self, channel_id: int, consumers: Collection[str]) -> list[str]:
+        """Those of the consumers whose membership has ended."""
+
+    def watch_lock(self, channel_id: int, acquired: Callable[[], None]) -> WatchLock | None:
+        """The lock of a channel that has a consumer, or None if every process must watch it.
+
+        Another thread calls `acquired` when this process gets the lock after queueing for it.
+        """
 
     def forget_consumer(self, channel_id: int, consumer: str) -> None:
         """Removes the state of a dead consumer."""

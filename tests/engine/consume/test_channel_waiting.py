@@ -2,7 +2,6 @@
 
 import contextlib
 import threading
-import time
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
 from decimal import Decimal
@@ -11,9 +10,9 @@ import pyarrow as pa
 import pytest
 
 import jjq
-from jjq.base.blocking import WouldBlock
 from jjq.catalog import channel_requests
-from jjq.storage.following.follower import Wait
+from jjq.engine.consume.channel_leaser import Receive
+from jjq.engine.consume.dealer import Dealer
 from tests.compat.harness import V0_7, run_python
 from tests.support.channels import Clock, not_before, values
 from tests.support.costs import counting
@@ -42,7 +41,8 @@ def store(location):
 @pytest.fixture
 def no_timers(monkeypatch):
     for name in (
-        "engine.consume.channel._REAP_S",
+        "engine.consume.channel_leaser.CHECK_S",
+        "engine.consume.channel_owner.STANDBY_S",
         "system.notification._SAFETY_S",
         "postgres.notifications.SAFETY_POLL_S",
         "storage.following.follower._VALID_S",
@@ -61,15 +61,22 @@ def started(store, value=b"", **settings):
     return topic
 
 
+def poll(channel, most=10, most_bytes=BYTES):
+    """What a receive that has been waiting gets before it would sleep again."""
+    receive = Receive(channel, most, most_bytes, lambda: None, channel._opened_at)
+    channel._new_receive(receive).receive(receive, is_last=False)
+    return channel.end_receive(receive)
+
+
 def waiting(store, count, **settings):
-    """Consumers of different channels of the topic `t`, which have found nothing in the returned wait."""
-    wait = Wait(time.monotonic())
+    """Consumers of different channels of the topic `t`, which have found nothing."""
     channels = [store.channel("t", f"c{n}", create=True, start="latest", **settings) for n in range(count)]
-    armed = channels[0].listener.arm()
+    listener = channels[0]._own().leaser.listener
+    armed = listener.arm()
     if is_shared(store):  # the start of LISTEN wakes every listener
-        wait_until(lambda: channels[0].listener.woken(armed))
-    assert not any(channel.poll(10, BYTES, wait) for channel in channels * 2)
-    return channels, wait
+        wait_until(lambda: listener.woken(armed))
+    assert not any(map(poll, channels * 2))
+    return channels
 
 
 @contextlib.contextmanager
@@ -86,35 +93,60 @@ def statements(store):
         store.context.catalog.driver._connection.set_trace_callback(None)
 
 
-def poll_together(channels, wait):
-    return channels[0]._shared.run_together([channel.poll_live(10, BYTES, wait) for channel in channels])
+@contextlib.contextmanager
+def dealer_paused():
+    resumed, deal = threading.Event(), Dealer._deal
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Dealer, "_deal", lambda dealer: resumed.wait() and deal(dealer))
+        try:
+            yield
+        finally:
+            resumed.set()
+
+
+def queued(channels):
+    with dealer_paused():
+        return [channel.begin_receive(10, BYTES, lambda: None) for channel in channels]
+
+
+def outcome(receive):
+    wait_until(lambda: receive.is_done)
+    return receive.error or receive.consumer.end_receive(receive)
+
+
+def poll_together(channels):
+    return list(map(outcome, queued(channels)))
 
 
 def ack_together(channels, batches):
-    return channels[0]._shared.run_together([c.ack_live(batch) for c, batch in zip(channels, batches, strict=True)])
+    with dealer_paused():
+        futures = [channel.ack_soon(batch) for channel, batch in zip(channels, batches, strict=True)]
+    return [future.exception(30) for future in futures]
 
 
 @pytest.mark.parametrize("partitions", [1, 100])
 def test_delivery_takes_the_same_statements_with_any_number_of_partitions(store, partitions, no_timers, monkeypatch):
     topic = started(store, partitions=partitions)
-    [channel], wait = waiting(store, 1)
+    [channel] = waiting(store, 1)
     topic.push(b"a", partition=0)
     with statements(store) as made, monkeypatch.context() as patch:
         patch.delattr("jjq.storage.reader.LogReader.read")
-        found = channel.poll(10, BYTES, wait)
+        found = poll(channel)
         channel.ack_many(found)
-        assert channel.poll(10, BYTES, wait) == []
+        assert poll(channel) == []
     assert values(found) == [b"a"]
     assert len(made) == (3 + 2) + (2 + 2)  # the lease and the acknowledgement, each with BEGIN and COMMIT
 
 
 def test_waiting_consumers_share_one_periodic_query(store, no_timers):
     store.create_topic("t", partitions=3)
-    channels, wait = waiting(store, 10)
+    channels = waiting(store, 10)
     for expected in (0, 1):
         with statements(store) as made:
-            assert not any(channel.poll(10, BYTES, wait) for channel in channels)
+            assert not any(map(poll, channels))
         assert len(made) == expected
+        for channel in channels:
+            channel._owner._dealing = channel._owner._dealing.check()
         shared = channels[0]._shared
         shared._survey = shared._survey._replace(began=float("-inf"))
 
@@ -122,10 +154,10 @@ def test_waiting_consumers_share_one_periodic_query(store, no_timers):
 @pytest.mark.parametrize("count", [2, 10])
 def test_ready_channels_share_a_transaction_and_its_round_trips(store, count, no_timers):
     topic = started(store)
-    channels, wait = waiting(store, count)
+    channels = waiting(store, count)
     topic.push(b"a")
     with statements(store) as made:
-        batches = poll_together(channels, wait)
+        batches = poll_together(channels)
         assert ack_together(channels, batches) == [None] * count
     assert list(map(values, batches)) == [[b"a"]] * count
     assert len(made) == 11 if is_shared(store) else made.count("COMMIT") == 2
@@ -134,7 +166,7 @@ def test_ready_channels_share_a_transaction_and_its_round_trips(store, count, no
 
 def test_a_failure_stays_with_its_request(store):
     topic = started(store)
-    channels, wait = waiting(store, 3)
+    channels = waiting(store, 3)
     topic.push(b"a")
     batches = [channel.receive(10) for channel in channels]
     store.delete_channel("t", "c0")
@@ -144,7 +176,7 @@ def test_a_failure_stays_with_its_request(store):
     assert [batch[0].expired for batch in batches[1:]] == [True, False]
     assert channels[2].counts().acked == 1
     topic.push(b"b")
-    deleted, *others = poll_together(channels, wait)
+    deleted, *others = poll_together(channels)
     assert (type(deleted), list(map(values, others))) == (jjq.ChannelNotFound, [[b"b"]] * 2)
 
 
@@ -174,76 +206,96 @@ def test_threads_share_a_transaction_and_repeat_it_alone_if_one_breaks_it(store,
     assert [channel.counts().acked for channel in channels] == [1, 1, 0, 1]
 
 
-def test_consumers_of_one_channel_get_different_records_from_a_shared_transaction(store):
+def test_consumers_of_one_channel_get_different_records_from_one_round(store):
     topic = started(store)
-    [first], wait = waiting(store, 1, max_in_flight=2)
+    [first] = waiting(store, 1, max_in_flight=2)
     second = store.channel("t", "c0")
-    assert second.poll(10, BYTES, wait) == []
+    assert poll(second) == []
     topic.push_many([b"a", b"b", b"c"])
-    assert list(map(values, poll_together([first, second], wait))) == [[b"a", b"b"], [b"c"]]
+    assert list(map(values, poll_together([first, second]))) == [[b"a", b"b"], [b"c"]]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("location", ["shared"], indirect=True)
 def test_a_locked_channel_holds_up_no_other(store):
     topic = started(store)
-    (locked, free), wait = waiting(store, 2)
+    (locked, free) = waiting(store, 2)
     topic.push(b"a")
-    with ThreadPoolExecutor(1) as pool, store.context.catalog.driver.scoped(locked._state.scope).write(durable=False):
-        refused, found = poll_together([locked, free], wait)
-        assert (type(refused), values(found)) == (WouldBlock, [b"a"])
-        blocked = pool.submit(locked.receive)
+    with store.context.catalog.driver.scoped(locked._state.scope).write(durable=False):
+        blocked, served = queued([locked, free])
+        assert values(found := outcome(served)) == [b"a"]
         wait_until(lambda: free._shared.requests._running)
         free.ack_many(found)
-        assert not blocked.done()
-    assert values(blocked.result()) == [b"a"]
+        assert not blocked.is_done
+    assert values(outcome(blocked)) == [b"a"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("location", ["shared"], indirect=True)
+def test_a_locked_channel_takes_one_connection(store, location):
+    store.create_topic("t").push_many([b"a"] * 12)
+    other, channels = store.create_topic("other"), [store.channel("t", "c", create=True) for _ in range(12)]
+    deliveries = [channel.receive()[0] for channel in channels]
+    with jjq.open(location, maintenance=False) as frozen, ThreadPoolExecutor(12) as pool:
+        with frozen.context.catalog.driver.scoped(channels[0]._state.scope).write(durable=False) as tx:
+            calls = [pool.submit(delivery.requeue) for delivery in deliveries]
+
+            def waiting_connections():
+                query = "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND NOT granted"
+                return tx.send(query, {}).fetchone()[0]
+
+            wait_until(lambda: all(call.running() for call in calls) and waiting_connections())
+            for _ in range(10):
+                other.push(b"b")
+                assert waiting_connections() <= 1
+        assert [call.result() for call in calls] == [None] * 12
 
 
 def test_live_records_equal_replayed_ones_and_belong_to_their_consumer(store):
     schema = pa.schema({"price": pa.decimal128(9, 2), "at": pa.timestamp("us", "UTC"), "tags": pa.list_(pa.string())})
     topic = started(store, {"tags": []}, schema=schema)
-    (first, second, replay), wait = waiting(store, 3)
+    (first, second, replay) = waiting(store, 3)
     for number in range(3):
         row = {"price": Decimal(number) / 4, "at": datetime(2020, 1, 2, tzinfo=UTC), "tags": ["x"]}
         topic.push(row, key="k", headers={"h": b"v"})
-        first.poll(10, BYTES, wait)[0].record.value["tags"].clear()
-        [live], [replayed] = second.poll(10, BYTES, wait), replay.receive()
+        poll(first)[0].record.value["tags"].clear()
+        [live], [replayed] = poll(second), replay.receive()
         assert (live.record, live.record.value) == (replayed.record, row)
 
 
 def test_live_records_keep_their_delay_order_and_byte_limit(store, no_timers):
     topic, clock = started(store), Clock()
-    [channel], wait = waiting(store, 1, ordered=True, clock=clock)
+    [channel] = waiting(store, 1, ordered=True, clock=clock)
     topic.push(b"later", headers=not_before(clock, 5))
     topic.push_many([b"a1", b"a2", b"b1"], keys=["a", "a", "b"])
-    held = channel.poll(10, 4, wait)
-    assert [values(held), *(values(channel.poll(10, BYTES, wait)) for _ in range(2))] == [[b"a1"], [b"b1"], []]
+    held = poll(channel, 10, 4)
+    assert [values(held), *(values(poll(channel)) for _ in range(2))] == [[b"a1"], [b"b1"], []]
     channel.ack_many(held)
-    assert [values(channel.poll(10, BYTES, wait)) for _ in range(2)] == [[b"a2"], []]
+    assert [values(poll(channel)) for _ in range(2)] == [[b"a2"], []]
     clock.advance(5)
-    assert values(channel.poll(10, BYTES, wait)) == [b"later"]
+    assert values(poll(channel)) == [b"later"]
 
 
 def test_a_slow_consumer_catches_up_from_storage_and_returns(store):
     topic, received = started(store), []
-    [channel], wait = waiting(store, 1)
+    [channel] = waiting(store, 1)
     for numbers in (range(2), range(2, 3000), range(3000, 3003)):
         topic.push_many([b"%200d" % n for n in numbers])
-        while found := channel.poll(700, BYTES, wait):
+        while found := poll(channel, 700):
             received += map(int, values(found))
             channel.ack_many(found)
     assert received == list(range(3003))
-    assert channel._reader.is_at_end()
+    assert channel._owner.leaser.reader.is_at_end()
 
 
 @pytest.mark.parametrize("timeout", [0.001, None])
 @pytest.mark.parametrize("change", ["requeue", "unpause", "die"])
 def test_a_change_without_a_notification_is_seen_before_a_wait_ends_empty(store, change, timeout, monkeypatch):
-    monkeypatch.setattr("jjq.engine.consume.channel._REAP_S", 3600.0 if timeout else 0.05)
+    monkeypatch.setattr("jjq.engine.consume.channel_leaser.CHECK_S", 3600.0 if timeout else 0.05)
     store.create_topic("t").push(b"a")
     other = store.channel("t", "c0", create=True)
     held = other.pause() if change == "unpause" else other.receive()
-    [channel], _ = waiting(store, 1)
+    [channel] = waiting(store, 1)
     monkeypatch.setattr(store.context.coordinator, "notify_channel", lambda _: None)
     if change == "requeue":
         other.requeue_many(held)
@@ -269,7 +321,7 @@ def test_a_waiting_consumer_sees_the_changes_of_another_process(store, location,
         return found
 
     topic = store.create_topic("t", schema=pa.schema({"n": pa.int64(), "name": pa.string()}))
-    [channel], _ = waiting(store, 1, ack_timeout=600)
+    [channel] = waiting(store, 1, ack_timeout=600)
     topic.push({"n": 0})
     assert received() == [({"n": 0, "name": None}, 1)]
     topic.push_many([{"n": n, "name": "secret"} for n in (1, 2, 3)])

@@ -1,14 +1,12 @@
-"""Ready consumers share a thread, and none can hold up the others."""
+"""Ready consumers take turns, and none can hold up the others."""
 
 import fcntl
-import select
 import threading
 
 from jjq.engine.consume.channel_reader import ChannelReader
-from jjq.engine.consume.open_channels import OpenChannels
-from jjq.server.nsq import dispatcher
+from jjq.engine.consume.open_channels import open_channels
 from jjq.server.nsq.session import Session
-from tests.support.nsq import RESPONSE, pub, until
+from tests.support.nsq import RESPONSE, mpub, pub, until
 
 
 def subscribed(broker, count):
@@ -21,25 +19,12 @@ def subscribed(broker, count):
     return producer, consumers
 
 
-def test_ready_consumers_are_served_together_and_fail_alone(broker, monkeypatch):
+def test_ready_consumers_fail_alone(broker):
     producer, consumers = subscribed(broker, 6)
-    run, submit, sizes, submitted = OpenChannels.run_together, dispatcher.Dispatcher.submit, [], []
-
-    def run_once_all_are_ready(channels, calls):
-        until(lambda: len(submitted) >= len(consumers))
-        sizes.append(len(calls))
-        return run(channels, calls)
-
-    monkeypatch.setattr(dispatcher, "_PATIENCE_S", 60)
-    monkeypatch.setattr(
-        dispatcher.Dispatcher, "submit", lambda *given, **named: submitted.append(1) or submit(*given, **named)
-    )
-    monkeypatch.setattr(OpenChannels, "run_together", run_once_all_are_ready)
     broker.store.delete_channel("t", "c0")
     assert producer.call(pub("t", b"second")) == b"OK"
     assert consumers[0].fatal() == "E_SUB_FAILED"
     assert [consumer.message().body for consumer in consumers[1:]] == [b"second"] * 5
-    assert max(sizes) >= 3
 
 
 def test_a_consumer_that_waits_for_storage_holds_up_no_other(broker, monkeypatch):
@@ -52,7 +37,6 @@ def test_a_consumer_that_waits_for_storage_holds_up_no_other(broker, monkeypatch
         released.wait()
         return measure(*arguments)
 
-    monkeypatch.setattr(dispatcher, "_PATIENCE_S", 3600)
     monkeypatch.setattr(ChannelReader, "measure", measure_slowly)
     try:
         slow.send(b"REQ %s 50\n" % message.id)
@@ -66,7 +50,7 @@ def test_a_consumer_that_waits_for_storage_holds_up_no_other(broker, monkeypatch
 
 def test_a_deferred_fin_delays_no_message_and_survives_a_disconnection(broker, monkeypatch):
     producer, [consumer] = subscribed(broker, 1)
-    monkeypatch.setattr(dispatcher, "_DEFER_S", 3600)
+    monkeypatch.setattr("jjq.engine.consume.channel_owner.ACK_DELAY_S", 3600)
     for number in range(20):
         assert producer.call(pub("t", b"%d" % number)) == b"OK"
         message = consumer.message()
@@ -97,14 +81,20 @@ def test_small_unsynced_pushes_need_no_thread_and_never_block_the_loop(broker, m
     assert (waiting.call(pub("t", b"new")), broker.values("t")) == (b"OK", [b"new"])
 
 
-def test_ready_consumers_of_a_channel_share_its_messages(broker):
-    producer, consumers = broker.connect(), [broker.connect().subscribe("t", "c", 100) for _ in range(4)]
-    counts = {consumer.socket: 0 for consumer in consumers}
-    for _ in range(60):
-        for consumer in consumers:
-            consumer.assert_idle()
-        assert producer.call(pub("t", b"job")) == b"OK"
-        [ready] = select.select(list(counts), [], [], 30)[0]
-        next(consumer for consumer in consumers if consumer.socket is ready).message()
-        counts[ready] += 1
-    assert min(counts.values()) >= 3
+def until_queued(broker, count):
+    owners = open_channels(broker.broker._store.context.catalog.driver).owners
+    until(lambda: sum(len(owner._dealing.queue) for owner in owners.values()) == count)
+
+
+def test_ready_consumers_of_a_channel_take_turns(broker):
+    producer, consumers = broker.connect(), []
+    for count in range(1, 5):
+        consumers.append(broker.connect().subscribe("t", "c", 100))
+        until_queued(broker, count)
+    for number, consumer in enumerate(consumers * 3):
+        until_queued(broker, 4)
+        assert producer.call(pub("t", b"%d" % number)) == b"OK"
+        assert consumer.message().body == b"%d" % number
+    until_queued(broker, 4)
+    assert producer.call(mpub("t", [b"%d" % number for number in range(8)])) == b"OK"
+    assert [int(consumer.message().body) for consumer in consumers for _ in range(2)] == list(range(8))

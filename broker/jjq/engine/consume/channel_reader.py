@@ -1,4 +1,4 @@
-"""Reads records for a channel consumer: new ones to offer for leasing, and those it has leased."""
+"""Reads records for a channel: new ones to offer for leasing, and those that have been leased."""
 
 from __future__ import annotations
 
@@ -60,6 +60,13 @@ class ChannelReader:
         for ahead in self._lookaheads:
             ahead.forget()
         self._live, self._has_buffers = {}, False
+
+    def end_round(self) -> None:
+        self._live = {}
+
+    def count(self, offers: Sequence[Offer]) -> int:
+        """The number of offered records that the channel has not yet fetched."""
+        return sum([offer.end - self._places[offer.partition][0] for offer in offers])
 
     @property
     def is_live(self) -> bool:
@@ -274,7 +281,6 @@ class ChannelReader:
         for lease in grant.fresh:
             source = self._live.get(lease.partition) or self._lookaheads[lease.partition]
             fresh += [(record, lease) for record in source.records(lease)]
-        self._live = {}
         if len(grant.fresh) > 1:
             fresh.sort(key=lambda each: (each[0].partition, each[0].offset))
         if error is not None and not found and not fresh:

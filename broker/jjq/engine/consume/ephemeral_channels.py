@@ -17,7 +17,7 @@ def reap(context: Context, row: ChannelRow) -> None:
     state, now = context.catalog.channel_state(row), context.now_us()
     with contextlib.suppress(ChannelNotFound, TopicDeleted, StoreClosed):
         for consumer, *_ in state.consumers(now):
-            if context.coordinator.consumer_is_alive(row.id, consumer):
+            if not context.coordinator.dead_consumers(row.id, [consumer]):
                 return
             state.release(consumer, now, "its consumer died")
         if not state.drop(if_unused=True):

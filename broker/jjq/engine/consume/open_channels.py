@@ -1,4 +1,4 @@
-"""What a process's channel consumers share: their transactions, and one periodic check of the catalog."""
+"""What a process's channels share: their transactions, their dealer, and one periodic check of the catalog."""
 
 from __future__ import annotations
 
@@ -8,18 +8,14 @@ import os
 import threading
 import time
 import weakref
-from collections.abc import Generator, Sequence
-from typing import NamedTuple, TypeVar
+from collections.abc import Hashable
+from typing import Any, NamedTuple
 
-from jjq.base.blocking import WouldBlock
-from jjq.catalog.channel_requests import ChannelRequests, Request
+from jjq.catalog.channel_requests import ChannelRequests
 from jjq.catalog.leases import NEVER
 from jjq.catalog.rows import Driver
+from jjq.engine.consume.dealer import Dealer
 from jjq.errors import JjqError
-
-Result = TypeVar("Result")
-# A call that yields its requests to the catalog, so that one thread can serve those of many calls together.
-Steps = Generator[Request, None, Result]
 
 
 class Summary(NamedTuple):
@@ -28,7 +24,7 @@ class Summary(NamedTuple):
     paused: bool
     partitions: int
     next_due: int
-    holders: set[str]  # consumers with records in flight; the first consumer to check that one is alive removes it
+    holders: set[str]  # consumers with records in flight; emptied once they have been checked
 
 
 class Survey(NamedTuple):
@@ -41,6 +37,9 @@ class OpenChannels:
 
     def __init__(self, driver: Driver) -> None:
         self._driver, self.requests = driver, ChannelRequests(driver)
+        self.dealer = Dealer(self.requests)
+        self.owners: weakref.WeakValueDictionary[Hashable, Any] = weakref.WeakValueDictionary()
+        self.registry = threading.RLock()  # guards `owners` and their consumers
         self._mutex = threading.RLock()
         self._survey, self._ids = Survey(-math.inf, {}), range(0)
         self._failure: JjqError | None = None
@@ -66,40 +65,11 @@ class OpenChannels:
             self._survey, self._ids = Survey(began, channels), range(min(bounds), max(bounds) + 1)
             return self._survey
 
-    def run(self, call: Steps[Result]) -> Result:
-        """Runs one call. All its requests are served."""
-        while True:
-            try:
-                request = next(call)
-            except StopIteration as end:
-                result: Result = end.value
-                return result
-            self.requests.serve(request)
-
-    def run_together(self, calls: Sequence[Steps[Result]]) -> list[Result | BaseException]:
-        """The result or error of each call. A request that would hold up the others is left unserved."""
-        results: dict[Steps[Result], Result | BaseException] = {}
-        try:
-            while running := [call for call in calls if call not in results]:
-                requests = []
-                for call in running:
-                    try:
-                        requests.append(next(call))
-                    except StopIteration as end:
-                        results[call] = end.value
-                    except (Exception, WouldBlock) as error:  # noqa: BLE001 - it is returned
-                        results[call] = error
-                if requests:
-                    self.requests.try_serve(requests)
-        finally:
-            for call in calls:
-                call.close()  # it may hold a lock, which only this thread can release
-        return [results[call] for call in calls]
-
 
 _instances: weakref.WeakValueDictionary[tuple[Driver, int], OpenChannels] = weakref.WeakValueDictionary()
 
 
 def open_channels(driver: Driver) -> OpenChannels:
     """The instance for a catalog, which ends with its last consumer. A forked child gets a new one."""
-    return _instances.setdefault((driver, os.getpid()), OpenChannels(driver))
+    key = driver, os.getpid()
+    return _instances.get(key) or _instances.setdefault(key, OpenChannels(driver))

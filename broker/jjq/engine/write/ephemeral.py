@@ -64,7 +64,7 @@ def reap(context: Context, row: TopicRow) -> bool:
 
 def _has_channel_consumers(context: Context, row: TopicRow) -> bool:
     return any(
-        context.coordinator.consumer_is_alive(channel.id, consumer)
+        not context.coordinator.dead_consumers(channel.id, [consumer])
         for channel in context.catalog.channels()
         if channel.topic_id == row.id
         for consumer, *_ in context.catalog.channel_state(channel).consumers(context.now_us())

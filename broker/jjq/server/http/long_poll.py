@@ -45,17 +45,7 @@ async def poll_listener(
     timeout: float,
     longest: Callable[[], float] = lambda: _LONGEST_S,
 ) -> Found:
-    """Like `long_poll` for any listener, which is closed afterwards."""
-    try:
-        return await poll_until_found(request, listener, poll, timeout, longest)
-    finally:
-        await request.run(listener.close)
-
-
-async def poll_until_found(
-    request: Request, listener: Listener, poll: Callable[[], Found], timeout: float, longest: Callable[[], float]
-) -> Found:
-    """Like `poll_listener`, for a listener that outlives the request. Its last poll begins after the timeout."""
+    """Like `long_poll` for any listener, which is closed afterwards. The last poll begins after the timeout."""
     until = time.monotonic() + timeout
     over = asyncio.ensure_future(request.gone())
     over.add_done_callback(lambda _: None if over.cancelled() else listener.wake())
@@ -74,3 +64,4 @@ async def poll_until_found(
         over.cancel()
         with contextlib.suppress(asyncio.CancelledError):
             await over
+        await request.run(listener.close)

@@ -12,11 +12,9 @@ from collections.abc import Callable
 from typing import cast
 
 from jjq.server.memory import CHECK_S, TOO_SLOW, Hold
-from jjq.server.nsq.dispatcher import Dispatcher
 from jjq.server.nsq.protocol import HEARTBEAT, OK
 from jjq.server.nsq.session import Session
 from jjq.server.workers import LARGE_WRITE_BYTES, Work, work
-from jjq.system.notification import Listener
 
 log = logging.getLogger("jjq.server.nsq")
 
@@ -25,7 +23,7 @@ _COMMAND_PAUSE_S = 30.0  # longest pause within a command
 _INPUT_BYTES = 1 << 20  # reading pauses when this much awaits execution
 _LINGER_S = 5.0
 _QUIET_S = 0.2
-_SLACK_S = 0.01
+_CONSUMER_S = 0.5  # between a consumer's steps, which notice a revoked token and the room left by timeouts
 _MAX_SLEEP_S = 60.0
 
 
@@ -40,9 +38,8 @@ class Connection(asyncio.Protocol):
         tls: ssl.SSLContext | None,
         buffer_bytes: int,
         memory: Hold,
-        dispatcher: Dispatcher,
     ) -> None:
-        self._memory, self._dispatcher = memory, dispatcher
+        self._memory = memory
         self._connected, self._pending_tls, self._buffer_bytes = connected, tls, buffer_bytes
         self._input = bytearray()
         self._changed = asyncio.Event()
@@ -51,9 +48,6 @@ class Connection(asyncio.Protocol):
         self._blocked_bytes = 0  # written since the client stopped reading
         self._ended = False  # no more input will arrive
         self._stopping = False
-        self._is_deferred = False  # its FIN commands are waiting for the dispatcher's next batch
-        self._listening: asyncio.Task[None] | None = None  # sleeps on the consumer's listener, also during steps
-        self._listens_for: tuple[int | None, float] = None, 0.0  # that sleep's token and end
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = self._socket_transport = cast(asyncio.Transport, transport)
@@ -65,12 +59,7 @@ class Connection(asyncio.Protocol):
         self._memory.grow(len(data))
         if len(self._input) >= _INPUT_BYTES or not self._memory.has_room:
             self.transport.pause_reading()
-        self._wake()
-
-    def _wake(self) -> None:
         self._changed.set()
-        if self._is_deferred:
-            self._dispatcher.hurry()
 
     def eof_received(self) -> bool:
         self.connection_lost(None)
@@ -78,7 +67,7 @@ class Connection(asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._ended = True
-        self._wake()
+        self._changed.set()
 
     def pause_writing(self) -> None:
         self._writable = False
@@ -93,12 +82,18 @@ class Connection(asyncio.Protocol):
         self._changed.set()
 
     async def serve(self, session: Session) -> None:
+        loop = asyncio.get_running_loop()
+
+        def wake() -> None:
+            with contextlib.suppress(RuntimeError):  # the loop is already closed
+                loop.call_soon_threadsafe(self._changed.set)
+
+        session.wake = wake
         try:
             with contextlib.suppress(OSError):  # a failed TLS handshake or a reset
                 try:
                     await self._exchange(session)
                 finally:
-                    self._stop_listening()
                     self._memory.close()
                     work.set(Work.OTHER)
                     await asyncio.to_thread(session.close)
@@ -124,16 +119,11 @@ class Connection(asyncio.Protocol):
             seconds = self._keep_alive(session)
             if seconds <= 0:
                 return
-            await self._wait(session, seconds)
+            await self._sleep(seconds if session.consumer is None else min(seconds, _CONSUMER_S))
 
     async def _step(self, session: Session, data: bytes, deliver: bool) -> None:
         began = time.monotonic()
-        if session.consumer is not None and session.is_live(data):
-            defer = self._is_deferred = bool(data and deliver and self._listening and session.consumer.can_defer_fins)
-            output, rest = await self._dispatcher.submit(session.step_live(data, deliver), defer=defer)
-            self._is_deferred = False
-        else:
-            output, rest = session.publish_now(data)
+        output, rest = session.step_now(data, deliver)
         self._write(output)
         if rest is not None:  # it may wait for a sync, a lock or a bucket, so it gets a thread of its own
             writing = Work.LARGE_WRITE if self._memory.size > LARGE_WRITE_BYTES else Work.WRITE
@@ -203,37 +193,9 @@ class Connection(asyncio.Protocol):
             deadlines.append(now + CHECK_S)
         return min(deadlines) - now
 
-    async def _wait(self, session: Session, seconds: float) -> None:
-        """Wait for the socket or, if the consumer has room, for its channel."""
-        consumer = session.consumer
-        if consumer is not None:
-            seconds = min(seconds, consumer.poll_s)
-        if not seconds or self._changed.is_set():
-            return
-        if consumer is None or consumer.armed is None:
-            await self._sleep(seconds)
-            return
-        end = time.monotonic() + seconds
-        if self._listening is None or consumer.armed != self._listens_for[0] or end < self._listens_for[1] - _SLACK_S:
-            self._stop_listening()
-            self._listens_for = consumer.armed, end
-            self._listening = asyncio.create_task(self._listen(consumer.listener, consumer.armed, seconds))
-        await self._changed.wait()
-
-    async def _listen(self, listener: Listener, armed: int, seconds: float) -> None:
-        await listener.sleep_async(armed, seconds)
-        self._listening = None
-        if self._is_deferred:  # the step may deliver the news; otherwise the next sleep ends at once
-            self._dispatcher.hurry()
-        else:
-            self._changed.set()
-
-    def _stop_listening(self) -> None:
-        listening, self._listening = self._listening, None
-        if listening is not None:
-            listening.cancel()
-
     async def _sleep(self, seconds: float) -> None:
+        if self._changed.is_set():
+            return
         timer = asyncio.get_running_loop().call_later(seconds, self._changed.set)
         try:
             await self._changed.wait()

@@ -4,31 +4,29 @@ from __future__ import annotations
 
 import contextlib
 import random
-import time
-from collections import Counter
-from collections.abc import Sequence
+from collections import Counter, deque
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future
 from typing import Any
 
 from jjq.api.channel import Channel, Delivery
-from jjq.base.blocking import WouldBlock
 from jjq.errors import ChannelNotFound, TopicNotFound
 from jjq.model import EPHEMERAL
 from jjq.server.auth.guard import Caller
 from jjq.server.nsq.identify import Options
 from jjq.server.nsq.protocol import MAX_READY, error_frame, id_of, message_frame
 from jjq.server.operations.deliveries import DeliveryTracker
-from jjq.server.operations.internals import Steps, Wait
+from jjq.server.operations.internals import Receive
 from jjq.server.operations.messages import body_of
 from jjq.server.operations.rights import get_channel
 from jjq.store import Store
 
 ACTIONS = {"FIN": "ack", "REQ": "requeue", "TOUCH": "touch"}
-_FALLBACK_POLL_S = 0.1  # without notifications
-_FULL_POLL_S = 0.5  # while RDY is exhausted, to notice timeouts
+_LOOP_MESSAGES = 64  # more of them are encoded in a thread
 
 
 class Consumer:
-    """For one thread at a time. Call `deliver` again after `poll_s`, or when `listener` wakes if it is `armed`."""
+    """For one thread at a time. It waits in its channel's queue while RDY leaves room, and is woken through `wake`."""
 
     def __init__(self, store: Store, caller: Caller, topic: str, name: str, options: Options, host: str) -> None:
         channel = _open_channel(store, caller, topic, name)
@@ -40,70 +38,91 @@ class Consumer:
             raise
         self._tracker = DeliveryTracker(channel, identify=id_of)
         self.channel = self._tracker.channel
-        self.listener = self.channel.listener
-        self._wait = Wait(time.monotonic())  # a subscription is one long wait
+        self.wake: Callable[[], object] = lambda: None  # called in any thread
+        self._receive: Receive | None = None
+        self._fins: deque[tuple[Future[None], dict[str, Delivery]]] = deque()  # not yet committed, or not yet reported
         self._sample_rate = options.sample_rate
         self.ready = 0  # the latest RDY count
         self.closing = False  # after CLS
         self.counts: Counter[str] = Counter()
-        self.armed: int | None = None
-        self.poll_s = 0.0
 
     @property
-    def can_defer_fins(self) -> bool:
-        """Whether no message is waiting for a FIN to take effect. FIN has no reply."""
-        return self.armed is not None and not self.listener.woken(self.armed) and not self.channel.ordered
+    def needs_thread(self) -> bool:
+        """Whether `deliver` may block or take long."""
+        return bool(self._sample_rate) or (self._receive is not None and len(self._receive.deliveries) > _LOOP_MESSAGES)
 
     def deliver(self, max_bytes: int) -> bytes:
-        """Return the frames of as many available messages as RDY allows."""
-        room = self._room(max_bytes)
-        return self._frames(self.channel.poll(room, max_bytes, self._wait), room) if room else b""
+        """Return the frames of the messages that the channel has dealt, and wait for as many more as RDY allows."""
+        frames, receive = self._report_fins(wait=False), self._receive
+        room = max(0, self.ready - self._tracker.prune()) if max_bytes else 0
+        if receive is not None and (room < receive.most or receive.is_done):
+            self._receive = None
+            if room < receive.most:  # the client has lowered RDY or stopped reading
+                self.channel.cancel_receive(receive)
+            else:
+                sent = self._track(self.channel.end_receive(receive))
+                room -= len(sent)
+                frames += b"".join(
+                    message_frame(name, delivery.record.timestamp, delivery.attempts, body_of(delivery.record))
+                    for name, delivery in sent.items()
+                )
+        if self._receive is not None:
+            self._receive.most = room
+        elif room:
+            self._receive = self.channel.begin_receive(room, max_bytes, self.wake)
+        return frames
 
-    def deliver_live(self, max_bytes: int) -> Steps[bytes]:
-        """`deliver`, as in `EngineChannel.poll_live`."""
-        if self._sample_rate:
-            raise WouldBlock
-        room = self._room(max_bytes)
-        return self._frames((yield from self.channel.poll_live(room, max_bytes, self._wait)), room) if room else b""
-
-    def _room(self, max_bytes: int) -> int:
-        self.armed, self.poll_s = None, _FULL_POLL_S
-        room = self.ready - self._tracker.prune()
-        return max(0, room) if max_bytes else 0
-
-    def _frames(self, received: list[Delivery], room: int) -> bytes:
+    def _track(self, received: list[Delivery]) -> dict[str, Delivery]:
         deliveries = self._tracker.add(received)
         if self._sample_rate:
-            skipped = [each for each in deliveries if random.randrange(100) >= self._sample_rate]  # noqa: S311
+            skipped = [name for name in deliveries if random.randrange(100) >= self._sample_rate]  # noqa: S311
             self._tracker.settle("ack", skipped)
-            for message_id in skipped:
-                del deliveries[message_id]
-        if len(deliveries) < room:
-            self.poll_s = 0.0
-            if self.channel.is_drained:
-                self.armed = self.channel.armed
-                self.poll_s = self.channel.seconds_until_due() if self.listener.is_notified else _FALLBACK_POLL_S
+            for name in skipped:
+                del deliveries[name]
         self.counts["sent"] += len(deliveries)
-        return b"".join(
-            message_frame(message_id, each.record.timestamp, each.attempts, body_of(each.record))
-            for message_id, each in deliveries.items()
-        )
+        return deliveries
+
+    def finish_soon(self, ids: Sequence[str]) -> bool:
+        """Apply FIN in the channel's next transaction, since it has no reply. Return False if an ID is not in flight."""
+        if len(set(ids)) < len(ids) or not all(name in self._tracker for name in ids):
+            return False
+        deliveries = self._tracker.take(ids)
+        committed = self.channel.ack_soon(list(deliveries.values()))
+        self._fins.append((committed, deliveries))
+        self.counts["FIN"] += len(deliveries)
+
+        def wake_on_failure(_: object) -> None:
+            if committed.exception() or any(delivery.expired for delivery in deliveries.values()):
+                self.wake()
+
+        committed.add_done_callback(wake_on_failure)
+        return True
+
+    def _report_fins(self, *, wait: bool) -> bytes:
+        frames = b""
+        if wait and self._fins:
+            self.channel.flush_acks()
+        while self._fins and (wait or self._fins[0][0].done()):
+            committed, deliveries = self._fins.popleft()
+            committed.result()
+            if failed := [name for name, delivery in deliveries.items() if delivery.expired]:
+                self.counts["FIN"] -= len(failed)
+                frames += _errors("FIN", failed)
+        return frames
 
     def settle(self, command: str, ids: Sequence[str], delay_ms: int) -> bytes:
         """Apply FIN, REQ or TOUCH. Return an error frame for each message that is not in flight."""
         options = {"delay": delay_ms / 1000} if command == "REQ" else {}
-        return self._report(command, ids, self._tracker.settle(ACTIONS[command], ids, **options))
-
-    def finish_live(self, ids: Sequence[str]) -> Steps[bytes]:
-        """`settle` for FIN, as in `EngineChannel.ack_live`."""
-        return self._report("FIN", ids, (yield from self._tracker.ack_live(ids)))
-
-    def _report(self, command: str, ids: Sequence[str], failed: Sequence[str]) -> bytes:
+        earlier, failed = self._report_fins(wait=True), self._tracker.settle(ACTIONS[command], ids, **options)
         self.counts[command] += len(ids) - len(failed)
-        return b"".join(error_frame(f"E_{command}_FAILED", f"message {each} is not in flight") for each in failed)
+        return earlier + _errors(command, failed)
 
     def close(self) -> None:
         self._tracker.close()
+
+
+def _errors(command: str, ids: Sequence[str]) -> bytes:
+    return b"".join(error_frame(f"E_{command}_FAILED", f"message {name} is not in flight") for name in ids)
 
 
 def _open_channel(store: Store, caller: Caller, topic: str, name: str) -> Channel:

@@ -8,7 +8,6 @@ from typing import Any
 
 from jjq.server.auth.guard import Guard
 from jjq.server.nsq.connection import Connection
-from jjq.server.nsq.dispatcher import Dispatcher
 from jjq.server.nsq.protocol import error_frame
 from jjq.server.nsq.session import Session
 from jjq.server.operations.topics import TopicHandles
@@ -32,13 +31,10 @@ class NsqServer(TcpServer[Connection, Session]):
         super().__init__("nsq", settings.nsq_port or 0, settings, ended)
         self._store, self._guard = store, guard
         self._topics = TopicHandles(store.topic_on_first_use)
-        self._dispatcher = Dispatcher(store)
         self.requests = None  # NSQ clients expect their counts from /stats
 
     def _new_connection(self, tls: ssl.SSLContext | None) -> Connection:
-        return Connection(
-            self._connected, tls, self._settings.buffer_bytes, self._guard.memory.hold(), self._dispatcher
-        )
+        return Connection(self._connected, tls, self._settings.buffer_bytes, self._guard.memory.hold())
 
     def _begin(self, connection: Connection, peer: tuple[str, int]) -> tuple[Session, Coroutine[Any, Any, None]]:
         session = Session(self._store, self._settings, self._guard, self._topics, peer)

@@ -10,7 +10,7 @@ import operator
 import re
 import time
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from jjq.base.blocking import WouldBlock, without_blocking
@@ -29,7 +29,7 @@ from jjq.server.auth.tokens import hashed
 from jjq.server.nsq.consumer import ACTIONS, Consumer
 from jjq.server.nsq.identify import Options, features, parse_options
 from jjq.server.nsq.protocol import OK, Command, Parser, ProtocolError, error_frame, response_frame
-from jjq.server.operations.internals import Steps, cluster_of
+from jjq.server.operations.internals import cluster_of
 from jjq.server.operations.limits import response_bytes
 from jjq.server.operations.messages import push_bodies
 from jjq.server.operations.redaction import without_paths
@@ -63,6 +63,7 @@ class Session:
         self._max_bytes = response_bytes(settings.buffer_bytes)
         self.options = Options()
         self.consumer: Consumer | None = None
+        self.wake: Callable[[], object] = lambda: None  # called in any thread when the consumer needs a step
         self.tls = False  # once set, the connection must upgrade before it passes more input
         self.established = False  # the client has completed every required handshake
         self.failed = False  # the output ended with a fatal error
@@ -71,27 +72,44 @@ class Session:
         """Execute the commands that `data` completes. Return the replies and, with `deliver`, any messages."""
         try:
             self._execute_all(data)
-            if self.consumer is not None:
-                with self._errors("SUB"):
-                    self._caller().authorize("channel.use", self.consumer.channel.topic.name)  # it may be revoked
-                    self._output.append(self.consumer.deliver(self._max_bytes if deliver else 0))
+            self._deliver(deliver)
         except ProtocolError as error:
             self._fail(error)
         if not self.established and self.parser.started and self.tls == self._settings.tls:
             self.established = self._authenticated is not None or not self._guard.needs_tokens
         return self._take_output()
 
-    def is_live(self, data: bytes) -> bool:
-        """Whether `step_live` accepts this input: a consumer's complete FIN commands, or nothing. It never blocks."""
-        return self.consumer is not None and self._is_between_commands() and _FINS.fullmatch(data) is not None
+    def _deliver(self, deliver: bool) -> None:
+        if self.consumer is not None:
+            with self._errors("SUB"):
+                self._caller().authorize("channel.use", self.consumer.channel.topic.name)  # it may be revoked
+                self._output.append(self.consumer.deliver(self._max_bytes if deliver else 0))
+
+    def step_now(self, data: bytes, deliver: bool) -> tuple[bytes, bytes | None]:
+        """`step`, as far as that needs no waiting. Return the output, and any input to pass to `step`."""
+        consumer = self.consumer
+        if consumer is None:
+            return self._publish_now(data)
+        if consumer.needs_thread or not self._is_between_commands() or not _FINS.fullmatch(data):
+            return b"", data
+        try:
+            if data:
+                with self._errors("FIN"):
+                    self._caller().authorize("channel.use", consumer.channel.topic.name)
+                    if not consumer.finish_soon(data.decode().split()[1::2]):
+                        return b"", data
+            self._deliver(deliver)
+        except ProtocolError as error:
+            self._fail(error)
+        return self._take_output(), None
 
     def _is_between_commands(self) -> bool:
         return self.established and self.parser.incomplete is None and not self.parser.unparsed_bytes
 
-    def publish_now(self, data: bytes) -> tuple[bytes, bytes | None]:
-        """Execute a few leading PUB commands, as far as that needs no waiting. The result is as for `step_live`."""
+    def _publish_now(self, data: bytes) -> tuple[bytes, bytes | None]:
+        """Execute a few leading PUB commands."""
         is_small = len(data) <= _LOOP_BYTES and data.count(b"PUB ") <= _LOOP_PUBS
-        if not is_small or self.consumer or not self._is_between_commands() or cluster_of(self._store) is not None:
+        if not is_small or not self._is_between_commands() or cluster_of(self._store) is not None:
             return b"", data
         try:
             while match := _PUB.match(data):
@@ -121,23 +139,6 @@ class Session:
         self._output.append(OK)
         with contextlib.suppress(TooManyRequests):
             caller.spend(1, len(body))
-
-    def step_live(self, data: bytes, deliver: bool) -> Steps[tuple[bytes, bytes | None]]:
-        """`step`, for a thread that other connections share. Return the output, and any input to pass to `step`."""
-        consumer, rest = self._subscribed("FIN"), None
-        try:
-            with self._errors("FIN" if data else "SUB"):
-                self._caller().authorize("channel.use", consumer.channel.topic.name)
-                if data:
-                    self._output.append((yield from consumer.finish_live(data.decode().split()[1::2])))
-                    data = b""
-            with self._errors("SUB"):
-                self._output.append((yield from consumer.deliver_live(self._max_bytes if deliver else 0)))
-        except WouldBlock:
-            rest = data
-        except ProtocolError as error:
-            self._fail(error)
-        return self._take_output(), rest
 
     def _fail(self, error: ProtocolError) -> None:
         log.debug("closing the connection of %s: %s", self._peer[0], error.code)
@@ -239,6 +240,7 @@ class Session:
             self.consumer = Consumer(*arguments)
         except (ChannelNotFound, TopicDeleted):  # it was ephemeral, and its last consumer has just left
             self.consumer = Consumer(*arguments)
+        self.consumer.wake = self.wake
         self._resources.callback(self.consumer.close)
 
     def _publish(self, topic: str, requests: Sequence[Sequence[bytes]], delay: float | None) -> None:

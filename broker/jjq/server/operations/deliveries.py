@@ -13,7 +13,7 @@ from typing import Any, cast
 from jjq.api.channel import Channel, Delivery
 from jjq.errors import DeliveryExpired
 from jjq.model import Record
-from jjq.server.operations.internals import EngineChannel, Steps
+from jjq.server.operations.internals import EngineChannel
 
 _ID_BYTES = 16
 
@@ -28,7 +28,7 @@ class DeliveryTracker:
         self, channel: Channel, *, grace_s: float = 0.0, identify: Callable[[Record], str] | None = None
     ) -> None:
         self.channel = cast(EngineChannel, channel)  # a broker's store is embedded
-        self.channel.shares_records = True
+        self.channel.share_records()
         self._grace_s, self._identify = grace_s, identify
         self._mutex = threading.Lock()
         self._deliveries: dict[str, tuple[Delivery, float]] = {}  # with deadlines, earliest first
@@ -56,26 +56,22 @@ class DeliveryTracker:
         known = self._find(ids)
         with contextlib.suppress(DeliveryExpired):  # the unexpired deliveries are still settled
             getattr(self.channel, f"{action}_many")(known.values(), **options)
-        return self._settled(action, ids, known)
+        settled = {name: delivery for name, delivery in known.items() if not delivery.expired}
+        with self._mutex:
+            for name in known:
+                self._deliveries.pop(name, None)
+            if action == "touch":
+                self._track(settled)
+        return [name for name in ids if name not in settled]
 
-    def ack_live(self, ids: Sequence[str]) -> Steps[list[str]]:
-        """`settle` for "ack", as in `EngineChannel.ack_live`. No other thread may settle the same deliveries."""
-        if known := self._find(ids):
-            yield from self.channel.ack_live(list(known.values()))
-        return self._settled("ack", ids, known)
+    def take(self, ids: Sequence[str]) -> dict[str, Delivery]:
+        """Stop tracking the deliveries with these IDs, and return those that were known."""
+        with self._mutex:
+            return {name: self._deliveries.pop(name)[0] for name in ids if name in self._deliveries}
 
     def _find(self, ids: Sequence[str]) -> dict[str, Delivery]:
         with self._mutex:
             return {each: self._deliveries[each][0] for each in ids if each in self._deliveries}
-
-    def _settled(self, action: str, ids: Sequence[str], known: Mapping[str, Delivery]) -> list[str]:
-        settled = {each: delivery for each, delivery in known.items() if not delivery.expired}
-        with self._mutex:
-            for each in known:
-                self._deliveries.pop(each, None)
-            if action == "touch":
-                self._track(settled)
-        return [each for each in ids if each not in settled]
 
     def _track(self, deliveries: Mapping[str, Delivery]) -> None:
         deadline = time.monotonic() + self.channel.ack_timeout + self._grace_s

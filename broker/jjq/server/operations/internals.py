@@ -20,10 +20,10 @@ from jjq.engine.bases import bases_of, first_records, highest_times, may_have_ba
 from jjq.engine.consume import dead_letter_topics
 from jjq.engine.consume.channel import EngineChannel
 from jjq.engine.consume.channel_admin import ACK_TIMEOUT_US
+from jjq.engine.consume.channel_leaser import Receive
 from jjq.engine.consume.dead_letter_topics import AppendOnly
 from jjq.engine.consume.feed import Feed
 from jjq.engine.consume.live import LiveRecords, until_records, wait_for_records
-from jjq.engine.consume.open_channels import OpenChannels, Steps, open_channels
 from jjq.engine.consume.subscriber import EngineSubscriber
 from jjq.engine.event_search import read_matching
 from jjq.engine.maintenance.scheduler import MaintenanceScheduler
@@ -65,10 +65,10 @@ __all__ = [
     "Loss",
     "Membership",
     "Part",
+    "Receive",
     "RecentBatch",
     "RedactionWatch",
     "SavedMember",
-    "Steps",
     "StoredText",
     "Tail",
     "Wait",
@@ -191,10 +191,6 @@ def internals(store: Store) -> Internals:
 
 def store_id(store: Store) -> str:
     return store.context.id
-
-
-def channels_of(store: Store) -> OpenChannels:
-    return open_channels(store.context.catalog.driver)
 
 
 def cluster_of(store: Store) -> Cluster | None:

@@ -2,25 +2,26 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import time
 from typing import Any
 
 from jjq.api.channel import Channel, Delivery
-from jjq.errors import ChannelNotFound, TopicDeleted
+from jjq.errors import ChannelNotFound, JjqError, TopicDeleted
 from jjq.server.http.bodies import TOPIC_NAME, ChannelSettings, DeliveryIds, Requeue
 from jjq.server.http.cursors import checked_start
-from jjq.server.http.long_poll import poll_until_found
 from jjq.server.http.parameters import MAX_BYTES, TIMEOUT, TOPIC, TOPIC_FILTER, max_records
 from jjq.server.http.records import instant, record_json
 from jjq.server.http.requests import Request
 from jjq.server.http.responses import CHANNEL, DAMAGE, DELIVERY, shape
 from jjq.server.http.routing import Table, path, query
-from jjq.server.operations.internals import Wait
 from jjq.server.operations.limits import response_bytes
 from jjq.server.operations.rights import get_channel
 
 table = Table("Channels")
 
+_AUTHORIZE_S = 1.0  # how often a waiting request checks that its token has not been revoked
 _PATH = "/api/topics/{topic}/channels/{channel}"
 _NAMES = [TOPIC, path("channel", "Channel name.", pattern=TOPIC_NAME)]
 
@@ -142,25 +143,38 @@ async def _receive(request: Request) -> dict[str, Delivery]:
     consumer = await request.run(
         consumers.get, given["topic"], given["channel"], given["consumer"] or "", given["max_in_flight"]
     )
-    tracker, timeout, began = consumer.tracker, given["timeout"], time.monotonic()
-    channel = tracker.channel
-
-    def poll() -> dict[str, Delivery]:
-        request.caller.authorize("channel.use", channel.topic.name)  # the token may be revoked during the wait
-        tracker.prune()
-        return tracker.add(channel.poll(given["max"], max_bytes, Wait(began, time.monotonic() >= began + timeout)))
-
+    tracker, timeout = consumer.tracker, given["timeout"]
     consumer.waiting += 1
     try:
         if timeout <= 0:
             return await request.run(tracker.receive, given["max"], max_bytes)
-        return await poll_until_found(request, channel.listener, poll, timeout, channel.seconds_until_due)
+        tracker.prune()
+        return tracker.add(await _wait(request, tracker.channel, given["max"], max_bytes, timeout))
     except (ChannelNotFound, TopicDeleted):
         await request.run(consumers.drop, consumer)
         raise
     finally:
         consumer.used_at = time.monotonic()
         consumer.waiting -= 1
+
+
+async def _wait(request: Request, channel: Channel, most: int, max_bytes: int, timeout: float) -> list[Delivery]:
+    """Wait in the channel's queue. A client that disconnects or loses its token uses no delivery attempt."""
+    receiving = asyncio.ensure_future(channel.areceive(most, timeout, max_bytes=max_bytes))
+    gone, is_answered = asyncio.ensure_future(request.gone()), False
+    try:
+        while True:
+            await asyncio.wait((receiving, gone), timeout=_AUTHORIZE_S, return_when=asyncio.FIRST_COMPLETED)
+            request.caller.authorize("channel.use", channel.topic.name)
+            if gone.done():
+                return []
+            if is_answered := receiving.done():
+                return receiving.result()
+    finally:
+        gone.cancel()
+        if not (is_answered or receiving.cancel() or receiving.exception()):
+            with contextlib.suppress(JjqError):  # then they return when they time out
+                await request.run(channel.release_many, receiving.result())
 
 
 def _settle_route(action: str, about: str, body: type[DeliveryIds]) -> None:

@@ -1,0 +1,347 @@
+"""The owner of a channel in one process. It queues the waiting receives and decides who runs the next round.
+
+A thread that calls `receive` runs a round itself if one is needed. Later rounds run in the process's `Dealer`, or in a
+thread of their own if they may block.
+"""
+
+from __future__ import annotations
+
+import copy
+import functools
+import math
+import threading
+import time
+import weakref
+from collections.abc import Callable
+from typing import Any
+
+from jjq.api.channel import Delivery
+from jjq.api.topic import Topic
+from jjq.base.awaiting import executor
+from jjq.base.blocking import WouldBlock
+from jjq.base.checks import live_members
+from jjq.base.interrupts import despite_interrupts
+from jjq.catalog.channel_requests import FinishRequest, Request
+from jjq.engine.consume.channel_leaser import ChannelLeaser, Receive, Round
+from jjq.engine.consume.dealing import Dealing
+from jjq.engine.consume.open_channels import open_channels
+from jjq.errors import JjqError
+from jjq.model import ChannelRow
+from jjq.storage.context import Context
+from jjq.storage.coordinator import WatchLock
+from jjq.storage.following.follower import Wait
+
+STANDBY_S = 0.9  # a process that is not watching the channel checks it this often, in case the watching one has frozen
+ACK_DELAY_S = 0.02  # how long an acknowledgement without a reply waits for a transaction that it can share
+_ROUND_RECEIVES = 64  # the most that one transaction serves
+
+
+class ChannelOwner:
+    """Thread-safe. `_mutex` guards the queue and is never held during I/O. `rounds` is held for a whole round."""
+
+    def __init__(self, context: Context, topic: Topic, row: ChannelRow, clock: Callable[[], int]) -> None:
+        self._context, self._clock, self._id = context, clock, row.id
+        self._shared = open_channels(context.catalog.driver)
+        self._mutex, self.rounds = threading.RLock(), threading.RLock()
+        self._dealing: Dealing[Receive] = Dealing()
+        self._acks: dict[FinishRequest, Callable[[], object]] = {}  # with the function to call once each is served
+        self._runners: set[object] = set()  # those that will call `_schedule` after their rounds
+        self._needs_thread = False
+        self._watch_lock: WatchLock | None = None
+        self._check_at = self._standby_until = self._ack_at = math.inf
+        consumers = self.consumers = weakref.WeakSet[Any]()
+        self.leaser = ChannelLeaser(context, topic, row, clock)
+        self.leaser.local_consumers = lambda: {consumer._consumer_id for consumer in live_members(consumers)}
+        self.leaser.listener.add_callback(_weakly(self._notified), 0)
+
+    # Receiving
+
+    def join(self, receive: Receive) -> None:
+        """Queues a receive without blocking."""
+        with self._mutex:
+            if not receive.is_done:
+                self._join_locked(receive)
+                self._schedule()
+
+    def receive(self, receive: Receive, *, is_last: bool, directly: bool = False) -> None:
+        """Queues a receive, and runs the rounds that it needs in this thread.
+
+        With `is_last`, it leaves the queue afterwards, and has seen all earlier changes to the channel. With `directly`,
+        the rounds ask the store instead of the followers.
+        """
+        try:
+            if not (directly or self.leaser.is_behind):
+                self._context.followers.watch.receive()  # or the first round could return only some of the records
+            with self._mutex:
+                if receive.is_done:
+                    return
+                self._runners.add(receive)
+                self._join_locked(receive)
+                if not is_last and not self._dealing.needs_round(is_watching=self._watch()):
+                    return
+            with self.rounds:
+                while not receive.is_done and receive in self._dealing.ready:
+                    round_ = self._run_round(is_last=is_last, directly=directly)
+                    if round_.at_end and (directly or round_.wait is not None):
+                        break
+        finally:
+            despite_interrupts(self._stop_running, receive, [receive] if is_last else [])
+
+    def _join_locked(self, receive: Receive) -> None:
+        dealing = self._dealing.join(receive)
+        if receive.consumer._consumer_id is None or self.leaser.next_due <= self._clock():
+            dealing = dealing.check()
+        self._dealing = dealing
+
+    def interrupt(self, receive: Receive) -> None:
+        """Ends a receive's wait, without blocking."""
+        with self._mutex:
+            if not receive.is_done:
+                self._dealing = self._dealing.leave([receive])
+                self._schedule()
+                receive.is_done = True
+                receive.wake()
+
+    def leave(self, receive: Receive) -> list[Delivery]:
+        """Like `interrupt`. The first call returns the deliveries that the receive was dealt."""
+        with self._mutex:
+            self.interrupt(receive)
+            deliveries, receive.deliveries = receive.deliveries, []
+            return deliveries
+
+    def free(self, consumer: object) -> None:
+        """Resumes the receives of a consumer that may have been at `max_in_flight`."""
+        with self._mutex:
+            if self._dealing.queue:
+                was_full, self._dealing = consumer in self._dealing.full, self._dealing.free(consumer)
+                if was_full:
+                    self._schedule()
+
+    def acknowledge(self, request: FinishRequest, served: Callable[[], object], *, is_urgent: bool) -> None:
+        """Adds an acknowledgement to the next round, without blocking. `served` must not block either."""
+        with self._mutex:
+            self._acks[request] = served
+            self._ack_at = min(self._ack_at, time.monotonic() + (0 if is_urgent else ACK_DELAY_S))
+            self._schedule()
+
+    def flush(self) -> None:
+        """Waits for the running round, and serves the pending acknowledgements."""
+        with self.rounds:
+            if self._acks:
+                self._serve(Round((), None, may_block=True))
+
+    def remove(self, consumer: object) -> None:
+        """Closes the owner with its last consumer."""
+        with self._shared.registry:
+            self.consumers.discard(consumer)
+            if self.consumers or self._shared.owners.get((self._id, self._clock)) is not self:
+                return
+            del self._shared.owners[self._id, self._clock]
+        self.leaser.listener.close()
+        self.leaser.reader.forget()
+        if self._watch_lock is not None:
+            self._watch_lock.close()
+
+    def register(self, consumer: Any) -> None:
+        """Adds a consumer to the catalog. The caller holds `rounds`."""
+        self.leaser.admit(consumer.topic, consumer.row)
+        consumer._register()
+        if self._watch_lock is None:
+            self._watch_lock = self._context.coordinator.watch_lock(self._id, _weakly(self._watch_acquired))
+
+    # Scheduling
+
+    def _notified(self) -> None:
+        with self._mutex:
+            if not self._dealing.is_notified:
+                self._dealing = self._dealing.notify()
+                self._schedule()
+
+    def _watch_acquired(self) -> None:
+        with self._mutex:
+            self._dealing, self.leaser.is_outdated = self._dealing.notify(), True
+            self._schedule()
+
+    def _watch(self) -> bool:
+        """Whether this process is the one that watches the channel. It tries to be while any receive is ready."""
+        lock = self._watch_lock
+        if not self._dealing.ready:
+            if lock is not None:
+                lock.release()
+            return False
+        return lock is None or (not self._dealing.may_have_more and lock.acquire()) or lock.is_held
+
+    def _stop_running(self, runner: object, leaving: list[Receive]) -> None:
+        with self._mutex:
+            self._runners.discard(runner)
+            if any(not receive.is_done for receive in leaving):
+                self._dealing = self._dealing.leave(leaving)
+            self._schedule()
+
+    def _schedule(self) -> None:
+        """Arranges the next round after any change. The caller holds `_mutex`."""
+        is_watching, now = self._watch(), time.monotonic()
+        if self._runners:
+            return
+        check_at = self._check_if_due(is_watching, now)
+        if now < self._ack_at and not self._dealing.needs_round(is_watching=is_watching):
+            self._shared.dealer.call_at(self, min(check_at, self._ack_at), is_watching, bool(self._acks))
+        elif self._needs_thread or (self.leaser.is_behind and self._dealing.ready):
+            self._runners.add(runner := object())
+            in_background(functools.partial(self._run_in_thread, runner))
+        else:
+            self._shared.dealer.call_at(self, now, is_watching, bool(self._acks))
+
+    def _check_if_due(self, is_watching: bool, now: float) -> float:
+        """Returns the time of the periodic check."""
+        if not self._dealing.queue:
+            return math.inf
+        check_at = self._check_at if is_watching or not self._dealing.ready else self._standby_until
+        if now >= check_at:
+            self._dealing = self._dealing.check()
+        return check_at
+
+    def _run_in_thread(self, runner: object) -> None:
+        try:
+            with self.rounds:
+                self._run_round()
+        finally:
+            self._stop_running(runner, [])
+
+    def begin_shared_round(self) -> tuple[list[Request], Callable[[], None]] | None:
+        """For the dealer: the requests of a round that does not block, and the function that ends it."""
+        with self._mutex:
+            is_watching = self._watch()
+            self._check_if_due(is_watching, time.monotonic())
+            deals = self._dealing.needs_round(is_watching=is_watching)
+            if self._runners or self._needs_thread or not (deals or self._acks) or not self.rounds.acquire(False):
+                if deals or self._acks:
+                    self._needs_thread = not self._runners
+                self._schedule()
+                return None
+            self._runners.add(self)
+        round_ = self._begin_round(may_block=False) if deals else Round((), None, may_block=False)
+        acks = list(self._acks)
+
+        def end() -> None:
+            try:
+                self._end_round(round_, acks)
+            finally:
+                self.rounds.release()
+                self._stop_running(self, [])
+
+        return [*acks, *round_.requests.values()], end
+
+    # Rounds
+
+    def _run_round(self, *, is_last: bool = False, directly: bool = False) -> Round:
+        self._needs_thread = False
+        round_ = self._begin_round(may_block=True, is_last=is_last, directly=directly)
+        self._serve(round_)
+        return round_
+
+    def _serve(self, round_: Round) -> None:
+        acks = list(self._acks)
+        try:
+            if acks or round_.requests:
+                self._shared.requests.serve(*acks, *round_.requests.values())
+        except Exception:  # noqa: BLE001, S110 - each request has the error
+            pass
+        self._end_round(round_, acks)
+
+    def _begin_round(self, *, may_block: bool, is_last: bool = False, directly: bool = False) -> Round:
+        leaser = self.leaser
+        if leaser.is_outdated:  # this process may not have read its notifications for a while
+            self._context.followers.watch.receive()
+        with self._mutex:
+            receives = self._dealing.ready[:_ROUND_RECEIVES]
+            if receives:
+                self._dealing = self._dealing.begin_round()
+        round_ = Round(receives, None, may_block)
+        try:
+            for receive in receives:
+                if receive.consumer._consumer_id is None and not receive.is_done:
+                    if not may_block:
+                        raise WouldBlock
+                    self.register(receive.consumer)
+            if receives and not (directly or leaser.is_behind):
+                round_.wait = Wait(max([receive.began for receive in receives]), is_last)
+            elif receives and not may_block:
+                raise WouldBlock
+            if receives:
+                leaser.plan(round_)
+        except WouldBlock:
+            self._needs_thread = True
+        except Exception as error:  # noqa: BLE001 - the receives raise it
+            round_.requests.clear()
+            round_.results = {receive: _copied(error) if index else error for index, receive in enumerate(receives)}
+        return round_
+
+    def _end_round(self, round_: Round, acks: list[FinishRequest]) -> None:
+        try:
+            if round_.requests:
+                self.leaser.collect(round_)
+        except WouldBlock:
+            self._needs_thread, round_.at_end = True, False
+        with self._mutex:
+            finished = [self._acks.pop(request) for request in acks if request.is_served]
+            self._needs_thread |= len(finished) < len(acks)
+            self._ack_at = self._ack_at if self._acks else math.inf
+            unwanted = self._deal_locked(round_) if round_.receives else []
+        for served in finished:
+            served()
+        for deliveries in unwanted:
+            deliveries[0]._channel._return_later(deliveries)  # type: ignore[attr-defined]
+
+    def _deal_locked(self, round_: Round) -> list[list[Delivery]]:
+        """Returns the deliveries of the receives that have ended since the round began."""
+        dealing = self._dealing.end_round(round_.results, round_.full, at_end=round_.at_end)
+        # Until a round has armed the listener, there may be records that no notification will announce.
+        self._dealing = dealing.notify() if round_.wait is None else dealing
+        now, unwanted = time.monotonic(), []
+        self._check_at, self._standby_until = (
+            now + self.leaser.seconds_until_due(self.leaser.listener.is_notified or round_.wait is None),
+            now + STANDBY_S,
+        )
+        for receive, result in round_.results.items():
+            if isinstance(result, Exception):
+                receive.error = result
+            elif receive.is_done:
+                unwanted.append(result)
+            else:
+                receive.deliveries = result
+            if not receive.is_done:
+                receive.is_done = True
+                receive.wake()
+        if round_.results and self._watch_lock is not None:
+            self._watch_lock.release()  # the next record goes to another process, if one is waiting
+        return unwanted
+
+
+def owner_for(consumer: Any, context: Context, clock: Callable[[], int]) -> ChannelOwner:
+    """The owner that a consumer joins. Consumers with their own clocks cannot share one."""
+    shared = open_channels(context.catalog.driver)
+    with shared.registry:
+        owner: ChannelOwner | None = shared.owners.get((consumer.id, clock))
+        if owner is None:
+            owner = shared.owners[consumer.id, clock] = ChannelOwner(context, consumer.topic, consumer.row, clock)
+        owner.consumers.add(consumer)
+        return owner
+
+
+def in_background(call: Callable[[], object]) -> None:
+    try:
+        executor().submit(call)
+    except RuntimeError:  # executors stop when the main thread ends, but other threads may still be receiving
+        threading.Thread(target=call, name="jjq-channel", daemon=True).start()
+
+
+def _weakly(method: Callable[[], None]) -> Callable[[], None]:
+    """A callback that does not keep its object alive."""
+    reference = weakref.WeakMethod(method)
+    return lambda: None if (alive := reference()) is None else alive()
+
+
+def _copied(error: Exception) -> Exception:
+    """Each thread raises its own error, because raising changes the traceback."""
+    return copy.copy(error) if isinstance(error, JjqError) else error

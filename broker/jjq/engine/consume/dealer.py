@@ -1,0 +1,96 @@
+"""The thread that waits for all of a process's channels, and runs their rounds in one transaction."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import math
+import threading
+import time
+from collections.abc import Callable
+from typing import Protocol
+
+from jjq.catalog.channel_requests import ChannelRequests, Request
+from jjq.system.notification import Listener, dispatch_unread
+
+_IDLE_S = 2.0  # the thread ends after this long without waiting receives
+_log = logging.getLogger("jjq.channel")
+
+
+class Owner(Protocol):
+    def begin_shared_round(self) -> tuple[list[Request], Callable[[], None]] | None:
+        """The requests of a round and the function that ends it, or None if there is nothing to do here."""
+
+
+class Dealer:
+    """Thread-safe. Nothing that it runs waits for a channel's lock, a sync or a bucket."""
+
+    def __init__(self, requests: ChannelRequests) -> None:
+        self._requests = requests
+        self._mutex = threading.RLock()
+        self._times: dict[Owner, float] = {}
+        self._watching: set[Owner] = set()
+        self._riders: set[Owner] = set()  # they have work that can join any transaction
+        self._alarm = Listener(list)
+        self._thread: threading.Thread | None = None
+        self._sleep: tuple[float, bool] | None = None  # when the current sleep ends, and whether it reads file events
+
+    def call_at(self, owner: Owner, at: float, is_watching: bool, rides_along: bool) -> None:
+        """Sets the `time.monotonic` of an owner's next round, or cancels that with infinity."""
+        with self._mutex:
+            (self._watching.add if is_watching else self._watching.discard)(owner)
+            (self._riders.add if rides_along else self._riders.discard)(owner)
+            if at == math.inf:
+                self._times.pop(owner, None)
+                return
+            self._times[owner] = at
+            if self._thread is None or not self._thread.is_alive():
+                self._sleep, self._thread = None, threading.Thread(target=self._run, name="jjq-dealer", daemon=True)
+                self._thread.start()
+            elif self._sleep is not None and (at < self._sleep[0] or (is_watching and not self._sleep[1])):
+                self._alarm.wake()
+                self._sleep = None
+
+    def _run(self) -> None:
+        self._alarm.arm()
+        while self._wait():
+            try:
+                self._deal()
+            except Exception:  # noqa: BLE001 - other channels still need the thread
+                _log.exception("cannot deal the records of a channel")
+
+    def _wait(self) -> bool:
+        """Sleeps until a round may be due. Returns False if the thread is no longer needed."""
+        alarm = self._alarm
+        with self._mutex:
+            now, token = time.monotonic(), alarm.token
+            until = min(self._times.values(), default=now + _IDLE_S)
+            _, is_watching = self._sleep = until, bool(self._watching)
+        if until > now and is_watching:
+            alarm.sleep(token, until - now)
+        elif until > now:  # file events stay unread, so appends do not wake a process that watches no channel
+            alarm.wait(lambda: alarm.woken(token), until - now)
+        with self._mutex:
+            self._sleep = None
+            if not self._times and time.monotonic() >= now + _IDLE_S:
+                self._thread = None
+                return False
+        dispatch_unread()
+        return True
+
+    def _deal(self) -> None:
+        with self._mutex:
+            now = time.monotonic()
+            if not (due := [owner for owner, at in self._times.items() if at <= now]):
+                return
+            due += self._riders.difference(due)
+            for owner in due:  # each calls `call_at` again
+                self.call_at(owner, math.inf, False, False)
+        requests: list[Request] = []
+        with contextlib.ExitStack() as ending:
+            for owner in due:
+                if (begun := owner.begin_shared_round()) is not None:
+                    requests += begun[0]
+                    ending.callback(begun[1])
+            if requests:
+                self._requests.try_serve(requests)

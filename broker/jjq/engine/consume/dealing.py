@@ -1,0 +1,81 @@
+"""The order in which a channel's waiting receives get records, as a value with pure transitions.
+
+Records are dealt in rounds. A round reads the log once, leases records in one transaction, and gives them to the
+receives at the front of the queue. `ChannelOwner` runs the rounds.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Hashable, Sequence
+from typing import Generic, NamedTuple, Protocol, TypeVar
+
+
+class Waiting(Protocol):
+    """A receive. One consumer can have several."""
+
+    @property
+    def consumer(self) -> Hashable: ...
+
+
+Receive = TypeVar("Receive", bound=Waiting)
+
+
+class Dealing(NamedTuple, Generic[Receive]):
+    queue: tuple[Receive, ...] = ()  # the longest wait first
+    full: frozenset[Hashable] = frozenset()  # consumers at `max_in_flight`; their receives keep their position
+    freed: frozenset[Hashable] = frozenset()  # consumers that have settled a delivery since the round began
+    may_have_more: bool = True  # no round has reached the end of the channel since the last periodic check
+    is_notified: bool = False  # a change was announced since the last round began
+
+    @property
+    def ready(self) -> tuple[Receive, ...]:
+        """The receives that can take records, in the order of their turns."""
+        return (
+            tuple(receive for receive in self.queue if receive.consumer not in self.full) if self.full else self.queue
+        )
+
+    def needs_round(self, *, is_watching: bool) -> bool:
+        """Notifications count only in the process that is watching the channel."""
+        return (self.may_have_more or (is_watching and self.is_notified)) and bool(self.ready)
+
+    def join(self, receive: Receive) -> Dealing[Receive]:
+        """Adds a receive, or keeps its position. Its consumer's limit is checked again."""
+        queue = self.queue if receive in self.queue else (*self.queue, receive)
+        return self._replace(queue=queue, full=self.full - {receive.consumer})
+
+    def leave(self, receives: Collection[Receive]) -> Dealing[Receive]:
+        queue = tuple(receive for receive in self.queue if receive not in receives)
+        return self._replace(queue=queue, full=self.full and self.full & {receive.consumer for receive in queue})
+
+    def notify(self) -> Dealing[Receive]:
+        return self._replace(is_notified=True)
+
+    def free(self, consumer: Hashable) -> Dealing[Receive]:
+        """A consumer has settled a delivery."""
+        return self._replace(full=self.full - {consumer}, freed=self.freed | {consumer})
+
+    def check(self) -> Dealing[Receive]:
+        """The periodic check, which finds timeouts, lost notifications and a watching process that has frozen."""
+        return self._replace(full=frozenset(), may_have_more=True)
+
+    def begin_round(self) -> Dealing[Receive]:
+        """Until the round ends, there may be more, so a round that is interrupted is repeated."""
+        return self._replace(freed=frozenset(), may_have_more=True, is_notified=False)
+
+    def end_round(self, served: Collection[Receive], full: Collection[Hashable], *, at_end: bool) -> Dealing[Receive]:
+        """A round that found a consumer full has not reached the end, because that consumer may have room by now."""
+        now_full = self.full.union(full) - self.freed
+        return self._replace(full=now_full, may_have_more=bool(full) or not at_end).leave(served)
+
+
+def shares(wanted: Sequence[int], available: int) -> list[int]:
+    """Divides the available records evenly among the first receives, which want these numbers.
+
+    The last one that has a share asks for all that it wants, because `available` omits the records that are due again.
+    """
+    count = max(1, min(len(wanted), available))
+    found = list(wanted[:count])
+    for served, index in enumerate(sorted(range(count), key=wanted.__getitem__)):
+        found[index] = min(wanted[index], -(-available // (count - served)))
+        available -= found[index]
+    return [*found[:-1], wanted[count - 1]]

@@ -1,0 +1,40 @@
+"""Lets one thread at a time wait in the database for a lock, so that the others take no pooled connection."""
+
+from __future__ import annotations
+
+import copy
+import os
+import threading
+import weakref
+from collections.abc import Callable, Hashable
+from typing import TypeVar
+
+from jjq.errors import JjqError
+
+Result = TypeVar("Result")
+
+
+class LockQueue:
+    def __init__(self) -> None:
+        self._turn = threading.RLock()
+        self._failure: JjqError | None = None
+
+    def wait(self, take_lock: Callable[[], Result]) -> Result:
+        """If `take_lock` fails, so do the calls that queued behind it, or each would wait out an outage in turn."""
+        earlier_failure = self._failure
+        with self._turn:
+            if self._failure is not None and self._failure is not earlier_failure:
+                raise copy.copy(self._failure)
+            try:
+                return take_lock()
+            except JjqError as error:
+                self._failure = copy.copy(error)
+                raise
+
+
+_queues: weakref.WeakValueDictionary[tuple[int, Hashable], LockQueue] = weakref.WeakValueDictionary()
+
+
+def queue_for(lock: Hashable) -> LockQueue:
+    """The queue ends with its last waiter. A forked child gets a new one."""
+    return _queues.setdefault((os.getpid(), lock), LockQueue())

@@ -1,0 +1,167 @@
+"""Many workers on one channel: their turns, what a record costs, and receives that end early."""
+
+import asyncio
+import fcntl
+import signal
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+import jjq
+from jjq.catalog import channel_requests
+from jjq.directory import coordinator
+from jjq.engine.consume import channel_owner
+from jjq.engine.consume.channel_leaser import ChannelLeaser
+from tests.support.channels import store, values  # noqa: F401
+from tests.support.shared import wait_until
+
+
+@pytest.fixture
+def topic(store):
+    topic = store.create_topic("t", sync="none")
+    topic.push(b"")
+    store.channel("t", "c", create=True, start="latest", max_attempts=1)
+    return topic
+
+
+@pytest.fixture
+def no_timers(monkeypatch):
+    for name in ("consume.channel_leaser.CHECK_S", "consume.channel_owner.STANDBY_S"):
+        monkeypatch.setattr(f"jjq.engine.{name}", 3600.0)
+    monkeypatch.setattr("jjq.system.notification._SAFETY_S", 3600.0)
+
+
+def until_idle(channel):
+    def is_idle():
+        owner = channel._owner
+        if owner is None or owner._runners or not any(each.consumer is channel for each in owner._dealing.queue):
+            return False
+        return not owner._dealing.needs_round(is_watching=owner._watch_lock.is_held)
+
+    wait_until(is_idle)
+
+
+def start(pool, channel, most=1):
+    future = pool.submit(channel.receive, most, 30)
+    until_idle(channel)
+    return future
+
+
+def calls_of(monkeypatch, owner, name):
+    calls, function = [], getattr(owner, name)
+    monkeypatch.setattr(owner, name, lambda *given: calls.append(given) or function(*given))
+    return calls
+
+
+def test_threads_and_coroutines_take_turns_and_a_record_costs_one_lease(store, topic, no_timers, monkeypatch):
+    channels, waits = [store.channel("t", "c") for _ in range(8)], []
+    with ThreadPoolExecutor(8) as pool:
+        for number, channel in enumerate(channels):
+            waits.append(
+                pool.submit(asyncio.run, channel.areceive(1, 30)) if number % 2 else pool.submit(channel.receive, 1, 30)
+            )
+            until_idle(channel)
+        transactions = calls_of(monkeypatch, channel_requests, "_apply")
+        for number, wait in enumerate(waits):
+            topic.push(b"%d" % number)
+            assert values(wait.result()) == [b"%d" % number]
+    assert [len(requests) for _, requests in transactions] == [1] * 8
+
+
+def test_a_batch_is_divided_in_one_transaction(store, topic, no_timers, monkeypatch):
+    with ThreadPoolExecutor(3) as pool:
+        waits = [start(pool, store.channel("t", "c"), 10) for _ in range(3)]
+        transactions = calls_of(monkeypatch, channel_requests, "_apply")
+        topic.push_many([b"a", b"b", b"c", b"d", b"e", b"f"])
+        assert [values(wait.result()) for wait in waits] == [[b"a", b"b"], [b"c", b"d"], [b"e", b"f"]]
+    assert len(transactions) == 1
+
+
+def test_a_full_consumer_is_skipped_until_it_settles(store, topic, no_timers):
+    full, other = store.channel("t", "c", max_in_flight=1), store.channel("t", "c")
+    topic.push(b"a")
+    [held] = full.receive()
+    with ThreadPoolExecutor(2) as pool:
+        first, second = start(pool, full), start(pool, other)
+        topic.push_many([b"b", b"c"])
+        assert (values(second.result()), first.done()) == ([b"b"], False)
+        held.ack()
+        assert values(first.result()) == [b"c"]
+
+
+def test_a_record_is_read_by_one_of_the_stores_on_a_directory(store, topic, no_timers, monkeypatch):
+    with ThreadPoolExecutor(4) as pool:
+        stores = [jjq.open(store.path, maintenance=False) for _ in range(4)]
+        try:
+            channels = [each.channel("t", "c") for each in stores]
+            waits = [start(pool, channel) for channel in channels]
+            plans, transactions = (
+                calls_of(monkeypatch, ChannelLeaser, "plan"),
+                calls_of(monkeypatch, channel_requests, "_apply"),
+            )
+            topic.push(b"a")
+            assert values(waits[0].result()) == [b"a"]
+            wait_until(lambda: len({leaser for leaser, _ in plans}) > 1)  # the next one has begun to watch
+            assert (len({leaser for leaser, _ in plans}), len(transactions)) == (2, 1)
+            topic.push_many([b"b", b"c", b"d"])
+            assert sorted(values(wait.result()[0] for wait in waits[1:])) == [b"b", b"c", b"d"]
+        finally:
+            for each in stores:
+                each.close()
+
+
+def test_a_frozen_watcher_delays_the_others_until_their_next_check(store, topic, no_timers, monkeypatch):
+    monkeypatch.setattr(channel_owner, "STANDBY_S", 0.05)
+    channel = store.channel("t", "c")
+    channel.join()
+    with (store.path / f"channels/{channel.id}/ring").open() as frozen, ThreadPoolExecutor(1) as pool:
+        fcntl.flock(frozen, fcntl.LOCK_EX)
+        wait = pool.submit(channel.receive, 1, 3600)
+        try:
+            until_idle(channel)
+            topic.push(b"a")
+            assert values(wait.result(30)) == [b"a"]
+        finally:
+            channel.close()
+
+
+def test_joining_takes_a_constant_number_of_liveness_checks(store, topic, monkeypatch):
+    checks, channels = calls_of(monkeypatch, coordinator, "is_locked"), [store.channel("t", "c") for _ in range(60)]
+    topic.push_many([b"a"] * 60)
+    assert all(channel.receive() for channel in channels)
+    assert len(checks) <= 4 * 60
+
+
+@pytest.mark.parametrize("how", ["cancel", "close", "interrupt"])
+def test_a_receive_that_ends_during_its_lease_uses_no_attempt(store, topic, how, monkeypatch):
+    channel, collect, leased = store.channel("t", "c"), ChannelLeaser.collect, threading.Event()
+    receive = channel.begin_receive(1, 1000, lambda: None)
+    until_idle(channel)
+
+    def collect_late(*arguments):
+        leased.set()
+        wait_until(lambda: receive.is_done)
+        collect(*arguments)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(ChannelLeaser, "collect", collect_late)
+        topic.push(b"a")
+        assert leased.wait(30)
+    {"cancel": lambda: channel.cancel_receive(receive), "close": channel.close, "interrupt": channel._interrupt}[how]()
+    assert [(each.record.value, each.attempts) for each in store.channel("t", "c").receive(1, 30)] == [(b"a", 1)]
+
+
+def test_a_signal_handler_can_close_a_channel_during_its_transaction(store, topic, monkeypatch):
+    channel, apply = store.channel("t", "c"), channel_requests._apply
+    topic.push(b"a")
+    before = signal.signal(signal.SIGUSR1, lambda *_: channel.close())
+    try:
+        with monkeypatch.context() as patch, pytest.raises(jjq.StoreClosed):
+            patch.setattr(
+                channel_requests, "_apply", lambda *given: (apply(*given), signal.raise_signal(signal.SIGUSR1))
+            )
+            channel.receive(1, 30)
+    finally:
+        signal.signal(signal.SIGUSR1, before)
+    assert [(each.record.value, each.attempts) for each in store.channel("t", "c").receive()] == [(b"a", 1)]

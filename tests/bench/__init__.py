@@ -46,6 +46,7 @@ MODULES = (
     "consume",
     "replays",
     "channels",
+    "workers",
     "memory",
     "flight",
     "fanout",

@@ -175,8 +175,12 @@ def test_new_consumer_cleans_up_after_dead_ones(consumer: Consumer, store: jjq.S
     assert (where / f"{'1' * 32}.lock").exists()
 
 
-def test_consumer_presumed_dead_rejoins_as_a_new_one(consumer: Consumer, store: jjq.Store) -> None:
-    work, other = consumer(), consumer()
+def test_consumer_presumed_dead_rejoins_as_a_new_one(
+    consumer: Consumer, store: jjq.Store, clock: Clock, request: pytest.FixtureRequest
+) -> None:
+    work, elsewhere = consumer(), jjq.open(store.path, maintenance=False)  # a store never doubts its own consumers
+    request.addfinalizer(elsewhere.close)
+    other = elsewhere.channel("letters", "work", clock=clock)
     mine = work.receive(2)
     assert values(other.receive(2)) == [b"c", b"d"]
     assert work._consumer_id is not None

@@ -1,5 +1,7 @@
 """Many workers on one channel: their turns, what a record costs, and receives that end early."""
 
+# ruff: noqa: F811 - fixtures are imported by their names
+
 import asyncio
 import fcntl
 import signal
@@ -157,11 +159,12 @@ def test_a_signal_handler_can_close_a_channel_during_its_transaction(store, topi
     topic.push(b"a")
     before = signal.signal(signal.SIGUSR1, lambda *_: channel.close())
     try:
-        with monkeypatch.context() as patch, pytest.raises(jjq.StoreClosed):
+        with monkeypatch.context() as patch:
             patch.setattr(
                 channel_requests, "_apply", lambda *given: (apply(*given), signal.raise_signal(signal.SIGUSR1))
             )
-            channel.receive(1, 30)
+            with pytest.raises(jjq.StoreClosed):
+                channel.receive(1, 30)
     finally:
         signal.signal(signal.SIGUSR1, before)
     assert [(each.record.value, each.attempts) for each in store.channel("t", "c").receive()] == [(b"a", 1)]

@@ -223,7 +223,8 @@ def test_a_locked_channel_holds_up_no_other(store):
     topic.push(b"a")
     with store.context.catalog.driver.scoped(locked._state.scope).write(durable=False):
         blocked, served = queued([locked, free])
-        assert values(found := outcome(served)) == [b"a"]
+        found = outcome(served)
+        assert values(found) == [b"a"]
         wait_until(lambda: free._shared.requests._running)
         free.ack_many(found)
         assert not blocked.is_done

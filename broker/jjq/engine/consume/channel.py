@@ -108,9 +108,10 @@ class EngineChannel(Channel):
         return self._owner
 
     def _new_receive(self, receive: Receive) -> ChannelOwner:
-        self._receives.add(receive)  # before the check, so that `close` cannot miss it
-        self._check_writable("receive")
-        return self._own()
+        owner = self._own()
+        self._receives.add(receive)
+        self._check_open()  # last, so that a concurrent `close` cannot miss the receive
+        return owner
 
     def _receive(self, most: int, seconds: float | None, most_bytes: int) -> list[Delivery]:
         woken = threading.Lock()

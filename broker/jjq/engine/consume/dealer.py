@@ -32,6 +32,7 @@ class Dealer:
         self._watching: set[Owner] = set()
         self._riders: set[Owner] = set()  # they have work that can join any transaction
         self._alarm = Listener(list)
+        self._alarm.is_notified = True  # so its `sleep` reads the process's file events, if there are any
         self._thread: threading.Thread | None = None
         self._sleep: tuple[float, bool] | None = None  # when the current sleep ends, and whether it reads file events
 
@@ -52,7 +53,6 @@ class Dealer:
                 self._sleep = None
 
     def _run(self) -> None:
-        self._alarm.arm()
         while self._wait():
             try:
                 self._deal()

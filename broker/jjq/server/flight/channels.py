@@ -11,6 +11,7 @@ from jjq.base.checks import flag, short_repr
 from jjq.errors import ChannelNotFound, InvalidArgument
 from jjq.server.auth.guard import NEEDS
 from jjq.server.flight.actions import Call, action, named_values, texts
+from jjq.server.flight.sessions import is_cancelled
 from jjq.server.flight.subscribers import typed_fields, waiting
 from jjq.server.operations.deliveries import DeliveryTracker
 from jjq.server.operations.limits import response_bytes
@@ -81,7 +82,11 @@ def receive(
     """Receive records, each with a delivery ID and an attempt count."""
     max_bytes = response_bytes(max_bytes)
     with waiting(call, timeout) as seconds:
-        deliveries = _channel(call, handle, channel).receive(max_records, max_bytes, seconds)
+        tracker = _channel(call, handle, channel)
+        deliveries = tracker.receive(max_records, max_bytes, seconds)
+    if deliveries and seconds and is_cancelled.get()():  # the client left while it waited, so they use no attempt
+        tracker.settle("release", list(deliveries))
+        deliveries = {}
     return {
         "records": wire.pack_records([each.record for each in deliveries.values()]),
         "deliveries": [[delivery_id, each.attempts] for delivery_id, each in deliveries.items()],

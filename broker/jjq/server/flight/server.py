@@ -24,7 +24,7 @@ from jjq.server.counters import Requests
 from jjq.server.flight import channels, groups, naming, objects, pipes, planning, redacting, subscribers, table_tickets  # noqa: F401
 from jjq.server.flight.actions import ACTIONS, Call, FlightState, arguments, report, run
 from jjq.server.flight.cluster import split
-from jjq.server.flight.sessions import refuse_unknown
+from jjq.server.flight.sessions import is_cancelled, refuse_unknown
 from jjq.server.flight.streams import Upload, plan_read, put, read
 from jjq.server.operations.internals import describe_existing
 from jjq.server.operations.limits import check_limit
@@ -193,11 +193,14 @@ class _Server(flight.FlightServerBase):  # type: ignore[misc]
                 memory.grow(action.body.size)
                 memory.admit()
                 body = wire.decode(action.body) if action.body.size else {}
+                before = is_cancelled.set(context.is_cancelled)
                 try:
                     return [flight.Result(wire.encode(self._act(call, action.type, body)))]
                 except Exception as error:
                     call.caller.failed(error)
                     raise
+                finally:
+                    is_cancelled.reset(before)
 
     def _act(self, call: Call, name: str, body: Any) -> Any:
         """Run an action whose body is either its arguments, or `args` with session and retry fields."""

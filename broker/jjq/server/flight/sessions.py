@@ -37,6 +37,8 @@ _BOUND = re.compile(r"([0-9a-f]{32}):")  # in a cluster, a session ID starts wit
 log = logging.getLogger("jjq.server")
 # The body of the running request. Older brokers ignore unknown fields here, whereas they reject unknown arguments.
 envelope: ContextVar[Mapping[str, Any]] = ContextVar("envelope")
+# Tells whether the client of the running action has gone.
+is_cancelled: ContextVar[Callable[[], bool]] = ContextVar("is_cancelled", default=bool)
 
 
 class Handle(Protocol):

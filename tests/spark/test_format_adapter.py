@@ -178,10 +178,10 @@ def test_plans_have_no_token(own, store):
 
 def test_the_setting_turns_the_adapter_off(spark, store, tmp_path):
     counts = stream(session_of(spark, False), store, topic="t").groupBy("word").count()
-    with pytest.raises(PySparkException, match=r"(?i)update"):
+    with pytest.raises(PySparkException, match="does not support Update mode"):
         finish(counts, store, tmp_path / "checkpoint", "update")
     with pytest.raises(PySparkException, match=ADAPTER_SETTING):
-        read(session_of(spark, "no"), store)
+        read(session_of(spark, "no"), store).collect()
 
 
 @pytest.mark.skipif(SPARK < (4, 2), reason="real-time mode needs Spark 4.2")

@@ -4,14 +4,11 @@ import java.util.Map;
 import org.apache.spark.sql.connector.catalog.Table;
 import org.apache.spark.sql.connector.catalog.TableProvider;
 import org.apache.spark.sql.connector.expressions.Transform;
-import org.apache.spark.sql.internal.SQLConf;
 import org.apache.spark.sql.types.StructType;
 import org.apache.spark.sql.util.CaseInsensitiveStringMap;
 
 /** The entry point of format("jjq"). Spark creates one for each load, save and use of a table. */
 public class Format implements TableProvider {
-  private static final String SETTING = "spark.jjq.formatAdapter";
-
   private final TableProvider python = Call.newSource();
   private boolean isInferred;
 
@@ -28,13 +25,6 @@ public class Format implements TableProvider {
 
   @Override
   public Table getTable(StructType schema, Transform[] partitioning, Map<String, String> properties) {
-    String setting = SQLConf.get().getConfString(SETTING, "true").trim();
-    if (setting.equalsIgnoreCase("false")) {
-      return python.getTable(schema, partitioning, properties);
-    }
-    if (!setting.equalsIgnoreCase("true")) {
-      throw new IllegalArgumentException(SETTING + " must be true or false, not '" + setting + "'");
-    }
-    return new FormatTable(schema, isInferred);
+    return new FormatTable(schema, isInferred, python.getTable(schema, partitioning, properties));
   }
 }

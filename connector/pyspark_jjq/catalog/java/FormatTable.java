@@ -3,23 +3,43 @@ package jjq.spark;
 import com.fasterxml.jackson.databind.node.ObjectNode;
 import java.util.HashMap;
 import java.util.Map;
+import org.apache.spark.sql.connector.catalog.SupportsRead;
+import org.apache.spark.sql.connector.catalog.SupportsWrite;
+import org.apache.spark.sql.connector.catalog.Table;
 import org.apache.spark.sql.connector.read.ScanBuilder;
 import org.apache.spark.sql.connector.write.LogicalWriteInfo;
 import org.apache.spark.sql.connector.write.WriteBuilder;
+import org.apache.spark.sql.internal.SQLConf;
 import org.apache.spark.sql.types.StructField;
 import org.apache.spark.sql.types.StructType;
 import org.apache.spark.sql.util.CaseInsensitiveStringMap;
 
 /** A table of format("jjq"). It has only columns, because the options of each read or write name the topics. */
 final class FormatTable extends BaseTable {
+  private static final String SETTING = "spark.jjq.formatAdapter";
   private static final String[] NOT_COUNTED = {"where", "latestByKey", "readChangeFeed", "liveRead"};
 
   private final boolean isInferred;
+  private final Table python; // the table without the adapter
   private final Map<Object, Object> moments = new HashMap<Object, Object>(); // by the options of a read
+  private String setting; // at the first use
 
-  FormatTable(StructType schema, boolean isInferred) {
+  FormatTable(StructType schema, boolean isInferred, Table python) {
     super(schema);
     this.isInferred = isInferred;
+    this.python = python;
+  }
+
+  /** Spark activates a query's session when it plans the query, but not always when it creates the table. */
+  synchronized boolean isAdapted() {
+    if (setting == null) {
+      String given = SQLConf.get().getConfString(SETTING, "true").trim();
+      if (!given.matches("(?i)true|false")) {
+        throw new IllegalArgumentException(SETTING + " must be true or false, not '" + given + "'");
+      }
+      setting = given;
+    }
+    return setting.equalsIgnoreCase("true");
   }
 
   @Override
@@ -29,6 +49,9 @@ final class FormatTable extends BaseTable {
 
   @Override
   public ScanBuilder newScanBuilder(CaseInsensitiveStringMap options) {
+    if (!isAdapted()) {
+      return ((SupportsRead) python).newScanBuilder(options);
+    }
     String columns = schema.json();
     ObjectNode arguments = arguments(options);
     arguments.putObject("format").put("schema", columns).put("inferred", isInferred);
@@ -51,6 +74,9 @@ final class FormatTable extends BaseTable {
   @Override
   @SuppressWarnings("cast") // Janino has no generics
   public WriteBuilder newWriteBuilder(LogicalWriteInfo info) {
+    if (!isAdapted()) {
+      return ((SupportsWrite) python).newWriteBuilder(info);
+    }
     ObjectNode arguments = arguments(info.options());
     arguments.putObject("format");
     return new TopicWrite(this, (String) info.options().get("topic"), arguments, info.queryId(), info.schema());

@@ -59,7 +59,7 @@ final class Plans {
     for (Object node : nodes(running().analyzed())) {
       if (node instanceof DataSourceV2Relation) {
         DataSourceV2Relation read = (DataSourceV2Relation) node;
-        if (read.table() instanceof FormatTable) {
+        if (read.table() instanceof FormatTable && ((FormatTable) read.table()).isAdapted()) {
           reads.add(((FormatTable) read.table()).moment(read.options()).ends());
         } else if (read.table() instanceof TopicTable ? ((TopicTable) read.table()).topic().equals(topic) : isFormat(read, topic)) {
           reads.addNull();

@@ -1,0 +1,107 @@
+"""The adapter's reads of format("jjq") give the rows of the plain source, as they were at a DataFrame's first use."""
+
+import json
+import random
+import time
+
+import pyarrow as pa
+import pytest
+
+from jjq import DataLoss
+from pyspark_jjq import DefaultSource
+from pyspark_jjq.catalog.requests import answer
+
+
+class Frame:
+    """Keeps the moment between queries, as the adapter does."""
+
+    def __init__(self, store, **options):
+        where = "url" if "://" in store.location else "path"
+        self.options = {name.lower(): str(value) for name, value in {where: store.location, **options}.items()}
+        self.schema, self.moment = DefaultSource(self.options).schema(), {}
+
+    def ask(self, operation, **arguments):
+        described = {"schema": self.schema.json(), "inferred": True}
+        request = {"operation": operation, "options": self.options, "format": described, "moment": self.moment}
+        given = answer(json.dumps(request | arguments))
+        self.moment = json.loads(json.dumps(given.reply["moment"]))
+        return given
+
+    def rows(self, **arguments):
+        return rows_of(self.ask("scan", cores=1, **arguments).reader)
+
+    def plain_rows(self):
+        return rows_of(DefaultSource(self.options).reader(self.schema))
+
+
+def rows_of(reader):
+    batches = (batch for task in reader.partitions() for batch in reader.read(task))
+    return sorted((row for batch in batches for row in batch.to_pylist()), key=repr)
+
+
+def at_least(number):
+    return [{"name": ">=", "children": [{"column": ["n"]}, {"type": '"long"', "value": str(number)}]}]
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"topic": "a"},
+        {"subscribePattern": "[ab]", "metadata": "_topic"},
+        {"subscribe": "b,a", "where": "m < 5"},
+        {"assign": '{"a": [1]}', "startingOffsets": '{"a": {"1": 2}}'},
+        {"topic": "k"},
+        {"topic": "k", "latestByKey": True},
+        {"topic": "k", "readChangeFeed": True},
+    ],
+)
+def test_pruned_queries_equal_the_plain_read_at_the_first_use(store, options):
+    draw = random.Random(0)
+
+    def push():
+        for name in "abk":
+            for partition in (None,) if name == "k" else (0, 1):
+                rows = pa.table({column: [draw.randrange(10) for _ in range(8)] for column in "nm"})
+                store.topic(name).push_table(rows, partition=partition)
+
+    for name in "abk":
+        store.create_topic(name, schema={"n": int, "m": int}, partitions=2, key="m" if name == "k" else None)
+    push()
+    frame = Frame(store, **options)
+    push()
+    expected = frame.plain_rows()
+    assert frame.ask("size").reply["bytes"] > 0
+    push()
+    assert frame.rows() == expected
+    assert len(frame.rows(columns=[])) == len(expected)
+    for least in (3, 8):
+        wanted = [{"n": row["n"]} for row in expected if row["n"] >= least]
+        assert frame.rows(columns=["n"], filters=at_least(least)) == sorted(wanted, key=repr)
+
+
+def test_a_live_read_sees_new_records_and_topics(store):
+    store.create_topic("t1", schema={"n": int, "m": int}, key="m").push({"n": 1, "m": 1})
+    frame = Frame(store, subscribePattern="t.", liveRead=True)
+    reader = frame.ask("scan", columns=["n"], filters=at_least(1)).reader
+    store.create_topic("t2", schema={"n": int, "m": int}).push_many([{"n": 0}, {"n": 2}])
+    assert (rows_of(reader), frame.ask("size").reply["bytes"]) == ([{"n": 1}, {"n": 2}], None)
+
+
+@pytest.mark.slow
+def test_a_relative_time_does_not_move_after_the_first_use(store):
+    store.create_topic("t", schema={"n": int, "m": int}, key="m").push({"n": 1, "m": 1})
+    frame = Frame(store, topic="t", latestByKey=True, endingTimestamp="-2 seconds")
+    assert frame.rows() == []
+    time.sleep(2)
+    assert (frame.rows(), len(frame.plain_rows())) == ([], 1)
+
+
+@pytest.mark.parametrize("lose", [lambda store: store.topic("t").empty(), lambda store: store.delete_topic("t")])
+def test_records_that_are_lost_after_the_first_use_are_reported(store, lose):
+    store.create_topic("t").push(b"a")
+    strict, lenient = Frame(store, topic="t"), Frame(store, topic="t", failOnDataLoss=False)
+    assert [frame.ask("count").reply["count"] for frame in (strict, lenient)] == [1, 1]
+    lose(store)
+    assert (lenient.rows(columns=["value"]), lenient.ask("count").reply["count"]) == ([], 0)
+    with pytest.raises(DataLoss):
+        strict.rows()

@@ -80,7 +80,7 @@ class ChannelOwner:
                 if not is_last and not self._dealing.needs_round(is_watching=self._watch()):
                     return
             with self.rounds:
-                while not receive.is_done and receive in self._dealing.ready:
+                while receive in self._dealing.ready:  # it leaves the queue when it is done
                     round_ = self._run_round(is_last=is_last, directly=directly)
                     if round_.at_end and (directly or round_.wait is not None):
                         break

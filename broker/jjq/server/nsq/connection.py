@@ -23,7 +23,7 @@ _COMMAND_PAUSE_S = 30.0  # longest pause within a command
 _INPUT_BYTES = 1 << 20  # reading pauses when this much awaits execution
 _LINGER_S = 5.0
 _QUIET_S = 0.2
-_CONSUMER_S = 0.5  # between a consumer's steps, which notice a revoked token and the room left by timeouts
+_CONSUMER_S = 1.0  # between a consumer's steps, which notice a revoked token and the room left by timeouts
 _MAX_SLEEP_S = 60.0
 
 

@@ -82,6 +82,20 @@ def test_records_are_received_acknowledged_requeued_and_touched(front: RunningSe
     assert [(each["record"]["value"], each["attempts"]) for each in again] == [("1", 2), ("3", 1), ("4", 1)]
 
 
+def test_records_are_released_and_rejected(front: RunningServer) -> None:
+    front.store.create_topic("t").push_many([b"0", b"1", b"2"])
+    path = "/api/topics/t/channels/c"
+    front.json("PUT", path, json={})
+    ids = [each["id"] for each in front.json("POST", f"{path}/receive?max=3")["deliveries"]]
+    assert front.json("POST", f"{path}/release", json={"deliveries": ids[:1]}) == {"settled": 1}
+    assert front.json("POST", f"{path}/reject", json={"deliveries": ids[1:2], "reason": "bad"}) == {"settled": 1}
+    assert front.json("POST", f"{path}/reject", json={"deliveries": ids[2:]}) == {"settled": 1}
+    again = front.json("POST", f"{path}/receive?max=10")["deliveries"]
+    assert [(each["record"]["value"], each["attempts"]) for each in again] == [("0", 1)]
+    letters = front.store.create_subscriber("t.c.dead").poll()
+    assert [dict(each.headers)["jjq-dead-reason"] for each in letters] == [b"bad", b"rejected"]
+
+
 def test_in_flight_deliveries_are_limited_per_consumer(front: RunningServer) -> None:
     front.store.create_topic("t").push_many([b"x"] * 10)
     path = "/api/topics/t/channels/c"

@@ -70,6 +70,7 @@ BY_HTTP = {
     },
     "Channel": {
         "receive": f"POST {CHANNEL}/receive", "ack_many": f"POST {CHANNEL}/ack", "requeue_many": f"POST {CHANNEL}/requeue",
+        "release_many": f"POST {CHANNEL}/release", "reject_many": f"POST {CHANNEL}/reject",
         "touch_many": f"POST {CHANNEL}/touch", "pause": f"POST {CHANNEL}/pause", "unpause": f"POST {CHANNEL}/unpause",
         "empty": f"POST {CHANNEL}/empty", "revive": f"POST {CHANNEL}/revive", "counts": f"GET {CHANNEL}",
         "consumers": f"GET {CHANNEL}", "describe": f"GET {CHANNEL}",
@@ -92,7 +93,7 @@ OF_A_HANDLE = {
     "Topic": {"refresh", "plan"},
     "Subscriber": {"sleep", "wakeup", "close"},
     "PubSub": {"unsubscribe", "punsubscribe", "close", "ping", "reset", "run_in_thread"},
-    "Channel": {"close", "join"},
+    "Channel": {"close", "join", "run"},
 }
 DOCS = [
     Path(__file__).resolve().parents[3] / "docs" / name
@@ -108,6 +109,7 @@ def test_each_documented_method_has_a_route(name: str) -> None:
     methods -= set(getattr(kind, "_internal", ()))
     assert set(BY_HTTP[name]) <= methods
     assert set(BY_HTTP[name].values()) <= OPERATIONS
+    methods -= {f"a{each}" for each in methods}  # awaitable forms
     documented = {each for each in methods if f".{each}(" in text}
     assert documented
     assert documented <= set(BY_HTTP[name]) | OF_A_HANDLE[name]

@@ -142,6 +142,10 @@ class Requeue(DeliveryIds):
     reason: Annotated[str, Meta(max_length=1000)] | UnsetType = UNSET
 
 
+class Reject(DeliveryIds):
+    reason: Annotated[str, Meta(max_length=1000)] | UnsetType = UNSET
+
+
 class StagedFiles(Body):
     """Staged files, exactly as the stage route returned them."""
 

@@ -9,7 +9,7 @@ from typing import Any
 
 from jjq.api.channel import Channel, Delivery
 from jjq.errors import ChannelNotFound, JjqError, TopicDeleted
-from jjq.server.http.bodies import TOPIC_NAME, ChannelSettings, DeliveryIds, Requeue
+from jjq.server.http.bodies import TOPIC_NAME, ChannelSettings, DeliveryIds, Reject, Requeue
 from jjq.server.http.cursors import checked_start
 from jjq.server.http.parameters import MAX_BYTES, TIMEOUT, TOPIC, TOPIC_FILTER, max_records
 from jjq.server.http.records import instant, record_json
@@ -196,4 +196,6 @@ def _settle_route(action: str, about: str, body: type[DeliveryIds]) -> None:
 
 _settle_route("ack", "Acknowledge deliveries.", DeliveryIds)
 _settle_route("requeue", "Redeliver after `delay` seconds.", Requeue)
+_settle_route("release", "Redeliver at once, without using an attempt.", DeliveryIds)
+_settle_route("reject", "Make deliveries dead letters at once.", Reject)
 _settle_route("touch", "Restart the timeout of deliveries.", DeliveryIds)

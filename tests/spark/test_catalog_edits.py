@@ -1,5 +1,8 @@
 """UPDATE, MERGE and DELETE without a key. tests/compat/test_spark_versions.py repeats these on older versions."""
 
+import time
+from concurrent.futures import ThreadPoolExecutor
+
 import pyarrow as pa
 import pyarrow.compute as pc
 import pytest
@@ -99,3 +102,57 @@ def test_a_merge_fits_defaults_to_the_length_of_their_columns(spark, store, requ
     refused(spark, "ALTER TABLE jjq.t ALTER COLUMN V SET DEFAULT 'long'", "EXCEED_LIMIT_LENGTH")
     assert stored(store, "t") == [(n, "é  ", "b ", None) for n in (1, 2, 3)]
     assert "DEFAULT 'é'" in spark.sql("SHOW CREATE TABLE jjq.t").first()[0]
+
+
+@pytest.mark.parametrize("table", ["log", "users"])
+def test_a_merge_takes_a_source_with_random_values(spark, store, table):
+    source = "(SELECT CAST(id AS INT) AS id, uuid() AS name FROM range(3, 5))"
+    spark.sql(f"MERGE INTO jjq.{table} t USING {source} s ON t.id = s.id {UPSERT}")
+    names = {row.id: row.name for row in spark.table(f"jjq.{table}").collect()}
+    assert ([len(names[n]) for n in (1, 2, 3, 4)], names[3] != names[4]) == ([3, 3, 36, 36], True)
+    assert spark.conf.get("spark.sql.optimizer.runtime.rowLevelOperationGroupFilter.enabled") == "true"
+
+
+def test_text_is_assigned_to_a_date_only_with_a_cast(spark, store):
+    spark.sql("CREATE TABLE jjq.t AS SELECT DATE '2026-01-01' AS day")
+    refused(spark, "UPDATE jjq.t SET day = '9999-12-31'", "CANNOT_SAFELY_CAST")
+    spark.sql("UPDATE jjq.t SET day = DATE '9999-12-31'")
+    assert str(records(store)[0]["day"]) == "9999-12-31"
+
+
+@pytest.mark.parametrize(("other", "conflicts"), [("MERGE", True), ("INSERT", False)])
+def test_a_merge_that_only_inserts_conflicts_with_another_but_not_with_an_append(
+    spark, store, tmp_path, other, conflicts
+):
+    started, finished = tmp_path / "started", tmp_path / "finished"
+    insert = "MERGE INTO jjq.log t USING (SELECT {} AS id, 'Di' AS name FROM range(4, 5, 1, 1)) s ON t.id = s.id"
+    insert += " WHEN NOT MATCHED THEN INSERT *"
+
+    def slowly(value):
+        started.touch()
+        deadline = time.monotonic() + 200
+        while not finished.exists() and time.monotonic() < deadline:
+            time.sleep(0.05)
+        return value
+
+    spark.udf.register("slowly", slowly, "int")
+    with ThreadPoolExecutor(1) as pool:
+        first = pool.submit(spark.sql, insert.format("slowly(id)"))
+        try:
+            while not (started.exists() or first.done()):
+                time.sleep(0.05)
+            spark.sql(insert.format("id") if other == "MERGE" else "INSERT INTO jjq.log VALUES (5, 'Ed')")
+        finally:
+            finished.touch()
+    assert "CommitConflict" in str(first.exception()) if conflicts else first.exception() is None
+    latest = store.topic("log").versions(1)
+    store.alter_topic("log", properties={"delta.appendOnly": "true"})
+    spark.sql(insert.format("id"))  # inserts nothing
+    assert store.topic("log").versions(1) == latest
+    assert stored(store, "log") == [ANN, BOB, CY, (4, "Di"), *([] if conflicts else [(5, "Ed")])]
+
+
+def test_an_insert_from_the_table_itself_is_a_plain_append(spark, store):
+    spark.sql("INSERT INTO jjq.log SELECT * FROM jjq.log WHERE id = 1")
+    spark.table("jjq.log").limit(1).writeTo("jjq.log").append()
+    assert [version.operation for version in store.topic("log").versions(2)] == ["append", "append"]

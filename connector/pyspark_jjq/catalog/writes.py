@@ -37,7 +37,8 @@ def begin(request: Request) -> dict[str, Any]:
     """Fix the positions after which other writers' records conflict with a statement, before it runs."""
     table = Table.from_json(request["table"])
     rewrites.check_evolution(request, table)
-    if "draft" in request or not (table.latest or request.get("overwrite") or "edits_rows" in request):
+    can_conflict = table.latest or request.get("overwrite") or "edits_rows" in request
+    if "draft" in request or not (can_conflict or (request.get("merges") and not table.changes)):
         return {"moment": request["moment"], "read_at": None}
     topic = target_of(request, table)
     if request.get("overwrite") and partition_columns(topic) and "dynamic" not in request:

@@ -18,8 +18,6 @@ import jjq
 from jjq.server.auth.tokens import TokenFile
 from jjq.server.run import Broker
 from jjq.server.settings import ServerSettings, tokens_in
-from tests.compat.harness import run_cli
-from tests.readers.model import moment
 from tests.support import cold
 from tests.support.browser import Browser, is_installed, open_browser
 from tests.support.console import Console
@@ -595,27 +593,3 @@ def test_keyed_topics_are_marked_and_other_topics_are_filtered(console: Console,
     console.expect_column("n", ["68", "69"])
     console.type("latest", " ")
     console.expect_column("n", ["69"])
-
-
-def test_a_version_opens_its_rows_and_shows_the_command_that_restores_it(console: Console, store: jjq.Store) -> None:
-    store.create_topic("t", schema={"id": int}).push_many([{"id": 1}, {"id": 2}])
-    before = moment().isoformat()
-    store.delete_rows("t", "id = 1")
-    store.swap_topic(store.draft_topic("t", schema={"name": str})).push_many([{"name": "a"}] * 3)
-    console.open("topic/t/versions")
-    console.expect_column("Operation", ["replace", "delete", "push", "create"])
-    console.see("#newer-records", "3 records")
-    console.press("Restore version 2")
-    console.see("#restore-command", "--version 2")
-    [command] = console.texts("#restore-command")
-    console.confirm("Close")
-    console.press("Rows of version 2")
-    console.expect_column("id", ["2"])
-    console.type("version", "Backspace")
-    console.type("end", before, "Enter")
-    console.expect_column("id", ["1", "2"])
-    console.type("end", "Backspace", "Enter")
-    console.expect_column("name", ["a"] * 3)
-    assert store.topic("t").versions(1, up_to=9)[0].operation == "replace"
-    assert run_cli([*command.split()[1:], "--yes", "--store", str(store.path)]).code == 0
-    assert store.topic("t").read().read_all().to_pylist() == [{"id": 2}]

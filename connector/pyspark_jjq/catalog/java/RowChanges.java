@@ -2,6 +2,7 @@ package jjq.spark;
 
 import com.fasterxml.jackson.databind.JsonNode;
 import com.fasterxml.jackson.databind.node.ObjectNode;
+import java.lang.reflect.Method;
 import org.apache.spark.sql.connector.distributions.Distribution;
 import org.apache.spark.sql.connector.distributions.Distributions;
 import org.apache.spark.sql.connector.expressions.Expression;
@@ -22,10 +23,13 @@ import org.apache.spark.sql.connector.write.RowLevelOperation;
 import org.apache.spark.sql.connector.write.RowLevelOperationBuilder;
 import org.apache.spark.sql.connector.write.SupportsDelta;
 import org.apache.spark.sql.connector.write.WriterCommitMessage;
+import org.apache.spark.sql.internal.SQLConf;
 import org.apache.spark.sql.util.CaseInsensitiveStringMap;
 
 /** DELETE, UPDATE or MERGE, as one write of the table's columns and those that a ChunkWriter adds. */
 final class RowChanges implements SupportsDelta, RowLevelOperationBuilder {
+  private static final String GROUP_FILTER = "spark.sql.optimizer.runtime.rowLevelOperationGroupFilter.enabled";
+
   private final TopicTable table;
   private final RowLevelOperation.Command command;
   private final JsonNode rules;
@@ -38,7 +42,31 @@ final class RowChanges implements SupportsDelta, RowLevelOperationBuilder {
 
   @Override
   public RowLevelOperation build() {
+    if (command == RowLevelOperation.Command.MERGE) {
+      disableGroupFilter();
+    }
     return this;
+  }
+
+  /**
+   * Spark's analyzer copies a MERGE's source into a runtime filter, and then refuses a source such as uuid(). Our scan
+   * takes no such filter. Only the running analysis gets the changed setting, because other catalogs need it.
+   */
+  @SuppressWarnings("unchecked")
+  private static void disableGroupFilter() {
+    try {
+      Class<?> settings = Class.forName(SQLConf.class.getName() + "$");
+      Method existing = settings.getDeclaredMethod("existingConf");
+      existing.setAccessible(true);
+      ThreadLocal<Object> ofAnalysis = (ThreadLocal<Object>) existing.invoke(settings.getField("MODULE$").get(null));
+      if (ofAnalysis.get() != null) { // the analyzer has set it, and resets it when it ends
+        SQLConf copy = (SQLConf) (Object) SQLConf.get().clone();
+        copy.setConfString(GROUP_FILTER, "false");
+        ofAnalysis.set(copy);
+      }
+    } catch (ReflectiveOperationException error) {
+      // Only a nondeterministic source is affected, and Spark reports that.
+    }
   }
 
   @Override

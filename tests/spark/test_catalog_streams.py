@@ -14,6 +14,7 @@ from pyspark.sql.functions import window
 import jjq
 from pyspark_jjq import register_catalog
 from pyspark_jjq.versions import SPARK
+from tests.support.adapter import ADAPTER_SETTING
 
 
 @pytest.fixture
@@ -109,6 +110,7 @@ def test_ordered_table_below_its_minimum_is_read_with_the_others(session, store)
 
 @pytest.mark.exhaustive
 def test_table_continues_a_checkpoint_of_the_format_up_to_an_ending(session, store, tmp_path):
+    session.conf.set(ADAPTER_SETTING, False)
     catch_up(session.readStream.format("jjq").load(store.location, topic="clicks"), tmp_path)
     store.topic("clicks").push_many([{"id": n} for n in range(3, 7)], partition=1)
     reader = session.readStream.options(maxOffsetsPerTrigger=2, endingOffsets='{"clicks":{"0":6,"1":5}}')
@@ -155,6 +157,7 @@ def test_complete_mode_keeps_a_null_group_in_a_table_without_a_key(session, stor
 @pytest.mark.exhaustive
 def test_ending_applies_beside_a_source_of_the_format(session, store, tmp_path):
     """Before 4.2, that source makes Spark replace availableNow with a single micro-batch."""
+    session.conf.set(ADAPTER_SETTING, False)
     other = session.readStream.format("jjq").load(store.location, topic="clicks", startingOffsets="earliest")
     ended = session.readStream.option("endingOffsets", '{"clicks":{"0":1,"1":1}}').table("streams.clicks")
     catch_up(ended.union(other.selectExpr("0L")), tmp_path)
@@ -166,6 +169,7 @@ def test_format_closes_its_windows_with_process_all_available(session, store):
     store.create_topic("t", schema={"at": datetime}).push_many(
         [{"at": datetime(2026, 1, n, tzinfo=UTC)} for n in (1, 5)]
     )
+    session.conf.set(ADAPTER_SETTING, False)
     rows = session.readStream.format("jjq").load(store.location, topic="t", startingOffsets="earliest")
     counts = rows.withWatermark("at", "1 hour").groupBy(window("at", "1 day")).count()
     query = counts.writeStream.format("memory").queryName("closed").start()

@@ -13,6 +13,7 @@ from pyspark.sql import functions as f
 
 from pyspark_jjq import write_batches
 from pyspark_jjq.testing import Topics, topics
+from tests.support.adapter import USES_ADAPTER
 from tests.support.stores import assert_intact
 
 FLIGHTS = "carrier string, delay int"
@@ -83,7 +84,8 @@ def test_an_aggregation_in_update_mode_is_a_topic_of_changes(spark: SparkSession
     assert (writer.id, writer.last_batch) == ("counts", 2)
 
 
-def test_update_mode_without_foreach_batch_is_refused(given: Topics) -> None:
+@pytest.mark.skipif(USES_ADAPTER, reason="the adapter adds update mode")
+def test_update_mode_without_the_adapter_is_refused(given: Topics) -> None:
     given.push("flights", flights(("AA", 4)), schema=FLIGHTS)
     with pytest.raises((AnalysisException, StreamingQueryException), match="does not support Update mode"):
         given.run(counts(given.stream("flights")).writeStream.outputMode("update").format("jjq"), into="counts")

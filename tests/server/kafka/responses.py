@@ -18,6 +18,7 @@ HARMLESS = (
     "Fetch(*.aborted_transactions",  # empty instead of null
     "Fetch( at 9).*_offset",  # jjq also gives the partition's offsets with an error
     "Fetch( at 9).*.high_watermark",
+    "Metadata(no topic by ID).topics.name",  # empty instead of null, which stops Java's consumers with a pattern
     "JoinGroup(first).protocol_name",  # empty instead of null, with an error
     "DescribeConfigs( cleanup.policy).*.synonyms.name",  # in Kafka, a broker's setting gives the default
 )

@@ -98,6 +98,22 @@ def test_schema_hidden_by_missing_rights_delays_the_pipe(store, registry, monkey
     assert progress(store) == ("running", 0, 1, 0)
 
 
+def test_rights_granted_between_two_requests_reject_nothing(store, registry, monkeypatch):
+    source_of(store, *serialized(registry.url, "long", [1]))
+    grant = hide(registry, monkeypatch, "orders-value")
+    restricted = registry.answer
+
+    def answer(path, body):
+        if not path.startswith("/subjects/"):
+            return restricted(path, body)
+        grant()
+        return registry.answer(path, body)
+
+    registry.answer = answer
+    store.create_pipe("orders", "table", format="avro", registry=registry.url)
+    assert progress(store) == ("running", 0, 1, 0)
+
+
 def test_unknown_schema_is_rejected_once_the_topics_subject_is_visible(store, registry, monkeypatch):
     source_of(store, *serialized(registry.url, "long", [1], "other"), b"\0\0\0\0\x63\2")
     hide(registry, monkeypatch)

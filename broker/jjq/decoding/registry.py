@@ -99,7 +99,8 @@ class Registry:
     def _by_id(self, schema_id: int, subject: str | None, until: float) -> list[Any]:
         """The last request has no subject, because producers may name subjects after something other than the topic."""
         path, backoff = f"schemas/ids/{schema_id}", Backoff(0.1, 1.0)
-        query = "" if subject is None else f"?subject={quote(subject, safe='')}"
+        query = first_query = "" if subject is None else f"?subject={quote(subject, safe='')}"
+        has_rights = not (schema_id and _authorization())
         while True:
             left = until - time.monotonic()
             try:
@@ -109,10 +110,11 @@ class Registry:
                     time.sleep(min(backoff.next(), left))
                 elif query and not isinstance(error, _MissingReference):
                     query = ""
-                else:
-                    if schema_id and _authorization():
-                        self._check_rights(error, subject)
+                elif has_rights and not (isinstance(error, _MissingReference) and _authorization()):
                     raise
+                else:
+                    self._check_rights(error, subject)
+                    has_rights, query = True, first_query  # ask again, since the rights may have just been granted
 
     def _check_rights(self, error: _NotFound, subject: str | None) -> None:
         """Raise RegistryUnavailable if missing rights could explain "not found", so that no valid record is rejected."""

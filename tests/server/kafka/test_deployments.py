@@ -11,7 +11,7 @@ from tests.server.kafka.test_groups import Member as ClassicMember
 from tests.support.brokers import create_token_secret
 from tests.support.kafka import until
 
-DENIED = Code.GROUP_AUTHORIZATION_FAILED
+DENIED, WAIT = Code.GROUP_AUTHORIZATION_FAILED, Code.COORDINATOR_LOAD_IN_PROGRESS
 
 
 @pytest.fixture
@@ -86,6 +86,36 @@ def test_heartbeat_interval_stays_at_five_seconds_during_a_rebalance(broker):
     """librdkafka abandons a heartbeat after this interval."""
     members = revoking(broker)
     assert [member.send(topic_partitions=None).heartbeat_interval_ms for member in members] == [5000, 5000]
+
+
+def test_static_member_that_changes_protocol_does_not_wait_for_its_own_session(each_broker):
+    each_broker.store.create_topic("t")
+    ClassicMember(each_broker, instance="a").settle()
+    new = Member(each_broker, instance_id="a")
+    assert new.beat() == [0]
+    back = ClassicMember(each_broker, instance="a")
+    assert back.join().error_code == WAIT  # the member with that instance ID is still running
+    new.send(member_epoch=-2)
+    assert back.settle().heartbeat() == 0
+
+
+def test_partitions_of_a_static_member_that_waits_for_the_classic_protocol_go_to_the_others(broker):
+    staying, restarted = Member(broker), Member(broker, instance_id="a")
+    broker.store.create_topic("t", partitions=2)
+    assert (restarted.beat(), staying.beat(), restarted.beat()) == ([0, 1], [], [0])
+    restarted.send(member_epoch=-2)
+    assert (staying.beat(), ClassicMember(broker, instance="a").join().error_code) == ([1], WAIT)
+    assert staying.beat() == [0, 1]
+
+
+def test_static_member_that_waits_for_the_consumer_protocol_removes_its_predecessor_once(broker):
+    staying, old = ClassicMember(broker).settle(), ClassicMember(broker, instance="a")
+    rebalance(staying, old)
+    new = Member(broker, instance_id="a")
+    assert (new.beat(), old.heartbeat()) == (WAIT, Code.UNKNOWN_MEMBER_ID)
+    assert [member.member_id for member in staying.join().members] == [staying.id]
+    rebalance(staying, still_running := ClassicMember(broker, instance="a"))
+    assert (new.beat(), still_running.heartbeat(), staying.heartbeat()) == (WAIT, 0, 0)
 
 
 def test_consumer_cannot_join_a_group_of_connect_workers(broker):

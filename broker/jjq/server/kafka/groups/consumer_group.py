@@ -147,6 +147,11 @@ class ConsumerGroup:
         members = {key: member for key, member in self.members.items() if key not in member_ids}
         return _successor(self, _assign(replace(self, members=members), self.topics))
 
+    def remove_away(self, instance_id: str) -> ConsumerGroup:
+        """Remove a static member if it has stopped, because it has restarted with the classic protocol."""
+        member = self.find("", instance_id)
+        return self.remove({member.id}) if member is not None and member.epoch == AWAY else self
+
     def expire(self, now: float) -> ConsumerGroup:
         return self.remove({member.id for member in self.members.values() if member.deadline <= now})
 

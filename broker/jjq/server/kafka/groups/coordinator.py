@@ -57,6 +57,10 @@ class Coordinator:
         try:
             application = _application(client, request)
             group = await self._admit(client, body.group_id, [body.member_id], application.topics)
+            instance_id = application.instance_id if application.protocol_type == "consumer" else None
+            if isinstance(group, SavedConsumerGroup) and instance_id is not None:
+                await group.change(lambda value: value.remove_away(instance_id))
+                group = await self._admit(client, body.group_id, [body.member_id], application.topics)
             if isinstance(group, SavedConsumerGroup):
                 if application.protocol_type != "consumer":
                     raise KafkaError(Code.INCONSISTENT_GROUP_PROTOCOL)
@@ -153,6 +157,9 @@ class Coordinator:
                     raise KafkaError(Code.UNKNOWN_MEMBER_ID)
                 if group.members and group.protocol_type != "consumer":
                     raise KafkaError(Code.GROUP_ID_NOT_FOUND, f"{group.name!r} is not a group of consumers")
+                if group.members and body.instance_id is not None:
+                    group.remove_predecessor(body.instance_id, body.member_id)
+                    await group.save()
                 if group.members:
                     raise _wait_for_other_protocol(client, group)
                 group = self._groups.convert(group)

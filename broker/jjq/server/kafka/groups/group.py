@@ -78,6 +78,7 @@ class Group:
         self.protocol_type = self.protocol = self.leader = ""
         self._deadline: asyncio.TimerHandle | None = None  # ends the current step of a rebalance
         self._completing: asyncio.Task[None] | None = None
+        self._successors: set[str] = set()  # see `remove_predecessor`
 
     @property
     def topics(self) -> frozenset[str]:
@@ -161,6 +162,15 @@ class Group:
         """An administrator may name a static member by its instance ID alone."""
         static = None if member_id else self._static(instance_id)
         self._remove(static or self._member(member_id, instance_id))
+
+    def remove_predecessor(self, instance_id: str | None, successor_id: str) -> None:
+        """Remove a static member that has restarted with the consumer protocol.
+
+        A successor does so only once. Otherwise its retries would keep removing a duplicate that is still running.
+        """
+        if (member := self._static(instance_id)) is not None and successor_id not in self._successors:
+            self._successors.add(successor_id)
+            self._remove(member)
 
     def close(self, code: Code) -> None:
         """Stop coordinating the group, and answer the waiting members with `code`. It does not call `changed`."""

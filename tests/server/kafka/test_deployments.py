@@ -17,7 +17,7 @@ DENIED, WAIT = Code.GROUP_AUTHORIZATION_FAILED, Code.COORDINATOR_LOAD_IN_PROGRES
 @pytest.fixture
 def secured(serve, tmp_path):
     """A broker with the topics t, u and v. Each token is named after the topics that it may read."""
-    patterns = {"t": "t", "tu": "[tu]", "tv": "[tv]", "v": "v"}
+    patterns = {"t": "t", "tu": "[tu]", "tv": "[tv]", "v": "v", "tuv": "[tuv]"}
     secrets = {name: create_token_secret(tmp_path / "store", name, read=read) for name, read in patterns.items()}
     broker = serve()
     for name in "tuv":
@@ -80,6 +80,17 @@ def test_classic_leader_is_not_told_of_members_whose_topics_it_may_not_read(secu
     assert old.sync(**{old.id: b"all"}).assignment == b"all"
     assert new.sync().assignment == b"\0\0" + b"\0\0\0\0" + b"\xff\xff\xff\xff"  # version 0, no topics, no user data
     assert "'g'" in caplog.text
+
+
+def test_classic_leader_gives_way_to_a_member_that_may_read_more_but_not_all(secured):
+    narrow, wider, other = (secured.log_in(ClassicMember(secured, " ".join(name)), name) for name in ("t", "tu", "tv"))
+    describer = secured.log_in(ClassicMember(secured), "tuv").wire
+    narrow.settle()
+    for count, member in enumerate((wider, other), 2):
+        member.start_join()
+        until(lambda count=count: len(describer.call("DescribeGroups", groups=["g"]).groups[0].members) == count)
+    assert narrow.join().leader == wider.id
+    assert [member.member_id for member in wider.joined().members] == [narrow.id, wider.id]
 
 
 def test_heartbeat_interval_stays_at_five_seconds_during_a_rebalance(broker):

@@ -217,12 +217,18 @@ class Group:
             self._keep_alive(member)
 
     def _choose_leader(self) -> str:
-        """Prefer a member that may read all of the group's topics, then the current leader, then the oldest member.
+        """Keep the leader, or else take the oldest member, unless another may read the same subscriptions and more.
 
         The leader assigns the partitions, and cannot assign those of a topic that its token hides from it.
         """
-        candidates, topics = sorted(self.members.values(), key=lambda member: member.id != self.leader), self.topics
-        return next((member for member in candidates if member.application.can_read(topics)), candidates[0]).id
+        subscriptions = {member.application.topics for member in self.members.values()}
+        leader, covered = "", set[frozenset[str]]()
+        for member in sorted(self.members.values(), key=lambda member: member.id != self.leader):
+            if (readable := set(filter(member.application.can_read, subscriptions))) > covered:
+                leader, covered = member.id, readable
+            if covered == subscriptions:
+                break
+        return leader
 
     def _joined(self, member: Member) -> Joined:
         """The leader is told only of the members whose topics it may read. Any others get no partitions."""

@@ -1,5 +1,6 @@
 """Groups during a deployment: members with different tokens, slow replies, large subscriptions and a stopping broker."""
 
+import struct
 import time
 
 import pytest
@@ -12,6 +13,7 @@ from tests.support.brokers import create_token_secret
 from tests.support.kafka import until
 
 DENIED, WAIT = Code.GROUP_AUTHORIZATION_FAILED, Code.COORDINATOR_LOAD_IN_PROGRESS
+NO_PARTITIONS = b"\0\0" + b"\0\0\0\0" + b"\xff\xff\xff\xff"  # version 0, no topics, no user data
 
 
 @pytest.fixture
@@ -78,7 +80,7 @@ def test_classic_leader_is_not_told_of_members_whose_topics_it_may_not_read(secu
     led, _ = rebalance(old, new)
     assert [member.member_id for member in led.members] == [old.id]
     assert old.sync(**{old.id: b"all"}).assignment == b"all"
-    assert new.sync().assignment == b"\0\0" + b"\0\0\0\0" + b"\xff\xff\xff\xff"  # version 0, no topics, no user data
+    assert new.sync().assignment == NO_PARTITIONS
     assert "'g'" in caplog.text
 
 
@@ -91,6 +93,23 @@ def test_classic_leader_gives_way_to_a_member_that_may_read_more_but_not_all(sec
         until(lambda count=count: len(describer.call("DescribeGroups", groups=["g"]).groups[0].members) == count)
     assert narrow.join().leader == wider.id
     assert [member.member_id for member in wider.joined().members] == [narrow.id, wider.id]
+
+
+def test_cooperative_member_hidden_from_the_leader_gives_up_its_partitions_before_others_get_them(secured):
+    leader, hidden = (
+        secured.log_in(ClassicMember(secured, " ".join(name), ["cooperative-sticky"]), name) for name in ("tu", "tv")
+    )
+    (protocol,) = hidden.fields["protocols"]
+    version_1 = b"\0\1" + protocol["metadata"][2:]
+    protocol["metadata"] = version_1 + struct.pack(">ih1sii", 1, 1, b"t", 1, 0)  # it owns partition 0 of t
+    rebalance(leader.settle(), hidden)
+    leader.send("SyncGroup", assignments=[{"member_id": leader.id, "assignment": b"all"}])
+    assert (hidden.sync().assignment, hidden.commit(1)) == (NO_PARTITIONS, 0)
+    protocol["metadata"] = version_1 + bytes(4)
+    hidden.start_join()
+    assert leader.wire.receive().error_code == Code.REBALANCE_IN_PROGRESS
+    assert leader.join().error_code == hidden.joined().error_code == 0
+    assert (leader.sync(**{leader.id: b"all"}).assignment, hidden.sync().assignment) == (b"all", NO_PARTITIONS)
 
 
 def test_heartbeat_interval_stays_at_five_seconds_during_a_rebalance(broker):

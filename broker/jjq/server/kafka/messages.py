@@ -19,6 +19,9 @@ Reply = dict[str, Any]
 _HEADER = struct.Struct(">hhih")  # API key, version, correlation ID, length of the client ID
 _MALFORMED = (struct.error, IndexError, ValueError)
 _read_subscription = fields.reader(fields.parse("version:int16 topics:[]string"), 0, False)
+_read_owned = fields.reader(
+    fields.parse("version:int16 topics:[]string user_data?:bytes owned:[topic:string partitions:[]int32]"), 0, False
+)
 _read_assignment = fields.reader(fields.parse("version:int16 topics:[topic:string partitions:[]int32]"), 0, False)
 
 
@@ -93,6 +96,14 @@ def assigned_partitions(assignment: bytes) -> dict[str, list[int]]:
         return {each.topic: sorted(each.partitions) for each in _read_assignment(fields.Input(assignment, 0)).topics}
     except _MALFORMED:
         return {}
+
+
+def owns_partitions(subscription: bytes) -> bool:
+    """Whether a consumer's JoinGroup metadata lists partitions that it still holds. Version 0 has no such list."""
+    try:
+        return any(each.partitions for each in _read_owned(fields.Input(subscription, 0)).owned)
+    except _MALFORMED:
+        return False
 
 
 def subscribed_topics(subscription: bytes) -> frozenset[str]:

@@ -14,10 +14,12 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from jjq.server.kafka.codes import Code, KafkaError
+from jjq.server.kafka.messages import owns_partitions
 
 EMPTY, JOINING, SYNCING, STABLE = "Empty", "PreparingRebalance", "CompletingRebalance", "Stable"
 # An empty group waits this long for further members. Clients also rely on a pause to load their topics' metadata.
 INITIAL_DELAY_S = 1.0
+_COOPERATIVE = "cooperative-sticky"  # its members keep their partitions while they rejoin
 _NO_PARTITIONS = bytes(6) + b"\xff" * 4  # a consumer's empty assignment; Java fails on one without any bytes
 
 
@@ -78,6 +80,7 @@ class Group:
         self.protocol_type = self.protocol = self.leader = ""
         self._deadline: asyncio.TimerHandle | None = None  # ends the current step of a rebalance
         self._completing: asyncio.Task[None] | None = None
+        self._revoking: set[str] = set()  # see `_hidden_owners`
         self._successors: set[str] = set()  # see `remove_predecessor`
 
     @property
@@ -130,7 +133,9 @@ class Group:
         member = self._current(member_id, instance_id, generation)
         if self.state == JOINING:
             raise KafkaError(Code.REBALANCE_IN_PROGRESS)
-        if self.state == SYNCING and member.id == self.leader:
+        if self.state == SYNCING and member.id in self._revoking:
+            return _NO_PARTITIONS
+        if self.state == SYNCING and member.id == self.leader and not self._revoking:
             self._enter(STABLE)
             for each in self.members.values():
                 is_listed = member.application.can_read(each.application.topics)
@@ -155,7 +160,7 @@ class Group:
     def check_commit(self, member_id: str, instance_id: str | None, generation: int) -> None:
         """Members may commit until they have all rejoined, and again once they have their assignments."""
         self._current(member_id, instance_id, generation)
-        if self.state == SYNCING:
+        if self.state == SYNCING and member_id not in self._revoking:
             raise KafkaError(Code.REBALANCE_IN_PROGRESS)
 
     def leave(self, member_id: str, instance_id: str | None) -> None:
@@ -209,6 +214,7 @@ class Group:
             return
         self.generation, self.protocol = generation, self._vote()
         self.leader = self._choose_leader()
+        self._revoking = self._hidden_owners()
         self._enter(SYNCING)
         for member in self.members.values():
             assert member.joining is not None
@@ -229,6 +235,17 @@ class Group:
             if covered == subscriptions:
                 break
         return leader
+
+    def _hidden_owners(self) -> set[str]:
+        """Return the members that still hold partitions, but of which the leader is not told.
+
+        The leader would give their partitions to others too early, so its assignments are not used. These members
+        get an empty one, give up their partitions and rejoin, which starts the next generation.
+        """
+        leader = self.members[self.leader].application
+        members = self.members.values() if self.protocol == _COOPERATIVE else ()
+        hidden = (member for member in members if not leader.can_read(member.application.topics))
+        return {member.id for member in hidden if owns_partitions(member.application.protocols[_COOPERATIVE])}
 
     def _joined(self, member: Member) -> Joined:
         """The leader is told only of the members whose topics it may read. Any others get no partitions."""

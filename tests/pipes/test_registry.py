@@ -98,6 +98,17 @@ def test_schema_hidden_by_missing_rights_delays_the_pipe(store, registry, monkey
     assert progress(store) == ("running", 0, 1, 0)
 
 
+def test_forbidden_subject_delays_the_pipe_without_asking_for_credentials(store, registry, monkeypatch):
+    source_of(store, *serialized(registry.url, "long", [1]))
+    grant = hide(registry, monkeypatch, "orders-value")
+    registry.answer = lambda path, _: (403, {"error_code": 403}) if path.startswith("/subjects/") else NOT_FOUND
+    store.create_pipe("orders", "table", format="avro", registry=registry.url)
+    assert progress(store) == ("delayed", 1, 0, 0)
+    assert "JJQ_REGISTRY_USER_INFO" not in store.pipe("table").problem
+    grant()
+    assert progress(store) == ("running", 0, 1, 0)
+
+
 def test_rights_granted_between_two_requests_reject_nothing(store, registry, monkeypatch):
     source_of(store, *serialized(registry.url, "long", [1]))
     grant = hide(registry, monkeypatch, "orders-value")

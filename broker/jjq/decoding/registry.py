@@ -194,6 +194,8 @@ class Registry:
             advice = (
                 f"; set {REGISTRY_USER_INFO} (user:password) or {REGISTRY_TOKEN}" if error.code in (401, 403) else ""
             )
+            if error.code == 403 and authorization:
+                advice = "; let the credentials read the records' subjects"
             asked = error.headers.get("Retry-After", "")
             wait = (float(asked) if asked.isdecimal() else 0) if error.code in _TRANSIENT else None
             raise self._unavailable(f"it answered {path} with status {error.code}{advice}", wait) from None

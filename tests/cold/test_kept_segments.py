@@ -1,11 +1,17 @@
 """A correction copies the unchanged evicted segments within the bucket."""
 
+import shutil
+
 import pytest
 
 import jjq
 from jjq import recovery
+from jjq.base.clock import MINUTE_US, now_us
+from jjq.directory import copier, layout
+from jjq.directory.archive import archiver
 from jjq.storage.bucket.object_client import Client
 from jjq.storage.bucket.object_store import ObjectStore
+from jjq.system import files
 from tests.contract.test_kept_segments import contents, load
 from tests.support.cold import data_keys, maintain
 from tests.support.stores import assert_intact
@@ -99,3 +105,50 @@ def test_other_services_copy_segments_too(tmp_path, service, request):
         assert [segment.local for segment in store.topic("t").segments()] == [False, False]
         assert days(store) == [0, 2]
         assert_intact(store)
+
+
+def test_an_outdated_catalog_does_not_abort_the_copies_that_were_committed(store, evicted, tmp_path, monkeypatch):
+    root, copy_many = tmp_path / "store", ObjectStore.copy_many
+
+    def copy_and_save_catalog(*arguments):
+        copy_many(*arguments)
+        (root / layout.BACKUP).unlink()
+        maintain(store)
+
+    monkeypatch.setattr(copier, "_COPY_US", 2 * MINUTE_US)
+    monkeypatch.setattr(ObjectStore, "copy_many", copy_and_save_catalog)
+    store.delete_rows("t", "day = 0")
+    store.close()
+    for file in root.glob(f"{layout.CATALOG}-*"):
+        file.unlink()
+    shutil.copy(root / layout.BACKUP, root / layout.CATALOG)
+    with monkeypatch.context() as patch, jjq.open(root, maintenance=False) as outdated:
+        patch.setattr(archiver, "now_us", lambda: now_us() + 3 * MINUTE_US)
+        assert outdated.maintain(grace_us=0).errors
+    assert recovery.repair(root).lost == []
+    with jjq.open(root, maintenance=False) as repaired:
+        assert days(repaired) == list(range(1, DAYS))
+
+
+def test_copies_that_arrive_after_they_expired_are_deleted(store, evicted, bucket, monkeypatch):
+    before, copy_many = data_keys(bucket), ObjectStore.copy_many
+    monkeypatch.setattr(copier, "_COPY_US", 0)
+    monkeypatch.setattr(ObjectStore, "copy_many", lambda *arguments: (maintain(store), copy_many(*arguments)))
+    with pytest.raises(jjq.StagedFileMissing):
+        store.delete_rows("t", "day = 0")
+    maintain(store)
+    assert (data_keys(bucket), days(store)) == (before, list(range(DAYS)))
+
+
+def test_maintenance_leaves_the_unfinished_sidecar_of_a_copy(store, evicted, monkeypatch):
+    replace, runs = files.replace, []
+
+    def maintain_and_replace(source, target):
+        if not runs and target.parent.name == "0":
+            runs.append(target)
+            maintain(store)
+        replace(source, target)
+
+    monkeypatch.setattr(files, "replace", maintain_and_replace)
+    store.delete_rows("t", "day = 0")
+    assert (len(runs), days(store)) == (1, list(range(1, DAYS)))

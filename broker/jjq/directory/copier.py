@@ -10,6 +10,7 @@ from pathlib import Path
 
 from jjq.base.clock import MINUTE_US, now_us
 from jjq.catalog.base import Catalog
+from jjq.catalog.rows import Statements
 from jjq.directory import layout, sidecars
 from jjq.format.sealed import sealed_path
 from jjq.storage.bucket import cold, packs
@@ -72,9 +73,8 @@ class DirectoryCopier:
     def _copy_evicted(self, evicted: list[KeptFile]) -> list[KeptFile]:
         if not evicted or self._cold.ownership_problem():
             return []
-        pending = {"state": "pending", "evicted": 1, "now": now_us() + _COPY_US}
         with self._catalog.driver.write(durable=True) as tx:
-            tx.run_many("add_upload", [{"key": f.key, "subject": f.uuid, "bytes": f.length} | pending for f in evicted])
+            _add_uploads(tx, evicted, "pending", now_us() + _COPY_US)
         objects, sources = self._cold.objects(), {str(file.key): str(file.source.key) for file in evicted}
         if copy_objects(objects, sources) and objects.sizes(sources) == {file.key: file.length for file in evicted}:
             return evicted
@@ -98,9 +98,10 @@ class DirectoryCopier:
 
     def discard(self, copies: Sequence[KeptFile]) -> None:
         self._sink.discard(copies)
-        if keys := [{"key": file.key, "now": now_us()} for file in copies if file.key is not None]:
+        if evicted := [file for file in copies if file.key is not None]:
             with self._catalog.driver.write(durable=True) as tx:
-                tx.run_many("abort_upload", keys)
+                tx.run_many("abort_upload", [{"key": file.key, "now": now_us()} for file in evicted])
+                _add_uploads(tx, evicted, "dead", now_us())  # a copy may have arrived after its row was collected
 
     def shared_bytes(self, topic_ids: Sequence[str]) -> dict[str, int]:
         shared, seen = dict.fromkeys(topic_ids, 0), set[tuple[int, int]]()
@@ -112,6 +113,12 @@ class DirectoryCopier:
                         shared[topic_id] += status.st_size * ((status.st_dev, status.st_ino) in seen)
                         seen.add((status.st_dev, status.st_ino))
         return shared
+
+
+def _add_uploads(tx: Statements, copies: Sequence[KeptFile], state: str, at: int) -> None:
+    """Leaves existing rows unchanged."""
+    common = {"state": state, "evicted": 1, "now": at}
+    tx.run_many("add_upload", [{"key": f.key, "subject": f.uuid, "bytes": f.length} | common for f in copies])
 
 
 def _copy_file(source: Path, target: Path) -> None:

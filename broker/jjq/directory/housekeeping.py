@@ -25,7 +25,7 @@ from jjq.directory.manifests import ManifestSweep
 from jjq.directory.outdated import is_newer, newer_definition
 from jjq.directory.partitions import Logs
 from jjq.errors import StoreError, TopicDeleted
-from jjq.model import EPHEMERAL, ChannelRow, TopicRow
+from jjq.model import DRAFT, EPHEMERAL, ChannelRow, TopicRow
 from jjq.storage.retention import expired
 from jjq.storage.upkeep import STAGED_US, Compactable, Expired, MaintenanceRun
 from jjq.system import files
@@ -162,7 +162,8 @@ class DirectoryHousekeeping:
                 if not layout.is_segment_file(path.name):
                     continue
                 if path.suffix == layout.UNFINISHED:
-                    files.unlink(path)  # only the holder of the maintenance lock writes these
+                    if not topic.name.startswith(DRAFT):  # a correction may be writing the sidecar of a copy
+                        files.unlink(path)  # otherwise only the holder of the maintenance lock writes these
                 elif path.suffix == layout.NOTE:
                     self._check_note(topic, partition, path)
                 elif path.suffix != layout.SEALED and self._is_old(path) and self._is_unused_stream(path):

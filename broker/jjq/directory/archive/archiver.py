@@ -27,10 +27,11 @@ from jjq.directory import root as directory
 from jjq.directory.archive import policy
 from jjq.directory.archive.topic_files import TopicFiles
 from jjq.directory.objects import ObjectFiles
+from jjq.directory.outdated import newer_definition
 from jjq.errors import DamagedSegment, JjqError, ObjectStoreUnavailable, StoreClosed, TopicDeleted
 from jjq.format.sealed import file_crc
 from jjq.format.stream import damaged
-from jjq.model import Segment, TableSnapshot, TopicRow, segment_to_json
+from jjq.model import DRAFT, Segment, TableSnapshot, TopicRow, segment_to_json
 from jjq.reports import ProgressMeter
 from jjq.storage.bucket import cold
 from jjq.storage.bucket.large_objects import check_archived
@@ -99,7 +100,7 @@ class Archiver:
         self._cold.set_warning(next(iter(errors[earlier:]), None))
 
     def _run_as_owner(self, settings: cold.Settings, now: int, grace_us: int, thorough: bool) -> None:
-        self._uploads.expire(now_us())  # uploads hold the maintenance lock, so pending ones were interrupted
+        self._abort_interrupted()
         # Both are fixed before the topic files are saved, which must cover every schema and every deletion.
         uploads, dead_before = self._uploads_due(now, thorough), max(now, now_us()) - grace_us
         # A topic file says where the log starts, so a restore needs the base that ends there.
@@ -120,6 +121,15 @@ class Archiver:
         started = time.monotonic()
         while self._may_continue(started) and (deleted := self._cold.collect(dead_before, sidecars=True)):
             self._report.cold_deleted += deleted
+
+    def _abort_interrupted(self) -> None:
+        """Uploads hold the maintenance lock, so pending ones were interrupted. A draft's copies are dated ahead.
+
+        An outdated catalog may list copies as pending that have since become the only files of a corrected topic.
+        """
+        drafts = (topic for topic in self._catalog.topics() if topic.name.startswith(DRAFT))
+        if not any(newer_definition(self._root, self._catalog, draft.id) for draft in drafts):
+            self._uploads.expire(now_us())
 
     def _archive_swapped(self, topics: Sequence[TopicRow]) -> bool:
         """Uploads the topics that have a new name, without waiting for merges. Returns whether they are complete."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import importlib.metadata
 import importlib.util
 import json
 import os
@@ -21,6 +22,9 @@ from typing import Self
 ROOT = Path(__file__).resolve().parents[1]
 POLL_SECONDS = 0.005  # a kill must fit between the sink's commit and the checkpoint's, about 100 ms apart
 
+# Spark 4.0 has the checkpoint manager in another package than the properties file says.
+_MANAGER_4_0 = "org.apache.spark.sql.execution.streaming.FileSystemBasedCheckpointFileManager"
+SPARK_4_0 = ["--conf", f"spark.sql.streaming.checkpointFileManagerClass={_MANAGER_4_0}"]
 # Two executor processes, each with its own working directory.
 CLUSTER = ["--master", "local-cluster[2,1,1024]", "--conf", "spark.executor.extraJavaOptions=-XX:TieredStopAtLevel=1"]
 
@@ -124,6 +128,7 @@ class Job(Submitted):
         self._report = Path(tempfile.mkdtemp(prefix="jjq-report-")) / "figures.json"
         arguments = [
             *["--properties-file", "conf/spark-delays.conf"],
+            *(SPARK_4_0 if importlib.metadata.version("pyspark").startswith("4.0.") else []),
             *(CLUSTER if "://" in str(store) else []),
             str(ROOT / "spark_jobs" / "delays.py"),
             *["--store", str(store), "--checkpoint", str(checkpoint)],

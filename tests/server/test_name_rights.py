@@ -131,6 +131,26 @@ def test_versions_from_under_a_former_name_hide_their_writers_and_rows(served):
         assert response.status_code == 403, query
 
 
+def test_arrow_read_of_an_earlier_table_needs_the_rights_to_its_former_name(served):
+    def read(end):
+        query, accept = {"latest_by_key": True, "end": end}, {"Accept": "application/vnd.apache.arrow.stream"}
+        response = served.http.get("/api/topics/public.t/records", params=query, headers=accept)
+        return (
+            pa.ipc.open_stream(response.content).read_all().to_pylist() if response.is_success else response.status_code
+        )
+
+    def replace(name, row):
+        served.store.swap_topic(served.store.draft_topic(name, schema={"id": int}, key="id")).push(row)
+
+    served.store.create_topic("hr.t", schema={"id": int, "pay": int}, key="id").push({"id": 1, "pay": 99})
+    private = moment().isoformat()
+    replace("hr.t", {"id": 2})
+    served.store.rename_topic("hr.t", "public.t")
+    public = moment().isoformat()
+    replace("public.t", {"id": 3})
+    assert [read(end) for end in (private, public, "latest")] == [403, [{"id": 2}], [{"id": 3}]]
+
+
 def test_only_a_token_that_may_write_records_a_version(served, caplog):
     served.store.create_topic("public.t").push_many([b"a", b"b"])
     reader = {"Authorization": f"Bearer {served.reader_token}"}

@@ -2,6 +2,7 @@
 
 import pytest
 
+from tests.contract.test_versions import staged
 from tests.readers.model import moment
 
 
@@ -37,13 +38,24 @@ def test_earlier_table_has_its_own_rows_and_columns_on_every_page(front, key):
         assert front.code("GET", "/api/topics/t/table", params=when | everything)[1] == "data_loss"
 
 
-def test_earlier_table_that_has_lost_records_needs_skip(front):
+def test_earlier_table_has_the_remaining_records_unless_it_must_be_exact(front):
     topic = front.store.create_topic("t", schema={"id": int})
     topic.push_many([{"id": n} for n in range(3)])
     query = {"end": moment().isoformat(), "all_records": True}
     topic.push({"id": 3})
     topic.trim(1)
+    assert pages(front, **query)[0] == pages(front, **query, on_data_loss="error")[0] == [1, 2]
+    query["exact"] = True
     assert front.code("GET", "/api/topics/t/table", params=query)[1] == "data_loss"
     assert pages(front, **query, on_data_loss="skip")[0] == [1, 2]
     topic.trim(4)
     assert pages(front, **query, on_data_loss="skip")[0] == []
+
+
+def test_only_an_exact_table_selects_whole_commits(front):
+    store = front.store
+    store.create_topic("t", schema={"id": int, "day": int}).push({"id": 0})
+    files = staged(store, 1)
+    query = {"end": moment().isoformat(), "all_records": True}
+    store.commit(files)
+    assert (pages(front, **query)[0], pages(front, **query, exact=True)[0]) == ([0, 1], [0])

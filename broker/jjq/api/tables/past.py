@@ -119,15 +119,13 @@ def version_of(topic: Source, version: object) -> Past[Source]:
 
 
 def topic_to_read_at(topic: Source, time_us: int) -> Source:
-    """The topic that had a table's rows at a time. Raises DataLoss."""
-    return _to_read_at(topic, time_us, _OF_TOPIC).topic
+    """The topic that had a table's rows at a time. Raises DataLoss.
 
-
-def _to_read_at(topic: Source, time_us: int, gaps: Collection[Gap]) -> Past[Source]:
-    """With producer timestamps, a time selects among the current records."""
+    With producer timestamps, a time selects among the current records.
+    """
     if topic.config.timestamps == "producer":
-        return Past(topic)
-    return locate(topic, At(time_us), gaps).require(f"read as it was at {iso(time_us)}")
+        return topic
+    return locate(topic, At(time_us), _OF_TOPIC).require(f"read as it was at {iso(time_us)}").topic
 
 
 def resolve_scan(scan: Scan) -> Scan:
@@ -147,11 +145,14 @@ def _resolved(scan: Scan) -> Scan:
     ends = set(parse_for(scan.end, topic.partitions, "end", topic._log.now_us()).values())
     if len(ends) != 1 or not isinstance(at := ends.pop(), At):
         return scan
-    if scan.current:  # the planner checks the history of a read by key
-        return replace(scan, topic=topic_to_read_at(topic, at.us - 1))
-    past = _to_read_at(topic, at.us - 1, _OF_TOPIC | ({Gap.LOST} if scan.skip else _OF_OFFSETS))
-    offsets = {bounds.partition: max(bounds.start, bounds.end) for bounds in past.offsets}
-    return replace(scan, topic=past.topic, end=offsets or scan.end)
+    topic = topic_to_read_at(topic, at.us - 1)
+    if scan.current or not scan.exact:  # the planner checks the history of a read by key
+        return replace(scan, topic=topic)
+    starts = [bounds.start for bounds in topic.offsets()]
+    lasts = ends_as_of(topic, at.us - 1, with_base=scan.with_base, skip=scan.skip)
+    if topic.config.timestamps == "producer":
+        return replace(scan, topic=topic)
+    return replace(scan, topic=topic, end=dict(enumerate(map(max, starts, lasts))))
 
 
 def find_gap(

@@ -33,7 +33,8 @@ class Scan:
     changes: bool = False  # with `with_base`, the change feed of those rows
     from_point: bool = False  # `start` is from a read point, so its offsets are known to be of this topic
     version: int | None = None  # in place of `end`
-    as_of: bool = False  # without `current`, a time as `end` means the table at that time, not a range of timestamps
+    as_of: bool = False  # without `current`, a time as `end` selects the topic that had the table at that time
+    exact: bool = False  # with `as_of`, it also selects whole commits, and records that were removed since are a loss
     is_resolved: bool = False  # by `past.resolve_scan`
 
     def selection(self) -> tuple[pa.Schema, tuple[str, ...]]:

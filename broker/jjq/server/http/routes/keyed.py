@@ -25,12 +25,11 @@ from jjq.server.http.records import plain_bytes, record_json
 from jjq.server.http.requests import Request
 from jjq.server.http.responses import PUSHED, RECORD, shape
 from jjq.server.http.routes.push import pushed
-from jjq.server.http.routes.read import names_in
+from jjq.server.http.routes.read import names_in, topic_of_table
 from jjq.server.http.routes.topics import described_columns
 from jjq.server.http.routing import JSON, Table, query
 from jjq.server.operations.json_rows import row_for
 from jjq.server.operations.limits import RESPONSE_BYTES, bytes_of
-from jjq.server.operations.rights import check_former_name
 
 table = Table("Records")
 _UNTIL = "~"  # joins the parts of a page's `next`: where to continue, where the table ends, and any producer time
@@ -59,6 +58,7 @@ class DeletedKeys(Body):
         query("columns", "Comma-separated column names."),
         query("where", "A SQL predicate that the rows must match. Repeat it for every page."),
         query("all_records", "Read every record, not the latest of each key. Repeat it for every page.", bool),
+        query("exact", "With `all_records` and a time, select whole commits and report removed records.", bool),
         max_records(100),
         PARTITION_FILTER,
         query("on_data_loss", "`skip` accepts expired, damaged and keyless records.", Literal[ON_DATA_LOSS]),
@@ -104,14 +104,6 @@ def _answer(topic: Topic, records: list[Record], following: str | None) -> dict[
     return {"records": list(map(record_json, records)), "next": following, "columns": described_columns(topic)}
 
 
-def _topic_of_table(request: Request, topic: Topic, topic_id: str) -> Topic:
-    """Open the topic that an earlier table is read from, if the caller has the rights to it."""
-    if topic_id == topic.id:
-        return topic
-    check_former_name(request.caller, "read", request.store.topic_by_id(topic_id).row)
-    return topic.pinned(topic_id)
-
-
 def _page(request: Request, topic: Topic) -> dict[str, Any]:
     """A later page is a read from a later start: the records that survive there are those of the whole range."""
     given = request.arguments
@@ -119,7 +111,7 @@ def _page(request: Request, topic: Topic) -> dict[str, Any]:
     until, _, moment = until.partition(_UNTIL)
     if until and topic_key(topic.id) not in (cursor := parse_cursor(until) or {}):
         kept = (topic_id for topic_id in replaced_ids(topic) if topic_key(topic_id) in cursor)
-        topic = _topic_of_table(request, topic, next(kept, topic.id))
+        topic = topic_of_table(request, topic, next(kept, topic.id))
     scan = Scan(
         topic,
         checked_start(start, lambda: topic),
@@ -133,9 +125,10 @@ def _page(request: Request, topic: Topic) -> dict[str, Any]:
         ends=places_of(topic, until) if moment else {},
         version=None if until else given["version"],
         as_of=True,
+        exact=bool(given["exact"]),
     )
     scan = resolve_scan(scan)  # before the read, whose errors may describe a topic that the caller must not see
-    topic = _topic_of_table(request, topic, scan.topic.id)
+    topic = topic_of_table(request, topic, scan.topic.id)
     records: list[Record] = []
     size, raw = 0, topic.schema is None and scan.columns != []
     parts, rows = open_scan(scan)

@@ -10,7 +10,10 @@ import pyarrow as pa
 from starlette.responses import Response, StreamingResponse
 
 from jjq.api.data_loss import ON_DATA_LOSS
+from jjq.api.tables.past import resolve_scan
 from jjq.api.tables.planning import omitted_base_rows
+from jjq.api.tables.reading import open_scan
+from jjq.api.tables.scan import Scan
 from jjq.api.topic import Topic
 from jjq.format.codec import tight
 from jjq.model import Record
@@ -27,6 +30,7 @@ from jjq.server.operations.avro_values import decoded_values
 from jjq.server.operations.browsing import Page, browse
 from jjq.server.operations.internals import Feed
 from jjq.server.operations.limits import RESPONSE_BYTES
+from jjq.server.operations.rights import check_former_name
 from jjq.server.operations.search import search
 
 table = Table("Records")
@@ -215,26 +219,38 @@ async def _read_arrow(request: Request, topic: Topic) -> StreamingResponse:
         raise RequestError("max and timeout do not apply to Arrow streams; use `start` and `end`")
     if given["change_feed"] and given["latest_by_key"]:
         raise RequestError("change_feed cannot be combined with latest_by_key; remove one of them")
-    method: Callable[..., pa.RecordBatchReader] = functools.partial(
-        topic.read, latest_by_key=bool(given["latest_by_key"])
-    )
-    read = functools.partial(
-        topic.change_feed if given["change_feed"] else method,
-        await request.run(checked_start, given["start"] or "earliest", lambda: topic),
-        await request.run(checked_start, given["end"] or "latest", lambda: topic),
-        columns=names_in(given["columns"]),
-        metadata=names_in(given["metadata"]),
-        partitions=None if given["partition"] is None else [given["partition"]],
-        on_data_loss=given["on_data_loss"] or "error",
-        where=given["where"],
-    )
-    reader = await request.run(read)
+    reader = await request.run(_open_rows, request, topic)
     if not (given["latest_by_key"] or given["change_feed"]):
         await request.run(_note_omitted_base, request, topic, given["start"] or "earliest", given["partition"])
     # Permission can be revoked during a long read.
     check = functools.partial(request.allow, "read", topic.name)
     chunks: Iterator[bytes] = iter(()) if request.scope["method"] == "HEAD" else _arrow_pieces(reader, check)
     return StreamingResponse(chunks, media_type=ARROW, headers={"cache-control": "no-store"})
+
+
+def _open_rows(request: Request, topic: Topic) -> pa.RecordBatchReader:
+    given = request.arguments
+    start = checked_start(given["start"] or "earliest", lambda: topic)
+    end = checked_start(given["end"] or "latest", lambda: topic)
+    columns, metadata, where = names_in(given["columns"]), names_in(given["metadata"]), given["where"]
+    partitions, policy = None if given["partition"] is None else [given["partition"]], given["on_data_loss"] or "error"
+    if not given["latest_by_key"]:
+        read: Callable[..., pa.RecordBatchReader] = topic.change_feed if given["change_feed"] else topic.read
+        return read(
+            start, end, columns=columns, metadata=metadata, partitions=partitions, on_data_loss=policy, where=where
+        )
+    topic.refresh()
+    scan = resolve_scan(Scan(topic, start, end, columns, metadata, partitions, where, True, skip=policy == "skip"))
+    topic_of_table(request, topic, scan.topic.id)
+    return open_scan(scan)[1]
+
+
+def topic_of_table(request: Request, topic: Topic, topic_id: str) -> Topic:
+    """Open the topic that an earlier table is read from, if the caller has the rights to it."""
+    if topic_id == topic.id:
+        return topic
+    check_former_name(request.caller, "read", request.store.topic_by_id(topic_id).row)
+    return topic.pinned(topic_id)
 
 
 def names_in(text: str | None) -> Sequence[str] | None:

@@ -67,7 +67,7 @@ export function latestTab(topic, session) {
     const current = query = {
       key: wanted.value, where: where.value.trim(), end: enteredPosition(end), version: version.value.trim(),
       on_data_loss: skip.checked ? "skip" : "", max: PAGE_ROWS,
-      all_records: byKey.checked || wanted.value ? "" : "true",
+      all_records: byKey.checked || wanted.value ? "" : "true", exact: "true",
     };
     const latest = byKey.checked === isTable ? "" : String(byKey.checked);
     about.hidden = Boolean(current.all_records);

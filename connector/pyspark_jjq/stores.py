@@ -26,7 +26,8 @@ from jjq import (
     TopicOffsets,
     TopicReader,
 )
-from jjq.integration import Backoff, file_identity, host, store_identity, version_of
+from jjq.integration import Backoff, file_identity, host, store_identity, store_time_us, topic_to_read_at, version_of
+from pyspark_jjq.options.boundaries import Instant
 from pyspark_jjq.options.parse import Access, BrokerUrl, SharedUrl
 from pyspark_jjq.options.selection import Selection
 
@@ -164,12 +165,16 @@ def open_topics(path: str, selection: Selection) -> list[Topic]:
     if selection.version is not None:
         return [version_of(store.topic(name), selection.version).topic for name in selection.names]
     if selection.pattern is None:
-        return [store.topic(name) for name in selection.names]
-    topics = store.topics()
-    found = [topic for topic in topics if selection.wants(topic.name)]
-    if not found:
-        selection.check_no_glob([topic.name for topic in topics])
-    return found
+        found = [store.topic(name) for name in selection.names]
+    else:
+        topics = store.topics()
+        found = [topic for topic in topics if selection.wants(topic.name)]
+        if not found:
+            selection.check_no_glob([topic.name for topic in topics])
+    if selection.ending_time is None:
+        return found
+    end_us = Instant(selection.ending_time).at_us(store_time_us(store))
+    return [topic_to_read_at(topic, end_us - 1) for topic in found]
 
 
 @dataclass(frozen=True, slots=True)
@@ -197,6 +202,12 @@ def snapshot(path: str, selection: Selection, *, must_exist: bool = False) -> di
         [name] = selection.names
         past = version_of(open_store(path).topic(name), selection.version)
         return {name: view_of(past.topic, (past.offsets[p] for p in selection.partitions(name, len(past.offsets))))}
+    if selection.ending_time is not None:
+        tables = ((topic, topic.offsets()) for topic in map(Topic.pinned, open_topics(path, selection)))
+        return {
+            topic.name: view_of(topic, (found[p] for p in selection.partitions(topic.name, len(found))))
+            for topic, found in tables
+        }
     store, offsets = _offsets(path, selection)
     for name in selection.names:
         if must_exist and name not in offsets:

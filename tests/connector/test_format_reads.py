@@ -7,9 +7,11 @@ import time
 import pyarrow as pa
 import pytest
 
-from jjq import DataLoss
+from jjq import DataLoss, ReadPoint
 from pyspark_jjq import DefaultSource
+from pyspark_jjq.catalog.format_reads import points_of
 from pyspark_jjq.catalog.requests import answer
+from tests.readers.model import moment
 
 
 class Frame:
@@ -94,6 +96,23 @@ def test_a_relative_time_does_not_move_after_the_first_use(store):
     assert frame.rows() == []
     time.sleep(2)
     assert (frame.rows(), len(frame.plain_rows())) == ([], 1)
+
+
+@pytest.mark.parametrize("selection", [{"topic": "new"}, {"subscribePattern": "n.*"}, {"assign": '{"new": [0]}'}])
+def test_table_at_a_time_is_read_from_the_topic_of_that_time(store, selection):
+    store.create_topic("t", schema={"n": int, "m": int}, key="m").push_many([{"n": 1, "m": 1}, {"n": 2, "m": 1}])
+    options = selection | {"endingTimestamp": moment().isoformat(), "latestByKey": True}
+    store.swap_topic(store.draft_topic("t", schema={"m": int}, key="m")).push({"m": 2})
+    store.rename_topic("t", "new")
+    frame = Frame(store, **options)
+    assert frame.rows() == frame.plain_rows() == [{"n": 2, "m": 1}]
+    assert points_of([frame.moment], store.topic("new")) in ([ReadPoint.of(store.topic("new"))], [None])
+    assert Frame(store, topic="new", versionAsOf=1, latestByKey=True).rows() == [{"n": 2, "m": 1}]
+    with pytest.raises(DataLoss):
+        Frame(store, **options, startingTimestamp="-1 hour").plain_rows()
+    store.erase_replaced("new")
+    with pytest.raises(DataLoss):
+        Frame(store, **options).plain_rows()
 
 
 @pytest.mark.parametrize("lose", [lambda store: store.topic("t").empty(), lambda store: store.delete_topic("t")])

@@ -15,7 +15,7 @@ from typing import Any
 from pyspark.sql.types import IntegerType, StructField, StructType
 
 from jjq import PartitionOffsets, ReadPoint, Topic, TopicDeleted
-from jjq.integration import last_emptied, last_redacted, store_time_us
+from jjq.integration import is_hidden, last_emptied, last_redacted, store_time_us
 from pyspark_jjq.catalog.filters import ALWAYS, all_of, translate
 from pyspark_jjq.catalog.names import Request
 from pyspark_jjq.catalog.scan import QueryReader
@@ -128,8 +128,12 @@ def _fix(options: SourceOptions, topics: Sequence[Topic]) -> dict[str, Any]:
         return {"topics": [{"origin": topic.row.origin, "point": None} for topic in topics]}
     starting, ending = _absolute(options, options.starting), _absolute(options, options.ending)
     options = replace(options, starting=starting or options.starting, ending=ending or options.ending)
+    if ending and options.selection.ending_time:
+        options = replace(options, selection=replace(options.selection, ending_time=ending.text))
     scans.await_ending(options)
     rows = {topic.id: topic.row for topic in topics}
+    at_time = rows if options.selection.ending_time else ()
+    replaced = {key for key in at_time if is_hidden(open_store(options.path).topic_by_id(key).row.name)}
     fixed = []
     for view, start, end in ranges.batch_ranges(options, snapshot(options.path, options.selection, must_exist=True)):
         row, offsets = rows.get(view.id) or pinned_topic(options.path, view.id).row, view.offsets.values()
@@ -144,6 +148,7 @@ def _fix(options: SourceOptions, topics: Sequence[Topic]) -> dict[str, Any]:
                 "start": [start.partitions[p].offset for p in view.offsets],
                 "end": [end.partitions[p].offset for p in view.offsets],
                 "point": None if options.selection.assigned else point.to_json(),
+                "is_replaced": view.id in replaced,
             }
         )
     return {
@@ -197,7 +202,7 @@ def points_of(moments: Sequence[Mapping[str, Any] | None], topic: Topic) -> list
                 continue
             if fixed["point"] is None:
                 points.append(None)
-            elif moment["is_version"]:  # such an overwrite is meant to undo the later versions
+            elif moment["is_version"] or fixed["is_replaced"]:  # such an overwrite is meant to undo the later versions
                 points.append(ReadPoint.of(topic))
             else:
                 point, removed = ReadPoint.from_json(fixed["point"]), sum(start for _, start, *_ in fixed["offsets"])

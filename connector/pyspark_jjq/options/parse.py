@@ -25,7 +25,7 @@ from jjq.integration import (
     short_repr,
     without_password,
 )
-from pyspark_jjq.options.boundaries import EARLIEST, Boundary, parse_boundary
+from pyspark_jjq.options.boundaries import EARLIEST, Boundary, Instant, parse_boundary
 from pyspark_jjq.options.selection import Selection, parse_selection
 from pyspark_jjq.options.values import LONG_MAX, names_in, number, suggest_name
 
@@ -266,14 +266,18 @@ def parse_source(options: Mapping[str, str]) -> SourceOptions:
             "readChangeFeed gives every change, and latestByKey only the last of each key; remove one of them",
             option="readChangeFeed",
         )
+    path, selection = _path(given, options, reads=True), _with_version(selection, given)
+    starting, ending = parse_boundary(given, "starting", selection), parse_boundary(given, "ending", selection)
+    if isinstance(ending, Instant) and starting in (None, EARLIEST) and _bool(given, "latestByKey", False):
+        selection = replace(selection, ending_time=ending.text)
     return SourceOptions(
-        path=_path(given, options, reads=True),
-        selection=_with_version(selection, given),
-        starting=parse_boundary(given, "starting", selection) or (EARLIEST if change_feed else None),
+        path=path,
+        selection=selection,
+        starting=starting or (EARLIEST if change_feed else None),
         starting_without_match=_one_of(
             given, "startingOffsetsByTimestampStrategy", ("error", "latest"), "latest" if change_feed else "error"
         ),
-        ending=parse_boundary(given, "ending", selection),
+        ending=ending,
         fail_on_data_loss=_bool(given, "failOnDataLoss", True) or "versionasof" in given,  # never a part of a version
         max_offsets_per_trigger=most,
         max_bytes_per_trigger=_positive(given, "maxBytesPerTrigger"),

@@ -24,6 +24,7 @@ class Selection:
     pattern: str | None = None
     assigned: Mapping[str, tuple[int, ...]] | None = None
     version: int | None = None  # of the one named topic
+    ending_time: str | None = None  # if given, a name means the topic that had it just before then
 
     def wants(self, topic: str) -> bool:
         if self.pattern is None:

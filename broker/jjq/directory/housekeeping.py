@@ -19,7 +19,7 @@ from jjq.catalog.writers import last_batch
 from jjq.config import GRACE_US, TopicConfig
 from jjq.directory import catalog_backup, layout, sidecars, topic_file
 from jjq.directory.archive.archiver import Archiver
-from jjq.directory.inventory import in_use, knows_topic
+from jjq.directory.inventory import TOPIC_FILES, in_use, is_unused_topic, knows_topic
 from jjq.directory.log.check import has_no_records
 from jjq.directory.manifests import ManifestSweep
 from jjq.directory.outdated import is_newer, newer_definition
@@ -29,8 +29,6 @@ from jjq.model import DRAFT, EPHEMERAL, ChannelRow, TopicRow
 from jjq.storage.retention import expired
 from jjq.storage.upkeep import STAGED_US, Compactable, Expired, MaintenanceRun
 from jjq.system import files
-
-_TOPIC_FILES = (layout.TOPIC_FILE, layout.TOPIC_FILE + layout.UNFINISHED)
 
 
 class DirectoryHousekeeping:
@@ -145,11 +143,11 @@ class DirectoryHousekeeping:
         with contextlib.suppress(OSError):
             files.remove_dir(directory / layout.HOLDERS)
         kept += [
-            path for path in layout.entries(directory) if path.name not in _TOPIC_FILES and not path.name.isdecimal()
+            path for path in layout.entries(directory) if path.name not in TOPIC_FILES and not path.name.isdecimal()
         ]
         self._report.kept += map(self._key, kept)
         if not kept:
-            self._remove(*(directory / name for name in _TOPIC_FILES))
+            self._remove(*(directory / name for name in TOPIC_FILES))
             files.remove_dir(directory)
         return not kept
 
@@ -236,11 +234,11 @@ class DirectoryHousekeeping:
     def _remove_incomplete_topics(self) -> None:
         """Removes the directories of topics whose creator died before adding them to the catalog."""
         for directory in layout.topic_directories(self._root):
-            if not knows_topic(self._catalog, directory.name):
+            if not knows_topic(self._catalog, directory.name) and is_unused_topic(directory):
                 paths = [directory, *directory.rglob("*")]
-                names = {path.name for path in paths if not path.is_dir()}
-                if names.issubset(_TOPIC_FILES) and now_us() - max(map(layout.modified_us, paths)) >= GRACE_US:
-                    self._report.leftovers += self._remove_topic(directory) and bool(names)
+                if now_us() - max(map(layout.modified_us, paths)) >= GRACE_US:
+                    has_files = not all(map(Path.is_dir, paths))
+                    self._report.leftovers += self._remove_topic(directory) and has_files
 
     def _key(self, path: Path) -> str:
         return str(path.relative_to(self._root))

@@ -14,6 +14,8 @@ from jjq.directory import layout, sidecars, topic_file
 from jjq.directory.log.check import has_no_records
 from jjq.errors import TopicDeleted
 
+TOPIC_FILES = (layout.TOPIC_FILE, layout.TOPIC_FILE + layout.UNFINISHED)
+
 
 def in_use(catalog: Catalog, path: str) -> bool:
     """Whether a store-relative path belongs to a live segment, or is the directory of a live topic."""
@@ -36,6 +38,11 @@ def knows_topic(catalog: Catalog, topic_id: str) -> bool:
     return catalog.topic_by_id(topic_id) is not None or catalog.is_garbage(layout.topic_key(topic_id))
 
 
+def is_unused_topic(directory: Path) -> bool:
+    """Whether a topic's directory has only the files that precede its catalog row."""
+    return all(path.name in TOPIC_FILES or path.is_dir() for path in directory.rglob("*"))
+
+
 def uncatalogued_topics(root: Path, catalog: Catalog) -> Iterator[tuple[Path, str]]:
     """Yields (directory, name) for undeleted topics that have data files but no catalog row.
 
@@ -55,7 +62,12 @@ def unknown_files(root: Path, catalog: Catalog) -> list[str]:
 
 def _is_known(root: Path, catalog: Catalog, key: str) -> bool:
     if match := layout.TOPIC_METADATA_PATH.fullmatch(key):
-        return knows_topic(catalog, match["topic"])
+        # Maintenance removes a topic whose creator died. A creator that is running may add its row at any moment.
+        return (
+            knows_topic(catalog, match["topic"])
+            or is_unused_topic(root / layout.topic_key(match["topic"]))
+            or knows_topic(catalog, match["topic"])
+        )
     match = layout.SEGMENT_PATH.fullmatch(key)
     if match is None:
         return layout.is_store_file(key)

@@ -388,7 +388,10 @@ def test_partly_created_topic_is_removed_once_its_creator_cannot_be_running(
         with pytest.raises(OSError, match="died here"):
             store.create_topic("t", partitions=2)
     (directory,) = layout.topic_directories(store.path)
-    assert store.verify().unknown == [f"topics/{directory.name}/topic.json"]
+    assert store.verify().unknown == []
+    (stray := directory / "0" / "notes.txt").touch()  # maintenance leaves such a directory alone
+    assert store.verify().unknown == [f"topics/{directory.name}/{name}" for name in ("0/notes.txt", "topic.json")]
+    stray.unlink()
     assert store.maintain(grace_us=0).leftovers == 0
     for path in [directory, *directory.rglob("*")]:
         os.utime(path, (1, 1))

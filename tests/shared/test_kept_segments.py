@@ -3,6 +3,7 @@
 import pyarrow as pa
 import pytest
 
+from jjq.api.writes import keeping
 from jjq.storage.bucket.object_store import ObjectStore
 from tests.contract.test_kept_segments import checksums, contents
 from tests.support.cold import maintain
@@ -32,3 +33,19 @@ def test_a_pack_is_copied_only_if_all_of_its_parts_are_kept(shared, monkeypatch)
     objects = store.context.cold.objects()
     assert [key for key in objects.list("data") if b"secret" in objects.get(key)] == []
     assert_intact(store)
+
+
+def test_packs_are_copied_if_the_segments_need_several_requests(shared, monkeypatch):
+    store, copied, copy_many = shared.open(), [], ObjectStore.copy_many
+    monkeypatch.setattr(ObjectStore, "copy_many", lambda self, keys: (copied.extend(keys), copy_many(self, keys)))
+    monkeypatch.setattr(keeping, "_REQUEST_PARTS", 8)
+    store.create_topic("t", schema={"day": int}, partitions=4)
+    for day in range(6):
+        with store.stage() as stage:
+            for partition in range(4):
+                stage.write("t", pa.table({"day": [day] * 10}), partition=partition)
+            store.commit(stage.finish())
+    rows = contents(store).drop_columns("_offset").to_pylist()
+    store.delete_rows("t", "day = 2")
+    assert len(copied) == 5
+    assert contents(store).drop_columns("_offset").to_pylist() == [row for row in rows if row["day"] != 2]

@@ -85,8 +85,12 @@ def _touched(parts: Sequence[Divided], changed: Iterable[Offsets]) -> set[Slice]
 
 
 def _requests(ordered: Sequence[StagedFile | Slice]) -> Iterator[list[StagedFile | Slice]]:
-    request, size = list[StagedFile | Slice](), 0
+    """The partitions take turns, because a pack is copied only if one request has all of its parts."""
+    by_partition: dict[int, list[StagedFile | Slice]] = {}
     for part in ordered:
+        by_partition.setdefault(part.partition, []).append(part)
+    request, size = list[StagedFile | Slice](), 0
+    for part in (part for turn in itertools.zip_longest(*by_partition.values()) for part in turn if part is not None):
         if len(request) == _REQUEST_PARTS or size > _REQUEST_BYTES:
             yield request
             request, size = [], 0

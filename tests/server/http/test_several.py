@@ -455,3 +455,22 @@ def test_lagging_partitions_take_turns(front: RunningServer, monkeypatch: pytest
         topic.push_many([str(partition)] * count, partition=partition)
     with front.stream(path) as events:
         assert "".join(values(events, 14)) == "00112200220000"
+
+
+@pytest.mark.parametrize(("path", "names"), [("/api/stream?topics=t,u&", "tu"), ("/api/topics/t/stream?", "t")])
+def test_client_that_keeps_reconnecting_starves_no_partition(front: RunningServer, path: str, names: str) -> None:
+    for name in names:
+        topic = front.store.create_topic(name, partitions=2)
+        for partition in range(2):
+            topic.push_many([f"{name}{partition}"] * 100, partition=partition)
+    offsets: dict[str, list[int]] = {}
+    headers: dict[str, str] = {}
+    for _ in range(100):
+        with front.stream(f"{path}start=earliest", headers=headers) as events:
+            (event,) = events.take(1)
+        record, headers = json.loads(event.data), {"Last-Event-ID": event.id}
+        offsets.setdefault(record["value"], []).append(record["offset"])
+        if len(offsets) == 2 * len(names):
+            break
+    assert len(offsets) == 2 * len(names)
+    assert all(each == list(range(len(each))) for each in offsets.values())

@@ -7,6 +7,7 @@ encoded chunks. Idle streams occupy no thread.
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import json
 import logging
 from collections.abc import Callable, Mapping
@@ -129,6 +130,15 @@ class Stream:
         moves = not given["last_event_id"] and (start in ("latest", "end") or start.startswith(("-", "+")))
         return f"id: {self._begins_at}\n{_START_EVENT if moves else ''}"
 
+    def first_turn(self, among: str, count: int) -> int:
+        """Choose the first of `count` topics or partitions to catch up. `among` keeps the choices independent.
+
+        It varies with the resume ID, so that a client that keeps reconnecting does not starve the later ones.
+        """
+        resumed = self.request.arguments.get("last_event_id")
+        digest = hashlib.blake2b(f"{among} {resumed}".encode(errors="replace"), digest_size=8).digest()
+        return int.from_bytes(digest, "big") % count if resumed and count else 0
+
     async def _follow(self) -> None:
         while True:
             self._idle = not self.outbox.size
@@ -244,6 +254,7 @@ class TopicSource:
 
     async def enter(self, stream: Stream) -> None:
         self._stream = stream
+        self.history_partition = stream.first_turn(self._topic.id, len(self.positions)) - 1
 
     async def begin(self, stream: Stream) -> None:
         feed = self._feed = stream.request.state.hub.feed(self._topic, self._encoding)

@@ -148,7 +148,7 @@ class _Member(TopicSource):
             self.holder = internals(store).hold(self.topic)
 
     async def start(self, stream: Stream) -> None:
-        self._stream = stream
+        await self.enter(stream)
         self._feed = stream.request.state.hub.feed(self.topic, self._encoding)
         await self._feed.start(self)
 
@@ -193,9 +193,10 @@ class _MultiTopicSource:
         self._cursors: dict[str, str] = {}  # rendered positions, in event ID order
         self._stream: Stream | None = None
         self._stale = False  # the topic list has changed since it was read
+        self._first = 0  # the index of the topic that begins each round of history
 
     async def enter(self, stream: Stream) -> None:
-        self._stream = stream
+        self._stream, self._first = stream, stream.first_turn("topics", len(self._begins_at))
         if not self._request.store.read_only:
             await self._request.run(self._subscription.announce, self._selection.names, self._selection.patterns)
         await self._request.state.hub.watcher.start(self)
@@ -207,7 +208,8 @@ class _MultiTopicSource:
             if self._stale:
                 self._stale = False
                 await self._refresh_topics(stream)
-            for member in list(self._members.values()):
+            members = list(self._members.values())
+            for member in members[self._first :] + members[: self._first]:
                 try:
                     await member.send_history(stream)
                 except TopicDeleted:

@@ -18,8 +18,9 @@ from jjq.api.data_loss import check_on_data_loss
 from jjq.api.group_methods import GroupMethods
 from jjq.api.handle import HidesInternals
 from jjq.api.objects import digest_of
+from jjq.api.open_producers import close_all
 from jjq.api.pipes import PipeMethods, Pipes
-from jjq.api.producer import Producer, close_all
+from jjq.api.producer import Producer
 from jjq.api.pubsub_methods import PubSubMethods
 from jjq.api.read_point import ReadPoint
 from jjq.api.redaction import RedactionMethods

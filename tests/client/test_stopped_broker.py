@@ -1,6 +1,8 @@
 """Calls to a broker that has stopped or does not answer."""
 
 import asyncio
+import os
+import signal
 import threading
 import time
 
@@ -10,6 +12,7 @@ import jjq
 from jjq.server.auth.guard import Guard
 from jjq.server.flight.server import FlightServer
 from jjq.server.settings import ServerSettings
+from tests.support.brokers import serving
 
 
 @pytest.fixture
@@ -89,3 +92,28 @@ def test_producer_close_stops_retrying_at_the_delivery_timeout(start):
         assert [(type(each.exception()), each.exception().outcome) for each in failed] == [
             (jjq.BrokerUnavailable, None)
         ]
+
+
+@pytest.mark.slow
+def test_producer_close_gives_up_on_a_frozen_broker(tmp_path):
+    with serving(tmp_path) as broker, jjq.connect(broker.flight) as store:
+        failed = []
+        producer = store.producer(delivery_timeout_s=0.2, linger_ms=0, on_error=failed.append)
+        for name in "ab":
+            producer.push(name, b"first").result()
+        broker.process.send_signal(signal.SIGSTOP)
+        try:
+            os.waitpid(broker.process.pid, os.WUNTRACED)
+            sent, queued = producer.push("a", b"sent"), producer.push("b", b"queued")
+            producer.close()
+            assert producer._thread.is_alive()  # its request is still unanswered
+            assert [(type(each.exception(0)), each.exception(0).outcome) for each in (sent, queued)] == [
+                (jjq.BrokerUnavailable, "unknown"),
+                (jjq.BrokerUnavailable, None),
+            ]
+        finally:
+            broker.process.send_signal(signal.SIGCONT)
+        producer._thread.join(30)
+        assert (producer.acknowledged, producer.failed, len(failed)) == (2, 2, 2)
+        assert sent.exception(0).outcome == "unknown"
+        assert store.topic("b").read().read_all()["value"].to_pylist() == [b"first"]

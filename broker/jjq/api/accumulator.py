@@ -224,7 +224,7 @@ class Batch:
 
     def where(self, index: int) -> tuple[Batch, int]:
         """The final batch and index of a record."""
-        if self._moved is None:
+        if self._moved is None or self.error is not None:
             return self, index
         batch, index = self._moved[index]
         return batch.where(index)

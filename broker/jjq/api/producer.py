@@ -9,27 +9,23 @@ with store.producer(linger_ms=5) as producer:
 
 from __future__ import annotations
 
-import atexit
 import logging
 import math
-import sys
 import threading
 import time
-import weakref
 from collections import deque
 from collections.abc import Callable
 from types import TracebackType
 from typing import Any, Protocol
 
-import pyarrow as pa
-
-from jjq.api import append
+from jjq.api import append, outcomes
 from jjq.api.accumulator import Batch, OverflowFuture, PushFuture, write_together
+from jjq.api.open_producers import close_at_exit, producers
 from jjq.api.topic import Topic
 from jjq.api.topic_state import Headers, Timestamp
 from jjq.base.awaiting import in_thread, on_event_loop
 from jjq.base.backoff import Backoff, retrying_until
-from jjq.base.checks import between, check_int, counted, live_members, short_repr, timeout_s
+from jjq.base.checks import between, check_int, counted, short_repr, timeout_s
 from jjq.base.suggestions import suggest_keywords
 from jjq.columns.buffers import Key, key_to_bytes
 from jjq.columns.deferral import Delay, defer, delay_us
@@ -38,7 +34,6 @@ from jjq.columns.row_format import RowFormat
 from jjq.errors import BrokerUnavailable, InvalidArgument, JjqError, StoreClosed, TopicDeleted, TopicNotFound
 from jjq.format.requests import MorePartitions
 from jjq.model import check_topic
-from jjq.system.posix import register_at_fork
 
 log = logging.getLogger("jjq.producer")
 
@@ -48,8 +43,8 @@ _GROUP_BYTES = 32 << 20  # the most to write together
 _MAX_GROWTH = 8  # a full batch that is waiting may grow to this multiple of `batch_bytes`
 _OVERFLOW_BYTES = 64 << 20  # what event loops may push beyond the window without awaiting it
 _RECORD_OVERHEAD = 256  # the approximate memory of a pending record, beside its data
-_producers: weakref.WeakSet[Producer] = weakref.WeakSet()  # a producer's thread keeps it alive
-_closed_at_exit = False  # whether this process has registered its exit handlers
+_ANSWER_S = 2.0  # the least time that a broker gets to answer a closing producer
+_CHECK_S = 0.1
 
 
 class ProducerStore(Protocol):
@@ -103,6 +98,9 @@ class Producer:
         self._open: dict[tuple[str, int], Batch] = {}
         self._ready: deque[Batch] = deque()
         self._writing: list[Batch] = []
+        self._unreported: list[Batch] = []  # those being written, or their parts, until they have a result
+        self._writing_since = math.inf  # while the writer waits for a broker
+        self._is_abandoned = False  # `close` has failed the pending records, so the writer's results come too late
         self._pending = 0  # records pushed and not yet acknowledged
         self._closed = False
         self._until = math.inf  # the deadline for retries after closing
@@ -110,7 +108,7 @@ class Producer:
         self.acknowledged = 0
         self.failed = 0
         self._begin()
-        _producers.add(self)
+        producers.add(self)
         if store._closing:  # checked after registering, so that a concurrent close cannot miss this producer
             raise StoreClosed("the store is closed or closing; open it again to create a producer")
 
@@ -257,7 +255,7 @@ class Producer:
             for each in [each for each in self._open if each[0] == topic]:
                 self._end_locked(self._open[each])
         if self._thread is None:
-            _close_at_exit()
+            close_at_exit()
             thread = threading.Thread(target=self._run, name="jjq-producer", daemon=True)
             thread.start()
             self._thread = thread  # only now, because an interrupt may prevent the start
@@ -329,7 +327,42 @@ class Producer:
         """Writes the pending records and stops, retrying for at most `delivery_timeout_s`. Safe to repeat."""
         self._end()
         if self._thread is not None and self._thread is not threading.current_thread():
-            self._thread.join()
+            self._wait_for_writer(self._join)
+
+    def _join(self, seconds: float) -> None:
+        if self._thread is not None:
+            self._thread.join(seconds)
+            if self._thread.is_alive():
+                raise TimeoutError
+
+    def _wait_for_writer(self, wait: Callable[[float], object]) -> None:
+        """After `_end`, repeats `wait` while it times out, unless the broker has stopped answering."""
+        while not self._is_abandoned:
+            try:
+                wait(_CHECK_S)
+            except TimeoutError:
+                self._abandon_if_stalled()
+            else:
+                return
+
+    def _abandon_if_stalled(self) -> None:
+        """Fails the pending records in place of the writer, whose request cannot be interrupted."""
+        seconds = max(self._delivery_timeout_s, _ANSWER_S)
+        with self._mutex:
+            if self._is_abandoned or time.monotonic() < max(self._until, self._writing_since + seconds):
+                return
+            self._is_abandoned = self._closed = True
+            self._unreached = error = BrokerUnavailable(f"the broker did not answer within {seconds:g} s")
+            sent, queued = self._unreported, dict.fromkeys([*self._ready, *self._open.values()])
+            divided = [each for each in self._writing if each not in sent and not each.finished]
+            self._ready.clear()
+            self._open.clear()
+        for batch in sent:
+            self._report(batch, outcomes.unknown(error))
+        for batch in queued:
+            self._report(batch, error)
+        for batch in divided:
+            batch.finish(None)
 
     def _end(self, *, close: bool = True) -> None:
         """Stops lingering and sets the retry deadline. With `close`, also rejects new pushes."""
@@ -379,6 +412,8 @@ class Producer:
             with self._mutex:
                 first = self._next_locked()
                 self._writing = batches = [] if first is None else [first, *self._companions_locked(first)]
+                self._unreported = list(batches)
+                self._start_clock(batches)
             if not batches:
                 return
             for batch in batches:
@@ -391,18 +426,36 @@ class Producer:
                 else:
                     self._deliver(batch, results.get(batch))
 
+    def _start_clock(self, batches: list[Batch]) -> None:
+        """An embedded write is never abandoned, because the store would close under it."""
+        self._writing_since = time.monotonic() if batches and batches[0].topic._log.is_remote else math.inf
+
     def _deliver(self, batch: Batch, failure: BaseException | None = None) -> None:
         """`failure` is the error of a first attempt that was made together with other batches."""
+        self._start_clock([batch])
         try:
             error = self._write(batch, failure)
         except MorePartitions:
-            for part in batch.divide():
+            parts = batch.divide()
+            with self._mutex:
+                if self._is_abandoned:
+                    return
+                self._unreported = [each for each in (*parts, *self._unreported) if each is not batch]
+            for part in parts:
                 self._deliver(part)
             batch.finish(None)
         else:
             self._finish(batch, error)
 
     def _finish(self, batch: Batch, error: BaseException | None) -> None:
+        with self._mutex:
+            if self._is_abandoned:
+                return
+            self._unreported.remove(batch)
+            self._writing_since = math.inf
+        self._report(batch, error)
+
+    def _report(self, batch: Batch, error: BaseException | None) -> None:
         with self._mutex:
             rows = len(batch.values)
             self._pending -= rows
@@ -497,7 +550,9 @@ class Producer:
             except JjqError as error:
                 if not error.retryable or time.monotonic() + backoff.delay > min(deadline, self._until):
                     if self._until < math.inf and isinstance(error, BrokerUnavailable):
-                        self._unreached = error  # so that close does not wait again for every batch
+                        # So that close does not wait again for every batch. The later ones are never sent.
+                        unsent = BrokerUnavailable("the broker could not be reached for an earlier record")
+                        self._unreached = unsent if error.outcome else error
                     return error
                 log.warning("topic %r: %s; trying again in %.2f s", batch.topic.name, error, backoff.delay)
             except Exception as error:  # noqa: BLE001 - the futures must receive every error
@@ -523,74 +578,7 @@ class Producer:
         batches = [*self._writing, *self._ready, *self._open.values()]
         self._open.clear()
         self._ready.clear()
-        self._writing, self._pending = [], 0
+        self._writing, self._pending, self._writing_since = [], 0, math.inf
         self._begin()
         for batch in batches:
             batch.leave_to_parent()
-
-
-def close_all(store: ProducerStore | None = None) -> None:
-    """Closes the producers of a store, or of the process, in parallel."""
-    closing = [each for each in live_members(_producers) if store is None or each._store is store]
-    for each in closing:
-        each._end()
-    for each in closing:
-        each.close()
-
-
-def flush_all() -> None:
-    """Flushes every producer before the process exits."""
-    ending = live_members(_producers)
-    for each in ending:
-        each._end(close=False)
-    for each in ending:
-        each.flush()
-
-
-def _write_at_exit(write: Callable[[], object]) -> None:
-    try:
-        write()
-    except KeyboardInterrupt:
-        atexit.unregister(_write_at_exit)  # skip the remaining handlers too
-        left = sum(each._pending for each in live_members(_producers))
-        log.warning(
-            "interrupted during exit: %s not written", counted(left, "pushed record was", "pushed records were")
-        )
-
-
-# Registered early so that it runs last, after exit handlers that may still push.
-atexit.register(_write_at_exit, close_all)
-
-
-def _close_at_exit() -> None:
-    """Registers a flush at exit, when the first producer thread starts.
-
-    It runs before the handlers registered earlier, which may stop a broker or remove the store's directory.
-    """
-    global _closed_at_exit
-    if _closed_at_exit:
-        return
-    atexit.register(_write_at_exit, flush_all)
-    # multiprocessing children do not run atexit handlers.
-    if "multiprocessing" in sys.modules:
-        from multiprocessing import parent_process, util
-
-        if parent_process() is not None:
-            util.Finalize(None, _write_at_exit, [close_all], exitpriority=0)
-    _closed_at_exit = True
-
-
-def _before_fork() -> None:
-    """Waits for pyarrow's lazy import of pandas in a producer thread, whose lock would stay held in the child."""
-    if any(each._thread is not None for each in live_members(_producers)):
-        pa.array([0])
-
-
-def _after_fork_in_child() -> None:
-    global _closed_at_exit
-    _closed_at_exit = False  # a child may exit in a different way
-    for each in live_members(_producers):
-        each._after_fork()
-
-
-register_at_fork(before=_before_fork, after_in_child=_after_fork_in_child)

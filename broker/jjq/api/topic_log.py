@@ -86,6 +86,7 @@ class TopicLog(TopicSource, Protocol):
     """The operations behind one `Topic` handle."""
 
     append_bytes: int = 32 << 20  # a larger table is staged, which holds no lock while it is written
+    is_remote: bool = False  # a broker does the work
 
     @property
     def reader(self) -> TopicReader:

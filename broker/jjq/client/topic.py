@@ -79,6 +79,8 @@ def _messages(requests: Sequence[tuple[int, Append]], max_bytes: int) -> Iterato
 
 
 class RemoteTopicLog(TopicLog):
+    is_remote = True
+
     def __init__(self, session: Session, row: TopicRow) -> None:
         self._session, self._id, self._name = session, row.id, row.name
         self._checked_name = row.name if session.features.swaps else None

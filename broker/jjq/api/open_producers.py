@@ -1,0 +1,87 @@
+"""The producers of a process, and what happens to them when a store closes or the process exits or forks."""
+
+from __future__ import annotations
+
+import atexit
+import logging
+import sys
+import weakref
+from collections.abc import Callable
+from typing import Any
+
+import pyarrow as pa
+
+from jjq.base.checks import counted, live_members
+from jjq.system.posix import register_at_fork
+
+log = logging.getLogger("jjq.producer")
+
+producers: weakref.WeakSet[Any] = weakref.WeakSet()  # a producer's thread keeps it alive
+_closed_at_exit = False  # whether this process has registered its exit handlers
+
+
+def close_all(store: object = None) -> None:
+    """Closes the producers of a store, or of the process, in parallel."""
+    closing = [each for each in live_members(producers) if store is None or each._store is store]
+    for each in closing:
+        each._end()
+    for each in closing:
+        each.close()
+
+
+def flush_all() -> None:
+    """Flushes every producer before the process exits."""
+    ending = live_members(producers)
+    for each in ending:
+        each._end(close=False)
+    for each in ending:
+        each._wait_for_writer(each.flush)
+
+
+def _write_at_exit(write: Callable[[], object]) -> None:
+    try:
+        write()
+    except KeyboardInterrupt:
+        atexit.unregister(_write_at_exit)  # skip the remaining handlers too
+        left = sum(each._pending for each in live_members(producers))
+        log.warning(
+            "interrupted during exit: %s not written", counted(left, "pushed record was", "pushed records were")
+        )
+
+
+# Registered early so that it runs last, after exit handlers that may still push.
+atexit.register(_write_at_exit, close_all)
+
+
+def close_at_exit() -> None:
+    """Registers a flush at exit, when the first producer thread starts.
+
+    It runs before the handlers registered earlier, which may stop a broker or remove the store's directory.
+    """
+    global _closed_at_exit
+    if _closed_at_exit:
+        return
+    atexit.register(_write_at_exit, flush_all)
+    # multiprocessing children do not run atexit handlers.
+    if "multiprocessing" in sys.modules:
+        from multiprocessing import parent_process, util
+
+        if parent_process() is not None:
+            util.Finalize(None, _write_at_exit, [close_all], exitpriority=0)
+    _closed_at_exit = True
+
+
+def _before_fork() -> None:
+    """Waits for pyarrow's lazy import of pandas in a producer thread, whose lock would stay held in the child."""
+    if any(each._thread is not None for each in live_members(producers)):
+        pa.array([0])
+
+
+def _after_fork_in_child() -> None:
+    global _closed_at_exit
+    _closed_at_exit = False  # a child may exit in a different way
+    for each in live_members(producers):
+        each._after_fork()
+
+
+register_at_fork(before=_before_fork, after_in_child=_after_fork_in_child)

@@ -116,3 +116,13 @@ def test_record_that_does_not_fit_is_refused(value, kind):
 def test_other_types_are_refused(kind):
     with pytest.raises(jjq.InvalidArgument):
         record({"x": 1.0}).to(kind)
+
+
+def test_root_models_are_rebuilt(tmp_path):
+    class Stock(pydantic.BaseModel):
+        counts: pydantic.RootModel[dict[str, int]]
+
+    sent = Stock(counts={"a": 1})
+    with jjq.open(tmp_path) as store:
+        store.create_topic("t", schema=Stock).push(sent)
+        assert store.channel("t", "c", create=True).receive()[0].record.to(Stock) == sent

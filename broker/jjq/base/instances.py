@@ -136,6 +136,8 @@ def _build(kind: Any, fields: Mapping[str, _Field], row: dict[str, Any]) -> Any:
         # Records from before a column was added have null in it.
         if value is not None or not field.has_default or _allows_none(field.annotation):
             given[name] = _convert(field.annotation, value)
+    if getattr(kind, "__pydantic_root_model__", False):
+        return kind(*given.values())
     if hasattr(kind, "__pydantic_validator__"):
         return _validate(kind.__pydantic_validator__, fields, extra | given)
     later = [each.name for each in dataclasses.fields(kind) if not each.init] if dataclasses.is_dataclass(kind) else []

@@ -243,3 +243,23 @@ def test_unusable_handlers_and_settings_lose_no_job(store):
         with pytest.raises(jjq.InvalidArgument, match=name):
             channel.run(print, **{name: value})
     assert [each.attempts for each in channel.receive()] == [1]
+
+
+def test_last_attempts_after_a_lost_consumer_run_one_at_a_time(store, run):
+    channel, held, seen = jobs(store, 6, max_attempts=2), [], []
+    with store.channel("jobs", "work") as lost:
+        assert len(lost.receive(6)) == 6
+
+    def handle(delivery):
+        held.append(channel.counts().delivered - 6 - len(seen))  # what a crash would turn into dead letters
+        seen.append((delivery.record.offset, delivery.attempts))
+
+    run(channel, handle, concurrency=4, stop=When(lambda: len(seen) == 6))
+    assert (held, sorted(seen)) == ([1] * 6, [(n, 2) for n in range(6)])
+
+
+def test_last_attempts_after_failures_run_together(store, run):
+    channel, together = jobs(store, 3, max_attempts=2), threading.Barrier(3)
+    channel.requeue_many(channel.receive(3))
+    run(channel, lambda _: together.wait(10), concurrency=3, stop=When(lambda: channel.counts().acked == 3))
+    assert (channel.counts().acked, channel.counts().dead) == (3, 0)

@@ -56,12 +56,13 @@ class Delivery:
     DeliveryExpired if the consumer no longer holds it, and ChannelNotFound or TopicDeleted after a deletion.
     """
 
-    __slots__ = ("_channel", "_lease", "_lock", "_settled", "attempts", "record")
+    __slots__ = ("_channel", "_is_suspect", "_lease", "_lock", "_settled", "attempts", "record")
 
-    def __init__(self, channel: Channel, record: Record, lease: Any, attempts: int) -> None:
+    def __init__(self, channel: Channel, record: Record, lease: Any, attempts: int, _is_suspect: bool = False) -> None:
         self._channel, self._lease = channel, lease  # the backend's reference to this delivery
         self._settled: str | None = None
         self._lock: threading.RLock | None = None  # keeps a worker's touch apart from its handler's calls
+        self._is_suspect = _is_suspect  # on its last attempt, after one that may have crashed its consumer
         self.record = record
         self.attempts = attempts
 
@@ -129,6 +130,7 @@ class Channel(HidesInternals, Handle):
         super().__init__(store)
         self._topic, self.row, self._max_in_flight = topic, row, max_in_flight
         self._consumer_id: str | None = None  # set by the first receive
+        self._isolates = False  # a receive returns at most one suspect delivery
         self._process: tuple[str, int] | None = None
         self._ahead: deque[Delivery] = deque()  # received, but not yet returned to a caller
 

@@ -70,6 +70,7 @@ class Worker:
         self._results: dict[Settlement, list[Job]] = {}
         self._job_s = math.inf  # the recent mean duration of a job
         self._is_retrying = False  # the last receive returned a redelivery
+        self._suspect: Job | None = None  # nothing is received while it runs, so its crash ends no other last attempt
         self._is_settler_idle = False  # it has no timer, because there was nothing to touch
         self._is_ending = False
         self.is_stopping = False  # a signal handler may set it, without the mutex
@@ -78,6 +79,7 @@ class Worker:
         self._settler = threading.Thread(target=self._guard, args=(self._settle,), name="jjq-settle", daemon=True)
 
     def start(self) -> None:
+        self._channel._isolates = True
         self._settler.start()
         self._receiver.start()
 
@@ -147,6 +149,7 @@ class Worker:
         while self._receiver.is_alive() and time.monotonic() < deadline:
             self._channel._interrupt()  # again, since it can overtake the receive
             self._receiver.join(0.05)
+        self._channel._isolates = False
         with self._mutex:
             self._is_ending = True
             self._has_results.notify()
@@ -170,6 +173,8 @@ class Worker:
 
     def _room_locked(self) -> int:
         """The number of jobs to receive now."""
+        if self._suspect in self._running or (self._suspect is not None and self._suspect in self._waiting):
+            return 0
         concurrency, ahead = self._settings.concurrency, 0
         # A crash uses an attempt of every job that the process holds. So none waits behind a job that may have caused
         # a crash before, and none waits on its only attempt.
@@ -205,6 +210,7 @@ class Worker:
         with self._mutex:
             self._is_retrying = any(delivery.attempts > 1 for delivery in deliveries)
             self._waiting.extend(Job(delivery, now, now) for delivery in deliveries)
+            self._suspect = next((job for job in self._waiting if job.delivery._is_suspect), None)
             if self.is_stopping:
                 self._release_waiting_locked()
             self._has_jobs.notify(len(deliveries))
@@ -245,6 +251,9 @@ class Worker:
         if self._waiting and now - self._waiting[0].received_at > _STALE_S:
             self._job_s = math.inf
             self._release_waiting_locked()
+            self._has_room.notify()
+        if self._suspect is not None and now - self._suspect.received_at > self._channel.ack_timeout:
+            self._suspect = None  # a job that hangs must not stop the worker
             self._has_room.notify()
         limit = math.inf if self._settings.time_limit_s is None else self._settings.time_limit_s
         held = [job for job in (*self._running, *self._waiting) if now - job.started_at < limit]

@@ -49,6 +49,7 @@ class LeaseRequest(Request):
 
     With `sizes`, the records fit in `max_bytes`, and the error is SizesNeeded if the first due record has no size.
     With `only_fresh`, nothing is leased while any record is due.
+    With `isolates`, at most one record is a suspect: it is on its last attempt, and the previous one was never settled.
     """
 
     consumer: str
@@ -59,6 +60,7 @@ class LeaseRequest(Request):
     max_bytes: int
     sizes: Mapping[Address, int] | None
     only_fresh: bool = False
+    isolates: bool = False
     grant: Grant = field(init=False)
 
 
@@ -230,7 +232,17 @@ def _lease(tx: Statements, requests: Sequence[LeaseRequest]) -> None:
         room = min(request.want, request.max_in_flight - state.in_flight)
         if state.is_registered and not state.paused and room > 0 and not (state.ready and request.only_fresh):
             budget = None if request.sizes is None else ByteBudget(request.max_bytes, request.sizes)
-            work = Leasing(tx, request.channel.id, request.consumer, room, request.now, request.deadline, grant, budget)
+            work = Leasing(
+                tx,
+                request.channel.id,
+                request.consumer,
+                room,
+                request.now,
+                request.deadline,
+                grant,
+                budget,
+                request.isolates,
+            )
             try:
                 changes.append(work.take(request.offers))
             except SizesNeeded as needed:

@@ -16,6 +16,7 @@ NEVER = 1 << 62  # due time of a parked record, which waits for an earlier recor
 MAX_SCAN = 4096  # offsets examined per partition and transaction, which also limits the bitmap size
 MAX_PARKED = 100_000  # a channel stops fetching when this many records are parked
 COUNTERS = ("delivered", "acked", "requeued", "timed_out", "returned", "dead", "lost")
+_LOST = ("its consumer died", "its consumer closed", "timed out")  # how a crash can show in a lease's reason
 _UNCHANGED = {"fetch_offset": None, **dict.fromkeys(COUNTERS, 0)}
 
 Place = tuple[int, int]  # (next offset, lineage)
@@ -74,6 +75,7 @@ class Lease:
     due: int
     key: int | None = None
     reason: str | None = None
+    is_suspect: bool = False  # not stored; see `LeaseRequest.isolates`
 
     def offsets(self) -> list[int]:
         """Returns the unfinished offsets."""
@@ -167,6 +169,7 @@ class Leasing:
         deadline: int,
         grant: Grant,
         budget: ByteBudget | None,
+        isolates: bool = False,
     ) -> None:
         self._tx, self._changes = tx, LeaseChanges(tx, channel_id)
         self._channel_id, self._consumer = channel_id, consumer
@@ -174,7 +177,7 @@ class Leasing:
         self._now, self._deadline = now, deadline
         self._max_attempts, self._ordered = grant.state.max_attempts, grant.state.ordered
         self._grant = grant
-        self._budget = budget
+        self._budget, self._isolates = budget, isolates
         self._keys: set[int] = set()  # keys leased by this request
         self._busy: dict[int, bool] = {}  # by key: whether an earlier record has it, as far as looked up
         self._first_of_key: dict[int, Lease | None] = {}  # by key: the next waiting record, or None if it is held
@@ -258,8 +261,12 @@ class Leasing:
         return [{"channel_id": self._channel_id, "key_hash": key, "now": self._now, "never": NEVER} for key in keys]
 
     def _take(self, lease: Lease, count: int) -> None:
+        is_suspect = self._isolates and lease.reason in _LOST and lease.attempts + 1 == self._max_attempts
+        if is_suspect:
+            self.room = count = 1  # it ends the request
         if lease.pending > count:
             lease = self._split(lease, count)
+        lease.is_suspect = is_suspect
         lease.attempts += 1
         lease.consumer, lease.due, lease.reason = self._consumer, self._deadline, None
         if lease.id:

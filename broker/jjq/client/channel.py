@@ -18,7 +18,7 @@ from jjq.base.backoff import retrying_until
 from jjq.base.clock import host
 from jjq.client.handle import RemoteHandle
 from jjq.client.session import Session
-from jjq.errors import JjqError
+from jjq.errors import InvalidArgument, JjqError
 from jjq.model import TAKE_BYTES, ChannelCounts, ConsumerInfo
 
 _CLOSING_S = 2.0  # how long `close` waits for the replies of other threads' receives
@@ -78,8 +78,14 @@ class RemoteChannel(RemoteHandle, Channel):
                 raise self._closed_error()
             while self._lost and not self._ahead:
                 self._take("receive", 0.0, self._keep, max_records=most, **limit)
-            if not self._ahead:
-                self._take("receive", wait, self._keep, max_records=most, **limit)
+            if self._ahead:
+                return
+            isolation = {"isolates": True} if self._isolates and self._releases else {}
+            try:
+                self._take("receive", wait, self._keep, max_records=most, **limit, **isolation)
+            except InvalidArgument:
+                if not isolation or self._session.current_features().releases:  # else an older broker has taken over
+                    raise
 
     def _interrupt(self) -> None:
         if self._releases and not self._closed:
@@ -117,7 +123,11 @@ class RemoteChannel(RemoteHandle, Channel):
     def _keep(self, reply: dict[str, Any]) -> None:
         self._consumer_id = str(self._handle)
         records = wire.unpack_records(reply["records"])
-        found = [Delivery(self, record, *each) for record, each in zip(records, reply["deliveries"], strict=True)]
+        suspects = reply.get("suspects", ())
+        found = [
+            Delivery(self, record, key, attempts, key in suspects)
+            for record, (key, attempts) in zip(records, reply["deliveries"], strict=True)
+        ]
         with self._mutex:
             self._ahead.extend(found)
 

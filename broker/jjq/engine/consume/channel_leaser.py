@@ -204,6 +204,7 @@ class ChannelLeaser:
                 receive.most_bytes,
                 (receive.measured or ({}, {}))[0] if reads_first else None,
                 only_fresh=not round_.may_block,
+                isolates=consumer._isolates,
             )
         self._known, self._before_request = None, (self.listener.token, time.monotonic())
 
@@ -246,7 +247,9 @@ class ChannelLeaser:
         if grant.dead:
             consumer._bury(grant.dead, request.now)
         if records := self.reader.records(grant, request.now, measured):
-            round_.results[receive] = [Delivery(consumer, record, lease, lease.attempts) for record, lease in records]
+            round_.results[receive] = [
+                Delivery(consumer, record, lease, lease.attempts, lease.is_suspect) for record, lease in records
+            ]
             self.is_behind = len(records) == receive.most and (receive.most >= _BULK_RECORDS or not self.reader.is_live)
             round_.at_end = self._known is not None and self.reader.is_at_end()
             return

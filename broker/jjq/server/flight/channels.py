@@ -77,12 +77,19 @@ def _channel(call: Call, handle: int, channel: Any, operation: str = "channel.us
 
 @action
 def receive(
-    call: Call, handle: int, channel: Any, max_records: Any = 1, timeout: Any = 0, max_bytes: Any = None
+    call: Call,
+    handle: int,
+    channel: Any,
+    max_records: Any = 1,
+    timeout: Any = 0,
+    max_bytes: Any = None,
+    isolates: Any = False,
 ) -> dict[str, Any]:
     """Receive records, each with a delivery ID and an attempt count."""
     max_bytes = response_bytes(max_bytes)
     with waiting(call, timeout) as seconds:
         tracker = _channel(call, handle, channel)
+        tracker.channel._isolates = bool(isolates)  # noqa: SLF001
         deliveries = tracker.receive(max_records, max_bytes, seconds)
     if deliveries and seconds and is_cancelled.get()():  # the client left while it waited, so they use no attempt
         tracker.settle("release", list(deliveries))
@@ -90,6 +97,7 @@ def receive(
     return {
         "records": wire.pack_records([each.record for each in deliveries.values()]),
         "deliveries": [[delivery_id, each.attempts] for delivery_id, each in deliveries.items()],
+        **({"suspects": [key for key, each in deliveries.items() if each._is_suspect]} if isolates else {}),  # noqa: SLF001
     }
 
 

@@ -95,11 +95,11 @@ producer.push("t", b"first")
 """
 # Simulates a disk that stays full.
 INTERRUPTED = """
-import errno, signal
+import errno, os, signal
 from jjq.system import files
 
 def full(fd):
-    print("tried", flush=True)
+    os.write(1, b"tried\\n")  # in one write, because several threads sync at once
     raise OSError(errno.ENOSPC, "No space left on device")
 
 files.datasync = full

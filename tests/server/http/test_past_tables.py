@@ -59,3 +59,11 @@ def test_only_an_exact_table_selects_whole_commits(front):
     query = {"end": moment().isoformat(), "all_records": True}
     store.commit(files)
     assert (pages(front, **query)[0], pages(front, **query, exact=True)[0]) == ([0, 1], [0])
+
+
+def test_range_with_a_start_selects_the_current_records_after_a_correction(front):
+    front.store.create_topic("t", schema={"id": int}).push_many([{"id": n} for n in range(3)])
+    query = {"start": "-1 hour", "end": moment().isoformat(), "all_records": True}
+    front.store.delete_rows("t", "id = 1")
+    front.store.erase_replaced("t")
+    assert pages(front, **query)[0] == [0, 2]

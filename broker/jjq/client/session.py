@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import sys
 from collections import deque
@@ -15,7 +16,7 @@ from jjq.base.run_ids import PER_TABLE
 from jjq.client.connection import Connection
 from jjq.client.direct_read import DirectReader
 from jjq.client.log import Streams
-from jjq.errors import InvalidArgument, StoreReadOnly
+from jjq.errors import InvalidArgument, JjqError, StoreReadOnly
 
 
 class Session:
@@ -47,9 +48,20 @@ class Session:
     def current_features(self) -> Features:
         """Asks again after a restart or failover, and whenever an older broker may have been upgraded."""
         if self._announced_by != self.connection.broker or not all(self.features):
-            hello = self.connection.ask("hello")
-            self.features, self._announced_by = Features.announced(hello), hello["broker"]
+            self._ask_features()
         return self.features
+
+    def _ask_features(self) -> None:
+        hello = self.connection.ask("hello")
+        self.features, self._announced_by = Features.announced(hello), hello["broker"]
+
+    def has_lost_parts(self) -> bool:
+        """Asks whether the broker has been replaced by an older one, which takes one partition in each append."""
+        if self.takes_parts:
+            return False
+        with contextlib.suppress(JjqError):  # the caller has an error to report already
+            self._ask_features()
+        return not self.features.resumes_parts
 
     def writer_name(self, name: str) -> str:
         """An older broker knows the batches of a `txnAppId` only under its plain name."""

@@ -120,9 +120,7 @@ class RemoteTopicLog(TopicLog):
         for group in _messages(requests, self.append_bytes // 2):  # encoding adds to the estimated sizes
             try:
                 if len(group) > 1:
-                    self._session.streams.append_parts(
-                        self._id, self._checked_name, group, partition_count, since=not self._session.takes_parts
-                    )
+                    self._append_parts(group, partition_count)
                 else:
                     super().append_all(group, partition_count)
             except JjqError as error:
@@ -131,6 +129,18 @@ class RemoteTopicLog(TopicLog):
                         request.error = error
                 raise
             partition_count = 0  # a push that has started precedes any new partitions
+
+    def _append_parts(self, parts: Sequence[tuple[int, Append]], partition_count: int) -> None:
+        session = self._session
+        try:
+            session.streams.append_parts(
+                self._id, self._checked_name, parts, partition_count, since=not session.takes_parts
+            )
+        except InvalidArgument as error:
+            is_unwritten = error.outcome != "unknown" and all(request.offset < 0 for _, request in parts)
+            if not (session.has_lost_parts() and is_unwritten):
+                raise
+            super().append_all(parts, partition_count)
 
     def _undo_rounding(self, requests: Sequence[Append]) -> None:
         """Converts rows to a newer schema whose floats may be wider, since the broker could not undo their rounding."""

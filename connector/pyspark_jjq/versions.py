@@ -35,7 +35,10 @@ def arrow_type(kind: DataType) -> pa.DataType:
     return to_arrow_type(kind, **_UTC)
 
 
-def unsupported(option: str, version: str, advice: str = "remove the option") -> InvalidArgument:
+REGISTER = "call pyspark_jjq.register(spark) before load(),"
+
+
+def unsupported(option: str, version: str, advice: str = REGISTER) -> InvalidArgument:
     return InvalidArgument(
         f"{option} needs Spark {version} or later, but this is {pyspark.__version__}; {advice} or upgrade Spark",
         option=option,

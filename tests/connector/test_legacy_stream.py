@@ -114,6 +114,7 @@ def test_unsupported_options_are_refused_by_name(
     with pytest.raises(jjq.InvalidArgument) as caught:
         (batch if option == "pushDownPredicate" else legacy)(store, **{option: value})
     assert caught.value.details["option"] == option
+    assert "pyspark_jjq.register" in caught.value.message
 
 
 def legacy_table(store: jjq.Store, **options: str) -> Any:

@@ -21,7 +21,7 @@ from pyspark_jjq.read.offsets import INITIAL, Offsets
 from pyspark_jjq.read.rows import Rows
 from pyspark_jjq.read.stream import BaseStreamReader
 from pyspark_jjq.stores import snapshot, with_retries
-from pyspark_jjq.versions import unsupported
+from pyspark_jjq.versions import REGISTER, unsupported
 
 _ENDINGS = {
     Edge: "endingOffsets",
@@ -49,7 +49,7 @@ class LegacyStreamReader(BaseStreamReader):
         self, options: SourceOptions, rows: Rows, topics: Sequence[Topic], *, has_adapter: bool = False
     ) -> None:
         if not has_adapter:
-            _refuse_limits(options, "call pyspark_jjq.register(spark) before load(),")
+            _refuse_limits(options, REGISTER)
         super().__init__(options, rows, topics)
         self._last: dict[str, object] | None = None
 

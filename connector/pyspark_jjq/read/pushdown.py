@@ -29,7 +29,7 @@ class FilteringReader(BatchReader):
         self._where = rows.where
         log.warning(
             "pushDownPredicate loses rows if this DataFrame is used more than once, because Spark reuses the filtered "
-            'scan; use .option("where", "delay > 15") instead'
+            'scan; call pyspark_jjq.register(spark) before load(), or use .option("where", "delay > 15") instead'
         )
 
     def pushFilters(self, filters: list[datasource.Filter]) -> Iterable[datasource.Filter]:

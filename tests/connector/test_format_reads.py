@@ -124,3 +124,10 @@ def test_records_that_are_lost_after_the_first_use_are_reported(store, lose):
     assert (lenient.rows(columns=["value"]), lenient.ask("count").reply["count"]) == ([], 0)
     with pytest.raises(DataLoss):
         strict.rows()
+
+
+def test_the_change_feed_of_a_topic_without_a_schema_has_a_size(store):
+    store.create_topic("t").push_many([b"x" * 1000, b"y" * 1000])
+    frame = Frame(store, topic="t", readChangeFeed=True)
+    assert 2000 < frame.ask("size").reply["bytes"] < 3000
+    assert frame.rows() == frame.plain_rows()

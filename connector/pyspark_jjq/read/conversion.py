@@ -60,12 +60,12 @@ class Converter:
                     f"column {field.name!r} was widened, and has a value that does not fit the table's type. "
                     f"{widening_advice(field.name, kind)}"
                 ) from error
-        # The column is either timestampType or one that only other topics have.
+        # The column is timestampType, one that only other topics have, or the change type in a sample of a feed.
         array, count = self._constants.get(field.name), batch.num_rows
         if array is None or len(array) < count:
             array = (
                 pa.repeat(pa.scalar(self._timestamp_type, field.type), count)
-                if self._rows.kafka
+                if self._rows.kafka and field.name == "timestampType"
                 else pa.nulls(count, field.type)
             )
             self._constants[field.name] = array

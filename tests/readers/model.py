@@ -123,10 +123,6 @@ class Model:
     def past_table(self):
         return self.noted_table
 
-    def past_of_topic(self):
-        """For readers whose time is a position in the current topic."""
-        return self.noted_table if self.noted_version.topic_id == self.topic.id else DATA_LOSS
-
     def records(self):
         return list(self.log)
 

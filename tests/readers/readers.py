@@ -266,7 +266,7 @@ def run_tasks(read, source, tasks):
 @reader("spark_table", Model.table, TABLES, latestByKey=True)
 @reader("spark_split", Model.table, TABLES, latestByKey=True, minPartitions=5, filters=True)
 @reader("spark_live", Model.table, TABLES, latestByKey=True, liveRead=True)
-@reader("spark_past", Model.past_of_topic, TABLES, latestByKey=True, past=True)
+@reader("spark_past", Model.past_table, TABLES, latestByKey=True, past=True)
 @reader("spark_skip", Model.remaining_table, TABLES, latestByKey=True, failOnDataLoss=False)
 @reader("spark_flight", Model.table, TABLES, latestByKey=True, remote=True)
 @reader("spark_feed", Model.feed, readChangeFeed=True, filters=True)
@@ -328,6 +328,25 @@ def catalog(read, namespace=(), past=False, **options):
     loaded, _ = catalog_request(read, "load", namespace=namespace, name="t", options=options, **time)
     counted = loaded["counted"] and catalog_request(read, "count", table=loaded["table"], moment={})[0]
     answer, source = catalog_request(read, "scan", table=loaded["table"], options=options, moment={})
+    scan = source.reader(StructType.fromJson(answer["schema"]))
+    found = run_tasks(read, scan, scan.partitions())
+    assert not counted or counted["count"] == len(found)
+    return found
+
+
+@reader("adapter_log", Model.records, filters=True)
+@reader("adapter_table", Model.table, TABLES, latestByKey=True)
+@reader("adapter_live", Model.table, TABLES, latestByKey=True, liveRead=True)
+@reader("adapter_past", Model.past_table, TABLES, latestByKey=True, past=True)
+@reader("adapter_skip", Model.remaining_table, TABLES, latestByKey=True, failOnDataLoss=False)
+@reader("adapter_feed", Model.feed, readChangeFeed=True)
+def format_with_adapter(read, past=False, **options):
+    ending = {"endingTimestamp": read.model.noted_time.isoformat()} if past else {}
+    given = spark.location_option(read.store) | {"topic": "t"} | ending | {k: str(v) for k, v in options.items()}
+    request = {"options": given, "format": {"schema": DefaultSource(given).schema().json(), "inferred": True}}
+    request["moment"] = catalog_request(read, "size", moment={}, **request)[0]["moment"]
+    counted = not options and catalog_request(read, "count", **request)[0]
+    answer, source = catalog_request(read, "scan", cores=1, **request)
     scan = source.reader(StructType.fromJson(answer["schema"]))
     found = run_tasks(read, scan, scan.partitions())
     assert not counted or counted["count"] == len(found)

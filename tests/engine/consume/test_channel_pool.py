@@ -15,6 +15,7 @@ from jjq.catalog import channel_requests
 from jjq.directory import coordinator
 from jjq.engine.consume import channel_owner
 from jjq.engine.consume.channel_leaser import ChannelLeaser
+from tests.compat.harness import run_python
 from tests.support.channels import store, values  # noqa: F401
 from tests.support.shared import wait_until
 
@@ -113,7 +114,8 @@ def test_a_record_is_read_by_one_of_the_stores_on_a_directory(store, topic, no_t
                 each.close()
 
 
-def test_a_frozen_watcher_delays_the_others_until_their_next_check(store, topic, no_timers, monkeypatch):
+@pytest.mark.parametrize("is_local", [True, pytest.param(False, marks=pytest.mark.slow)])
+def test_a_frozen_watcher_delays_the_others_until_their_next_check(store, topic, no_timers, monkeypatch, is_local):
     monkeypatch.setattr(channel_owner, "STANDBY_S", 0.05)
     channel = store.channel("t", "c")
     channel.join()
@@ -122,7 +124,10 @@ def test_a_frozen_watcher_delays_the_others_until_their_next_check(store, topic,
         wait = pool.submit(channel.receive, 1, 3600)
         try:
             until_idle(channel)
-            topic.push(b"a")
+            if is_local:
+                topic.push(b"a")
+            else:  # only a file event announces it
+                run_python("-c", "import jjq, sys; jjq.open(sys.argv[1]).topic('t').push(b'a')", store.path)
             assert values(wait.result(30)) == [b"a"]
         finally:
             channel.close()

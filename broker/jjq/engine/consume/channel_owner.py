@@ -251,7 +251,8 @@ class ChannelOwner:
 
     def _begin_round(self, *, may_block: bool, is_last: bool = False, directly: bool = False) -> Round:
         leaser = self.leaser
-        if leaser.is_outdated:  # this process may not have read its notifications for a while
+        is_standby = self._watch_lock is not None and not self._watch_lock.is_held
+        if leaser.is_outdated or is_standby:  # this process may not have read its notifications for a while
             self._context.followers.watch.receive()
         with self._mutex:
             receives = self._dealing.ready[:_ROUND_RECEIVES]

@@ -11,7 +11,7 @@ from jjq import DataLoss, ReadPoint
 from pyspark_jjq import DefaultSource
 from pyspark_jjq.catalog.format_reads import points_of
 from pyspark_jjq.catalog.requests import answer
-from tests.readers.model import moment
+from tests.readers.model import Model, moment
 
 
 class Frame:
@@ -131,3 +131,38 @@ def test_the_change_feed_of_a_topic_without_a_schema_has_a_size(store):
     frame = Frame(store, topic="t", readChangeFeed=True)
     assert 2000 < frame.ask("size").reply["bytes"] < 3000
     assert frame.rows() == frame.plain_rows()
+
+
+@pytest.mark.parametrize(
+    ("kind", "option", "before", "after"),
+    [
+        ("keyed", "latestByKey", "write", "empty write"),
+        ("keyed", "latestByKey", "write move_base", "empty"),
+        ("compacted", "latestByKey", "write", "empty"),
+        ("keyed", "readChangeFeed", "write move_base", "empty"),
+        ("keyed", "readChangeFeed", "write move_base write", "move_base"),
+        ("plain", "readChangeFeed", "write", "expire write"),
+    ],
+)
+def test_a_table_or_feed_reports_rows_that_are_lost_after_the_first_use(store, kind, option, before, after):
+    model = Model(store, kind, 0)
+    model.run(before)
+    strict, lenient = (Frame(store, topic="t", failOnDataLoss=fail, **{option: True}) for fail in (True, False))
+    first = strict.rows()
+    assert lenient.rows() == first
+    model.run(after)
+    with pytest.raises(DataLoss):
+        strict.rows()
+    assert len(lenient.rows()) < len(first)
+
+
+@pytest.mark.parametrize(
+    ("before", "after"), [("write", "move_base"), ("write empty write", "write"), ("", "write empty")]
+)
+def test_a_table_reports_no_loss_while_it_has_the_rows_of_the_first_use(store, before, after):
+    model = Model(store, "keyed", 0)
+    model.run(before)
+    frame = Frame(store, topic="t", latestByKey=True)
+    first = frame.rows()
+    model.run(after)
+    assert frame.rows() == first

@@ -15,7 +15,7 @@ from typing import Any
 from pyspark.sql.types import IntegerType, StructField, StructType
 
 from jjq import PartitionOffsets, ReadPoint, Topic, TopicDeleted
-from jjq.integration import is_hidden, last_emptied, last_redacted, store_time_us
+from jjq.integration import Divided, has_bases, is_hidden, last_emptied, last_redacted, store_time_us
 from pyspark_jjq.catalog.filters import ALWAYS, all_of, translate
 from pyspark_jjq.catalog.names import Request
 from pyspark_jjq.catalog.scan import QueryReader
@@ -110,6 +110,26 @@ class FormatReader(QueryReader):
             if (view := views.get(fixed["name"])) is not None
         ]
 
+    def _scan(self, view: TopicView, partitions: Sequence[int], policy: ranges.LossPolicy) -> list[Divided]:
+        """A scan begins with what the topic has now, so it would not notice a loss since the first use."""
+        divided = super()._scan(view, partitions, policy)
+        if not self.options.live_read and self.options.selection.version is None:
+            fixed = next(each for each in self.moment["topics"] if each["name"] == view.name)
+            if _has_lost_rows(self.options, fixed, view):
+                what = f"records of topic {view.name!r} were removed after the DataFrame's first use; call load() again"
+                policy.lost(what, topic=view.name)
+        return divided
+
+
+def _has_lost_rows(options: SourceOptions, fixed: Mapping[str, Any], view: TopicView) -> bool:
+    """A table survives when its records are merged into a base, but their changes do not."""
+    topic = open_store(options.path).topic_by_id(view.id)
+    bounds = zip(view.offsets, fixed["start"], fixed["end"], strict=True)
+    starts = {partition: start for partition, start, end in bounds if start < end}
+    if last_emptied(topic.row) > fixed["emptied_at"]:
+        return bool(starts) or (has_bases(topic.row.config) and any(fixed["end"]))
+    return options.change_feed and any(now.start > starts.get(now.partition, now.start) for now in topic.offsets())
+
 
 def _pruned_rows(request: Request, read: FormatRead, topics: Sequence[Topic], options: SourceOptions) -> Rows:
     narrowed = {field.name: field for field in StructType.fromJson(json.loads(request.get("structs", _NO_COLUMNS)))}
@@ -144,6 +164,7 @@ def _fix(options: SourceOptions, topics: Sequence[Topic]) -> dict[str, Any]:
                 "id": view.id,
                 "name": view.name,
                 "origin": row.origin,
+                "emptied_at": last_emptied(row),
                 "offsets": list(map(astuple, offsets)),
                 "start": [start.partitions[p].offset for p in view.offsets],
                 "end": [end.partitions[p].offset for p in view.offsets],

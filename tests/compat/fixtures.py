@@ -17,7 +17,7 @@ from unittest import mock
 import pyarrow as pa
 
 import jjq
-from tests.compat import corrected_fixture, mirrored_fixture, reloaded_fixture, table_fixture
+from tests.compat import corrected_fixture, mirrored_fixture, reloaded_fixture, table_fixture, versioned_fixture
 from tests.compat.harness import ROOT, Release, run_cli, run_python
 from tests.support import services
 
@@ -159,6 +159,17 @@ def write_reloaded_shared_store(directory: Path, release: Release) -> None:
     with backed_up(directory) as url:
         reloaded_fixture.fill(url, directory)
     pack(release, "reloaded_shared_store", directory)
+
+
+def write_versioned_store(directory: Path, release: Release) -> None:
+    versioned_fixture.fill(str(directory / "store"), directory)
+    pack(release, "versioned_store", directory)
+
+
+def write_versioned_shared_store(directory: Path, release: Release) -> None:
+    with backed_up(directory) as url:
+        versioned_fixture.fill(url, directory)
+    pack(release, "versioned_shared_store", directory)
 
 
 def write_cold_store(directory: Path, release: Release) -> None:

@@ -23,6 +23,7 @@ FIXTURES = {
         *("corrected_store", "corrected_shared_store", "txn_checkpoint", "backups"),
         *("ordered_checkpoint", "feed_checkpoint", "mirrored_store", "mirrored_shared_store"),
         *("reloaded_store", "reloaded_shared_store", "spark_4_0_checkpoint"),
+        *("versioned_store", "versioned_shared_store"),
     )
 }
 # Saved exactly as observed.

@@ -20,6 +20,7 @@ def store(request, release, tmp_path):
     else:
         location = release.unpack("mirrored_store", tmp_path) / "store"
     with jjq.open(location, maintenance=False) as opened:
+        opened.create_topic("unused")  # the first write to a restored database starts new lineages
         yield opened
     assert_intact(location)
 

@@ -12,7 +12,7 @@ from typing import Any
 import pyarrow as pa
 
 import jjq
-from tests.compat.harness import LATEST, V0_2, V0_3, V0_4, V0_5, V0_6, V0_7, Release, broker, release_named
+from tests.compat.harness import LATEST, V0_2, V0_3, V0_4, V0_5, V0_6, V0_7, V0_8, Release, broker, release_named
 from tests.compat.recordings import shape
 
 Steps = Iterator[tuple[str, Any]]
@@ -250,10 +250,21 @@ def since_0_7(store: jjq.Store) -> Steps:
     yield "replaced_earlier", shape(store.overwrite_topic("visits", TABLE).describe()["replaced_earlier"])
 
 
+def since_0_8(store: jjq.Store) -> Steps:
+    (topic := store.create_topic("versioned", schema=TABLE.schema)).push_table(TABLE, writer_id="versions", batch_id=0)
+    store.delete_rows("versioned", "number = 1")
+    versions = (topic := store.topic("versioned")).versions(2)
+    yield "versions", [(each.version, each.operation, each.rows_added, each.rows_removed) for each in versions]
+    yield "fields of a version", shape(plain(versions[0]))
+    yield "read of a version", topic.read(version=versions[1].version)
+    yield "restore of a version", store.restore_topic("versioned", version=versions[1].version).read()
+
+
 def observe(store: jjq.Store, release: Release) -> dict[str, Any]:
     with store:
         groups = [topics, transactions, consumers, administration]
         added = {V0_2: since_0_2, V0_3: since_0_3, V0_4: since_0_4, V0_5: since_0_5, V0_6: since_0_6, V0_7: since_0_7}
+        added[V0_8] = since_0_8
         groups += [group for first, group in added.items() if release >= first]
         return {name: plain(value) for group in groups for name, value in group(store)}
 

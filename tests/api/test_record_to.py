@@ -4,7 +4,7 @@ import dataclasses
 import enum
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
-from typing import Annotated, Literal, NamedTuple, NewType, NotRequired, TypedDict
+from typing import Annotated, Any, Literal, NamedTuple, NewType, NotRequired, TypedDict
 from uuid import UUID
 
 import pyarrow as pa
@@ -126,3 +126,18 @@ def test_root_models_are_rebuilt(tmp_path):
     with jjq.open(tmp_path) as store:
         store.create_topic("t", schema=Stock).push(sent)
         assert store.channel("t", "c", create=True).receive()[0].record.to(Stock) == sent
+
+
+def test_maps_under_an_untyped_field_are_dicts(tmp_path):
+    @dataclasses.dataclass
+    class Untyped:
+        anything: Any
+        nested: dict[str, Any]
+        items: list
+
+    counts = pa.map_(pa.string(), pa.int64())
+    schema = pa.schema({"anything": counts, "nested": pa.map_(pa.string(), counts), "items": pa.list_(counts)})
+    pushed = Untyped({"a": 1}, {"b": {"c": 2}}, [{"d": 3}])
+    with jjq.open(tmp_path, maintenance=False) as store:
+        store.create_topic("t", schema=schema).push(dataclasses.asdict(pushed))
+        assert store.create_subscriber("t", "s").pop().to(Untyped) == pushed

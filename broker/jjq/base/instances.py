@@ -71,6 +71,10 @@ def _aliases(info: Any) -> Sequence[Any]:
 def _convert(kind: Any, value: Any) -> Any:
     if value is None:
         return None
+    if kind is Any or kind is object:
+        # Arrow gives tuples only for the entries of a map.
+        is_map = isinstance(value, dict) or (isinstance(value, list) and value and isinstance(value[0], tuple))
+        kind = dict if is_map else type(value)
     origin, arguments = typing.get_origin(kind) or kind, typing.get_args(kind)
     if origin is Annotated:
         return _convert(arguments[0], value)
@@ -107,7 +111,7 @@ def _collection(origin: type, arguments: Sequence[Any], value: Any) -> Any:
         return value
     if origin is tuple and arguments and arguments[-1] is not ...:
         return tuple(_convert(kind, item) for kind, item in zip(arguments, value, strict=True))
-    items = [_convert(arguments[0], item) for item in value] if arguments else value
+    items = [_convert(arguments[0] if arguments else Any, item) for item in value]
     return origin(items) if origin in (tuple, set, frozenset) else items
 
 

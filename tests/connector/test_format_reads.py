@@ -7,10 +7,11 @@ import time
 import pyarrow as pa
 import pytest
 
-from jjq import DataLoss, ReadPoint
+from jjq import CommitConflict, DataLoss, ReadPoint
 from pyspark_jjq import DefaultSource
 from pyspark_jjq.catalog.format_reads import points_of
 from pyspark_jjq.catalog.requests import answer
+from pyspark_jjq.catalog.writes import batch_writer
 from tests.readers.model import Model, moment
 
 
@@ -166,3 +167,20 @@ def test_a_table_reports_no_loss_while_it_has_the_rows_of_the_first_use(store, b
     first = frame.rows()
     model.run(after)
     assert frame.rows() == first
+
+
+def test_the_conflict_of_an_overwrite_advises_a_new_load(store):
+    def overwrite(frame):
+        frame.rows()
+        request = {"options": frame.options, "format": {}, "overwrite": True, "reads": [frame.moment]}
+        batch_writer(json.dumps(request), frame.schema).commit([])
+
+    store.create_topic("t", schema={"n": int}).push({"n": 1})
+    first = Frame(store, topic="t")
+    first.rows()
+    store.overwrite_topic("t", pa.table({"n": [2]}))
+    with pytest.raises(CommitConflict) as caught:
+        overwrite(first)
+    assert "load()" in caught.value.message_for("spark")
+    overwrite(Frame(store, topic="t"))
+    assert Frame(store, topic="t").rows() == []

@@ -16,7 +16,10 @@ from jjq.errors import CommitConflict, Hint, InvalidArgument
 _log = logging.getLogger("jjq.topic")
 
 APPEND_ONLY = "delta.appendOnly"  # a topic property
-_READ_AGAIN = Hint("read the topic again, and repeat the write", spark="run the statement again")
+_READ_AGAIN = Hint(
+    "read the topic again, and repeat the write",
+    spark='run the statement again, with a new load() if it reads format("jjq")',
+)
 
 
 class Precondition(enum.Enum):

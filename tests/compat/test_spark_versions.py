@@ -50,6 +50,20 @@ def test_what_the_adapter_adds_to_the_format_on_the_oldest_spark() -> None:
     assert " passed" in output
 
 
+@pytest.mark.parametrize("adapter", ["true", "false"])
+def test_the_format_on_the_oldest_spark(adapter: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(ADAPTER_VARIABLE, adapter)
+    options = ["-qs", "--tb=short", "-Wignore", "--noconftest", "-p", "tests.compat.spark_plugin"]
+    names = ["async_progress", "keyed_reads"]
+    if adapter == "true":  # its queries set a limit, which Spark 4.0 has only with the adapter
+        names.append("loss")
+    output = python(
+        "-m", "pytest", *options, *(f"tests/spark/test_{name}.py" for name in names), path=(pyspark("4.0.0"),)
+    )
+    assert "Spark 4.0.0" in output
+    assert " passed" in output
+
+
 def test_real_time_mode_on_its_oldest_spark() -> None:
     options = ["-qs", "--tb=short", "-Wignore", "--noconftest", "-p", "tests.compat.spark_plugin"]
     options += ["-k", "alternates"]

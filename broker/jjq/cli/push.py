@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 import os
 import random
 import time
@@ -17,6 +16,7 @@ import pyarrow as pa
 import jjq
 from jjq.api import outcomes
 from jjq.base.checks import check_int, size
+from jjq.base.properties import cached_property
 from jjq.base.suggestions import command_line
 from jjq.cli import arguments, output
 from jjq.cli.exits import interrupt_on_sigterm
@@ -226,7 +226,7 @@ class Load:
     def source(self) -> Source:
         return self.sources[len(self.files) - 1]
 
-    @functools.cached_property
+    @cached_property
     def total_bytes(self) -> int | None:
         sizes = [each.size for each in self.sources if each.size is not None]
         return sum(sizes) if len(sizes) == len(self.sources) else None

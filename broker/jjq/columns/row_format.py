@@ -17,6 +17,7 @@ from uuid import UUID
 
 import pyarrow as pa
 
+from jjq.base.properties import cached_property
 from jjq.columns.coercion import CONVERSION_ERRORS, as_mapping, exact_decimal, to_array
 from jjq.columns.declared_key import DELETED, KeyFormat
 from jjq.columns.evolution import with_doubles
@@ -62,15 +63,15 @@ class RowFormat:
         self.schema, self.version = schema, version
         self.key = KeyFormat(schema, key, sequence_by) if key else None
 
-    @functools.cached_property
+    @cached_property
     def pushed(self) -> pa.Schema:
         return pushed(self.schema)
 
-    @functools.cached_property
+    @cached_property
     def _unrounded(self) -> pa.Schema:
         return pa.schema(with_doubles(pa.struct(self.schema)))
 
-    @functools.cached_property
+    @cached_property
     def rounds(self) -> bool:
         """Whether the schema has a 32-bit float, which a newer version may have widened."""
         return bool(self._unrounded != self.schema)
@@ -81,7 +82,7 @@ class RowFormat:
             return self
         return RowFormat(pa.schema(with_doubles(pa.struct(self.schema), pa.struct(newer))), self.version)
 
-    @functools.cached_property
+    @cached_property
     def _check(self) -> Callable[[Any], tuple[Row, int]]:
         return _compile(tuple(self.schema), self.key is not None)
 

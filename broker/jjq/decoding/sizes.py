@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import functools
 from collections.abc import Iterable
 
 import pyarrow as pa
 
+from jjq.base.properties import cached_property
 from jjq.columns import compute as pc
 
 _OFFSET_BYTES = 4
@@ -37,7 +37,7 @@ class SizeLimit:
     def __init__(self, values: pa.Array, max_bytes: int) -> None:
         self._values, self._max_bytes = values, max_bytes
 
-    @functools.cached_property
+    @cached_property
     def _objects(self) -> pa.Array:
         """An upper bound for the objects in the lists of each JSON value."""
         return pc.count_substring_regex(self._values, r"[\[,]\s*[{n]").fill_null(0).cast(pa.int64())

@@ -14,6 +14,7 @@ from typing import Any
 
 import pyarrow as pa
 
+from jjq.base.properties import cached_property
 from jjq.columns import compute as pc
 from jjq.format.fields import values_at
 from jjq.format.statistics import Bounds
@@ -86,7 +87,7 @@ class OneOf:
             found = pc.is_in(values, self._array)
         return pc.and_not(values.is_valid(), found) if self.negated else found
 
-    @functools.cached_property
+    @cached_property
     def _array(self) -> pa.Array:
         return pa.array(self.constants, self.column.type)
 
@@ -168,7 +169,7 @@ class OneOfRows:
             found = pc.index_in(self._paired(found, column.values(batch), constants), prefixes)
         return found.is_valid()
 
-    @functools.cached_property
+    @cached_property
     def _levels(self) -> list[tuple[pa.Array, pa.Array]]:
         """For each column, its distinct constants, and a number for each distinct start of a row up to that column."""
         levels, found = [], pa.repeat(0, len(self.rows))
@@ -217,7 +218,7 @@ class Junction:
                 found = pc.and_(found, term.mask(batch))
         return found
 
-    @functools.cached_property
+    @cached_property
     def _terms(self) -> list[Predicate]:
         """The terms of an AND and of those inside it, with the cheap ones first."""
         nested = (

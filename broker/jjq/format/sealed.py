@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import base64
 import bisect
-import functools
 import os
 import struct
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -18,6 +17,7 @@ from typing import NamedTuple
 import pyarrow as pa
 
 from jjq.base.checks import counted
+from jjq.base.properties import cached_property
 from jjq.columns import compute as pc
 from jjq.errors import DamagedSegment
 from jjq.format import codec as fmt
@@ -522,20 +522,20 @@ class SealedReader:
             return [statistics.Bounds(None, None, count, count) for count in rows]
         return statistics.bounds_of(self._statistics, stored, rows)
 
-    @functools.cached_property
+    @cached_property
     def _layout(self) -> layout.Layout:
         return layout.layout_of(self.schema)
 
-    @functools.cached_property
+    @cached_property
     def _entries(self) -> list[bytes]:
         text = self.footer_metadata().get(layout.KEY)
         return self._layout.unpack(text, (meta for _, meta, _ in self._blocks)) if text else []
 
-    @functools.cached_property
+    @cached_property
     def _first_buffers(self) -> Sequence[int]:
         return fmt.first_buffers(self.schema)
 
-    @functools.cached_property
+    @cached_property
     def _statistics(self) -> pa.RecordBatch | None:
         return statistics.read(self.footer_metadata(), len(self))
 

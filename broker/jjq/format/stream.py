@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import bisect
 import contextlib
-import functools
 import itertools
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
@@ -15,6 +14,7 @@ from pathlib import Path
 import pyarrow as pa
 
 from jjq.base.checks import counted
+from jjq.base.properties import cached_property
 from jjq.columns.buffers import binaries, integers
 from jjq.columns.headers import null_headers
 from jjq.errors import DamagedSegment
@@ -205,7 +205,7 @@ class StreamReader:
         except OSError as error:
             raise files.translate(error, "read", self.index_path) from error
 
-    @functools.cached_property
+    @cached_property
     def base(self) -> int:
         """The offset of the file's first record."""
         return self.entries(0, 1)[0].base

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import functools
 from collections.abc import Sequence
 
+from jjq.base.properties import cached_property
 from jjq.catalog.base import Catalog
 from jjq.model import PartitionOffsets
 from jjq.storage.contracts import Coverage, OffsetRange, StreamRange
@@ -34,7 +34,7 @@ class PinnedState:
                 return Coverage(offsets, [each for each in segments if each.base < end and start < each.end])
         return None
 
-    @functools.cached_property
+    @cached_property
     def lineages(self) -> dict[int, list[tuple[int, int]]]:
         """(number, start offset) by partition. A failover starts a lineage in all partitions, so all are fetched."""
         found: dict[int, list[tuple[int, int]]] = {}

@@ -8,7 +8,6 @@ If the tail has too many keys for that, they and the snapshot's keys are spilled
 
 from __future__ import annotations
 
-import functools
 import itertools
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Protocol
@@ -17,6 +16,7 @@ import pyarrow as pa
 
 from jjq.api.tables import latest
 from jjq.api.topic_state import TopicState
+from jjq.base.properties import cached_property
 from jjq.columns import compute as pc
 from jjq.columns.declared_key import DELETED
 from jjq.filters.pruning import intersect
@@ -48,7 +48,7 @@ class _Tail:
     def __len__(self) -> int:
         return len(self._changes[0])
 
-    @functools.cached_property
+    @cached_property
     def _with_erased(self) -> latest.Changes:
         keys, *others = self._changes
         return pa.concat_arrays([keys, _digests(keys)]), *(pa.concat_arrays([each, each]) for each in others)

@@ -7,7 +7,6 @@ move, and not from the append. One catalog entry has the times. If it is lost, t
 from __future__ import annotations
 
 import bisect
-import functools
 import json
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import NamedTuple
@@ -16,6 +15,7 @@ import pyarrow as pa
 
 from jjq.api.tables import latest
 from jjq.api.topic import Topic
+from jjq.base.properties import cached_property
 from jjq.config import TopicConfig, has_bases
 from jjq.engine.bases import rows_of
 from jjq.model import TableSnapshot, TopicRow
@@ -52,7 +52,7 @@ class Tombstones:
     def __init__(self, context: Context) -> None:
         self._catalog = context.catalog
 
-    @functools.cached_property
+    @cached_property
     def _ages(self) -> dict[tuple[str, int], _Ages]:
         """By topic ID and partition."""
         return self._load()

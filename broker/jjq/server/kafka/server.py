@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 import ssl
 import threading
 from collections.abc import Callable, Coroutine, Mapping
@@ -11,6 +10,7 @@ from typing import Any
 import msgspec  # noqa: F401 - topics with a schema need it, so a broker without it must not start
 
 from jjq.base.clock import parse_duration
+from jjq.base.properties import cached_property
 from jjq.server.auth.guard import Guard
 from jjq.server.counters import Requests
 from jjq.server.kafka.connection import Connection
@@ -52,7 +52,7 @@ class KafkaServer(TcpServer[Connection, Session]):
         if "_shared" in vars(self):
             self._shared[0].close()
 
-    @functools.cached_property
+    @cached_property
     def _shared(self) -> tuple[State, dict[str, Handler]]:
         """Created for the first client, when the port is known."""
         settings = self._settings

@@ -308,8 +308,9 @@ def test_a_push_is_routed_again_if_partitions_were_added(store):
 
 
 @linux
-def test_wide_writes_stay_within_a_low_limit_on_open_files(store):
+def test_wide_writes_stay_within_a_low_limit_on_open_files(store, monkeypatch):
     topic = store.create_topic("t", partitions=100)
+    monkeypatch.setattr(platform, "open_file_limit", lambda: 160)  # the pools must not count other tests' files
     with open_file_limit(len(os.listdir("/proc/self/fd")) + 160):
         for step in (push, commit, push):
             step(topic)

@@ -184,3 +184,58 @@ def test_the_conflict_of_an_overwrite_advises_a_new_load(store):
     assert "load()" in caught.value.message_for("spark")
     overwrite(Frame(store, topic="t"))
     assert Frame(store, topic="t").rows() == []
+
+
+def reused(store, adapter, **options):
+    """Returns a function that runs the tasks of one plan. The adapter, too, keeps the plan of a repeated query."""
+    frame = Frame(store, topic="t", **options)
+    reader = frame.ask("scan").reader if adapter else DefaultSource(frame.options).reader(frame.schema)
+    tasks = reader.partitions()
+    return lambda: sorted((row for task in tasks for each in reader.read(task) for row in each.to_pylist()), key=repr)
+
+
+@pytest.mark.parametrize("adapter", [False, True])
+@pytest.mark.parametrize("kind", ["keyed", "compacted"])
+def test_a_planned_feed_reports_changes_that_a_base_has_replaced(store, caplog, kind, adapter):
+    model = Model(store, kind, 0)
+    model.run("write move_base write")
+    strict, lenient = (reused(store, adapter, readChangeFeed=True, failOnDataLoss=fail) for fail in (True, False))
+    first = strict()
+    assert lenient() == first
+    model.run("move_base")
+    with pytest.raises(DataLoss):
+        strict()
+    caplog.clear()
+    assert len(lenient()) == len(model.table()) < len(first)
+    assert "failOnDataLoss" in caplog.text
+    assert reused(store, adapter, readChangeFeed=True)() == lenient()
+
+
+@pytest.mark.parametrize("options", [{}, {"latestByKey": True}, {"readChangeFeed": True}])
+def test_the_topic_column_keeps_the_name_of_the_first_use(store, options):
+    Model(store, "keyed", 0).run("write move_base write")
+    options = options | {"metadata": "_topic", "where": "_topic = 't'"}
+    frame, plain = Frame(store, topic="t", **options), reused(store, False, **options)
+    first = frame.rows()
+    assert {row["_topic"] for row in first} == {"t"}
+    store.rename_topic("t", "other")
+    assert frame.rows() == plain() == first
+
+
+def test_a_feed_keeps_its_rows_after_the_topic_is_replaced(store):
+    model = Model(store, "keyed", 0)
+    model.run("write")
+    frame = Frame(store, topic="t", readChangeFeed=True)
+    first = frame.rows()
+    model.run("replace")
+    assert frame.rows() == first
+
+
+def test_a_table_ignores_keys_in_partitions_that_are_added_after_the_first_use(store):
+    model = Model(store, "compacted", 0)
+    model.run("write")
+    frame = Frame(store, topic="t", latestByKey=True)
+    first = frame.rows()
+    store.alter_topic("t", partitions=4)
+    store.topic("t").push_many([b"new"] * len(first), keys=[row["key"] for row in first])
+    assert frame.rows() == first

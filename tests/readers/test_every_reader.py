@@ -22,6 +22,7 @@ from tests.support.shared import local_shared
 from tests.support.stores import assert_intact
 from tests.support.tables import small_snapshots
 
+FIXED_FEEDS = ("spark_feed", "spark_flight_feed", "adapter_feed")  # a DataFrame keeps the rows of its first use
 CASES = [
     (state, kind, name)
     for state in STATES
@@ -66,7 +67,7 @@ class Checker:
             found = error.code
         # A read may show the topic before or after a concurrent change, but it must report records that it lost.
         after = reader.expected(model)
-        if reader.expected is Model.records and after != before:
+        if (reader.expected is Model.records or name.startswith(FIXED_FEEDS)) and after != before:
             after = DATA_LOSS
         before, after = (matching(each, reader) for each in (before, after))
         if comparable(found, kind) != comparable(after, kind):

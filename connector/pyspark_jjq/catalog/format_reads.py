@@ -84,8 +84,9 @@ class FormatReader(QueryReader):
         rows = _pruned_rows(request, read, topics, options)
         pushed = translate(request.get("filters", ()), {field.name: field for field in rows.schema})
         where = all_of([rows.where or ALWAYS, pushed])
-        ids = [] if options.live_read or not topics else [fixed["id"] for fixed in self.moment["topics"]]
-        super().__init__(options, replace(rows, where=None if where == ALWAYS else where), ids, topics)
+        names = {} if options.live_read or not topics else {each["id"]: each["name"] for each in self.moment["topics"]}
+        rows = replace(rows, where=None if where == ALWAYS else where, topic_names=names)
+        super().__init__(options, rows, list(names), topics)
         self._pushed = pushed if options.push_down_predicate else None
         if options.live_read:
             self._declared = Rows.of(topics, read.schema, without_column_options(options), pruned=True)
@@ -123,7 +124,7 @@ class FormatReader(QueryReader):
 
 def _has_lost_rows(options: SourceOptions, fixed: Mapping[str, Any], view: TopicView) -> bool:
     """A table survives when its records are merged into a base, but their changes do not."""
-    topic = open_store(options.path).topic_by_id(view.id)
+    topic = pinned_topic(options.path, view.id)
     bounds = zip(view.offsets, fixed["start"], fixed["end"], strict=True)
     starts = {partition: start for partition, start, end in bounds if start < end}
     if last_emptied(topic.row) > fixed["emptied_at"]:

@@ -151,6 +151,8 @@ class QueryReader(BatchReader):
 class TableReader(QueryReader):
     """A read of a table up to the ends that all scans of its query share, or without those to its current ends."""
 
+    _is_reused = False
+
     def __init__(
         self,
         table: Table,

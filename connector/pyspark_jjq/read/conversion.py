@@ -14,10 +14,11 @@ from pyspark_jjq.session_tables import is_table, widening_advice
 class Converter:
     """Converts and filters batches that were read with the fields of `user` and `metadata`."""
 
-    def __init__(self, rows: Rows, topic: Topic) -> None:
+    def __init__(self, rows: Rows, topic: Topic, name: str | None = None) -> None:
+        """`name` is the topic's name in the plan, which a later rename does not change."""
         rows.check_types(topic)  # the topic may have gained a column since the query started
         self._rows, self._is_keyed = rows, bool(topic.key)
-        self._stored = rows.stored_names(topic)
+        self._stored, self._name = rows.stored_names(topic), rows.topic_names.get(topic.id, name)
         self._timestamp_type = TIMESTAMP_TYPES[topic.config.timestamps]
         self._constants: dict[str, pa.Array] = {}
         names = list(dict.fromkeys(self._stored.values())) or ["_offset"]  # one column is needed for the row count
@@ -48,6 +49,8 @@ class Converter:
     def _column(self, batch: pa.RecordBatch, field: pa.Field) -> pa.Array:
         if self._rows.change_feed and field.name == CHANGE_TYPE:
             return batch[CHANGE_TYPE] if self._is_keyed else pa.repeat(INSERT, len(batch))
+        if self._name is not None and self._stored.get(field.name) == "_topic":
+            return pa.repeat(pa.scalar(self._name, field.type), len(batch))
         if field.name in self._stored:
             column = batch.column(self._stored[field.name])
             try:

@@ -158,7 +158,7 @@ def _read_topic(
     else:
         store = _open_in_task(options)
         topic = store.topic_by_id(slices[0].topic_id).pinned()  # its definition may be newer than the query
-    converter = Converter(rows, topic)
+    converter = Converter(rows, topic, slices[0].topic)
     log, columns = scans.SparkLog(store, topic, policy), converter.user
     is_log = task.times is None and not any(each.current or each.needs_store for each in parts)
     if is_log and (probe := converter.probe()) is not None:
@@ -208,6 +208,7 @@ class BatchReader(DataSourceReader):
     _read_share = 1.0  # see `planning.tasks`
     _pushed: Predicate | None = None  # the query's filters, with pushDownPredicate
     _declared: Rows | None = None  # all columns of the DataFrame, if `rows` has only those of one query
+    _is_reused = True  # Spark may run its tasks again in a later query
 
     def __init__(self, options: SourceOptions, rows: Rows, *, with_base: bool = False) -> None:
         """`with_base` is that of `Scan`."""
@@ -281,6 +282,9 @@ class BatchReader(DataSourceReader):
 
     def _scan(self, view: TopicView, partitions: Sequence[int], policy: ranges.LossPolicy) -> list[Divided]:
         options, log = self.options, scans.SparkLog.of(self.options, view, policy)
+        ends = {p: (each.end, each.lineage) for p, each in view.offsets.items()}
+        if not options.selection.assigned:  # partitions that were added since the view count as empty
+            ends = dict.fromkeys(range(log.topic.partitions), (0, 0)) | ends
         scan = Scan(
             log.topic,
             scans.position(options, options.starting or EARLIEST, view),
@@ -291,9 +295,12 @@ class BatchReader(DataSourceReader):
             with_base=self._with_base,
             changes=options.change_feed,
             skip=log.skip,
-            ends={p: (each.end, each.lineage) for p, each in view.offsets.items()},
+            ends=ends,
         )
-        return plan_pieces(scan, log, self.rows.filter(log.topic), table_tasks.split_bytes(options))
+        divided = plan_pieces(scan, log, self.rows.filter(log.topic), table_tasks.split_bytes(options))
+        if options.change_feed and self._is_reused and not options.live_read:
+            return [replace(each, part=replace(each.part, is_fixed=True)) for each in divided]
+        return divided
 
     def _slices(
         self, topic: TopicView, start: TopicPositions, end: TopicPositions, policy: ranges.LossPolicy

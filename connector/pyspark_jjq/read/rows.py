@@ -7,6 +7,7 @@ has `_deleted`, so that a delete never looks like a row. A change feed has `_cha
 
 from __future__ import annotations
 
+import dataclasses
 from collections import ChainMap
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -185,6 +186,7 @@ class Rows:
     inferred: bool = False  # the schema came from the topics, not from the user or a table
     as_messages: bool = False  # for the catalog's columnar reads
     change_feed: bool = False
+    topic_names: Mapping[str, str] = dataclasses.field(default_factory=dict)  # by ID, at a DataFrame's first use
 
     @classmethod
     def of(
@@ -306,10 +308,11 @@ class Rows:
         A predicate is exact only for values of the read's types, so a column that was widened since must be read.
         """
         columns = narrowed(topic.schema or (), leaf_paths(self.arrow_schema))
+        is_renamed = self.topic_names.get(topic.id, topic.name) != topic.name
         return {
             name: stored
             for name, stored in self.stored_names(topic).items()
-            if stored in METADATA_TYPES
+            if (stored in METADATA_TYPES and not (is_renamed and stored == "_topic"))
             or (stored in columns.names and holds(self.arrow_schema.field(name).type, columns.field(stored).type))
         }
 

@@ -12,7 +12,7 @@ from jjq.api.read_point import ReadPoint
 from jjq.api.tables import history, planning
 from jjq.api.tables.dividing import divide
 from jjq.api.tables.past import Gap, locate
-from jjq.api.tables.reading import base_ends, read_parts
+from jjq.api.tables.reading import base_ends, check_base_stays, read_parts
 from jjq.api.tables.scan import Part, Scan
 from jjq.api.tables.source import LogAccess, TableSource
 from jjq.columns.schema import METADATA_TYPES
@@ -95,6 +95,7 @@ def read_feed(
         rows, edge, last = part.rows, part.base_end or 0, part.rows.spans[-1][1]
         if part.first == rows.start and moved.get(rows.partition, math.inf) <= last:
             edge = moved[rows.partition]  # no other part has rows that the newer base replaces
+            check_base_stays(log, part, edge)
         if part.first < edge:
             bases.append(rows._replace(end=edge, spans=((part.first, min(edge, last)),)))
         if (first := max(edge, part.first)) < last:

@@ -117,26 +117,38 @@ def base_ends(topic: TableSource, parts: Sequence[Part]) -> dict[int, int]:
     return {p: base.end for p, base in topic._bases().items() if base.end <= limits.get(p, -1)} if limits else {}
 
 
+def check_base_stays(log: LogAccess, part: Part, end: int) -> None:
+    """Reports a loss if the base that ends at `end` has replaced records of a fixed part."""
+    if part.is_fixed and (first := part.base_end or 0) < end and part.rows.spans and part.first < end:
+        consequence = "after the DataFrame's first use, so their changes are gone; call load() again"
+        log.lost(_base_passed(log, part, first, end, consequence))
+
+
+def _base_passed(log: LogAccess, part: Part, first: int, last: int, consequence: str) -> DataLoss:
+    return DataLoss(
+        f"the history of topic {log.topic.name!r} passed offsets {first} to {last - 1} of partition "
+        f"{part.rows.partition} {consequence}",
+        topic=log.topic.name,
+        partition=part.rows.partition,
+        asked=first,
+        earliest=last,
+        lost=last - first,
+    )
+
+
 def _with_base(log: LogAccess, part: Part, end: int, *, is_forced: bool) -> Part:
     """Takes the base that ends at `end` in place of the records that it has replaced.
 
     The base lacks the deletes among those records, and a row that was already returned may need one. In that case,
     the read stays on the records for as long as their files remain.
     """
+    check_base_stays(log, part, end)
     first, last = max(part.first, part.base_end or 0), min(end, part.rows.spans[-1][1] if part.rows.spans else 0)
     if not part.is_first and max(first, part.deletes_from) < last:
         if not is_forced:
             return part
         log.lost(
-            DataLoss(
-                f"the history of topic {log.topic.name!r} passed offsets {first} to {last - 1} of partition "
-                f"{part.rows.partition} during the read, so deletes may be missing; run the query again",
-                topic=log.topic.name,
-                partition=part.rows.partition,
-                asked=first,
-                earliest=last,
-                lost=last - first,
-            )
+            _base_passed(log, part, first, last, "during the read, so deletes may be missing; run the query again")
         )
     return replace(part, base_end=end)
 

@@ -58,6 +58,7 @@ class Part:
     is_first: bool = True  # no other part has earlier rows of the partition
     deletes_from: int = 0  # `log` is known to have no deletes below this offset
     changes: bool = False  # for the change feed of a keyed topic
+    is_fixed: bool = False  # every read must give the same rows, so a newer base is a loss
 
     @classmethod
     def of_records(cls, log: Sequence[Slice]) -> Part:

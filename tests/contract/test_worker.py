@@ -263,3 +263,13 @@ def test_last_attempts_after_failures_run_together(store, run):
     channel.requeue_many(channel.receive(3))
     run(channel, lambda _: together.wait(10), concurrency=3, stop=When(lambda: channel.counts().acked == 3))
     assert (channel.counts().acked, channel.counts().dead) == (3, 0)
+
+
+def test_last_attempt_after_a_lost_consumer_is_acknowledged_before_the_next_starts(store, run, monkeypatch):
+    channel, acked = jobs(store, 3, max_attempts=2), []
+    with store.channel("jobs", "work") as lost:
+        assert len(lost.receive(3)) == 3
+    settle = channel._settle
+    monkeypatch.setattr(channel, "_settle", lambda *args: time.sleep(0.05) or settle(*args))  # a slow commit
+    run(channel, lambda _: acked.append(channel.counts().acked), concurrency=2, stop=When(lambda: len(acked) == 3))
+    assert acked == [0, 1, 2]  # otherwise, a crash of the next job would make a finished one a dead letter

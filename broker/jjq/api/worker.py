@@ -70,7 +70,7 @@ class Worker:
         self._results: dict[Settlement, list[Job]] = {}
         self._job_s = math.inf  # the recent mean duration of a job
         self._is_retrying = False  # the last receive returned a redelivery
-        self._suspect: Job | None = None  # nothing is received while it runs, so its crash ends no other last attempt
+        self._suspect: Job | None = None  # nothing is received until it is settled, so a crash ends one last attempt
         self._is_settler_idle = False  # it has no timer, because there was nothing to touch
         self._is_ending = False
         self.is_stopping = False  # a signal handler may set it, without the mutex
@@ -101,6 +101,8 @@ class Worker:
                         job.started_at = time.monotonic()
                         self._running.add(job)
                         return job
+                    if job is self._suspect:
+                        self._suspect = None
                     self._has_room.notify()
                 elif wait:
                     self._has_jobs.wait()
@@ -173,7 +175,7 @@ class Worker:
 
     def _room_locked(self) -> int:
         """The number of jobs to receive now."""
-        if self._suspect in self._running or (self._suspect is not None and self._suspect in self._waiting):
+        if self._suspect is not None:
             return 0
         concurrency, ahead = self._settings.concurrency, 0
         # A crash uses an attempt of every job that the process holds. So none waits behind a job that may have caused
@@ -245,6 +247,11 @@ class Worker:
                     return
             for settlement, jobs in [(("touch_many",), due), *results.items()]:
                 self._send(settlement, jobs)
+            if self._suspect is not None:
+                with self._mutex:
+                    if any(self._suspect in jobs for jobs in results.values()):
+                        self._suspect = None
+                        self._has_room.notify()
 
     def _review_locked(self, now: float, touch_s: float) -> list[Job]:
         """Releases jobs that wait behind slow ones. Returns the jobs to touch."""

@@ -10,6 +10,7 @@ from uuid import UUID
 import pyarrow as pa
 import pydantic
 import pytest
+from typing_extensions import TypeAliasType
 
 import jjq
 
@@ -141,3 +142,19 @@ def test_maps_under_an_untyped_field_are_dicts(tmp_path):
     with jjq.open(tmp_path, maintenance=False) as store:
         store.create_topic("t", schema=schema).push(dataclasses.asdict(pushed))
         assert store.create_subscriber("t", "s").pop().to(Untyped) == pushed
+
+
+def test_maps_under_type_aliases_and_in_extra_fields_are_dicts(tmp_path):
+    aliased = dataclasses.make_dataclass("Aliased", [("counts", TypeAliasType("Counts", dict[str, int]))])
+
+    class Open(pydantic.BaseModel, extra="allow"):
+        pass
+
+    class Json(pydantic.BaseModel):
+        counts: pydantic.JsonValue
+
+    with jjq.open(tmp_path, maintenance=False) as store:
+        store.create_topic("t", schema={"counts": dict[str, int]}).push({"counts": {"a": 1}})
+        record = store.create_subscriber("t", "s").pop()
+    assert [record.to(kind).counts for kind in (aliased, Open)] == [{"a": 1}] * 2
+    assert record.to(Json).counts == {"a": 1}

@@ -71,7 +71,7 @@ def _aliases(info: Any) -> Sequence[Any]:
 def _convert(kind: Any, value: Any) -> Any:
     if value is None:
         return None
-    if kind is Any or kind is object:
+    if kind is Any or kind is object or kind is getattr(sys.modules.get("pydantic.types"), "JsonValue", Any):
         # Arrow gives tuples only for the entries of a map.
         is_map = isinstance(value, dict) or (isinstance(value, list) and value and isinstance(value[0], tuple))
         kind = dict if is_map else type(value)
@@ -80,6 +80,8 @@ def _convert(kind: Any, value: Any) -> Any:
         return _convert(arguments[0], value)
     if isinstance(kind, typing.NewType):
         return _convert(kind.__supertype__, value)
+    if type(kind).__name__ == "TypeAliasType":  # from a `type` statement, or from typing_extensions
+        return _convert(kind.__value__, value)
     if origin is Literal:
         return next((each for each in arguments if isinstance(each, enum.Enum) and each.value == value), value)
     if origin in _UNIONS:
@@ -116,6 +118,8 @@ def _collection(origin: type, arguments: Sequence[Any], value: Any) -> Any:
 
 
 def _allows_none(kind: Any) -> bool:
+    if type(kind).__name__ == "TypeAliasType":
+        return _allows_none(kind.__value__)
     if typing.get_origin(kind) in (*_UNIONS, Literal, Annotated):
         return any(map(_allows_none, typing.get_args(kind)))
     return kind in (None, NoneType, Any, object)
@@ -143,7 +147,7 @@ def _build(kind: Any, fields: Mapping[str, _Field], row: dict[str, Any]) -> Any:
     if getattr(kind, "__pydantic_root_model__", False):
         return kind(*given.values())
     if hasattr(kind, "__pydantic_validator__"):
-        return _validate(kind.__pydantic_validator__, fields, extra | given)
+        return _validate(kind.__pydantic_validator__, fields, _convert(Any, extra) | given)
     later = [each.name for each in dataclasses.fields(kind) if not each.init] if dataclasses.is_dataclass(kind) else []
     instance = kind(**{name: value for name, value in given.items() if name not in later})
     for name in given.keys() & later:

@@ -84,6 +84,14 @@ def test_a_running_overwrite_cannot_bring_the_values_back(store):
         store.swap_topic(draft)
 
 
+def test_a_discarded_draft_is_not_reported_as_its_topic(store):
+    topic, draft = visits(store), store.draft_topic("visits", mode="overwrite")
+    store.redact("visits", "user = 117")
+    with pytest.raises(jjq.TopicDeleted, match="draft") as raised:
+        draft.push_table(topic.read().read_all())
+    assert (raised.value.details["topic"], raised.value.details["topic_id"]) == ("visits", draft.id)
+
+
 def test_invalid_redactions_are_refused_and_change_nothing(store):
     topic = store.create_topic("t", schema={"user": int, "score": "float32"})
     topic.push_many([{"user": 1, "score": 0.2}, {"user": 2, "score": 0.7}])

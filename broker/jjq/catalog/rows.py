@@ -13,6 +13,7 @@ from typing import Any, Concatenate, ParamSpec, Protocol, TypeVar
 
 import pyarrow as pa
 
+from jjq.base.names import DRAFT
 from jjq.config import MAX_PARTITIONS, loaded_settings, stored_settings
 from jjq.errors import Hint, InvalidArgument, StagedFileMissing, StoreFormat, TopicDeleted
 from jjq.model import Segment, StagedFile, TopicRow, visible_name
@@ -211,9 +212,14 @@ def segment_values(segment: Segment) -> dict[str, Any]:
 def deleted(topic_id: str, name: str | None) -> TopicDeleted:
     if name is None:
         return TopicDeleted(f"a topic (id {topic_id}) was deleted", topic_id=topic_id)
-    name = visible_name(name)
-    hint = Hint(f"if it was recreated, get it again with store.topic({name!r})", cli="", http="", spark="")
-    return TopicDeleted(f"topic {name!r} was deleted", hint=hint, topic_id=topic_id, topic=name)
+    is_draft, name = name.startswith(DRAFT), visible_name(name)
+    if is_draft:
+        message = f"this draft of topic {name!r} was discarded or has expired"
+        hint = Hint("a redaction, erasure, rename or deletion of a topic discards its drafts; repeat the write")
+    else:
+        message = f"topic {name!r} was deleted"
+        hint = Hint(f"if it was recreated, get it again with store.topic({name!r})", cli="", http="", spark="")
+    return TopicDeleted(message, hint=hint, topic_id=topic_id, topic=name)
 
 
 def committed_before(uuid: str, path: str) -> InvalidArgument:

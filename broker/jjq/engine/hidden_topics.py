@@ -152,7 +152,7 @@ def find_unless_discarded(context: Context, name: str) -> TopicRow | None:
 
 def draft_to_swap(context: Context, name: str) -> TopicRow:
     if (row := find_unless_discarded(context, name)) is None:
-        hint = Hint("a deletion, rename or erasure has discarded the draft; write the replacement again")
+        hint = Hint("a redaction, erasure, rename or deletion has discarded the draft; write the replacement again")
         raise Precondition.SAME_TOPIC.failed(visible_name(name), hint)
     return row
 

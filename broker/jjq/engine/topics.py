@@ -44,8 +44,8 @@ def find(context: Context, name: str) -> TopicRow:
     row = context.catalog.topic(name)
     if row is None and is_hidden(name):
         raise TopicNotFound(
-            f"this draft of topic {visible_name(name)!r} was swapped in, was discarded or has expired; deleting or "
-            "renaming a topic, or erasing its replaced one, discards its drafts"
+            f"this draft of topic {visible_name(name)!r} was swapped in, was discarded or has expired; a redaction, "
+            "erasure, rename or deletion of a topic discards its drafts"
         )
     if row is None:
         hint = which(name, context.catalog.topic_names())

@@ -13,6 +13,7 @@ from jjq.errors import InvalidArgument, JjqError, StoreError
 from jjq.model import Slice, StagedFile
 from jjq.server.flight.actions import Call, action, listed
 from jjq.server.operations import staging
+from jjq.server.operations.internals import internals
 
 MAX_INLINE_BYTES = 8 << 20  # of one stage, whose rows are in the reply that finishes it
 
@@ -139,7 +140,7 @@ def fill_draft(call: Call, topic_id: Any, source_id: Any, parts: Any) -> None:
 
     remaining = iter(files)
     ordered = [next(remaining) if isinstance(part, str) else piece(part) for part in given]
-    call.store.backend.fill_draft(draft.id, source.id, ordered)
+    internals(call.store).fill_draft(draft.id, source.id, ordered)
 
 
 @action

@@ -17,7 +17,7 @@ from tests.crash.checks import Partition, State, contents, open_alone, rows_of
 from tests.crash.scenarios import SCENARIOS, SYNC_MODES, Scenario, make
 from tests.support.crashes import elsewhere
 from tests.support.disk_faults import CHANGES, Counting, Disk, Failing, Operation, Syncs, lose
-from tests.support.stores import assert_intact
+from tests.support.stores import assert_intact, roll
 
 
 def attempt(scenario: Scenario, store: jjq.Store) -> JjqError | None:
@@ -118,6 +118,38 @@ def test_error_when_starting_writeback_counts_as_a_failed_sync(sync: str, size: 
         for view in (store, other):
             assert [row[-1] for row in rows_of(view.topic("t"), 0)[1]] == [b"before", b"next"]
         assert [each.state for each in topic.segments()] == ["rolled", "active"]
+        assert_intact(store)
+
+
+class LosingIndex(Syncs):
+    """The next `failures` syncs of the index file fail, and lose what was written since its last sync."""
+
+    index, failures = None, 0
+
+    def step(self, operation: Operation) -> None:
+        if operation.kind == "sync" and operation.path == self.index and self.failures:
+            self.failures -= 1
+            lose(operation.path, self.synced.get(operation.path.name, b""))
+            raise self.failure(operation)
+
+
+@pytest.mark.parametrize("failures", [1, 2])
+@pytest.mark.parametrize("sync", SYNC_MODES)
+def test_failed_sync_of_an_index_at_its_close_loses_no_record(sync: str, failures: int, place: Path) -> None:
+    values = [b"%d" % n for n in range(5)]
+    with LosingIndex() as disk, open_alone(place / "store") as store:
+        topic = store.create_topic("t", sync=sync, sync_interval_ms=3_600_000)
+        for value in values:
+            topic.push(value)
+        (disk.index,) = topic.directory(0).glob("*.index")
+        disk.failures = failures
+        for _ in range(failures):
+            with pytest.raises(StoreError):
+                roll(store, "t")
+        assert topic.push(b"next").offset == 5
+        assert disk.synced[disk.index.name] == disk.index.read_bytes()
+    with open_alone(place / "store") as store:
+        assert [row[-1] for row in rows_of(store.topic("t"), 0)[1]] == [*values, b"next"]
         assert_intact(store)
 
 

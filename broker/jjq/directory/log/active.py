@@ -479,8 +479,18 @@ class ActiveFile:
         if not self.failed and not self.synced:
             yield from self._sync_data_steps()
         self._write_close_locked(reason, self.synced_offset if self.failed else self.end)
-        yield [self._index_fd]
+        yield from self._sync_index_steps()
         self._is_settled = not self.failed
+
+    def _sync_index_steps(self, *others: int) -> Steps[None]:
+        """If the sync fails, write the entries again, because a later sync would skip the pages that this one dropped."""
+        entries = files.pread(self._index_fd, self._known * ENTRY_SIZE, 0)
+        try:
+            yield [*others, self._index_fd]
+        except OSError:
+            with contextlib.suppress(OSError):
+                files.pwrite(self._index_fd, entries, 0)
+            raise
 
     def _write_close_locked(self, reason: str, end: int) -> None:
         try:
@@ -512,7 +522,7 @@ class ActiveFile:
     def settle_steps(self) -> Steps[None]:
         """Sync a closed file before the catalog lists it, in case the process that closed it died first."""
         if not self._is_settled:
-            yield [self._fd, self._index_fd]
+            yield from self._sync_index_steps(self._fd)
 
     def highest_visible_locked(self) -> int:
         """The highest end that readers may have seen. It exceeds `end` if a failed sync discarded records."""

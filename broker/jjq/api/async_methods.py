@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from typing import Any, Self
 
@@ -9,9 +10,9 @@ from jjq.base.awaiting import in_thread
 from jjq.model import Position, Positions
 
 
-class AsyncClosing:
-    def close(self) -> None:
-        raise NotImplementedError
+class AsyncClosing(ABC):
+    @abstractmethod
+    def close(self) -> None: ...
 
     async def aclose(self) -> None:
         """The awaitable form of `close`."""

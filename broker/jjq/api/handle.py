@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from abc import ABC, abstractmethod
+from abc import abstractmethod
 from typing import ClassVar, Protocol, Self
 
 from jjq.api.async_methods import AsyncClosing
@@ -31,7 +31,7 @@ class HidesInternals:
         return [name for name in super().__dir__() if name not in self._internal]
 
 
-class Handle(AsyncClosing, ABC):
+class Handle(AsyncClosing):
     _factory: str  # the Store method that returns such a handle
 
     def __init__(self, store: StoreState) -> None:

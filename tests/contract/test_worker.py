@@ -258,6 +258,49 @@ def test_last_attempts_after_a_lost_consumer_run_one_at_a_time(store, run):
     assert (held, sorted(seen)) == ([1] * 6, [(n, 2) for n in range(6)])
 
 
+@pytest.mark.parametrize("ordered", [False, True])
+@pytest.mark.parametrize("is_released", [False, True])
+def test_last_attempt_after_a_lost_consumer_waits_for_running_jobs(store, run, ordered, is_released, monkeypatch):
+    monkeypatch.setattr("jjq.api.worker._WAIT_S", 0.02)
+    store.create_topic("jobs", sync="none").push_many([b"suspect", b"other"], keys=[b"a", b"b"])
+    channel, beside = store.channel("jobs", "work", create=True, max_attempts=2, ordered=ordered), []
+    lost = store.channel("jobs", "work")
+    assert len(lost.receive()) == 1
+    receives, receive = [], channel._receive
+    monkeypatch.setattr(channel, "_receive", lambda *args: receives.append(args) or receive(*args))
+
+    def handle(delivery):
+        if delivery.record.value == b"suspect":
+            beside.append(channel.counts().in_flight - 1)
+            return
+        lost.close()
+        if is_released:
+            with store.channel("jobs", "work") as stopping:
+                stopping.receive(1, 10)[0].release()
+        before = len(receives)
+        wait_until(lambda: len(receives) > before + 1 or beside)  # a whole receive has found the suspect
+
+    run(channel, handle, concurrency=4, stop=When(lambda: channel.counts().acked == 2))
+    assert (beside, channel.counts().acked, channel.counts().dead) == ([0], 2, 0)
+
+
+@pytest.mark.slow
+def test_last_attempt_after_a_lost_consumer_does_not_wait_for_a_long_job(store, run):
+    channel, suspect_ran = jobs(store, 2, max_attempts=2, ack_timeout=1), threading.Event()
+    lost, was_beside = store.channel("jobs", "work"), []
+    assert len(lost.receive()) == 1
+
+    def handle(delivery):
+        if delivery.record.offset == 0:
+            suspect_ran.set()
+        else:
+            lost.close()
+            was_beside.append(suspect_ran.wait(20))
+
+    run(channel, handle, concurrency=2, stop=When(lambda: bool(was_beside)))
+    assert was_beside == [True]
+
+
 def test_last_attempts_after_failures_run_together(store, run):
     channel, together = jobs(store, 3, max_attempts=2), threading.Barrier(3)
     channel.requeue_many(channel.receive(3))

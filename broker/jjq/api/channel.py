@@ -130,7 +130,7 @@ class Channel(HidesInternals, Handle):
         super().__init__(store)
         self._topic, self.row, self._max_in_flight = topic, row, max_in_flight
         self._consumer_id: str | None = None  # set by the first receive
-        self._isolates = False  # a receive returns at most one suspect delivery
+        self._suspect_beside: int | None = None  # set by a worker; see `LeaseRequest`
         self._process: tuple[str, int] | None = None
         self._ahead: deque[Delivery] = deque()  # received, but not yet returned to a caller
 

@@ -79,7 +79,6 @@ class Worker:
         self._settler = threading.Thread(target=self._guard, args=(self._settle,), name="jjq-settle", daemon=True)
 
     def start(self) -> None:
-        self._channel._isolates = True
         self._settler.start()
         self._receiver.start()
 
@@ -151,7 +150,7 @@ class Worker:
         while self._receiver.is_alive() and time.monotonic() < deadline:
             self._channel._interrupt()  # again, since it can overtake the receive
             self._receiver.join(0.05)
-        self._channel._isolates = False
+        self._channel._suspect_beside = None
         with self._mutex:
             self._is_ending = True
             self._has_results.notify()
@@ -186,14 +185,20 @@ class Worker:
         room = concurrency + ahead - len(self._running) - len(self._waiting)
         return room if room > ahead // 2 else 0
 
+    def _long_jobs_locked(self) -> int:
+        """Counts the held jobs that have run for `ack_timeout`. A suspect waits for the others, but not for these."""
+        now, least_s, most_s = time.monotonic(), self._channel.ack_timeout, self._settings.time_limit_s or math.inf
+        return sum(least_s < now - job.started_at < most_s and job.delivery._settled is None for job in self._running)
+
     def _receive(self) -> None:
         backoff = None
         while True:
             with self._mutex:
                 self._has_room.wait_for(lambda: self.must_stop or self._room_locked())
+                if self.must_stop:
+                    return
                 room = self._room_locked()
-            if self.must_stop:
-                return
+                self._channel._suspect_beside = self._long_jobs_locked()
             try:
                 deliveries = self._channel.receive(max(room, 1), _WAIT_S)
             except JjqError as error:

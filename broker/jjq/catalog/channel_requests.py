@@ -49,7 +49,8 @@ class LeaseRequest(Request):
 
     With `sizes`, the records fit in `max_bytes`, and the error is SizesNeeded if the first due record has no size.
     With `only_fresh`, nothing is leased while any record is due.
-    With `isolates`, at most one record is a suspect: it is on its last attempt, and the previous one was never settled.
+    A suspect is a record on its last attempt whose previous attempt was never settled. With `suspect_beside`, a suspect
+    ends the request, and is leased only if the consumer holds at most that many other records.
     """
 
     consumer: str
@@ -60,7 +61,7 @@ class LeaseRequest(Request):
     max_bytes: int
     sizes: Mapping[Address, int] | None
     only_fresh: bool = False
-    isolates: bool = False
+    suspect_beside: int | None = None
     grant: Grant = field(init=False)
 
 
@@ -241,7 +242,7 @@ def _lease(tx: Statements, requests: Sequence[LeaseRequest]) -> None:
                 request.deadline,
                 grant,
                 budget,
-                request.isolates,
+                request.suspect_beside,
             )
             try:
                 changes.append(work.take(request.offers))

@@ -16,7 +16,8 @@ NEVER = 1 << 62  # due time of a parked record, which waits for an earlier recor
 MAX_SCAN = 4096  # offsets examined per partition and transaction, which also limits the bitmap size
 MAX_PARKED = 100_000  # a channel stops fetching when this many records are parked
 COUNTERS = ("delivered", "acked", "requeued", "timed_out", "returned", "dead", "lost")
-_LOST = ("its consumer died", "its consumer closed", "timed out")  # how a crash can show in a lease's reason
+# How a crash can show in a lease's reason. A release replaces the reason of the attempt before it.
+_LOST = ("its consumer died", "its consumer closed", "timed out", "released")
 _UNCHANGED = {"fetch_offset": None, **dict.fromkeys(COUNTERS, 0)}
 
 Place = tuple[int, int]  # (next offset, lineage)
@@ -75,7 +76,7 @@ class Lease:
     due: int
     key: int | None = None
     reason: str | None = None
-    is_suspect: bool = False  # not stored; see `LeaseRequest.isolates`
+    is_suspect: bool = False  # not stored; see `LeaseRequest.suspect_beside`
 
     def offsets(self) -> list[int]:
         """Returns the unfinished offsets."""
@@ -147,6 +148,7 @@ class Grant:
 
     `fresh` leases come from the offers, `redelivered` ones from any offset. `dead` ones have no attempts left.
     `state` is from before the request, except for its `places`, `in_flight` and `next_due`.
+    `must_drain` means that the next record is a suspect, and the consumer holds too many others to get it.
     """
 
     state: State
@@ -154,6 +156,7 @@ class Grant:
     redelivered: list[Lease] = field(default_factory=list)
     dead: list[Lease] = field(default_factory=list)
     again: bool = False
+    must_drain: bool = False
 
 
 class Leasing:
@@ -169,7 +172,7 @@ class Leasing:
         deadline: int,
         grant: Grant,
         budget: ByteBudget | None,
-        isolates: bool = False,
+        suspect_beside: int | None = None,
     ) -> None:
         self._tx, self._changes = tx, LeaseChanges(tx, channel_id)
         self._channel_id, self._consumer = channel_id, consumer
@@ -177,7 +180,7 @@ class Leasing:
         self._now, self._deadline = now, deadline
         self._max_attempts, self._ordered = grant.state.max_attempts, grant.state.ordered
         self._grant = grant
-        self._budget, self._isolates = budget, isolates
+        self._budget, self._suspect_beside = budget, suspect_beside
         self._keys: set[int] = set()  # keys leased by this request
         self._busy: dict[int, bool] = {}  # by key: whether an earlier record has it, as far as looked up
         self._first_of_key: dict[int, Lease | None] = {}  # by key: the next waiting record, or None if it is held
@@ -210,6 +213,9 @@ class Leasing:
                 self._grant.dead.append(lease)
             elif self._is_full():
                 break
+            elif self._is_suspect(lease) and self._grant.state.in_flight > (self._suspect_beside or 0):
+                self._grant.must_drain, self.room = True, 0
+                break
             elif lease.key is None:
                 if count := self._admit(lease):
                     self._take(lease, count)
@@ -229,6 +235,10 @@ class Leasing:
 
     def _is_full(self) -> bool:
         return not self.room or (self._budget is not None and self._budget.full)
+
+    def _is_suspect(self, lease: Lease) -> bool:
+        is_last = lease.attempts > 0 and lease.attempts + 1 == self._max_attempts
+        return self._suspect_beside is not None and is_last and lease.reason in _LOST
 
     def _admit(self, lease: Lease) -> int:
         """Returns how many leading records of a due lease fit, and charges them to the budget."""
@@ -261,8 +271,7 @@ class Leasing:
         return [{"channel_id": self._channel_id, "key_hash": key, "now": self._now, "never": NEVER} for key in keys]
 
     def _take(self, lease: Lease, count: int) -> None:
-        is_suspect = self._isolates and lease.reason in _LOST and lease.attempts + 1 == self._max_attempts
-        if is_suspect:
+        if is_suspect := self._is_suspect(lease):
             self.room = count = 1  # it ends the request
         if lease.pending > count:
             lease = self._split(lease, count)

@@ -80,7 +80,8 @@ class RemoteChannel(RemoteHandle, Channel):
                 self._take("receive", 0.0, self._keep, max_records=most, **limit)
             if self._ahead:
                 return
-            isolation = {"isolates": True} if self._isolates and self._releases else {}
+            beside = self._suspect_beside
+            isolation = {"suspect_beside": beside} if beside is not None and self._releases else {}
             try:
                 self._take("receive", wait, self._keep, max_records=most, **limit, **isolation)
             except InvalidArgument:

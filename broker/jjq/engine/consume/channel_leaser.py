@@ -53,7 +53,7 @@ class Round:
     may_block: bool
     requests: dict[Receive, LeaseRequest] = field(default_factory=dict)
     results: dict[Receive, list[Delivery] | Exception] = field(default_factory=dict)
-    full: list[object] = field(default_factory=list)  # the consumers that were at `max_in_flight`
+    full: list[object] = field(default_factory=list)  # the consumers that must settle deliveries first
     at_end: bool = False  # nothing is left to deal
 
 
@@ -204,7 +204,7 @@ class ChannelLeaser:
                 receive.most_bytes,
                 (receive.measured or ({}, {}))[0] if reads_first else None,
                 only_fresh=not round_.may_block,
-                isolates=consumer._isolates,
+                suspect_beside=consumer._suspect_beside,
             )
         self._known, self._before_request = None, (self.listener.token, time.monotonic())
 
@@ -254,7 +254,7 @@ class ChannelLeaser:
             round_.at_end = self._known is not None and self.reader.is_at_end()
             return
         self.is_outdated = not round_.results
-        if state.in_flight >= consumer.max_in_flight:
+        if state.in_flight >= consumer.max_in_flight or grant.must_drain:
             round_.full.append(consumer)
         elif not (has_grown or _has_changed(grant)):
             self._reach_end(round_, state)

@@ -22,7 +22,7 @@ Receive = TypeVar("Receive", bound=Waiting)
 
 class Dealing(NamedTuple, Generic[Receive]):
     queue: tuple[Receive, ...] = ()  # the longest wait first
-    full: frozenset[Hashable] = frozenset()  # consumers at `max_in_flight`; their receives keep their position
+    full: frozenset[Hashable] = frozenset()  # consumers that must settle first; their receives keep their position
     freed: frozenset[Hashable] = frozenset()  # consumers that have settled a delivery since the round began
     may_have_more: bool = True  # no round has reached the end of the channel since the last periodic check
     is_notified: bool = False  # a change was announced since the last round began

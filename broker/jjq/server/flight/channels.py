@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from jjq import wire
-from jjq.base.checks import flag, short_repr
+from jjq.base.checks import check_int, flag, short_repr
 from jjq.errors import ChannelNotFound, InvalidArgument
 from jjq.server.auth.guard import NEEDS
 from jjq.server.flight.actions import Call, action, named_values, texts
@@ -83,21 +83,24 @@ def receive(
     max_records: Any = 1,
     timeout: Any = 0,
     max_bytes: Any = None,
-    isolates: Any = False,
+    suspect_beside: Any = None,
 ) -> dict[str, Any]:
     """Receive records, each with a delivery ID and an attempt count."""
     max_bytes = response_bytes(max_bytes)
+    if suspect_beside is not None:
+        suspect_beside = check_int(suspect_beside, "suspect_beside")
     with waiting(call, timeout) as seconds:
         tracker = _channel(call, handle, channel)
-        tracker.channel._isolates = bool(isolates)  # noqa: SLF001
+        tracker.channel._suspect_beside = suspect_beside  # noqa: SLF001
         deliveries = tracker.receive(max_records, max_bytes, seconds)
     if deliveries and seconds and is_cancelled.get()():  # the client left while it waited, so they use no attempt
         tracker.settle("release", list(deliveries))
         deliveries = {}
+    suspects = [key for key, each in deliveries.items() if each._is_suspect]  # noqa: SLF001
     return {
         "records": wire.pack_records([each.record for each in deliveries.values()]),
         "deliveries": [[delivery_id, each.attempts] for delivery_id, each in deliveries.items()],
-        **({"suspects": [key for key, each in deliveries.items() if each._is_suspect]} if isolates else {}),  # noqa: SLF001
+        **({"suspects": suspects} if suspects else {}),
     }
 
 

@@ -6,19 +6,26 @@ import pytest
 from pyspark.sql import SparkSession
 
 import pyspark_jjq
-from tests.support.adapter import ADAPTER_SETTING, USES_ADAPTER
+from tests.support.adapter import ADAPTER_SETTING, SHARED_SETTINGS, USES_ADAPTER
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--like-shared-session", action="store_true", help="use its cores, partitions and time zone")
 
 
 @pytest.fixture(scope="session")
-def spark(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SparkSession]:
+def spark(tmp_path_factory: pytest.TempPathFactory, pytestconfig: pytest.Config) -> Iterator[SparkSession]:
     settings = {
         ADAPTER_SETTING: USES_ADAPTER,
+        "spark.master": "local[1]",
         "spark.ui.enabled": False,
         "spark.sql.session.timeZone": "Europe/Berlin",
         "spark.sql.warehouse.dir": str(tmp_path_factory.mktemp("warehouse")),
         "spark.driver.extraJavaOptions": "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC",
     }
-    with SparkSession.builder.master("local[1]").config(map=settings).getOrCreate() as session:
+    if pytestconfig.getoption("--like-shared-session"):
+        settings |= SHARED_SETTINGS
+    with SparkSession.builder.config(map=settings).getOrCreate() as session:
         print(f"Spark {session.version}")
         pyspark_jjq.register(session)
         yield session

@@ -18,7 +18,7 @@ from pyspark.sql import SparkSession
 
 import pyspark_jjq
 from spark_jobs import submit
-from tests.support.adapter import ADAPTER_SETTING, USES_ADAPTER
+from tests.support.adapter import ADAPTER_SETTING, SHARED_SETTINGS, USES_ADAPTER
 from tests.support.readers import close_stores
 
 CHECKPOINT_FILES = (
@@ -90,15 +90,12 @@ def spark(tmp_path_factory: pytest.TempPathFactory, spark_home: Path) -> Iterato
         # Otherwise Spark looks up this machine's host name, which hangs or gives a wrong answer on some machines.
         patch.setenv("SPARK_LOCAL_IP", "127.0.0.1")
         session = (
-            SparkSession.builder.master("local[2]")
+            SparkSession.builder.config(map=SHARED_SETTINGS)
             .appName("jjq-tests")
             .config("spark.driver.memory", "2g")
             .config("spark.driver.bindAddress", "127.0.0.1")
             .config("spark.ui.enabled", "false")
             .config("spark.ui.showConsoleProgress", "false")
-            .config("spark.default.parallelism", "2")
-            .config("spark.sql.shuffle.partitions", "2")
-            .config("spark.sql.session.timeZone", "UTC")
             .config("spark.sql.warehouse.dir", str(scratch / "warehouse"))
             .config("spark.local.dir", str(scratch / "local"))
             .config("spark.sql.streaming.checkpointFileManagerClass", CHECKPOINT_FILES)

@@ -362,7 +362,7 @@ class Channel(HidesInternals, Handle):
                 chosen.append(each)
             elif each._settled != how:
                 raise InvalidArgument(f"{each!r} cannot be {how}")
-        if held := [each for each in chosen if not each.expired]:
+        if held := [each for each in chosen if each._settled is None]:
             self._settle(held, how, **options)
         if expired := [each.record for each in chosen if each._settled == "expired"]:
             subject = f"{len(expired)} of {len(chosen)} deliveries" if len(chosen) > 1 else "the delivery"

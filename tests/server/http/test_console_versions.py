@@ -34,3 +34,20 @@ def test_a_version_opens_its_rows_and_shows_the_command_that_restores_it(console
     assert store.topic("t").versions(1, up_to=9)[0].operation == "replace"
     assert run_cli([*command.split()[1:], "--yes", "--store", str(store.path)]).code == 0
     assert store.topic("t").read().read_all().to_pylist() == [{"id": 2}]
+
+
+def test_commands_work_for_a_topic_whose_name_looks_like_an_option(console: Console, store: jjq.Store) -> None:
+    store.create_topic("-t", schema={"id": int}).push({"id": 1})
+    console.open("topic/-t/versions")
+    console.see("#newer-records", "1 record")
+
+    def run(command: str) -> int:
+        words = command.split()
+        return run_cli([*words[1:3], "--store", str(store.path), *words[3:]]).code
+
+    assert run(console.texts("#newer-records")[0].rpartition(": ")[2]) == 0
+    store.topic("-t").push({"id": 2})
+    console.press("Refresh", "Restore version 1")
+    console.see("#restore-command", "--version 1")
+    assert run(console.texts("#restore-command")[0].replace("restore", "restore --yes")) == 0
+    assert store.topic("-t").read().read_all().to_pylist() == [{"id": 1}]

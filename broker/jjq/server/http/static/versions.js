@@ -7,11 +7,14 @@ import { count, number, time } from "./format.js";
 import { topicHash } from "./routes.js";
 import { numberColumn, table, textColumn } from "./table.js";
 
+// Names need no quotes in a shell, but one that starts with a hyphen would be taken for an option.
+const argument = ({ name }) => (name.startsWith("-") ? `-- ${name}` : name);
+
 function showRestore(topic, version) {
-  const command = element("pre", { id: "restore-command" }, `jjq topic restore --version ${version} ${topic.name.startsWith("-") ? "-- " : ""}${topic.name}`);
+  const command = element("pre", { id: "restore-command" }, `jjq topic restore --version ${version} ${argument(topic)}`);
   openDialog({
     title: `Restore version ${version}`,
-    content: [element("p", {}, "This command undoes every later write. Add the option that selects your store or broker."), command],
+    content: [element("p", {}, "This command undoes every later change to the rows. Add --store or --broker after the word restore."), command],
     extraButtons: [copyButton(command)],
   });
 }
@@ -46,7 +49,7 @@ export function versionsTab(topic) {
     const { versions, newer_records: records } = await get(apiPath("topics", topic.name, "versions"), { record: "false" });
     list.update(versions);
     newer.hidden = !records;
-    setText(newer, `The topic has ${count(records, "record")} after its newest version. To give them a version, run: jjq topic versions ${topic.name}`);
+    setText(newer, `The topic has ${count(records, "record")} after its newest version. To give them a version, run: jjq topic versions ${argument(topic)}`);
   }
   load().catch(showError);
   return { node: card("Versions", [button("Refresh", load)], newer, list.node) };

@@ -14,6 +14,7 @@ theme:
   name: material
   font: false # loads nothing from other sites
   features: [navigation.tabs, navigation.sections, navigation.footer, search.highlight, content.code.copy]
+extra_css: [site.css]
 plugins:
   - search:
       separator: '[\s\-,.:=()\[\]"/]+' # so that `delete_rows` finds `store.delete_rows(...)`

@@ -17,8 +17,8 @@ class Headline(NamedTuple):
     baseline: str = ""
 
 
-def _single_records(label: str, side: str) -> Headline:
-    return Headline(label, "services", f"{side}, 500 records/s: median", "Kafka$")
+def _single_records(label: str, side: str, rate: int = 500) -> Headline:
+    return Headline(label, "services", f"{side}, {rate} records/s: median", "Kafka$")
 
 
 HEADLINES = {
@@ -32,7 +32,12 @@ HEADLINES = {
         Headline("Produce 100-byte values", "kafka-port-rates", "Java producer tool, 100 B, synced"),
         Headline("Consume 1 KB values", "kafka-port-rates", "Java consumer tool, 1 KB, synced"),
     ),
-    "Median delivery of 500 single records a second, against Kafka": (
+    "Median delivery of 100 single records a second, against Kafka": (
+        _single_records("Kafka's clients, unsynced", "Kafka's clients", 100),
+        _single_records("jjq's client with subscribers, unsynced", "subscribers", 100),
+        _single_records("jjq's client with channels, unsynced", "channels", 100),
+    ),
+    "The same at 500 a second, which saturates jjq; varies severalfold between runs": (
         _single_records("Kafka's clients", "Kafka's clients, synced"),
         _single_records("Kafka's clients, unsynced", "Kafka's clients"),
         _single_records("jjq's client with subscribers", "subscribers, synced"),

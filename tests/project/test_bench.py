@@ -113,10 +113,8 @@ def test_the_chart_draws_rates_and_times_as_ratios_of_time():
 
 
 def test_every_headline_names_a_row_of_its_benchmark():
-    found = {label for group in headlines.time_ratios(Results().entries).values() for label in group}
-    missing = [line for group in headlines.HEADLINES.values() for line in group if line.label not in found]
-    unmeasured = {f"{side.label}, 500 records/s: median" for side in services.SIDES.values() if 500 in side.rates}
-    assert [line for line in missing if line.workload not in unmeasured] == []
+    found = {group: list(ratios) for group, ratios in headlines.time_ratios(Results().entries).items()}
+    assert found == {group: [line.label for line in lines] for group, lines in headlines.HEADLINES.items()}
 
 
 def test_results_record_the_options_that_python_was_built_with(tmp_path, monkeypatch):

@@ -301,6 +301,23 @@ def test_last_attempt_after_a_lost_consumer_does_not_wait_for_a_long_job(store, 
     assert was_beside == [True]
 
 
+@pytest.mark.parametrize("is_lost", [False, True])
+def test_last_attempt_that_its_handler_keeps_releasing_does_not_block_other_jobs(store, run, is_lost):
+    channel, attempts = jobs(store, 4, max_attempts=2), []
+    with store.channel("jobs", "work") as earlier:
+        (first,) = earlier.receive()
+        if not is_lost:
+            first.requeue()
+
+    def handle(delivery):
+        if delivery.record.offset == 0 and channel.counts().acked < 3:
+            attempts.append(delivery.attempts)
+            delivery.release()
+
+    run(channel, handle, concurrency=2, stop=When(lambda: channel.counts().acked == 4))
+    assert (channel.counts().acked, set(attempts) - {2}) == (4, set())
+
+
 def test_last_attempts_after_failures_run_together(store, run):
     channel, together = jobs(store, 3, max_attempts=2), threading.Barrier(3)
     channel.requeue_many(channel.receive(3))

@@ -56,13 +56,14 @@ class Delivery:
     DeliveryExpired if the consumer no longer holds it, and ChannelNotFound or TopicDeleted after a deletion.
     """
 
-    __slots__ = ("_channel", "_is_suspect", "_lease", "_lock", "_settled", "attempts", "record")
+    __slots__ = ("_channel", "_is_started", "_is_suspect", "_lease", "_lock", "_settled", "attempts", "record")
 
     def __init__(self, channel: Channel, record: Record, lease: Any, attempts: int, _is_suspect: bool = False) -> None:
         self._channel, self._lease = channel, lease  # the backend's reference to this delivery
         self._settled: str | None = None
         self._lock: threading.RLock | None = None  # keeps a worker's touch apart from its handler's calls
         self._is_suspect = _is_suspect  # on its last attempt, after one that may have crashed its consumer
+        self._is_started = False  # a worker has passed it to its handler
         self.record = record
         self.attempts = attempts
 

@@ -97,7 +97,7 @@ class Worker:
                 if self._waiting and len(self._running) < self._settings.concurrency:
                     job = self._waiting.popleft()
                     if not job.delivery.expired:
-                        job.started_at = time.monotonic()
+                        job.started_at, job.delivery._is_started = time.monotonic(), True
                         self._running.add(job)
                         return job
                     if job is self._suspect:

@@ -246,10 +246,10 @@ class ChannelState:
         """Extends leases to `deadline`. Returns the new leases, and the records that the consumer no longer held."""
         return self._move_all(marks, deadline, None, now)
 
-    def give_back(self, marks: Sequence[Mark], now: int) -> list[Mark]:
+    def give_back(self, marks: Sequence[Mark], reason: str, now: int) -> list[Mark]:
         """Makes records available and restores their attempt. Returns those that the consumer no longer held."""
         # A due time of 0 puts a record before newer ones of its key, whatever a consumer's clock says.
-        return self._move_all(marks, 0, "released", now, count="returned")[1]
+        return self._move_all(marks, 0, reason, now, count="returned")[1]
 
     @transaction
     def _move_all(

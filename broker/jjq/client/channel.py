@@ -135,6 +135,8 @@ class RemoteChannel(RemoteHandle, Channel):
     def _settle(self, deliveries: list[Delivery], how: str, **options: Any) -> None:
         if how in ("released", "rejected"):
             require(self._session.current_features().releases, "release or reject a delivery")
+        if how == "released" and all(each._is_started for each in deliveries):
+            options["is_started"] = True
         owners: dict[Any, list[Delivery]] = {}  # the broker knows a delivery only under the handle that received it
         for each in deliveries:
             owners.setdefault(each._channel, []).append(each)

@@ -258,7 +258,9 @@ class EngineChannel(Channel):
             if leases:
                 self._bury(leases, now)
         elif how == "released":
-            late = self._state.give_back(marks, now)
+            # A job that its handler releases must not become a suspect, or repeating that would block all others.
+            reason = "released by its handler" if all(each._is_started for each in deliveries) else "released"
+            late = self._state.give_back(marks, reason, now)
         else:
             moved, late = self._state.touch(marks, now + self.row.ack_timeout_us, now)
             renewed = {key: lease for mark, lease in moved for key in _keys(mark)}

@@ -112,14 +112,24 @@ def interrupt_receive(call: Call, handle: int, channel: Any) -> None:
 
 @action
 def settle(
-    call: Call, handle: int, channel: Any, deliveries: Sequence[str], how: Any, delay: Any = 0.0, reason: Any = None
+    call: Call,
+    handle: int,
+    channel: Any,
+    deliveries: Sequence[str],
+    how: Any,
+    delay: Any = 0.0,
+    reason: Any = None,
+    is_started: Any = False,
 ) -> list[Any]:
     """Settle or touch deliveries. Return the IDs that are no longer in flight."""
     tracker = _channel(call, handle, channel)
     if not isinstance(how, str) or how not in _SETTLEMENTS:
         raise InvalidArgument(f"how must be one of {', '.join(_SETTLEMENTS)}, not {short_repr(how)}")
     options = {"requeued": {"delay": delay, "reason": reason}, "rejected": {"reason": reason}}.get(how, {})
-    return tracker.settle(_SETTLEMENTS[how], texts(deliveries, "deliveries"), **options)
+    ids = texts(deliveries, "deliveries")
+    if flag(is_started, "is_started"):
+        tracker.mark_started(ids)
+    return tracker.settle(_SETTLEMENTS[how], ids, **options)
 
 
 @action

@@ -64,6 +64,11 @@ class DeliveryTracker:
                 self._track(settled)
         return [name for name in ids if name not in settled]
 
+    def mark_started(self, ids: Sequence[str]) -> None:
+        """Record that the client's worker has passed these deliveries to its handler."""
+        for delivery in self._find(ids).values():
+            delivery._is_started = True  # noqa: SLF001
+
     def take(self, ids: Sequence[str]) -> dict[str, Delivery]:
         """Stop tracking the deliveries with these IDs, and return those that were known."""
         with self._mutex:

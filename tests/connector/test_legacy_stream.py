@@ -161,3 +161,19 @@ def test_default_start_reports_the_skipped_records_once(
     assert [record.args[-1] for record in caplog.records if record.module == "skipped"] == [
         "3 existing records"
     ] * warns
+
+
+@pytest.mark.parametrize("first", [[b"a"], []])
+def test_only_the_first_micro_batch_with_rows_ignores_the_minimum(store: jjq.Store, first: list[bytes]) -> None:
+    topic = store.create_topic("t")
+    topic.push_many(first)
+    reader = legacy(store, startingOffsets="earliest", minOffsetsPerTrigger=2, maxTriggerDelay="1h")
+    at, found = trigger(reader)
+    if not first:
+        topic.push(b"a")
+        at, found = trigger(reader, at)
+    assert found == [b"a"]
+    topic.push(b"b")
+    assert trigger(reader, at) == (at, [])
+    topic.push(b"c")
+    assert trigger(reader, at)[1] == [b"b", b"c"]

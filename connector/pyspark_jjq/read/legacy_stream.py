@@ -80,5 +80,7 @@ class LegacyStreamReader(BaseStreamReader):
     def partitions(self, start: dict[str, object], end: dict[str, object]) -> Sequence[InputPartition]:
         self._last = self._last or end  # a restart repeats an unfinished micro-batch before its first trigger
         planned = super().partitions(start, end)
+        if planned and INITIAL in end:  # the first trigger of a run bypasses the limits
+            self._limits.restart_delay()
         self._follow()
         return planned

@@ -49,12 +49,16 @@ class TriggerLimits:
             return False
         return self._clock() - self._last < self._delay_s
 
+    def restart_delay(self) -> None:
+        """Record that a micro-batch has started, so that the next one waits for the minimum."""
+        self._last = self._clock()
+
     def admit(self, backlog: Rows, read_before: int, runs: Callable[[Rows], Runs]) -> Rows:
         """Return each partition's row count for the next micro-batch.
 
         `read_before` counts the rows of earlier micro-batches. `runs` measures the backlog if there is a byte limit.
         """
-        self._last = self._clock()
+        self.restart_delay()
         self._rotation += 1
         if self._max_bytes is None:
             return backlog if self._max_rows is None else divide_rows(self._max_rows, backlog, read_before)

@@ -10,7 +10,7 @@ from tests.support.adapter import ADAPTER_SETTING, SHARED_SETTINGS, USES_ADAPTER
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--like-shared-session", action="store_true", help="use its cores, partitions and time zone")
+    parser.addoption("--like-shared-session", action="store_true", help="use the settings of the shared session")
 
 
 @pytest.fixture(scope="session")

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.support.adapter import ADAPTER_VARIABLE
+from tests.support.adapter import ADAPTER_VARIABLE, LONG_FILES
 from tests.support.installs import pyspark, python
 
 pytestmark = [pytest.mark.exhaustive, pytest.mark.spark, pytest.mark.timeout(1800)]
@@ -51,15 +51,28 @@ def test_what_the_adapter_adds_to_the_format_on_the_oldest_spark() -> None:
 
 
 @pytest.mark.parametrize("adapter", ["true", "false"])
-def test_the_format_on_the_oldest_spark(adapter: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_progress_and_keyed_reads_on_the_oldest_spark(adapter: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(ADAPTER_VARIABLE, adapter)
     options = ["-qs", "--tb=short", "-Wignore", "--noconftest", "-p", "tests.compat.spark_plugin"]
-    names = ["async_progress", "keyed_reads"]
-    if adapter == "true":  # its queries set a limit, which Spark 4.0 has only with the adapter
-        names.append("loss")
-    output = python(
-        "-m", "pytest", *options, *(f"tests/spark/test_{name}.py" for name in names), path=(pyspark("4.0.0"),)
-    )
+    files = [f"tests/spark/test_{name}.py" for name in ("async_progress", "keyed_reads")]
+    output = python("-m", "pytest", *options, *files, path=(pyspark("4.0.0"),))
+    assert "Spark 4.0.0" in output
+    assert " passed" in output
+
+
+@pytest.mark.parametrize("name", LONG_FILES)
+@pytest.mark.parametrize("adapter", ["true", "false"])
+def test_the_format_on_the_oldest_spark(adapter: str, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(ADAPTER_VARIABLE, adapter)
+    plugins = [
+        "tests.compat.spark_plugin",
+        "tests.support.cli",
+        "tests.support.service_fixtures",
+        "tests.support.shared",
+    ]
+    options = ["-qs", "--all", "--tb=short", "-Wignore", "--noconftest", *(f"-p{each}" for each in plugins)]
+    options += ["--like-shared-session"]
+    output = python("-m", "pytest", *options, f"tests/spark/test_{name}.py", path=(pyspark("4.0.0"),))
     assert "Spark 4.0.0" in output
     assert " passed" in output
 

@@ -21,9 +21,6 @@ from spark_jobs import submit
 from tests.support.adapter import ADAPTER_SETTING, SHARED_SETTINGS, USES_ADAPTER
 from tests.support.readers import close_stores
 
-CHECKPOINT_FILES = (
-    "org.apache.spark.sql.execution.streaming.checkpointing.FileSystemBasedCheckpointFileManager"  # see conf/
-)
 # In a JVM that lives for minutes on two cores, the second compiler and a parallel collector cost more than they save.
 JVM = "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC"
 LOADS_CLASSES = """
@@ -98,7 +95,6 @@ def spark(tmp_path_factory: pytest.TempPathFactory, spark_home: Path) -> Iterato
             .config("spark.ui.showConsoleProgress", "false")
             .config("spark.sql.warehouse.dir", str(scratch / "warehouse"))
             .config("spark.local.dir", str(scratch / "local"))
-            .config("spark.sql.streaming.checkpointFileManagerClass", CHECKPOINT_FILES)
             .config("spark.sql.execution.pyspark.udf.faulthandler.enabled", "true")
             .config(ADAPTER_SETTING, USES_ADAPTER)
             .getOrCreate()

@@ -12,6 +12,7 @@ from pyspark.sql.streaming import StreamingQuery
 
 import jjq
 from jjq.server.auth.tokens import TokenFile
+from tests.support.adapter import needs_limits
 from tests.support.brokers import Served, serving
 from tests.support.stores import assert_intact
 
@@ -45,6 +46,7 @@ def test_frame_round_trips(spark: SparkSession, served: Served, store: jjq.Store
     assert sorted(row.id for row in seen.collect()) == list(range(1000))
 
 
+@needs_limits
 def test_stream_writes_each_batch_once_even_if_the_driver_replays_it(
     spark: SparkSession, served: Served, store: jjq.Store, tmp_path: Path
 ) -> None:
@@ -66,6 +68,7 @@ def test_stream_writes_each_batch_once_even_if_the_driver_replays_it(
     assert [writer.last_batch for writer in store.writers()] == [2]
 
 
+@needs_limits
 def test_broker_killed_during_a_query_leaves_each_record_once(spark: SparkSession, tmp_path: Path) -> None:
     wanted = [b"%05d" % i for i in range(600)]
     with jjq.open(tmp_path / "store") as store, contextlib.ExitStack() as brokers:

@@ -4,7 +4,6 @@ import os
 import shutil
 import signal
 import subprocess
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -16,13 +15,15 @@ from pyspark.sql import DataFrame, SparkSession
 
 import jjq
 from pyspark_jjq import write_batches
+from tests.spark.programs import program
 from tests.spark.programs.killed_worker import KilledSource
 from tests.spark.programs.sinks_without import SOURCES
+from tests.support.adapter import HAS_LIMITS, needs_full_available_now, needs_limits
 from tests.support.stores import assert_intact, paths
 
-ROOT = Path(__file__).resolve().parents[2]
 ROWS = 25
-BATCHES = 3  # each with at most ten rows
+LIMIT = {"maxOffsetsPerTrigger": 10} if HAS_LIMITS else {}
+BATCHES = 3 if HAS_LIMITS else 1
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -52,7 +53,7 @@ def written(store: jjq.Store, topic: str = "out") -> list[bytes]:
 
 
 def incoming(spark: SparkSession, store: jjq.Store) -> DataFrame:
-    frame = spark.readStream.format("jjq").options(topic="in", startingOffsets="earliest", maxOffsetsPerTrigger=10)
+    frame = spark.readStream.format("jjq").options(topic="in", startingOffsets="earliest", **LIMIT)
     return frame.load(str(store.path)).select("value")
 
 
@@ -69,13 +70,6 @@ def forget_commit(checkpoint: Path, batch: int) -> None:
         (checkpoint / "commits" / name).unlink(missing_ok=True)
 
 
-def program(name: str, *arguments: str) -> subprocess.CompletedProcess[str]:
-    environment = os.environ | {"PYSPARK_PYTHON": sys.executable, "SPARK_LOCAL_IP": "127.0.0.1"}
-    environment["PYTHONPATH"] = os.pathsep.join([str(ROOT), *filter(None, [os.environ.get("PYTHONPATH")])])
-    command = [sys.executable, str(ROOT / "tests" / "spark" / "programs" / name), *arguments]
-    return subprocess.run(command, env=environment, capture_output=True, text=True, check=False, cwd=ROOT)
-
-
 def test_a_replayed_micro_batch_counts_once(spark: SparkSession, store: jjq.Store, checkpoint: Path) -> None:
     run(incoming(spark, store), store, checkpoint)
     before = store.topic("out").offsets()
@@ -86,6 +80,7 @@ def test_a_replayed_micro_batch_counts_once(spark: SparkSession, store: jjq.Stor
 
 
 @pytest.mark.exhaustive
+@needs_limits
 def test_without_the_writers_row_a_replayed_micro_batch_counts_twice(
     spark: SparkSession, store: jjq.Store, checkpoint: Path
 ) -> None:
@@ -96,6 +91,7 @@ def test_without_the_writers_row_a_replayed_micro_batch_counts_twice(
 
 
 @pytest.mark.exhaustive
+@needs_full_available_now
 def test_several_replays_and_new_rows_after_them_count_once(
     spark: SparkSession, store: jjq.Store, checkpoint: Path
 ) -> None:
@@ -107,6 +103,7 @@ def test_several_replays_and_new_rows_after_them_count_once(
     assert written(store) == [*value(ROWS), b"later"]
 
 
+@needs_limits
 def test_a_micro_batch_without_rows_counts_too(spark: SparkSession, store: jjq.Store, checkpoint: Path) -> None:
     nothing_in_the_middle = incoming(spark, store).where("cast(value as string) not between '00010' and '00019'")
     run(nothing_in_the_middle, store, checkpoint)
@@ -220,6 +217,7 @@ def test_two_attempts_of_a_task_count_once_and_without_staging_twice(
 
 @pytest.mark.soak
 @pytest.mark.timeout(600)
+@needs_limits
 def test_a_driver_killed_before_the_transaction_writes_the_micro_batch_once(
     spark: SparkSession, store: jjq.Store, checkpoint: Path
 ) -> None:
@@ -232,6 +230,7 @@ def test_a_driver_killed_before_the_transaction_writes_the_micro_batch_once(
 
 @pytest.mark.exhaustive
 @pytest.mark.timeout(600)
+@needs_limits
 def test_a_driver_killed_after_the_transaction_writes_the_micro_batch_once(
     spark: SparkSession, store: jjq.Store, checkpoint: Path, tmp_path: Path
 ) -> None:

@@ -17,6 +17,7 @@ from pyspark.sql.streaming import StreamingQuery
 
 import jjq
 from tests.support import losses
+from tests.support.adapter import needs_limits
 from tests.support.losses import ASSIGNED, NAMED, PATTERN, SAYS, Query, TopicChange, fill, grow
 from tests.support.stores import assert_intact
 
@@ -78,6 +79,7 @@ WHILE_IT_RUNS = {("expire", "named", "strict"), ("recreate", "named", "lenient")
 
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize(("happens", "what", "strict"), cases(WHILE_IT_RUNS, CAUSES, CHOICES, STRICT))
+@needs_limits
 def test_loss_while_a_query_runs(
     spark: SparkSession, store: jjq.Store, happens: TopicChange, what: dict[str, str], strict: bool
 ) -> None:
@@ -86,6 +88,7 @@ def test_loss_while_a_query_runs(
 
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize(("happens", "what"), cases({("empty", "assigned"), ("delete", "named")}, CAUSES, CHOICES))
+@needs_limits
 def test_loss_while_a_query_is_stopped(
     spark: SparkSession, store: jjq.Store, happens: TopicChange, what: dict[str, str]
 ) -> None:
@@ -93,6 +96,7 @@ def test_loss_while_a_query_is_stopped(
 
 
 @pytest.mark.parametrize(("what", "running"), cases({("named", "running")}, CHOICES, RUNNING))
+@needs_limits
 def test_added_partitions_are_not_data_loss_and_are_read_if_selected(
     spark: SparkSession, store: jjq.Store, what: dict[str, str], running: bool
 ) -> None:
@@ -101,6 +105,7 @@ def test_added_partitions_are_not_data_loss_and_are_read_if_selected(
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize(("running", "strict"), cases({("running", "lenient")}, RUNNING, STRICT))
+@needs_limits
 def test_assigned_partition_of_a_recreated_topic_is_read_only_if_it_exists(
     spark: SparkSession, store: jjq.Store, running: bool, strict: bool
 ) -> None:

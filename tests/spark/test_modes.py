@@ -13,7 +13,7 @@ from pyspark.sql import functions as f
 
 from pyspark_jjq import write_batches
 from pyspark_jjq.testing import Topics, topics
-from tests.support.adapter import USES_ADAPTER
+from tests.support.adapter import USES_ADAPTER, needs_limits
 from tests.support.stores import assert_intact
 
 FLIGHTS = "carrier string, delay int"
@@ -52,6 +52,7 @@ class DriverDied(Exception):
     """Raised after the job's rows are written and before Spark records the commit."""
 
 
+@needs_limits
 def test_an_aggregation_in_update_mode_is_a_topic_of_changes(spark: SparkSession, given: Topics) -> None:
     dies = False
 

@@ -8,6 +8,7 @@ import pytest
 from pyspark.errors import StreamingQueryException
 
 from pyspark_jjq import register_catalog, write_batches
+from tests.support.adapter import HAS_FULL_AVAILABLE_NOW
 
 SINKS = ["format", "toTable", "write_batches"]
 
@@ -132,4 +133,6 @@ def test_restart_gives_exact_rows(spark, store, tmp_path_factory, sink, action, 
     job.push(3)
     expected = action(job)
     job.run()
+    if repeat and not HAS_FULL_AVAILABLE_NOW:  # that run may only have repeated the unfinished micro-batch
+        job.run()
     assert sorted(store.topic(job.target).read().read_all()["id"].to_pylist()) == expected

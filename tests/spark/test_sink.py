@@ -13,6 +13,7 @@ from pyspark.sql import functions as f
 
 import jjq
 from tests.spark.test_source import FULL, TYPES, read
+from tests.support.adapter import needs_full_available_now, needs_limits
 
 
 @pytest.fixture
@@ -261,6 +262,7 @@ def test_a_batch_of_one_writer_counts_once(spark: SparkSession, store: jjq.Store
     assert records(store, "other") == []
 
 
+@needs_limits
 def test_a_stream_writes_a_topic_that_a_stream_reads(spark: SparkSession, store: jjq.Store, tmp_path: Path) -> None:
     store.create_topic("t").push_many([b"%d" % i for i in range(10)])
     frame = spark.readStream.format("jjq").options(topic="t", startingOffsets="earliest", maxOffsetsPerTrigger=4)
@@ -308,6 +310,7 @@ def test_a_checkpoint_in_the_store_is_refused_before_a_row_is_written(spark: Spa
     assert [each.name for each in store.topics()] == ["t"]
 
 
+@needs_full_available_now
 def test_stream_fails_when_its_topic_is_deleted_and_resumes_after_recreation(
     spark: SparkSession, store: jjq.Store, tmp_path: Path
 ) -> None:

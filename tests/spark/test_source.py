@@ -14,6 +14,7 @@ from pyspark.sql import DataFrame, Row, SparkSession
 from pyspark.sql.streaming import StreamingQuery
 
 import jjq
+from tests.support.adapter import needs_full_available_now, needs_limits
 
 
 @pytest.fixture
@@ -244,6 +245,7 @@ def test_stream_resumes_from_its_checkpoint_and_the_checkpoint_wins(
     assert values(stream.run(startingOffsets="latest")) == [[b"d"]]
 
 
+@needs_full_available_now
 def test_replayed_first_micro_batch_keeps_its_start(spark: SparkSession, store: jjq.Store, tmp_path: Path) -> None:
     """Spark's checkpoint holds only the end of the first micro-batch."""
     topic = store.create_topic("t")
@@ -256,6 +258,7 @@ def test_replayed_first_micro_batch_keeps_its_start(spark: SparkSession, store: 
     assert values(stream.run(startingOffsets="latest")) == [[b"a", b"b"], [b"c"]]
 
 
+@needs_limits
 def test_a_limit_cuts_available_now_into_micro_batches(spark: SparkSession, store: jjq.Store, tmp_path: Path) -> None:
     topic = store.create_topic("t", partitions=2)
     topic.push_many([b"%d" % i for i in range(8)], partition=0)

@@ -1,10 +1,7 @@
 """Source options that need a running Spark: new topics, combined limits, subscribers and filters."""
 
 import datetime as dt
-import os
 import re
-import subprocess
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -15,7 +12,8 @@ from pyspark.sql import DataFrame, Row, SparkSession
 from pyspark.sql.streaming import StreamingQuery
 
 import jjq
-from tests.support.adapter import USES_ADAPTER
+from tests.spark.programs import program
+from tests.support.adapter import USES_ADAPTER, needs_limits, needs_pushed_filters
 
 PUSHDOWN = "spark.sql.python.filterPushdown.enabled"
 
@@ -89,6 +87,7 @@ def test_a_topic_that_appears_while_a_query_is_stopped_is_read_too(
     assert stream.read == [("log-a", 2), ("log-b", 0), ("log-b", 1)]
 
 
+@needs_limits
 def test_available_now_ends_with_three_limits_and_advances_its_subscriber(
     spark: SparkSession, store: jjq.Store, tmp_path: Path
 ) -> None:
@@ -188,6 +187,7 @@ CONDITIONS = [
 
 @pytest.mark.parametrize("condition", CONDITIONS)
 @pytest.mark.sampled(2)
+@needs_pushed_filters
 def test_filtered_out_segments_are_not_read(
     pushing: SparkSession, store: jjq.Store, hours: jjq.Topic, condition: str
 ) -> None:
@@ -201,6 +201,7 @@ def test_filtered_out_segments_are_not_read(
         read(pushing, store, pushDownPredicate=True).where("minute >= 180").collect()
 
 
+@needs_pushed_filters
 def test_column_filters_skip_sealed_files_without_a_match(pushing: SparkSession, store: jjq.Store) -> None:
     topic = store.create_topic("t", schema=pa.schema([("minute", pa.int64()), ("name", pa.string())]))
     for hour in range(3):
@@ -221,7 +222,7 @@ def test_column_filters_skip_sealed_files_without_a_match(pushing: SparkSession,
 
 
 @pytest.mark.sampled(8)
-@pytest.mark.parametrize("push", [True, False])
+@pytest.mark.parametrize("push", [pytest.param(True, marks=needs_pushed_filters), False])
 @pytest.mark.parametrize(
     ("condition", "minutes"),
     [
@@ -252,11 +253,13 @@ def test_dataframe_may_have_many_filters_without_pushdown(
     not USES_ADAPTER,
     reason="Spark 4.3 keeps one plan of a Python source a load(); once it does not, pushing can be the default",
 )
+@needs_pushed_filters
 def test_one_dataframe_may_have_many_pushed_filters(pushing: SparkSession, store: jjq.Store, hours: jjq.Topic) -> None:
     frame = read(pushing, store, pushDownPredicate=True)
     assert minutes_of(frame.where("_offset < 3").union(frame.where("_offset BETWEEN 5 AND 6"))) == [0, 1, 2, 5, 6]
 
 
+@needs_pushed_filters
 def test_each_pushed_filter_has_a_dataframe_of_its_own(
     pushing: SparkSession, store: jjq.Store, hours: jjq.Topic
 ) -> None:
@@ -269,6 +272,7 @@ def test_each_pushed_filter_has_a_dataframe_of_its_own(
 
 
 @pytest.mark.skipif(USES_ADAPTER, reason="the adapter needs no setting to push filters")
+@needs_pushed_filters
 def test_filters_that_spark_does_not_push_are_not_promised(
     spark: SparkSession, store: jjq.Store, hours: jjq.Topic
 ) -> None:
@@ -288,11 +292,9 @@ def test_a_dataframe_is_planned_when_it_is_first_used(spark: SparkSession, store
 
 
 @pytest.mark.soak
+@needs_limits
 def test_each_use_of_kafka_options_warns_once(tmp_path: Path) -> None:
-    program = Path(__file__).with_name("programs") / "kafka_options_job.py"
-    environment = os.environ | {"PYSPARK_PYTHON": sys.executable, "SPARK_LOCAL_IP": "127.0.0.1"}
-    command = [sys.executable, str(program), str(tmp_path / "store"), str(tmp_path / "checkpoint")]
-    done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
+    done = program("kafka_options_job.py", str(tmp_path / "store"), str(tmp_path / "checkpoint"))
     assert done.returncode == 0, done.stderr
     warned = re.findall(r"Kafka client options: (.*)", done.stderr)
     assert sorted(warned) == ["kafka.batch.read", "kafka.batch.write", "kafka.stream.read", "kafka.stream.write"]

@@ -10,7 +10,9 @@ from pyspark.errors import AnalysisException, StreamingQueryException
 from pyspark.sql import SparkSession
 
 import jjq
+from pyspark_jjq.versions import SPARK
 from tests.spark.test_source import values
+from tests.support.adapter import needs_limits
 from tests.support.stores import assert_intact
 
 FLIGHTS = pa.schema([("carrier", pa.string()), ("delay", pa.int32())])
@@ -37,6 +39,11 @@ def store(spark: SparkSession, tmp_path: Path) -> Iterator[jjq.Store]:
 def options(store: jjq.Store, **more: str) -> str:
     given = {"path": str(store.path), "topic": "flights", **more}
     return ", ".join(f"{name} '{value}'" for name, value in given.items())
+
+
+def omitted(*columns: str) -> str:
+    """The end of an INSERT's select list that leaves these columns null. Spark 4.0 needs a value for every column."""
+    return "" if SPARK >= (4, 1) else "".join(f", NULL AS {column}" for column in columns)
 
 
 def delays(spark: SparkSession, sql: str = "SELECT delay FROM flights") -> list[int]:
@@ -88,6 +95,7 @@ def test_table_options_apply_and_a_read_may_override_them(spark: SparkSession, s
     assert delays(spark, both) == [4, 7, 31]
 
 
+@needs_limits
 def test_a_table_is_a_stream_too(spark: SparkSession, store: jjq.Store, tmp_path: Path) -> None:
     spark.sql(f"CREATE TABLE flights USING jjq OPTIONS ({options(store, startingOffsets='earliest')})")
     seen: list[list[int]] = []
@@ -153,9 +161,8 @@ def test_insert_into_a_table_names_the_topic(spark: SparkSession, store: jjq.Sto
         "flights" if spark.version >= "4.3" else "earlier"
     )  # Spark 4.2 drops the clause if the statement also reads the table
     spark.sql(f"INSERT INTO flights WITH ({options(store)}) (delay, carrier) SELECT delay + 1, 'DL' FROM {itself}")
-    by_name = (
-        f"INSERT INTO flights WITH ({options(store, writerId='loader', batchId='1')}) BY NAME SELECT 'WN' AS carrier"
-    )
+    batch = options(store, writerId="loader", batchId="1")
+    by_name = f"INSERT INTO flights WITH ({batch}) BY NAME SELECT 'WN' AS carrier{omitted('delay')}"
     spark.sql(by_name)
     spark.sql(by_name)
     assert sorted(rows(store), key=str) == sorted(
@@ -246,7 +253,8 @@ def test_topic_without_a_schema_is_a_table_of_kafka_rows(spark: SparkSession, st
     topic.push(b"a", key=b"k")
     spark.sql(f"CREATE TABLE raw USING jjq OPTIONS ({options(store, topic='raw')})")
     spark.sql(f"CREATE TEMPORARY VIEW earlier USING jjq OPTIONS ({options(store, topic='raw')})")
-    spark.sql(f"INSERT INTO raw WITH ({options(store, topic='raw')}) (key, value) SELECT value, key FROM earlier")
+    swapped = "value AS key, key AS value" + omitted("topic", "partition", "offset", "timestamp", "timestampType")
+    spark.sql(f"INSERT INTO raw WITH ({options(store, topic='raw')}) BY NAME SELECT {swapped} FROM earlier")
     assert values([spark.sql("SELECT value FROM raw ORDER BY offset").collect()]) == [[b"a", b"k"]]
     assert topic.read(metadata=["_key"]).read_all().column("_key").to_pylist() == [b"k", b"a"]
 
@@ -254,6 +262,6 @@ def test_topic_without_a_schema_is_a_table_of_kafka_rows(spark: SparkSession, st
 def test_a_temporary_view_keeps_its_options_for_reads_and_inserts(spark: SparkSession, store: jjq.Store) -> None:
     spark.sql(f"CREATE TEMPORARY VIEW flights USING jjq OPTIONS ({options(store)})")
     spark.sql("INSERT INTO flights VALUES ('B6', 20)")
-    spark.sql("INSERT INTO flights (delay) VALUES (1)")
+    spark.sql(f"INSERT INTO flights BY NAME SELECT 1 AS delay{omitted('carrier')}")
     assert delays(spark) == [1, 4, 20, 31]  # planned now, at its first use
     assert rows(store) == [("AA", 4), ("UA", 31), ("B6", 20), (None, 1)]

@@ -6,10 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.adapter import ADAPTER_VARIABLE
+from tests.support.adapter import ADAPTER_VARIABLE, LONG_FILES
 
-QUICK = ("every_version", "async_progress", "keyed_reads")
-OTHERS = ("broker", "exactly_once", "loss", "modes", "restarts", "sink", "source", "source_options", "tables")
+SHORT_FILES = ("every_version", "async_progress", "keyed_reads")
 
 
 def passes(name, monkeypatch, *options):
@@ -28,7 +27,7 @@ def passes(name, monkeypatch, *options):
 
 
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("name", QUICK)
+@pytest.mark.parametrize("name", SHORT_FILES)
 @pytest.mark.sampled(1)
 def test_a_short_file_passes(name, monkeypatch):
     passes(name, monkeypatch)
@@ -36,6 +35,6 @@ def test_a_short_file_passes(name, monkeypatch):
 
 @pytest.mark.exhaustive
 @pytest.mark.timeout(1800)
-@pytest.mark.parametrize("name", OTHERS)
+@pytest.mark.parametrize("name", LONG_FILES)
 def test_a_long_file_passes(name, monkeypatch):
     passes(name, monkeypatch, "--all")

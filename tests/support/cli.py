@@ -142,7 +142,7 @@ def cli(tmp_path: Path, forks: Forks, cli_backend: str, request: pytest.FixtureR
 
 @pytest.fixture
 def store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[jjq.Store]:
-    from tests.support.readers import close_stores  # imported late because it loads PySpark
+    from tests.support.connector_stores import close_stores  # imported late because it loads PySpark
 
     # Background maintenance, including that of the connector's stores, would change the files, statements and
     # plans that tests count.

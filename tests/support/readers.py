@@ -6,19 +6,13 @@ from typing import Any
 from pyspark.sql.streaming.datasource import ReadAllAvailable
 
 import jjq
-from pyspark_jjq import DefaultSource, stores
+from pyspark_jjq import DefaultSource
 from pyspark_jjq.options import selection
 from pyspark_jjq.read.admission_stream import StreamReader
 from pyspark_jjq.read.reader import BatchReader
+from tests.support.connector_stores import close_stores as close_stores
 
 ALL = ReadAllAvailable()
-
-
-def close_stores() -> None:
-    """Close the connector's cached stores. Leaked descriptors would pass the select() limit and break py4j callbacks."""
-    while stores._opened:
-        _, (_, opened) = stores._opened.popitem()
-        opened.close()
 
 
 def location_option(store: jjq.Store) -> dict[str, str]:

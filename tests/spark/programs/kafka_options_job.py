@@ -5,12 +5,14 @@ import sys
 from pyspark.sql import SparkSession
 
 import jjq
+from tests.support.adapter import register_if_used
 
 store, checkpoint = sys.argv[1:]
 with jjq.open(store) as opened:
     opened.create_topic("in").push_many([b"a", b"b", b"c"])
 
 spark = SparkSession.builder.master("local[1]").config("spark.ui.showConsoleProgress", "false").getOrCreate()
+register_if_used(spark)
 
 
 def named(name: str) -> dict[str, str]:

@@ -15,6 +15,7 @@ from pyspark.sql.types import StructType
 
 from pyspark_jjq import DefaultSource
 from pyspark_jjq.write.writer import StreamWriter
+from tests.support.adapter import register_if_used
 
 FATAL_BATCH = 1
 
@@ -27,6 +28,7 @@ def main(store: str, checkpoint: str, moment: str) -> None:
         .config("spark.sql.shuffle.partitions", "2")
         .getOrCreate()
     )
+    register_if_used(spark)
     victims = (os.getpid(), spark.sparkContext._gateway.proc.pid)  # type: ignore[union-attr]
 
     class Killing(StreamWriter):

@@ -15,9 +15,13 @@ from pyspark import cloudpickle
 from pyspark.sql.datasource import InputPartition
 from pyspark.sql.types import StructType
 
-from pyspark_jjq import DefaultSource
-from pyspark_jjq.read.admission_stream import StreamReader
+from pyspark_jjq import DefaultSource, versions
 from pyspark_jjq.write.writer import Staged, StreamWriter
+
+if versions.ADMISSION_CONTROL:
+    from pyspark_jjq.read.admission_stream import StreamReader
+else:
+    from pyspark_jjq.read.legacy_stream import LegacyStreamReader as StreamReader
 
 cloudpickle.register_pickle_by_value(sys.modules[__name__])
 

@@ -12,6 +12,7 @@ from pyspark import TaskContext
 from pyspark.sql import SparkSession
 
 from tests.spark.programs.sinks_without import SOURCES
+from tests.support.adapter import register_if_used
 
 
 def fail_at_first(batches: Iterator[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
@@ -30,6 +31,7 @@ def main(store: str, checkpoints: str, *targets: str) -> None:
         .config("spark.driver.bindAddress", "127.0.0.1")
         .getOrCreate()
     )
+    register_if_used(spark)
     for each in SOURCES:
         spark.dataSource.register(each)
     frame = spark.readStream.format("jjq").options(topic="in", startingOffsets="earliest").load(store)

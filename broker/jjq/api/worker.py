@@ -186,7 +186,7 @@ class Worker:
         return room if room > ahead // 2 else 0
 
     def _long_jobs_locked(self) -> int:
-        """Counts the held jobs that have run for `ack_timeout`. A suspect waits for the others, but not for these."""
+        """Counts the jobs that have run longer than `ack_timeout`. They may hang, so last attempts do not wait for them."""
         now, least_s, most_s = time.monotonic(), self._channel.ack_timeout, self._settings.time_limit_s or math.inf
         return sum(least_s < now - job.started_at < most_s and job.delivery._settled is None for job in self._running)
 

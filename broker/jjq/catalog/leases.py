@@ -16,7 +16,8 @@ NEVER = 1 << 62  # due time of a parked record, which waits for an earlier recor
 MAX_SCAN = 4096  # offsets examined per partition and transaction, which also limits the bitmap size
 MAX_PARKED = 100_000  # a channel stops fetching when this many records are parked
 COUNTERS = ("delivered", "acked", "requeued", "timed_out", "returned", "dead", "lost")
-# How a crash can show in a lease's reason. Releasing an unstarted job replaces its earlier reason.
+# The reasons that a lease can have after its consumer crashed. "released" is among them because releasing an unstarted
+# job overwrites the earlier reason, which may have been a crash.
 _LOST = ("its consumer died", "its consumer closed", "timed out", "released")
 _UNCHANGED = {"fetch_offset": None, **dict.fromkeys(COUNTERS, 0)}
 

@@ -483,7 +483,11 @@ class ActiveFile:
         self._is_settled = not self.failed
 
     def _sync_index_steps(self, *others: int) -> Steps[None]:
-        """If the sync fails, write the entries again, because a later sync would skip the pages that this one dropped."""
+        """Sync the index, together with the descriptors in `others`.
+
+        After a failed sync, the kernel treats the unwritten pages as clean. Write the entries again, so that the next
+        sync includes them.
+        """
         entries = files.pread(self._index_fd, self._known * ENTRY_SIZE, 0)
         try:
             yield [*others, self._index_fd]

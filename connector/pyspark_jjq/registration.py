@@ -120,7 +120,7 @@ def register_catalog(spark: SparkSession, name: str = "jjq", **options: Any) -> 
     name again changes its store. Raises InvalidArgument.
     """
     from jjq import InvalidArgument
-    from pyspark_jjq.catalog.options import Connection
+    from pyspark_jjq.adapter.options import Connection
     from pyspark_jjq.options.parse import local, with_named_address
 
     if not re.fullmatch(r"\w+", name, re.ASCII) or name.lower() == "spark_catalog":
@@ -180,7 +180,7 @@ def _add_jar(spark: SparkSession) -> None:
     """Add the adapter to the class loader of spark-submit, or else with ADD JAR, which not every thread sees."""
     from py4j.java_gateway import is_instance_of
 
-    from pyspark_jjq.catalog.jar import cached_jar
+    from pyspark_jjq.adapter.jar import cached_jar
 
     jvm: Any = spark._jvm
     loader, outermost = jvm.java.lang.Thread.currentThread().getContextClassLoader(), None

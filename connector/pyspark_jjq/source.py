@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from pyspark.sql.datasource import DataSource
 
-from pyspark_jjq.catalog import REQUEST_OPTION
+from pyspark_jjq.adapter import REQUEST_OPTION
 from pyspark_jjq.errors import message_first
 
 if TYPE_CHECKING:
@@ -113,7 +113,7 @@ class DefaultSource(DataSource):
         from pyspark_jjq.write.writer import BatchWriter
 
         if REQUEST_OPTION in self.options:
-            from pyspark_jjq.catalog.writes import batch_writer
+            from pyspark_jjq.adapter.writes import batch_writer
 
             return batch_writer(self._request(), schema)
         return BatchWriter(self.options, schema, overwrite)
@@ -123,13 +123,13 @@ class DefaultSource(DataSource):
         from pyspark_jjq.write.writer import StreamWriter
 
         if REQUEST_OPTION in self.options:
-            from pyspark_jjq.catalog.writes import stream_writer
+            from pyspark_jjq.adapter.writes import stream_writer
 
             return stream_writer(self._request(), schema, overwrite)
         return StreamWriter(self.options, schema, overwrite)
 
     def _request(self) -> str:
-        from pyspark_jjq.catalog.feed_tables import with_feed_option
+        from pyspark_jjq.adapter.feed_tables import with_feed_option
 
         request = json.loads(self.options[REQUEST_OPTION])
         if "options" in request:  # some versions of Spark pass on `.option(name, None)`
@@ -138,7 +138,7 @@ class DefaultSource(DataSource):
 
     def _answer_catalog(self) -> StructType:
         """Answer a request of the adapter. For a read, this source then stands for that read."""
-        from pyspark_jjq.catalog.requests import answer
+        from pyspark_jjq.adapter.requests import answer
 
         given = answer(self._request())
         self._scan, self.options, self._inferred = given.reader, dict(given.options or {}), given.inferred

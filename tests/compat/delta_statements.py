@@ -8,7 +8,7 @@ from pathlib import Path
 from pyspark.sql import SparkSession
 
 from pyspark_jjq import register_catalog
-from pyspark_jjq.catalog.rewrites import AUTO_MERGE
+from pyspark_jjq.adapter.rewrites import AUTO_MERGE
 from pyspark_jjq.write.transactions import APP_ID, VERSION
 
 TABLES = {"jjq": "jjq.t", "delta": "default.t"}

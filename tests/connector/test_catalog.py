@@ -12,7 +12,7 @@ from pyspark.sql import types as t
 import jjq
 from jjq.integration import OneOf, to_us
 from pyspark_jjq import DefaultSource, versions
-from pyspark_jjq.catalog import REQUEST_OPTION, filters
+from pyspark_jjq.adapter import REQUEST_OPTION, filters
 from tests.support import predicates
 from tests.support.cold import maintain
 from tests.support.readers import drain, location_option, rows

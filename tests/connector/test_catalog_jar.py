@@ -9,7 +9,7 @@ from pathlib import Path
 import pyspark
 import pytest
 
-from pyspark_jjq.catalog import jar
+from pyspark_jjq.adapter import jar
 from tests.support.brokers import COMMAND
 from tests.support.programs import MissingProgram
 from tests.support.service_fixtures import required

@@ -9,7 +9,7 @@ from pyspark.sql.pandas.types import from_arrow_schema
 
 import jjq
 from jjq.integration import to_us
-from pyspark_jjq.catalog.writes import batch_writer
+from pyspark_jjq.adapter.writes import batch_writer
 from pyspark_jjq.read.legacy_stream import LegacyStreamReader
 from tests.connector.test_catalog import Adapter
 from tests.connector.test_format_reads import Frame

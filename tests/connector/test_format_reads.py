@@ -9,9 +9,9 @@ import pytest
 
 from jjq import CommitConflict, DataLoss, ReadPoint
 from pyspark_jjq import DefaultSource
-from pyspark_jjq.catalog.format_reads import points_of
-from pyspark_jjq.catalog.requests import answer
-from pyspark_jjq.catalog.writes import batch_writer
+from pyspark_jjq.adapter.format_reads import points_of
+from pyspark_jjq.adapter.requests import answer
+from pyspark_jjq.adapter.writes import batch_writer
 from tests.readers.model import Model, moment
 
 

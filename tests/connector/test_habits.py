@@ -13,7 +13,7 @@ import jjq
 from jjq import InvalidArgument, OffsetOutOfRange
 from jjq.engine.maintenance import scheduler
 from pyspark_jjq import DefaultSource
-from pyspark_jjq.catalog import REQUEST_OPTION
+from pyspark_jjq.adapter import REQUEST_OPTION
 from pyspark_jjq.options.parse import parse_sink, parse_source
 from pyspark_jjq.stores import open_store
 from tests.connector.test_format_reads import Frame

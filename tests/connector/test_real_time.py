@@ -12,8 +12,8 @@ import pytest
 from pyspark.sql.pandas.types import from_arrow_schema
 
 import jjq
-from pyspark_jjq.catalog import real_time
-from pyspark_jjq.catalog.table import Table
+from pyspark_jjq.adapter import real_time
+from pyspark_jjq.adapter.table import Table
 from pyspark_jjq.real_time import source as source_module
 from pyspark_jjq.real_time.__main__ import ERROR, HEADER, OK, READY
 from tests.support import losses

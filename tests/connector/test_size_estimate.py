@@ -6,7 +6,7 @@ import pytest
 
 from jjq import DataLoss
 from jjq.integration import LogAccess
-from pyspark_jjq.catalog import size
+from pyspark_jjq.adapter import size
 from tests.connector.test_catalog import USERS, Adapter, call, literal
 from tests.support.cold import maintain
 from tests.support.costs import WIDTHS, counting

@@ -26,7 +26,7 @@ from jjq.cli import main
 from jjq.integration import to_us
 from jjq.server.kafka.codes import Code
 from pyspark_jjq import DefaultSource
-from pyspark_jjq.catalog import REQUEST_OPTION
+from pyspark_jjq.adapter import REQUEST_OPTION
 from tests.readers.model import KEYED, KEYS, KINDS, PARTITIONS, TABLES, Change, Model
 from tests.support import readers as spark
 from tests.support.kafka import Wire

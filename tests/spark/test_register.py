@@ -8,7 +8,7 @@ import pytest
 
 import pyspark_jjq
 from jjq import JjqError
-from pyspark_jjq.catalog import jar
+from pyspark_jjq.adapter import jar
 from spark_jobs import submit
 from tests.spark.test_deploy import PROGRAMS, catalog_jar, rows, run, store, with_connect  # noqa: F401
 

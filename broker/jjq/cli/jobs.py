@@ -85,7 +85,7 @@ def spark_jar(cli: Invocation, file: str) -> None:
     Spark, which needs Java but no JDK.
     """
     _require("spark", "pyspark")
-    _execute(cli, ["-m", "pyspark_jjq.catalog.jar", file])
+    _execute(cli, ["-m", "pyspark_jjq.adapter.jar", file])
 
 
 def _root() -> Path:

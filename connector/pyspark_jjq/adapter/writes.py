@@ -12,14 +12,14 @@ from pyspark.sql.types import StructType
 
 from jjq import InvalidArgument, ReadPoint, SchemaMismatch, StoreNotFound, Topic
 from jjq.integration import Predicate, WriterBatch, check_may_change, last_redacted, warn_of_unknown_read
-from pyspark_jjq.catalog import rewrites
-from pyspark_jjq.catalog.definition import DEFAULT_KEY
-from pyspark_jjq.catalog.filters import translate_exactly
-from pyspark_jjq.catalog.format_reads import options_of, points_of
-from pyspark_jjq.catalog.moment import point_in, removed_in
-from pyspark_jjq.catalog.names import CHANGES, Request, store_of
-from pyspark_jjq.catalog.options import Connection, merges_schema
-from pyspark_jjq.catalog.table import Table
+from pyspark_jjq.adapter import rewrites
+from pyspark_jjq.adapter.definition import DEFAULT_KEY
+from pyspark_jjq.adapter.filters import translate_exactly
+from pyspark_jjq.adapter.format_reads import options_of, points_of
+from pyspark_jjq.adapter.moment import point_in, removed_in
+from pyspark_jjq.adapter.names import CHANGES, Request, store_of
+from pyspark_jjq.adapter.options import Connection, merges_schema
+from pyspark_jjq.adapter.table import Table
 from pyspark_jjq.options.parse import parse_sink, parse_source
 from pyspark_jjq.stores import find_topic, open_store
 from pyspark_jjq.write import writer

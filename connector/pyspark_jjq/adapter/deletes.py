@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from jjq import InvalidArgument
 from jjq.integration import Correction, Filter, Swap, paths, plan_overwrite
-from pyspark_jjq.catalog.filters import translate_exactly
-from pyspark_jjq.catalog.names import Request, store_of
-from pyspark_jjq.catalog.rewrites import check_columns
-from pyspark_jjq.catalog.table import Table
-from pyspark_jjq.catalog.writes import batch_of, target_of
+from pyspark_jjq.adapter.filters import translate_exactly
+from pyspark_jjq.adapter.names import Request, store_of
+from pyspark_jjq.adapter.rewrites import check_columns
+from pyspark_jjq.adapter.table import Table
+from pyspark_jjq.adapter.writes import batch_of, target_of
 from pyspark_jjq.read.rows import METADATA_TYPES
 
 NOT_EXACT = "this jar cannot run such a DELETE on a table without a key; write it again with `jjq spark-jar`"

@@ -12,11 +12,11 @@ from pyspark.sql.datasource import InputPartition
 
 from jjq import InvalidArgument, PartitionOffsets, Slice, Topic
 from jjq.integration import Compare, Divided, Filter, Predicate, divide, ends_as_of, has_bases, version_of
-from pyspark_jjq.catalog import layouts
-from pyspark_jjq.catalog.cutoffs import FirstRows, cutoff
-from pyspark_jjq.catalog.filters import ALWAYS, Node, all_of, translate
-from pyspark_jjq.catalog.size import estimate
-from pyspark_jjq.catalog.table import Table
+from pyspark_jjq.adapter import layouts
+from pyspark_jjq.adapter.cutoffs import FirstRows, cutoff
+from pyspark_jjq.adapter.filters import ALWAYS, Node, all_of, translate
+from pyspark_jjq.adapter.size import estimate
+from pyspark_jjq.adapter.table import Table
 from pyspark_jjq.errors import message_first
 from pyspark_jjq.options.boundaries import Instant
 from pyspark_jjq.options.parse import SourceOptions

@@ -11,13 +11,13 @@ from pyspark.sql.types import BooleanType, StructField, StructType
 
 from jjq import InvalidArgument, Topic
 from jjq.integration import DELETED
-from pyspark_jjq.catalog import views
-from pyspark_jjq.catalog.definition import DEFAULT_KEY, LENGTH_KEY
-from pyspark_jjq.catalog.names import CHANGES, Request, is_changes, topic_of
-from pyspark_jjq.catalog.options import Connection, merges_schema, reads_change_feed
-from pyspark_jjq.catalog.properties import PROVIDER, properties_of
-from pyspark_jjq.catalog.scan import is_counted
-from pyspark_jjq.catalog.table import Table, topic_as_of
+from pyspark_jjq.adapter import views
+from pyspark_jjq.adapter.definition import DEFAULT_KEY, LENGTH_KEY
+from pyspark_jjq.adapter.names import CHANGES, Request, is_changes, topic_of
+from pyspark_jjq.adapter.options import Connection, merges_schema, reads_change_feed
+from pyspark_jjq.adapter.properties import PROVIDER, properties_of
+from pyspark_jjq.adapter.scan import is_counted
+from pyspark_jjq.adapter.table import Table, topic_as_of
 from pyspark_jjq.options.parse import parse_version
 from pyspark_jjq.write.destination import CHANGE_COLUMNS
 from pyspark_jjq.write.edits import EDIT_COLUMNS, ROW_ID

@@ -11,11 +11,11 @@ from typing import Any
 from pyspark.sql.types import StructField, StructType
 
 from jjq import Forbidden, InvalidArgument, Store
-from pyspark_jjq.catalog.format_reads import FormatRead, without_column_options
-from pyspark_jjq.catalog.names import Request
-from pyspark_jjq.catalog.options import Connection
-from pyspark_jjq.catalog.table import Table
-from pyspark_jjq.catalog.writes import check_defaults, check_update_mode, sink_options_of
+from pyspark_jjq.adapter.format_reads import FormatRead, without_column_options
+from pyspark_jjq.adapter.names import Request
+from pyspark_jjq.adapter.options import Connection
+from pyspark_jjq.adapter.table import Table
+from pyspark_jjq.adapter.writes import check_defaults, check_update_mode, sink_options_of
 from pyspark_jjq.options.parse import parse_source
 from pyspark_jjq.read import columnar
 from pyspark_jjq.read.rows import METADATA_TYPES, Rows

@@ -7,7 +7,7 @@ from typing import Any
 
 from jjq import InvalidName, Store, StoreNotFound, Topic
 from jjq.integration import check_name, table_names
-from pyspark_jjq.catalog.options import Connection
+from pyspark_jjq.adapter.options import Connection
 from pyspark_jjq.stores import find_topic, open_store
 
 Request = Mapping[str, Any]

@@ -11,14 +11,14 @@ from pyspark.sql.datasource import DataSourceReader
 from pyspark.sql.types import StringType, StructField, StructType
 
 from jjq import InvalidArgument, Topic, TopicDeleted
-from pyspark_jjq.catalog import ddl, deletes, description, namespaces, real_time, version_tables, views, writes
-from pyspark_jjq.catalog.cutoffs import FirstRows
-from pyspark_jjq.catalog.format_reads import FormatRead, FormatReader
-from pyspark_jjq.catalog.moment import point_in, topic_in
-from pyspark_jjq.catalog.names import CHANGES, Request
-from pyspark_jjq.catalog.options import Connection
-from pyspark_jjq.catalog.scan import QueryReader, TableReader
-from pyspark_jjq.catalog.table import Table
+from pyspark_jjq.adapter import ddl, deletes, description, namespaces, real_time, version_tables, views, writes
+from pyspark_jjq.adapter.cutoffs import FirstRows
+from pyspark_jjq.adapter.format_reads import FormatRead, FormatReader
+from pyspark_jjq.adapter.moment import point_in, topic_in
+from pyspark_jjq.adapter.names import CHANGES, Request
+from pyspark_jjq.adapter.options import Connection
+from pyspark_jjq.adapter.scan import QueryReader, TableReader
+from pyspark_jjq.adapter.table import Table
 from pyspark_jjq.options.parse import parse_source, warn_ignored
 from pyspark_jjq.read import columnar
 

@@ -11,7 +11,7 @@ from pyspark.sql.types import ArrayType, CharType, DataType, MapType, StringType
 
 from jjq import InvalidArgument
 from jjq.integration import DELETED
-from pyspark_jjq.catalog.properties import INHERITED_KEY, setting_name, settings_of
+from pyspark_jjq.adapter.properties import INHERITED_KEY, setting_name, settings_of
 from pyspark_jjq.schemas import topic_schema
 from pyspark_jjq.write.columns import check_names
 

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 
 from jjq import InvalidArgument, StoreNotFound
 from jjq.integration import stored_views
-from pyspark_jjq.catalog.names import CHANGES, DEFAULT, Request, is_changes, prefix_of, store_of
+from pyspark_jjq.adapter.names import CHANGES, DEFAULT, Request, is_changes, prefix_of, store_of
 
 
 def _below(prefix: str, names: Iterable[str]) -> list[str]:

@@ -7,8 +7,8 @@ from typing import Any
 from jjq import InvalidArgument, InvalidName, StoreNotFound, Topic
 from jjq.integration import find_view, stored_views
 from pyspark_jjq import versions
-from pyspark_jjq.catalog.names import CHANGES, Request, is_changes, name_of, renamed, store_of, topic_of
-from pyspark_jjq.catalog.options import reads_change_feed
+from pyspark_jjq.adapter.names import CHANGES, Request, is_changes, name_of, renamed, store_of, topic_of
+from pyspark_jjq.adapter.options import reads_change_feed
 
 
 def view_of(request: Request, topic: Topic | None) -> str | None:

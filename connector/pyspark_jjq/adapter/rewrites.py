@@ -11,8 +11,8 @@ from pyspark.sql.types import StructType
 from jjq import InvalidArgument, Topic
 from jjq.integration import Hint, Precondition
 from pyspark_jjq import versions
-from pyspark_jjq.catalog.names import Request
-from pyspark_jjq.catalog.table import Table
+from pyspark_jjq.adapter.names import Request
+from pyspark_jjq.adapter.table import Table
 
 log = logging.getLogger("jjq.spark")
 

@@ -17,11 +17,11 @@ from pyspark.sql.types import IntegerType, StructField, StructType
 
 from jjq import DamagedSegment, DataLoss, ReadPoint, Slice, Topic, TopicDeleted
 from jjq.integration import Divided, has_bases, is_hidden, last_emptied, last_redacted, store_time_us
-from pyspark_jjq.catalog import layouts
-from pyspark_jjq.catalog.filters import ALWAYS, all_of, translate
-from pyspark_jjq.catalog.first_use import FirstUse, FixedTopic
-from pyspark_jjq.catalog.names import Request
-from pyspark_jjq.catalog.scan import QueryReader
+from pyspark_jjq.adapter import layouts
+from pyspark_jjq.adapter.filters import ALWAYS, all_of, translate
+from pyspark_jjq.adapter.first_use import FirstUse, FixedTopic
+from pyspark_jjq.adapter.names import Request
+from pyspark_jjq.adapter.scan import QueryReader
 from pyspark_jjq.options.boundaries import Boundary, Instant
 from pyspark_jjq.options.parse import SourceOptions, parse_source, warn_ignored
 from pyspark_jjq.read import ranges, scans

@@ -8,7 +8,7 @@ from typing import Any
 
 from jjq import InvalidArgument, Topic, TopicConfig
 from jjq.integration import APPEND_ONLY, did_you_mean, format_duration
-from pyspark_jjq.catalog.options import CONNECTION
+from pyspark_jjq.adapter.options import CONNECTION
 from pyspark_jjq.options.values import number, suggest_name
 from pyspark_jjq.write.partition_columns import PARTITIONED_BY
 

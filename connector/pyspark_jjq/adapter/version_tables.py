@@ -12,9 +12,9 @@ from pyspark.sql.pandas.types import from_arrow_schema
 from pyspark.sql.types import StructType
 
 from jjq import InvalidArgument
-from pyspark_jjq.catalog import description
-from pyspark_jjq.catalog.names import Request, store_of
-from pyspark_jjq.catalog.table import Table
+from pyspark_jjq.adapter import description
+from pyspark_jjq.adapter.names import Request, store_of
+from pyspark_jjq.adapter.table import Table
 
 _SUFFIX = "$versions"
 _COLUMNS = pa.schema(

@@ -17,13 +17,13 @@ from jjq import (
     TopicExists,
 )
 from jjq.integration import Swap, merge_schemas
-from pyspark_jjq.catalog.definition import LENGTH_KEY, accepted_format, own_properties, stored_columns, topic_arguments
-from pyspark_jjq.catalog.description import describe
-from pyspark_jjq.catalog.names import Request, is_changes, name_of, renamed, store_of, topic_of
-from pyspark_jjq.catalog.options import Connection
-from pyspark_jjq.catalog.properties import PROVIDER, settings_of
-from pyspark_jjq.catalog.table import Table
-from pyspark_jjq.catalog.views import check_no_view, view_of
+from pyspark_jjq.adapter.definition import LENGTH_KEY, accepted_format, own_properties, stored_columns, topic_arguments
+from pyspark_jjq.adapter.description import describe
+from pyspark_jjq.adapter.names import Request, is_changes, name_of, renamed, store_of, topic_of
+from pyspark_jjq.adapter.options import Connection
+from pyspark_jjq.adapter.properties import PROVIDER, settings_of
+from pyspark_jjq.adapter.table import Table
+from pyspark_jjq.adapter.views import check_no_view, view_of
 from pyspark_jjq.schemas import DETAILS, check_details, spark_field
 from pyspark_jjq.write.columns import looks_like_kafka
 from pyspark_jjq.write.partition_columns import (

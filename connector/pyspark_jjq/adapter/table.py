@@ -15,7 +15,7 @@ from pyspark.sql.types import NumericType, StructField, StructType
 
 from jjq import InvalidArgument, SchemaMismatch, Topic, TopicDeleted
 from jjq.integration import DELETED, topic_to_read_at, version_of
-from pyspark_jjq.catalog.properties import INHERITED, INHERITED_KEY, properties_of
+from pyspark_jjq.adapter.properties import INHERITED, INHERITED_KEY, properties_of
 from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.options.selection import Selection
 from pyspark_jjq.read.rows import METADATA_TYPES, spark_schema

@@ -40,7 +40,7 @@ def sources() -> dict[str, bytes]:
     def keep(part: re.Match[bytes]) -> bytes:
         return part[0] if (int(part[1]), int(part[2])) <= SPARK else b"\n" * part[0].count(b"\n")
 
-    files = (resources.files("pyspark_jjq.catalog") / "java").iterdir()
+    files = (resources.files("pyspark_jjq.adapter") / "java").iterdir()
     return {each.name: _VERSIONED.sub(keep, each.read_bytes()) for each in files}
 
 

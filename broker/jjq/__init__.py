@@ -10,19 +10,8 @@ with jjq.open("data/jjq") as store:
 ```
 """
 
-from jjq._aliases import aliased_module as __getattr__  # noqa: F401
-from jjq.api.accumulator import PushFuture
-from jjq.api.channel import Channel, Delivery
-from jjq.api.groups import GroupInfo, GroupMember, GroupPartition
-from jjq.api.producer import Producer
-from jjq.api.pubsub import PubSub
-from jjq.api.read_point import ReadPoint
-from jjq.api.stage import Stage
-from jjq.api.subscriber import Subscriber
-from jjq.api.topic import Topic
-from jjq.api.topic_log import TopicReader
-from jjq.base.versions import Version
-from jjq.config import TopicConfig
+import typing as _typing
+
 from jjq.errors import (
     BrokerUnavailable,
     ChannelNotFound,
@@ -63,27 +52,49 @@ from jjq.errors import (
     Unauthorized,
     WriterConflict,
 )
-from jjq.model import (
-    ChannelCounts,
-    Commit,
-    ConsumerInfo,
-    ObjectInfo,
-    PartitionLag,
-    PartitionOffsets,
-    Position,
-    PositionRange,
-    Positions,
-    Record,
-    SegmentInfo,
-    Slice,
-    StagedFile,
-    TopicOffsets,
-    WriterInfo,
-)
-from jjq.pipe_settings import PipeInfo
-from jjq.reports import BrokerInfo, LostRange, MaintenanceReport, Problem, RepairReport, VerifyReport
-from jjq.store import Store, connect
-from jjq.store import open_store as open  # noqa: A004 - used as jjq.open
+
+if _typing.TYPE_CHECKING:
+    from types import ModuleType
+
+    from jjq.api.accumulator import PushFuture
+    from jjq.api.channel import Channel, Delivery
+    from jjq.api.groups import GroupInfo, GroupMember, GroupPartition
+    from jjq.api.producer import Producer
+    from jjq.api.pubsub import PubSub
+    from jjq.api.read_point import ReadPoint
+    from jjq.api.stage import Stage
+    from jjq.api.subscriber import Subscriber
+    from jjq.api.topic import Topic
+    from jjq.api.topic_log import TopicReader
+    from jjq.base.versions import Version
+    from jjq.config import TopicConfig
+    from jjq.model import (
+        ChannelCounts,
+        Commit,
+        ConsumerInfo,
+        ObjectInfo,
+        PartitionLag,
+        PartitionOffsets,
+        Position,
+        PositionRange,
+        Positions,
+        Record,
+        SegmentInfo,
+        Slice,
+        StagedFile,
+        TopicOffsets,
+        WriterInfo,
+    )
+    from jjq.pipe_settings import PipeInfo
+    from jjq.reports import BrokerInfo, LostRange, MaintenanceReport, Problem, RepairReport, VerifyReport
+    from jjq.store import Store, connect
+    from jjq.store import open_store as open  # noqa: A004 - used as jjq.open
+
+    def __getattr__(name: str) -> ModuleType: ...  # the module paths of release 0.1.0
+
+else:
+    from jjq._exports import find as __getattr__  # noqa: F401
+    from jjq._exports import names as __dir__  # noqa: F401
 
 __version__ = "0.10.0.dev0"
 

@@ -37,11 +37,4 @@ class _AliasImporter:
             vars(module).update({name: value for name, value in names.items() if not name.startswith("_")})
 
 
-def aliased_module(name: str) -> ModuleType:
-    """Resolves `jjq.<name>` where a program reads it as an attribute without importing it."""
-    if f"jjq.{name}" not in ALIASES:
-        raise AttributeError(f"module 'jjq' has no attribute {name!r}")
-    return importlib.import_module(f"jjq.{name}")
-
-
 sys.meta_path.append(_AliasImporter())

@@ -21,6 +21,7 @@ WHEN_FULL = ("drop_oldest", "drop_newest", "refuse")
 COMPRESSIONS = (None, "lz4", "zstd")
 MAX_PARTITIONS = 1024
 MAX_RECORD_BYTES = (1 << 31) - (1 << 20)
+HOT_BYTES = 256 << 20  # the default size of a store's cache
 DAY_US = 86_400_000_000
 GRACE_US = 600_000_000  # how long a file outlives its catalog row, so that planned reads can finish
 EMPTIED = "emptied"  # an entry beside a topic's stored settings: the time and end offsets of its last `empty`

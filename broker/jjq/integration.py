@@ -43,6 +43,7 @@ from jjq.api.writes.preconditions import APPEND_ONLY, Precondition, check_may_ch
 from jjq.api.writes.provenance import Provenance
 from jjq.api.writes.rebasing import rebase
 from jjq.api.writes.target import DATABASE_BYTES, Owner
+from jjq.backends import preload
 from jjq.base.background import overlapped
 from jjq.base.backoff import Backoff
 from jjq.base.checks import counted, reject_tilde, short_repr, unique
@@ -201,6 +202,7 @@ __all__ = [
     "plan_first_batch",
     "plan_overwrite",
     "plan_pieces",
+    "preload",
     "read_before",
     "read_feed",
     "read_latest",

@@ -6,7 +6,7 @@ import logging
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import IO, Any
+from typing import IO, TYPE_CHECKING, Any, cast
 
 import pyarrow as pa
 
@@ -32,17 +32,13 @@ from jjq.api.subscriber import Subscriber
 from jjq.api.topic import Topic
 from jjq.api.topic_log import TopicReader
 from jjq.api.topic_methods import TopicMethods
+from jjq.backends import connect_client, open_engine
 from jjq.base.checks import check_int, flag, list_of
 from jjq.base.clock import now_us
 from jjq.base.suggestions import keywords, suggest_keywords
-from jjq.base.urls import is_database_url
-from jjq.catalog.garbage import SUFFIXES, partition_key
 from jjq.columns.definitions import to_schema
 from jjq.columns.evolution import reordered_structs
-from jjq.config import Duration, check_partitions
-from jjq.directory.root import directory_of
-from jjq.directory.storage import DirectoryStorage
-from jjq.engine.backend import Engine
+from jjq.config import HOT_BYTES, Duration, check_partitions
 from jjq.errors import InvalidArgument
 from jjq.format.sealed import BATCH_BYTES
 from jjq.model import (
@@ -58,10 +54,11 @@ from jjq.model import (
     check_topic,
 )
 from jjq.reports import BrokerInfo, MaintenanceReport, Progress, VerifyReport
-from jjq.storage.cache import DEFAULT_BYTES, HotStore
-from jjq.storage.context import Context
-from jjq.storage.contracts import Storage
-from jjq.system import posix
+
+if TYPE_CHECKING:  # each backend loads on first use
+    from jjq.engine.backend import Engine
+    from jjq.storage.cache import HotStore
+    from jjq.storage.context import Context
 
 
 @keywords("jjq.open")
@@ -71,7 +68,7 @@ def open_store(
     create: bool = True,
     read_only: bool | None = None,
     maintenance: bool = True,
-    hot_bytes: int = DEFAULT_BYTES,
+    hot_bytes: int = HOT_BYTES,
     create_topics: bool = True,
     data: str | os.PathLike[str] | None = None,
 ) -> Store:
@@ -117,12 +114,7 @@ def connect(
 
     Raises InvalidArgument, BrokerUnavailable or Unauthorized.
     """
-    # Keep gRPC off standard error; our errors and logger report the same problems.
-    os.environ.setdefault("GRPC_VERBOSITY", "NONE")
-    from jjq.client.backend import Client  # Flight is slow to import
-    from jjq.client.connection import Connection
-
-    connection = Connection(
+    client = connect_client(
         url,
         token=token,
         tls_ca=tls_ca,
@@ -131,7 +123,7 @@ def connect(
         retry_s=retry_s,
         on_state=on_state,
     )
-    store = Store.__new__(Store)._attach(Client(connection))  # the public constructor opens a directory
+    store = Store.__new__(Store)._attach(client)  # the public constructor opens a directory
     store.url = store.location
     return store
 
@@ -167,24 +159,12 @@ class Store(
         create: bool = True,
         read_only: bool | None = None,
         lock_fd: int | None = None,
-        hot_bytes: int = DEFAULT_BYTES,
+        hot_bytes: int = HOT_BYTES,
         create_topics: bool = True,
         data: str | os.PathLike[str] | None = None,
     ) -> None:
         """Like `jjq.open`, without background maintenance. Repair passes `lock_fd`; see `DirectoryStorage`."""
-        posix.require()
-        hot = HotStore(hot_bytes)
-        storage: Storage
-        if is_database_url(path):
-            from jjq.postgres.storage import PostgresStorage  # psycopg is optional
-
-            storage = PostgresStorage(path, data, create=create, read_only=bool(read_only))
-        elif data is not None:
-            directory_of(path)  # reports a mistyped URL
-            raise InvalidArgument("data needs a postgresql:// URL; to archive a directory's files, set a cold store")
-        else:
-            storage = DirectoryStorage(path, create=create, read_only=read_only, lock_fd=lock_fd)
-        self._attach(Engine(Context(storage, hot), create_topics))
+        self._attach(open_engine(path, create, read_only, lock_fd, hot_bytes, create_topics, data))
 
     def _attach(self, backend: Backend) -> Store:
         self.backend = backend
@@ -227,7 +207,7 @@ class Store(
         self.close()
 
     def __repr__(self) -> str:
-        state = "connected" if not isinstance(self.backend, Engine) else "read-only" if self.read_only else "open"
+        state = "connected" if not hasattr(self, "engine") else "read-only" if self.read_only else "open"
         return f"<Store {self.location!r} {'closed' if self._closing else state}>"
 
     def _repr_html_(self) -> str:
@@ -566,9 +546,9 @@ class Store(
     @property
     def engine(self) -> Engine:
         """The backend, with the additional operations that a broker needs."""
-        if not isinstance(self.backend, Engine):
-            raise AttributeError(f"the store at {self.location} is remote, so it has no local engine or files")  # noqa: TRY004 - for hasattr
-        return self.backend
+        if not hasattr(self.backend, "context"):  # `isinstance` would import the engine
+            raise AttributeError(f"the store at {self.location} is remote, so it has no local engine or files")
+        return cast("Engine", self.backend)
 
     @property
     def context(self) -> Context:
@@ -587,6 +567,8 @@ class Store(
 
     def segment_files(self, topic_id: str, partition: int, segment: str) -> list[str]:
         """Every file that a segment may have, relative to the store."""
+        from jjq.catalog.garbage import SUFFIXES, partition_key
+
         return [f"{partition_key(topic_id, partition)}/{segment}{suffix}" for suffix in SUFFIXES]
 
 

@@ -1,4 +1,4 @@
-"""The current code compared with release 0.1.0. Each side runs `release_workload` in its own process."""
+"""The current code compared with release 0.1.0, and its import with pyarrow's. Each side runs in its own process."""
 
 import functools
 import json
@@ -24,7 +24,16 @@ def compare(workload: str, turns: int, run: Run) -> list[Row]:
     return [Row(what, "release 0.1.0", "s", ours[what], theirs[what], at_most(1.15)) for what in ours]
 
 
+def imports(run: Run) -> list[Row]:
+    def seconds(module: str) -> float:
+        return float(run_python("-c", f"import timeit; print(timeit.timeit('import {module}', number=1))"))
+
+    ours, theirs = zip(*[(seconds("jjq"), seconds("pyarrow")) for _ in range(run.amount(15, 1))], strict=True)
+    return [Row("import jjq", "import pyarrow", "s", list(ours), list(theirs), at_most(1.5))]
+
+
 BENCHMARKS = {
+    "import": imports,
     "release-library": functools.partial(compare, "library", 7),
     "release-spark": functools.partial(compare, "spark", 1),
 }

@@ -4,12 +4,14 @@ import importlib
 import json
 import os
 import sys
+from time import perf_counter
 from timeit import repeat, timeit
 
 
 def library(path, count):
-    figures = {"import jjq": [timeit(lambda: importlib.import_module("jjq"), number=1)]}
-    with sys.modules["jjq"].open(path, maintenance=False) as store:
+    started = perf_counter()
+    with importlib.import_module("jjq").open(path, maintenance=False) as store:
+        figures = {"import jjq and open a store": [perf_counter() - started]}
         topic, value = store.create_topic("t", sync="none"), bytes(100)
         topic.push(value)
         figures["push, unsynced"] = [timeit(lambda: topic.push(value), number=count) / count]

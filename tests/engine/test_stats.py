@@ -12,10 +12,10 @@ import pyarrow as pa
 import pytest
 
 import jjq
+from jjq.api.damage import describe_existing
 from jjq.base.clock import now_us
 from jjq.engine.maintenance import scheduler
 from jjq.engine.maintenance.run import Maintenance
-from jjq.engine.stats import describe_existing
 from jjq.system.files import translate
 from tests.support.stores import assert_intact, roll, without_active_file
 

@@ -313,7 +313,7 @@ def test_budget_is_a_size_in_bytes(tmp_path: Path, wrong: Any) -> None:
 
 
 @pytest.mark.sampled(fast=1)
-@pytest.mark.parametrize("budget", [0, 200_000, cache.DEFAULT_BYTES])
+@pytest.mark.parametrize("budget", [0, 200_000, jjq.config.HOT_BYTES])
 @pytest.mark.slow
 def test_random_reads_return_the_same_records_regardless_of_caching(tmp_path: Path, budget: int) -> None:
     chance = random.Random(budget)

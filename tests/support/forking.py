@@ -19,6 +19,7 @@ from typing import Any
 import pandas as pd  # noqa: F401  preloaded: pyarrow imports it for its first array
 
 import jjq.cli  # noqa: F401  as jjq_command does
+from jjq.integration import preload
 from jjq_command import main
 
 
@@ -69,6 +70,7 @@ def exit_quickly(code: int) -> None:
 
 if __name__ == "__main__":
     end = exit_quickly if os.environ.get("QUICK_EXIT") else sys.exit
+    preload("directory")
     for module in sys.argv[1:]:
         importlib.import_module(module)
     gc.freeze()  # keeps each child's garbage collector from scanning the imported modules

@@ -7,6 +7,7 @@ from typing import Any
 import click
 
 import jjq
+from jjq.api.damage import Damaged, describe_existing
 from jjq.base.checks import byte_limit
 from jjq.base.clock import format_duration, parse_duration
 from jjq.base.suggestions import command_line
@@ -17,7 +18,6 @@ from jjq.cli.overview import channel_counts
 from jjq.cli.parsing import Group, Setting, option, settings
 from jjq.cli.records import output_option, record_printer
 from jjq.cli.usage import UsageError
-from jjq.engine.stats import Damaged, describe_existing
 from jjq.errors import InvalidArgument, JjqError
 
 group = Group("channel", "Manage channels, which share records among consumers.")

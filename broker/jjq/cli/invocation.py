@@ -12,7 +12,6 @@ import jjq
 from jjq.base.urls import is_database_url
 from jjq.cli import output
 from jjq.cli.usage import UsageError
-from jjq.directory.root import directory_of
 
 DEFAULT_STORE = "jjq-data"
 NEEDS_DIRECTORY = "this command needs the store's directory; run it on the broker's host with --store DIR"
@@ -44,6 +43,8 @@ class Invocation:
         """Return the store's directory or database URL. Raises UsageError if a broker is selected."""
         if self.broker_url():
             raise UsageError(NEEDS_DIRECTORY)
+        from jjq.directory.root import directory_of  # a broker's clients do not load the backends
+
         given = self.store or os.environ.get("JJQ_STORE") or DEFAULT_STORE
         return given if is_database_url(given) else directory_of(given)
 

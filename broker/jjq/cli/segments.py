@@ -6,12 +6,12 @@ from typing import Any
 
 import click
 
+from jjq.api.damage import Damaged, describe_existing
 from jjq.base.suggestions import command_line
 from jjq.cli import arguments, output
 from jjq.cli.invocation import Invocation
 from jjq.cli.parsing import Group
 from jjq.cli.usage import UsageError
-from jjq.engine.stats import Damaged, describe_existing
 from jjq.errors import JjqError
 from jjq.model import SegmentInfo
 

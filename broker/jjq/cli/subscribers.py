@@ -9,6 +9,7 @@ from typing import Any
 import click
 
 import jjq
+from jjq.api.damage import Damaged, describe_existing
 from jjq.base.clock import is_unit
 from jjq.base.suggestions import command_line
 from jjq.cli import arguments, output
@@ -18,7 +19,6 @@ from jjq.cli.overview import lag_columns
 from jjq.cli.parsing import Command, Group, Parsed, option
 from jjq.cli.records import output_option, record_printer
 from jjq.cli.usage import UsageError
-from jjq.engine.stats import Damaged, describe_existing
 
 group = Group("subscriber", "Manage subscribers, which are durable cursors on a topic.")
 _subscriber = click.argument("subscriber")

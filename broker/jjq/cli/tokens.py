@@ -15,7 +15,6 @@ from jjq.cli.invocation import Invocation, confirm
 from jjq.cli.parsing import Group, option
 from jjq.cli.serve import config_option, load_settings
 from jjq.server.auth.tokens import ACTIONS, Token, TokenFile
-from jjq.server.operations.shared_tokens import SharedTokens
 
 group = Group("token", "Create, list, rotate and revoke access tokens.")
 _duration = arguments.or_none(lambda text: parse_duration(text, "the duration"))
@@ -104,6 +103,8 @@ def _token_file(cli: Invocation, tokens: str | None, config: Path | None, *, cre
     if server.tokens is None:  # check that the directory is a store before writing tokens into it
         store = click.get_current_context().with_resource(server.open_store(create=create_store, maintenance=False))
         if is_database_url(server.store):
+            from jjq.server.operations.shared_tokens import SharedTokens  # loads the engine
+
             return SharedTokens(store)
     return TokenFile(server.tokens_file)
 

@@ -10,6 +10,7 @@ import click
 import pyarrow as pa
 
 import jjq
+from jjq.api.damage import Damaged, describe_existing
 from jjq.base.checks import size
 from jjq.cli import arguments, corrections, output
 from jjq.cli.arguments import integer, or_none, positive
@@ -17,7 +18,6 @@ from jjq.cli.file_options import file_options, notifier, open_sources, schema_fo
 from jjq.cli.invocation import Invocation, confirm
 from jjq.cli.parsing import Group, Parsed, Setting, option, settings
 from jjq.cli.usage import UsageError
-from jjq.engine.stats import Damaged, describe_existing
 from jjq.loading.options import ReadOptions
 from jjq.model import is_hidden
 

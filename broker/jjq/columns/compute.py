@@ -1,4 +1,4 @@
-"""Lazy proxy for `pyarrow.compute`, which would add a quarter to jjq's import time and is often unused.
+"""Lazy proxy for `pyarrow.compute`, which is slow to import and often unused.
 
 It also has substitutes for the functions that pyarrow 19 lacks.
 """
@@ -9,9 +9,12 @@ from typing import Any
 
 import pyarrow as pa
 
+from jjq.base.imports import late_import
+
 
 def __getattr__(name: str) -> Any:
-    import pyarrow.compute
+    with late_import():
+        import pyarrow.compute
 
     found = getattr(pyarrow.compute, name)
     globals()[name] = found  # later lookups bypass __getattr__

@@ -543,7 +543,7 @@ def _before_fork() -> None:
 
 
 def _after_fork_in_parent() -> None:
-    for driver in _stopped.drivers:
+    for driver in getattr(_stopped, "drivers", ()):  # unset if the fork waited for this module to load
         with contextlib.suppress(RuntimeError):  # acquiring it timed out
             driver._mutex.release()
     _stopped.drivers = []

@@ -12,7 +12,6 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 import pyarrow as pa
-import pyarrow.compute as pc
 
 from jjq.api.read_point import OverwritePoint
 from jjq.api.writes.losses import is_compacted
@@ -22,6 +21,7 @@ from jjq.base.continuation import Continuation, Copied
 from jjq.catalog import continuations, versions
 from jjq.catalog.removal_times import record_removal
 from jjq.catalog.rows import Driver, Statements
+from jjq.columns import compute as pc
 from jjq.engine.drafts import fill
 from jjq.engine.topic_log import open_topic
 from jjq.engine.write import objects, overwrites, staging

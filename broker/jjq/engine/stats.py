@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import errno
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from dataclasses import asdict
-from typing import Any, TypeVar
+from typing import Any
 
 from jjq.api.channel import Channel
+from jjq.api.damage import Damaged, describe_existing
 from jjq.api.subscriber import Subscriber
 from jjq.api.topic import Topic
 from jjq.catalog.uploads import Tiers
@@ -19,25 +19,13 @@ from jjq.engine.pipes.admin import EnginePipes
 from jjq.engine.topic_log import all_topics, log_reader
 from jjq.engine.transactions.held import HeldTransactions
 from jjq.errors import (
-    ChannelNotFound,
     DamagedSegment,
-    JjqError,
-    StoreError,
-    SubscriberNotFound,
-    TopicDeleted,
-    TopicNotFound,
 )
 from jjq.model import PartitionLag, PartitionOffsets
 from jjq.storage.bucket.cold import Settings
 from jjq.storage.bucket.reader import estimate_offset
 from jjq.storage.context import Context
 from jjq.storage.statistics import RATE_S, ChannelFigures, Figures, TopicFigures
-
-# These mean that the process lacks resources, not that a file is damaged.
-_RESOURCE_ERRORS = frozenset((errno.EMFILE, errno.ENFILE, errno.ENOMEM))
-Item = TypeVar("Item", bound=Topic | Subscriber | Channel)
-Found = TypeVar("Found")
-Damaged = list[dict[str, Any]]
 
 
 def stats(context: Context, topic: str | None = None) -> dict[str, Any]:
@@ -96,35 +84,6 @@ def _tiers(found: Tiers, *, archives: bool, active_bytes: int = 0) -> dict[str, 
     if not archives:
         found = found._replace(backlog_bytes=0, backlog_files=0)
     return found._replace(local_bytes=found.local_bytes + active_bytes)._asdict()
-
-
-def describe_existing(each: Iterable[Item], describe: Callable[[Item], Found], damaged: Damaged) -> list[Found]:
-    """Describes each item. Skips deleted ones, and lists damaged ones in `damaged` so that they hide no others."""
-    found = []
-    for one in each:
-        topic = one if isinstance(one, Topic) else one.topic
-        try:
-            found.append(describe(one))
-        except (TopicDeleted, TopicNotFound, SubscriberNotFound, ChannelNotFound):
-            continue
-        except (DamagedSegment, StoreError) as error:
-            if not _is_topic_damage(topic, error):
-                raise
-            what = "topic" if one is topic else "subscriber" if isinstance(one, Subscriber) else "channel"
-            damaged.append({"topic": topic.name, "what": what, "name": one.name, "error": _advised(error)})
-    return found
-
-
-def _is_topic_damage(topic: Topic, error: JjqError) -> bool:
-    """Whether an error concerns this topic's files rather than the store."""
-    if isinstance(error, DamagedSegment):
-        return True
-    return topic.id in str(error.details.get("path")) and error.details.get("errno") not in _RESOURCE_ERRORS
-
-
-def _advised(error: JjqError) -> str:
-    known = isinstance(error, StoreError) or "jjq repair" in error.message
-    return error.message if known else f"{error.message}; run `jjq repair`"
 
 
 def _topic(topic: Topic, found: TopicFigures, *, archives: bool) -> dict[str, Any]:

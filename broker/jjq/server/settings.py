@@ -20,7 +20,6 @@ from jjq.base.suggestions import meant
 from jjq.base.urls import is_database_url, is_loopback, without_password
 from jjq.config import MAX_PARTITIONS
 from jjq.directory import layout
-from jjq.directory.root import directory_of
 from jjq.errors import InvalidArgument
 from jjq.model import check_name
 from jjq.server.protocols import ProtocolSettings, check_ports, setting
@@ -245,6 +244,8 @@ def _store(value: Any) -> Path | str:
     if is_database_url(value):
         return value
     path = _path(value)
+    from jjq.directory.root import directory_of  # every command imports this module, and few need a backend
+
     directory_of(value)  # rejects other URLs
     return path
 

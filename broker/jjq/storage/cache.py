@@ -21,6 +21,7 @@ import pyarrow as pa
 
 from jjq.base.checks import counted, short_repr
 from jjq.base.environment import process_settings
+from jjq.config import HOT_BYTES
 from jjq.errors import InvalidArgument, JjqError
 from jjq.format.layout import Columns
 from jjq.format.sealed import SealedReader
@@ -32,7 +33,6 @@ from jjq.storage.reader import File, LogReader
 from jjq.system import descriptors
 from jjq.system.descriptors import READERS
 
-DEFAULT_BYTES = 256 << 20
 _MAX_FILES = 64  # each open file costs descriptors or a mapping
 _MAX_PREFETCHES = 64  # queued prefetches; the oldest are dropped
 _CONSUMER_PARTS = 4  # consumers other than subscribers keep one such part of a large batch, and decode it for each
@@ -147,7 +147,7 @@ class SegmentPins(Access):
 class HotStore:
     """The thread-safe cache. With `budget_bytes=0`, it keeps only a few open files."""
 
-    def __init__(self, budget_bytes: int = DEFAULT_BYTES) -> None:
+    def __init__(self, budget_bytes: int = HOT_BYTES) -> None:
         if type(budget_bytes) is not int or budget_bytes < 0:
             raise InvalidArgument(f"hot_bytes must be a non-negative integer, not {short_repr(budget_bytes)}")
         process_settings()  # an invalid one must fail now, and not in a later read

@@ -11,6 +11,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from typing import IO, Any, NamedTuple, Protocol
 
 from jjq.api.backend import RedactionStep
+from jjq.api.damage import Damaged, describe_existing
 from jjq.api.objects import Pairs
 from jjq.api.topic import Topic
 from jjq.api.topic_state import Timestamp
@@ -33,7 +34,6 @@ from jjq.engine.maintenance.scheduler import MaintenanceScheduler
 from jjq.engine.pipes.admin import EnginePipes
 from jjq.engine.read import Loss, Part, WaitingRead, Wanted, batches_of, is_readable, read, rewound
 from jjq.engine.redaction_state import RedactionWatch
-from jjq.engine.stats import Damaged, describe_existing
 from jjq.engine.topic_log import context_of, log_reader
 from jjq.engine.transactions.chunks import Spill
 from jjq.engine.transactions.held import HeldTransactions, StaleGeneration, StaleSpill

@@ -1,0 +1,52 @@
+"""Guards the imports that happen on first use, when the program is already running.
+
+- A child that is forked while another thread imports a module inherits the module's lock, and would wait for it forever.
+- In an application's tests, freezegun replaces the classes of `datetime`, which modules put in their tables of types.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import datetime as dt
+import os
+import threading
+import time
+from collections.abc import Iterator
+
+_FORK_WAIT_S = 30.0
+# In a container, because freezegun also replaces the globals of modules.
+_REAL = {(dt, "date"): dt.date, (dt, "datetime"): dt.datetime, (time, "monotonic"): time.monotonic}
+
+_lock = threading.RLock()
+
+
+@contextlib.contextmanager
+def late_import() -> Iterator[None]:
+    """Delay the forks of other threads, and give the imported modules the real clock and date classes.
+
+    These modules must not use the names of the package `jjq` while they load, which could deadlock.
+    """
+    with _lock, contextlib.ExitStack() as stack:
+        if dt.date is not _REAL[dt, "date"]:
+            for (module, name), real in _REAL.items():
+                stack.callback(setattr, module, name, getattr(module, name))
+                setattr(module, name, real)
+        yield
+
+
+def _after_fork_in_parent() -> None:
+    with contextlib.suppress(RuntimeError):  # acquiring it timed out
+        _lock.release()
+
+
+def _after_fork_in_child() -> None:
+    global _lock
+    _lock = threading.RLock()
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(
+        before=lambda: _lock.acquire(timeout=_FORK_WAIT_S),
+        after_in_parent=_after_fork_in_parent,
+        after_in_child=_after_fork_in_child,
+    )

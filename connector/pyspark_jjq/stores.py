@@ -6,6 +6,7 @@ import contextlib
 import functools
 import gc
 import os
+import re
 import sys
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -17,6 +18,7 @@ from pyspark import TaskContext
 import jjq
 from jjq import (
     BrokerUnavailable,
+    InvalidArgument,
     JjqError,
     PartitionOffsets,
     Store,
@@ -42,18 +44,22 @@ from pyspark_jjq.options.selection import Selection
 
 Result = TypeVar("Result")
 
-_opened: dict[tuple[int, str | tuple[str, Access]], tuple[object, Store]] = {}
+_Key = tuple[int, str | tuple[str, Access]]
+_opened: dict[_Key, tuple[object, Store]] = {}
 _polled_ids: dict[str, set[str]] = {}  # by a shared store's URL, the topics of its last poll
 
 # Spark does not retry a source's driver-side calls, so a transient disk error would end the query.
 ATTEMPTS = 5
 FIRST_PAUSE_S = 0.05
 
+_ADDRESS = r"([\w.-]+|\[[\da-fA-F:.]+\]):[1-9]\d{2,4}"  # a shorter number is more likely part of a time or a name
+_ADDRESSES = re.compile(rf"{_ADDRESS}(, *{_ADDRESS})*")
+
 
 def open_store(path: str, *, create: bool = False) -> Store:
     """Return the cached store for a directory, SharedUrl or BrokerUrl, opening it on first use.
 
-    Raises BrokerUnavailable, or StoreNotFound if the store is missing and `create` is false.
+    Raises BrokerUnavailable, or StoreNotFound if the store is missing and `create` is false. See also `check_new_store`.
     """
     if isinstance(path, BrokerUrl):
         return _connect(path)
@@ -65,15 +71,49 @@ def open_store(path: str, *, create: bool = False) -> Store:
     known = _opened.get(key)
     if known is not None and known[0] == identity and identity is not None:
         return known[1]
+    if (advice := _address_advice(path)) is not None:
+        raise InvalidArgument(advice, option="path") if create else StoreNotFound(advice)
     # Driver-side processes live as long as the query, so they run maintenance. Tasks do not.
     store = jjq.open(path, create=create, maintenance=TaskContext.get() is None)
     maintain_while_present(store)  # Spark's workers outlive a temporary store
-    _opened[key] = (store_identity(path), store)
     if known is not None:
-        with contextlib.suppress(JjqError, OSError):  # its files may be gone
-            known[1].close()
+        _discard(key, known[1])
+    return _keep(key, store_identity(path), store)
+
+
+def _keep(key: _Key, identity: object, store: Store) -> Store:
+    """Cache a store and return it. If another thread has opened it meanwhile, return that thread's instead."""
+    kept = _opened.setdefault(key, (identity, store))[1]
+    if kept is not store:
+        store.close()
     freeze_gc()
-    return store
+    return kept
+
+
+def _discard(key: _Key, store: Store) -> None:
+    """Close a store that was removed or replaced."""
+    if _opened.get(key, (None, None))[1] is store:
+        _opened.pop(key, None)
+    with contextlib.suppress(JjqError, OSError):  # its files may be gone
+        store.close()
+
+
+def check_new_store(path: str) -> None:
+    """Raise InvalidArgument if a write must not create a store here."""
+    if not isinstance(path, BrokerUrl | SharedUrl) and (advice := _address_advice(path)) is not None:
+        raise InvalidArgument(advice, option="path")
+
+
+def _address_advice(path: str) -> str | None:
+    """Explain the mistake if a missing directory is named like Kafka's bootstrap servers, or else return None."""
+    directory, name = os.path.split(os.path.abspath(path))  # a catalog's path is already absolute
+    if not _ADDRESSES.fullmatch(name) or directory != os.getcwd() or os.path.exists(path):
+        return None
+    addresses = re.sub(r":909\d(?=,|$)", ":4750", name.replace(" ", ""))
+    return (
+        f'the path {name!r} looks like an address, and no directory has that name; for a broker, use "jjq://{addresses}", '
+        "with its Flight port rather than its Kafka port. For a local store of that name, create the directory first"
+    )
 
 
 @functools.cache
@@ -127,23 +167,20 @@ def polled_store(path: str) -> Store:
 
 def _open_shared(url: SharedUrl, create: bool) -> Store:
     key = (os.getpid(), url.full)
-    if key in _opened:
-        store = _opened[key][1]
+    if (known := _opened.get(key)) is not None:
+        store = known[1]
         try:
             store.engine.probe()
             return store
         except JjqError as error:
             if error.retryable:  # the store's calls wait for the server
                 return store
-            del _opened[key]  # it was removed or replaced
-            store.close()
+            _discard(key, store)
     # A worker needs the database only for moments, so it gives up its one connection when that is idle.
     in_task = TaskContext.get() is not None
     limits = f"{'&' if '?' in url.full else '?'}pool_size=1&idle_s=1" if in_task else ""
     store = jjq.open(url.full + limits, data=url.data, create=create, maintenance=not in_task)
-    _opened[key] = None, store
-    freeze_gc()
-    return store
+    return _keep(key, None, store)
 
 
 def _connect(broker: BrokerUrl) -> Store:
@@ -164,8 +201,7 @@ def _connect(broker: BrokerUrl) -> Store:
             store.see_cold_store()
         if access.files is not None:
             store.see_files(access.files)
-        known = _opened[key] = None, store
-        freeze_gc()
+        return _keep(key, None, store)
     return known[1]
 
 

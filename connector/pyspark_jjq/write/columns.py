@@ -51,6 +51,13 @@ def looks_like_kafka(schema: StructType) -> bool:
     return isinstance(types.get("value"), _BYTES) and types.keys() <= {*KAFKA_COLUMNS, *READ_ONLY_COLUMNS}
 
 
+def columns_beyond_kafka(schema: StructType) -> list[str]:
+    """Return the other columns of a frame that has Kafka's `key` and `value`. They give a new topic a schema."""
+    kafka = StructType([field for field in schema if field.name in (*KAFKA_COLUMNS, *READ_ONLY_COLUMNS)])
+    is_meant_for_kafka = "key" in kafka.names and looks_like_kafka(kafka)
+    return [name for name in schema.names if name not in kafka.names] if is_meant_for_kafka else []
+
+
 def check_case(schema: StructType) -> None:
     """Reject Kafka's column names in the wrong case. Ignoring a column such as `Key` would lose data."""
     for name in schema.fieldNames():

@@ -34,7 +34,7 @@ from jjq.integration import (
 from jjq.integration import compute as pc
 from pyspark_jjq.options.parse import TOPIC_SETTINGS, SinkOptions, warn_ignored
 from pyspark_jjq.schemas import check_details, inexact_type, topic_schema
-from pyspark_jjq.stores import DriverPath, find_topic, open_store
+from pyspark_jjq.stores import DriverPath, check_new_store, find_topic, open_store
 from pyspark_jjq.write.columns import (
     check_case,
     check_declared_key,
@@ -42,6 +42,7 @@ from pyspark_jjq.write.columns import (
     check_key,
     check_names,
     check_sequence,
+    columns_beyond_kafka,
     delete_column,
     looks_like_kafka,
     timestamp_column,
@@ -163,6 +164,7 @@ def _store(options: SinkOptions) -> Store | None:
         return open_store(options.path)
     except StoreNotFound:
         if options.create_topic:
+            check_new_store(options.path)
             return None
         raise
 
@@ -304,6 +306,8 @@ class Destination(abc.ABC):
             _warn_settings_ignored(self.options.path, self.options.topic, self.ignored_settings)
         if self.ignores_timestamps:
             _warn_timestamps_ignored(self.options.path, self.options.topic)
+        if self.new and not self._key_columns() and (extra := columns_beyond_kafka(self.schema)):
+            _warn_not_kafka_rows(self.options.path, self.options.topic, ", ".join(extra))
         for schema in (topic_schema(self.schema), self.wanted or pa.schema([])):
             for name in match_names(self._key_columns(), schema.names):
                 if name in schema.names and (kind := inexact_type(schema.field(name))):
@@ -503,6 +507,17 @@ class KafkaRows(Destination):
 @cache
 def _warn_settings_ignored(path: str, topic: str, options: str) -> None:
     log.warning("topic %r already exists and keeps its own %s; use `jjq topic alter` to change it", topic, options)
+
+
+@cache
+def _warn_not_kafka_rows(path: str, topic: str, columns: str) -> None:
+    log.warning(
+        "this write creates topic %r with a schema, because it has %s beside key and value, so Kafka's consumers get no "
+        "key, and each row as JSON. For plain keys and values, delete the topic and write it without the other columns. "
+        'To keep the columns and give each record its key, set .option("keyColumn", "key")',
+        topic,
+        columns,
+    )
 
 
 @cache

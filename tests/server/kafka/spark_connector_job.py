@@ -7,9 +7,21 @@ import json
 import sys
 import time
 
-from tests.bench.spark_session import session
+from pyspark.sql import SparkSession
 
 COLUMNS = ("partition", "offset", "timestampType", "string(key)", "string(value)", "to_json(headers)")
+
+
+def session():
+    """A session without jjq's packages, which Spark 3.5 cannot import."""
+    settings = {
+        "spark.master": "local[2]",
+        "spark.ui.enabled": False,
+        "spark.driver.bindAddress": "127.0.0.1",
+        "spark.driver.host": "127.0.0.1",
+        "spark.sql.session.timeZone": "UTC",
+    }
+    return SparkSession.builder.config(map=settings).getOrCreate()
 
 
 def write(options, topic, first, end):
@@ -45,6 +57,7 @@ def scenario(topic, address, checkpoint):
     boundary = int(time.time() * 1000)
     write(options | {"kafka.compression.type": "zstd"}, topic, 90, 120)
     return {
+        "version": spark.version,
         "stream": first,
         "resumed": stream(),
         "all": batch(),

@@ -3,9 +3,26 @@
 import pytest
 
 from tests.support.adapter import ADAPTER_VARIABLE, LONG_FILES
-from tests.support.installs import pyspark, python
+from tests.support.installs import ROOT, pyspark, python
+from tests.support.tiers import part_of
 
 pytestmark = [pytest.mark.exhaustive, pytest.mark.spark, pytest.mark.timeout(1800)]
+
+# Databricks, EMR and Glue keep this version for years, so it gets every test of these parts that starts Spark, except
+# the soak tests. The others in tests/connector call the interfaces of Spark 4.2 themselves.
+LONG_TERM = "4.1.0"
+LONG_TERM_FILES = [
+    name
+    for name in sorted(f"spark/{path.name}" for path in (ROOT / "tests" / "spark").glob("test_*.py"))
+    if part_of(name) in ("spark", "catalog", "jobs")
+]
+
+
+@pytest.mark.timeout(3600)
+@pytest.mark.parametrize("name", [*LONG_TERM_FILES, "jobs"])
+def test_the_spark_catalog_and_jobs_parts_on_the_long_term_spark(name: str) -> None:
+    output = python("-m", "tests.compat.on_spark", LONG_TERM, "-q", "--all", "-m", "not soak", f"tests/{name}")
+    assert f"Spark {LONG_TERM}" in output
 
 
 @pytest.mark.parametrize("version", ["4.0.0", "4.1.0", "4.2.0"])
@@ -18,7 +35,7 @@ def test_types_filters_and_streams(version: str, adapter: str, monkeypatch: pyte
     assert " passed" in output
 
 
-@pytest.mark.parametrize("version", ["4.0.0", "4.1.0", "4.2.0"])
+@pytest.mark.parametrize("version", ["4.0.0", "4.2.0"])
 def test_catalog(version: str) -> None:
     options = ["-qs", "--all", "--tb=short", "-Wignore", "--noconftest", "-p", "tests.compat.spark_plugin"]
     files = [
@@ -37,7 +54,7 @@ def test_catalog(version: str) -> None:
     assert " passed" in output
 
 
-@pytest.mark.parametrize("version", ["4.0.0", "4.1.0", "4.2.0"])
+@pytest.mark.parametrize("version", ["4.0.0", "4.2.0"])
 def test_tasks_run_in_the_shipped_environment(version: str) -> None:
     options = ["-q", "--all", "--tb=short", "-Wignore", "--noconftest"]
     assert "2 passed" in python("-m", "pytest", *options, "tests/spark/test_archives.py", path=(pyspark(version),))

@@ -19,7 +19,7 @@ from pyspark.sql import SparkSession
 import pyspark_jjq
 from spark_jobs import submit
 from tests.support.adapter import ADAPTER_SETTING, SHARED_SETTINGS, USES_ADAPTER
-from tests.support.readers import close_stores
+from tests.support.connector_stores import close_stores
 
 # In a JVM that lives for minutes on two cores, the second compiler and a parallel collector cost more than they save.
 # The first compiler's frames are large, so Spark's own recursion over a long filter needs more than the default stack.

@@ -14,10 +14,13 @@ from pyspark.errors import StreamingQueryException
 
 import jjq
 from pyspark_jjq import register_catalog
+from pyspark_jjq.versions import SPARK
 from tests.spark.programs.real_time_job import SETTINGS, writer_of
 from tests.spark.test_catalog_columnar import NESTED, VALUES, draw
 from tests.support.brokers import create_token_secret, serving
 from tests.support.cluster import wait_until
+
+pytestmark = pytest.mark.skipif(SPARK < (4, 2), reason="real-time mode needs Spark 4.2")
 
 CHILD = "pyspark_jjq.real_time"
 

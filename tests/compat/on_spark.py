@@ -1,0 +1,20 @@
+"""Runs pytest on another Spark: `python -m tests.compat.on_spark VERSION [PYTEST ARGUMENTS]`."""
+
+import os
+import subprocess
+import sys
+
+import pytest
+
+from tests.support.installs import pyspark
+
+if __name__ == "__main__":
+    version, *arguments = sys.argv[1:]
+    paths = filter(None, (str(pyspark(version)), os.environ.get("PYTHONPATH")))
+    environment = {name: value for name, value in os.environ.items() if name != "SPARK_HOME"}
+    environment["PYTHONPATH"] = os.pathsep.join(paths)
+    report = "import pyspark; print('Spark', pyspark.__version__)"
+    subprocess.run([sys.executable, "-c", report], env=environment, check=True)
+    # An older Spark warns about the locked pandas and PyArrow.
+    code = subprocess.call([sys.executable, "-m", "pytest", "--tb=short", "-Wignore", *arguments], env=environment)
+    sys.exit(0 if code == pytest.ExitCode.NO_TESTS_COLLECTED else code)  # such as a file with only soak tests

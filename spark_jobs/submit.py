@@ -186,13 +186,14 @@ def spark_home() -> Path:
     """Return a Spark home that starts Python workers faster. Raises JobError if Spark is missing.
 
     Workers prefer Spark's zipped Python code, and compile it at every start. This home links to everything in the
-    installed Spark except that archive. A Spark outside a virtual environment is returned as it is.
+    installed Spark except that archive. Outside a virtual environment, or if it has no such archive, the
+    installed Spark is returned as it is.
     """
     spec = importlib.util.find_spec("pyspark")
     if spec is None or spec.origin is None:
         raise JobError("pyspark is not installed: in a jjq checkout, run pip install '.[spark]' or ./run setup")
     installed, home = Path(spec.origin).parent, Path(sys.prefix) / ".spark"
-    if sys.prefix == sys.base_prefix or not installed.is_relative_to(sys.prefix):
+    if sys.prefix == sys.base_prefix or not (installed / "python").exists():
         return installed
     try:
         home.mkdir(exist_ok=True)

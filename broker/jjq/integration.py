@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 from jjq.api import table_names
 from jjq.api.appending_stage import AppendingStage
 from jjq.api.erased_times import erased_times
+from jjq.api.kept_offsets import resume_at
 from jjq.api.read_point import last_emptied, last_redacted
 from jjq.api.row_keys import record_keys
 from jjq.api.tables.as_of import ends_as_of
@@ -211,6 +212,7 @@ __all__ = [
     "record_keys",
     "refuse_omitted_base",
     "reject_tilde",
+    "resume_at",
     "run_with_call",
     "short_repr",
     "store_identity",

@@ -503,7 +503,7 @@ class TopicRow:
 
     @property
     def earlier_ids(self) -> Sequence[str]:
-        """The IDs of the latest corrected topics that this one continues."""
+        """The IDs of the latest corrected topics that this one continues. To test an ID, use `continues`."""
         return found.earlier if (found := self.swap.continuation) else ()
 
     @property
@@ -511,12 +511,25 @@ class TopicRow:
         """The ID of the first topic in a series of corrections that have kept the offsets."""
         return found.numbered_by if (found := self.swap.continuation) else self.id
 
-    def continues(self, old: TopicRow) -> bool:
-        """Whether only corrections lie between an earlier topic and this one."""
-        if (found := self.swap.continuation) is None or old.id == self.id:
+    def continues(self, old: TopicRow | str) -> bool:
+        """Whether only corrections lie between an earlier topic, or the one with that ID, and this one."""
+        old_id, found = old if isinstance(old, str) else old.id, self.swap.continuation
+        if found is None or old_id == self.id:
             return False
-        is_same_table = (old.name, old.origin) == (self.name, self.origin)
-        return old.id in found.earlier or (is_same_table and found.since <= old.named_at < self.named_at)
+        if found.distance(old_id) is not None:
+            return True
+        # Release 0.10.0 keeps only the latest IDs of a series.
+        if isinstance(old, str) or (old.name, old.origin) != (self.name, self.origin):
+            return False
+        return found.since <= old.named_at < self.named_at
+
+    def stands_for(self, topic_id: str) -> bool:
+        """Whether this is the topic with that ID, or continues it."""
+        return topic_id == self.id or self.continues(topic_id)
+
+    def keeps_offsets_of(self, topic_id: str) -> bool:
+        """Whether this is the topic with that ID, or continues it with its offsets."""
+        return topic_id == self.id or bool((found := self.swap.continuation) and found.keeps_offsets_of(topic_id))
 
     @property
     def last_visible_as(self) -> str | None:

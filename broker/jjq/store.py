@@ -424,7 +424,7 @@ class Store(
     ) -> Iterator[list[Record]]:
         """Yields lists of records forever, starting at an `(offset, lineage)` in each partition. Saves no position."""
         topic = topic if isinstance(topic, Topic) else self.topic(topic)
-        topic._check_offsets({partition: place[0] for partition, place in places.items()})
+        topic._check_start({partition: place[0] for partition, place in places.items()})
         return across_corrections(self._open(), topic._fixed(), places, columns, flag(new_partitions, "new_partitions"))
 
     def stage(

@@ -49,15 +49,39 @@ def test_only_one_of_several_simultaneous_loads_of_a_day_remains(store, days, lo
 
 
 @both_plans
-def test_a_load_and_a_replacement_exclude_each_other(store, days, load):
+def test_loads_of_different_days_do_not_conflict(store, days, load):
     appending, replacing = load(store, 2, (2, 2)), load(store, 1, (3, 1))
     appending()
-    assert failed_precondition(replacing) == "no_new_records"
-    appending, replacing = load(store, 3, (4, 3)), load(store, 1, (5, 1))
     replacing()
-    assert failed_precondition(appending) == "same_topic"
-    assert table(store.topic("t")) == [(2, 2), (5, 1)]
-    assert [found["kind"] for found in store.stats()["hidden"]] == ["replaced"]
+    commits = [load(store, 1, (4, 1)), load(store, 3, (5, 3)), load(store, 2, (6, 2))]
+    for commit in commits:
+        commit()
+    assert table(store.topic("t")) == [(4, 1), (5, 3), (6, 2)]
+    assert {found["kind"] for found in store.stats()["hidden"]} == {"replaced"}
+
+
+@both_plans
+@pytest.mark.parametrize("day", [1, 2])
+def test_a_load_conflicts_with_a_correction_that_changed_its_day(store, days, load, day):
+    days.push({"id": 9, "day": 9})
+    first, second = load(store, day, (2, day)), load(store, day, (3, day))
+    first()
+    store.delete_rows("t", "day = 9")
+    assert failed_precondition(second) == "same_topic"
+    assert table(store.topic("t")) == [(1, 1)] * (day == 2) + [(2, day)]
+    assert {found["kind"] for found in store.stats()["hidden"]} == {"replaced"}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_consumer", [False, True])
+def test_parallel_loads_of_different_days_all_succeed(store, days, has_consumer):
+    days.push_many([{"id": day, "day": day} for day in range(2, 7)])
+    if has_consumer:
+        days.keep_offsets()
+    with ThreadPoolExecutor(8) as pool:
+        list(pool.map(lambda n: store.overwrite_topic("t", [{"id": -n, "day": n}], f"day = {n}"), range(1, 9)))
+    assert table(store.topic("t")) == [(-day, day) for day in range(8, 0, -1)]
+    assert {found["kind"] for found in store.stats()["hidden"]} == {"replaced"}
 
 
 @pytest.mark.slow

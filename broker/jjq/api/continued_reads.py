@@ -7,6 +7,7 @@ import logging
 from collections.abc import Iterator, Mapping, Sequence
 
 from jjq.api.backend import Backend
+from jjq.api.kept_offsets import resume_at
 from jjq.api.topic import Topic
 from jjq.errors import TopicDeleted
 from jjq.model import PartitionOffsets, Place, Record, TopicRow
@@ -28,15 +29,18 @@ def resumed(
     is_previous = old_id == found.earlier[-1]
     for partition in reached.keys() & range(len(found.floors)):
         offset = reached[partition][0]
+        start, lineage = places[partition]
+        if found.keeps_offsets_of(old_id):
+            places[partition] = max(start, resume_at(row, old_id, partition, offset)), lineage
+            continue
         if isinstance(old, TopicRow):
             moved = found.lowest_from(old.swap.continuation, partition, offset)
         else:
-            moved = offset if found.keeps_offsets_of(old_id) else found.translate(old_id, partition, offset) or 0
+            moved = found.translate(old_id, partition, offset) or 0
         if is_previous and offset <= found.first_removed[partition] < found.floors[partition]:
             moved = offset - found.early_shifts[partition]
         elif moved < found.series_floors[partition] and found.translate(old_id, partition, offset) is None:
             _log.warning("a subscription was behind rows that left topic %r, so it may get records again", row.name)
-        start, lineage = places[partition]
         places[partition] = max(start, moved), lineage
     return places
 
@@ -44,14 +48,20 @@ def resumed(
 def in_successor(
     topic: Topic, offsets: Mapping[int, int], *, new_partitions: bool = True
 ) -> tuple[Topic, dict[int, Place]] | None:
-    """The successor and the same positions in it. None if there is none, or a position is before a removed row."""
+    """The successor and the same positions in it.
+
+    None if there is none, or if it has other offsets and a position is before a removed row.
+    """
     while (row := topic.successor_row()) is not None and (found := row.swap.continuation) is not None:
         moved = {}
         for partition in range(len(found.floors)) if new_partitions else offsets:
-            offset = found.translate_from(topic.row.swap.continuation, partition, offsets.get(partition, 0))
-            if offset is None:
+            offset = offsets.get(partition, 0)
+            if found.keeps_offsets_of(topic.id):
+                moved[partition] = resume_at(row, topic.id, partition, offset)
+            elif (same := found.translate_from(topic.row.swap.continuation, partition, offset)) is not None:
+                moved[partition] = same
+            else:
                 return None
-            moved[partition] = offset
         successor = Topic(topic._log.for_topic(row), row).stay()
         with contextlib.suppress(TopicDeleted):  # it was corrected again
             bounds = successor.offsets()
@@ -67,6 +77,7 @@ def across_corrections(
     new_partitions: bool,
 ) -> Iterator[list[Record]]:
     """Follows the topic, and then each successor. No push may move the handle `topic`."""
+    places = {p: (resume_at(topic.row, None, p, offset), lineage) for p, (offset, lineage) in places.items()}
     while True:
         offsets = {partition: offset for partition, (offset, _) in places.items()}
         try:

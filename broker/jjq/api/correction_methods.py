@@ -11,6 +11,7 @@ from jjq.api.topic import Topic
 from jjq.api.writes.corrections import EVERY_ROW, Correction
 from jjq.api.writes.new_rows import is_in_memory, tables_of
 from jjq.api.writes.provenance import read_point_of
+from jjq.api.writes.repeating import losing_as_conflict
 from jjq.api.writes.restoring import Restore
 from jjq.api.writes.target import WriteStore
 from jjq.base.checks import short_repr
@@ -68,5 +69,6 @@ class CorrectionMethods(ABC):
         replaces the topic, as does one with `sequence_by`. Raises DataLoss if the history does not reach back that far.
         Returns a new handle.
         """
-        Restore(self._correction(name), time, version).run()
+        with losing_as_conflict(name):
+            Restore(self._correction(name), time, version).run()
         return self._open().topic(name)

@@ -24,6 +24,7 @@ class Features(NamedTuple):
     keeps_segments: bool = True  # the store can give a draft the records that a correction leaves unchanged
     keeps_ages: bool = True  # those records, and the rewritten ones, keep the time of their append
     continues: bool = True  # a correction can run beside writers and consumers
+    marks: bool = True  # a reader can make a topic keep its offsets, and a correction can repeat its copy
     releases: bool = True  # deliveries can be released and rejected, and a waiting receive can be interrupted
     resumes_parts: bool = True  # a batch for several partitions can be resent, given `since` for each
     appends_rows: bool = True  # one message can append a few rows to each of several topics

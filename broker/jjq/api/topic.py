@@ -86,7 +86,7 @@ class Topic(HidesInternals, AsyncTopicMethods, ReleasedTableReads):
         "plain", "past_state", "plan_read", "push_chosen", "read_table", "reader", "refresh_before_rounding",
         "retry_schema", "row", "select", "snapshot_outlines", "stamps", "table_snapshots",
         "uses_snapshots", "read_latest", "table_parts", "pinned", "set_following",
-        "follow", "refresh_for_write", "stay", "successor_row", "begin_copy",
+        "follow", "refresh_for_write", "stay", "successor_row", "begin_copy", "keep_offsets",
     })  # fmt: skip
 
     def __init__(self, log: TopicLog, row: TopicRow) -> None:
@@ -372,12 +372,13 @@ class Topic(HidesInternals, AsyncTopicMethods, ReleasedTableReads):
         current, skip = flag(latest_by_key, "latest_by_key"), skips_loss(on_data_loss)
         scan = Scan(self, start, end, columns, metadata, partitions, where, current, skip=skip, version=version)
         is_whole = isinstance(start, str) and isinstance(end, str) and (start, end) == ("earliest", "latest")
-        return self._on_one_topic(lambda: self._read(scan, on_data_loss), may_follow=is_whole)
+        return self._on_one_topic(lambda: self._read(scan, on_data_loss), may_follow=is_whole, or_with_offsets=True)
 
     def _read(self, scan: Scan, on_data_loss: str) -> pa.RecordBatchReader:
         start, end, columns, metadata, partitions = scan.start, scan.end, scan.columns, scan.metadata, scan.partitions
         current, skip = scan.current, scan.skip
-        self._check_offsets(start, end, partitions=partitions)
+        self._check_offsets(end, partitions=partitions)
+        self._check_start(start, partitions)
         if current or scan.where is not None or scan.version is not None:
             parts, rows = open_scan(scan)
             if scan.version is not None:
@@ -413,6 +414,10 @@ class Topic(HidesInternals, AsyncTopicMethods, ReleasedTableReads):
 
     def begin_copy(self, copied: Sequence[Copied], removed: int | None, is_strict: bool) -> None:
         self._log.begin_copy(copied, removed, is_strict)
+
+    def keep_offsets(self) -> None:
+        """Durably marks the table, so that its corrections keep the offsets. It does nothing in a read-only store."""
+        self._log.keep_offsets(self.row)
 
     def set_following(self, subscriber: str, follows: bool) -> None:
         if follows or self._log.has_versions():

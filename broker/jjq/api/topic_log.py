@@ -165,8 +165,11 @@ class TopicLog(TopicSource, Protocol):
     def begin_copy(self, copied: Sequence[Copied], removed: int | None, is_strict: bool) -> None:
         """Tells the empty draft of a correction what it will hold. `removed` is that of the read point."""
 
+    def keep_offsets(self, row: TopicRow) -> None:
+        """See `Topic.keep_offsets`."""
+
     def set_following(self, subscriber: str, follows: bool) -> None:
-        """Lets a replacement move a subscriber to the end of the new topic, instead of raising TopicInUse."""
+        """Lets a replacement move a subscriber to the new topic, instead of raising TopicInUse."""
 
     def read_range(self, start: Any, end: Any, **selection: Any) -> tuple[dict[int, int], pa.RecordBatchReader] | None:
         """Lets a backend plan a whole `Topic.read` in one round trip. None leaves the planning to `Topic`.

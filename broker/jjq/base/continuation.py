@@ -1,20 +1,51 @@
-"""How a corrected topic relates to the one that it continues."""
+"""How a corrected topic relates to the ones that it continues. This module does no I/O.
+
+A correction replaces a topic with a copy, its *successor*. A *series* is a topic and its successors, up to a replacement,
+revert or rename. Offsets have no gaps, so removing records moves others. Here, a correction removes `c` and `e`:
+
+    offset                    0  1  2  3  4  5  6
+    before                    a  b  c  d  e  f  g      first_removed = 2, floor = 5
+    it keeps the offsets            a  b  d  f  g      start = 2, shift = 0, early_shift = -2
+    it numbers from 0 again   a  b  d  f  g            start = 0, shift = 2, early_shift = 0
+
+A topic keeps its offsets if it has consumers, or readers that hold their own positions. Records then only move up, which
+gives the invariant: **while a topic keeps its offsets, reading on from any position skips nothing.** In the example:
+
+    position   goes on at
+    5 to 7     the same offset, which is exact
+    3 or 4     the same offset, which repeats `b` or `d`
+    0 to 2     2 higher, which is exact. If it is not known to be from before the correction, at the start instead
+
+A `Continuation` is stored with its topic, and other releases read and write it. Every new field needs a default that is
+right for a correction by a release without that field.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import uuid
+from collections.abc import Mapping, Sequence
 from itertools import zip_longest
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 CORRECT = "correct"  # the mode of a draft that continues its topic
 RETENTION_WAITS_US = 3600 * 10**6  # for such a draft; an older one may have been abandoned
+_REMOVALS = 128  # entries of `earlier_removals`
+# The parts of a successor's ID after its random beginning: a tag for the series, and its number in that series.
+_TAG, _NUMBER = slice(12, 24), slice(24, 32)
+
+Removal = Sequence[int]  # a partition, its first removed offset, its floor and its number of removed records
+
+
+class Resumed(NamedTuple):
+    offset: int
+    is_exact: bool  # otherwise, reading from there may repeat records
 
 
 class Continuation(NamedTuple):
-    """Part of a topic's `SwapRecord`. A *series* is a topic and its successors, up to a replacement or rename.
+    """Part of a topic's `SwapRecord`.
 
-    The fields from `starts` on have an entry for each partition. A new row that is sorted among the old ones moves them
-    too, so the floors and `first_removed` treat its position like that of a removed record.
+    The fields from `starts` to `piped_floors` have an entry for each partition. A new row that is sorted among the old
+    ones moves them too, so the floors and `first_removed` treat its position like that of a removed record.
     """
 
     since: int  # when the first topic of the series got its name
@@ -30,6 +61,70 @@ class Continuation(NamedTuple):
     first_removed: Sequence[int] = ()  # the previous topic's offset of the first removed record
     early_shifts: Sequence[int] = ()  # how much lower the offsets up to there are, at most
     inserted: Sequence[int] = ()  # how many rows the series has sorted among older ones, at most
+    lowest: Sequence[int] = ()  # a position from here up to the start has lost no record, because those only moved up
+    piped_floors: Sequence[int] = ()  # a lower offset that a pipe has stored in a row may now name another record
+    earlier_removals: Sequence[Sequence[Removal]] = ()  # by the latest `kept` corrections before this one, oldest first
+    without_rows: int = 0  # how many of the latest `kept` corrections have added no rows
+    first_id: str = ""  # of the topic before the first one with the tag of `last_id`
+    last_id: str = ""  # this topic's ID, if `successor_id` gave it
+
+    @classmethod
+    def load(cls, stored: Mapping[str, Any]) -> Continuation:
+        return cls(**{name: value for name, value in stored.items() if name in cls._fields})
+
+    def distance(self, topic_id: str) -> int | None:
+        """The number of corrections from a topic to this one, or None unless this one continues it.
+
+        It needs only the ID, so the topic may have been erased. IDs without a tag are known only from `earlier`.
+        """
+        if topic_id in self.earlier:
+            return len(self.earlier) - self.earlier.index(topic_id)
+        if self.earlier and self.last_id:
+            number = _number_of(self.last_id)
+            if topic_id == self.first_id:
+                return number
+            if topic_id[_TAG] == self.last_id[_TAG]:
+                # A later number that is not in `earlier` belongs to a draft that lost.
+                return steps if (steps := number - _number_of(topic_id)) > len(self.earlier) else None
+        return self.kept if self.kept and topic_id == self.numbered_by else None
+
+    def keeps_offsets_of(self, topic_id: str) -> bool:
+        steps = self.distance(topic_id)
+        return topic_id == self.numbered_by or (steps is not None and steps <= self.kept)
+
+    def resume(self, topic_id: str | None, partition: int, offset: int) -> Resumed:
+        """Where to go on from a position in a topic whose offsets this one keeps. None stands for any of those topics.
+
+        The result is below the start only if retention or a trim has passed the position.
+        """
+        if not self.kept or offset >= _entry(self.highest_floors, partition):
+            return Resumed(offset, True)
+        start, lowest, moved = self.starts[partition], self.lowest_of(partition), offset
+        steps, history = self.distance(topic_id) if topic_id else None, self._removals()
+        is_exact = False
+        if steps is not None and steps <= len(history):
+            is_exact = True
+            for _, first, floor, count in (own for step in history[-steps:] for own in step if own[0] == partition):
+                is_exact &= not first < moved < floor
+                moved += count if moved <= first else 0
+        if offset < lowest:
+            return Resumed(moved, is_exact or moved < start)
+        return Resumed(max(moved, start), is_exact or offset == lowest or (topic_id is None and offset == start))
+
+    def lowest_of(self, partition: int) -> int:
+        """See `lowest`. Without that field, it is the previous topic's start."""
+        return self.lowest[partition] if self.lowest else self.starts[partition] + _entry(self.early_shifts, partition)
+
+    def _removals(self) -> list[Sequence[Removal]]:
+        own = enumerate(zip(self.first_removed, self.floors, self.early_shifts, strict=False))
+        return [*self.earlier_removals, [[p, first, floor, -shift] for p, (first, floor, shift) in own if floor]]
+
+    def recent_removals(self) -> list[Sequence[Removal]]:
+        """The `earlier_removals` of the next correction, if that keeps the offsets."""
+        history = self._removals() if self.kept else []
+        while sum(len(step) or 1 for step in history) > _REMOVALS:
+            del history[0]
+        return history
 
     def after(self, last: Continuation | None) -> Continuation:
         """Adds the fields that cover the whole series."""
@@ -61,8 +156,28 @@ class Continuation(NamedTuple):
             return offset - self.shifts[partition] if offset >= self.floors[partition] else None
         return offset if self.keeps_offsets_of(topic_id) and offset >= self.highest_floors[partition] else None
 
-    def keeps_offsets_of(self, topic_id: str) -> bool:
-        return topic_id == self.numbered_by or topic_id in self.earlier[max(0, len(self.earlier) - self.kept) :]
+
+def successor_id(last: Continuation | None) -> str:
+    """An ID for the draft of a correction, given the continuation of the topic that it corrects."""
+    random = uuid.uuid4().hex
+    if last and last.earlier and last.last_id:
+        return f"{random[: _TAG.start]}{last.last_id[_TAG]}{_number_of(last.last_id) + 1:08x}"
+    return f"{random[: _TAG.stop]}{1:08x}"
+
+
+def first_of_series(last: Continuation | None, old_id: str, new_id: str) -> str:
+    """The `first_id` of a successor. It is empty if an older release created the draft."""
+    if last and new_id[_TAG] == last.last_id[_TAG]:
+        return last.first_id
+    return old_id if _number_of(new_id) == 1 else ""
+
+
+def _number_of(topic_id: str) -> int:
+    """A client may send any text as an ID."""
+    try:
+        return int(topic_id[_NUMBER], 16)
+    except ValueError:
+        return 1 << 32
 
 
 def _entry(values: Sequence[int], partition: int) -> int:

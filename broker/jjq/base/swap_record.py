@@ -24,6 +24,7 @@ class SwapRecord(NamedTuple):
     first_epoch_s: int = 0  # see engine/succession.py
     changed_settings: Mapping[str, int] = {}  # when a replacement or revert of the table last changed each setting
     continues: Mapping[str, Any] | None = None  # a `Continuation`
+    pushed_before: Sequence[int] = ()  # the table's pushed records and bytes, less those that this topic counts itself
     # Only a draft has the following.
     mode: str | None = None
     replaces: Sequence[Any] | None = None  # with `removed`, a `SwapState`
@@ -45,7 +46,7 @@ class SwapRecord(NamedTuple):
     @property
     def continuation(self) -> Continuation | None:
         """Set if the topic was created by a correction of some rows."""
-        return Continuation(*(self.continues[name] for name in Continuation._fields)) if self.continues else None
+        return Continuation.load(self.continues) if self.continues else None
 
     @property
     def last_replaced_at(self) -> int:

@@ -12,7 +12,7 @@ from jjq.base.swap_record import SwapRecord
 from jjq.catalog.pipes import PipeRow, Progress
 from jjq.catalog.rows import Driver, Statements, topic_row
 from jjq.errors import TopicInUse
-from jjq.model import SWAP, PartitionOffsets, TopicRow, visible_name
+from jjq.model import DRAFT, SWAP, PartitionOffsets, TopicRow, visible_name
 
 _MOVES = ("copy_pause", "copy_letter_entries", "copy_unplaced_references", "move_pipes", "copy_routes_to_target")
 _CONSUMER_MOVES = ("move_subscribers", "move_channels", "move_group_offsets", "move_held_offsets")
@@ -25,8 +25,23 @@ def successor(reads: Statements | Driver, topic_id: str, name: str | None = None
     """The current topic that continues the one with this ID. Without its name, that topic must still be kept."""
     if name is None and (old := reads.row("topic_by_id", id=topic_id)):
         name = old[1]
-    found = reads.row("topic_by_name", name=visible_name(name)) if name else None
-    return row if found and topic_id in (row := topic_row(found)).earlier_ids else None
+    found = reads.row("topic_by_name", name=visible_name(name)) if name and not name.startswith(DRAFT) else None
+    return row if found and (row := topic_row(found)).continues(topic_id) else None
+
+
+def mark_key(topic: TopicRow) -> str:
+    """The key in `meta` of a table that keeps its offsets, because it has had a reader that holds its own positions."""
+    return f"keeps offsets {topic.origin}"
+
+
+def is_marked(reads: Statements | Driver, topic: TopicRow) -> bool:
+    return reads.row("meta", key=mark_key(topic)) is not None
+
+
+def pushed_totals(tx: Statements, topic: TopicRow) -> tuple[int, int]:
+    """The records and bytes that a topic without active segments counts as pushed, without `pushed_before`."""
+    records, counted, closed = tx.rows("pushed_totals", topic_id=topic.id)[0]
+    return int(records), int(max(counted, closed))
 
 
 def numbered_by(topic_id: str, config: str) -> str:
@@ -60,7 +75,7 @@ class ConsumerPosition(NamedTuple):
 
 
 def consumer_positions(reads: Statements | Driver, topic: TopicRow) -> list[ConsumerPosition]:
-    """Leaves out the subscribers of streams, which a swap moves to the end."""
+    """Leaves out the subscribers of streams, which never block a swap."""
     users = reads.rows("topic_users", topic_id=topic.id, name=topic.name)
     followers = {("subscriber", name) for kind, name in users if kind == "follower"}
     return [
@@ -69,6 +84,15 @@ def consumer_positions(reads: Statements | Driver, topic: TopicRow) -> list[Cons
         for _, partition, kind, name, offset, leased in reads.rows(statement, topic_id=topic.id)
         if (kind, name) not in followers
     ]
+
+
+def unfinished_jobs(reads: Statements | Driver, topic: TopicRow, floors: Sequence[int], now: int) -> dict[str, str]:
+    """For each channel with a lease below its floor, whether that is `delayed` or `in_flight`. A delay takes precedence."""
+    found: dict[str, str] = {}
+    for name, partition, offset, is_in_flight in reads.rows("first_held_jobs", topic_id=topic.id, now=now):
+        if offset < floors[partition] and found.get(channel := f"channel {name!r}") != "delayed":
+            found[channel] = "in_flight" if is_in_flight else "delayed"
+    return found
 
 
 def move_writers(tx: Statements, old: TopicRow, new: TopicRow, ends: Sequence[PartitionOffsets]) -> None:

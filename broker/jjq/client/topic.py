@@ -241,6 +241,10 @@ class RemoteTopicLog(TopicLog):
     def begin_copy(self, copied: Sequence[Copied], removed: int | None, is_strict: bool) -> None:
         self._ask("begin_copy", copied=list(map(list, copied)), removed=removed, is_strict=is_strict)
 
+    def keep_offsets(self, row: TopicRow) -> None:
+        if self._session.features.marks:
+            self._ask("keep_offsets")
+
     def set_following(self, subscriber: str, follows: bool) -> None:
         require(self.has_versions(), "let a subscriber follow a replacement")
         self._session.connection.act("set_following", topic_id=self._id, subscriber=subscriber, follows=follows)

@@ -10,6 +10,7 @@ from typing import Any
 import pyarrow as pa
 
 from jjq.catalog.base import Catalog
+from jjq.catalog.continuations import is_marked
 from jjq.config import MAX_PARTITIONS, loaded_settings, stored_settings
 from jjq.directory import layout
 from jjq.errors import TopicDeleted
@@ -27,6 +28,7 @@ class TopicFile:
     schemas: dict[int, pa.Schema | None]
     spans: dict[int, tuple[int, int]]
     lineages: dict[int, list[tuple[int, int]]]
+    is_marked: bool = False  # see `continuations.mark_key`
 
 
 def path_of(store: Path, topic_id: str) -> Path:
@@ -72,6 +74,7 @@ def _body(catalog: Catalog, row: TopicRow, deleted: bool) -> dict[str, Any]:
         "schema_version": row.schema_version,
         "created_at": row.created_at,
         "deleted": deleted,
+        **({"keeps_offsets": True} if is_marked(catalog.driver, row) else {}),
         "offsets": offsets,
         "lineages": {str(p): [list(each) for each in found] for p, found in lineages.items() if found},
         "schemas": {
@@ -106,7 +109,7 @@ def read(store: Path, topic_id: str) -> TopicFile | None:
             int(partition): [(int(number), int(start)) for number, start in found]
             for partition, found in body.get("lineages", {}).items()
         }
-        return TopicFile(row, bool(body["deleted"]), schemas, spans, lineages)
+        return TopicFile(row, bool(body["deleted"]), schemas, spans, lineages, bool(body.get("keeps_offsets")))
     except (KeyError, TypeError, ValueError, IndexError, AttributeError, pa.ArrowException):
         return None
 

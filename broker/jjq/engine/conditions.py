@@ -54,6 +54,10 @@ def commit(context: Context, request: CommitRequest) -> Commit:
     if (repeated := repeats.find_repeat(context, request)) is not None:
         return repeated
     try:
+        loads = {point.topic: point.topic_id for point in request.read_at if isinstance(point, OverwritePoint)}
+        is_repeat = any(loads.get(file.topic, file.topic_id) != file.topic_id for file in request.staged)
+        if is_repeat and (successors := staging.find_successors(context, request)):  # see api/writes/repeating.py
+            return staging.commit_moved(context, request, successors, functools.partial(_commit_if_unchanged, context))
         return _commit_if_unchanged(context, request)
     except (CommitConflict, StaleChange, StagedFileMissing) as error:
         # The changes may be those of another attempt at this commit.

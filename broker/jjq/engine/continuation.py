@@ -10,18 +10,22 @@ import time
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import replace
+from itertools import zip_longest
+from typing import Any
 
 import pyarrow as pa
 
 from jjq.api.read_point import OverwritePoint
+from jjq.api.tables.history import emptied_at
 from jjq.api.writes.losses import is_compacted
 from jjq.api.writes.preconditions import Precondition, may_expire
 from jjq.base.checks import counted, short_repr
-from jjq.base.continuation import Continuation, Copied
+from jjq.base.continuation import Continuation, Copied, first_of_series
 from jjq.catalog import continuations, versions
 from jjq.catalog.removal_times import record_removal
 from jjq.catalog.rows import Driver, Statements
 from jjq.columns import compute as pc
+from jjq.config import has_bases
 from jjq.engine.drafts import fill
 from jjq.engine.topic_log import open_topic
 from jjq.engine.write import objects, overwrites, staging
@@ -37,6 +41,11 @@ _POLL_S = 0.1
 _LOCKED_BYTES = 512 << 10  # more is carried without locks first
 _PASSES = 5  # without locks, so that fast writers cannot starve a correction
 _EARLIER_IDS = 32
+_BLOCKING = {  # what a consumer has before the last removed row, and the remedy
+    "unread": ("unread", "let consumers catch up, or move or delete them"),
+    "in_flight": ("in flight", "acknowledge the deliveries that are in flight"),
+    "delayed": ("delayed", "wait until delayed jobs are due and finished, or empty their channel"),
+}
 _log = logging.getLogger("jjq.topic")
 
 
@@ -52,6 +61,7 @@ class Handover:
         if expected is None or len(expected.partitions) != len(self._copied):
             raise InvalidArgument(f"the correction of topic {self._name!r} needs the offsets at which it was read")
         self._expected, self._seen_by, self._old_starts = expected, list[str](), list[int]()
+        self._is_piped = False
         self._shifts = [0 if self._keeps_offsets else part.end - part.rows for part in self._copied]
 
     def prepare(self) -> None:
@@ -117,6 +127,8 @@ class Handover:
                 )
             except CommitConflict:
                 raise Precondition.NO_NEW_RECORDS.failed(self._name) from None
+        if not self._keeps_offsets and continuations.is_marked(reads, old):
+            raise Precondition.SAME_READERS.failed(self._name)
 
     def _tail(self) -> list[Slice]:
         """The records that the draft lacks. Its own ends tell, because a shared store may roll `complete` back."""
@@ -155,22 +167,32 @@ class Handover:
         self, reads: Statements | Driver, old: TopicRow, offsets: Sequence[PartitionOffsets]
     ) -> TopicInUse | None:
         positions, lags = continuations.consumer_positions(reads, old), Counter[str]()
+        self._is_piped = any(who.startswith("pipe ") for who, _, _ in positions)
         self._seen_by = sorted({who for who, p, offset in positions if 0 <= self._copied[p].first_changed < offset})
         blocking = {who for who, p, offset in positions if offset < self._copied[p].floor or not self._keeps_offsets}
         if not (users := sorted(blocking)):
             return None
         for who, partition, offset in positions:
             lags[who] += max(0, offsets[partition].end - max(offset, offsets[partition].start))
-        named = ", ".join(f"{who} (lag {counted(lags[who], 'record')})" for who in users)
-        reason, advice = "must first pass the last removed row", "let them catch up, or move or delete them, and then "
+        details: dict[str, Any] = {"topic": old.name, "users": users, "lags": {who: lags[who] for who in users}}
+        problem = f"topic {old.name!r} was not corrected, because these consumers"
         if not self._keeps_offsets:
-            reason, advice = "began to use it meanwhile", ""
+            named = ", ".join(f"{who} (lag {counted(lags[who], 'record')})" for who in users)
+            return TopicInUse(
+                f"{problem} began to use it meanwhile: {named}", hint=Hint("repeat the correction"), **details
+            )
+        held = continuations.unfinished_jobs(reads, old, [part.floor for part in self._copied], self._context.now_us())
+        states = {who: held.get(who, "unread") for who in users}
+        named = ", ".join(
+            f"{who} (a record up to there is {_BLOCKING[state][0]}; lag {counted(lags[who], 'record')})"
+            for who, state in states.items()
+        )
+        advice = "; ".join(remedy for state, (_, remedy) in _BLOCKING.items() if state in states.values())
         return TopicInUse(
-            f"topic {old.name!r} was not corrected, because these consumers {reason}: {named}",
-            hint=Hint(f"{advice}repeat the correction"),
-            topic=old.name,
-            users=users,
-            lags={who: lags[who] for who in users},
+            f"{problem} must first pass the last removed row: {named}",
+            hint=Hint(f"{advice}, and then repeat the correction"),
+            states=states,
+            **details,
         )
 
     def check(self, tx: Statements, old: TopicRow) -> None:
@@ -180,11 +202,17 @@ class Handover:
         self._old_starts = [bounds.start for bounds in offsets]
         if (error := self._blocked(tx, old, offsets)) is not None:
             raise error
+        self._is_piped = self._is_piped or tx.row("has_route_from", topic_id=old.id) is not None  # of a deleted pipe
         for file in self._new_rows:
             added[file.partition] += file.rows
         for before, after, shift in zip(offsets, versions.closed_offsets(tx, self.draft.id), self._shifts, strict=True):
             if after.end != before.end - shift + added[after.partition]:
                 raise Precondition.NO_NEW_RECORDS.failed(self._name)
+
+    @property
+    def added(self) -> tuple[int, int]:
+        """The number and size of the correction's new rows."""
+        return sum(file.rows for file in self._new_rows), sum(file.length for file in self._new_rows)
 
     def commit(self, tx: Statements, old: TopicRow, new: TopicRow) -> tuple[TopicRow, list[PartitionOffsets]]:
         """Moves the users of `old` to the renamed draft. Returns the topic to save, and its offsets."""
@@ -203,6 +231,8 @@ class Handover:
     def _continuation(self, old: TopicRow, offsets: Sequence[PartitionOffsets]) -> Continuation:
         last, floors = old.swap.continuation, [part.floor for part in self._copied]
         kept, highest = (last.kept, dict(enumerate(last.highest_floors))) if last and last.kept else (0, {})
+        keeping = last if self._keeps_offsets and last and last.kept else None  # the topics before with these offsets
+        first_id = first_of_series(last, old.id, self.draft.id)
         return Continuation(
             since=last.since if last else old.named_at,
             earlier=[*old.earlier_ids, old.id][-_EARLIER_IDS:],
@@ -218,7 +248,34 @@ class Handover:
                 max(0, part.rows + part.removed - (part.end - start))
                 for part, start in zip(self._copied, self._old_starts, strict=True)
             ],
+            lowest=self._lowest(old, keeping) if self._keeps_offsets else (),
+            piped_floors=self._piped_floors(last, offsets),
+            earlier_removals=keeping.recent_removals() if keeping else (),
+            without_rows=0
+            if self._new_rows or not self._keeps_offsets
+            else (keeping.without_rows if keeping else 0) + 1,
+            first_id=first_id,
+            last_id=first_id and self.draft.id,
         ).after(last)
+
+    def _lowest(self, old: TopicRow, last: Continuation | None) -> list[int]:
+        """Once records have expired, a position before the old start has lost some."""
+        starts = [emptied_at(old, p) if has_bases(old.config) else start for p, start in enumerate(self._old_starts)]
+        unchanged = {p for p, start in enumerate(last.starts if last else ()) if start == starts[p]}
+        return [last.lowest_of(p) if last and p in unchanged else start for p, start in enumerate(starts)]
+
+    def _piped_floors(self, last: Continuation | None, offsets: Sequence[PartitionOffsets]) -> list[int]:
+        # A release without the field gives no `last_id` either.
+        before = (
+            last.piped_floors or (() if last.last_id or not self._is_piped else last.highest_floors) if last else ()
+        )
+        if not (self._is_piped or before):
+            return []
+        moved = (
+            bounds.end + shift if shift else part.floor
+            for part, bounds, shift in zip(self._copied, offsets, self._shifts, strict=True)
+        )
+        return list(map(max, zip_longest(moved, before, fillvalue=0)))
 
     def report(self) -> None:
         if self._seen_by:

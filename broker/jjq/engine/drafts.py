@@ -31,14 +31,19 @@ _LAYOUT_SETTINGS = ("key", "sequence_by", "cleanup_policy")
 
 
 def staged_for(context: Context, draft: TopicRow, files: Sequence[StagedFile]) -> list[StagedFile]:
-    """Returns files for the draft. Those that were staged for the topic that it replaces are copied and discarded."""
-    own, others = ([file for file in files if (file.topic_id == draft.id) == is_own] for is_own in (True, False))
-    if others:
-        old = context.catalog.topic(visible_name(draft.name))
-        if old is None or any(file.topic_id != old.id for file in others):
-            raise Precondition.SAME_TOPIC.failed(visible_name(draft.name))
-        own += staging.restage(context, draft, others)
-        context.sink.discard(others)
+    """Returns files for the draft, and leaves the given ones.
+
+    It copies those that were staged for the topic that it replaces. A correction also takes those of an earlier attempt.
+    """
+    name, own = visible_name(draft.name), [file for file in files if file.topic_id == draft.id]
+    old = context.catalog.topic(name) if len(own) < len(files) else None
+    for topic_id in dict.fromkeys(file.topic_id for file in files if file.topic_id != draft.id):
+        others = [file for file in files if file.topic_id == topic_id]
+        is_repeat = bool(draft.swap.copied) and topic_id != (old and old.id)
+        is_for_draft = others[0].topic.startswith(DRAFT) and visible_name(others[0].topic) == name
+        if old is None or not (topic_id == old.id or (is_repeat and (is_for_draft or old.continues(topic_id)))):
+            raise Precondition.SAME_TOPIC.failed(name)
+        own += staging.restage(context, draft, others, old if is_repeat and not is_for_draft else None)
     return own
 
 

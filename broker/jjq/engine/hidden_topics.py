@@ -11,6 +11,7 @@ from collections.abc import Callable
 from typing import Any
 
 from jjq.api.writes.preconditions import Precondition
+from jjq.catalog.continuations import mark_key
 from jjq.catalog.pipes import PipeCatalog
 from jjq.catalog.rows import MAX_OFFSET, topic_row
 from jjq.catalog.transactions import check_committable
@@ -51,6 +52,7 @@ def statistics(context: Context, name: str | None) -> dict[str, list[dict[str, A
     for row, _, closed_bytes in found:
         topic, size = visible_name(row.name), max(closed_bytes, used.get(row.id, 0))
         sizes = {"bytes": size, "shared_bytes": min(size, shared[row.id])}
+        sizes |= _own_tiers(context, row, size - sizes["shared_bytes"])
         if row.id in retired_ids:
             total = totals.setdefault(topic, {"topic": topic})
             total |= {key: total.get(key, 0) + value for key, value in ({"count": 1} | sizes).items()}
@@ -58,6 +60,17 @@ def statistics(context: Context, name: str | None) -> dict[str, list[dict[str, A
             kind = "replaced" if is_replaced(row.name) else "draft"
             hidden.append({"topic": topic, "kind": kind, "name": row.name, "id": row.id, "at": _hidden_at(row)} | sizes)
     return {"hidden": hidden, "retired": list(totals.values())}
+
+
+def _own_tiers(context: Context, row: TopicRow, own_bytes: int) -> dict[str, int]:
+    """Where the bytes are that a hidden topic shares with no other. A shared store's count as objects."""
+    if context.cluster is not None:
+        return {"local_bytes": 0, "cold_bytes": own_bytes}
+    tiers = context.catalog.uploads.tiers(row.id)
+    return {
+        "local_bytes": min(own_bytes, tiers.local_bytes) if tiers.cold_bytes else own_bytes,
+        "cold_bytes": tiers.cold_bytes,
+    }
 
 
 def describe(context: Context, name: str) -> dict[str, Any]:
@@ -170,6 +183,7 @@ def delete_with_topic(context: Context, name: str) -> None:
     erase(context, row.name)
     if not is_hidden(row.name):
         context.catalog.driver.run("drop_versions", durable=False, origin=row.origin)
+        context.catalog.driver.run("drop_meta", durable=False, key=mark_key(row))
 
 
 def erase_after_rename(context: Context, old_name: str, renamed: TopicRow) -> None:

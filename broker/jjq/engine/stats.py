@@ -87,7 +87,7 @@ def _tiers(found: Tiers, *, archives: bool, active_bytes: int = 0) -> dict[str, 
 
 
 def _topic(topic: Topic, found: TopicFigures, *, archives: bool) -> dict[str, Any]:
-    config = topic.config
+    config, (records_before, bytes_before) = topic.config, topic.row.swap.pushed_before or (0, 0)
     return {
         "name": topic.name,
         "id": topic.id,
@@ -96,8 +96,8 @@ def _topic(topic: Topic, found: TopicFigures, *, archives: bool) -> dict[str, An
         "records": found.ends - found.starts - found.lost_records,
         "bytes": found.closed_bytes + found.active_bytes,
         **_tiers(found.tiers, archives=archives and not config.ephemeral, active_bytes=found.active_bytes),
-        "pushed_records": found.ends,  # offsets are consecutive
-        "pushed_bytes": found.pushed_bytes,
+        "pushed_records": records_before + found.ends,  # offsets are consecutive
+        "pushed_bytes": bytes_before + found.pushed_bytes,
         # Producers' timestamps are not push times.
         "records_per_s": None if found.recent is None or config.timestamps != "broker" else found.recent / RATE_S,
         "segments": found.segments,

@@ -19,12 +19,13 @@ import pyarrow as pa
 from jjq.api.read_point import inherit_redaction_time
 from jjq.api.stage import CommitRequest
 from jjq.api.writes.corrections import Correction
+from jjq.api.writes.preconditions import may_copy_again
 from jjq.api.writes.restoring import Restore
 from jjq.api.writes.target import WriteStore
-from jjq.base.continuation import CORRECT
+from jjq.base.continuation import CORRECT, successor_id
 from jjq.base.swap_record import SwapRecord
 from jjq.base.versions import Change
-from jjq.catalog import versions
+from jjq.catalog import continuations, versions
 from jjq.catalog.pipes import PipeRow, inherit_positions
 from jjq.catalog.rows import Driver, Statements, topic_row, update_topic
 from jjq.catalog.transactions import check_committable
@@ -68,6 +69,7 @@ from jjq.model import (
 from jjq.storage.context import Context
 
 _LATER_PERIODS = 15  # recorded after the first period in which a topic was current; each revert or rename adds one
+_UNDOING = "restore", "revert"
 _log = logging.getLogger("jjq.topic")
 
 _Offsets = Callable[[str], list[PartitionOffsets]]  # of a locked topic, by its ID
@@ -113,7 +115,16 @@ def draft(
     # Requests and staged files name a schema version, and must stay valid in a successor.
     version = old.schema_version if old and defaults and mode == CORRECT else 1
     new = topics.create(
-        context, hidden, partitions, schema, False, settings, defaults=defaults, stored=stored, schema_version=version
+        context,
+        hidden,
+        partitions,
+        schema,
+        False,
+        settings,
+        defaults=defaults,
+        stored=stored,
+        schema_version=version,
+        topic_id=successor_id(old.swap.continuation) if old and mode == CORRECT else None,
     )
     if old and version > 1:
         context.catalog.driver.run("copy_earlier_schemas", durable=True, old=old.id, new=new.id, version=version)
@@ -190,15 +201,22 @@ def swap_once(context: Context, name: str, expected: TopicOffsets | None, batch:
     if not (batch.staged or new.swap.copied):
         return _swap_once(context, new, expected, batch)
     with _discarding_on_error(context, new):  # or a retry would add the rows again
-        files, batch = staged_for(context, new, batch.staged), batch._replace(staged=())
-        if new.swap.copied:
-            try:
-                return _swap_once(context, new, expected, batch, Handover(context, new, expected, files))
-            finally:
-                with contextlib.suppress(JjqError):
-                    context.sink.discard(files)  # unless they were committed
-        staging.commit(context, CommitRequest(files))
-        return _swap_once(context, new, expected, batch)
+        given, batch = batch.staged, batch._replace(staged=())
+        files = staged_for(context, new, given)
+        if not new.swap.copied:
+            context.sink.discard([file for file in given if file not in files])
+            staging.commit(context, CommitRequest(files))
+            return _swap_once(context, new, expected, batch)
+        unused = [*files, *(file for file in given if file not in files)]
+        try:
+            return _swap_once(context, new, expected, batch, Handover(context, new, expected, files))
+        except CommitConflict as error:
+            if may_copy_again(error):
+                unused = [file for file in files if file not in given]
+            raise
+        finally:
+            with contextlib.suppress(JjqError):
+                context.sink.discard(unused)  # unless they were committed
 
 
 def _swap_once(
@@ -239,11 +257,13 @@ def _swap_once(
 
 @contextlib.contextmanager
 def _discarding_on_error(context: Context, new: TopicRow) -> Iterator[None]:
+    """A writer that may repeat its copy still needs the new rows that it staged for the draft, and deletes it later."""
     try:
         yield
-    except BaseException:
-        with contextlib.suppress(JjqError):  # maintenance removes an abandoned draft
-            topics.delete(context, new)
+    except BaseException as error:
+        if not (new.swap.copied and may_copy_again(error)):
+            with contextlib.suppress(JjqError):  # maintenance removes an abandoned draft
+                topics.delete(context, new)
         raise
 
 
@@ -361,7 +381,9 @@ def _move(
                             tx, found[source], renamed[i], found.get(name), offsets, label, handover
                         )
                         for subscriber in followers.get(name, ()):
-                            moved_subscribers.append(subscriber_moves.move(tx, subscriber, renamed[i].id, ends))
+                            moved_subscribers.append(
+                                subscriber_moves.move(tx, subscriber, found[name], renamed[i], ends)
+                            )
                     update_topic(tx, renamed[i])
                 return renamed
 
@@ -437,6 +459,10 @@ def _take_name(
             tx, old, new, label.change if label else None, source.name.startswith(DRAFT)
         )
         new = inherit_redaction_time(old, _noting_changed_settings(old, new))
+        is_undo = not source.name.startswith(DRAFT) or bool(
+            label and label.change and label.change.operation in _UNDOING
+        )
+        new = _counting_on(tx, old, new, handover.added if handover else (0, 0) if is_undo else None)
     new, ends = handover.commit(tx, old, new) if handover and old else (new, offsets(new.id))
     if new.numbered_by == new.id:
         issued_s = succession.last_epoch_s(old, offsets(old.id)) if old else 0
@@ -449,6 +475,14 @@ def _take_name(
         change = label.change or Change(source.swap.mode or "replace")
         versions.record_swap(tx, before, (new, after), change, label.writer)
     return new, ends
+
+
+def _counting_on(tx: Statements, old: TopicRow, new: TopicRow, added: tuple[int, int] | None) -> TopicRow:
+    """Continues the table's counts of pushed records and bytes. With None, all of the new topic counts as `added`."""
+    own = continuations.pushed_totals(tx, new) if added else (0, 0)
+    parts = old.swap.pushed_before or (0, 0), continuations.pushed_totals(tx, old), added or (0, 0), own
+    before = [earlier + last + more - counted for earlier, last, more, counted in zip(*parts, strict=True)]
+    return replace(new, config=new.config | {SWAP: new.swap._replace(pushed_before=before).stored()})
 
 
 def _noting_changed_settings(old: TopicRow, new: TopicRow) -> TopicRow:

@@ -178,6 +178,8 @@ class EngineTopicLog(TopicLog):
 
         def offset_in(bounds: PartitionOffsets) -> int:
             one = parsed.get(bounds.partition, Edge.LATEST if end else Edge.EARLIEST)
+            if isinstance(one, int) and one < bounds.start and not end and (found := topic.row.swap.continuation):
+                one = found.resume(None, bounds.partition, one).offset
             return offset_of(one, bounds, topic.name, lambda _: sought[bounds.partition], closed)
 
         return {bounds.partition: offset_in(bounds) for bounds in offsets}
@@ -199,6 +201,9 @@ class EngineTopicLog(TopicLog):
 
     def begin_copy(self, copied: Sequence[Copied], removed: int | None, is_strict: bool) -> None:
         correction_drafts.begin_copy(self._context, self._id, copied, removed, is_strict)
+
+    def keep_offsets(self, row: TopicRow) -> None:
+        correction_drafts.mark(self._context, row)
 
     def set_following(self, subscriber: str, follows: bool) -> None:
         self._context.check_open(write=True)

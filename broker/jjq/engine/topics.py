@@ -77,6 +77,7 @@ def create(
     defaults: TopicConfig | None = None,
     stored: Mapping[str, Any] | None = None,
     schema_version: int = 1,
+    topic_id: str | None = None,
 ) -> TopicRow:
     """See `Store.create_topic`. `stored` has further entries to keep beside the settings."""
     if name.endswith(EPHEMERAL):
@@ -91,7 +92,9 @@ def create(
     known = context.catalog.topic(name)
     while known is None:
         entries = {**config.to_dict(), **(stored or {})}
-        row = TopicRow(uuid.uuid4().hex, name, partitions or 1, entries, schema_version, context.now_us(), schema)
+        row = TopicRow(
+            topic_id or uuid.uuid4().hex, name, partitions or 1, entries, schema_version, context.now_us(), schema
+        )
         if context.storage.topics.create(row):
             context.coordinator.notify_topic_list()
             return row

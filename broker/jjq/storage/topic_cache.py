@@ -25,6 +25,7 @@ class TopicMetadata:
         self._catalog, self._topic_id = catalog, topic_id
         self.written_as: str | None = None  # the name under which this process appends
         self.drafted_version = 0  # of the schema, when this process last began to replace the topic
+        self.is_marked = False  # its table is known to keep its offsets for readers that hold their own
         self._physical: dict[int, pa.Schema] = {}
         self._templates: dict[int, RowsTemplate | None] = {}
         self._row_templates: dict[int, SingleRowTemplate | None] = {}

@@ -17,9 +17,19 @@ def test_a_cursor_past_the_removed_row_stays_valid(front, path):
     assert [(record["offset"], record["value"]) for record in page["records"]] == [(3, "d")]
 
 
-def test_a_cursor_before_the_removed_row_is_refused(front):
-    front.store.create_topic("t").push_many([b"a", b"b", b"c"])
+@pytest.mark.parametrize("path", ["/api/topics/t/records", "/api/records"])
+def test_a_cursor_before_the_removed_row_moves_with_its_record(front, path):
+    front.store.create_topic("t").push_many(list("abcd"))
     front.store.create_subscriber("t", "s", start="latest").close()
+    query = {"topics": "t"} if path == "/api/records" else {}
+    cursor = front.json("GET", path, params=query | {"max": 1})["next"]
+    for value in "db":
+        front.store.delete_rows("t", f"value = '{value}'")
+    assert [record["value"] for record in front.json("GET", path, params=query | {"start": cursor})["records"]] == ["c"]
+
+
+def test_a_cursor_is_refused_if_the_offsets_restart(front):
+    front.store.create_topic("t").push_many([b"a", b"b", b"c"])
     cursor = front.json("GET", "/api/topics/t/records?max=1")["next"]
     front.store.delete_rows("t", "_offset = 1")
     assert front.code("GET", "/api/topics/t/records", params={"start": cursor})[1] == "topic_deleted"

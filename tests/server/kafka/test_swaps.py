@@ -196,7 +196,7 @@ def test_a_group_keeps_its_offset_topic_id_and_epoch_through_corrections(cluster
     wire.commit("g", "t", 3)
     identity, late = (ids(wire), wire.epoch("t")), GroupOffset(topic.id, "t", 0, 4, 1, b"")
     store.delete_rows("t", "_offset = 1")
-    assert behind.fetch("t", 1).error_code == Code.OFFSET_OUT_OF_RANGE  # that offset now has a record that it has read
+    assert [(record.offset, record.value) for record in records_in(behind.fetch("t", 1).records)] == [(2, b"c")]
     store.delete_rows("t", "_offset = 1")
     topic.push(b"d")
     assert ((ids(wire), wire.epoch("t")), wire.committed("g", "t")) == (identity, 3)
@@ -205,4 +205,4 @@ def test_a_group_keeps_its_offset_topic_id_and_epoch_through_corrections(cluster
     assert wire.committed("g", "t") == 4
     store.delete_group("g")
     store.delete_rows("t", "_offset = 2")
-    assert ids(wire) != identity[0]
+    assert ids(wire) == identity[0]  # the fetches have marked the topic

@@ -12,6 +12,7 @@ from typing import Any, Self, TypeVar
 import pyarrow as pa
 
 from jjq.api.data_loss import plan_or_raise, plan_skipping_loss, read_skipping_loss
+from jjq.api.kept_offsets import resume_at
 from jjq.api.topic_log import TopicLog, TopicReader
 from jjq.api.topic_state import TopicState
 from jjq.config import has_bases, has_snapshots
@@ -104,6 +105,16 @@ class TableSource(TopicState):
                         topic=self.name,
                     )
 
+    def _check_start(self, start: Any, partitions: Sequence[int] | None = None) -> None:
+        """Like `_check_offsets`, but a topic that has kept its offsets only warns that records may repeat."""
+        if self._first_row is not None and not self._row.keeps_offsets_of(self._first_row.id):
+            self._check_offsets(start, partitions=partitions)
+        elif (found := self._row.swap.continuation) and found.kept:
+            for partition in range(len(found.floors)) if partitions is None else partitions:
+                offset = start.get(partition) if isinstance(start, Mapping) else start
+                if isinstance(offset, int) and offset > 0:
+                    resume_at(self._row, None, partition, offset)
+
     def _fixed(self) -> Self:
         """A handle for a lazy read, which a push through this one cannot move to a successor."""
         return copy.copy(self).stay()
@@ -113,20 +124,27 @@ class TableSource(TopicState):
         self._follows, self._first_row = "never", None
         return self
 
-    def _on_one_topic(self, call: Callable[[], Result], *, may_follow: bool = False) -> Result:
-        """Repeats a read if the handle moves to a successor meanwhile."""
+    def _on_one_topic(
+        self, call: Callable[[], Result], *, may_follow: bool = False, or_with_offsets: bool = False
+    ) -> Result:
+        """Repeats a read if the handle moves to a successor meanwhile. `or_with_offsets` allows one that keeps those."""
         while True:
             log = self._log
             try:
                 result = call()
             except JjqError as error:
-                if isinstance(error, TopicDeleted) and (may_follow or self._follows == "to consume"):
+                if isinstance(error, TopicDeleted) and (
+                    may_follow or self._follows == "to consume" or (or_with_offsets and self._has_kept_offsets())
+                ):
                     self.follow(log)
                 if self._log is log:
                     raise
             else:
                 if self._log is log:
                     return result
+
+    def _has_kept_offsets(self) -> bool:
+        return (row := self.successor_row()) is not None and row.keeps_offsets_of(self.id)
 
     def _metadata_of(self, metadata: Sequence[str] | None) -> tuple[str, ...]:
         return self.check_metadata(_RAW_METADATA if metadata is None and self.schema is None else metadata or ())

@@ -15,12 +15,14 @@ from jjq.api.topic import Topic
 from jjq.api.writes.blanks import checking_nan
 from jjq.api.writes.copies import Records, filter_of
 from jjq.api.writes.losses import check_losses
+from jjq.api.writes.moved_offsets import check_offsets_unmoved
 from jjq.api.writes.new_rows import with_all_columns
 from jjq.api.writes.overwrites import check_may_overwrite, plan_overwrite
 from jjq.api.writes.partial_swap import copy_remaining
 from jjq.api.writes.plan import ALL_ROWS, Append, Swap, WriterBatch, correcting
 from jjq.api.writes.preconditions import check_same_table, warn_of_unknown_trim
 from jjq.api.writes.provenance import Provenance
+from jjq.api.writes.repeating import latest, losing_as_conflict
 from jjq.api.writes.target import WriteStore
 from jjq.base.versions import Change
 from jjq.columns.frames import check_arrays
@@ -42,9 +44,9 @@ class Correction:
     def __init__(
         self, store: WriteStore, topic: Topic, read_at: ReadPoint | None = None, *, is_strict: bool = False
     ) -> None:
-        self.store, self.point = store, read_at or ReadPoint.of(topic)
-        self.topic = topic._fixed()
-        check_same_table(topic, self.point)
+        self.store = store
+        self.topic, self.point = latest(topic) if read_at is None else (topic._fixed(), read_at)
+        check_same_table(self.topic, self.point)
         self._provenance = Provenance("elsewhere" if read_at is None else "itself", self.point, is_strict=is_strict)
 
     def parse(self, where: object, *, for_new_rows: bool = False) -> Filter:
@@ -60,10 +62,16 @@ class Correction:
         return Records.at(self.topic, self.point, progress)
 
     def count(self, where: Filter, progress: Progress = no_progress) -> int:
-        return sum(map(len, self._rows(progress).matching(where)))
+        with losing_as_conflict(self.topic.name):
+            return sum(map(len, self._rows(progress).matching(where)))
 
     def delete(self, where: Filter, progress: Progress = no_progress, batch: WriterBatch | None = None) -> int:
         """Returns the number of deleted rows."""
+        check_offsets_unmoved(self.topic.row, where)
+        with losing_as_conflict(self.topic.name):
+            return self._delete(where, progress, batch)
+
+    def _delete(self, where: Filter, progress: Progress, batch: WriterBatch | None) -> int:
         if not self.topic.key and not self._rows().has_match(where):
             if batch is not None:
                 Append().commit(self.store, [], batch)
@@ -73,16 +81,21 @@ class Correction:
             return self._delete_keys(where, copied, batch)
         check_may_overwrite(self.topic, self.point, copied)
         mode = "overwrite" if where.predicate == ALL_ROWS else correcting(self.store)
-        plan, files = Swap.begin(self.store, self.topic.name, mode, copied.read_at), list[StagedFile]()
-        with plan.aborting(self.store, files):
-            if where.predicate == ALL_ROWS:
-                removed = self.count(where, progress)
-            else:
-                removed = copy_remaining(
-                    self.store, plan.draft, self._rows(progress), where, files, plan.tally(self.store)
-                )
-            replace(plan, change=Change("delete", removed)).commit(self.store, files, batch)
-            return removed
+
+        def copy_and_swap(plan: Swap) -> int:
+            with Append().aborting(self.store, files := list[StagedFile]()):
+                if where.predicate == ALL_ROWS:
+                    removed = self.count(where, progress)
+                else:
+                    removed = copy_remaining(
+                        self.store, plan.draft, self._rows(progress), where, files, plan.tally(self.store)
+                    )
+                replace(plan, change=Change("delete", removed)).commit(self.store, files, batch)
+                return removed
+
+        first = Swap.begin(self.store, self.topic.name, mode, copied.read_at)
+        with first.aborting(self.store):
+            return first.repeating(self.store, copy_and_swap)
 
     def _delete_keys(self, where: Filter, rows: Provenance, batch: WriterBatch | None) -> int:
         removed = plan_overwrite(self.store, self.topic, where.predicate, rows).commit(self.store, [], batch).rows
@@ -108,7 +121,13 @@ class Correction:
 
         With `is_lazy`, the rows are still being computed, perhaps from this topic.
         """
-        store, topic = self.store, self.topic
+        with losing_as_conflict(self.topic.name):
+            self._overwrite(tables, where, key, progress, is_lazy)
+
+    def _overwrite(
+        self, tables: Iterable[pa.Table], where: Filter, key: str | None, progress: Progress, is_lazy: bool
+    ) -> None:
+        store, topic = self.store, self.topic.pinned()  # a load of other rows may replace it
         may_read_later = is_lazy and self._provenance.source != "itself"  # otherwise their read point is known
         check_may_overwrite(topic, self.point, self._provenance)
         warn_of_unknown_trim(topic, self.point)
@@ -130,7 +149,7 @@ class Correction:
                     checked.add(own)
                 yield self._as_records(table, key)
 
-        plan = plan_overwrite(store, topic, where.predicate, replace(provenance, may_read_later=may_read_later))
+        plan = plan_overwrite(store, self.topic, where.predicate, replace(provenance, may_read_later=may_read_later))
         plan.write(store, topic, records(), progress)
 
     def _provenance_of(self, table: pa.Table, key: str | None) -> Provenance:

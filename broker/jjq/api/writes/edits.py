@@ -23,9 +23,10 @@ from jjq.api.writes.losses import is_compacted
 from jjq.api.writes.overlaps import as_overwrite
 from jjq.api.writes.overwrites import Overwrite, check_may_overwrite
 from jjq.api.writes.partial_swap import KEPT, REMOVED, Marked, check_current, remaining
-from jjq.api.writes.plan import ALL_ROWS, Admitted, Swap, WritePlan, WriterBatch, correcting, skip_if_repeated
+from jjq.api.writes.plan import ALL_ROWS, Admitted, Append, Swap, WritePlan, WriterBatch, correcting, skip_if_repeated
 from jjq.api.writes.preconditions import Precondition
 from jjq.api.writes.provenance import Provenance
+from jjq.api.writes.repeating import losing_as_conflict
 from jjq.api.writes.target import WriteStore, topic_at
 from jjq.base.continuation import CORRECT
 from jjq.base.versions import Change
@@ -56,7 +57,8 @@ class EditRecords(WritePlan):
         """Updated rows have the topic's columns and then `metadata`, of which they may change only the headers."""
         require(store.backend.features().loads, "change the rows of a topic without a key")
         topic = topic_at(store, point)
-        check_may_overwrite(topic, point, Provenance("itself"))
+        with losing_as_conflict(topic.name):
+            check_may_overwrite(topic, point, Provenance("itself"))
         columns = output_schema(topic.select(None), metadata)
         numbered = (field.with_name(f"c{number}").with_nullable(True) for number, field in enumerate(columns))
         try:
@@ -109,16 +111,22 @@ class EditRecords(WritePlan):
     def _swap(
         self, store: WriteStore, topic: Topic, files: Sequence[StagedFile], batch: WriterBatch | None, edits: int
     ) -> Commit:
-        plan, copies = Swap.begin(store, topic.name, correcting(store), self.read_at), list[StagedFile]()
-        plan = replace(plan, change=Change(self.operation, edits))
-        with plan.aborting(store, copies):
-            topic.refresh()  # the swap notices later changes
-            check_may_overwrite(topic, self.read_at, Provenance("itself"))
-            if topic.schema_version != self.schema_version:
-                raise Precondition.SAME_DEFINITION.failed(topic.name)
-            edited = store.commit([file for file in files if is_hidden(file.topic)]).positions[str(self.scratch)]
-            self._copy(store, plan, Records.at(topic, self.read_at), list(edited), copies)
-            return plan.commit(store, [*copies, *(file for file in files if not is_hidden(file.topic))], batch)
+        @functools.cache
+        def edited() -> list[int]:
+            return list(store.commit([file for file in files if is_hidden(file.topic)]).positions[str(self.scratch)])
+
+        def copy_and_swap(plan: Swap) -> Commit:
+            with Append().aborting(store, copies := list[StagedFile]()):
+                topic.refresh()  # the swap notices later changes
+                check_may_overwrite(topic, self.read_at, Provenance("itself"))
+                if topic.schema_version != self.schema_version:
+                    raise Precondition.SAME_DEFINITION.failed(topic.name)
+                self._copy(store, plan, Records.at(topic, self.read_at), edited(), copies)
+                return plan.commit(store, [*copies, *(file for file in files if not is_hidden(file.topic))], batch)
+
+        first = Swap.begin(store, topic.name, correcting(store), self.read_at)
+        with first.aborting(store):
+            return replace(first, change=Change(self.operation, edits)).repeating(store, copy_and_swap)
 
     def _copy(
         self, store: WriteStore, plan: Swap, records: Records, partitions: list[int], copies: list[StagedFile]

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import Any, TypeVar
 
 import pyarrow as pa
 
@@ -31,11 +31,13 @@ from jjq.api.writes.plan import (
 )
 from jjq.api.writes.preconditions import Precondition, check_may_change, check_same_table, may_expire, was_trimmed
 from jjq.api.writes.provenance import Provenance
+from jjq.api.writes.repeating import latest, losing_as_conflict, repeating
 from jjq.api.writes.target import WriteStore, topic_at
-from jjq.errors import Forbidden, TopicDeleted, TopicInUse
+from jjq.errors import Forbidden, TopicInUse
 from jjq.filters.predicates import Predicate
-from jjq.model import Commit, StagedFile
+from jjq.model import Commit, StagedFile, is_hidden
 
+Result = TypeVar("Result")
 _NO_ROWS = Provenance()
 _log = logging.getLogger("jjq.topic")
 
@@ -47,7 +49,41 @@ def plan_overwrite(
 
     The files of a `Swap` are staged for its draft, and those of other plans for the topic.
     """
-    point, where = rows.read_at or ReadPoint.of(topic), where or ALL_ROWS
+    chosen = where or ALL_ROWS
+    return _planning(
+        store,
+        topic,
+        rows,
+        None if definition else chosen,
+        lambda current, point: _plan(store, current, point, chosen, rows, definition),
+    )
+
+
+def _rebased(topic: Topic, rows: Provenance, where: Predicate | None) -> Predicate | None:
+    """`where`, if the overwrite may follow corrections of other rows. Its new rows must not depend on those."""
+    is_independent = rows.source != "itself" and not (rows.is_strict or topic.key or is_compacted(topic))
+    return where if is_independent and where != ALL_ROWS else None
+
+
+def _planning(
+    store: WriteStore,
+    topic: Topic,
+    rows: Provenance,
+    where: Predicate | None,
+    run: Callable[[Topic, ReadPoint], Result],
+) -> Result:
+    """Calls `run` with the topic and the read point, and again with a successor if the overwrite may follow that."""
+    topic, first = latest(topic) if rows.read_at is None else (topic, rows.read_at)
+
+    def attempt(point: ReadPoint) -> Result:
+        return run(topic if point is first and not is_hidden(topic.name) else topic_at(store, point), point)
+
+    return repeating(store, first, _rebased(topic, rows, where), attempt)
+
+
+def _plan(
+    store: WriteStore, topic: Topic, point: ReadPoint, where: Predicate, rows: Provenance, definition: Mapping[str, Any]
+) -> WritePlan:
     check_may_overwrite(topic, point, rows)
     check_losses(topic, where, replace(rows, read_at=point))
     if topic.key and not definition:
@@ -60,6 +96,7 @@ def plan_overwrite(
         return Overwrite(point, rows, where, is_compacted=is_compacted(topic), matches_nothing=True)
     mode = "overwrite" if where == ALL_ROWS or definition else correcting(store)
     plan = replace(Swap.begin(store, topic.name, mode, point, **definition), may_read_later=rows.may_read_later)
+    plan = replace(plan, may_rebase=_rebased(topic, rows, where) is not None)
     return replace(
         plan, replaces=where, is_compacted=is_compacted(topic), brings_times=brings_times, is_strict=rows.is_strict
     )
@@ -101,8 +138,9 @@ class Overwrite(WritePlan):
     @classmethod
     def of(cls, topic: Topic, rows: Provenance, where: Predicate = ALL_ROWS, columns: Sequence[str] = ()) -> Overwrite:
         """Leave the choice between appending, changing rows and swapping to the commit."""
-        point = rows.read_at or ReadPoint.of(topic)
-        check_may_overwrite(topic, point, rows)
+        topic, point = latest(topic) if rows.read_at is None else (topic, rows.read_at)
+        with losing_as_conflict(topic.name):
+            check_may_overwrite(topic, point, rows)
         return cls(point, replace(rows, read_at=point), where, tuple(columns), bool(topic.key), is_compacted(topic))
 
     def admit(self, rows: pa.Table, key: Sequence[str], inserted: pa.Array | None = None) -> Admitted:
@@ -120,12 +158,18 @@ class Overwrite(WritePlan):
         batch: WriterBatch | None = None,
         admitted: Sequence[Admitted] = (),
     ) -> Commit:
-        topic = topic_at(store, self.read_at)
-        if self.matches_nothing:
-            return self._append(store, topic, files, batch)
         where = matching_values(Admitted.joined(admitted).partition_values) if self.columns else self.replaces
+        with losing_as_conflict(self.read_at.topic):
+            topic = store.topic_by_id(self.read_at.topic_id)
+        if self.matches_nothing:
+            return repeating(
+                store,
+                self.read_at,
+                _rebased(topic, self.rows, where),
+                lambda point: replace(self, read_at=point)._append(store, topic_at(store, point), files, batch),
+            )
         try:
-            plan = plan_overwrite(store, topic, where, self.rows)
+            plan = plan_overwrite(store, topic, where, replace(self.rows, read_at=self.read_at))
         except (TopicInUse, Forbidden) as error:
             return skip_if_repeated(store, files, batch, as_overwrite(self.read_at, self.read_at.ends), error)
         with plan.aborting(store):
@@ -141,12 +185,9 @@ class Overwrite(WritePlan):
         def commit(point: ReadPoint) -> Commit:
             return commit_files(store, files, batch, replace(point, removed=removed))
 
-        try:
-            _check_not_redacted(topic, self.read_at, self.rows)
-            may_repeat = files and self.rows.may_read_later and has_later_match(topic, self.read_at, self.replaces)
-            done = commit_overwrite(store, topic, self.read_at, self.replaces, commit)
-        except TopicDeleted as error:
-            raise Precondition.SAME_TOPIC.failed(self.read_at.topic) from error
+        _check_not_redacted(topic, self.read_at, self.rows)
+        may_repeat = files and self.rows.may_read_later and has_later_match(topic, self.read_at, self.replaces)
+        done = commit_overwrite(store, topic, self.read_at, self.replaces, commit)
         if may_repeat and not done.duplicate:  # a conflict would fail every load from a reader beside a producer
             _log.warning(
                 "topic %r gained matching records during an overwrite, and they stay; if the new rows were read from "

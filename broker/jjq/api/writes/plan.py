@@ -9,10 +9,11 @@ from __future__ import annotations
 import abc
 import contextlib
 import functools
+import itertools
 import logging
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 import pyarrow as pa
 
@@ -32,6 +33,7 @@ from jjq.api.writes.preconditions import (
     may_expire,
     was_trimmed,
 )
+from jjq.api.writes.repeating import losing_as_conflict, repeating
 from jjq.api.writes.tally import Tally
 from jjq.api.writes.target import DATABASE_BYTES, Owner, WriteStore, topic_at
 from jjq.base.checks import counted, short_repr
@@ -44,6 +46,7 @@ from jjq.filters.predicates import Junction, Predicate, paths
 from jjq.model import Commit, PartitionOffsets, StagedFile, TopicOffsets, is_hidden, visible_name
 from jjq.reports import Progress, no_progress
 
+Result = TypeVar("Result")
 ALL_ROWS: Predicate = Junction(True)
 _log = logging.getLogger("jjq.topic")
 
@@ -246,6 +249,7 @@ class Swap(WritePlan):
     continues: bool = False
     is_strict: bool = False
     may_read_later: bool = False  # see `Provenance`
+    may_rebase: bool = False  # changes to other rows than those that it `replaces` are no conflict
 
     @classmethod
     def begin(
@@ -263,7 +267,8 @@ class Swap(WritePlan):
                 old is not None
                 and read_at is not None
                 and not (plan.continues and may_expire(old.row))
-                and was_trimmed(old, read_at)
+                and old.id == read_at.topic_id  # otherwise the commit reports the replacement
+                and was_trimmed(old.pinned(), read_at)
             ):
                 raise Precondition.NOT_TRIMMED.failed(name)
         return plan
@@ -291,10 +296,7 @@ class Swap(WritePlan):
                 rows = checking_times(topic, rows, are_sorted_later=is_partial)
             dated = list(rows) if self.brings_times and is_partial else []
             stage_records(store.stage, store.topic(self.draft), rows, files)
-            if conflict := self._later_match(store):
-                raise conflict
-            files[:0], change = self._copy(store, () if dated else admitted, dated, progress)
-            return self._swap(store, files, change)
+            return self._finish(store, files, None, () if dated else admitted, dated, progress)
 
     def commit(
         self,
@@ -303,13 +305,48 @@ class Swap(WritePlan):
         batch: WriterBatch | None = None,
         admitted: Sequence[Admitted] = (),
     ) -> Commit:
-        if (point := self.read_at) is not None and (conflict := self._later_match(store)):
-            done = skip_if_repeated(store, files, batch, as_overwrite(point, point.ends), conflict)
+        return self._finish(store, files, batch, admitted, (), no_progress)
+
+    def _finish(
+        self,
+        store: WriteStore,
+        files: Sequence[StagedFile],
+        batch: WriterBatch | None,
+        admitted: Sequence[Admitted],
+        dated: Sequence[pa.RecordBatch],
+        progress: Progress,
+    ) -> Commit:
+        def copy_and_swap(plan: Swap) -> Commit:
+            if (point := plan.read_at) is not None and (conflict := plan._later_match(store)):
+                done = skip_if_repeated(store, files, batch, as_overwrite(point, point.ends), conflict)
+                plan.abort(store)
+                return done
+            copies, change = plan._copy(store, admitted, dated, progress)
+            with Append().aborting(store, copies):
+                return plan._swap(store, [*copies, *files], change, batch)
+
+        if self.replaces == ALL_ROWS:  # the caller has made any copy
+            with losing_as_conflict(self.draft):
+                return copy_and_swap(self)
+        return self.repeating(store, copy_and_swap)
+
+    def repeating(self, store: WriteStore, run: Callable[[Swap], Result]) -> Result:
+        """Calls `run` with this plan and, if its copy must be repeated, with one that has a new draft."""
+        if self.read_at is None:
+            return run(self)
+        attempts, name = itertools.count(), visible_name(self.draft)
+
+        def attempt(point: ReadPoint) -> Result:
+            if not next(attempts):
+                return run(self)
+            plan = replace(self, draft=Swap.begin(store, name, CORRECT, point).draft, read_at=point)
+            with plan.aborting(store):
+                done = run(plan)
             self.abort(store)
             return done
-        copies, change = self._copy(store, admitted, (), no_progress)
-        with self.aborting(store, copies):
-            return self._swap(store, [*copies, *files], change, batch)
+
+        where = self.replaces if self.continues and self.may_rebase else None
+        return repeating(store, self.read_at, where, attempt, self.draft)
 
     def _later_match(self, store: WriteStore) -> CommitConflict | None:
         """The conflict with a record that could be both among the finished new rows and carried over."""
@@ -324,7 +361,7 @@ class Swap(WritePlan):
     ) -> tuple[list[StagedFile], Change | None]:
         """`dated` holds new records that are not staged yet, because they are sorted among the copies by timestamp."""
         copies: list[StagedFile] = []
-        with self.aborting(store, copies):
+        with Append().aborting(store, copies):  # the draft may hold the new rows
             if self.read_at is not None and self.replaces != ALL_ROWS:
                 records = Records.at(topic_at(store, self.read_at), self.read_at, progress)
                 keys = Admitted.joined(admitted).keys

@@ -32,6 +32,7 @@ class Precondition(enum.Enum):
     NO_NEW_RECORDS = "gained records"
     NOT_TRIMMED = "had records removed"
     NOT_REDACTED = "had records redacted"
+    SAME_READERS = "got its first reader that holds its own offsets"
     # ChangeRows
     NO_OVERLAPPING_OVERWRITE = "had rows that this write replaces overwritten by another writer"
     KEYS_UNCHANGED = "had its key {key} changed by another writer"
@@ -48,6 +49,15 @@ class Precondition(enum.Enum):
             topic=topic,
             precondition=self.name.lower(),
         )
+
+    def has_failed(self, error: BaseException) -> bool:
+        return isinstance(error, CommitConflict) and error.details.get("precondition") == self.name.lower()
+
+
+def may_copy_again(error: BaseException) -> bool:
+    """Whether a correction that failed like this may succeed with the same new rows; see `repeating.py`."""
+    repeatable = Precondition.SAME_TOPIC, Precondition.NO_NEW_RECORDS, Precondition.SAME_READERS
+    return any(precondition.has_failed(error) for precondition in repeatable)
 
 
 def check_same_table(topic: Topic, point: ReadPoint) -> None:

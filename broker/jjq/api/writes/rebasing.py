@@ -16,12 +16,14 @@ from jjq.errors import DataLoss, OffsetOutOfRange, SchemaMismatch, TopicDeleted
 from jjq.filters.predicates import Predicate, paths
 
 
-def rebase(topic: Topic, points: Sequence[ReadPoint], where: Predicate) -> ReadPoint | None:
+def rebase(
+    topic: Topic, points: Sequence[ReadPoint], where: Predicate, now: ReadPoint | None = None
+) -> ReadPoint | None:
     """Return the topic's current point if the rows that match `where` are the same as at each of the earlier points."""
     if topic.key or not points:  # the commit of a keyed topic compares the keys itself
         return None
-    now = ReadPoint.of(topic)
     with contextlib.suppress(TopicDeleted, DataLoss, OffsetOutOfRange, SchemaMismatch):
+        now = now or ReadPoint.of(topic)
         if all(_is_unchanged(topic, point, now, where) for point in points):
             return now
     return None

@@ -86,3 +86,44 @@ ON CONFLICT (key) DO UPDATE SET value = excluded.value
 
 -- name: is_upload_discarded
 SELECT 1 FROM uploads WHERE key = :key AND state = 'dead'
+
+-- name: first_held_jobs
+SELECT name, partition, MIN(start_offset), is_in_flight FROM (
+SELECT c.name, l.partition, l.start_offset, CASE WHEN l.consumer_id IS NULL THEN 0 ELSE 1 END AS is_in_flight
+FROM channels c JOIN channel_leases l ON l.channel_id = c.id
+WHERE c.topic_id = :topic_id AND (l.consumer_id IS NOT NULL OR l.due_at > :now)) held GROUP BY name, partition, is_in_flight
+
+-- name: pushed_totals
+SELECT (SELECT SUM(end_offset) FROM partitions WHERE topic_id = :topic_id),
+(SELECT COALESCE(SUM(bytes), 0) FROM pushed WHERE topic_id = :topic_id),
+(SELECT COALESCE(SUM(length), 0) FROM segments WHERE topic_id = :topic_id)
+
+-- name: has_route_from
+SELECT 1 FROM pipe_positions WHERE length(pipe_id) = 65 AND substr(pipe_id, 1, 32) = :topic_id LIMIT 1
+
+-- name: refer_from_successor
+-- This statement and the following ones move the rows of a catalog's backup, in a repair.
+-- The offsets may have changed, so maintenance searches for the records.
+INSERT INTO object_references (id, hash, topic_id, partition, record_offset, created_at)
+SELECT hash || ':' || :new, hash, :new, -2, -1, MAX(created_at) FROM object_references WHERE topic_id = :old GROUP BY hash
+ON CONFLICT DO NOTHING
+
+-- name: move_pipe_targets
+UPDATE pipes SET target_id = :new, revision = revision + 1 WHERE target_id = :old
+
+-- name: channel_positions_in_topic
+SELECT c.id, p.partition, p.fetch_offset,
+(SELECT MIN(l.start_offset) FROM channel_leases l WHERE l.channel_id = c.id AND l.partition = p.partition)
+FROM channels c JOIN channel_partitions p ON p.channel_id = c.id WHERE c.topic_id = :topic_id
+
+-- name: drop_partition_leases
+DELETE FROM channel_leases WHERE channel_id = :channel_id AND partition = :partition
+
+-- name: rewind_channel
+UPDATE channel_partitions SET fetch_offset = :offset WHERE channel_id = :channel_id AND partition = :partition
+
+-- name: pipe_offsets
+SELECT partition, next_offset FROM pipe_positions WHERE pipe_id = :id
+
+-- name: set_pipe_offset
+UPDATE pipe_positions SET next_offset = :offset WHERE pipe_id = :id AND partition = :partition

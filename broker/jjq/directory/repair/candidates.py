@@ -49,6 +49,7 @@ class RecoveredTopic:
     spans: dict[int, tuple[int, int]] = field(default_factory=dict)
     lineages: dict[int, list[tuple[int, int]]] = field(default_factory=dict)
     learned: bool = False  # the schemas were inferred from data files, so their version numbers are new
+    is_marked: bool = False  # see `continuations.mark_key`
 
 
 def build_chain(found: Sequence[Candidate], start: int, exists: Callable[[Candidate], bool]) -> list[Candidate]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import uuid
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple, cast
 
 import pyarrow as pa
@@ -122,11 +122,15 @@ _STALE_PIPE = (
 )
 
 
-def carry_over(older: Catalog, catalog: Catalog) -> None:
-    """Copies the channels and objects of existing topics from an older catalog. In-flight records are redelivered."""
+def carry_over(older: Catalog, catalog: Catalog, move: Callable[[Statements], None]) -> None:
+    """Copies the channels and objects of existing topics from an older catalog. In-flight records are redelivered.
+
+    `move` gives the copied rows of corrected topics to their successors.
+    """
     for name in _CARRIED:
         cast(SqliteDriver, catalog.driver).fill_table(name, *cast(SqliteDriver, older.driver).table(name))
     with catalog.driver.write(durable=True) as tx:
+        move(tx)
         for statement in (
             "drop_lost_channels",
             "drop_lost_channel_partitions",

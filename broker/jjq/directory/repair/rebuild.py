@@ -18,6 +18,7 @@ from jjq.api.tables.history import emptied_at
 from jjq.base.clock import now_us
 from jjq.base.epochs import epoch_s
 from jjq.catalog.base import Catalog
+from jjq.catalog.continuations import is_marked, mark_key
 from jjq.catalog.rows import PartitionRow
 from jjq.catalog.versions import REPAIR_LINEAGES
 from jjq.columns.evolution import extends, merge_schemas
@@ -40,17 +41,17 @@ from jjq.directory.repair.candidates import (
 from jjq.directory.repair.catalog_rows import (
     KnownBatch,
     Restored,
-    carry_over,
     restore_garbage,
     restore_topic,
     restore_writer,
     writer_batches,
 )
+from jjq.directory.repair.consumers import restore_consumers
 from jjq.directory.repair.names import assign_names
 from jjq.errors import SchemaMismatch
 from jjq.format.codec import NO_TS, stream_head
 from jjq.format.sealed import file_crc
-from jjq.model import Segment, TableSnapshot, TopicRow, WriterInfo, is_hidden
+from jjq.model import Segment, TableSnapshot, TopicRow, WriterInfo
 from jjq.reports import LostRange, RepairReport
 from jjq.storage.reader import LOST
 from jjq.system import files
@@ -124,7 +125,11 @@ class Rebuild:
 
     def _recover_topic(self, directory: Path, found: topic_file.TopicFile | None) -> RecoveredTopic | None:
         """Recovers a topic's metadata from its topic file, older catalogs or, failing those, its data files."""
-        topic = None if found is None else RecoveredTopic(found.row, dict(found.schemas), found.spans, found.lineages)
+        topic = (
+            None
+            if found is None
+            else RecoveredTopic(found.row, dict(found.schemas), found.spans, found.lineages, is_marked=found.is_marked)
+        )
         partitions = layout.partition_directories(directory)
         # A recently added partition may appear only in the newest source, or only as a directory with segments.
         most = max((int(each.name) + 1 for each in partitions if _has_segments(each)), default=1)
@@ -452,17 +457,15 @@ class Rebuild:
     def _restore_consumers(self, catalog: Catalog) -> None:
         """Copies consumer state, which exists only in the catalog and its backup."""
         for older in self._older[:1]:
-            for row in older.subscribers():
-                if row.topic_id in self._topics and not is_hidden(self._topics[row.topic_id].row.name):
-                    catalog.add_subscriber(row, older.cursors(row.id))
-            for name, offsets in older.groups.all_offsets().items():
-                catalog.groups.commit(name, None, offsets)
             for name in older.namespaces():
                 catalog.set_namespace(name, True)
             for key, definition in older.driver.rows("view_entries"):
                 if catalog.topic(key.partition(" ")[2]) is None:  # a topic may have taken the name since
                     catalog.set_meta(key, definition)
-            carry_over(older, catalog)
+            self._report.notes += restore_consumers(older, catalog)
+        for topic in self._topics.values():
+            if topic.is_marked or any(is_marked(older.driver, topic.row) for older in self._older):
+                catalog.set_meta(mark_key(topic.row), "1")
 
 
 def _has_staged_note(path: Path) -> bool:

@@ -457,9 +457,11 @@ def _marks(deliveries: Iterable[Delivery]) -> list[Mark]:
 
 
 def all_channels(context: Context, topic: str | None) -> list[Channel]:
-    topics = all_topics(context, topic)
+    context.check_open()
+    rows = context.catalog.channels()  # first, so that a topic's handle is never older than a correction of its channel
+    topics = {handle.name: handle for handle in all_topics(context, topic).values()}
     return [
-        EngineChannel(context, topics[row.topic_id], row)
-        for row in context.catalog.channels()
-        if row.topic_id in topics
+        EngineChannel(context, handle, row)
+        for row in rows
+        if (handle := topics.get(row.topic)) and handle.row.stands_for(row.topic_id)
     ]

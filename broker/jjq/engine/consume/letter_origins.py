@@ -26,6 +26,7 @@ def origins(topic: Topic, channel: ChannelRow, letters: Iterable[Record]) -> lis
         topic_id = named.get("topic-id", "")
         is_own = topic_id == topic.id
         if continuation and not is_own:
+            # Release 0.10.0 keeps only the latest IDs of a series.
             may_be_forgotten = continuation.kept > len(continuation.earlier) and named.get("topic") == topic.name
             is_own = continuation.keeps_offsets_of(topic_id) or may_be_forgotten
         if is_own and named.get("channel") == channel.name:
@@ -66,6 +67,13 @@ def _is_copy(origin: Origin, record: Record) -> bool:
     letter = origin.letter
     if record.offset < origin.offset or (record.timestamp, record.key) != (origin.timestamp, letter.key):
         return False
-    if isinstance(record.value, dict) and isinstance(letter.value, dict):  # either topic may have more columns
-        return all(repr(value) == repr(letter.value.get(name)) for name, value in record.value.items())  # NaN too
-    return bool(record.value == letter.value)
+    return _is_same(record.value, letter.value)
+
+
+def _is_same(value: object, earlier: object) -> bool:
+    """Either topic may have gained columns or nested fields, or wider types."""
+    if isinstance(value, dict) and isinstance(earlier, dict):
+        return all(_is_same(value[name], earlier[name]) for name in value.keys() & earlier.keys())
+    if isinstance(value, list | tuple) and isinstance(earlier, list | tuple):
+        return len(value) == len(earlier) and all(map(_is_same, value, earlier))
+    return value == earlier or repr(value) == repr(earlier)  # NaN too

@@ -116,9 +116,15 @@ class EngineSubscriber(Subscriber):
                 self._skip_loss(feed, loss, durable=True)
 
     def _follow_cursor(self, feed: Feed) -> bool:
-        """Moves the feed to the cursor. Returns whether they differed."""
-        moved = [feed.move(partition, place) for partition, place in self.cursors().items()]
-        return any(moved)
+        """Moves the feed to the cursor. Returns whether they differed.
+
+        A feed that has checked the cursor's offset against a later lineage, as after a restore, stays in that lineage.
+        """
+        places, moved = feed.places(), False
+        for partition, (offset, lineage) in self.cursors().items():
+            if partition not in places or places[partition][0] != offset or places[partition][1] < lineage:
+                moved |= feed.move(partition, (offset, lineage))
+        return moved
 
     def cursors(self) -> dict[int, Place]:
         found = self._context.catalog.cursors(self.id)

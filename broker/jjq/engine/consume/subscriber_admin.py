@@ -66,16 +66,21 @@ def find(context: Context, name: str) -> Subscriber:
         topic = find_topic(context, row.topic)
     except TopicNotFound:
         topic = None
-    if topic is None or row.topic_id not in (topic.id, *topic.row.earlier_ids):  # just deleted, and perhaps recreated
+    if topic is None or not topic.row.stands_for(row.topic_id):  # just deleted, and perhaps recreated
         raise SubscriberNotFound(f"there is no subscriber {name!r} in {context.location}")
     return EngineSubscriber(context, topic, row)
 
 
 def find_all(context: Context, topic: str | None) -> list[Subscriber]:
     """See `Store.subscribers`."""
-    topics = all_topics(context, topic)
-    rows = context.catalog.subscribers()
-    return [EngineSubscriber(context, topics[row.topic_id], row) for row in rows if row.topic_id in topics]
+    context.check_open()
+    rows = context.catalog.subscribers()  # first, as in `all_channels`
+    topics = {handle.name: handle for handle in all_topics(context, topic).values()}
+    return [
+        EngineSubscriber(context, handle, row)
+        for row in rows
+        if (handle := topics.get(row.topic)) and handle.row.stands_for(row.topic_id)
+    ]
 
 
 def delete(context: Context, name: str) -> None:

@@ -8,6 +8,7 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 import pyarrow as pa
 
 from jjq.api.topic import Topic
+from jjq.api.writes.moved_offsets import check_offsets_unmoved
 from jjq.api.writes.preconditions import check_may_change
 from jjq.columns import compute as pc
 from jjq.columns.schema import METADATA_TYPES
@@ -35,6 +36,7 @@ class Selection:
         fields = {field.name: field for field in output_schema(self._schema, tuple(METADATA_TYPES))}
         predicate = parse_where(where, fields, strict=True, exact=True, max_characters=_MAX_CHARACTERS)
         self.filter = Filter(predicate, {path[0]: path[0] for path in paths(predicate)})
+        check_offsets_unmoved(topic.row, self.filter)
         # Without its rows' positions in the source, a pipe would write those rows again.
         kept = {*METADATA_TYPES, *SOURCE.names}.difference(_METADATA)
         self._paths = {_path_of(name, self._schema) for name in (set(fields) - kept if columns is None else columns)}

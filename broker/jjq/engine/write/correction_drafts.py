@@ -1,16 +1,43 @@
-"""Prepares the draft of a correction, before it has any records."""
+"""Decides whether a correction keeps the offsets, and prepares its draft before that has any records."""
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 
 from jjq.api.writes.preconditions import Precondition
 from jjq.base.continuation import CORRECT, RETENTION_WAITS_US, Copied
+from jjq.catalog.continuations import is_marked, mark_key
 from jjq.catalog.pipes import PipeCatalog
-from jjq.errors import InvalidArgument, TopicInUse
+from jjq.errors import DamagedSegment, InvalidArgument, StoreError, TopicInUse
 from jjq.model import DRAFT, SWAP, TopicRow, visible_name
 from jjq.storage.context import Context
+
+_log = logging.getLogger("jjq.topic")
+
+
+def mark(context: Context, topic: TopicRow) -> None:
+    """See `Topic.keep_offsets`. Only the first call in a process reads the catalog."""
+    catalog, metadata = context.catalog, context.metadata(topic.id)
+    if metadata.is_marked or context.read_only or topic.config.get("key") or topic.config.get("ephemeral"):
+        return
+
+    def attempt() -> None:
+        with context.storage.topics.lock(topic.id) as lock, lock.renaming():  # which saves the copy for a repair
+            catalog.set_meta(mark_key(topic), "1")
+
+    try:
+        if not is_marked(catalog.driver, topic):
+            try:
+                catalog.retry(attempt)
+            except DamagedSegment:  # its other partitions can still be read
+                catalog.set_meta(mark_key(topic), "1")
+        metadata.is_marked = True
+    except StoreError as error:
+        if context.cluster is not None:  # a directory's disk may be full, and readers must be able to drain it
+            raise
+        _log.warning("a correction of topic %r may change the offsets of its readers: %s", topic.name, error)
 
 
 def needs_offsets(context: Context, topic: TopicRow) -> bool:
@@ -23,7 +50,8 @@ def needs_offsets(context: Context, topic: TopicRow) -> bool:
             message = f"topic {topic.name!r} cannot be corrected while {user} is being rebuilt; wait for that to end"
             raise TopicInUse(message, topic=topic.name, users=[user])
     return (
-        any(pipe.source_id == topic.id or pipe.settings.dead_letter == topic.name for pipe in pipes)
+        is_marked(catalog.driver, topic)
+        or any(pipe.source_id == topic.id or pipe.settings.dead_letter == topic.name for pipe in pipes)
         or any(kind != "follower" for kind, _ in catalog.driver.rows("topic_users", topic_id=topic.id, name=topic.name))
         or any(topic.name in state.topics for state in catalog.groups.states().values())  # before their first commit
     )

@@ -158,9 +158,10 @@ def _is_continued(context: Context, topic_id: str, name: str, record: BatchRecor
     """Whether only corrections lie between the batch's topic and this one. A rebuilt catalog may have only its time."""
     if (current := context.catalog.topic(name)) is None or (continuation := current.swap.continuation) is None:
         return False
-    series, former = {current.id, *continuation.earlier}, record.topic_ids.get(name)
+    former = record.topic_ids.get(name)
     is_dated = record.batch == record.last_batch or former is None
-    return topic_id in series and (former in series or (is_dated and continuation.since <= record.updated_at))
+    is_in_series = current.stands_for(former or "") or (is_dated and continuation.since <= record.updated_at)
+    return is_in_series and current.stands_for(topic_id)
 
 
 def _corrected_from(context: Context, topic_id: str, name: str, record: BatchRecord) -> str | None:

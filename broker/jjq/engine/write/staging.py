@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import asdict, replace
 from typing import Any
@@ -169,31 +170,40 @@ def commit(
             CommitBatch(staged, writer, run_id, also, scope, check, changes if versioned else {})
         )
     except TopicDeleted as error:
-        if error.outcome is not None or not (successors := _successors(context, request)):
+        if error.outcome is not None or not (successors := find_successors(context, request)):
             raise
-        outdated, moved = [file for file in staged if file.topic_id in successors], list[StagedFile]()
-        try:
-            for old_id, new in successors.items():
-                moved += restage(context, new, [file for file in outdated if file.topic_id == old_id])
-                changes[new.id] = changes.pop(old_id)
-            if writer is None:  # first, because nothing else would refuse a second commit of these files
-                context.sink.discard(outdated)
-            current = [*moved, *(file for file in staged if file.topic_id not in successors)]
-            done = commit(context, request._replace(staged=current), also, scope, check, changes, versioned=versioned)
-        except BaseException:
-            with contextlib.suppress(JjqError):  # maintenance removes leftovers
-                context.sink.discard(moved)
-            raise
-        with contextlib.suppress(JjqError):
-            context.sink.discard(outdated)
-        return done
+        changes = {successors[key].id if key in successors else key: change for key, change in changes.items()}
+        again = functools.partial(
+            commit, context, also=also, scope=scope, check=check, changes=changes, versioned=versioned
+        )
+        return commit_moved(context, request, successors, again)
     return (
         skip_repeat(context, request, positions) if transaction is None else Commit(positions, transaction=transaction)
     )
 
 
-def _successors(context: Context, request: CommitRequest) -> dict[str, TopicRow]:
-    """The topics that continue those of the staged files, by the old IDs. A conditional commit cannot move."""
+def commit_moved(
+    context: Context, request: CommitRequest, successors: Mapping[str, TopicRow], run: Callable[[CommitRequest], Commit]
+) -> Commit:
+    """Stages the files of corrected topics again for their successors, and commits the request with those."""
+    outdated, moved = [file for file in request.staged if file.topic_id in successors], list[StagedFile]()
+    try:
+        for old_id, new in successors.items():
+            moved += restage(context, new, [file for file in outdated if file.topic_id == old_id], new)
+        if request.writer is None and not request.read_at:  # nothing else would refuse a second commit of these files
+            context.sink.discard(outdated)
+        done = run(request._replace(staged=[*moved, *(f for f in request.staged if f.topic_id not in successors)]))
+    except BaseException:
+        with contextlib.suppress(JjqError):  # maintenance removes leftovers
+            context.sink.discard(moved)
+        raise
+    with contextlib.suppress(JjqError):
+        context.sink.discard(outdated)
+    return done
+
+
+def find_successors(context: Context, request: CommitRequest) -> dict[str, TopicRow]:
+    """The topics that continue those of the staged files, by the old IDs. Files cannot leave their read point."""
     names, fixed = {file.topic_id: file.topic for file in request.staged}, {point.topic_id for point in request.read_at}
     driver = context.catalog.driver
     found = {key: row for key, name in names.items() if key not in fixed and (row := successor(driver, key, name))}
@@ -205,12 +215,16 @@ def _successors(context: Context, request: CommitRequest) -> dict[str, TopicRow]
     return found
 
 
-def restage(context: Context, target: TopicRow, files: Sequence[StagedFile]) -> list[StagedFile]:
-    """Stages the rows of uncommitted files again, for a draft or successor of their topic."""
-    is_successor = files[0].topic_id in target.earlier_ids  # it has the same schemas, even if the old topic is erased
-    if is_successor and all(isinstance(file, StagedRows) for file in files):
+def restage(
+    context: Context, target: TopicRow, files: Sequence[StagedFile], current: TopicRow | None = None
+) -> list[StagedFile]:
+    """Stages the rows of uncommitted files again, for a draft or successor of their topic.
+
+    `current` is a topic that continues theirs. It has the same schemas, even if theirs has been erased.
+    """
+    if current is target and all(isinstance(file, StagedRows) for file in files):
         return [replace(file, topic_id=target.id, topic=target.name) for file in files]
-    metadata = context.metadata(target.id if is_successor else files[0].topic_id)
+    metadata = context.metadata(current.id if current else files[0].topic_id)
 
     def batches() -> Iterator[pa.RecordBatch]:
         for file in files:

@@ -99,8 +99,14 @@ def versions(call: Call, topic_id: Any, count: Any = None, newest: Any = None) -
 
 
 @action
+def keep_offsets(call: Call, topic_id: Any) -> None:
+    """Make corrections keep a topic's offsets, for a reader that holds its own."""
+    call.topic("read", topic_id).keep_offsets()
+
+
+@action
 def set_following(call: Call, topic_id: Any, subscriber: Any, follows: Any) -> None:
-    """Let a replacement move a subscriber to the end of the new topic, or undo that."""
+    """Let a replacement move a subscriber to the new topic, or undo that."""
     call.topic("subscriber.use", topic_id).set_following(check_name(subscriber, "subscriber"), flag(follows, "follows"))
 
 

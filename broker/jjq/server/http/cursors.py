@@ -15,6 +15,7 @@ import re
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
+from jjq.api.kept_offsets import resume_at
 from jjq.api.topic import Topic
 from jjq.errors import DataLoss, TopicDeleted
 from jjq.model import PartitionOffsets, Place
@@ -138,12 +139,11 @@ def check_place(topic: Topic, partition: int, place: Place) -> tuple[PartitionOf
 
 
 def continued(topic: Topic, cursors: Mapping[str, TopicCursor]) -> TopicCursor | None:
-    """The cursor of a corrected topic, if its offsets mean the same records in this one."""
-    if continuation := topic.row.swap.continuation:
-        for topic_id in filter(continuation.keeps_offsets_of, continuation.earlier):
-            cursor = cursors.get(topic_key(topic_id))
-            if cursor and all(continuation.translate(topic_id, p, at) == at for p, at in cursor.offsets.items()):
-                return cursor
+    """The cursor of a corrected topic whose offsets this one keeps, moved to this one."""
+    row = topic.row
+    for topic_id in filter(row.keeps_offsets_of, (*row.earlier_ids, row.numbered_by)):
+        if cursor := cursors.get(topic_key(topic_id)):
+            return cursor._replace(offsets={p: resume_at(row, topic_id, p, at) for p, at in cursor.offsets.items()})
     return None
 
 

@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 
 import pyarrow as pa
 
+from jjq.api.kept_offsets import resume_at
 from jjq.api.tables.history import emptied_at
 from jjq.api.topic import Topic
 from jjq.errors import JjqError, TooManyRequests, TopicDeleted
@@ -56,6 +57,8 @@ class _Cursor:
     reply: Reply
     chunks: list[Buffer] = field(default_factory=list)
     failed: bool = False
+    is_moved: bool = False  # a correction has moved `offset`, and no chunk tells the client so
+    current_epoch: int = -1
 
     @property
     def position(self) -> tuple[str, int, int]:
@@ -165,11 +168,22 @@ class _Fetch:
             self._client.state.forget_topic(cursor.name)
             topic = self._client.state.topic(cursor.name)
         check_partition(cursor.partition, range(topic.partitions))
+        topic.keep_offsets()
+        self._follow_corrections(cursor, topic)
         served, room = self._served(cursor), max(min(cursor.room, self._room), 1)
         lineage = None if served is None or served.topic_id != topic.id else served.lineage
         # Records that turn out not to fit have been read and encoded for nothing, so expect the size of the last ones.
         rows = min((room - room // 16) // max(_MIN_RECORD_BYTES, served.record_bytes if served else 0) + 1, _MAX_ROWS)
         return Wanted(topic, cursor.partition, cursor.offset, lineage, rows, room, with_base=True)
+
+    def _follow_corrections(self, cursor: _Cursor, topic: Topic) -> None:
+        served = self._served(cursor)
+        if served is not None and (served.topic_id == topic.id or not topic.row.keeps_offsets_of(served.topic_id)):
+            return
+        offset = resume_at(topic.row, served.topic_id if served else None, cursor.partition, cursor.offset)
+        if served is not None:
+            self._client.served[cursor.name, cursor.partition] = served._replace(topic_id=topic.id, offset=offset)
+        cursor.offset, cursor.is_moved = offset, cursor.is_moved or offset != cursor.offset
 
     def _served(self, cursor: _Cursor) -> Served | None:
         """Where the records came from that the client continues after. Old clients send no leader epoch."""
@@ -190,6 +204,7 @@ class _Fetch:
     def _check(self, cursor: _Cursor, part: Part) -> None:
         topic, offsets, served = part.wanted.topic, part.offsets, self._served(cursor)
         check_epoch(cursor.epoch, epoch := epoch_of(topic.created_at, offsets.lineage))
+        cursor.current_epoch = epoch
         if self._client.needs_idle_epochs and cursor.offset and not cursor.chunks:
             idle_epochs.require_validation(self._client, self._version, cursor.position[:2], cursor.epoch, epoch)
         cursor.reply |= {
@@ -200,7 +215,7 @@ class _Fetch:
         loss = part.check()
         if part.base is not None or topic.config.history_us:
             cursor.reply["log_start_offset"] = emptied_at(topic.row, cursor.partition)
-        if loss is not None or (served is not None and not _goes_on(topic, cursor.partition, served)):
+        if loss is not None or (served is not None and served.topic_id != topic.id):
             if not cursor.chunks:
                 self._client.served.pop((cursor.name, cursor.partition), None)
             raise KafkaError(Code.OFFSET_OUT_OF_RANGE)
@@ -244,7 +259,7 @@ class _Fetch:
     def _add(self, cursor: _Cursor, part: Part, chunks: list[Buffer], records: int, end: int) -> None:
         size = sum(map(len, chunks))
         cursor.chunks += chunks
-        cursor.offset, cursor.room = end, cursor.room - size
+        cursor.offset, cursor.room, cursor.is_moved = end, cursor.room - size, False
         self._size, self._room = self._size + size, self._room - size
         served = Served(part.wanted.topic.id, part.offsets.lineage, end, size // records, self._client.fetches)
         self._client.served[cursor.name, cursor.partition] = served
@@ -252,19 +267,15 @@ class _Fetch:
     def reply(self) -> Reply:
         self._client.is_live = not self._has_more and self._size <= _LIVE_BYTES
         for cursor in self._cursors:
+            if cursor.is_moved and not cursor.failed:
+                cursor.chunks.append(
+                    encode_gap(cursor.offset, cursor.current_epoch, marked=self._version >= _MARKERS_FROM)
+                )
             cursor.reply["records"] = cursor.chunks
         reply = {"responses": self._replies}
         if self._client.needs_idle_epochs:
             idle_epochs.add(self._request, reply)
         return reply
-
-
-def _goes_on(topic: Topic, partition: int, served: Served) -> bool:
-    """Whether a client's position in the topic that it last read means the same record in this one."""
-    if served.topic_id == topic.id:
-        return True
-    found = topic.row.swap.continuation
-    return bool(found and found.kept and found.translate(served.topic_id, partition, served.offset) is not None)
 
 
 def _is_local(part: Part) -> bool:

@@ -29,7 +29,7 @@ def check_target(topic: Topic, file: StagedFile) -> None:
     """Check that a file belongs to the topic for which the caller was authorized."""
     if is_hidden(topic.name) and topic.successor_row() is None:
         check_named(topic.id, topic.name)
-    if file.topic_id not in (topic.id, *topic.row.earlier_ids) or visible_name(topic.name) != visible_name(file.topic):
+    if not topic.row.stands_for(file.topic_id) or visible_name(topic.name) != visible_name(file.topic):
         raise InvalidArgument(f"file {file.uuid} was not staged for topic {short_repr(file.topic)}")
     topic.check_partition(file.partition)
 

@@ -323,7 +323,7 @@ def _begin(
             row = request.store.topic_by_id(topic.id).row
             if left and row.continues(left[0]):
                 return resumed(row, topic.partitions, *left)
-            for old_id in earlier.keys() & row.earlier_ids:
+            for old_id in filter(row.continues, earlier):
                 return resumed(row, topic.partitions, old_id, earlier[old_id])
     return _from_start(topic)
 

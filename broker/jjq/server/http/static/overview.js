@@ -10,12 +10,15 @@ import { groupLink, topicLink } from "./routes.js";
 import { numberColumn, OVERVIEW_ROWS, table, textColumn } from "./table.js";
 import { topicList } from "./topic-list.js";
 
-// `tiers` holds the byte counts of the store or of one topic.
+// `tiers` holds the byte counts of the store, or of the topic with its `name`. Replaced topics and drafts are added.
 export function storageFigures(tiers, stats, session) {
-  if (session.shared) return [["In PostgreSQL", size(tiers.local_bytes)], ["In object storage", size(tiers.cold_bytes)]];
-  const local = ["Local storage", size(tiers.local_bytes)];
-  if (!stats.cold?.url && !tiers.cold_bytes && !tiers.backlog_bytes) return [local];
-  return [local, ["Cold storage", size(tiers.cold_bytes)], ["Upload backlog", size(tiers.backlog_bytes)]];
+  const hidden = [...stats.hidden ?? [], ...stats.retired ?? []].filter((each) => each.topic === (tiers.name ?? each.topic));
+  const bytes = (key) => tiers[key] + sum(hidden, (each) => each[key]);
+  const [localBytes, coldBytes] = [bytes("local_bytes"), bytes("cold_bytes")];
+  if (session.shared) return [["In PostgreSQL", size(localBytes)], ["In object storage", size(coldBytes)]];
+  const local = ["Local storage", size(localBytes)];
+  if (!stats.cold?.url && !coldBytes && !tiers.backlog_bytes) return [local];
+  return [local, ["Cold storage", size(coldBytes)], ["Upload backlog", size(tiers.backlog_bytes)]];
 }
 
 function totals(stats, session) {

@@ -1,0 +1,53 @@
+"""Refuses to erase records by an offset that a pipe's row may have stored before a correction moved them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from jjq.errors import InvalidArgument
+from jjq.filters.predicates import Junction, Predicate, paths
+from jjq.filters.pruning import Filter
+from jjq.format.statistics import Bounds
+from jjq.model import TopicRow
+
+_POSITION = {"_topic", "_partition", "_offset"}
+
+
+def check_offsets_unmoved(topic: TopicRow, where: Filter) -> None:
+    """Raises InvalidArgument if some branch of a condition selects an offset that has moved, and tests nothing else."""
+    if (found := topic.swap.continuation) is None or not any(found.piped_floors):
+        return
+    for branch in _branches(where.predicate):
+        for partition, floor in enumerate(found.piped_floors):
+            moved = {"_partition": Bounds(partition, partition, 0, 1), "_offset": Bounds(0, floor - 1, 0, floor)}
+            if floor and "_offset" in _columns(branch, where) and _selects(branch, where, moved):
+                raise InvalidArgument(
+                    f"a correction has moved the records before offset {floor} of partition {partition} of topic "
+                    f"{topic.name!r}, so the _source_offset of a pipe's row may name another record, and nothing was "
+                    "changed; select the record by its value or _key instead, or read the topic to find its present "
+                    "offset, and add its _timestamp to the condition",
+                    topic=topic.name,
+                    partition=partition,
+                    offset=floor,
+                )
+
+
+def _branches(predicate: Predicate) -> Iterator[Predicate]:
+    if isinstance(predicate, Junction) and (not predicate.every or len(predicate.parts) == 1):
+        for part in predicate.parts:
+            yield from _branches(part)
+    else:
+        yield predicate
+
+
+def _columns(predicate: Predicate, where: Filter) -> set[str]:
+    return {where.stored[path[0]] for path in paths(predicate)}
+
+
+def _selects(predicate: Predicate, where: Filter, moved: dict[str, Bounds]) -> bool:
+    """Whether a position within these bounds may be enough to make a predicate true."""
+    if isinstance(predicate, Junction):
+        return (all if predicate.every else any)(_selects(part, where, moved) for part in predicate.parts)
+    if not (columns := _columns(predicate, where)) <= _POSITION:
+        return False
+    return len(columns) > 1 or (bounds := moved.get(columns.pop())) is None or predicate.may_hold(bounds)

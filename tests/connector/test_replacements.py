@@ -198,14 +198,24 @@ def test_stream_gets_a_new_day_that_is_loaded_with_timestamps(store, topic):
     assert drain(reader, at)[1] == [5, 6, 7]
 
 
-def test_stream_stops_at_new_rows_that_are_sorted_among_those_it_has_read(store, topic):
+def test_stream_gets_new_rows_with_old_timestamps(store, topic):
     time = moment()
     push(store, 4)
     at, _ = drain(reader := skipping(store))
     load_with_time(store, 5, time)
+    store.erase_replaced("t")
+    push(store, 6)
+    assert drain(reader, at)[1] == [5, 6]
+
+
+def test_stream_stops_at_new_rows_that_were_sorted_in_before_it_had_the_option(store, topic):
+    time = moment()
+    push(store, 4)
+    at, _ = drain(skipping(store, skipChangeCommits=False))
+    load_with_time(store, 5, time)
     push(store, 6)
     with pytest.raises(jjq.DataLoss):
-        drain(reader, at)
+        drain(skipping(store), at)
     assert drain(skipping(store, failOnDataLoss=False), at)[1] == [6]
     assert drain(skipping(store))[1] == [1, 2, 4, 5, 6]
 

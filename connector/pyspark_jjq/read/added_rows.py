@@ -13,6 +13,8 @@ from jjq import DataLoss, OffsetOutOfRange, Topic, TopicDeleted, Version
 
 def first_added_offsets(table: Topic, before: Version, swap: Version) -> list[int]:
     """Return where the new rows start in each partition, or nothing unless they are known to follow all copies."""
+    if table.row.keeps_offsets_of(before.topic_id):
+        return [end for end, _ in before.places]  # both topics may be gone
     with contextlib.suppress(TopicDeleted, DataLoss, OffsetOutOfRange):
         new = table.pinned(swap.topic_id)
         if (continued := new.row.swap.continuation) and (continued.kept or any(continued.starts)):

@@ -1,6 +1,9 @@
 """The option skipChangeCommits: a stream finishes a replaced topic, and continues where the correction left the new one.
 
 The table's versions say where that is. A revert brings back a topic with its offsets, so a position also has a version.
+
+The stream makes its topics keep their offsets. If a replaced topic is gone, it reads that topic's stretch from a successor.
+Its position then has the successor's ID and offsets, but still the version of that stretch.
 """
 
 from __future__ import annotations
@@ -16,10 +19,12 @@ import pyarrow as pa
 from jjq import InvalidArgument, SchemaMismatch, Topic, TopicDeleted, Version
 from jjq.integration import ANY_VERSION, UNKNOWN_REPLACEMENT, holds_fields
 from pyspark_jjq.options.parse import SourceOptions
+from pyspark_jjq.read import ranges
 from pyspark_jjq.read.added_rows import first_added_offsets
+from pyspark_jjq.read.kept_offsets import in_topic, kept_topic, moved
 from pyspark_jjq.read.offsets import Offsets, Position, TopicPositions
 from pyspark_jjq.read.ranges import LossPolicy
-from pyspark_jjq.stores import TopicView, pinned_topic, view_of
+from pyspark_jjq.stores import TopicView, find_topic, open_store, pinned_topic, view_of
 
 _OPTION = "skipChangeCommits"
 _NEW_CHECKPOINT = "run the query with a new checkpoint into a new or emptied target"
@@ -42,6 +47,13 @@ def _is_before(start: TopicPositions, end: TopicPositions) -> bool:
     return any(start.partitions.get(p, Position(0, 0)).offset < at.offset for p, at in end.partitions.items())
 
 
+def _is_ahead(versions: Sequence[Version], later: Sequence[tuple[Version, Version]], start: TopicPositions) -> bool:
+    """Whether a position is in a successor of the topic that its version has. `later` has the swaps since then."""
+    own = next((version for version in versions if version.version == start.version), None)
+    first = next((new for _, new in later if new.topic_id == start.id), None)
+    return own is not None and own.topic_id != start.id and first is not None and first.operation != "revert"
+
+
 def stretches(versions: Sequence[Version], start: TopicPositions, goal: str) -> list[Stretch] | None:
     """Return the stretches from a position to the topic `goal`, or None if the versions cannot tell them."""
     swaps = [(old, new) for old, new in itertools.pairwise(reversed(versions)) if old.topic_id != new.topic_id]
@@ -49,7 +61,7 @@ def stretches(versions: Sequence[Version], start: TopicPositions, goal: str) -> 
         swaps.pop()
     exits = [i for i, (old, _) in enumerate(swaps) if old.topic_id == start.id and not _is_before(_ends(old), start)]
     passed = None if start.version is None else sum(new.version <= start.version for _, new in swaps)
-    if passed in exits:
+    if passed in exits or (passed is not None and _is_ahead(versions, swaps[passed:], start)):
         exits = [passed]
     elif start.id == goal:
         return [Stretch(start, None)]
@@ -67,6 +79,12 @@ def stretches(versions: Sequence[Version], start: TopicPositions, goal: str) -> 
     return list(map(Stretch, starts, [*(_ends(old) for old, _ in swaps), None], [None, *swaps]))
 
 
+def _has_no_new_rows(topic: Topic, old_id: str) -> bool:
+    """Whether the corrections since an earlier topic have only removed and updated rows."""
+    found = topic.row.swap.continuation
+    return found is not None and (steps := found.distance(old_id)) is not None and steps <= found.without_rows
+
+
 class SkippedCorrections:
     """Without the option, it changes nothing."""
 
@@ -75,6 +93,8 @@ class SkippedCorrections:
         self._schemas = {topic.name: topic.schema for topic in topics}
         self.starts: dict[str, TopicPositions] = {}  # by name, where the stream enters the topics of the last `views`
         self.unfinished: set[str] = set()  # the IDs of those topics that come before their goal
+        self._later: dict[str, TopicPositions] = {}  # by name, see `latest`
+        self._marked: set[str] = set()  # topic IDs
         self._current: dict[
             str, tuple[object, int | None]
         ] = {}  # by name, a state with no stretch left, and its version
@@ -84,6 +104,40 @@ class SkippedCorrections:
                 "changes, and a change feed would be wrong without them. Remove the option",
                 option=_OPTION,
             )
+        for topic in topics if options.skip_change_commits else ():
+            self._mark(topic.id)
+
+    def _mark(self, topic_id: str) -> None:
+        if topic_id not in self._marked and (topic := kept_topic(self._options.path, topic_id)):
+            with contextlib.suppress(TopicDeleted):  # the next trigger marks its successor
+                topic.keep_offsets()
+                self._marked.add(topic_id)
+
+    def latest(self, seen: Offsets) -> Offsets:
+        """Return the ends to report. Those of a replaced topic that is being read count all unread records."""
+        return Offsets({**seen.topics, **self._later})
+
+    def in_kept_topics(self, *offsets: Offsets, is_target: bool = False) -> list[Offsets]:
+        """Move the positions in each topic that the last offsets end in, if only a successor has its records now."""
+        found, path = list(offsets), self._options.path
+        ends = [offsets[-1].topics, *(at.backlog.until for at in offsets if at.backlog)]
+        named = {(name, at.id) for topics in ends for name, at in topics.items() if not at.gone}
+        for name, old_id in sorted(named) if self._options.skip_change_commits else ():
+            if kept_topic(path, old_id) is None and (topic := find_topic(open_store(path), name)):
+                for i, at in enumerate(found) if topic.row.keeps_offsets_of(old_id) else ():
+                    found[i], is_exact = in_topic(at, name, old_id, topic)
+                    if not (is_exact or is_target):
+                        self._may_repeat(name, old_id)
+        return found
+
+    def _may_repeat(self, name: str, topic_id: str) -> None:
+        self._policy.lost(
+            f"topic {name!r} was corrected, and {_OPTION} can no longer tell this query's unread records from others, "
+            "because replaced topics or versions are no longer kept. A query that continues skips no record, but may get "
+            f"some again, and gets the corrections' new rows; to avoid that, {_NEW_CHECKPOINT}",
+            topic=name,
+            id=topic_id,
+        )
 
     def with_versions(self, at: Offsets) -> Offsets:
         """Give each position that has no version the latest one of its topic."""
@@ -98,7 +152,9 @@ class SkippedCorrections:
 
     def views(self, at: Offsets, current: Mapping[str, TopicView], target: Offsets | None) -> dict[str, TopicView]:
         """Return, for each name, the first topic that has unread records. `target` is that of an AvailableNow query."""
-        views, self.starts, self.unfinished = dict(current), {}, set()
+        views, self.starts, self.unfinished, self._later = dict(current), {}, set(), {}
+        for view in current.values() if self._options.skip_change_commits else ():
+            self._mark(view.id)
         for name, known in at.topics.items() if self._options.skip_change_commits else ():
             if name not in views or known.gone:
                 continue
@@ -112,28 +168,45 @@ class SkippedCorrections:
                     continue
             if (found := next(self.unread(name, known, goal), None)) is not None:
                 (first, end, _), topic = found
-                self.starts[name] = replace(known, version=first.version) if first.id == known.id else first
+                if first.id == known.id:
+                    first = replace(first, partitions={**known.partitions, **first.partitions})
+                self.starts[name] = first
                 if state and end is None:
-                    self._current[name] = state, first.version
+                    if first == known:
+                        self._current[name] = state, first.version
                     continue
                 offsets = topic.offsets()
                 if end is not None:
                     self.unfinished.add(topic.id)
+                    if topic.id != current[name].id:
+                        self._later[name] = self._with_later_records(end, topic, current[name])
                     offsets = [replace(offsets[p], end=place.offset) for p, place in end.partitions.items()]
                 else:
                     offsets = [offsets[p] for p in self._options.selection.partitions(name, len(offsets))]
                 views[name] = replace(view_of(topic, offsets), name=name)
         return views
 
+    def _with_later_records(self, end: TopicPositions, topic: Topic, current: TopicView) -> TopicPositions:
+        """Add the number of records that were appended after a stretch to its end."""
+        now = ranges.positions(current, end=True)
+        later = stretches(topic.versions(up_to=ANY_VERSION), end, current.id) or ()
+        places = dict(end.partitions)
+        for first, last, _ in later[1:]:
+            for p in places.keys() & (last or now).partitions.keys():
+                count = (last or now).partitions[p].offset - first.partitions.get(p, Position(0, 0)).offset
+                places[p] = replace(places[p], offset=places[p].offset + count)
+        return TopicPositions(end.id, places)
+
     def unread(
         self, name: str, start: TopicPositions, goal: str, up_to: int | None = None
     ) -> Iterator[tuple[Stretch, Topic]]:
         """Yield the stretches with unread records, and then that of `goal`. Yields nothing if no versions lead there."""
-        try:
-            last = pinned_topic(self._options.path, goal)
-        except TopicDeleted:
+        if (last := kept_topic(self._options.path, goal)) is None:
             return
-        if (found := stretches(last.versions(up_to=ANY_VERSION if up_to is None else up_to), start, goal)) is None:
+        found = stretches(last.versions(up_to=ANY_VERSION if up_to is None else up_to), start, goal)
+        if found is None:
+            if last.row.keeps_offsets_of(start.id):
+                yield self._read_on(name, start, start.id, last, None, up_to), last
             return
         if len(found) == 1:
             yield found[0], last
@@ -141,24 +214,69 @@ class SkippedCorrections:
         self._check_columns(self._schemas.get(name, last.schema), last)
         with contextlib.suppress(TopicDeleted):  # a restarted query has the new columns
             self._check_columns(last.pinned(start.id).schema, last)
-        for first, end, swap in found:
+        ids = [end.id if end else goal for _, end, _ in found]
+        # The stream never returns from a successor to an earlier topic, in which it has used some offsets already.
+        source, skipped_to = ids.index(start.id), 0
+        for i, (first, end, swap) in enumerate(found):
+            if i < skipped_to:
+                continue
             if swap is not None:
                 first = self._start_after(name, last, *swap)
             if end is None:
                 yield Stretch(self._assigned(name, first), None), last
-            elif _is_before(first, end := self._assigned(name, end)):
-                try:
-                    topic = last.pinned(first.id)
-                except TopicDeleted:
-                    self._policy.lost(
-                        f"topic {name!r} was corrected, and the replaced topic with this query's unread records is no "
-                        f"longer kept; {_NEW_CHECKPOINT}",
-                        topic=name,
-                        id=first.id,
-                    )
-                else:
-                    self._check_columns(topic.schema, last)
-                    yield Stretch(self._assigned(name, first), end), topic
+                continue
+            first, end = self._assigned(name, first), self._assigned(name, end)
+            if first.id == end.id and not _is_before(first, end):
+                continue
+            if (holder := self._holder(last, ids, i, max(i, source))) is None:
+                self._policy.lost(
+                    f"topic {name!r} was corrected, and the replaced topic with this query's unread records is no "
+                    f"longer kept; {_NEW_CHECKPOINT}",
+                    topic=name,
+                    id=end.id,
+                )
+                continue
+            source, topic = holder
+            self._check_columns(topic.schema, last)
+            (begin, is_exact), (until, is_end_exact) = self._moved(first, topic), moved(end, topic)
+            if source == i or (is_exact and is_end_exact and not _has_no_new_rows(topic, ids[i])):
+                if _is_before(begin, until):
+                    yield Stretch(begin, until), topic
+                continue
+            own, skipped_to = found[source], source + 1
+            yield self._read_on(name, first, ids[i], topic, own.end, own.start.version), topic
+
+    def _holder(self, table: Topic, ids: Sequence[str], own: int, first: int) -> tuple[int, Topic] | None:
+        """Return the index and handle of a topic from `first` on that has the records of the topic `ids[own]`."""
+        for i in (first, *range(len(ids) - 1, first, -1)):
+            with contextlib.suppress(TopicDeleted):
+                if (topic := table.pinned(ids[i])).row.keeps_offsets_of(ids[own]):
+                    return i, topic
+        return None
+
+    def _moved(self, start: TopicPositions, topic: Topic) -> tuple[TopicPositions, bool]:
+        """Like `moved`. A partition that was added after the position starts at 0, which may have moved too."""
+        if start.id != topic.id and self._options.selection.assigned is None:
+            start = replace(
+                start, partitions=dict.fromkeys(range(topic.partitions), Position(0, 0)) | dict(start.partitions)
+            )
+        return moved(start, topic)
+
+    def _read_on(
+        self,
+        name: str,
+        start: TopicPositions,
+        old_id: str,
+        topic: Topic,
+        end: TopicPositions | None,
+        version: int | None,
+    ) -> Stretch:
+        """Return all records of a successor after a position, as one stretch. `old_id` is the topic of that position's stretch."""
+        begin, is_exact = self._moved(start, topic)
+        if not (is_exact and _has_no_new_rows(topic, old_id)):
+            self._may_repeat(name, old_id)
+        begin = self.with_versions(Offsets({name: replace(begin, version=version)})).topics[name]
+        return Stretch(begin, end and self._assigned(name, end))
 
     def _start_after(self, name: str, table: Topic, before: Version, swap: Version) -> TopicPositions:
         """The rows of an overwrite that removed none count as appended, even if it replaced the topic.

@@ -22,6 +22,7 @@ from jjq import (
 )
 from jjq.integration import check_name
 from pyspark_jjq.options.selection import Selection
+from pyspark_jjq.read.kept_offsets import moved
 from pyspark_jjq.read.offsets import Offsets, TopicPositions
 from pyspark_jjq.stores import find_topic, open_store
 
@@ -117,8 +118,9 @@ class Follower:
 
     def _move(self, name: str, positions: TopicPositions) -> None:
         topic = find_topic(open_store(self._path), name)
-        if topic is None or topic.id != positions.id:
+        if topic is None or not topic.row.keeps_offsets_of(positions.id):
             return
+        positions, _ = moved(positions, topic)
         offsets = [each for each in topic.offsets() if each.partition in positions.partitions]
         # Clamp: retention may have passed the query, and a restored store may end before it.
         start = {p.partition: min(max(positions.partitions[p.partition].offset, p.start), p.end) for p in offsets}

@@ -159,10 +159,14 @@ class BaseStreamReader(DataSourceStreamReader):
         self._check_rows(views)
         self._seen = Offsets({name: ranges.positions(view, end=True) for name, view in views.items()})
         start = self._renamed(start, self._seen)
+        if self._target is not None and any(self._target.topics.get(n, v).id != v.id for n, v in views.items()):
+            [self._target] = self._corrections.in_kept_topics(self._target, is_target=True)
         if start.backlog is None:
             if self.options.change_feed:
                 self._emptied.check(start, views)
             return self._admit(start, views, limited and before is None, before, waits=waits)
+        [start] = self._corrections.in_kept_topics(start)
+        assert start.backlog is not None
         until = Offsets(start.backlog.until)
         self._check_backlog_selected(start, until)
         if before is not None and before <= start.backlog.time:
@@ -207,6 +211,7 @@ class BaseStreamReader(DataSourceStreamReader):
     ) -> Offsets:
         """Return the end of a micro-batch that starts after all records before `start`."""
         views = self._corrections.views(start, views, self._target)
+        self._seen = self._seen and self._corrections.latest(self._seen)
         gone = self._deleted_topics(start, views)
         since: dict[str, TopicPositions] = {}
         reached: dict[str, dict[int, Position]] = {}
@@ -343,6 +348,8 @@ class BaseStreamReader(DataSourceStreamReader):
         """Return the starting positions that the checkpoint lacks."""
         known = start.topics.get(view.name)
         had = {} if known is None or known.id != view.id or start == self._initial else known.partitions
+        if self._corrections.starts.get(view.name, known) != known:
+            had = {}  # the stream has passed over the new rows of a correction
         if self.options.change_feed and start.since.get(view.name) == known:
             had = {}  # shows that nothing has been read, so that an earlier emptying is not a loss
         return TopicPositions(view.id, {p: begin[p] for p in view.offsets if p not in had})
@@ -358,9 +365,10 @@ class BaseStreamReader(DataSourceStreamReader):
 
     def _end_offset(self, view: TopicView, now: PartitionOffsets) -> int:
         """Return the partition's end, capped at the target of an AvailableNow query."""
-        if self._target is None or view.id in self._corrections.unfinished:
+        target = None if self._target is None else self._target.topics.get(view.name)
+        if target is None or target.id != view.id:  # the view of a replaced topic ends with its stretch
             return now.end
-        fixed = self._target.topics[view.name].partitions
+        fixed = target.partitions
         return min(now.end, fixed[now.partition].offset) if now.partition in fixed else 0
 
     def _answer(self, request: Mapping[str, Any]) -> dict[str, object] | None:
@@ -422,6 +430,7 @@ class BaseStreamReader(DataSourceStreamReader):
         else:
             begin = Offsets.from_json(start) if until.since else self._parse_start(start)
         begin = self._renamed(begin, Offsets({name: topic for name, topic in until.topics.items() if not topic.gone}))
+        begin, until = with_retries(functools.partial(self._corrections.in_kept_topics, begin, until))
         replaced: list[InputPartition] = []
         if INITIAL in end:
             begin, replaced = with_retries(functools.partial(self._plan_replaced, begin, until))

@@ -1,0 +1,50 @@
+"""Moves positions from a corrected topic to a successor that keeps its offsets."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+
+from jjq import Topic, TopicDeleted
+from jjq.integration import resume_at
+from pyspark_jjq.read.offsets import Offsets, TopicPositions
+from pyspark_jjq.stores import TopicView, pinned_topic
+
+
+def kept_topic(path: str, topic_id: str) -> Topic | None:
+    """Return a handle for a current or replaced topic, or None if it is no longer kept."""
+    try:
+        return pinned_topic(path, topic_id)
+    except TopicDeleted:
+        return None
+
+
+def moved(at: TopicPositions, topic: Topic) -> tuple[TopicPositions, bool]:
+    """Return positions in a topic that keeps their offsets, and whether they are exact. If not, records may repeat."""
+    if at.id == topic.id or (found := topic.row.swap.continuation) is None:
+        return at, True
+    resumed = {p: found.resume(at.id, p, place.offset) for p, place in at.partitions.items()}
+    places = {p: replace(at.partitions[p], offset=offset) for p, (offset, _) in resumed.items()}
+    return replace(at, id=topic.id, partitions=places), all(is_exact for _, is_exact in resumed.values())
+
+
+def starting_offsets(path: str, view: TopicView, given: Mapping[int, int], reported_id: str | None) -> dict[int, int]:
+    """Return where a read goes on from offsets that may be from before corrections. Negative ones are edges."""
+    if max(given.values(), default=-1) < 0 or (topic := kept_topic(path, view.id)) is None:
+        return dict(given)
+    return {p: at if at < 0 else resume_at(topic.row, reported_id, p, at) for p, at in given.items()}
+
+
+def in_topic(at: Offsets, name: str, old_id: str, topic: Topic) -> tuple[Offsets, bool]:
+    """Apply `moved` to all positions that the offsets of a name have in one topic."""
+    exact = [True]
+
+    def move(topics: Mapping[str, TopicPositions]) -> Mapping[str, TopicPositions]:
+        if name not in topics or topics[name].id != old_id:
+            return topics
+        positions, is_exact = moved(topics[name], topic)
+        exact.append(is_exact)
+        return {**topics, name: positions}
+
+    backlog = at.backlog and replace(at.backlog, until=move(at.backlog.until))
+    return Offsets(move(at.topics), move(at.since), backlog), all(exact)

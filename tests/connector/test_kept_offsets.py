@@ -1,0 +1,116 @@
+"""A stream with skipChangeCommits makes its topic keep the offsets, and needs no replaced topic once it is past the rows."""
+
+import random
+
+import pytest
+
+import jjq
+from pyspark_jjq.read.legacy_stream import LegacyStreamReader
+from tests.connector.test_replacements import drain, ids, push, skipping, topic  # noqa: F401
+from tests.support import readers
+
+pytestmark = pytest.mark.usefixtures("topic")
+
+
+def erase(store, *numbers):
+    for n in numbers:
+        assert store.delete_rows("t", f"id = {n}") == 1
+    store.erase_replaced("t")
+
+
+def test_stream_gets_only_the_appends_between_erased_corrections(store):
+    push(store, 3, 4)
+    at, _ = drain(skipping(store))
+    for n in range(1, 5):
+        push(store, 10 + n)
+        store.overwrite_topic("t", [{"id": -n}] * (n % 3), f"id IN ({n}, {-n})")
+    store.erase_replaced("t")
+    push(store, 15)
+    reader = skipping(store)
+    legacy = LegacyStreamReader(reader.options, reader.rows, [store.topic("t")])
+    end = readers.json_round_trip(legacy.latestOffset())
+    reader.prepareForTriggerAvailableNow()
+    assert drain(reader, at)[1] == ids(readers.rows(legacy, legacy.partitions(at, end))) == [11, 12, 13, 14, 15]
+
+
+def test_stream_goes_on_after_its_versions_were_dropped(store):
+    at, _ = drain(skipping(store))
+    push(store, 3)
+    erase(store, 1, 2)
+    store.context.catalog.driver.run("drop_versions", durable=False, origin=store.topic("t").row.origin)
+    assert drain(skipping(store), at)[1] == [3]
+
+
+def test_stream_is_moved_exactly_past_erased_unread_rows(store):
+    at, _ = drain(skipping(store))
+    push(store, 3, 5, 7, 9)
+    erase(store, 7, 5)
+    assert drain(skipping(store), at)[1] == [3, 9]
+
+
+def test_stream_between_erased_rows_stops_or_goes_on_without_skipping(store):
+    push(store, 3)
+    at, _ = drain(skipping(store))
+    push(store, 5, 7)
+    store.delete_rows("t", "id IN (1, 7)")
+    store.erase_replaced("t")
+    with pytest.raises(jjq.DataLoss):
+        drain(skipping(store), at)
+    assert drain(skipping(store, failOnDataLoss=False), at)[1] == [3, 5]
+
+
+def test_a_planned_batch_and_an_available_now_run_outlast_an_erasure(store):
+    at, _ = drain(reader := skipping(store, maxOffsetsPerTrigger=1))
+    push(store, 3, 5)
+    reader.prepareForTriggerAvailableNow()
+    end, first = readers.advance(reader, at)
+    erase(store, 1)
+    push(store, 7)
+    assert readers.rows(reader, reader.partitions(at, end)) == first
+    assert ids(first) + drain(reader, end)[1] == [3, 5]
+
+
+def test_subscriber_and_latest_offsets_keep_showing_the_lag(store):
+    at, _ = drain(reader := skipping(store, subscriber="s", maxOffsetsPerTrigger=1))
+    push(store, 3, 5, 7)
+    store.delete_rows("t", "id = 1")
+    push(store, 9)
+
+    def lag():
+        return sum(partition.records for partition in store.subscriber("s").lag())
+
+    assert lag() == 4
+    at, _ = readers.advance(reader, readers.advance(reader, at)[0])
+    latest, reached = reader.reportLatestOffset()["topics"]["t"], at["topics"]["t"]
+    assert (lag(), latest["id"], latest["1"][0] - reached["1"][0]) == (3, reached["id"], 2)
+
+
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in (1, 2, 3))])
+@pytest.mark.parametrize(
+    "options",
+    [{"subscriber": "s"}, pytest.param({"eventTimeOrder": "_timestamp"}, marks=pytest.mark.slow)],
+    ids=str,
+)
+def test_stream_that_has_passed_the_removed_rows_gets_each_append_once(store, options, seed):
+    def start():
+        return skipping(store, maxOffsetsPerTrigger=2, metadata="_partition,_offset", **options)
+
+    rng, reader, appended, removed = random.Random(seed), start(), [1, 2], set()
+    at, found = readers.advance(reader, reader.initialOffset())
+    for n in range(10, 50, 4):
+        push(store, *(new := range(n, n + rng.randrange(5))))
+        appended += new
+        end = readers.json_round_trip(reader.latestOffset(at, reader.getDefaultReadLimit()))
+        # During a backlog, the stream's offsets stay at its beginning.
+        passed = {row["id"] for row in found if row["_offset"] < at["topics"]["t"][str(row["_partition"])][0]}
+        for gone in sorted(passed - removed)[: rng.randrange(3)]:
+            removed.add(gone)
+            store.overwrite_topic("t", [{"id": -gone}] * rng.randrange(2), f"id IN ({gone}, {-gone})")
+        if rng.random() < 0.6:
+            store.erase_replaced("t")
+        if rng.random() < 0.3:
+            reader = start()
+        found, at = found + readers.rows(reader, reader.partitions(at, end)), end
+    found += [row for batch in readers.drain(reader, at)[1] for row in batch]
+    assert ids(found) == appended
+    assert len({(row["_partition"], row["_offset"]) for row in found}) == len(found)

@@ -78,7 +78,8 @@ def test_a_moved_handle_refuses_an_offset_that_now_means_another_record(store, k
         store.create_subscriber("t", "s", start="latest").close()
     store.delete_rows("t", "n = 2")
     topic.push({"n": 4})
-    for call in (topic.read, topic.change_feed, topic.trim, lambda offset: topic.read(end=offset)):
+    reads_on = [] if keeps_offsets else [topic.read]  # see test_kept_offsets.py
+    for call in (*reads_on, topic.change_feed, topic.trim, lambda offset: topic.read(end=offset)):
         for position in (saved, {0: saved}):
             with pytest.raises(jjq.TopicDeleted):
                 call(position)

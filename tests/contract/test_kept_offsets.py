@@ -6,6 +6,7 @@ import pyarrow as pa
 import pytest
 
 import jjq
+from jjq.api.writes import corrections
 from jjq.base.continuation import Continuation
 from jjq.engine import continuation
 from tests.contract.test_continued_topics import (  # noqa: F401
@@ -130,14 +131,15 @@ def test_a_continuation_loads_without_later_fields_and_with_unknown_ones():
 def test_a_losing_correction_raises_commit_conflict(store, monkeypatch, moment):
     create(store)
     name = "check_offsets_unmoved" if moment == "before the copy" else "copy_remaining"
+    original = getattr(corrections, name)
 
-    def lose(*arguments, original=getattr(jjq.api.writes.corrections, name)):
+    def lose(*arguments):
         monkeypatch.undo()
         store.delete_rows("t", "n = 0")
         store.erase_replaced("t")
         return original(*arguments)
 
-    monkeypatch.setattr(jjq.api.writes.corrections, name, lose)
+    monkeypatch.setattr(corrections, name, lose)
     with pytest.raises(jjq.CommitConflict) as raised:
         store.delete_rows("t", "n = 1")
     assert (raised.value.details["topic"], numbers(store)) == ("t", [1, 2, 3])

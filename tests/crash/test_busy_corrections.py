@@ -65,11 +65,16 @@ def repeated(rows):
     return [row for row, count in Counter(rows).items() if count > 1]
 
 
+def take(missing, rows):
+    missing -= {(row["writer"], row["n"]) for row in rows}
+    return missing
+
+
 def errors(ledgers):
     return {ledger.kind: ledger.errors[:2] for ledger in ledgers if ledger.errors}
 
 
-@pytest.mark.parametrize("kinds", [Consumers.KINDS, ["stream"]], ids=["consumers", "renumbered"])
+@pytest.mark.parametrize("kinds", [Consumers.KINDS, Consumers.UNKNOWN, ()], ids=["consumers", "marked", "renumbered"])
 @pytest.mark.parametrize("backend", ["directory", "shared"])
 def test_every_ledger_agrees_with_the_table(request, tmp_path, monkeypatch, backend, kinds):
     location = request.getfixturevalue("shared").url if backend == "shared" else tmp_path / "store"
@@ -153,9 +158,10 @@ def test_every_ledger_agrees_with_the_table(request, tmp_path, monkeypatch, back
             topic.push({"writer": "old", "n": n}, partition=n % 2)
             source.push("{}", key=f"old {n}")
         store.create_pipe("source", "t", start="latest")
-        broker, keeps_offsets = start({}), kinds != ["stream"]
-        consumers = list(ledgers(Consumers(store, broker.ready), kinds))
-        writer_kinds = [kind for kind in Writers.KINDS if keeps_offsets or kind != "dead"]
+        broker, keeps_offsets = start({}), bool(kinds)
+        consumers = list(ledgers(consuming := Consumers(store, broker.ready), kinds))
+        lagging = consuming.lagging(1) if keeps_offsets else {}  # between the rows that are corrected
+        writer_kinds = [kind for kind in Writers.KINDS if kinds == Consumers.KINDS or kind != "dead"]
         writers = list(ledgers(writing := Writers(store, broker.ready), writer_kinds))
         faultless, corrected, checks, prepare = [*writers, *consumers], [], [], Handover.prepare
         check()
@@ -190,6 +196,9 @@ def test_every_ledger_agrees_with_the_table(request, tmp_path, monkeypatch, back
             corrected += [n] * (name == "t")
             rows = check()
 
+        for kind, read in lagging.items():
+            skipped = {row for row in rows if row[0] != "corrected" or kind != "stream"}
+            wait_until(lambda read=read, skipped=skipped: not take(skipped, read()))
         assert sum(bounds.start for bounds in store.topic("t").offsets()) == len(corrected) * keeps_offsets
         assert_intact(store)
         offsets = [(bounds.start, bounds.end) for bounds in store.topic("t").offsets()]

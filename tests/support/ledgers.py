@@ -4,6 +4,7 @@ A row is `(writer, n)`. The methods of `Writers` and `Consumers` connect, and re
 """
 
 import contextlib
+import functools
 import json
 import queue
 import struct
@@ -184,6 +185,41 @@ class Consumers(Clients):
 
     DIRECT = ("stream", "subscriber", "channel")
     KINDS = (*DIRECT, "remote_subscriber", "remote_channel", "group", "http", "nsq")
+    UNKNOWN = ("stream", "assigned")  # the store has none of their positions
+
+    def assigned(self):
+        ends = {bounds.partition: bounds.end for bounds in self._store.topic("t").offsets()}
+        consumer = self._assign(ends)
+        return lambda note: note(json.loads(message.value()) for message in consumer.consume(500, 0.2))
+
+    def _assign(self, offsets):
+        settings = {"group.id": "unused", "enable.auto.commit": False, "auto.offset.reset": "error"}
+        self.callback((consumer := confluent_kafka.Consumer(self._kafka | settings)).close)
+        consumer.assign([confluent_kafka.TopicPartition("t", *position) for position in offsets.items()])
+        return consumer
+
+    def lagging(self, offset):
+        """Readers that stop at an offset in each partition. Calling one gives some of the rows from there on."""
+        topic = self._store.topic("t")
+        offsets = dict.fromkeys(range(topic.partitions), offset)
+        options = {"skipChangeCommits": True, "failOnDataLoss": False, "startingOffsets": json.dumps({"t": offsets})}
+        self.callback(readers.close_stores)
+        at = (stream := readers.stream(self._store, **options)).initialOffset()
+        consumer = functools.cache(lambda: self._assign(offsets))
+        cursor = self._http.get(f"/api/topics/t/records?start={offset}&end={offset}").raise_for_status().json()["next"]
+
+        def http():
+            nonlocal cursor
+            page = self._http.get("/api/topics/t/records", params={"start": cursor}).raise_for_status().json()
+            cursor = page["next"]
+            return [record["value"] for record in page["records"]]
+
+        return {
+            "read": lambda: topic.read(offsets).read_all().to_pylist(),
+            "kafka": lambda: [json.loads(message.value()) for message in consumer().consume(500, 0.2)],
+            "stream": lambda: [row for batch in readers.drain(stream, at)[1] for row in batch],
+            "http": http,
+        }
 
     def stream(self):
         self.callback(readers.close_stores)

@@ -118,7 +118,8 @@ def overwrite(
             )
 
     with _correcting(cli, topic) as correction, open_sources(files, reading, notifier(as_json=cli.json)) as sources:
-        chosen, handle = EVERY_ROW if where is None else correction.parse(where, for_new_rows=True), correction.topic
+        chosen = EVERY_ROW if where is None else correction.parse(where, for_new_rows=True)
+        handle = correction.topic.pinned()  # a load of other rows may replace it
         if not yes:
             count = _count(cli, correction, chosen)
             only_appends = bool(handle.key) or (where is not None and not count)

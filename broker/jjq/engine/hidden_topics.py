@@ -10,14 +10,14 @@ import contextlib
 from collections.abc import Callable
 from typing import Any
 
-from jjq.api.writes.preconditions import Precondition
+from jjq.api.writes.preconditions import discarded_draft
 from jjq.catalog.continuations import mark_key
 from jjq.catalog.pipes import PipeCatalog
 from jjq.catalog.rows import MAX_OFFSET, topic_row
 from jjq.catalog.transactions import check_committable
 from jjq.config import DAY_US, GRACE_US
 from jjq.engine import topics
-from jjq.errors import Hint, TopicDeleted, TopicNotFound
+from jjq.errors import TopicDeleted, TopicNotFound
 from jjq.model import DRAFT, TopicRow, is_hidden, is_replaced, replaced_name, visible_name
 from jjq.storage.context import Context
 from jjq.storage.upkeep import STAGED_US
@@ -166,8 +166,7 @@ def find_unless_discarded(context: Context, name: str) -> TopicRow | None:
 
 def draft_to_swap(context: Context, name: str) -> TopicRow:
     if (row := find_unless_discarded(context, name)) is None:
-        hint = Hint("a redaction, erasure, rename or deletion has discarded the draft; write the replacement again")
-        raise Precondition.SAME_TOPIC.failed(visible_name(name), hint)
+        raise discarded_draft(visible_name(name))
     return row
 
 

@@ -1,5 +1,7 @@
 """A table's versions and earlier rows in the web console, in Chromium."""
 
+import os
+
 import pytest
 
 import jjq
@@ -35,6 +37,16 @@ def test_a_version_opens_its_rows_and_shows_the_command_that_restores_it(console
     assert store.topic("t").versions(1, up_to=9)[0].operation == "replace"
     assert run_cli([*command.split()[1:], "--yes", "--store", str(store.path)]).code == 0
     assert store.topic("t").read().read_all().to_pylist() == [{"id": 2}]
+
+
+def test_storage_includes_replaced_topics(console: Console, store: jjq.Store) -> None:
+    store.create_topic("t").push_many([os.urandom(1024) for _ in range(50)])
+    store.delete_rows("t", "_offset > 0")
+    stats = store.stats()
+    replaced, current = stats["hidden"][0]["local_bytes"], stats["cold"]["local_bytes"]
+    assert replaced > 50 * 1024 > current
+    console.open()
+    console.see("#totals div", f"Local storage{(replaced + current) / 1024:.1f} KiB")
 
 
 def test_commands_work_for_a_topic_whose_name_looks_like_an_option(console: Console, store: jjq.Store) -> None:

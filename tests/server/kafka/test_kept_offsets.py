@@ -1,7 +1,6 @@
 """While a topic keeps its offsets, no reader skips a record, whatever position it holds and wherever it holds it."""
 
 import itertools
-import json
 import random
 
 import confluent_kafka
@@ -71,14 +70,6 @@ def offset_reader(read):
 
 def topic_reader(topic):
     return offset_reader(lambda at: [(row["_offset"], row["value"]) for row in topic.read(at).read_all().to_pylist()])
-
-
-def spark_batch_reader(store):
-    def read(offset):
-        reader = readers.batch(store, startingOffsets=json.dumps({"t": {"0": offset}}))
-        return [(row["offset"], row["value"]) for row in readers.rows(reader, reader.partitions())]
-
-    return offset_reader(read)
 
 
 def spark_stream_reader(store):

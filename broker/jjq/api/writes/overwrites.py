@@ -169,7 +169,7 @@ class Overwrite(WritePlan):
                 lambda point: replace(self, read_at=point)._append(store, topic_at(store, point), files, batch),
             )
         try:
-            plan = plan_overwrite(store, topic, where, replace(self.rows, read_at=self.read_at))
+            plan = plan_overwrite(store, topic, where, self.rows)
         except (TopicInUse, Forbidden) as error:
             return skip_if_repeated(store, files, batch, as_overwrite(self.read_at, self.read_at.ends), error)
         with plan.aborting(store):

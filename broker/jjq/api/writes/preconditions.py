@@ -54,6 +54,11 @@ class Precondition(enum.Enum):
         return isinstance(error, CommitConflict) and error.details.get("precondition") == self.name.lower()
 
 
+def discarded_draft(topic: str) -> CommitConflict:
+    hint = Hint("a redaction, erasure, rename or deletion has discarded the draft; write the replacement again")
+    return Precondition.SAME_TOPIC.failed(topic, hint)
+
+
 def may_copy_again(error: BaseException) -> bool:
     """Whether a correction that failed like this may succeed with the same new rows; see `repeating.py`."""
     repeatable = Precondition.SAME_TOPIC, Precondition.NO_NEW_RECORDS, Precondition.SAME_READERS

@@ -12,7 +12,7 @@ from typing import TypeVar
 
 from jjq.api.read_point import ReadPoint
 from jjq.api.topic import Topic
-from jjq.api.writes.preconditions import Precondition, may_copy_again
+from jjq.api.writes.preconditions import Precondition, discarded_draft, may_copy_again
 from jjq.api.writes.rebasing import rebase
 from jjq.api.writes.target import WriteStore
 from jjq.errors import CommitConflict, TopicDeleted, TopicNotFound
@@ -25,13 +25,21 @@ _ATTEMPTS = 100
 
 @contextlib.contextmanager
 def losing_as_conflict(name: str) -> Iterator[None]:
-    """Raises CommitConflict if the topic is replaced or deleted while the block uses it."""
+    """Raises CommitConflict if the topic is replaced or deleted while the block uses it.
+
+    If the name is that of a draft, it does so too if the draft is discarded.
+    """
+    topic = visible_name(name)
     try:
         yield
     except TopicDeleted as error:
-        if error.outcome is not None:
+        if error.outcome is not None or visible_name(error.details.get("topic", topic)) != topic:
             raise
-        raise Precondition.SAME_TOPIC.failed(visible_name(name)) from error
+        raise Precondition.SAME_TOPIC.failed(topic) from error
+    except TopicNotFound as error:
+        if name == topic:
+            raise
+        raise discarded_draft(topic) from error
 
 
 def latest(topic: Topic) -> tuple[Topic, ReadPoint]:
@@ -61,13 +69,13 @@ def repeating(
     """
     for _ in range(_ATTEMPTS - 1):
         try:
-            with losing_as_conflict(point.topic):
+            with losing_as_conflict(draft or point.topic):
                 return attempt(point)
         except CommitConflict as error:
             if (later := _next_point(store, point, where, error)) is None or not _exists(store, draft):
                 raise
             point = later
-    with losing_as_conflict(point.topic):
+    with losing_as_conflict(draft or point.topic):
         return attempt(point)
 
 

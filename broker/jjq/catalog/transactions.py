@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import shlex
 import uuid
 from collections.abc import Sequence
@@ -70,10 +71,18 @@ def save(tx: Statements, row: TransactionRow, now: int) -> TransactionRow:
 
 
 def cancel_undecided(tx: Statements, now: int) -> None:
-    """Aborts the transactions in a copy of the catalog that may lack some of their records."""
+    """Aborts the transactions in a copy of the catalog that may lack some of their records, and fences all producers.
+
+    Even an idle producer may begin a transaction after the copy, and continue it after a restore. Its epoch therefore
+    counts as begun on another server, as after a failover.
+    """
     for row in (TransactionRow(*found) for found in tx.rows("open_transactions")):
         if row.phase == Phase.OPEN:
             save(tx, row._replace(phase=Phase.CANCELLED), now)
+    elsewhere = {"began_on": "original", "warned_on": "original"}
+    rows = [TransactionRow(*found) for found in tx.rows("transactional_ids")]
+    marked = (row._replace(state=json.dumps(json.loads(row.state) | elsewhere)) for row in rows)
+    tx.run_many("update_transactional_id", [row._asdict() | {"next": row.revision} for row in marked])
 
 
 def check_committable(tx: Statements, old: TopicRow, new: TopicRow | None, now: int) -> None:

@@ -417,9 +417,50 @@ def test_backup_has_a_transaction_only_if_its_commit_is_decided(broker, serve, t
     backup(broker.store, tmp_path / "backup")
     restore_backup(tmp_path / "backup", tmp_path / "restored")
     restored = serve(tmp_path / "restored")
-    found = job.but(wire=restored.wire()).commit(), column(restored.store)
-    assert found == ((0, [1, 2, 3, 4]) if is_decided else (Code.PRODUCER_FENCED, [1, 2]))
+    survivor = job.but(wire=restored.wire())
+    found = survivor.commit(), survivor.commit(), column(restored.store)
+    fenced, unknown = Code.PRODUCER_FENCED, Code.UNKNOWN_SERVER_ERROR  # the commit could be that of a later transaction
+    assert found == ((unknown, 0, [1, 2, 3, 4]) if is_decided else (fenced, fenced, [1, 2]))
     assert (job.commit(), column(broker.store)) == (0, [1, 2, 3, 4])
+
+
+@pytest.mark.parametrize("at_backup", ["unused", "open", "committed"])
+@pytest.mark.parametrize("since", ["nothing", "new epoch", pytest.param("two new epochs", marks=pytest.mark.slow)])
+def test_producer_that_outlives_a_restore_cannot_continue_its_transaction(broker, serve, tmp_path, at_backup, since):
+    broker.store.create_topic("debits")
+    broker.store.create_topic("credits")
+    job = Transactor.started(broker.wire())
+    if at_backup != "unused":
+        assert job.add("credits") == 0
+    if at_backup == "committed":
+        assert job.commit() == 0
+    backup(broker.store, tmp_path / "backup")
+    if since != "nothing":
+        job = Transactor.started(job.wire)
+    job.write("debits", [b"100"])
+    restore_backup(tmp_path / "backup", tmp_path / "restored")
+    job.wire = (restored := serve(tmp_path / "restored")).wire()
+    refused = {Code.PRODUCER_FENCED, Code.INVALID_PRODUCER_ID_MAPPING}
+    if since == "two new epochs":  # the restored store issues the same epoch again
+        Transactor.started(job.wire)
+    assert {job.add("credits"), job.add_group("g"), job.commit()} <= refused
+    assert job.produce("credits", [b"100"])[0] != 0
+    successor = Transactor.started(job.wire)
+    for topic in ("debits", "credits"):
+        successor.write(topic, [b"200"])
+    assert (successor.commit(), restored.values("debits"), restored.values("credits")) == (0, [b"200"], [b"200"])
+
+
+def test_commit_of_a_transaction_that_a_restore_lost_is_not_acknowledged(broker, serve, tmp_path):
+    job = holding(broker)
+    assert job.commit() == 0
+    backup(broker.store, tmp_path / "backup")
+    job.write("t", rows(5))
+    restore_backup(tmp_path / "backup", tmp_path / "restored")
+    job.wire = (restored := serve(tmp_path / "restored")).wire()
+    assert (job.commit(), job.init()) == (Code.UNKNOWN_SERVER_ERROR, 0)
+    job.write("t", rows(6), 1)
+    assert (job.commit(), column(restored.store)) == (0, [1, 2, 3, 4, 6])
 
 
 @pytest.mark.slow

@@ -26,7 +26,10 @@ class Coordinator:
 
     def answer(self, connection, kind, sender, argument):
         value, reply = Transaction.from_row(self.row, self.now), None
-        self._save(value)
+        if value.is_fenced:
+            self.cancel()
+        else:
+            self._save(value)
         try:
             if kind == "init":
                 value = value.initialised(sender, TIMEOUT, next(self.ids))
@@ -65,7 +68,7 @@ class Coordinator:
 
     def cancel(self):
         if self.row.phase == Phase.OPEN:
-            self.row = self.row._replace(phase=Phase.CANCELLED)
+            self.row, self.records, self.offset = self.row._replace(phase=Phase.CANCELLED), [], None
 
 
 class Simulation:

@@ -194,6 +194,29 @@ def test_id_needs_write_permission_on_its_topics(broker):
     assert broker.values("t") == [b"a"]
 
 
+@pytest.mark.parametrize("has_offsets", [False, True])
+def test_id_without_records_is_kept_from_tokens_for_other_topics(broker, has_offsets):
+    broker.store.create_topic("in")
+    rights = {
+        "owner": {"write": "out-*", "read": "in"},
+        "stranger": {"write": "u", "read": "*"},
+        "blind": {"write": "out-1"},
+        "narrower": {"write": "out-1", "read": "in"},
+        "wider": {"admin": "*"},
+    }
+    wires = {name: broker.wire() for name in rights}
+    for name, wire in wires.items():
+        assert wire.log_in(create_token_secret(Path(broker.store.location), name, **rights[name])) == 0
+    job, refused = Transactor.started(wires["owner"]), Code.TRANSACTIONAL_ID_AUTHORIZATION_FAILED
+    if has_offsets:
+        assert job.hold_offset("g", "in", 1) == 0
+        assert Transactor(wires["blind"]).init() == job.but(wire=wires["blind"]).commit() == refused
+        assert (Transactor(wires["stranger"]).init(), job.commit()) == (refused, 0)
+    for name in ("owner", "narrower", "owner", "wider", "owner"):
+        assert Transactor(wires[name]).init() == 0
+        assert name == "wider" or Transactor(wires["stranger"]).init() == refused
+
+
 def test_limits_refuse_before_the_commit(location, serve):
     broker = serve(location, max_transaction_bytes=15_000, max_open_transactions=1)
     broker.store.create_topic("t")

@@ -151,6 +151,18 @@ class Caller:
         token = self._known().token(self._hash)
         return token is None or bool(patterns_of(token, action))
 
+    def patterns(self, action: str) -> tuple[str, ...]:
+        """The topic patterns that grant the caller an action. There are none if the broker has no tokens."""
+        token = self._known().token(self._hash)
+        return () if token is None else patterns_of(token, action)
+
+    def shares(self, action: str, patterns: tuple[str, ...]) -> bool:
+        """Whether one of the caller's patterns for an action equals, includes or is included in one of these."""
+        own = self.patterns(action)
+        return any(
+            self.is_granted(action, other) or other in own or any(map(_matcher(other).match, own)) for other in patterns
+        )
+
     def may_somewhere(self, action: str) -> None:
         """Require a permission on at least one topic."""
         if not self.can_somewhere(action):

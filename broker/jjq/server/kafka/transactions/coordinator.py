@@ -30,9 +30,15 @@ _log = logging.getLogger("jjq.transactions")
 
 
 def may_use(client: Client, transaction: Transaction) -> bool:
-    """Tokens name topics, so the right to an ID follows from the topics that it writes to."""
-    write = NEEDS["push"]
-    return client.can_somewhere(write) and all(client.caller.can(write, topic) for topic in transaction.topics)
+    """Tokens name topics, so the right to an ID follows from the topics that it writes to.
+
+    Until it has any, a token must share a writable topic with the ID's last one, and may read the topics of its offsets.
+    """
+    write, read, caller = NEEDS["push"], NEEDS["subscriber.use"], client.caller
+    if transaction.topics:
+        return all(caller.can(write, topic) for topic in transaction.topics)
+    is_related = caller.shares(write, transaction.writable) if transaction.writable else client.can_somewhere(write)
+    return is_related and all(caller.can(read, topic) for topic in transaction.sources)
 
 
 def load(client: Client, name: str) -> tuple[TransactionRow, Transaction]:
@@ -41,7 +47,7 @@ def load(client: Client, name: str) -> tuple[TransactionRow, Transaction]:
     row = client.state.transactions.find(name)
     transaction = Transaction.from_row(row, store_time_us(client.state.store))
     if not may_use(client, transaction):
-        reason = f"token {client.caller.name!r} may not write to all topics of its last transaction"
+        reason = f"token {client.caller.name!r} lacks permissions on the topics of its last producer"
         raise _logged(client, name, Code.TRANSACTIONAL_ID_AUTHORIZATION_FAILED, reason)
     return row, transaction
 
@@ -69,7 +75,7 @@ def fence_after_failover(client: Client, row: TransactionRow, transaction: Trans
     """Keep a producer from continuing after records that may be lost. Raises Overtaken, so that `change` reloads."""
     if transaction.predates(row.server):
         client.state.transactions.save(row._replace(phase=Phase.CANCELLED))
-        _log.warning("fenced the transactional ID %r, because a database failover may have lost its records", row.id)
+        _log.warning("fenced the transactional ID %r, because a failover or restore may have lost its records", row.id)
         raise Overtaken
 
 
@@ -86,6 +92,8 @@ def init_producer_id(client: Client, request: Request) -> Reply:
         _check_brokers(client, name, Code.TRANSACTIONAL_ID_AUTHORIZATION_FAILED)
         server = row.server or client.state.transactions.server()
         new = old.initialised(_sender(body), body.transaction_timeout_ms * 1000, secrets.randbits(ID_BITS), server)
+        if not new.topics:
+            new = replace(new, writable=client.caller.patterns(NEEDS["push"]))
         if new != old:
             client.state.transactions.save(new.to_row(row))
         return new
@@ -161,6 +169,8 @@ def hold_offsets(
 
     def step(row: TransactionRow, old: Transaction) -> None:
         new = old.holding_offsets(_sender(body), body.group_id, client.id, client.seen_transactions.get(row.id))
+        if not new.topics:
+            new = replace(new, sources=sorted({at.topic for at in offsets}))
         _check_brokers(client, row.id, Code.COORDINATOR_NOT_AVAILABLE)
         client.state.transactions.hold_offsets(new.to_row(row), body.group_id, generation, offsets, epochs)
 
@@ -180,8 +190,8 @@ def end(client: Client, request: Request) -> Reply:
         if body.committed and old.needs_warning(row.server, seen):
             # Flink restarts after this code and repeats the commit. If it were fenced, it would drop intact records.
             _log.warning(
-                "refused to commit the Kafka transaction %r, because a database failover may have lost some of its "
-                "records; if its job repeats the commit and the standby was asynchronous, check %s for missing records",
+                "refused to commit the Kafka transaction %r, because a failover or restore may have lost some of its "
+                "records; if its job repeats the commit, check %s for missing records, unless the standby was synchronous",
                 row.id,
                 ", ".join(map(repr, old.topics)) or "its topics",
             )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field, fields, replace
 from typing import NamedTuple
 
 from jjq.format.sequences import Sequenced
@@ -14,6 +14,9 @@ from jjq.server.operations.internals import Phase, TransactionRow
 MAX_EPOCH = (1 << 15) - 2  # leaves room for the epoch that fences a producer after a timeout
 NO_PRODUCER = (-1, -1)
 _WRAP = 1 << 31
+# Version 0.10.0 fails on an unknown field of the state. These are therefore stored as the sequences of negative
+# partitions, which it keeps and ignores.
+_NAME_LISTS = {"writable": -1, "sources": -2}
 
 Partition = tuple[str, int]
 Producer = tuple[int, int]  # its ID and epoch
@@ -63,25 +66,41 @@ class Transaction:
     held: Mapping[Partition, int] = field(default_factory=dict)  # the record count of each added partition
     sequences: Mapping[Partition, int] = field(default_factory=dict)  # the next ones
     committers: Mapping[str, str] = field(default_factory=dict)  # the connection that last sent each group's offsets
+    # Without `topics`, these decide who may use the ID.
+    writable: tuple[str, ...] = ()  # the write patterns of the token that began the epoch
+    sources: Sequence[str] = ()  # the topics of the last offsets
+    is_fenced: bool = False  # no producer was given this epoch; the row's phase and time imply it
 
     @classmethod
     def from_row(cls, row: TransactionRow, now: int) -> Transaction:
         """A transaction that has timed out or was cancelled counts as aborted, and its producer as fenced."""
         if not row.state:
             return cls()
-        saved = json.loads(row.state)
+        stored = json.loads(row.state)
+        saved = {each.name: stored[each.name] for each in fields(cls) if each.name in stored}
+        for name, number in _NAME_LISTS.items():
+            saved[name] = tuple(topic for topic, partition, _ in stored["sequences"] if partition == number)
         for name in ("held", "sequences"):
-            saved[name] = {(topic, partition): count for topic, partition, count in saved[name]}
+            saved[name] = {(topic, partition): count for topic, partition, count in saved[name] if partition >= 0}
         found = cls(**saved | {"phase": row.phase, "previous": tuple(saved["previous"])})
         if row.phase == Phase.CANCELLED or (row.phase == Phase.OPEN and row.due_at < now):
-            previous = found.producer, found.epoch
-            return cls(found.producer, found.epoch + 1, found.timeout_us, previous, found.topics, Phase.ABORTED)
+            fenced = found._next(found.producer, found.epoch + 1, (found.producer, found.epoch), found.began_on)
+            return replace(fenced, phase=Phase.ABORTED, is_fenced=True)
         return found
 
     def to_row(self, row: TransactionRow) -> TransactionRow:
         counts = {name: [(*key, count) for key, count in vars(self)[name].items()] for name in ("held", "sequences")}
-        state, due_at = json.dumps(vars(self) | counts), self.began_at + self.timeout_us
-        return row._replace(phase=self.phase, began_at=self.began_at, due_at=due_at, state=state)
+        saved = vars(self) | counts
+        for name, number in _NAME_LISTS.items():
+            saved["sequences"] += [(topic, number, 0) for topic in saved.pop(name)]
+        del saved["is_fenced"]
+        due_at = self.began_at + self.timeout_us
+        return row._replace(phase=self.phase, began_at=self.began_at, due_at=due_at, state=json.dumps(saved))
+
+    def _next(self, producer: int, epoch: int, previous: Producer, server: str) -> Transaction:
+        """Another epoch of this ID, with the same rights."""
+        started = Transaction(producer, epoch, self.timeout_us, previous, self.topics, began_on=server)
+        return replace(started, writable=self.writable, sources=self.sources)
 
     @property
     def serial(self) -> Serial:
@@ -93,7 +112,7 @@ class Transaction:
         return self.held if self.phase in (Phase.OPEN, Phase.COMMITTING) else {}
 
     def predates(self, server: str) -> bool:
-        """Whether a failover may have lost requests of this epoch, even those that began a transaction."""
+        """Whether a failover or restore may have lost requests of this epoch, even those that began a transaction."""
         return self.began_on not in ("", server)
 
     def needs_warning(self, server: str, seen: Serial | None) -> bool:
@@ -114,10 +133,12 @@ class Transaction:
         if self.producer >= 0 and sender not in (NO_PRODUCER, (self.producer, self.epoch)):
             if sender != self.previous:
                 raise KafkaError(Code.PRODUCER_FENCED)
-            if self.epoch <= MAX_EPOCH:
-                return replace(self, began_on=self.began_on or server)
+            if self.epoch <= MAX_EPOCH and not self.predates(server):
+                return replace(self, began_on=server, is_fenced=False)
         producer, epoch = (self.producer, self.epoch + 1) if 0 <= self.epoch < MAX_EPOCH else (unused_id, 0)
-        return Transaction(producer, epoch, timeout_us, sender, self.topics, began_on=server)
+        if self.predates(server):  # a producer may have got this epoch in a request that was lost
+            producer = unused_id
+        return replace(self._next(producer, epoch, sender, server), timeout_us=timeout_us)
 
     def begun(self, sender: Producer, partitions: Iterable[Partition], now: int, server: str = "") -> Transaction:
         """Add partitions to the open transaction, or to a new one."""
@@ -182,7 +203,7 @@ class Transaction:
     def _check(self, sender: Producer, fenced: Code, busy: Code = Code.CONCURRENT_TRANSACTIONS) -> None:
         if self.producer < 0 or sender[0] != self.producer:
             raise KafkaError(Code.INVALID_PRODUCER_ID_MAPPING, "the transactional ID is unknown or has expired")
-        if sender[1] != self.epoch or self.epoch > MAX_EPOCH:
+        if sender[1] != self.epoch or self.is_fenced:
             raise KafkaError(fenced, "another producer has taken the transactional ID, or the transaction was aborted")
         self._check_not_committing(busy)
 

@@ -62,11 +62,11 @@ def build(kind, fields):
     return kind(**{name: value(name, given) for name, given in fields.items()})
 
 
-def frame(api, version=None, correlation_id=0, /, **fields):
+def frame(api, version=None, correlation_id=0, client_id="test", /, **fields):
     """A request with its length prefix, by default in the latest version that the broker supports."""
     request = build(BY_NAME[api].request, fields)
     request.API_VERSION = BY_NAME[api].max_version if version is None else version
-    request.with_header(correlation_id, "test")
+    request.with_header(correlation_id, client_id)
     return bytes(request.encode(header=True, framed=True))
 
 
@@ -81,6 +81,8 @@ def fetch_fields(topic, offset, partition=0, *, epoch=-1, max_bytes=1 << 20, **m
 
 class Wire:
     """One connection. `send` does not wait, and `receive` returns the responses in order."""
+
+    client_id = "test"
 
     def __init__(self, port):
         self.socket = socket.create_connection(("127.0.0.1", port), WAIT_S)
@@ -100,7 +102,7 @@ class Wire:
         frames = []
         for api, version, fields in requests:
             number = next(self._numbers)
-            frames.append(frame(api, version, number, **fields))
+            frames.append(frame(api, version, number, self.client_id, **fields))
             if fields.get("acks") != 0:
                 self._sent.append((BY_NAME[api], version, number))
         return b"".join(frames)

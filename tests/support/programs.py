@@ -34,6 +34,10 @@ def _from_npm(package: str, prefix: Path) -> None:
     _run("npm", "install", "--no-audit", "--no-fund", "--ignore-scripts", "--prefix", prefix, package)
 
 
+def _from_pypi(package: str, prefix: Path) -> None:
+    _run(sys.executable, "-m", "pip", "install", "--target", prefix, package)
+
+
 def _from_debian(package: str, prefix: Path) -> None:
     """Unpack a package and its missing dependencies. Installing it would also start a system service."""
     prefix.mkdir()
@@ -61,6 +65,10 @@ _SOURCES: dict[str, tuple[Callable[[str, Path], None], str, str, str]] = {
     "mysqld": (_from_conda, "mysql=9", "bin", "micromamba install -c conda-forge mysql=9"),
     "node": (_from_conda, "nodejs=24", "bin", "micromamba install -c conda-forge nodejs=24"),
     "@platformatic/kafka": (_from_npm, "@platformatic/kafka@2.15.0", "node_modules", "apt-get install npm"),
+    "kafkajs": (_from_npm, "kafkajs@2.2.4", "node_modules", "apt-get install npm"),
+    "aiokafka": (_from_pypi, "aiokafka==0.15.0", "", "python -m ensurepip"),
+    "gevent": (_from_pypi, "gevent==26.9.0", "", "python -m ensurepip"),
+    "nginx": (_from_debian, "nginx", "usr/sbin", "apt-get install nginx"),
     "azurite-blob": (_from_npm, "azurite", "node_modules/.bin", "npm install --global azurite"),
 }
 

@@ -49,6 +49,7 @@ def _close_kafka_python_sockets(monkeypatch):
 def serve(tmp_path, caplog, monkeypatch):
     monkeypatch.setattr("jjq.server.kafka.groups.group.INITIAL_DELAY_S", 0)
     monkeypatch.setattr("jjq.server.kafka.epochs.MAX_HOLD_S", 0)
+    monkeypatch.setattr("jjq.server.kafka.transactions.retries.WAIT_S", 0)
     with contextlib.ExitStack() as opened:
 
         def start(location=tmp_path / "store", **settings):

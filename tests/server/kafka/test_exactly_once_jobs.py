@@ -9,10 +9,13 @@ from pathlib import Path
 import pytest
 
 import jjq
+from jjq.server.kafka import offsets
 from tests.server.kafka.test_applications import wait_for
 from tests.server.kafka.test_debezium import WORKER, configure
 from tests.support.brokers import serving
+from tests.support.kafka import until
 from tests.support.kafka_tools import CONNECT, FILE_CONNECTORS, FLINK, QUICK_START, STREAMS, java_command, running
+from tests.support.kafka_transactions import Transactor
 from tests.support.ports import free_port
 from tests.support.service_fixtures import required
 from tests.support.stores import assert_intact
@@ -88,6 +91,36 @@ def test_streams_counts_each_record_once(pipeline, tmp_path):
         counts.setdefault(int(row["_key"]), []).append(int(row["value"]))
     totals = Counter(number % 5 for number in range(pipeline.pushed))
     assert counts == {key: list(range(1, total + 1)) for key, total in totals.items()}
+
+
+def test_streams_restores_the_last_transaction_of_a_former_owner(broker, tmp_path, monkeypatch):
+    store, refusals, await_ending = broker.store, [], offsets.await_ending
+    store.create_topic("in").push_many([b"counted", b"new"], keys=[b"k", b"k"])
+    store.create_topic("out")
+    changelog = store.create_topic("counting-KSTREAM-AGGREGATE-STATE-STORE-0000000001-changelog").name
+    former = Transactor.started(broker.wire())
+    former.write(changelog, [(1).to_bytes(8)], keys=[b"k"])
+    assert former.hold_offset("counting", "in", 1) == 0
+
+    async def noting(client, partitions):
+        refusals.extend(found := await await_ending(client, partitions))
+        return found
+
+    monkeypatch.setattr(offsets, "await_ending", noting)
+    command = [*required(java_command, STREAMS), *QUICK_START, HERE / "CountingStreams.java"]
+    command += [f"bootstrap.servers={broker.address}", f"state.dir={tmp_path / 'state'}"]
+    command += [
+        "client.id=own",
+        "admin.client.id=other",
+        "admin.default.api.timeout.ms=5000",
+        "admin.request.timeout.ms=5000",
+    ]
+    with running(command, log := tmp_path / "job.log") as job:
+        wait_for(lambda: store.group("counting").state == "stable", job, log)  # the assignor has given up on the end
+        refusals.clear()
+        wait_for(lambda: len(refusals) > 1, job, log)
+        assert former.commit() == 0
+        assert until(lambda: broker.values("out")) == [b"2"]
 
 
 @pytest.mark.parametrize("naming", ["INCREMENTING", "POOLING"])

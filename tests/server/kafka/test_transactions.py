@@ -10,6 +10,7 @@ from confluent_kafka import KafkaError, KafkaException
 
 from jjq.engine.transactions.held import HeldTransactions
 from jjq.server.kafka.codes import Code
+from jjq.server.kafka.transactions import retries
 from tests.server.kafka.test_consumer_groups import revoking
 from tests.server.kafka.test_groups import Member
 from tests.support.brokers import create_token_secret
@@ -149,6 +150,54 @@ def test_abandoned_offsets_do_not_join_the_next_transaction(each_broker, job, is
     assert stable_offset(job.wire, "g", "t") == (0, 4 if is_repeated else 3)
 
 
+@pytest.fixture
+def repeating(broker, monkeypatch):
+    """A producer in its second transaction, on a broker that repeats requests for its clients."""
+    monkeypatch.setattr(retries, "WAIT_S", WAIT_S)
+    monkeypatch.setattr(retries, "PAUSE_S", 0.01)
+    broker.store.create_topic("t")
+    job = Transactor.started(broker.wire())
+    assert job.add("t") == job.abort() == 0
+    job.write("t", [b"a"])
+    return job
+
+
+def test_client_that_never_retries_continues_on_new_connections(broker, repeating):
+    assert repeating.but(wire=broker.wire()).send_offset("g", "t", 1) == repeating.but(wire=broker.wire()).commit() == 0
+    assert (broker.values("t"), repeating.wire.committed("g", "t")) == ([b"a"], 1)
+
+
+def test_client_that_is_known_to_retry_confirms_its_own_request(broker, repeating):
+    repeating.wire = broker.wire()
+    repeating.wire.call("ApiVersions", client_software_name="apache-kafka-java", client_software_version="4.3.1")
+    assert [repeating.commit(), repeating.commit()] == [Code.CONCURRENT_TRANSACTIONS, 0]
+
+
+def test_request_on_a_closed_connection_is_not_repeated(broker, repeating, monkeypatch):
+    monkeypatch.setattr(retries, "PAUSE_S", 0.25)
+    server, abandoned = broker.broker._servers["kafka"], broker.wire()
+    abandoned.call("ApiVersions")
+    abandoned.send("EndTxn", committed=True, **repeating.identity)
+    abandoned.close()
+    until(lambda: server.session_count == 1)
+    assert (broker.values("t"), repeating.describe().transaction_state) == ([], "Ongoing")
+
+
+def test_broker_waits_for_room_for_a_transaction_but_not_for_ever(serve, monkeypatch):
+    broker = serve(max_open_transactions=1)
+    monkeypatch.setattr(retries, "PAUSE_S", 0.01)
+    monkeypatch.setattr(retries, "WAIT_S", 0.05)
+    first, second = (Transactor.started(broker.wire(), name) for name in "ab")
+    assert (first.add_group("g"), second.add_group("g")) == (0, Code.COORDINATOR_LOAD_IN_PROGRESS)
+    monkeypatch.setattr(retries, "WAIT_S", WAIT_S)
+    counts, count_open = [], HeldTransactions.count_open
+    monkeypatch.setattr(HeldTransactions, "count_open", lambda self: counts.append(1) or count_open(self))
+    with ThreadPoolExecutor() as pool:
+        waiting = pool.submit(second.add_group, "g")
+        until(lambda: len(counts) > 1)
+        assert first.commit() == waiting.result() == 0
+
+
 def test_unused_id_has_epoch_0_and_any_broker_repeats_its_commit(each_broker, job, serve, location):
     assert job.epoch == 0
     job.write("t", [b"a"])
@@ -158,19 +207,25 @@ def test_unused_id_has_epoch_0_and_any_broker_repeats_its_commit(each_broker, jo
     assert (restarted.values("t"), Transactor.started(restarted.wire()).epoch) == ([b"a"], 1)
 
 
-def test_latest_offset_waits_for_a_transaction_with_offsets_and_records(each_broker, job, monkeypatch):
+def test_only_streams_waits_for_a_transaction_with_offsets_and_records(each_broker, job, monkeypatch):
     monkeypatch.setattr("jjq.server.kafka.transactions.inspection.ENDING_WAIT_S", 0.01)
-    wire = each_broker.wire()
+    wire, log = each_broker.wire(), each_broker.store.create_topic("g-counts-changelog", partitions=2).name
     job.write("t", [b"a"])
-    assert latest_offset(wire, "t") == (0, 0)
+    job.write(log, [b"a"])
     assert job.hold_offset("g", "t", 1) == 0
-    assert latest_offset(wire, "t") == (Code.LEADER_NOT_AVAILABLE, -1)
-    assert latest_offset(wire, "t", 1) == latest_offset(wire, "t", isolation=1) == (0, 0)
+    assert latest_offset(wire, "t") == latest_offset(wire, log) == (0, 0)
+    wire.client_id = "g-1234-admin"
+    assert latest_offset(wire, log) == (Code.LEADER_NOT_AVAILABLE, -1)
+    assert latest_offset(wire, "t") == latest_offset(wire, log, 1) == latest_offset(wire, log, isolation=1) == (0, 0)
+    assert job.abort() == 0
+    job.write(log, [b"a"])
+    assert latest_offset(wire, log) == (0, 0)
+    assert job.hold_offset("g", "t", 1) == 0
     monkeypatch.setattr("jjq.server.kafka.transactions.inspection.ENDING_WAIT_S", WAIT_S)
     polls, ending = [], HeldTransactions.ending
     monkeypatch.setattr(HeldTransactions, "ending", lambda self: polls.append(1) or ending(self))
     with ThreadPoolExecutor() as pool:
-        waiting = pool.submit(latest_offset, wire, "t")
+        waiting = pool.submit(latest_offset, wire, log)
         until(lambda: len(polls) > 1)
         assert (job.commit(), waiting.result()) == (0, (0, 1))
 

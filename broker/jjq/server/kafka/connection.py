@@ -54,6 +54,8 @@ class Connection(asyncio.Protocol):
         self._connected(self)
 
     def data_received(self, data: bytes) -> None:
+        if self._ended:  # the broker is stopping
+            return
         self._input += data
         self._active_at = time.monotonic()
         was_large = self.memory.is_large
@@ -193,6 +195,10 @@ class Connection(asyncio.Protocol):
     @property
     def has_input(self) -> bool:
         return bool(self._input)
+
+    @property
+    def is_open(self) -> bool:
+        return not self._ended and self.transport.is_reading()
 
     async def take_arrived(self, session: Session, frames: deque[bytes]) -> None:
         # An oversized frame is refused again after the running request has been answered.

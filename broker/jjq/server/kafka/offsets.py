@@ -16,7 +16,7 @@ from jjq.server.kafka.epochs import check_epoch, end_of_lineage, epoch_of, hold_
 from jjq.server.kafka.messages import Reply, Request
 from jjq.server.kafka.records import NO_TIMESTAMP
 from jjq.server.kafka.state import Client, check_partition
-from jjq.server.kafka.transactions.inspection import await_ending
+from jjq.server.kafka.transactions.inspection import await_ending, is_restoring
 from jjq.server.operations.internals import (
     bases_of,
     first_records,
@@ -78,7 +78,7 @@ class Partitions:
 
 
 async def list_offsets(client: Client, request: Request) -> Reply:
-    asked = () if request.body.isolation_level else request.body.topics  # `read_committed` ignores open transactions
+    asked = [topic for topic in request.body.topics if is_restoring(request, topic.name)]
     ends = {(topic.name, at.partition_index) for topic in asked for at in topic.partitions if at.timestamp == _LATEST}
     undecided = await await_ending(client, ends)
     reply, held_s = await asyncio.to_thread(_list_offsets, client, request, undecided)

@@ -19,7 +19,7 @@ from jjq.server.kafka.messages import APIS, PRODUCE, Reply, Request, api_of, dec
 from jjq.server.kafka.state import Client
 from jjq.server.kafka.throttle import Throttle
 from jjq.server.kafka.transactions import coordinator as transactions
-from jjq.server.kafka.transactions import inspection
+from jjq.server.kafka.transactions import inspection, retries
 from jjq.server.memory import Hold
 from jjq.server.workers import LARGE_WRITE_BYTES, Work, work
 
@@ -39,6 +39,10 @@ class Input(Protocol):
     @property
     def has_input(self) -> bool:
         """Whether another request has begun to arrive. Any thread may ask."""
+
+    @property
+    def is_open(self) -> bool:
+        """False if the client has left, or if that could have gone unnoticed."""
 
     async def take_arrived(self, session: Session, frames: deque[bytes]) -> None:
         """Move complete requests to the empty `frames`, after a brief wait if there are none."""
@@ -87,6 +91,7 @@ class Session:
         self._client, self._handlers, self._requests, self._memory = client, table, requests, memory
         self._sasl_version: int | None = None  # of the handshake, while its token is awaited
         self._open = False  # the broker had no tokens when the client connected
+        self._is_patient = False  # the client retries the requests of a transaction itself
         self._last_group = 0  # its number of produce requests
         self._syncs = True  # the last group did, so the next is not tried on the event loop
         self.throttle, self.responses = Throttle(client), client.responses
@@ -123,7 +128,9 @@ class Session:
         work.set(_WORK.get(name, Work.OTHER))
         self._requests.begin(name)
         try:
-            replies = await (self._produce(frames, source) if api is PRODUCE else self._answer(frames.popleft()))
+            replies = await (
+                self._produce(frames, source) if api is PRODUCE else self._answer(frames.popleft(), source)
+            )
             results = [_finish(*each).name.lower() for each in replies]
             result = results.pop()
             for each in results:
@@ -133,22 +140,36 @@ class Session:
             self._requests.end(name, result, time.monotonic() - began)
         return [encode(*each) for each in replies if api is not PRODUCE or self._is_acknowledged(*each)]
 
-    async def _answer(self, frame: bytes) -> list[tuple[Request, Reply]]:
+    async def _answer(self, frame: bytes, source: Input) -> list[tuple[Request, Reply]]:
         request = decode(frame) if len(frame) <= _INLINE_BYTES else await asyncio.to_thread(decode, frame)
         name = request.api.name
         if name == "ApiVersions":
             self.established |= self._open
             self._client.needs_idle_epochs = idle_epochs.is_needed(request)
+            self._is_patient = retries.is_patient(request)
             return [(request, _api_versions(request))]
         if name == "SaslHandshake":
             return [(request, self._handshake(request))]
         if name == "SaslAuthenticate":
             return [(request, await asyncio.to_thread(self._authenticate, request.body.auth_bytes))]
         self._check_established()
-        handler = self._handlers[name]
+        deadline = time.monotonic() + retries.WAIT_S
+        reply = await self._handle(request)
+        while name in retries.REQUESTS and not self._is_patient and _finish(request, reply) in retries.TEMPORARY:
+            if time.monotonic() + retries.PAUSE_S > deadline:
+                break
+            await asyncio.sleep(retries.PAUSE_S)
+            if not source.is_open:
+                break
+            reply = await self._handle(request)
+        return [(request, reply)]
+
+    async def _handle(self, request: Request) -> Reply:
+        handler = self._handlers[request.api.name]
         if not inspect.iscoroutinefunction(handler):
-            return [(request, await asyncio.to_thread(self._run, handler, request))]
-        return [(request, await handler(self._client, request))]
+            return await asyncio.to_thread(self._run, handler, request)
+        reply: Reply = await handler(self._client, request)
+        return reply
 
     def _run(self, handler: Handler, request: Request) -> Reply:
         self._client.check_token()

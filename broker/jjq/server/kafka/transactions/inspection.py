@@ -18,11 +18,17 @@ ENDING_WAIT_S = 1.0
 _KAFKA_STATES = {*Phase, "PrepareAbort", "Dead"}
 
 
+def is_restoring(list_offsets: Request, topic: str) -> bool:
+    """Whether Kafka Streams asks for the end of a changelog. It gives both names these suffixes, whatever its settings."""
+    is_streams = list_offsets.client_id.endswith("-admin") and not list_offsets.body.isolation_level
+    return is_streams and topic.endswith("-changelog")
+
+
 async def await_ending(client: Client, partitions: Collection[Partition]) -> set[Partition]:
     """Wait briefly for the transactions that hold offsets and records of these partitions. Returns those still held.
 
     Kafka Streams restores a task up to the end of its changelog, and then continues from the committed offsets. In
-    Kafka, that end includes the open transaction of the task's former owner.
+    Kafka, that end includes the open transaction of the task's former owner. Streams retries if the wait is too short.
     """
 
     def ending() -> set[tuple[Serial, Partition]]:

@@ -108,3 +108,24 @@ def test_producer_defers_a_record(store):
     assert values(each.record for each in channel.receive(10)) == [b"now"]
     assert channel.counts().deferred == 1
     assert [name for name, _ in store.create_subscriber("jobs").peek().headers] == ["trace", "jjq-not-before"]
+
+
+@pytest.mark.parametrize("is_awaited", [True, False])
+@pytest.mark.parametrize("is_first", [True, False])
+def test_empty_poll_after_a_cancelled_wait_has_seen_every_push(store, is_awaited, is_first):
+    topic = store.create_topic("t", sync="none")
+    subscriber = store.create_subscriber("t")
+
+    async def poll():
+        return values(await subscriber.apoll() if is_awaited else subscriber.poll())
+
+    async def main():
+        for number in range(1 if is_first else 8):
+            with pytest.raises(TimeoutError):
+                await asyncio.wait_for(subscriber.apoll(timeout=None), 0.01)
+            if number % 2:
+                assert await poll() == []
+            topic.push(b"%d" % number)
+            assert await poll() == [b"%d" % number]
+
+    asyncio.run(main())

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import random
+import threading
 import time
+import weakref
 from dataclasses import replace
 from typing import Any
 
@@ -13,20 +15,52 @@ from pyarrow import flight
 
 from jjq import wire
 from jjq.client.address import Address, known_error
+from jjq.client.greenlets import blocking
 from jjq.errors import InvalidArgument
 
 _AVOID_S = 60.0  # how long reads bypass a broker that failed
+_CONSUMER_CALLS = 64  # on one connection. Proxies allow 100 or 128 calls, and the others must remain for pushes
+_SPARE_ATTEMPTS = 10  # to reach the same broker through a load balancer
+_SPARE_PAUSE_S = 10.0  # after they have failed
 
 
 class Link(flight.FlightClient):  # type: ignore[misc] # pyarrow has no types
     """A Flight client of one broker, with the session that its requests name."""
 
-    address: Address
-    session = ""
+    def __init__(self, address: Address, options: dict[str, Any]) -> None:
+        super().__init__(f"grpc{'+tls' if address.tls else ''}://{address.host}:{address.port}", **options)
+        self.address, self._options, self.session = address, options, ""
+        self.consumer_calls: weakref.WeakSet[object] = weakref.WeakSet()
+        self._spares: list[Link] = []
+        self._no_spare_until = 0.0
+        self._choosing = threading.Lock()
 
     def action(self, name: str, body: dict[str, Any], options: flight.FlightCallOptions) -> Any:
-        results = list(self.do_action(flight.Action(name, wire.encode(body)), options))
-        return wire.decode(results[0].body)
+        request = flight.Action(name, wire.encode(body))
+        return wire.decode(blocking(lambda: list(self.do_action(request, options)))[0].body)
+
+    def carrier(self, call: object, options: flight.FlightCallOptions) -> Link:
+        """The link for a consumer's long call: this one, or another connection to its broker if this one has many.
+
+        The call counts until it is collected, or removed from that link's `consumer_calls`. `options` are for `hello`.
+        """
+        with self._choosing:
+            free = (link for link in (self, *self._spares) if len(link.consumer_calls) < _CONSUMER_CALLS)
+            link = next(free, None) or self._add_spare(options)
+            link.consumer_calls.add(call)
+            return link
+
+    def _add_spare(self, options: flight.FlightCallOptions) -> Link:
+        """Returns this link if no new connection reaches the broker that has its session."""
+        if time.monotonic() >= self._no_spare_until:
+            with contextlib.suppress(flight.FlightError, pa.ArrowException, OSError):
+                broker, is_bound, _ = self.session.partition(":")  # only in a cluster
+                for spare in (Link(self.address, self._options) for _ in range(_SPARE_ATTEMPTS)):
+                    if not is_bound or spare.action("hello", {"args": {}}, options)["broker"] == broker:
+                        self._spares.append(spare)
+                        return spare
+            self._no_spare_until = time.monotonic() + _SPARE_PAUSE_S
+        return self
 
 
 def leak(what: object) -> None:
@@ -52,9 +86,7 @@ class Brokers:
         return ",".join([str(self._seeds[0]), *(f"{each.host}:{each.port}" for each in self._seeds[1:])])
 
     def link(self, address: Address) -> Link:
-        link = Link(f"grpc{'+tls' if address.tls else ''}://{address.host}:{address.port}", **self._options)
-        link.address = address
-        return link
+        return Link(address, self._options)
 
     def settle(self, address: Address, hello: dict[str, Any]) -> None:
         """Records the first broker that replied. All later ones must serve the same store."""

@@ -70,7 +70,7 @@ def _check_not_forked() -> None:
 class _Number:
     """Numbers a request for the duration of a `with` block. All requests below `done` have been answered."""
 
-    __slots__ = ("_connection", "_first", "done", "id")
+    __slots__ = ("__weakref__", "_connection", "_first", "done", "id")
 
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
@@ -141,7 +141,7 @@ class Connection:
             [] if token is None else [(wire.TOKEN_HEADER.encode(), f"Bearer {_check_token(token)}".encode())]
         )
         self.brokers = Brokers(seeds, client_options(self.address, tls_ca, tls_cert, tls_key))
-        self._streams = ConsumerStreams(self._headers)
+        self._streams = ConsumerStreams(self._headers, self.options(_PING_ANSWER_S))
         self.failed_over_at = float("-inf")
         self._old_sessions: list[str] = []
         self._connecting = threading.Lock()
@@ -216,9 +216,15 @@ class Connection:
 
         def send(client: Link, repeated: bool) -> Any:
             message = body | number.fields(client, repeated) | {"id": request}
-            if name in wire.STREAMED and (reply := self._streams.send(client, name, message, answer_s)) is not None:
+            if name not in wire.STREAMED:
+                return client.action(name, message, self.options(answer_s))
+            if (reply := self._streams.send(client, name, message, answer_s)) is not None:
                 return wire.decode(reply)
-            return client.action(name, message, self.options(answer_s))
+            carrier = client.carrier(number, self.options(_PING_ANSWER_S))
+            try:
+                return carrier.action(name, message, self.options(answer_s))
+            finally:
+                carrier.consumer_calls.discard(number)
 
         return self.persist(send, safe=False, repeatable=not body.get("once"))
 

@@ -15,6 +15,7 @@ from pyarrow import flight
 
 from jjq import wire
 from jjq.client.brokers import Link, leak
+from jjq.client.greenlets import blocking
 from jjq.system.posix import register_at_fork
 
 _IDLE_S = 1.0  # an open stream occupies a broker's thread, and delays its shutdown
@@ -27,8 +28,9 @@ _FAILURES = (flight.FlightError, pa.ArrowException, OSError)
 class _Stream:
     """Carries one request at a time. Between requests, it is in the list `idle`."""
 
-    def __init__(self, link: Link, idle: list[_Stream]) -> None:
+    def __init__(self, link: Link, idle: list[_Stream], hello: flight.FlightCallOptions) -> None:
         self.link, self._idle = link, idle
+        self._carrier = link.carrier(self, hello)
         self.ends_at = time.monotonic() + _LIFE_S
         self.due_at = math.inf  # when the request times out, or the idle stream is closed
         self.has_timed_out = False
@@ -40,17 +42,21 @@ class _Stream:
             _watchdog.add(self)
             options = flight.FlightCallOptions(timeout=_LIFE_S, headers=headers)
             # Open and store the stream in one C call, so that an interrupt cannot lose it.
-            self._call.extend(map(self.link.do_exchange, (flight.FlightDescriptor.for_command(b""),), (options,)))
+            self._call.extend(map(self._carrier.do_exchange, (flight.FlightDescriptor.for_command(b""),), (options,)))
         writer, reader = self._call[0]
-        try:
+
+        def ask() -> bytes:
             writer.write_metadata(message)
             reply: bytes = reader.read_chunk().app_metadata.to_pybytes()
+            return reply
+
+        try:
+            return blocking(ask)
         except (flight.FlightError, pa.ArrowException, OSError, StopIteration):
             if self.has_timed_out:
                 raise flight.FlightTimedOutError("Deadline Exceeded") from None
             writer.close()  # raises the cause, if there is one
             return _REFUSED
-        return reply
 
     def expire(self) -> None:
         """Closes the stream if it is idle, or fails its request if that is overdue."""
@@ -71,13 +77,15 @@ class _Stream:
             for writer, reader in self._call:
                 reader.cancel()
                 writer.close()
+        self._carrier.consumer_calls.discard(self)
         _watchdog.streams.discard(self)
 
 
 class ConsumerStreams:
     """A connection's streams, one for each concurrent request. Thread-safe."""
 
-    def __init__(self, headers: Sequence[tuple[bytes, bytes]]) -> None:
+    def __init__(self, headers: Sequence[tuple[bytes, bytes]], hello: flight.FlightCallOptions) -> None:
+        self._hello = hello  # the options with which a further connection is checked
         self._headers = [*headers, (wire.STREAM_HEADER.encode(), b"1")]
         self._idle: list[_Stream] = []
         self.is_offered = False  # by the broker's last reply to `hello` or `ping`
@@ -112,7 +120,7 @@ class ConsumerStreams:
             while (stream := self._idle.pop()).link is not link or stream.ends_at < due_at:
                 stream.close()
         except IndexError:
-            stream = _Stream(link, self._idle)
+            stream = _Stream(link, self._idle, self._hello)
         stream.due_at = due_at
         return stream
 

@@ -58,10 +58,11 @@ class RemoteHandle(Handle):
             self._check_open()
             raise
 
-    async def _wait_once(self, ask_ahead: Callable[[float], object], wait: float) -> None:
+    async def _wait_once(self, ask_ahead: Callable[[float], object], wait: float) -> bool:
         """Runs one request, which waits `wait` seconds, in a thread. `ask_ahead` buffers its result for the next caller.
 
         The request of a cancelled coroutine is reused, because it may take the record that a new one would wait for.
+        The result is then False, and an empty buffer does not show that there are no records.
         """
         reused = self._cancelled_request()
         future = reused or self._session.executor.submit(ask_ahead, wait)
@@ -72,6 +73,7 @@ class RemoteHandle(Handle):
         finally:
             if not future.done() and not future.cancel():
                 self._left.append(future)
+        return reused is None
 
     def _cancelled_request(self) -> Future[object] | None:
         while True:

@@ -15,6 +15,7 @@ from pyarrow import flight
 from jjq import wire
 from jjq.client.brokers import Link, leak
 from jjq.client.connection import Connection
+from jjq.client.greenlets import blocking
 from jjq.columns.schema import PLAIN
 from jjq.errors import JjqError
 from jjq.format.codec import tight
@@ -46,11 +47,7 @@ class _Stream:
     def send(self, batch: pa.RecordBatch | None, about: bytes) -> dict[str, Any]:
         """Sends one append and returns the reply. Any exception ends the stream."""
         try:
-            if batch is None:
-                self._writer.write_metadata(about)
-            else:
-                self._writer.write_with_metadata(batch, about)
-            reply = self._reader.read()
+            reply = blocking(self._exchange, batch, about)
         except (flight.FlightError, pa.ArrowException, OSError):
             self._writer.close()  # raises the broker's error, if there is one
             raise
@@ -61,6 +58,13 @@ class _Stream:
             self._writer.close()
             raise flight.FlightUnavailableError("the broker ended the stream")
         return wire.unpack_answer(reply.to_pybytes())
+
+    def _exchange(self, batch: pa.RecordBatch | None, about: bytes) -> pa.Buffer | None:
+        if batch is None:
+            self._writer.write_metadata(about)
+        else:
+            self._writer.write_with_metadata(batch, about)
+        return self._reader.read()
 
     def close(self) -> None:
         with contextlib.suppress(flight.FlightError, pa.ArrowException, OSError):

@@ -12,7 +12,7 @@ from typing import Any
 from jjq import wire
 from jjq.api.subscriber import Subscriber
 from jjq.api.topic import Topic
-from jjq.base.awaiting import with_lock
+from jjq.base.awaiting import in_thread, with_lock
 from jjq.client.handle import RemoteHandle
 from jjq.client.session import Session
 from jjq.columns.records import fitting
@@ -141,8 +141,19 @@ class RemoteSubscriber(RemoteHandle, Subscriber):
             if self._fetch_once(most, wait, most_bytes):
                 return
 
+    def _is_at_end(self) -> bool:
+        """Asks whether all records have been fetched. The broker answers this while a poll is waiting."""
+        return all(each.end == self._fetched.get(each.partition, (each.position,))[0] for each in self.lag())
+
     def _fetch_once(self, most: int, wait: float, most_bytes: int = TAKE_BYTES) -> bool:
-        with self._fetching:  # a cancelled fetch may still be running
+        if self._fetching.locked():  # by a cancelled fetch, which ends as soon as there is a record
+            deadline = time.monotonic() + wait
+            if self._fetching.acquire(timeout=wait):
+                self._fetching.release()
+            elif self._is_at_end():
+                return bool(self._ahead)
+            wait = max(0.0, deadline - time.monotonic())
+        with self._fetching:
             with self._seeking:
                 if self._in_doubt:
                     with self._mutex:
@@ -213,12 +224,14 @@ class RemoteSubscriber(RemoteHandle, Subscriber):
             return self._poll(most, 0.0, most_bytes) if self._ahead else []
 
         fetch = functools.partial(self._fetch_once, _AHEAD if iterating else most, most_bytes=most_bytes)
+        is_current = True
         for wait in self._session.connection.waits(seconds, in_thread=True):
-            if not self._ahead:
-                await self._wait_once(fetch, wait)
+            is_current = bool(self._ahead) or await self._wait_once(fetch, wait)
             if found := await with_lock(self._mutex, take):
                 return found
-        return []
+        if not is_current:
+            await in_thread(functools.partial(fetch, 0.0))
+        return await with_lock(self._mutex, take)
 
     def _commit(self) -> bool:
         if self._taken:

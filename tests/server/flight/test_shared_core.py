@@ -1,6 +1,8 @@
 """Only the threads of streams share a core, and only while there are many."""
 
 import os
+import platform
+import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
 
@@ -57,3 +59,40 @@ def test_a_member_is_confined_while_the_broker_is_busy_and_its_new_threads_are_n
             until(lambda: placement(member) == free)
         finally:
             core.stop()
+
+
+FILTERED = """
+import ctypes, os, struct, sys, threading
+from jjq.server.flight import shared_core
+
+# A seccomp program that kills the process for one system call, as systemd's SystemCallFilter does.
+steps = [(0x20, 0, 0, 0), (0x15, 1, 0, int(sys.argv[1])), (0x06, 0, 0, 0x7FFF0000), (0x06, 0, 0, 0x80000000)]
+program = ctypes.create_string_buffer(b"".join(struct.pack("HBBI", *step) for step in steps))
+prctl, word = ctypes.CDLL(None).prctl, ctypes.c_ulong
+assert prctl(38, word(1), word(0), word(0), word(0)) == 0
+assert prctl(22, word(2), struct.pack("HP", len(steps), ctypes.addressof(program)), word(0), word(0)) == 0
+
+shared_core._MIN_STREAMS = shared_core._MIN_LOAD = 0
+core, ticks, policies = shared_core.SharedCore(), iter([False, False, True]), []
+
+def tick(_):
+    policies.append(open("/proc/thread-self/stat").read().rpartition(")")[2].split()[38])
+    return next(ticks)
+
+core._stop.wait = tick
+with core.joined():
+    core._run()
+print(policies[-1])
+"""
+# On x86-64
+CALLS = {"sched_setscheduler": 144, "sched_getscheduler": 145, "sched_setaffinity": 203, "reboot": 169}
+
+
+@pytest.mark.skipif(platform.machine() != "x86_64", reason="the numbers of system calls differ")
+@pytest.mark.parametrize(
+    "forbidden", [name if name == "sched_setaffinity" else pytest.param(name, marks=pytest.mark.slow) for name in CALLS]
+)
+def test_threads_share_a_core_only_if_the_system_call_filter_allows_it(forbidden, tmp_path):
+    command = [sys.executable, "-c", FILTERED, str(CALLS[forbidden])]
+    done = subprocess.run(command, capture_output=True, text=True, cwd=tmp_path, check=True)
+    assert int(done.stdout) == (os.SCHED_BATCH if forbidden == "reboot" else os.SCHED_OTHER)

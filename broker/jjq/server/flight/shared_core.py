@@ -7,7 +7,10 @@ at every system call of the running one. Bulk reads and writes have other thread
 from __future__ import annotations
 
 import contextlib
+import functools
+import logging
 import os
+import subprocess
 import sys
 import threading
 import time
@@ -20,6 +23,13 @@ _MIN_STREAMS = 8
 _MIN_LOAD = 0.2  # in cores
 _TICK_S = 1.0
 _HELPERS = ("jjq-dealer", "jjq-wake")  # the engine's threads that take part in each delivery
+# Makes each of this module's system calls. PR_SET_DUMPABLE comes first, so that a forbidden one leaves no core dump.
+_PROBE = """
+import ctypes, os
+ctypes.CDLL(None).prctl(4, 0, 0, 0, 0)
+os.sched_setscheduler(0, os.sched_getscheduler(0), os.sched_param(0))
+os.sched_setaffinity(0, os.sched_getaffinity(0))
+"""
 
 
 class SharedCore:
@@ -49,17 +59,16 @@ class SharedCore:
                 _place(thread, cores, is_confined=False)
 
     def _run(self) -> None:
-        with contextlib.suppress(OSError):  # a sandbox may forbid it
-            if sys.platform != "linux" or os.sched_getscheduler(0) != os.SCHED_OTHER:
-                return
-            used, is_stopped = time.process_time(), False
-            while not is_stopped:
-                is_stopped = self._stop.wait(_TICK_S)
-                before, used = used, time.process_time()
-                is_busy = len(self._members) >= _MIN_STREAMS and used - before >= _MIN_LOAD * _TICK_S
-                if is_busy or self._cores:
-                    with contextlib.suppress(OSError):
-                        self._arrange(os.sched_getaffinity(0), is_busy and not is_stopped)
+        used, is_stopped = time.process_time(), False
+        while not is_stopped:
+            is_stopped = self._stop.wait(_TICK_S)
+            before, used = used, time.process_time()
+            is_busy = len(self._members) >= _MIN_STREAMS and used - before >= _MIN_LOAD * _TICK_S
+            if sys.platform == "linux" and (self._cores or (is_busy and _may_schedule())):
+                with contextlib.suppress(OSError):  # a sandbox may forbid it
+                    if os.sched_getscheduler(0) != os.SCHED_OTHER:
+                        return
+                    self._arrange(os.sched_getaffinity(0), is_busy and not is_stopped)
 
     def _arrange(self, cores: set[int], is_busy: bool) -> None:
         """Also frees the threads that a confined one has started, since they inherit its core."""
@@ -75,6 +84,18 @@ class SharedCore:
             is_confined = is_busy and (thread in self._members or thread in helpers)
             _place(thread, {core} if is_confined else cores, is_confined=is_confined)
         self._cores = cores if is_busy else set()
+
+
+@functools.cache
+def _may_schedule() -> bool:
+    """A system call filter can kill the caller instead of returning an error, so a child process tries the calls first."""
+    with contextlib.suppress(OSError, subprocess.SubprocessError):
+        if b"\nSeccomp:\t0\n" not in Path("/proc/thread-self/status").read_bytes():
+            probe = [sys.executable, "-I", "-S", "-c", _PROBE]
+            subprocess.run(probe, check=True, timeout=30, stdin=subprocess.DEVNULL, capture_output=True)
+        return True
+    logging.getLogger("jjq.server").info("shared_core has no effect, because this process may not place its threads")
+    return False
 
 
 def _place(thread: int, cores: set[int], *, is_confined: bool) -> None:

@@ -105,6 +105,15 @@ groups:
         annotations:
           summary: "Kafka producers keep retrying batches for {{ $labels.topic }} after {{ $labels.code }}."
           description: They drop the records when their delivery timeout ends. The broker's log has the reason.
+      - alert: JjqKafkaTransactionStalled
+        expr: max by (job) (jjq_transactions_oldest_seconds) > 600
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "A Kafka transaction has been open for {{ $value | humanizeDuration }}."
+          description: >-
+            Its records are discarded when it times out. `jjq stats` and the console have its ID. Restart its job, or run
+            `jjq transaction abort` if the job is gone for good.
 
   - name: jjq-pipes
     rules:

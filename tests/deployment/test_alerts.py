@@ -63,6 +63,11 @@ CASES = {
     "old_refusal_and_a_failed_scrape": ({DROPPED: "1x19 stale 1x30", "up": "1x19 0 1x30"}, {21: [], 30: []}),
     "brief_retries": ({RETRIED: "_x10 1 2 3x30"}, {12: [], 22: []}),
     "lasting_retries": ({RETRIED: "1+1x30"}, {10: [], 11: ["JjqKafkaProducersRetrying"]}),
+    "transaction_stalls": (
+        {"jjq_transactions_oldest_seconds": "0+60x30"},
+        {12: [], 13: ["JjqKafkaTransactionStalled"]},
+    ),
+    "transactions_commit_slowly": ({"jjq_transactions_oldest_seconds": "0+60x9 0+60x9 0+60x9"}, {9: [], 29: []}),
     "disk_almost_full": ({"jjq_disk_free_bytes": "200000000x9"}, {1: [], 2: ["JjqDiskAlmostFull"]}),
     "disk_filling": ({"jjq_disk_free_bytes": "20000000000-100000000x60"}, {30: [], 31: ["JjqDiskFilling"]}),
     "disk_filling_slowly": ({"jjq_disk_free_bytes": "20000000000-10000000x60"}, {60: []}),

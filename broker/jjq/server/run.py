@@ -34,6 +34,8 @@ log = logging.getLogger("jjq.server")
 _STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)
 _GIVE_UP = 0  # no signal has this number
 _STOP_EXTRA_S = 5.0  # time for cleanup after the grace period
+_EXIT_EXTRA_S = 1.5  # the process exits this long after the grace period, even if cleanup hangs
+_MIN_EXIT_S = 4.5  # but a shorter grace period does not cut cleanup short
 _MAX_FILES = 65536  # matches conf/jjq.service
 _OTHER_FILES = 500  # reserved for segments and locks
 _CHECK_INTERVAL_MS = 5000
@@ -166,6 +168,7 @@ def serve(settings: ServerSettings, ready: Callable[[Addresses], None]) -> None:
         broker = Broker(settings, signals.give_up)
         addresses = broker.start()
         gc.freeze()  # or each full collection would stop all requests while it scans the imported modules
+        caught = None
         try:
             ready(addresses)
             notify("READY=1")
@@ -175,8 +178,20 @@ def serve(settings: ServerSettings, ready: Callable[[Addresses], None]) -> None:
             log.info("stopping", extra={"fields": {"signal": caught.name}})
             notify("STOPPING=1")
         finally:
-            broker.stop()
+            within = max(_MIN_EXIT_S, settings.stop_grace_s + _EXIT_EXTRA_S)
+            overdue = threading.Timer(within, _exit_now, [within, int(caught is None)])
+            overdue.start()
+            try:
+                broker.stop()
+            finally:
+                overdue.cancel()
         log.info("stopped")
+
+
+def _exit_now(waited_s: float, status: int) -> None:
+    """Like a kill, this loses no acknowledged write."""
+    log.warning("exiting without cleanup, because a request or the store has not finished after %.1f s", waited_s)
+    os._exit(status)
 
 
 def raise_file_limit(settings: ServerSettings) -> None:

@@ -69,7 +69,7 @@ class ServerSettings(ProtocolSettings):
     token_records_per_s: int | None = setting(None, "Default push rate limit per token, in records")
     token_bytes_per_s: int | None = setting(None, "Default push rate limit per token, in bytes")
     heartbeat_s: float = setting(15.0, "Heartbeat interval of idle HTTP streams")
-    stop_grace_s: float = setting(10.0, "Time for requests to finish at shutdown")
+    stop_grace_s: float = setting(3.0, "Time for requests to finish at shutdown")
     events_topic: str = setting("events", "Topic behind /api/events")
     events_segments: int | None = setting(None, "Segments retained in a newly created events topic")
     events_segment_bytes: int = setting(64 << 20, "Segment size of a newly created events topic")

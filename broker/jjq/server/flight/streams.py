@@ -89,9 +89,13 @@ def streamed(call: Call, topic: Topic, batches: Iterator[pa.RecordBatch]) -> Ite
     for batch in batches:
         if not call.can("read", None):  # during a long read, the token can be revoked or the topic renamed
             call.refreshed("read", topic.id)
-        if call.state.stopping:
-            raise flight.FlightUnavailableError("the broker is stopping")
+        _refuse_if_stopping(call)
         yield batch
+
+
+def _refuse_if_stopping(call: Call) -> None:
+    if call.state.stopping:
+        raise flight.FlightUnavailableError("the broker is stopping")
 
 
 def check_columns(topic: Topic, wanted: pa.Schema) -> None:
@@ -173,6 +177,7 @@ def _push(call: Call, topic: Topic, upload: Upload) -> None:
         for batch, _ in upload.chunks():
             if batch is None:
                 continue
+            _refuse_if_stopping(call)
             call.caller.may_push(topic.name, batch.num_rows, buffer_bytes(batch))
             check_rows(topic, batch)
             done = topic.push_table(batch)
@@ -199,6 +204,7 @@ class _AppendStream:
 
     def take(self, upload: Upload) -> None:
         for batch, about in upload.chunks():
+            _refuse_if_stopping(self._call)
             began, code = time.perf_counter(), "internal"
             self._call.state.requests.begin("append")
             try:

@@ -18,6 +18,7 @@ import pyarrow as pa
 
 import jjq
 from tests.compat import (
+    continued_fixture,
     corrected_fixture,
     kept_fixture,
     mirrored_fixture,
@@ -188,6 +189,32 @@ def write_kept_shared_store(directory: Path, release: Release) -> None:
     with backed_up(directory) as url:
         kept_fixture.fill(url, directory)
     pack(release, "kept_shared_store", directory)
+
+
+def write_continued_store(directory: Path, release: Release) -> None:
+    continued_fixture.fill(str(directory / "store"), directory)
+    pack(release, "continued_store", directory)
+
+
+def write_continued_shared_store(directory: Path, release: Release) -> None:
+    with backed_up(directory) as url:
+        continued_fixture.fill(url, directory)
+    pack(release, "continued_shared_store", directory)
+
+
+def write_transaction_store(directory: Path, release: Release) -> None:
+    from tests.compat.transaction_fixture import fill
+
+    fill(str(directory / "store"), directory)
+    pack(release, "transaction_store", directory)
+
+
+def write_transaction_shared_store(directory: Path, release: Release) -> None:
+    from tests.compat.transaction_fixture import fill
+
+    with backed_up(directory) as url:
+        fill(url, directory)
+    pack(release, "transaction_shared_store", directory)
 
 
 def write_cold_store(directory: Path, release: Release) -> None:

@@ -25,6 +25,7 @@ FIXTURES = {
         *("reloaded_store", "reloaded_shared_store", "spark_4_0_checkpoint"),
         *("versioned_store", "versioned_shared_store"),
         *("kept_store", "kept_shared_store"),
+        *("continued_store", "continued_shared_store", "transaction_store", "transaction_shared_store"),
     )
 }
 # Saved exactly as observed.

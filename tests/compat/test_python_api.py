@@ -2,6 +2,7 @@
 
 import base64
 import importlib
+import inspect
 import itertools
 import json
 import pickle
@@ -13,7 +14,7 @@ from typing import Any
 import pytest
 
 import jjq
-from tests.compat.harness import RELEASES, Release, broker, run_python
+from tests.compat.harness import LATEST, RELEASES, V0_10, Release, broker, run_python, since
 from tests.compat.probes import library, names
 from tests.compat.recordings import assert_compatible, differences, entries, load, signature_breaks
 
@@ -85,6 +86,32 @@ def test_released_pickle_loads_and_pickles_again(release: Release, path: str) ->
     for each in (value, pickle.loads(pickle.dumps(value))):
         assert type(each) is pkgutil.resolve_name(path)
         assert list(differences(released["state"], names.state(each))) == []
+
+
+@pytest.mark.parametrize("release", since(V0_10), ids=str)
+def test_released_pickles_equal_the_same_values_built_today(release: Release) -> None:
+    released = load(release, "pickles")
+    expected = {path: value for path, value in names.examples().items() if path in released}
+    assert {path: pickle.loads(base64.b64decode(released[path]["pickle"])) for path in expected} == expected
+
+
+def test_every_picklable_public_class_has_a_recording(tmp_path: Path) -> None:
+    """A class that is not released yet needs a value in `names.examples`, which the next release then records."""
+
+    def classes(paths: Any) -> set[type]:
+        return set(filter(inspect.isclass, map(pkgutil.resolve_name, paths)))
+
+    handles = {jjq.TopicReader}  # the interface of a reader, which holds open files
+    with names.live_objects(tmp_path / "live", "embedded") as objects:
+        for path, subject in objects.items():
+            try:
+                pickle.dumps(subject)
+            except TypeError:
+                handles |= classes([path])
+    released = classes(path for path in load(LATEST, "names") if path.startswith("jjq"))
+    assert released - handles - classes(load(LATEST, "pickles")) == set()
+    public = classes(f"jjq:{name}" for name in jjq.__all__)
+    assert public - handles - classes(names.pickles(tmp_path / "probed", LATEST)) == set()
 
 
 def test_embedded_results(tmp_path: Path) -> None:

@@ -13,7 +13,21 @@ from typing import Any
 import pyarrow as pa
 
 import jjq
-from tests.compat.harness import LATEST, V0_2, V0_3, V0_4, V0_5, V0_6, V0_7, V0_8, V0_9, Release, broker, release_named
+from tests.compat.harness import (
+    LATEST,
+    V0_2,
+    V0_3,
+    V0_4,
+    V0_5,
+    V0_6,
+    V0_7,
+    V0_8,
+    V0_9,
+    V0_10,
+    Release,
+    broker,
+    release_named,
+)
 from tests.compat.recordings import shape
 
 Steps = Iterator[tuple[str, Any]]
@@ -279,11 +293,25 @@ def since_0_9(store: jjq.Store) -> Steps:
     yield "rejected jobs", store.topic("rejected").read().read_all()["number"].to_pylist()
 
 
+def since_0_10(store: jjq.Store) -> Steps:
+    (topic := store.create_topic("continued", schema=TABLE.schema)).push_table(TABLE)
+    with store.create_subscriber("continued", "continuing", start=0) as subscriber:
+        yield "correction ahead of a subscriber", failure(store.delete_rows, "continued", "number = 1")
+        subscriber.pop()
+        yield "correction behind a subscriber", store.delete_rows("continued", "number = 1")
+        topic.push({"city": "Rome", "number": 5})
+        city = dataclasses.make_dataclass("City", [("city", str), ("number", int)])
+        yield "records after a correction", [record.to(city, pushed_as="dict") for record in subscriber.poll(9)]
+    reordered = {"number": int, "city": str}
+    yield "exist_ok in another order", store.create_topic("continued", schema=reordered, exist_ok=True).schema
+    yield "abort of an unknown transaction", failure(store.abort_transaction, "unknown")
+
+
 def observe(store: jjq.Store, release: Release) -> dict[str, Any]:
     with store:
         groups = [topics, transactions, consumers, administration]
         added = {V0_2: since_0_2, V0_3: since_0_3, V0_4: since_0_4, V0_5: since_0_5, V0_6: since_0_6, V0_7: since_0_7}
-        added |= {V0_8: since_0_8, V0_9: since_0_9}
+        added |= {V0_8: since_0_8, V0_9: since_0_9, V0_10: since_0_10}
         groups += [group for first, group in added.items() if release >= first]
         return {name: plain(value) for group in groups for name, value in group(store)}
 

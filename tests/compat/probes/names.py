@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 import jjq
-from tests.compat.harness import LATEST, V0_1, V0_3, V0_4, V0_5, V0_6, V0_7, Release, broker
+from tests.compat.harness import LATEST, V0_1, V0_3, V0_4, V0_5, V0_6, V0_7, V0_10, Release, broker
 from tests.compat.probes.library import TABLE, plain
 
 MODULE_NAMES = {
@@ -203,6 +203,25 @@ def state(value: Any) -> Any:
     return [value.message, value.details] if isinstance(value, jjq.JjqError) else plain(value)
 
 
+def examples() -> dict[str, Any]:
+    """A value of each picklable class that `live_objects` and the earlier recordings lack."""
+    topic_id, places = "0123456789ab", ((7, 0), (8, 3))
+    member = jjq.GroupMember("member", "instance", "client", "192.0.2.1", ["log"], {"log": [0, 1]})
+    partition = jjq.GroupPartition("log", 1, 2, 9, 6, 1, "member")
+    progress = "pipe", "log", "table", "stopped", "problem", 1, 2, 3, {0: 4}
+    settings = "json", None, ("id",), "stop", "dead", "ms", "UTC", 5
+    values = [
+        member,
+        partition,
+        jjq.GroupInfo("group", "stable", 5, ["log", "bad"], [member], [partition], ["bad"], "consumer"),
+        jjq.PipeInfo(*progress, *settings, 6, 7, 8, {"state": "running"}, {"before": {"rows": 9}}),
+        jjq.PositionRange(1, 2, 3, 4),
+        jjq.ReadPoint(topic_id, "log", places, 4, removed=5, redacted_at=6),
+        jjq.Version(1, 2, "delete", 3, 4, "writer", True, topic_id, places),
+    ]
+    return {f"jjq:{type(value).__name__}": value for value in values}
+
+
 def pickles(directory: Path, release: Release) -> dict[str, Any]:
     with live_objects(directory, "embedded") as objects:
         modules = ("jjq.model", "jjq.config", "jjq.objects")
@@ -215,6 +234,7 @@ def pickles(directory: Path, release: Release) -> dict[str, Any]:
         values["jjq:MaintenanceReport"] = jjq.MaintenanceReport(rolled=1)
         values["jjq:RepairReport"] = jjq.RepairReport("store", lost=[values["jjq:LostRange"]])
         values["jjq:VerifyReport"] = jjq.VerifyReport("store", [values["jjq:Problem"]])
+    values |= examples() if release >= V0_10 else {}
     values |= {f"jjq.errors:{name}": getattr(jjq.errors, name)("text", topic="log") for name in errors(directory)}
     assert str(directory).encode() not in pickle.dumps(values)
     return {

@@ -23,6 +23,7 @@ from tests.support.browser import Browser, is_installed, open_browser
 from tests.support.console import Console
 from tests.support.http import HttpServerFactory, RunningServer
 from tests.support.kafka import consume, kafka_serving
+from tests.support.kafka_transactions import Transactor
 from tests.support.ports import free_port
 from tests.support.shared import LARGE, Shared
 from tests.support.stores import without_active_file
@@ -129,6 +130,18 @@ def test_lag_of_a_kafka_group(console: Console, store: jjq.Store) -> None:
     console.press(f"Kafka group {MARKUP}", f"Delete group {MARKUP}")
     console.confirm("Delete")
     assert store.groups() == []
+
+
+def test_open_transaction_is_listed_and_aborted(console: Console, store: jjq.Store) -> None:
+    with kafka_serving(store.location) as broker:
+        Transactor.started(broker.wire(), MARKUP).write("orders", [b"a", b"b"])
+    console.open()
+    for title, text in {"Transactional ID": MARKUP, "Held records": "2", "Topics": "orders", "State": "open"}.items():
+        console.expect_column(title, [text], "#transactions")
+    console.press(f"Abort transaction {MARKUP}")
+    console.confirm("Abort")
+    console.expect("#transactions td", [])
+    assert (store.stats()["transactions"], store.topic("orders").describe()["records"]) == ([], 120)
 
 
 def test_cold_storage_and_backlog(front: RunningServer, browser: Browser, tmp_path: Path) -> None:

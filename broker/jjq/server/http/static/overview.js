@@ -9,6 +9,7 @@ import { pipeTable } from "./pipes.js";
 import { groupLink, topicLink } from "./routes.js";
 import { numberColumn, OVERVIEW_ROWS, table, textColumn } from "./table.js";
 import { topicList } from "./topic-list.js";
+import { transactionTable } from "./transactions.js";
 
 // `tiers` holds the byte counts of the store, or of the topic with its `name`. Replaced topics and drafts are added.
 export function storageFigures(tiers, stats, session) {
@@ -95,6 +96,8 @@ export function overviewPage({ history, session }) {
   const [topics, consumers, writers, brokers] = [topicList(history, session), consumerTable(), writerTable(since), brokerTable(since)];
   const pipes = pipeTable();
   const pipesCard = card("Pipes", [], pipes.node);
+  const transactions = transactionTable();
+  const transactionsCard = card("Open Kafka transactions", [], transactions.node);
   const readsAll = session.can.includes("read");
   const node = element("div", { class: "stack overview" },
     summary.node,
@@ -102,6 +105,7 @@ export function overviewPage({ history, session }) {
     topics.node,
     pipesCard,
     card("Consumers", [], consumers.node),
+    transactionsCard,
     element("div", { class: "pair", hidden: !readsAll },
       card("Spark and other writers", [], writers.node), card("Brokers", [], brokers.node)));
 
@@ -111,6 +115,8 @@ export function overviewPage({ history, session }) {
     topics.update();
     pipes.update(stats.pipes);
     pipesCard.hidden = stats.pipes.length === 0;
+    transactions.update([...stats.transactions].sort((a, b) => b.seconds - a.seconds));
+    transactionsCard.hidden = stats.transactions.length === 0;
     consumers.update([
       ...stats.subscribers.map((each) => ({ ...each, kind: "subscriber", lag: each.records })),
       ...stats.channels.map((each) => ({ ...each, kind: "channel", lag: each.depth })),

@@ -7,6 +7,7 @@ import pytest
 
 import jjq
 from pyspark_jjq.read import planning, table_tasks
+from tests.connector.test_format_reads import Frame
 from tests.support.cold import maintain
 from tests.support.readers import advance, batch, drain, rows, stream
 from tests.support.tables import eager_snapshots, pass_history, scanned  # noqa: F401
@@ -32,6 +33,12 @@ def change(topic, count, seed=0):
 def plan(store, **options):
     reader = batch(store, latestByKey=True, metadata=",".join(METADATA), **options)
     return pickle.loads(pickle.dumps((reader, reader.partitions())))
+
+
+def plan_by_size(store, **options):
+    """The plan of a query that cannot observe its tasks."""
+    reader = Frame(store, topic="t", latestByKey=True, metadata=",".join(METADATA), **options).ask("scan").reader
+    return reader, reader.partitions()
 
 
 def position(row):
@@ -74,8 +81,8 @@ def test_a_large_partition_is_split_and_pruned(store, monkeypatch):
     assert spans(store, where="n BETWEEN 369 AND 372") == [(368, 376)]
     monkeypatch.setattr(planning, "TASK_BYTES_MAX", topic.table_snapshots()[0].length // 4)
     monkeypatch.setattr(table_tasks, "TASK_BYTES_MIN", 1)
-    assert len(plan(store)[1]) >= 4
-    assert [row["n"] for row in rows(*plan(store))] == list(range(360, 400))
+    assert len(plan_by_size(store)[1]) >= 4
+    assert [row["n"] for row in rows(*plan_by_size(store))] == list(range(360, 400))
 
 
 @pytest.mark.parametrize(("changed", "tasks"), [(80, 3), (400, 1)])
@@ -86,11 +93,11 @@ def test_a_longer_tail_is_read_by_fewer_tasks(store, monkeypatch, changed, tasks
     topic.push_many([{"id": n, "n": 1} for n in range(changed)])
     monkeypatch.setattr(planning, "TASK_BYTES_MAX", topic.table_snapshots()[0].length // 10)
     monkeypatch.setattr(table_tasks, "TASK_BYTES_MIN", 1)
-    assert len(plan(store)[1]) >= 10
+    assert len(plan_by_size(store)[1]) >= 10
     monkeypatch.setattr(table_tasks, "_LONG_TAIL_ROWS", 50)
-    assert len(plan(store)[1]) == tasks
-    assert len(plan(store, minPartitions=8)[1]) >= 8
-    assert table(store) == scanned(topic, METADATA)
+    assert len(plan_by_size(store)[1]) == tasks
+    assert len(plan_by_size(store, minPartitions=8)[1]) >= 8
+    assert rows(*plan_by_size(store)) == table(store) == scanned(topic, METADATA)
     assert table(store, where="n = 0") == [row for row in scanned(topic, METADATA) if row["n"] == 0]
 
 
@@ -129,8 +136,9 @@ def test_a_stream_from_the_beginning_gets_the_base_first_whatever_its_limit(stor
     change(topic, 10, seed=1)
     reader = stream(store, startingOffsets="earliest", metadata=",".join(METADATA), maxOffsetsPerTrigger=3)
     batches = drain(reader, reader.initialOffset())[1]
-    assert batches[0][: len(base)] == base
-    changes = [row for each in batches for row in each][len(base) :]
+    assert batches[0] == sorted(batches[0], key=position)  # in each partition, the base comes first
+    assert [row for row in batches[0] if row in base] == base
+    changes = [row for each in batches for row in each if row not in base]
     assert sorted(changes, key=position) == topic.read(metadata=METADATA).read_all().to_pylist()
 
 

@@ -168,18 +168,20 @@ def tasks(
     max_rows: int | None = None,
     driver_cores: int = FEW_TASKS,
     read_share: float = 1.0,
+    min_bytes: int | None = None,
 ) -> list[tuple[AnyRange, ...]]:
     """Split and pack each partition's slices into tasks, keeping their order.
 
     `open_bytes` gives the fixed cost of a slice. There are `at_least` tasks if there are enough records, and none
     exceeds `max_rows`. A driver with few cores probably runs the tasks itself, so it gets fewer.
-    `read_share` is the share of the stored bytes that the selected columns have.
+    `read_share` is the share of the stored bytes that the selected columns have. `min_bytes` replaces
+    TASK_BYTES_MIN.
     """
-    few = max(2, min(FEW_TASKS, driver_cores))
+    few, least = max(2, min(FEW_TASKS, driver_cores)), min_bytes or TASK_BYTES_MIN
     weighted = [[_Weighted(r, r.start, r.end, r.bytes + open_bytes(r)) for r in each] for each in ranges]
-    done = [tuple(each.piece for each in task) for task in _by_size(weighted, 1, few, read_share)]
+    done = [tuple(each.piece for each in task) for task in _by_size(weighted, 1, few, read_share, least)]
     if len(done) < at_least:
-        done = _halve_largest(max(done, _by_size(ranges, at_least, few, read_share), key=len), at_least)
+        done = _halve_largest(max(done, _by_size(ranges, at_least, few, read_share, least), key=len), at_least)
     if max_rows is not None:
         done = [part for task in done for part in cut_rows(task, max_rows)]
     return done
@@ -201,13 +203,13 @@ def _halve_largest(done: list[tuple[AnyRange, ...]], at_least: int) -> list[tupl
 
 
 def _by_size(
-    ranges: Sequence[Sequence[AnyRange]], at_least: int, few: int, read_share: float
+    ranges: Sequence[Sequence[AnyRange]], at_least: int, few: int, read_share: float, min_bytes: int
 ) -> list[tuple[AnyRange, ...]]:
     sized = [(each, sum(piece.bytes for piece in each)) for each in ranges if each]
     total = sum(size for _, size in sized)
     per_core = int(total * _UNEVEN / few)
     waves = max(1, math.ceil(per_core * read_share / TASK_BYTES_MAX))
-    usual = max(min(TASK_BYTES_MAX, max(TASK_BYTES_MIN, per_core)), per_core // waves)
+    usual = max(min(TASK_BYTES_MAX, max(min_bytes, per_core)), per_core // waves)
     target = max(1, min(usual, -(-total // at_least))) if at_least > 1 else usual
     limit = min(PACKED_BYTES, target)
     done = [task for each, size in sized if size >= limit for task in cut(each, target)]

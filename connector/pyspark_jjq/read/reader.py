@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import itertools
-import os
+import logging
 import zlib
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
@@ -35,13 +35,13 @@ from jjq.integration import (
 from pyspark_jjq.errors import message_first
 from pyspark_jjq.options.boundaries import EARLIEST, LATEST
 from pyspark_jjq.options.parse import SharedUrl, SourceOptions
-from pyspark_jjq.read import ranges, scans, table_tasks
+from pyspark_jjq.read import layouts, ranges, scans, table_tasks
 from pyspark_jjq.read.columnar import messages
 from pyspark_jjq.read.conversion import Converter
 from pyspark_jjq.read.event_time.column import NULL_TIME, TimeRange, find_column, selection
 from pyspark_jjq.read.event_time.redactions import report_erased_times
 from pyspark_jjq.read.offsets import Position, TopicPositions
-from pyspark_jjq.read.planning import PACKED_BYTES, tasks
+from pyspark_jjq.read.planning import PACKED_BYTES, TASK_BYTES_MAX
 from pyspark_jjq.read.rows import Rows
 from pyspark_jjq.stores import (
     TopicView,
@@ -55,6 +55,9 @@ from pyspark_jjq.stores import (
 )
 
 _POSITION_COLUMNS = ("_topic", "_partition", "_offset")
+_OVERSIZED_TASK_BYTES = 8 * TASK_BYTES_MAX
+
+_log = logging.getLogger("jjq.spark")
 
 
 class SlicePartition(InputPartition):
@@ -90,25 +93,40 @@ class LivePartition(InputPartition):
 
 
 def input_partitions(
-    options: SourceOptions, slices: Sequence[Sequence[Slice]], read_share: float = 1.0, times: TimeRange | None = None
+    options: SourceOptions, slices: Sequence[Sequence[Slice]], read_share: float = 1.0
 ) -> list[InputPartition]:
-    """Pack slices into tasks."""
-    cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
-    created = tasks(
-        slices,
-        table_tasks.open_bytes,
-        options.min_partitions or 1,
-        options.max_records_per_partition,
-        cores,
-        read_share,
-    )
+    """Pack slices into tasks by their stored sizes."""
     topics = definitions(options, slices)
-    return [SlicePartition(each, topics, times=times) for each in created]
+    return [SlicePartition(each, topics) for each in layouts.pack(options, slices, read_share)]
 
 
-def table_partitions(options: SourceOptions, divided: Sequence[Divided]) -> list[InputPartition]:
-    topics = definitions(options, [each.pieces for each in divided if each.part.log is not None])
-    return [SlicePartition(slices, topics, parts) for slices, parts in table_tasks.group(options, divided)]
+def filled_tasks(
+    options: SourceOptions,
+    layout: layouts.Layout,
+    slices: Sequence[Sequence[Slice]],
+    divided: Sequence[Divided],
+    *,
+    exact: bool = True,
+    times: TimeRange | None = None,
+) -> list[SlicePartition]:
+    """Divide a plan among a layout's tasks; see `layouts.fill`."""
+    topics = definitions(options, [*slices, *(each.pieces for each in divided if each.part.log is not None)])
+    filled = layouts.fill(layout, slices, divided, exact=exact)
+    return [SlicePartition(pieces, topics, parts, times) for pieces, parts in filled]
+
+
+def _warn_of_oversized(options: SourceOptions, planned: Sequence[SlicePartition]) -> None:
+    sizes = [sum(piece.bytes for piece in task.value) for task in planned]
+    if max(sizes, default=0) > _OVERSIZED_TASK_BYTES and not (
+        options.min_partitions or options.max_records_per_partition
+    ):
+        _log.warning(
+            "a task of the read of %s has %d MiB, because tasks follow the number of records; set minPartitions to %d "
+            "for smaller tasks",
+            options.selection,
+            max(sizes) >> 20,
+            len(sizes) * max(sizes) // TASK_BYTES_MAX,
+        )
 
 
 def definitions(options: SourceOptions, slices: Sequence[Sequence[Slice]]) -> dict[str, Any]:
@@ -195,6 +213,14 @@ def _read_times(
         report_erased_times(_open_in_task(options).topic_by_id(slices[0].topic_id), times, read, policy)
 
 
+def _range_of(table: Divided) -> Slice:
+    """The offsets of a part before pruning. A lookup counts as one."""
+    part = table.part
+    if part.rows.keys is not None:
+        return table.pieces[0]
+    return layouts.offset_range(part.topic_id, part.rows.partition, part.first, part.rows.end)
+
+
 def _open_in_task(options: SourceOptions) -> Store:
     try:
         return open_store(options.path)
@@ -249,15 +275,21 @@ class BatchReader(DataSourceReader):
     def _tasks(
         self, options: SourceOptions, slices: Sequence[Sequence[Slice]], divided: Sequence[Divided]
     ) -> list[InputPartition]:
-        names = list(dict.fromkeys(each.part.topic_id for each in divided))
-        tables = sorted(table_partitions(options, divided), key=lambda task: names.index(task.value[0].topic_id))
-        return tables + input_partitions(options, slices, self._read_share)
+        """Maintenance must not move a row to another task, so only the options and the offsets decide."""
+        if options.live_read:
+            layout = layouts.of_sizes(options, slices, divided, self._read_share)
+            return [*filled_tasks(options, layout, slices, divided, exact=False)]
+        wholes = [*self._unpruned, *map(_range_of, divided)]
+        layout = layouts.of_ranges(options, wholes, divided, is_filtered=self.rows.where is not None)
+        _warn_of_oversized(options, planned := filled_tasks(options, layout, slices, divided))
+        return [*planned]
 
     def _plan(self, share: LivePartition | None = None) -> tuple[list[list[Slice]], list[Divided]]:
         """Return each partition's records if they are read as they are, and otherwise its part of a scan."""
         options, policy, views = self.options, ranges.LossPolicy(self.options.fail_on_data_loss), self._views()
         slices: list[list[Slice]] = []
         divided: list[Divided] = []
+        self._unpruned: list[Slice] = []  # the range of each partition of `slices`
         try:
             for view, start, end in self._ranges(views):
                 own = [p for p in view.offsets if share is None or share.owns(view.name, p)]
@@ -269,7 +301,12 @@ class BatchReader(DataSourceReader):
                     else:
                         self._check_base(view, own)
                         planned = self._slices(view, start, end, policy)
-                        slices += prune_slices(options, self.rows, view, (planned[p] for p in own if p in planned))
+                        logs = [planned[p] for p in own if planned.get(p)]
+                        self._unpruned += [
+                            layouts.offset_range(view.id, pieces[0].partition, pieces[0].start, pieces[-1].end)
+                            for pieces in logs
+                        ]
+                        slices += prune_slices(options, self.rows, view, logs)
                 except TopicDeleted:
                     policy.lost(f"topic {view.name!r} was deleted", topic=view.name)
         finally:

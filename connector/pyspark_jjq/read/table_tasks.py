@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
@@ -25,8 +24,8 @@ def split_bytes(options: SourceOptions) -> int:
     return 0 if options.min_partitions or options.max_records_per_partition else TASK_BYTES_MIN
 
 
-def group(options: SourceOptions, divided: Sequence[Divided]) -> Iterator[tuple[Sequence[Slice], list[Part]]]:
-    """Yield the pieces and parts of each task."""
+def group(options: SourceOptions, divided: Sequence[Divided]) -> list[Sequence[Slice]]:
+    """Return the pieces of each task."""
     every = {_partition(each.pieces[0]): each for each in divided if each.pieces}
     whole = {key: each for key, each in every.items() if _stays_whole(options, each.part)}
     is_split = options.min_partitions or options.max_records_per_partition
@@ -36,8 +35,7 @@ def group(options: SourceOptions, divided: Sequence[Divided]) -> Iterator[tuple[
     # Every task compares all keys of the tail, so tasks of a fixed size would take quadratic time in total.
     sized += [tuple(task) for key, rows in tails.items() for task in _limited(every[key].pieces, every, 2 * rows)]
     most = options.max_records_per_partition or math.inf
-    for task in (*(each for large in sized for each in _limited(large, every, most)), *_by_partition(options, whole)):
-        yield task, [every[key].only(list(own)) for key, own in itertools.groupby(task, _partition)]
+    return [*(each for large in sized for each in _limited(large, every, most)), *_by_partition(options, whole)]
 
 
 def _tail_rows(divided: Divided) -> int:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import heapq
 import itertools
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
@@ -61,12 +62,13 @@ def read_parts(
     target_bytes: int,
     where: str | None = None,
 ) -> Iterator[pa.RecordBatch]:
-    """The rows of parts of distinct partitions. Unless one `needs_store`, only the topic's definition is used."""
-    kinds: dict[tuple[bool, bool, bool], list[Part]] = {}
-    for each in parts:
-        kinds.setdefault((each.current, each.log is None, each.deletes), []).append(each)
+    """The rows of parts of distinct partitions, in their order.
+
+    Unless one `needs_store`, only the topic's definition is used.
+    """
     found = []
-    for (current, in_store, deletes), own in kinds.items():
+    kinds = itertools.groupby(parts, lambda each: (each.current, each.log is None, each.deletes))
+    for (current, in_store, deletes), own in ((kind, list(group)) for kind, group in kinds):
         request = TableRead([each.rows for each in own], user, tuple(metadata), log.skip, False, target_bytes, deletes)
         if in_store:
             found.append(log.topic.read_table(request._replace(where=where, records=not current)))
@@ -163,10 +165,21 @@ def _bases_and_logs(
         if spans := tuple((first, min(last, edge)) for first, last in each.rows.spans if first < edge):
             wanted.append(each.rows._replace(end=ends.get(each.rows.partition, edge), spans=spans))
         slices += intersect(each.log or (), [(max(edge, each.first), each.rows.end)])
+    reads = []
     if wanted:  # without a declared key, the records that have no key are rows too
-        yield from log.topic.read_table(request._replace(parts=wanted, unfiltered=not log.topic.key))
+        reads.append(log.topic.read_table(request._replace(parts=wanted, unfiltered=not log.topic.key)))
     if slices:
-        yield from log.read(slices, request.user, request.metadata)
+        reads.append(log.read(slices, request.user, request.metadata))
+    yield from in_order_of(parts, reads)
+
+
+def in_order_of(parts: Sequence[Part], reads: Sequence[Iterator[pa.RecordBatch]]) -> Iterator[pa.RecordBatch]:
+    """Merges reads that each follow the parts' order and have `_partition`, so that a new base reorders no rows."""
+    if len(parts) < 2 or len(reads) < 2:
+        return itertools.chain(*reads)
+    rank = {part.rows.partition: index for index, part in enumerate(parts)}
+    runs = [(run for batch in read for run in latest.partition_runs(batch)) for read in reads]
+    return (rows for _, rows in heapq.merge(*runs, key=lambda run: rank[run[0]]))
 
 
 def read_latest(

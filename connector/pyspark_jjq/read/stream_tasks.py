@@ -1,0 +1,109 @@
+"""Divides micro-batches into tasks, so that a repeat has the same rows in each task.
+
+A large micro-batch is divided by its stored sizes when its end is chosen. Maintenance changes those, so the end also
+records the result: `"tasks":[[[["6f…",0,1200],["6f…",1,990]],…]]`. It has a layout for each `Reading`, which
+lists the topic ID, partition and first offset of each task's runs. Without it, the offsets alone decide.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, NamedTuple
+
+from pyspark.sql.datasource import InputPartition
+
+from jjq import InvalidArgument, JjqError, Slice
+from jjq.integration import Divided, short_repr
+from pyspark_jjq.options.parse import SourceOptions
+from pyspark_jjq.read import layouts, planning
+from pyspark_jjq.read.event_time.column import TimeRange
+from pyspark_jjq.read.offsets import Offsets
+from pyspark_jjq.read.reader import filled_tasks
+
+_TASKS = "tasks"
+
+
+class Reading(NamedTuple):
+    """The records of a micro-batch, or of its part that `times` selects. `ranges` are its offsets before pruning."""
+
+    ranges: Sequence[Slice]
+    slices: Sequence[Sequence[Slice]]
+    divided: Sequence[Divided] = ()
+    times: TimeRange | None = None
+
+
+class StreamTasks:
+    def __init__(self, options: SourceOptions, plan: Callable[[Offsets, Offsets], Sequence[Reading]]) -> None:
+        self._options, self._plan = options, plan
+        self._record_bytes: float | None = None  # in the last plan
+        self._prepared: tuple[Offsets, Mapping[str, Any], Sequence[Reading]] | None = None
+
+    def record(self, start: Offsets, end: Offsets) -> dict[str, Any]:
+        """Return the checkpoint form of a micro-batch's end. A large one is planned now, and `tasks` reuses that plan."""
+        start, saved = start.renamed({topic.id: name for name, topic in end.topics.items()}), end.to_json()
+        by_time = start.backlog is not None or end.backlog is not None  # its offsets say little about its records
+        if not by_time and self._record_bytes is not None and _is_small(_records(start, end) * self._record_bytes):
+            return saved
+        try:
+            readings = self._measured(start, end)
+        except JjqError:  # `tasks` reports it, unless it was transient
+            return saved
+        if not by_time and _is_small(_records(start, end) * (self._record_bytes or 0)):
+            return saved
+        # A layout has a task even without rows, because a repeat may prune less.
+        chosen = [layouts.of_sizes(self._options, reading.slices, reading.divided) or [[]] for reading in readings]
+        saved[_TASKS] = [[[list(run) for run in task] for task in layout] for layout in chosen]
+        self._prepared = start, saved, readings
+        return saved
+
+    def tasks(self, start: Offsets, end: Offsets, saved: Mapping[str, Any]) -> list[InputPartition]:
+        """Return the tasks of a micro-batch. `saved` is the checkpoint form of its end."""
+        prepared, self._prepared = self._prepared, None
+        readings = prepared[2] if prepared and prepared[:2] == (start, saved) else self._measured(start, end)
+        if _TASKS in saved:
+            chosen = _parse(saved[_TASKS], len(readings))
+        else:
+            chosen = [layouts.of_ranges(self._options, reading.ranges, reading.divided) for reading in readings]
+        return [
+            task
+            for layout, reading in zip(chosen, readings, strict=True)
+            for task in filled_tasks(self._options, layout, reading.slices, reading.divided, times=reading.times)
+        ]
+
+    def _measured(self, start: Offsets, end: Offsets) -> Sequence[Reading]:
+        readings = self._plan(start, end)
+        logs = [log for reading in readings for log in (*reading.slices, *(own.pieces for own in reading.divided))]
+        pieces = [piece for log in logs for piece in log]
+        if records := sum(piece.end - piece.start for piece in pieces):
+            size = sum(piece.bytes + (planning.OBJECT_OPEN_BYTES if piece.cold_url else 0) for piece in pieces)
+            self._record_bytes = max(layouts.RECORD_BYTES, size / records)
+        elif self._record_bytes is None and any(reading.ranges for reading in readings):  # a filter left nothing
+            self._record_bytes = layouts.RECORD_BYTES
+        return readings
+
+
+def _is_small(size: float) -> bool:
+    """Return whether a micro-batch has so few bytes that their distribution does not matter."""
+    return size < 2 * planning.PACKED_BYTES
+
+
+def _records(start: Offsets, end: Offsets) -> int:
+    count = 0
+    for name, topic in end.topics.items():
+        known = [offsets[name] for offsets in (start.topics, end.since) if name in offsets]
+        firsts = {p: at.offset for own in known if own.id == topic.id for p, at in own.partitions.items()}
+        count += sum(max(0, at.offset - firsts.get(p, 0)) for p, at in topic.partitions.items())
+    return count
+
+
+def _parse(saved: Any, count: int) -> list[layouts.Layout]:
+    try:
+        found: list[layouts.Layout] = [
+            [[layouts.Run(str(topic), int(p), int(first)) for topic, p, first in task] for task in layout]
+            for layout in saved
+        ]
+        if len(found) == count:
+            return found
+    except (TypeError, ValueError):
+        pass
+    raise InvalidArgument(f"the checkpoint's offsets have invalid tasks: {short_repr(saved)}; restore the checkpoint")

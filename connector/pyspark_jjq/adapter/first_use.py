@@ -7,7 +7,7 @@ from dataclasses import asdict, dataclass, replace
 from typing import Any
 
 from jjq import PartitionOffsets, ReadPoint, Topic
-from pyspark_jjq.adapter.layouts import Layout, Run
+from pyspark_jjq.read.layouts import Layout, Run
 
 
 @dataclass(frozen=True)

@@ -25,8 +25,9 @@ from pyspark_jjq.adapter.scan import QueryReader
 from pyspark_jjq.options.boundaries import Boundary, Instant
 from pyspark_jjq.options.parse import SourceOptions, parse_source, warn_ignored
 from pyspark_jjq.read import ranges, scans
+from pyspark_jjq.read.layouts import layout_of, of_sizes
 from pyspark_jjq.read.offsets import Position, TopicPositions
-from pyspark_jjq.read.reader import BatchReader
+from pyspark_jjq.read.reader import BatchReader, filled_tasks
 from pyspark_jjq.read.rows import Rows
 from pyspark_jjq.session_tables import to_read, warn_about_read
 from pyspark_jjq.stores import TopicView, open_store, open_topics, pinned_topic, snapshot, view_of, with_retries
@@ -126,7 +127,10 @@ class FormatReader(_FixedReader, QueryReader):
     ) -> list[InputPartition]:
         if options.live_read:
             return super()._tasks(options, slices, divided)
-        return [*layouts.fill(options, self.first_use.layout, slices, divided, self.exact_tasks)]
+        layout = self.first_use.layout
+        if not (self.exact_tasks or self.numbered_tasks):  # only the order of rows must stay
+            layout = layouts.in_order(of_sizes(options, slices, divided, self._read_share), like=layout)
+        return [*filled_tasks(options, layout, slices, divided, exact=self.exact_tasks)]
 
     def _scan(self, view: TopicView, partitions: Sequence[int], policy: ranges.LossPolicy) -> list[Divided]:
         """A scan begins with what the topic has now, so it would not notice a loss since the first use."""
@@ -199,7 +203,7 @@ def _with_layout(use: FirstUse, options: SourceOptions, whole: Rows) -> FirstUse
     pieces = [piece for task in tasks for piece in task]
     size, count = sum(piece.bytes for piece in pieces), sum(piece.end - piece.start for piece in pieces)
     is_small = size <= _SMALL_BYTES and count <= _SMALL_ROWS and not options.push_down_predicate
-    return replace(use, layout=layouts.layout_of(tasks), is_small=is_small)
+    return replace(use, layout=layout_of(tasks), is_small=is_small)
 
 
 def _absolute(options: SourceOptions, boundary: Boundary | None) -> Instant | None:

@@ -21,9 +21,17 @@ from pyspark_jjq.errors import message_first
 from pyspark_jjq.options.boundaries import Instant
 from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.predicate_columns import comparable
+from pyspark_jjq.read.layouts import of_sizes
 from pyspark_jjq.read.offsets import TopicPositions
 from pyspark_jjq.read.ranges import LossPolicy
-from pyspark_jjq.read.reader import BatchReader, LivePartition, SlicePartition, input_partitions, read_slices
+from pyspark_jjq.read.reader import (
+    BatchReader,
+    LivePartition,
+    SlicePartition,
+    filled_tasks,
+    input_partitions,
+    read_slices,
+)
 from pyspark_jjq.read.rows import Rows
 from pyspark_jjq.read.scans import await_ending
 from pyspark_jjq.read.table_tasks import split_bytes
@@ -221,11 +229,9 @@ class TableReader(QueryReader):
     ) -> list[InputPartition]:
         """The rows always come in the order of partitions and offsets. The tasks of a lookup never depend on files."""
         if self.exact_tasks and all(own.part.rows.keys is None for own in divided):
-            return [*layouts.fill(options, layouts.by_offsets(options, self._bounds, divided), slices, divided, True)]
-        tasks = super()._tasks(options, slices, divided)
-        if (ordered := layouts.in_order(layout := layouts.layout_of(task.value for task in tasks))) != layout:
-            tasks = [*layouts.fill(options, ordered, slices, divided, False)]
-        return tasks
+            return [*filled_tasks(options, layouts.by_offsets(options, self._bounds, divided), slices, divided)]
+        layout = layouts.in_order(of_sizes(options, slices, divided, self._read_share))
+        return [*filled_tasks(options, layout, slices, divided, exact=False)]
 
 
 def _read_share(topic: Topic, rows: Rows) -> float:

@@ -1,12 +1,10 @@
-"""Plans the tasks of a micro-batch from its offsets alone, so that a repeat has the same rows even if the options changed."""
+"""Plans the records of a micro-batch from its offsets alone, so that a repeat has the same rows even if the options changed."""
 
 from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
-
-from pyspark.sql.datasource import InputPartition
 
 from jjq import PartitionOffsets, Slice, Topic, TopicDeleted
 from jjq.integration import (
@@ -21,19 +19,24 @@ from jjq.integration import (
     plan_first_batch,
 )
 from pyspark_jjq.options.parse import SourceOptions
-from pyspark_jjq.read import ranges, scans, table_tasks
+from pyspark_jjq.read import layouts, ranges, scans, table_tasks
 from pyspark_jjq.read.emptied import report_if_emptied
 from pyspark_jjq.read.event_time.column import LAST_TIME, NULL_TIME, TimeRange
 from pyspark_jjq.read.event_time.redactions import report_erased_times
 from pyspark_jjq.read.event_time.replay import Replay
 from pyspark_jjq.read.new_columns import NewColumns
 from pyspark_jjq.read.offsets import Backlog, Offsets, Position
-from pyspark_jjq.read.reader import input_partitions, prune_slices, table_partitions
+from pyspark_jjq.read.reader import prune_slices
 from pyspark_jjq.read.rows import Rows
 from pyspark_jjq.read.stream_losses import StreamLosses, current_name
+from pyspark_jjq.read.stream_tasks import Reading
 from pyspark_jjq.stores import TopicView, open_store, pinned_topic, release_readers, snapshot_named, view_of
 
 Wanted = Mapping[int, tuple[Position, Position]]  # the start and end in each partition
+
+
+def _offset_ranges(view: TopicView, wanted: Wanted) -> list[Slice]:
+    return [layouts.offset_range(view.id, p, first.offset, last.offset) for p, (first, last) in wanted.items()]
 
 
 class MicroBatches:
@@ -42,7 +45,7 @@ class MicroBatches:
         self._new_columns = NewColumns(options, rows, topics)
         self._replay: Replay | None = None
 
-    def plan(self, start: Offsets, end: Offsets) -> list[InputPartition]:
+    def plan(self, start: Offsets, end: Offsets) -> list[Reading]:
         if end.backlog is not None:
             backlog = start.backlog or replace(end.backlog, time=NULL_TIME)
             return self._plan_times(start, Offsets(backlog.until, end.since), backlog, end.backlog.time - 1)
@@ -72,11 +75,13 @@ class MicroBatches:
             self._replay = Replay(self.options, backlog, topics)
         return self._replay
 
-    def _plan_times(self, start: Offsets, until: Offsets, backlog: Backlog, last: int) -> list[InputPartition]:
+    def _plan_times(self, start: Offsets, until: Offsets, backlog: Backlog, last: int) -> list[Reading]:
         spans = self.replay(start, until, backlog).spans(backlog.time, last)
         times = TimeRange(backlog.column, backlog.time, last, backlog.redacted)
         slices: list[list[Slice]] = []
+        unpruned: list[Slice] = []
         for view, wanted in self._ranges(start, until):
+            unpruned += _offset_ranges(view, wanted)
             narrowed = {
                 p: (replace(end, offset=own[0][0]), replace(end, offset=min(end.offset, own[-1][1])))
                 for p, (_, end) in wanted.items()
@@ -90,18 +95,20 @@ class MicroBatches:
                     unread = [(p, first.offset, end.offset) for p, (first, end) in wanted.items()]
                     report_erased_times(open_store(self.options.path).topic_by_id(view.id), times, unread, self.policy)
         self._new_columns.check(piece for own in slices for piece in own)
-        return input_partitions(self.options, slices, times=times)
+        return [Reading(unpruned, slices, times=times)]
 
-    def _plan_offsets(self, start: Offsets, end: Offsets) -> list[InputPartition]:
+    def _plan_offsets(self, start: Offsets, end: Offsets) -> list[Reading]:
         slices: list[list[Slice]] = []
         divided: list[Divided] = []
+        unpruned: list[Slice] = []
         for view, wanted in self._ranges(start, end):
+            unpruned += _offset_ranges(view, wanted)
             with self._unless_deleted(view):
                 records, parts = self._plan_topic(view, wanted)
                 slices += prune_slices(self.options, self.rows, view, records)
                 divided += parts
         self._new_columns.check(piece for own in (*slices, *(each.pieces for each in divided)) for piece in own)
-        return table_partitions(self.options, divided) + input_partitions(self.options, slices)
+        return [Reading(unpruned, slices, divided)]
 
     @contextlib.contextmanager
     def _unless_deleted(self, view: TopicView) -> Iterator[None]:

@@ -15,6 +15,8 @@ instead of `"since"`: the offsets at which a new query would start, or null if t
 While eventTimeOrder reads a backlog, the offsets have version 2 and `"backlog":{"column":"at","time":…,"until":{…}}`.
 The stream has then read all records before `topics`, and those before `until` whose time is null or below `time`.
 If any topics had been redacted when the backlog was fixed, its `"redacted"` has their last redaction times by topic ID.
+
+The end of a large micro-batch also has its `"tasks"`; see `stream_tasks`.
 """
 
 from __future__ import annotations

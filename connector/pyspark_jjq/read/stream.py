@@ -37,6 +37,7 @@ from pyspark_jjq.read.reader import (
 from pyspark_jjq.read.rows import Rows
 from pyspark_jjq.read.skipped import warn_of_skipped_records
 from pyspark_jjq.read.stream_losses import StreamLosses, current_name
+from pyspark_jjq.read.stream_tasks import StreamTasks
 from pyspark_jjq.stores import (
     TopicView,
     find_topic,
@@ -62,6 +63,7 @@ class BaseStreamReader(DataSourceStreamReader):
         self._limits = limits.TriggerLimits(options)
         self._checked_ids = {topic.id for topic in topics}
         self._batches = MicroBatches(options, rows, topics, self.policy)
+        self._tasks = StreamTasks(options, self._batches.plan)
         self._emptied = EmptiedFeeds(options, self.policy)
         self._disorder = Disorder(options)
         self._to_warn_of = [topic.name for topic in topics if hides_deletes(rows, topic)]
@@ -145,7 +147,7 @@ class BaseStreamReader(DataSourceStreamReader):
             self._idle.schedule(time.monotonic() - began, wake_on_write=self._seen == at)
             return start
         self._idle.found_records()
-        return end.to_json()
+        return self._tasks.record(at, end)
 
     def _advance(self, start: Offsets, limited: bool, before: int | None = None, *, waits: bool = True) -> Offsets:
         """With `before`, the micro-batch ends at that event time, which another source of the query has chosen."""
@@ -390,7 +392,7 @@ class BaseStreamReader(DataSourceStreamReader):
             case "end_before" | "end_now":
                 at = self._parse_start(start)
                 end = with_retries(lambda: self._advance(at, True, request.get("time"), waits=False))
-                return start if end == at else end.to_json()
+                return start if end == at else self._tasks.record(at, end)
         raise InvalidArgument("the catalog's jar is from another version of jjq; write it again with `jjq spark-jar`")
 
     def _take_reply(self) -> dict[str, object] | None:
@@ -437,7 +439,7 @@ class BaseStreamReader(DataSourceStreamReader):
             self._check_continuity(begin, until)
         self._check_selection(until)
         self._checkpoint.replaying(Offsets({**begin.topics, **until.since}))
-        return replaced + with_retries(lambda: self._batches.plan(begin, until))
+        return replaced + with_retries(lambda: self._tasks.tasks(begin, until, end))
 
     def _plan_replaced(self, start: Offsets, end: Offsets) -> tuple[Offsets, list[InputPartition]]:
         """Apply skipChangeCommits to an end that was chosen without the start. Also returns the start that remains."""
@@ -447,7 +449,7 @@ class BaseStreamReader(DataSourceStreamReader):
                 for stretch, _ in self._corrections.unread(name, known, last.id, last.version):
                     topics[name] = stretch.start
                     if stretch.end is not None:
-                        tasks += self._batches.plan(Offsets({name: stretch.start}), Offsets({name: stretch.end}))
+                        tasks += self._tasks.tasks(Offsets({name: stretch.start}), Offsets({name: stretch.end}), {})
         return replace(start, topics=topics), tasks
 
     def _check_continuity(self, start: Offsets, end: Offsets) -> None:

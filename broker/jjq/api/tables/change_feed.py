@@ -12,7 +12,7 @@ from jjq.api.read_point import ReadPoint
 from jjq.api.tables import history, planning
 from jjq.api.tables.dividing import divide
 from jjq.api.tables.past import Gap, locate
-from jjq.api.tables.reading import base_ends, check_base_stays, read_parts
+from jjq.api.tables.reading import base_ends, check_base_stays, in_order_of, read_parts
 from jjq.api.tables.scan import Part, Scan
 from jjq.api.tables.source import LogAccess, TableSource
 from jjq.columns.schema import METADATA_TYPES
@@ -100,12 +100,13 @@ def read_feed(
             bases.append(rows._replace(end=edge, spans=((part.first, min(edge, last)),)))
         if (first := max(edge, part.first)) < last:
             changes.append(rows._replace(end=last, spans=((first, last),)))
-    if bases:
-        yield from _inserts(topic.read_table(request._replace(parts=bases)), schema)
+    if bases and changes:
+        metadata = tuple(dict.fromkeys((*metadata, "_partition")))
+        request = request._replace(metadata=metadata)
+    reads = [_inserts(topic.read_table(request._replace(parts=bases)), feed_schema(user, metadata))] if bases else []
     if changes:
-        yield from filter(
-            len, topic.read_table(request._replace(parts=changes, metadata=tuple(metadata), changes=True))
-        )
+        reads.append(topic.read_table(request._replace(parts=changes, metadata=tuple(metadata), changes=True)))
+    yield from (rows.select(schema.names) for rows in in_order_of(parts, reads) if len(rows))
 
 
 def _inserts(batches: Iterable[pa.RecordBatch], schema: pa.Schema) -> Iterator[pa.RecordBatch]:

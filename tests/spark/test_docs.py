@@ -8,10 +8,12 @@ import pytest
 from pyspark.sql import SparkSession
 
 import jjq
+from pyspark_jjq.versions import SPARK
 from tests.support.examples import python_blocks, run_block
 
 ROOT = Path(__file__).resolve().parents[2]
 SEQUELS = {"docs/guides/spark.md": ["docs/guides/spark-updates.md"]}  # pages that continue another's examples
+needs_real_time = pytest.mark.skipif(SPARK < (4, 2), reason="real-time mode needs Spark 4.2")
 
 
 @pytest.mark.parametrize(
@@ -26,7 +28,7 @@ SEQUELS = {"docs/guides/spark.md": ["docs/guides/spark-updates.md"]}  # pages th
         pytest.param("docs/reference/spark-sql.md", marks=pytest.mark.exhaustive),
         pytest.param("docs/guides/time-travel.md", marks=pytest.mark.exhaustive),
         pytest.param("docs/guides/correcting-data.md", marks=pytest.mark.exhaustive),
-        pytest.param("docs/guides/real-time.md", marks=pytest.mark.exhaustive),
+        pytest.param("docs/guides/real-time.md", marks=[pytest.mark.exhaustive, needs_real_time]),
         "docs/guides/keyed-topics.md",
         "docs/guides/kafka-migration.md",
     ],

@@ -4,6 +4,7 @@ import pytest
 from pyspark.errors import PySparkException
 
 from pyspark_jjq import register_catalog
+from pyspark_jjq.versions import SPARK
 
 pytestmark = pytest.mark.exhaustive
 
@@ -19,6 +20,7 @@ def session(spark, store):
     return own
 
 
+@pytest.mark.skipif(SPARK < (4, 3), reason="a batch read of a table takes readChangeFeed from Spark 4.3")
 def test_feed_and_table_stay_apart_in_one_query(session):
     feed = "feeds.t WITH ('readChangeFeed' = 'true')"
     assert session.sql(f"SELECT (SELECT count(*) FROM feeds.t), (SELECT count(*) FROM {feed})").first() == (9, 17)

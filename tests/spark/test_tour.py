@@ -6,6 +6,7 @@ import pytest
 
 import pyspark_jjq
 from pyspark_jjq.testing import topics
+from pyspark_jjq.versions import SPARK
 from tests.spark.programs.real_time_job import SETTINGS, writer_of
 from tests.spark.test_catalog_changes import ANN, BOB, CY, store, stored  # noqa: F401
 from tests.spark.test_catalog_real_time import await_rows
@@ -152,4 +153,6 @@ STEPS = (
 @pytest.mark.timeout(900)
 def test_each_feature_gives_the_expected_rows(spark, store, tmp_path_factory):
     for step in STEPS:
+        if SPARK < (4, 2) and step in (merge_of_a_view_without_a_key, real_time_mode):
+            continue
         step(spark, store, tmp_path_factory.mktemp(step.__name__))

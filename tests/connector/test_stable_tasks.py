@@ -241,7 +241,7 @@ def test_a_small_micro_batch_records_no_tasks_and_invalid_ones_are_refused(store
     start = reader.initialOffset()
     end, _ = next_batch(reader, start)
     assert "tasks" not in end
-    for invalid in ("null", "[]", "[[[[0]]]]", '[[[["t", 0, "x"]]]]'):
+    for invalid in ("null", "[]", "[[[[0]]]]", '[[[["t", 0, "x"]]]]', '[[[["other", 0, 0]]]]'):
         with pytest.raises(InvalidArgument):
             reader.partitions(start, end | {"tasks": json.loads(invalid)})
 

@@ -1,8 +1,8 @@
 """Divides micro-batches into tasks, so that a repeat has the same rows in each task.
 
 A large micro-batch is divided by its stored sizes when its end is chosen. Maintenance changes those, so the end also
-records the result: `"tasks":[[[["6f…",0,1200],["6f…",1,990]],…]]`. It has a layout for each `Reading`, which
-lists the topic ID, partition and first offset of each task's runs. Without it, the offsets alone decide.
+records the result: `"tasks":[[[["t",0,1200],["t",1,990]],…]]`. It has a layout for each `Reading`, which
+lists the topic, partition and first offset of each task's runs. Without it, the offsets alone decide.
 """
 
 from __future__ import annotations
@@ -40,7 +40,10 @@ class StreamTasks:
 
     def record(self, start: Offsets, end: Offsets) -> dict[str, Any]:
         """Return the checkpoint form of a micro-batch's end. A large one is planned now, and `tasks` reuses that plan."""
-        start, saved = start.renamed({topic.id: name for name, topic in end.topics.items()}), end.to_json()
+        names = {topic.id: name for name, topic in end.topics.items()}  # a correction may change an ID before a repeat
+        start, saved = start.renamed(names), end.to_json()
+        if start.backlog is not None and any(topic.id not in names for topic in start.backlog.until.values()):
+            return saved  # a topic was replaced, and only the caller of `tasks` can move the start to its successor
         by_time = start.backlog is not None or end.backlog is not None  # its offsets say little about its records
         if not by_time and self._record_bytes is not None and _is_small(_records(start, end) * self._record_bytes):
             return saved
@@ -52,7 +55,9 @@ class StreamTasks:
             return saved
         # A layout has a task even without rows, because a repeat may prune less.
         chosen = [layouts.of_sizes(self._options, reading.slices, reading.divided) or [[]] for reading in readings]
-        saved[_TASKS] = [[[list(run) for run in task] for task in layout] for layout in chosen]
+        saved[_TASKS] = [
+            [[[names[topic], p, first] for topic, p, first in task] for task in layout] for layout in chosen
+        ]
         self._prepared = start, saved, readings
         return saved
 
@@ -61,7 +66,7 @@ class StreamTasks:
         prepared, self._prepared = self._prepared, None
         readings = prepared[2] if prepared and prepared[:2] == (start, saved) else self._measured(start, end)
         if _TASKS in saved:
-            chosen = _parse(saved[_TASKS], len(readings))
+            chosen = _parse(saved[_TASKS], end, len(readings))
         else:
             chosen = [layouts.of_ranges(self._options, reading.ranges, reading.divided) for reading in readings]
         return [
@@ -96,14 +101,14 @@ def _records(start: Offsets, end: Offsets) -> int:
     return count
 
 
-def _parse(saved: Any, count: int) -> list[layouts.Layout]:
+def _parse(saved: Any, end: Offsets, count: int) -> list[layouts.Layout]:
     try:
         found: list[layouts.Layout] = [
-            [[layouts.Run(str(topic), int(p), int(first)) for topic, p, first in task] for task in layout]
+            [[layouts.Run(end.topics[name].id, int(p), int(first)) for name, p, first in task] for task in layout]
             for layout in saved
         ]
         if len(found) == count:
             return found
-    except (TypeError, ValueError):
+    except (KeyError, TypeError, ValueError):
         pass
     raise InvalidArgument(f"the checkpoint's offsets have invalid tasks: {short_repr(saved)}; restore the checkpoint")

@@ -12,7 +12,7 @@ from jjq.api.topic import Topic
 from jjq.api.topic_state import TopicState
 from jjq.config import has_bases
 from jjq.errors import CommitConflict, Hint, InvalidArgument
-from jjq.model import TopicRow
+from jjq.model import TopicRow, visible_name
 
 _log = logging.getLogger("jjq.topic")
 
@@ -43,6 +43,7 @@ class Precondition(enum.Enum):
     SAME_LINEAGE = "may have lost records in a failover, restore or power cut"
 
     def failed(self, topic: str, hint: Hint = _READ_AGAIN, **values: str) -> CommitConflict:
+        topic = visible_name(topic)
         return CommitConflict(
             f"topic {topic!r} {self.value.format(**values)} after it was read, so nothing was written",
             hint=hint,

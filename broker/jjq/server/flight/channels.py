@@ -11,7 +11,7 @@ from jjq import wire
 from jjq.api.topic import Topic
 from jjq.base.checks import check_int, flag, short_repr
 from jjq.errors import ChannelNotFound, InvalidArgument, TopicDeleted
-from jjq.model import is_hidden
+from jjq.model import is_hidden, visible_name
 from jjq.server.auth.guard import NEEDS
 from jjq.server.flight.actions import Call, action, named_values, texts
 from jjq.server.flight.sessions import is_cancelled
@@ -63,7 +63,7 @@ def _topic_of(call: Call, topic_id: str, channel_id: int, name: str) -> Topic:
         if not is_hidden((topic := call.store.topic_by_id(topic_id)).name):
             return topic
     moved = (found.topic for found in call.store.channels() if (found.id, found.name) == (channel_id, name))
-    return next(moved, None) or call.store.topic_by_id(topic_id)
+    return next(moved, None) or call.store.topic(visible_name(call.store.topic_by_id(topic_id).name))
 
 
 def _channel(call: Call, handle: int, channel: Any, operation: str = "channel.use") -> DeliveryTracker:

@@ -8,6 +8,7 @@ import pytest
 import jjq
 from jjq.api.writes import corrections
 from jjq.base.continuation import Continuation
+from jjq.catalog.continuations import mark_key
 from jjq.engine import continuation
 from tests.contract.test_continued_topics import (  # noqa: F401
     after,
@@ -53,6 +54,19 @@ def test_a_correction_repeats_its_copy_if_the_topic_is_marked_meanwhile(store, b
     CORRECTIONS[kind](store)
     assert stored(store) == [(1, 0), (2, 2), (3, 3)] + [(4, 1)] * (kind != "delete")
     assert "drafts" not in store.topic("t").describe()
+
+
+def test_a_mark_under_a_directorys_locks_makes_the_correction_repeat_too(tmp_path, monkeypatch):
+    def complete_and_mark(handover, complete=continuation.Handover.complete):
+        complete(handover)
+        monkeypatch.undo()
+        store.context.catalog.set_meta(mark_key(topic.row), "1")
+
+    with jjq.open(tmp_path, maintenance=False) as store:
+        topic = create(store)
+        monkeypatch.setattr(continuation.Handover, "complete", complete_and_mark)
+        store.overwrite_topic("t", rows(1), "n = 1")
+        assert stored(store) == [(1, 0), (2, 2), (3, 3), (4, 1)]
 
 
 def test_a_read_goes_on_from_an_earlier_offset_and_warns(store, caplog):

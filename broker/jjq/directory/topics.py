@@ -80,6 +80,14 @@ class DirectoryTopics:
         with contextlib.ExitStack() as stack:
             yield {topic_id: stack.enter_context(self.lock(topic_id)) for topic_id in sorted(topic_ids)}
 
+    def save_copy(self, topic_id: str) -> None:
+        try:
+            with self._logs[topic_id, 0].exclusive():  # a change to the topic holds all of its partition locks
+                if (row := self._catalog.topic_by_id(topic_id)) and not is_hidden(row.name):
+                    topic_file.write(self._root, self._catalog, row)
+        except (JjqError, OSError) as error:
+            _log.warning("could not update the metadata file of topic %s: %s", topic_id, error)
+
     def offsets(self, names: Sequence[str] | None, matching: Callable[[str], bool] | None) -> dict[str, TopicOffsets]:
         wanted = None if names is None else frozenset(names)
         if names is not None and len(names) <= _NAMES_ONE_BY_ONE:

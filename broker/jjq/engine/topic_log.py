@@ -203,7 +203,7 @@ class EngineTopicLog(TopicLog):
         correction_drafts.begin_copy(self._context, self._id, copied, removed, is_strict)
 
     def keep_offsets(self, row: TopicRow) -> None:
-        correction_drafts.mark(self._context, row)
+        correction_drafts.mark(self._context, [row])
 
     def set_following(self, subscriber: str, follows: bool) -> None:
         self._context.check_open(write=True)

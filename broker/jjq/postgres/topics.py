@@ -38,6 +38,9 @@ class PostgresTopics:
         for topic_id in locks:
             self._notify(topic_id)
 
+    def save_copy(self, topic_id: str) -> None:
+        """The catalog has the only copy."""
+
     def offsets(self, names: Sequence[str] | None, matching: Callable[[str], bool] | None) -> dict[str, TopicOffsets]:
         rows = self._driver.rows("topic_ends", names=None if names is None else list(names))
         self._tails.note_lineage(max((row[-1] for row in rows), default=0))

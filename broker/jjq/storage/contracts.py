@@ -102,6 +102,9 @@ class Topics(Protocol):
     def lock_all(self, topic_ids: Iterable[str]) -> AbstractContextManager[Mapping[str, TopicLock]]:
         """`lock` for several topics, by ID."""
 
+    def save_copy(self, topic_id: str) -> None:
+        """Updates any copy of a topic's metadata that is kept outside the catalog. Maintenance repeats a failed call."""
+
     def offsets(self, names: Sequence[str] | None, matching: Callable[[str], bool] | None) -> dict[str, TopicOffsets]:
         """See `Store.offsets`."""
 

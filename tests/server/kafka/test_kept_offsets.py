@@ -8,7 +8,8 @@ import pytest
 
 from jjq.server.kafka.codes import Code
 from tests.support import readers
-from tests.support.kafka import records_in, until
+from tests.support.costs import counting
+from tests.support.kafka import fetch_fields, records_in, until
 
 
 def values(reply):
@@ -35,6 +36,19 @@ def test_a_fetch_marks_its_topic_and_is_moved_exactly(cluster, caplog):
     assert "may repeat" in caplog.text
     store.topic("t").trim(3)
     assert wire.fetch("t", 1).error_code == Code.OFFSET_OUT_OF_RANGE
+
+
+def test_one_transaction_marks_all_topics_of_a_fetch(shared, serve):
+    names, store = [f"t{number}" for number in range(20)], shared.open()
+    for name in names:
+        store.create_topic(name).push_many(list("ab"))
+    wire = serve(shared.url).wire()
+    wire.call("ApiVersions")
+    with counting() as costs:
+        wire.call("Fetch", topics=[topic for name in names for topic in fetch_fields(name, 0)["topics"]])
+    assert (costs.round_trips, costs.store_wide_locks) == (7, 0)
+    store.delete_rows(names[-1], "value = 'a'")
+    assert store.topic(names[-1]).offsets()[0].start == 1
 
 
 @pytest.mark.slow

@@ -87,6 +87,9 @@ ON CONFLICT (key) DO UPDATE SET value = excluded.value
 -- name: is_upload_discarded
 SELECT 1 FROM uploads WHERE key = :key AND state = 'dead'
 
+-- name: marks
+SELECT key FROM meta WHERE key LIKE 'keeps offsets %'
+
 -- name: first_held_jobs
 SELECT name, partition, MIN(start_offset), is_in_flight FROM (
 SELECT c.name, l.partition, l.start_offset, CASE WHEN l.consumer_id IS NULL THEN 0 ELSE 1 END AS is_in_flight

@@ -10,34 +10,42 @@ from jjq.api.writes.preconditions import Precondition
 from jjq.base.continuation import CORRECT, RETENTION_WAITS_US, Copied
 from jjq.catalog.continuations import is_marked, mark_key
 from jjq.catalog.pipes import PipeCatalog
-from jjq.errors import DamagedSegment, InvalidArgument, StoreError, TopicInUse
+from jjq.errors import InvalidArgument, StoreError, TopicInUse
 from jjq.model import DRAFT, SWAP, TopicRow, visible_name
 from jjq.storage.context import Context
 
 _log = logging.getLogger("jjq.topic")
 
 
-def mark(context: Context, topic: TopicRow) -> None:
-    """See `Topic.keep_offsets`. Only the first call in a process reads the catalog."""
-    catalog, metadata = context.catalog, context.metadata(topic.id)
-    if metadata.is_marked or context.read_only or topic.config.get("key") or topic.config.get("ephemeral"):
+def mark(context: Context, topics: Iterable[TopicRow]) -> None:
+    """See `Topic.keep_offsets`. Only a process's first call for a topic uses the catalog, once for all of them."""
+    unknown = [row for row in topics if not context.metadata(row.id).is_marked and _can_be_renumbered(row)]
+    if context.read_only or not unknown:
         return
+    driver = context.catalog.driver
+    marked = {key for (key,) in driver.rows("marks")}
+    new = [row for row in unknown if mark_key(row) not in marked]
 
-    def attempt() -> None:
-        with context.storage.topics.lock(topic.id) as lock, lock.renaming():  # which saves the copy for a repair
-            catalog.set_meta(mark_key(topic), "1")
+    def save() -> None:
+        with driver.scoped("marks").write(durable=True) as tx:  # a swap's transaction sees it, or precedes it
+            tx.run_many("add_meta", [{"key": mark_key(row), "value": "1"} for row in new])
 
     try:
-        if not is_marked(catalog.driver, topic):
-            try:
-                catalog.retry(attempt)
-            except DamagedSegment:  # its other partitions can still be read
-                catalog.set_meta(mark_key(topic), "1")
-        metadata.is_marked = True
+        if new:
+            context.catalog.retry(save)
     except StoreError as error:
         if context.cluster is not None:  # a directory's disk may be full, and readers must be able to drain it
             raise
-        _log.warning("a correction of topic %r may change the offsets of its readers: %s", topic.name, error)
+        _log.warning("a correction of topic %r may change the offsets of its readers: %s", new[0].name, error)
+        return
+    for row in new:
+        context.storage.topics.save_copy(row.id)
+    for row in unknown:
+        context.metadata(row.id).is_marked = True
+
+
+def _can_be_renumbered(topic: TopicRow) -> bool:
+    return not (topic.config.get("key") or topic.config.get("ephemeral"))
 
 
 def needs_offsets(context: Context, topic: TopicRow) -> bool:

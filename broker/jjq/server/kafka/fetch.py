@@ -30,6 +30,7 @@ from jjq.server.operations.internals import (
     Wanted,
     batches_of,
     internals,
+    keep_offsets,
     store_time_us,
 )
 from jjq.server.operations.limits import RESPONSE_BYTES
@@ -149,6 +150,7 @@ class _Fetch:
                 self._client.caller.authorize("read", cursor.name)
         with self._reporting(*self._open_cursors()):
             topics = state.topics(each.name for each in self._open_cursors())
+            keep_offsets(state.store, topics.values())
             for cursor in self._open_cursors():
                 with self._reporting(cursor):
                     wanted.append(self._wanted(cursor, topics))
@@ -166,9 +168,8 @@ class _Fetch:
             raise KafkaError(Code.UNKNOWN_TOPIC_OR_PARTITION)
         if cursor.partition >= topic.partitions:
             self._client.state.forget_topic(cursor.name)
-            topic = self._client.state.topic(cursor.name)
+            (topic := self._client.state.topic(cursor.name)).keep_offsets()
         check_partition(cursor.partition, range(topic.partitions))
-        topic.keep_offsets()
         self._follow_corrections(cursor, topic)
         served, room = self._served(cursor), max(min(cursor.room, self._room), 1)
         lineage = None if served is None or served.topic_id != topic.id else served.lineage

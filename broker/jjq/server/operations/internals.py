@@ -37,6 +37,7 @@ from jjq.engine.redaction_state import RedactionWatch
 from jjq.engine.topic_log import context_of, log_reader
 from jjq.engine.transactions.chunks import Spill
 from jjq.engine.transactions.held import HeldTransactions, StaleGeneration, StaleSpill
+from jjq.engine.write.correction_drafts import mark
 from jjq.engine.write.ephemeral import Holder
 from jjq.format.requests import Append
 from jjq.format.statistics import Bounds
@@ -96,6 +97,7 @@ __all__ = [
     "highest_times",
     "internals",
     "is_readable",
+    "keep_offsets",
     "listen_to",
     "lock_address",
     "may_have_bases",
@@ -264,6 +266,11 @@ def listen_to(store: Store, partitions: Callable[[], Collection[Key]]) -> Listen
 def physical_schema(topic: Topic, version: int) -> Any:
     """The stored columns of one of a topic's schema versions."""
     return context_of(topic).metadata(topic.id).physical(version)
+
+
+def keep_offsets(store: Store, topics: Iterable[Topic]) -> None:
+    """`Topic.keep_offsets` for many topics at once."""
+    mark(store.context, (topic.row for topic in topics))
 
 
 def successor_of(store: Store, file: StagedFile) -> TopicRow | None:

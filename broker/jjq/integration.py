@@ -17,6 +17,18 @@ from jjq.api.row_keys import record_keys
 from jjq.api.tables.as_of import ends_as_of
 from jjq.api.tables.change_feed import CHANGE_TYPE, INSERT, check_feed, read_feed
 from jjq.api.tables.dividing import Divided, divide, plan_pieces
+from jjq.api.tables.feed_commits import (
+    COMMIT_SOURCES,
+    COMMIT_TYPES,
+    CommitColumns,
+    check_commit_columns,
+    check_version_order,
+    ending_offsets,
+    resolve_times,
+    starting_offsets,
+    versions_after,
+    whole_version_ends,
+)
 from jjq.api.tables.history import check_feed_start, check_history, emptied_at, warn_of_inexact_feed
 from jjq.api.tables.latest import check_placement, read_before, warn_of_ordinary_marker
 from jjq.api.tables.past import topic_to_read_at, version_of
@@ -97,6 +109,8 @@ __all__ = [
     "ANY_VERSION",
     "APPEND_ONLY",
     "CHANGE_TYPE",
+    "COMMIT_SOURCES",
+    "COMMIT_TYPES",
     "DATABASE_BYTES",
     "DELETED",
     "INSERT",
@@ -114,6 +128,7 @@ __all__ = [
     "Change",
     "ChangeRows",
     "Column",
+    "CommitColumns",
     "Compare",
     "Correction",
     "Decoding",
@@ -147,6 +162,7 @@ __all__ = [
     "as_version",
     "behind",
     "cast",
+    "check_commit_columns",
     "check_feed",
     "check_feed_start",
     "check_history",
@@ -157,6 +173,7 @@ __all__ = [
     "check_parts",
     "check_placement",
     "check_schema",
+    "check_version_order",
     "common_schema",
     "compute",
     "conform",
@@ -169,6 +186,7 @@ __all__ = [
     "did_you_mean",
     "divide",
     "emptied_at",
+    "ending_offsets",
     "ends_as_of",
     "erased_times",
     "file_identity",
@@ -212,9 +230,11 @@ __all__ = [
     "record_keys",
     "refuse_omitted_base",
     "reject_tilde",
+    "resolve_times",
     "resume_at",
     "run_with_call",
     "short_repr",
+    "starting_offsets",
     "store_identity",
     "store_time_us",
     "stored_views",
@@ -225,11 +245,13 @@ __all__ = [
     "topic_to_read_at",
     "unique",
     "version_of",
+    "versions_after",
     "visible_name",
     "warn_of_inexact_feed",
     "warn_of_omitted_base",
     "warn_of_ordinary_marker",
     "warn_of_unknown_read",
+    "whole_version_ends",
     "without_password",
 ]
 

@@ -28,6 +28,7 @@ class Features(NamedTuple):
     releases: bool = True  # deliveries can be released and rejected, and a waiting receive can be interrupted
     resumes_parts: bool = True  # a batch for several partitions can be resent, given `since` for each
     appends_rows: bool = True  # one message can append a few rows to each of several topics
+    feed_versions: bool = True  # change feeds have commits
 
     @classmethod
     def announced(cls, hello: Mapping[str, Any]) -> Features:

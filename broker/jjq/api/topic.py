@@ -87,6 +87,7 @@ class Topic(HidesInternals, AsyncTopicMethods, ReleasedTableReads):
         "retry_schema", "row", "select", "snapshot_outlines", "stamps", "table_snapshots",
         "uses_snapshots", "read_latest", "table_parts", "pinned", "set_following",
         "follow", "refresh_for_write", "stay", "successor_row", "begin_copy", "keep_offsets",
+        "feed_versions", "visible_ends",
     })  # fmt: skip
 
     def __init__(self, log: TopicLog, row: TopicRow) -> None:
@@ -433,6 +434,8 @@ class Topic(HidesInternals, AsyncTopicMethods, ReleasedTableReads):
         on_data_loss: str = "error",
         *,
         where: str | None = None,
+        starting_version: int | None = None,
+        ending_version: int | None = None,
     ) -> pa.RecordBatchReader:
         """Reads how the records from `start` up to `end` changed the table. The arguments are as in `read`.
 
@@ -442,12 +445,15 @@ class Topic(HidesInternals, AsyncTopicMethods, ReleasedTableReads):
         A record that loses by `sequence_by` or deletes nothing gives no row. The rows of a base, and all records of a
         topic without a declared key, are inserts. Raises DataLoss if earlier values are gone.
 
-        `start` and `end` can also be a `ReadPoint`. A start at a point or a time raises DataLoss if the topic has been
-        emptied or replaced since. Correcting a topic without a key replaces it.
+        `metadata` can add `_commit_version` and `_commit_timestamp`. `starting_version` and `ending_version` are
+        inclusive, and take the place of `start` and `end`. Those can also be a `ReadPoint`, and a time selects changes
+        by when they became visible. A start at a version, point or time raises DataLoss if the topic has been emptied
+        or replaced since. Correcting a topic without a key replaces it.
         """
         chosen, skip = _selection(columns, metadata, partitions, where), skips_loss(on_data_loss)
         self._check_offsets(start, end, partitions=chosen[2])
-        return open_feed(Scan(self, start, end, *chosen, with_base=True, skip=skip, changes=True))
+        scan = Scan(self, start, end, *chosen, with_base=True, skip=skip, changes=True)
+        return open_feed(scan, starting_version, ending_version)
 
     def table(self, end: Any = "latest", **options: Any) -> pa.Table:
         """The current rows, or those as of `end`, in memory. It takes the options of a latest-by-key `read`.

@@ -12,7 +12,7 @@ from jjq.api.objects import ObjectRecord, Source
 from jjq.api.stage import CommitRequest, Stage
 from jjq.api.topic_state import TopicSource, TopicState
 from jjq.base.continuation import Copied
-from jjq.base.versions import Version
+from jjq.base.versions import FeedPage, Version
 from jjq.errors import JjqError
 from jjq.filters.probe import Probe
 from jjq.format.requests import Append, TopicAppend
@@ -150,6 +150,20 @@ class TopicLog(TopicSource, Protocol):
 
         Without `newest`, it first records a version for any pushes since the last one, if it may write.
         """
+
+    def has_feed_versions(self) -> bool:
+        return True
+
+    def feed_versions(
+        self, after: int | Mapping[int, int], count: int, *, record: bool = False, with_times: bool = False
+    ) -> FeedPage:
+        """This topic's last version up to a number or to offsets, and `count` later ones, even if they are not listed.
+
+        With `record`, it first records a version for any pushes since the last one, unless the store is read-only.
+        """
+
+    def visible_ends(self, ts_us: int) -> tuple[list[int], bool]:
+        """The ends of the records that became visible before a time, and whether those are known to be exact."""
 
     def for_topic(self, row: TopicRow) -> TopicLog:
         """The log of another topic in the same store."""

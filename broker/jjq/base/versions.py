@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
@@ -52,3 +53,27 @@ class Version:
     def to_dict(self) -> dict[str, Any]:
         """The fields without `places`."""
         return {name: getattr(self, name) for name in self.__slots__ if name != "places"}
+
+
+class FeedVersion(NamedTuple):
+    """A version as a change feed needs it. Its changes are the records between the previous version's ends and `ends`."""
+
+    number: int
+    time: int
+    is_push: bool  # it stands for any number of separate pushes
+    is_exact: bool  # no version or commit time was dropped since the previous one
+    ends: Sequence[int]
+
+    def end(self, partition: int) -> int:
+        return self.ends[partition] if partition < len(self.ends) else 0
+
+    def includes(self, ends: Mapping[int, int]) -> bool:
+        return all(end <= self.end(partition) for partition, end in ends.items())
+
+
+class FeedPage(NamedTuple):
+    """The last version up to a position, if there is one, and the next ones."""
+
+    before: FeedVersion | None
+    later: Sequence[FeedVersion]
+    commit_times: Sequence[tuple[int, int, int]]  # the partition, first offset and time of their staged writes

@@ -372,6 +372,7 @@ class Catalog:
                 "drop_topic_group_offsets",
                 "drop_topic_producers",
                 "drop_topic_commit_times",
+                "drop_topic_feed_versions",
                 "drop_removal_time",
                 "drop_topic_sequenced",
                 "drop_topic_segments",

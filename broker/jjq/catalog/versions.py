@@ -169,7 +169,7 @@ def _found_row(topic: TopicRow, last: VersionRow | None, found: State, now: int)
     """The version of whatever has happened since `last` without recording one."""
     number, earliest = (last.number + 1, last.recorded_at) if last else (0, 0)
     same = last.state if last and last.state.topic_id == found.topic_id else None
-    if _may_have_lost_versions(same.lineages[0] if same else 0, found.lineages[0]):
+    if may_have_lost_versions(same.lineages[0] if same else 0, found.lineages[0]):
         number = max(number, now // 1000)  # the clock is ahead of every number that was given out
     summary = Summary(UNKNOWN, found.records, None) if last and not same else _unrecorded(topic, same, found)
     return VersionRow(number, max(earliest, now), summary, found)
@@ -184,7 +184,7 @@ def _save(tx: Statements, topic: TopicRow, rows: Sequence[VersionRow], update: d
         tx.run("thin_versions", origin=topic.origin)
 
 
-def _may_have_lost_versions(last: int, lineage: int) -> bool:
+def may_have_lost_versions(last: int, lineage: int) -> bool:
     """Whether a lineage shows a repair, a restore from a backup or a failover. A reboot adds only one."""
     return lineage != last and (lineage >= ORIGIN_S or lineage - last >= REPAIR_LINEAGES)
 

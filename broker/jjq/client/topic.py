@@ -22,7 +22,7 @@ from jjq.api.topic_state import TopicState
 from jjq.base.checks import MAX_INT
 from jjq.base.clock import now_us
 from jjq.base.continuation import Copied
-from jjq.base.versions import Version
+from jjq.base.versions import FeedPage, FeedVersion, Version
 from jjq.client import objects, staging, table_stream
 from jjq.client.log import RemoteLog
 from jjq.client.reading import read_ticket
@@ -227,6 +227,21 @@ class RemoteTopicLog(TopicLog):
         found = self._ask("versions", count=count, newest=newest)
         entries = (entry | {"places": tuple(map(tuple, entry["places"]))} for entry in found)
         return [Version(*(entry[field.name] for field in fields(Version))) for entry in entries]
+
+    def has_feed_versions(self) -> bool:
+        return self._session.features.feed_versions
+
+    def feed_versions(
+        self, after: int | Mapping[int, int], count: int, *, record: bool = False, with_times: bool = False
+    ) -> FeedPage:
+        require(self._session.current_features().feed_versions, "give the commits of a change feed")
+        position = after if isinstance(after, int) else list(after.items())
+        before, later, times = self._ask("feed_versions", after=position, count=count, record=record, times=with_times)
+        return FeedPage(before and FeedVersion(*before), [FeedVersion(*row) for row in later], list(map(tuple, times)))
+
+    def visible_ends(self, ts_us: int) -> tuple[list[int], bool]:
+        ends, is_exact = self._ask("visible_ends", ts_us=ts_us)
+        return ends, is_exact
 
     def for_topic(self, row: TopicRow) -> TopicLog:
         require(self.has_versions(), "read or restore from a replaced topic")

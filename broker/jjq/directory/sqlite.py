@@ -72,12 +72,18 @@ BEGIN SELECT RAISE(ABORT, '{_REPLACED}. No repair is needed'); END"""  # noqa: S
 _CASCADE = """
 CREATE TRIGGER IF NOT EXISTS statistics_end_with_their_file AFTER DELETE ON segments
 BEGIN DELETE FROM file_statistics WHERE uuid = OLD.uuid; END"""
+_FEED_VERSIONS = """
+CREATE TRIGGER IF NOT EXISTS feeds_keep_their_versions AFTER DELETE ON versions
+WHEN EXISTS (SELECT 1 FROM topics WHERE id = OLD.topic_id)
+BEGIN INSERT OR IGNORE INTO feed_versions
+VALUES (OLD.topic_id, OLD.number, OLD.recorded_at, OLD.operation, OLD.ends, OLD.lineages, 0); END"""
+_TRIGGERS = (_TRIGGER, _CASCADE, _FEED_VERSIONS)
 
 
 def _missing_additions(connection: sqlite3.Connection) -> list[str]:
     """The statements that create the added tables and indexes which this catalog lacks."""
     present = {name for (name,) in connection.execute("SELECT name FROM sqlite_master").fetchall()}
-    named = ((re.search(r"IF NOT EXISTS (\w+)", each), each) for each in [*_ADDITIONS.split(";"), _TRIGGER, _CASCADE])
+    named = ((re.search(r"IF NOT EXISTS (\w+)", each), each) for each in [*_ADDITIONS.split(";"), *_TRIGGERS])
     return [statement for name, statement in named if name and name[1] not in present]
 
 
@@ -301,8 +307,8 @@ class SqliteDriver:
                     _run_script(connection, sql)
                     connection.execute(f"PRAGMA user_version = {number}")
             _run_script(connection, _ADDITIONS)
-            connection.execute(_TRIGGER)
-            connection.execute(_CASCADE)
+            for trigger in _TRIGGERS:
+                connection.execute(trigger)
 
     def _check_version(self, connection: sqlite3.Connection) -> int:
         """Returns the catalog version, or raises StoreFormat if it is too new."""

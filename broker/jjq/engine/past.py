@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import collections
-import contextlib
 import json
 from collections.abc import Callable
 from dataclasses import replace
@@ -53,10 +52,7 @@ def check_end(context: Context, topic: TopicState, ts_us: int) -> None:
 def list_versions(context: Context, topic: TopicRow, count: int | None, newest: int | None) -> list[Version]:
     """See `TopicLog.versions`."""
     if newest is None:
-        with contextlib.suppress(StoreReadOnly, StoreError, TopicDeleted, DamagedSegment):  # the caller warns of it
-            # A concurrent listing can win with an earlier state. A second winner has read the table after this call began.
-            if not _record_current(context, topic):
-                _record_current(context, topic)
+        record_current(context, topic)  # the caller warns of a failure
     rows = versions.find(context.catalog.driver, topic.origin, count, newest)
     ids, kept = {row.state.topic_id for row in rows}, [topic]
     if ids - {topic.id}:
@@ -74,6 +70,17 @@ def list_versions(context: Context, topic: TopicRow, count: int | None, newest: 
         )
         for number, at, summary, state in rows
     ]
+
+
+def record_current(context: Context, topic: TopicRow) -> bool:
+    """Gives a version to the latest pushes, if there are any. Returns False if it cannot."""
+    try:
+        # A concurrent listing can win with an earlier state. A second winner has read the table after this call began.
+        if not _record_current(context, topic):
+            _record_current(context, topic)
+    except (StoreReadOnly, StoreError, TopicDeleted, DamagedSegment):
+        return False
+    return True
 
 
 def _record_current(context: Context, topic: TopicRow) -> bool:

@@ -17,10 +17,11 @@ from jjq.api.topic import Topic
 from jjq.api.topic_log import TopicLog
 from jjq.api.topic_state import TopicState
 from jjq.base.continuation import Copied
-from jjq.base.versions import Version
+from jjq.base.versions import FeedPage, Version
 from jjq.catalog.commit_times import seeks_by_commit
 from jjq.config import has_snapshots
 from jjq.engine import hidden_topics, past, subscriber_moves, topics
+from jjq.engine.change_feed.commits import FeedCommits
 from jjq.engine.change_feed.steps import FeedRead
 from jjq.engine.snapshots import reading
 from jjq.engine.write import correction_drafts, ephemeral, objects, staging, trimming
@@ -189,6 +190,14 @@ class EngineTopicLog(TopicLog):
 
     def versions(self, count: int | None = None, newest: int | None = None) -> list[Version]:
         return past.list_versions(self._context, self.row(), count, newest)
+
+    def feed_versions(
+        self, after: int | Mapping[int, int], count: int, *, record: bool = False, with_times: bool = False
+    ) -> FeedPage:
+        return FeedCommits(self._context, self.row()).page(after, count, record, with_times)
+
+    def visible_ends(self, ts_us: int) -> tuple[list[int], bool]:
+        return FeedCommits(self._context, self.row()).ends_before(ts_us)
 
     def for_topic(self, row: TopicRow) -> TopicLog:
         return EngineTopicLog(self._context, row)

@@ -69,7 +69,7 @@ def before_bases(
     if options.change_feed and isinstance(boundary, Instant | TimesByTopic):
         with contextlib.suppress(TopicDeleted):
             log = SparkLog.of(options, view, policy)
-            warn_of_inexact_feed(log.topic, position(options, boundary, view), "latest")
+            warn_of_inexact_feed(log.topic, position(options, boundary, view))
             try:
                 check_feed_start(log.topic, position(options, boundary, view), view.offsets)
             except DataLoss as error:

@@ -11,6 +11,16 @@ import pyarrow as pa
 from jjq.api.read_point import ReadPoint
 from jjq.api.tables import history, planning
 from jjq.api.tables.dividing import divide
+from jjq.api.tables.feed_commits import (
+    COMMIT_SOURCES,
+    COMMIT_TYPES,
+    CommitColumns,
+    check_commit_columns,
+    check_version_order,
+    ending_offsets,
+    starting_offsets,
+    whole_version_ends,
+)
 from jjq.api.tables.past import Gap, locate
 from jjq.api.tables.reading import base_ends, check_base_stays, in_order_of, read_parts
 from jjq.api.tables.scan import Part, Scan
@@ -53,31 +63,60 @@ def _offsets_at(topic: TableSource, point: ReadPoint, log: LogAccess) -> dict[in
     return past.ends or "earliest"
 
 
-def open_feed(scan: Scan) -> pa.RecordBatchReader:
-    """Plans a scan that has `changes`, and returns its rows."""
-    topic, log = scan.topic, LogAccess(scan.topic, scan.skip)
+def _with_positions(scan: Scan, log: LogAccess, first: int | None, last: int | None) -> Scan:
+    """Converts read points and versions to offsets."""
+    topic = scan.topic
+    if (first is not None and scan.start != "earliest") or (last is not None and scan.end != "latest"):
+        raise InvalidArgument("starting_version replaces start, and ending_version replaces end; remove one of them")
+    check_version_order(first, last)
+    if first is not None:
+        scan = replace(scan, start=starting_offsets(log, first), from_point=True)
+    elif isinstance(scan.start, ReadPoint):
+        scan = replace(scan, start=_offsets_at(topic, scan.start, log), from_point=True)
+    if last is not None:
+        return replace(scan, end=ending_offsets(log, last))
+    return replace(scan, end=_offsets_at(topic, scan.end, log.strict())) if isinstance(scan.end, ReadPoint) else scan
+
+
+def open_feed(scan: Scan, first: int | None = None, last: int | None = None) -> pa.RecordBatchReader:
+    """Plans a scan that has `changes`, or the versions from `first` to `last` of it, and returns its rows."""
+    topic, log, asked = scan.topic, LogAccess(scan.topic, scan.skip), scan.metadata or ()
     topic.refresh()
     check_feed(topic)
-    if isinstance(scan.start, ReadPoint):
-        scan = replace(scan, start=_offsets_at(topic, scan.start, log), from_point=True)
-    if isinstance(scan.end, ReadPoint):
-        scan = replace(scan, end=_offsets_at(topic, scan.end, log.strict()))
+    check_commit_columns(topic, asked)
+    scan = _with_positions(scan, log, first, last)
     if scan.columns is not None:
         scan = replace(scan, columns=[name for name in scan.columns if name != CHANGE_TYPE])
-    scan.selection()  # reports unknown columns before any planning error
+    if scan.metadata is not None:
+        scan = replace(scan, metadata=[name for name in asked if name not in COMMIT_TYPES])
+    schema = feed_schema(*scan.selection())  # reports unknown columns before any planning error
+    own = topic.select(None).names
+    commits = {name: pa.field(name, kind) for name, kind in COMMIT_TYPES.items() if name not in map(str.lower, own)}
+    fields = commits | {field.name: field for field in feed_schema(topic.select(None), tuple(METADATA_TYPES))}
+    predicate = None if scan.where is None else parse_where(scan.where, fields)
+    filtered = [] if predicate is None else [path[0] for path in paths(predicate)]
+    has_commits = not commits.keys().isdisjoint([*asked, *filtered])
+    if scan.end == "latest" and (has_commits or first is not None):  # the next read may start at the next version
+        scan = replace(scan, end=whole_version_ends(topic, {at.partition: at.end for at in topic.offsets()}))
     parts = planning.following_bases(topic, lambda: planning.plan(replace(scan, where=None), log))
     schema = feed_schema(*scan.selection())
-    if scan.where is None:
+    if predicate is None and not has_commits:
         return pa.RecordBatchReader.from_batches(schema, read_feed(log, parts, *scan.selection(), BATCH_BYTES))
-    fields = {each.name: each for each in feed_schema(topic.select(None), tuple(METADATA_TYPES))}
-    predicate = parse_where(scan.where, fields)
-    used = [*schema.names, *(path[0] for path in paths(predicate))]
-    stored = {name: name for name in used if name != CHANGE_TYPE}
-    parts = [each.only(each.pieces) for each in divide(topic, parts, Filter(predicate, stored), math.inf)]
+    fields |= {field.name: field for field in schema}  # planning may have found newer columns
+    used = [*schema.names, *filtered, *(COMMIT_SOURCES if has_commits else ())]
+    stored = {name: name for name in used if name != CHANGE_TYPE and name not in commits}
+    if predicate is not None:
+        parts = [part.only(part.pieces) for part in divide(topic, parts, Filter(predicate, stored), math.inf)]
     user = pa.schema([fields[name] for name in stored if name not in METADATA_TYPES])
     rows = read_feed(log, parts, user, [name for name in stored if name in METADATA_TYPES], BATCH_BYTES)
-    matching = (each.select(schema.names).filter(predicate.mask(each)) for each in rows)
-    return pa.RecordBatchReader.from_batches(schema, filter(len, matching))
+    if has_commits:
+        spans = {part.rows.partition: (part.first, part.rows.spans[-1][1]) for part in parts if part.rows.spans}
+        rows = map(CommitColumns(log, spans).add_to, rows)
+    names = list(dict.fromkeys([*(name for name in schema.names if name not in asked), *asked]))
+    matching = (
+        batch.select(names).filter(predicate.mask(batch)) if predicate else batch.select(names) for batch in rows
+    )
+    return pa.RecordBatchReader.from_batches(pa.schema([fields[name] for name in names]), filter(len, matching))
 
 
 def read_feed(

@@ -30,6 +30,12 @@ def _first_starts(row: TopicRow) -> Sequence[int]:
     return continuation.starts if (continuation := row.swap.continuation) else ()
 
 
+def visible_from(row: TopicRow) -> int:
+    """No record of a topic was visible before this time, even if it was written to a draft earlier."""
+    swap = row.swap
+    return swap.history_from or (swap.current_during[0][0] if swap.current_during else swap.swapped_at)
+
+
 def table_starts(offsets: Iterable[PartitionOffsets], snapshots: Iterable[TableSnapshot]) -> dict[int, int]:
     """The first offset of each partition's table, which is below that of its log if it has a base."""
     bases = {each.partition: each.start for each in snapshots if each.is_base}
@@ -85,21 +91,15 @@ def feed_gap(topic: TopicState, event: str, partition: int = 0) -> DataLoss:
     )
 
 
-def warn_of_inexact_feed(topic: TopicState, start: Any, end: Any) -> None:
+def warn_of_late_changes(topic: TopicState, reason: str) -> None:
+    _log.warning("topic %r %s, so its feed can miss changes that arrived late; %s", topic.name, reason, _EVERY_CHANGE)
+
+
+def warn_of_inexact_feed(topic: TopicState, start: Any) -> None:
     """Warns of positions at which consecutive reads of a feed can miss changes."""
     starts = parse_for(start, topic.partitions, "start", topic._source.now_us()).values()
-    ends, replaced, named = (
-        parse_for(end, topic.partitions, "end").values(),
-        topic.row.swap.last_replaced_at,
-        topic.row.named_at,
-    )
-    if topic.config.timestamps == "producer" and any(isinstance(at, At) for at in (*starts, *ends)):
-        _log.warning(
-            "topic %r has producer timestamps, so a range of time in its feed can miss changes that arrive late; %s",
-            topic.name,
-            _EVERY_CHANGE,
-        )
-    elif replaced and any(isinstance(at, int) and at > 0 for at in starts):
+    replaced, named = topic.row.swap.last_replaced_at, topic.row.named_at
+    if replaced and any(isinstance(at, int) and at > 0 for at in starts):
         _log.warning(
             "topic %r was corrected or replaced at %s, so offsets from before then give the wrong changes; %s",
             topic.name,

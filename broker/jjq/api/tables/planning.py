@@ -5,6 +5,7 @@ It decides where a table begins and ends, whether its history reaches that far, 
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -14,7 +15,7 @@ from typing import Any, TypeVar
 import pyarrow as pa
 
 from jjq.api.data_loss import resolve_skipping_loss
-from jjq.api.tables import history, latest
+from jjq.api.tables import feed_commits, history, latest
 from jjq.api.tables.scan import Part, Scan
 from jjq.api.tables.source import LogAccess, TableSource
 from jjq.api.topic_state import TopicState, partition_of
@@ -74,8 +75,13 @@ def _ranges(scan: Scan, log: LogAccess, chosen: Sequence[int]) -> tuple[dict[int
     is_earliest, asked = history.is_earliest(topic, scan.start), parse_for(scan.end, topic.partitions, "end")
     late = [p for p in needed if not is_earliest(p)]
     bounded = [p for p in needed if p not in times and asked.get(p, Edge.LATEST) is not Edge.LATEST]
-    firsts = resolve(scan.start, partitions=late) if late else {}
-    lasts = resolve(scan.end, end=True, partitions=bounded) if bounded else {}
+    start_at, end_at = scan.start, scan.end
+    if scan.changes:
+        with contextlib.suppress(*[DamagedSegment] * scan.skip):  # then the timestamps of the intact records decide
+            end_at = feed_commits.resolve_times(topic, end_at, end=True)
+            start_at = feed_commits.resolve_times(topic, start_at, end=False)
+    firsts = resolve(start_at, partitions=late) if late else {}
+    lasts = resolve(end_at, end=True, partitions=bounded) if bounded else {}
     try:  # after resolving, so that expiry in between is noticed
         offsets = topic.offsets()
         lineages = {each.partition: each.lineage for each in offsets}
@@ -94,7 +100,7 @@ def _ranges(scan: Scan, log: LogAccess, chosen: Sequence[int]) -> tuple[dict[int
         except DataLoss as error:
             log.lost(error)
     if scan.changes:
-        history.warn_of_inexact_feed(topic, "earliest" if scan.from_point else scan.start, scan.end)
+        history.warn_of_inexact_feed(topic, "earliest" if scan.from_point else scan.start)
         try:
             history.check_bases(topic, [each for p, each in bases.items() if p in own], scan.start, scan.end)
             _check_feed(
@@ -115,11 +121,11 @@ def _ranges(scan: Scan, log: LogAccess, chosen: Sequence[int]) -> tuple[dict[int
 def _check_feed(scan: Scan, tables: Sequence[PartitionOffsets]) -> None:
     """Raises DataLoss if earlier values have expired, or rows were removed without deletes since a time in the scan."""
     history.check_feed_start(scan.topic, scan.start, [each.partition for each in tables])
-    if not scan.topic.key:
-        return
     topic, now = scan.topic, scan.topic._source.now_us()
-    starts = parse_for(scan.start, topic.partitions, "start", now)
     history.check_replaced(topic, parse_for(scan.end, topic.partitions, "end", now).values())
+    if not topic.key:
+        return
+    starts = parse_for(scan.start, topic.partitions, "start", now)
     history.check_history(topic, tables, "earliest", scan.end, dict)
     emptied = {each.partition: at for each in tables if (at := history.emptied_at(topic.row, each.partition))}
     # The caller may have noted these offsets before or after the emptying.

@@ -15,6 +15,7 @@ from jjq.api.data_loss import plan_or_raise, plan_skipping_loss, read_skipping_l
 from jjq.api.kept_offsets import resume_at
 from jjq.api.topic_log import TopicLog, TopicReader
 from jjq.api.topic_state import TopicState
+from jjq.base.versions import FeedPage
 from jjq.config import has_bases, has_snapshots
 from jjq.errors import DamagedSegment, DataLoss, JjqError, TopicDeleted
 from jjq.format.sealed import SEALED_BATCH_BYTES
@@ -164,6 +165,12 @@ class TableSource(TopicState):
 
     def past_state(self, ts_us: int) -> PastState:
         return self._log.past_state(self, ts_us)
+
+    def feed_versions(self, after: int | Mapping[int, int], count: int, record: bool, with_times: bool) -> FeedPage:
+        return self._log.feed_versions(after, count, record=record, with_times=with_times)
+
+    def visible_ends(self, ts_us: int) -> tuple[list[int], bool]:
+        return self._log.visible_ends(ts_us)
 
     def _bases(self) -> dict[int, TableSnapshot]:
         found = self.table_snapshots() if has_bases(self.row.config) else []

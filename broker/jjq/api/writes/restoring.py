@@ -50,7 +50,7 @@ class Restore:
         self.source, self.ends, self._places = past.topic, past.ends, past.places
         self._config = self._earlier_config()
         if isinstance(self._when, At):
-            _check_time(past, self._when.us)
+            _check_time(self._topic, past, self._when.us)
         elif isinstance(self._when, ReadPoint) and not is_revert:
             warn_of_unknown_trim(self.source, self._when)
 
@@ -174,13 +174,31 @@ def _parse(topic: Topic, time: Any, version: Any) -> At | ReadPoint | Mapping[An
     return at
 
 
-def _check_time(past: Past[Topic], time_us: int) -> None:
+def _has_later_records(topic: Topic, time_us: int) -> bool:
+    """Whether a record was written after a time, or has a timestamp that a read at that time leaves out."""
+    return any(base.max_ts >= time_us for base in topic._bases().values()) or any(
+        segment.appended_at > time_us or (segment.max_timestamp or 0) >= time_us for segment in topic.segments()
+    )
+
+
+def _check_time(current: Topic, past: Past[Topic], time_us: int) -> None:
+    """Refuses a time at which a read of the table would show other rows than the restore gives."""
     topic = past.topic
-    if topic.config.timestamps == "producer" and any(segment.appended_at > time_us for segment in topic.segments()):
+    reads_other_topic = current.config.timestamps == "producer" and topic is not current
+    if reads_other_topic or (topic.config.timestamps == "producer" and _has_later_records(topic, time_us)):
         raise InvalidArgument(
             f"topic {topic.name!r} has producer timestamps, which do not say when its records were written; restore it "
-            "to a version, a read point or its end offsets at that time, or delete the wrong rows by a condition"
+            f"to a version from `jjq topic versions {topic.name}` or to a read point, or delete the wrong rows by a "
+            "condition"
         )
+    if topic.key or topic.config.cleanup_policy == "compact":
+        before = locate(current, At(time_us - 1))
+        if before.gap is None and (before.topic.id, before.ends) != (topic.id, past.ends):
+            raise InvalidArgument(
+                f"topic {topic.name!r} was written at exactly {iso(time_us)}, which TIMESTAMP AS OF includes and the "
+                f"end of a read does not; restore it to {iso(time_us + 1)} to keep that write, or to "
+                f"{iso(time_us - 1)} to undo it"
+            )
     if not any(past.ends.values()) and time_us < topic.created_at and not topic.row.swap.was_current(time_us):
         message = f"topic {topic.name!r} cannot be restored to a state before its creation at {iso(topic.created_at)}"
         raise DataLoss(message, topic=topic.name, partition=0, asked=0, earliest=0, lost=0)

@@ -113,7 +113,7 @@ def restore_writer(catalog: Catalog, writer: WriterInfo, batches: Mapping[int, K
 
 # Like cursors, these tables cannot be rebuilt from files, so they are copied from an older catalog.
 _CARRIED = (
-    *("channels", "channel_partitions", "channel_leases", "versions"),
+    *("channels", "channel_partitions", "channel_leases", "versions", "feed_versions"),
     *("objects", "object_references", "pushed", "pipes", "pipe_positions", "pipe_rescues"),
 )
 _STALE_PIPE = (

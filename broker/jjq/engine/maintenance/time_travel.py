@@ -7,7 +7,7 @@ import json
 
 from jjq.base.clock import MINUTE_US
 from jjq.base.swap_record import SwapRecord
-from jjq.catalog import commit_times
+from jjq.catalog import commit_times, feed_versions
 from jjq.catalog.base import Catalog
 from jjq.catalog.removal_times import record_removal
 from jjq.model import SWAP
@@ -35,3 +35,6 @@ def maintain(catalog: Catalog) -> None:
             catalog.retry(functools.partial(update, topic_id, thin_before))
     for origin in origins:
         catalog.driver.run("drop_versions", durable=False, origin=origin)
+    if origins:
+        catalog.driver.run("drop_lost_feed_versions", durable=False)
+    feed_versions.maintain(catalog.driver)

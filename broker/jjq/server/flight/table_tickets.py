@@ -11,6 +11,7 @@ import pyarrow as pa
 
 from jjq import wire
 from jjq.api.tables.change_feed import check_feed, feed_schema
+from jjq.api.tables.feed_commits import MAX_PAGE
 from jjq.api.topic import Topic
 from jjq.base.checks import MAX_INT, check_int, flag, short_repr
 from jjq.columns.schema import MAX_COLUMNS
@@ -34,6 +35,26 @@ def snapshot_outlines(call: Call, topic_id: Any, snapshots: Any, columns: Any) -
     if len(names) > MAX_COLUMNS or len(set(names)) < len(names):
         raise InvalidArgument(f"columns must be at most {MAX_COLUMNS:,} distinct names")
     return list(topic.snapshot_outlines(texts(snapshots, "snapshots"), names).items())
+
+
+@action
+def feed_versions(call: Call, topic_id: Any, after: Any, count: Any, record: Any = False, times: Any = False) -> Any:
+    """Return the last version up to a number or to `partition, offset` pairs, `count` later ones, and commit times."""
+    topic = call.topic("read", topic_id, pinned=True)
+    if isinstance(after, list):
+        if any(len(listed(pair, "a position")) != 2 for pair in after):
+            raise InvalidArgument("after must be a version, or pairs of a partition and an offset")
+        after = {topic.check_partition(partition): check_int(offset, "an offset") for partition, offset in after}
+    else:
+        after = check_int(after, "after", -1)
+    count = min(check_int(count, "count"), MAX_PAGE)
+    return topic.feed_versions(after, count, flag(record, "record"), flag(times, "times"))
+
+
+@action
+def visible_ends(call: Call, topic_id: Any, ts_us: Any) -> Any:
+    """Return the ends of the records that became visible before `ts_us`, and whether they are exact."""
+    return call.topic("read", topic_id, pinned=True).visible_ends(check_int(ts_us, "ts_us", -MAX_INT))
 
 
 def read(call: Call, ticket: Mapping[str, Any]) -> tuple[pa.Schema, Iterator[pa.RecordBatch]]:

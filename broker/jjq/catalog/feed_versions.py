@@ -1,0 +1,83 @@
+"""Finds a topic's versions for its change feed, including those that have left the list; see decision 95.
+
+A keyed topic keeps them all while their records remain. Any other topic keeps its recent ones, and of the older ones
+only the first and last of each minute.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Mapping, Sequence
+from typing import NamedTuple
+
+from jjq.catalog import commit_times
+from jjq.catalog.rows import MAX_OFFSET, Driver, topic_row
+from jjq.model import TopicRow
+
+_NEWEST = 4  # most searches end among this many versions
+_THINNED_AT_ONCE = 100_000
+
+
+class Row(NamedTuple):
+    number: int
+    recorded_at: int
+    operation: str
+    ends: list[int]
+    lineages: list[int]
+    current_until: int
+
+
+def _rows(reads: Driver, statement: str, topic: TopicRow, number: int, count: int) -> list[Row]:
+    """Oldest first. Of a version that is in both tables, it takes the row with `current_until`."""
+    found = reads.rows(statement, topic_id=topic.id, origin=topic.origin, number=number, count=count)
+    distinct = {row[0]: row for row in sorted(found, key=lambda row: (row[0], row[5]))}
+    return [Row(*row[:3], json.loads(row[3]), json.loads(row[4]), row[5]) for row in distinct.values()]  # type: ignore[call-arg]
+
+
+def up_to(reads: Driver, topic: TopicRow, number: int, count: int = 1) -> list[Row]:
+    return _rows(reads, "feed_versions_up_to", topic, number, count)[-count:]
+
+
+def after(reads: Driver, topic: TopicRow, number: int, count: int) -> list[Row]:
+    return _rows(reads, "feed_versions_after", topic, number, count)[:count]
+
+
+def last_where(reads: Driver, topic: TopicRow, holds: Callable[[Row], bool]) -> Row | None:
+    """The last version that passes a test, which all earlier ones must pass too. It searches back from the newest."""
+    newest = up_to(reads, topic, MAX_OFFSET, _NEWEST)
+    found = next(filter(holds, reversed(newest)), None)
+    if found is not None or len(newest) < _NEWEST:
+        return found
+    low, high, step = -1, newest[0].number, _NEWEST  # the answer is `found`, or lies between `low` and `high`
+    while high - low > 1:
+        step *= 4
+        middle = max((low + high) // 2, high - step)
+        if (rows := up_to(reads, topic, middle)) and not holds(rows[0]):
+            high = rows[0].number
+        else:
+            low, found = middle, rows[0] if rows else None
+    return found
+
+
+def is_within(ends: Sequence[int], offsets: Mapping[int, int]) -> bool:
+    """Whether a version has no record from these offsets on."""
+    return all(ends[partition] <= offset for partition, offset in offsets.items() if partition < len(ends))
+
+
+def maintain(driver: Driver) -> None:
+    """Drops the versions before the last one whose records are all gone, and thins out those of topics without a key."""
+    for topic_id, removed, second, last_old in driver.rows("feed_version_work", recent=commit_times.RECENT_COMMITS):
+        may_have_expired = second is not None and removed > 0 and sum(json.loads(second)) <= removed
+        if not (may_have_expired or last_old) or (row := driver.row("topic_by_id", id=topic_id)) is None:
+            continue
+        topic = topic_row((*row[:6], None))
+        if may_have_expired and (last := _last_expired(driver, topic)) is not None:
+            driver.run("drop_feed_versions_before", durable=False, topic_id=topic_id, number=last.number)
+        if last_old and not topic.config.get("key"):
+            span = {"after": last_old - _THINNED_AT_ONCE, "number": last_old}
+            driver.run("thin_feed_versions", durable=False, topic_id=topic_id, **span)
+
+
+def _last_expired(reads: Driver, topic: TopicRow) -> Row | None:
+    starts = {row[1]: row[2] for row in reads.rows("partitions", topic_id=topic.id)}
+    return last_where(reads, topic, lambda row: is_within(row.ends, starts))

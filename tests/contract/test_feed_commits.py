@@ -152,6 +152,7 @@ def test_runs_by_time_or_version_get_each_change_once_and_unchanged(store, key, 
     chance, numbers, pending = random.Random(1), itertools.count(), []
     topic = create(store, key=key, partitions=3, timestamps=timestamps)
     time, version, by_time, by_version = moment(), 0, [], []
+    assert values(topic, end=time) == []
     for _ in range(70):
         stamp = moment() + timedelta(days=chance.choice([-1, 0, 1])) if timestamps == "producer" else None
         match chance.choice(["push", "push", "stage", "stage", "commit", "commit", "time", "version", "maintain"]):
@@ -212,7 +213,7 @@ def test_restore_to_the_instant_of_a_write_must_choose_a_side(store):
 def engine(store, location):
     """The same store without a broker, for its catalog."""
     with jjq.open(location, maintenance=False) as opened:
-        yield opened.engine
+        yield opened.engine.context
 
 
 def unlist(engine, topic):

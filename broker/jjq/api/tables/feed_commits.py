@@ -236,7 +236,9 @@ class CommitColumns:
         )
         if self._is_stamped:  # a push is stamped when it becomes visible, and a commit's rows earlier
             times = pc.max_element_wise(times, rows["_timestamp"].cast(pa.int64()))
-        return rows.append_column(COMMIT_VERSION, versions).append_column(COMMIT_TIMESTAMP, times.cast(TIMESTAMP))
+        for name, column in ((COMMIT_VERSION, versions), (COMMIT_TIMESTAMP, times.cast(TIMESTAMP))):
+            rows = rows if name in rows.schema.names else rows.append_column(name, column)  # a topic may have its own
+        return rows
 
 
 def check_commit_columns(topic: TableSource, names: Sequence[str]) -> None:

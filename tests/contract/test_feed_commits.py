@@ -9,7 +9,7 @@ import pytest
 
 import jjq
 from jjq.base.clock import MINUTE_US
-from jjq.catalog import commit_times, feed_versions
+from jjq.catalog import commit_times, feed_versions, versions
 from tests.readers.model import moment
 from tests.support.tables import pass_history
 
@@ -217,8 +217,11 @@ def engine(store, location):
 
 
 def unlist(engine, topic):
-    """Drops the versions from the list, as happens to all but the last thousand."""
-    engine.catalog.driver.run("drop_versions", durable=False, origin=topic.row.origin)
+    """Drops the older versions from the list, as happens to all but the last thousand."""
+    with engine.catalog.driver.write(durable=False) as tx:
+        newest = versions.latest(tx, topic.row.origin)
+        tx.run("drop_versions", origin=topic.row.origin)
+        versions._save(tx, topic.row, [newest])
 
 
 def kept(engine, topic):

@@ -75,6 +75,9 @@ class DirectoryTopics:
                 locks.acquire(topic_id, partition)
             yield _TopicLock(self._root, self._catalog, self._boot_id, row, locks)
 
+    def lock_versions(self, topic_id: str) -> contextlib.AbstractContextManager[object]:
+        return self.lock(topic_id)
+
     @contextlib.contextmanager
     def lock_all(self, topic_ids: Iterable[str]) -> Iterator[dict[str, _TopicLock]]:
         with contextlib.ExitStack() as stack:

@@ -95,7 +95,7 @@ def _record_current(context: Context, topic: TopicRow) -> bool:
         return True
 
     def record() -> bool:
-        with context.storage.topics.lock(row.id), catalog.driver.write(durable=True) as tx:
+        with context.storage.topics.lock_versions(row.id), catalog.driver.write(durable=True) as tx:
             return versions.record_found(tx, row, last, found, context.now_us())
 
     return catalog.retry(record)

@@ -30,6 +30,12 @@ class PostgresTopics:
             yield locks[topic_id]
 
     @contextlib.contextmanager
+    def lock_versions(self, topic_id: str) -> Iterator[None]:
+        with self._driver.scoped(f"versions {topic_id}").enclose() as tx:
+            tx.rows("lock_versions", topic_id=topic_id)
+            yield
+
+    @contextlib.contextmanager
     def lock_all(self, topic_ids: Iterable[str]) -> Iterator[dict[str, _TopicLock]]:
         """The block is one transaction with the exclusive writer lock, so no segment can start until it ends."""
         locks = {topic_id: _TopicLock(self._driver, self._catalog, topic_id) for topic_id in topic_ids}

@@ -99,6 +99,9 @@ class Topics(Protocol):
     def lock(self, topic_id: str, *, deleting: bool = False) -> AbstractContextManager[TopicLock]:
         """Waits for running writes, and wakes the topic's readers afterwards. Run the block under `Catalog.retry`."""
 
+    def lock_versions(self, topic_id: str) -> AbstractContextManager[object]:
+        """Excludes whatever records a version of the topic. Unlike `lock`, it need not hold up any push."""
+
     def lock_all(self, topic_ids: Iterable[str]) -> AbstractContextManager[Mapping[str, TopicLock]]:
         """`lock` for several topics, by ID."""
 

@@ -69,3 +69,7 @@ ON CONFLICT (topic_id) DO UPDATE SET records = dropped.records + excluded.record
 
 -- name: dropped
 SELECT COALESCE(SUM(records), 0) FROM dropped WHERE topic_id = :topic_id
+
+-- name: lock_versions
+-- The lock that add_commit_version takes.
+SELECT pg_advisory_xact_lock(hashtextextended(:topic_id, 0))

@@ -21,8 +21,8 @@ from jjq.base.versions import FeedPage, Version
 from jjq.catalog.commit_times import seeks_by_commit
 from jjq.config import has_snapshots
 from jjq.engine import hidden_topics, past, subscriber_moves, topics
-from jjq.engine.change_feed.commits import FeedCommits
 from jjq.engine.change_feed.steps import FeedRead
+from jjq.engine.feed_commits import FeedCommits
 from jjq.engine.snapshots import reading
 from jjq.engine.write import correction_drafts, ephemeral, objects, staging, trimming
 from jjq.errors import JjqError

@@ -18,7 +18,7 @@ from pyspark_jjq.adapter.options import Connection, merges_schema, reads_change_
 from pyspark_jjq.adapter.properties import PROVIDER, properties_of
 from pyspark_jjq.adapter.scan import is_counted
 from pyspark_jjq.adapter.table import Table, topic_as_of
-from pyspark_jjq.options.parse import parse_version
+from pyspark_jjq.options.parse import has_feed_versions, parse_version
 from pyspark_jjq.write.destination import CHANGE_COLUMNS
 from pyspark_jjq.write.edits import EDIT_COLUMNS, ROW_ID
 from pyspark_jjq.write.partition_columns import partition_columns
@@ -36,7 +36,8 @@ def describe(request: Request, topic: Topic, future_name: str | None = None) -> 
     if version is not None or "timestamp" in request:
         topic = topic_as_of(topic, request.get("timestamp"), version)
     feed = not request.get("privileges") and reads_change_feed(request.get("options", {}))
-    table = Table.of(topic, changes=is_changes(request["namespace"]), as_of_us=request.get("timestamp"), feed=feed)
+    by_version, changes = feed and has_feed_versions(request["options"]), is_changes(request["namespace"])
+    table = Table.of(topic, changes=changes, as_of_us=request.get("timestamp"), feed=feed, by_version=by_version)
     table = replace(table, topic=future_name or topic.name, version=version)
     name = table.topic if table.topic.isidentifier() else f"`{table.topic}`"
     privileges, columns = set(request.get("privileges", ())), copy.deepcopy(table.schema)

@@ -21,7 +21,7 @@ def with_feed_option(text: str) -> str:
         is_read = request["operation"] == "load" and not request.get("privileges")
         if "timestamp" in request or "version" in request:
             raise InvalidArgument(
-                "a change feed cannot be read with VERSION AS OF or TIMESTAMP AS OF; filter it by _timestamp"
+                "a change feed cannot be read with VERSION AS OF or TIMESTAMP AS OF; use the option endingVersion or endingTimestamp"
             )
     elif request.get("table", {}).get("feed"):
         name, is_read = request["table"]["topic"], request["operation"] not in _WRITES

@@ -69,7 +69,8 @@ class Connection:
 
     def stream(self, topic: str, given: Mapping[str, str]) -> dict[str, str]:
         """The source options of a stream, which by default starts with the rows that the table already has."""
-        return {"startingoffsets": "earliest"} | _checked(given, _DECIDED_READ) | self._source(topic)
+        own = _checked(given, _DECIDED_READ)
+        return ({} if "startingversion" in own else {"startingoffsets": "earliest"}) | own | self._source(topic)
 
     def write(self, topic: str, given: Mapping[str, str]) -> dict[str, str]:
         """The sink options of a write. Raises InvalidArgument."""

@@ -14,11 +14,12 @@ from typing import Any
 from pyspark.sql.types import NumericType, StructField, StructType
 
 from jjq import InvalidArgument, SchemaMismatch, Topic, TopicDeleted
-from jjq.integration import DELETED, topic_to_read_at, version_of
+from jjq.integration import COMMIT_TYPES, DELETED, topic_to_read_at, version_of
+from pyspark_jjq import versions
 from pyspark_jjq.adapter.properties import INHERITED, INHERITED_KEY, properties_of
 from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.options.selection import Selection
-from pyspark_jjq.read.rows import METADATA_TYPES, spark_schema
+from pyspark_jjq.read.rows import METADATA_TYPES, commit_fields, spark_schema
 from pyspark_jjq.write.edits import ROW_ID
 
 
@@ -42,19 +43,29 @@ class Table:
     changes: bool  # it was named within the namespace `changes`
     feed: bool = False  # it was loaded with readChangeFeed
     version: int | None = None
+    commit_columns: Sequence[str] = ()  # the hidden ones
 
     @classmethod
-    def of(cls, topic: Topic, *, changes: bool, as_of_us: int | None = None, feed: bool = False) -> Table:
+    def of(
+        cls, topic: Topic, *, changes: bool, as_of_us: int | None = None, feed: bool = False, by_version: bool = False
+    ) -> Table:
         typed, latest = topic.schema is not None, bool(topic.key) and not (changes or feed)
         selection = Selection(names=(topic.name,))
         options = SourceOptions(
-            path="", selection=selection, latest_by_key=latest, change_feed=feed, include_headers=not typed
+            path="",
+            selection=selection,
+            latest_by_key=latest,
+            change_feed=feed,
+            by_version=by_version,
+            include_headers=not typed,
         )
         schema = spark_schema([topic], options)
         if topic.key and changes and not feed:  # toTable passes nothing but the columns to the creation of a copy
             inherited = json.dumps({name: text for name, text in properties_of(topic).items() if name in INHERITED})
             schema[DELETED].metadata = {**schema[DELETED].metadata, INHERITED_KEY: inherited}
-        return cls(topic.name, topic.id, schema, typed, latest, as_of_us, changes, feed)
+        # Before 4.2, a stream reads all hidden columns, and these can fail for old changes.
+        hidden = commit_fields([topic]).names if feed and not by_version and versions.SPARK >= (4, 2) else []
+        return cls(topic.name, topic.id, schema, typed, latest, as_of_us, changes, feed, commit_columns=hidden)
 
     @classmethod
     def from_json(cls, values: Mapping[str, Any]) -> Table:
@@ -67,7 +78,8 @@ class Table:
     @property
     def metadata(self) -> StructType:
         """The hidden columns. A topic without a schema has Kafka's columns instead."""
-        return StructType([StructField(name, kind) for name, kind in METADATA_TYPES.items() if self.typed])
+        fields = [StructField(name, kind) for name, kind in METADATA_TYPES.items() if self.typed]
+        return StructType([*fields, *(field for field in commit_fields([]) if field.name in self.commit_columns)])
 
     def metadata_name(self, name: str) -> str:
         """This table's name for a metadata column such as `_offset`."""
@@ -82,7 +94,8 @@ class Table:
         """This table's columns, read from the topic that now has its name. Raises SchemaMismatch if that lacks one."""
         if topic.id == self.id:
             return self
-        new = Table.of(topic, changes=self.changes, as_of_us=self.as_of_us, feed=self.feed)
+        by_version = self.feed and not self.commit_columns and self.schema.names[-1] in COMMIT_TYPES
+        new = Table.of(topic, changes=self.changes, as_of_us=self.as_of_us, feed=self.feed, by_version=by_version)
         types = {each.name: each.dataType for each in (*new.schema, *new.metadata)}
         for each in self.select(columns):
             both = each.dataType, types.get(each.name)  # a read converts numbers, and fails if one does not fit

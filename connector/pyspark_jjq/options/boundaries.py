@@ -5,7 +5,7 @@ from __future__ import annotations
 import ast
 import functools
 import json
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -48,7 +48,15 @@ class TimesByTopic:
     topics: Mapping[str, Mapping[int, int]]
 
 
-Boundary = Edge | Instant | ByTopic | TimesByTopic
+@dataclass(frozen=True, slots=True)
+class Version:
+    """The first or last version of a change feed. Both are inclusive."""
+
+    number: int
+    is_end: bool
+
+
+Boundary = Edge | Instant | ByTopic | TimesByTopic | Version
 EARLIEST = Edge("earliest")
 LATEST = Edge("latest")
 
@@ -56,6 +64,8 @@ LATEST = Edge("latest")
 def parse_boundary(given: Mapping[str, str], side: str, selection: Selection) -> Boundary | None:
     """Parse one side's options with Kafka's precedence: a timestamp, then per-partition timestamps, then offsets."""
     one, many, offsets = f"{side}Timestamp", f"{side}OffsetsByTimestamp", f"{side}Offsets"
+    if f"{side}version" in given:
+        return _version(given, side, selection, (one, many, offsets))
     if (text := given.get(one.lower())) is not None:
         _instant_us(text, one)
         return Instant(text)
@@ -64,6 +74,25 @@ def parse_boundary(given: Mapping[str, str], side: str, selection: Selection) ->
     if (text := given.get(offsets.lower())) is not None:
         return parse_offsets(text, offsets, selection)
     return None
+
+
+def _version(given: Mapping[str, str], side: str, selection: Selection, others: Sequence[str]) -> Edge | Version:
+    option, text = f"{side}Version", given[f"{side}version"]
+    if given.get("readchangefeed", "").lower() != "true" or len(selection.names) != 1:
+        raise InvalidArgument(
+            f"{option} is for the change feed of one topic; set readChangeFeed to true, and name the topic",
+            option=option,
+        )
+    for other in others:
+        if other.lower() in given:
+            raise InvalidArgument(f"{option} cannot be combined with {other}; remove one of them", option=option)
+    if _edge(text) == LATEST:
+        return LATEST
+    if (version := number(text)) is None:
+        raise InvalidArgument(
+            f"{option} must be a number from `jjq topic versions` or latest, not {short_repr(text)}", option=option
+        )
+    return Version(version, side == "ending")
 
 
 def parse_offsets(text: str, option: str, selection: Selection) -> Edge | ByTopic:

@@ -17,15 +17,17 @@ from urllib.parse import unquote
 
 from jjq import InvalidArgument, TopicConfig
 from jjq.integration import (
+    COMMIT_TYPES,
     MAX_PARTITIONS,
     check_name,
+    check_version_order,
     is_connection_string,
     is_database_url,
     reject_tilde,
     short_repr,
     without_password,
 )
-from pyspark_jjq.options.boundaries import EARLIEST, Boundary, Instant, parse_boundary
+from pyspark_jjq.options.boundaries import EARLIEST, Boundary, Instant, Version, parse_boundary
 from pyspark_jjq.options.selection import Selection, parse_selection
 from pyspark_jjq.options.values import LONG_MAX, names_in, number, suggest_name
 
@@ -104,6 +106,8 @@ SOURCE_OPTIONS = (
     Option("latestByKey", "false", "only the latest record of each key; in a stream, of each micro-batch"),
     Option("includeDeletes", "false", "with latestByKey: also return a key's latest record if it is a delete"),
     Option("readChangeFeed", "false", "the rows before and after each change, with the column _change_type"),
+    Option("startingVersion", "-", "change feeds: the first version to read, or latest; adds the commit columns"),
+    Option("endingVersion", "-", "change feeds: the last version to read; adds the commit columns"),
     Option("versionAsOf", "-", "batch reads: the version of the topic to read"),
     Option("skipChangeCommits", "false", "streams of topics without a key: pass over corrections instead of failing"),
     Option("liveRead", "false", "batch reads: every use of the DataFrame, as in a stream's join, sees current records"),
@@ -112,7 +116,11 @@ SOURCE_OPTIONS = (
         "pushDownPredicate", "false", "batch reads: use filters to skip data; read docs/reference/spark-sql.md first"
     ),
     Option("columns", "all", "the only columns to read, separated by commas"),
-    Option("metadata", "-", f"for topics with a schema, which of {','.join(METADATA_COLUMNS)} to add"),
+    Option(
+        "metadata",
+        "-",
+        f"for topics with a schema, which of {','.join(METADATA_COLUMNS)} to add; for feeds, {','.join(COMMIT_TYPES)}",
+    ),
     Option("includeHeaders", "false", "adds the headers column"),
     Option("subscriber", "-", "streams: a subscriber that tracks the query's commits, created if missing"),
     Option("asyncProgressTrackingEnabled", "false", "streams: move the subscriber only when Spark reports a commit"),
@@ -223,11 +231,16 @@ class SourceOptions:
     latest_by_key: bool = False
     include_deletes: bool = False
     change_feed: bool = False
+    by_version: bool = False  # it has startingVersion or endingVersion
     live_read: bool = False
     skip_change_commits: bool = False
     fail_on_new_columns: bool = False
     push_down_predicate: bool = False
     ignored: tuple[str, ...] = ()
+
+    @property
+    def asks_for_commits(self) -> bool:
+        return self.by_version or not COMMIT_TYPES.keys().isdisjoint(self.metadata)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -273,6 +286,8 @@ def parse_source(options: Mapping[str, str]) -> SourceOptions:
         )
     path, selection = _path(given, options, reads=True), _with_version(selection, given)
     starting, ending = parse_boundary(given, "starting", selection), parse_boundary(given, "ending", selection)
+    if isinstance(starting, Version) and isinstance(ending, Version):
+        check_version_order(starting.number, ending.number)
     if isinstance(ending, Instant) and starting in (None, EARLIEST) and _bool(given, "latestByKey", False):
         selection = replace(selection, ending_time=ending.text)
     return SourceOptions(
@@ -292,12 +307,13 @@ def parse_source(options: Mapping[str, str]) -> SourceOptions:
         min_partitions=_positive(given, "minPartitions"),
         max_records_per_partition=_positive(given, "maxRecordsPerPartition"),
         columns=names_in(given, "columns"),
-        metadata=_metadata(given),
+        metadata=_metadata(given, change_feed),
         include_headers=_bool(given, "includeHeaders", False),
         where=given.get("where"),
         latest_by_key=_bool(given, "latestByKey", False),
         include_deletes=_bool(given, "includeDeletes", False),
         change_feed=change_feed,
+        by_version=has_feed_versions(given),
         skip_change_commits=_bool(given, "skipChangeCommits", False),
         live_read=_bool(given, "liveRead", False),
         fail_on_new_columns=_bool(given, "failOnNewColumns", False),
@@ -306,6 +322,10 @@ def parse_source(options: Mapping[str, str]) -> SourceOptions:
         async_progress=_bool(given, "asyncProgressTrackingEnabled", False),
         ignored=ignored,
     )
+
+
+def has_feed_versions(options: Mapping[str, str]) -> bool:
+    return any(name.lower() in ("startingversion", "endingversion") for name in options)
 
 
 def parse_version(text: str) -> int:
@@ -526,10 +546,12 @@ def _broker(url: str, given: Mapping[str, str], files: str | None) -> BrokerUrl:
     )
 
 
-def _metadata(given: Mapping[str, str]) -> tuple[str, ...]:
+def _metadata(given: Mapping[str, str], change_feed: bool) -> tuple[str, ...]:
     names = names_in(given, "metadata") if given.get("metadata") else ()
     for name in names or ():
-        if name not in METADATA_COLUMNS:
+        if name in COMMIT_TYPES and not change_feed:
+            raise InvalidArgument(f"metadata: only a change feed has {name}; set readChangeFeed to true")
+        if name not in (*METADATA_COLUMNS, *COMMIT_TYPES):
             raise InvalidArgument(
                 f"metadata: {short_repr(name)} is not a metadata column; {suggest_name(name, METADATA_COLUMNS)}"
             )

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pyarrow as pa
 
 from jjq import SchemaMismatch, Topic
-from jjq.integration import CHANGE_TYPE, INSERT, Probe, as_version, leaf_paths, narrowed, paths
+from jjq.integration import CHANGE_TYPE, COMMIT_SOURCES, INSERT, Probe, as_version, leaf_paths, narrowed, paths
 from pyspark_jjq.read.rows import METADATA_TYPES, Rows
 from pyspark_jjq.schemas import TIMESTAMP_TYPES, spark_field
 from pyspark_jjq.session_tables import is_table, widening_advice
@@ -22,6 +22,8 @@ class Converter:
         self._timestamp_type = TIMESTAMP_TYPES[topic.config.timestamps]
         self._constants: dict[str, pa.Array] = {}
         names = list(dict.fromkeys(self._stored.values())) or ["_offset"]  # one column is needed for the row count
+        if rows.change_feed and rows.commit_columns:
+            names = list(dict.fromkeys((*names, *COMMIT_SOURCES)))
         self.columns = [name for name in names if name not in METADATA_TYPES]
         self.metadata = [name for name in names if name in METADATA_TYPES]
         self.user = narrowed(topic.select(self.columns), leaf_paths(rows.arrow_schema))
@@ -29,6 +31,8 @@ class Converter:
     def probe(self) -> Probe | None:
         """Return the filter in a form that reads its own columns first."""
         if (where := self._rows.where) is None or not (fields := narrowed(self._rows.arrow_schema, (), paths(where))):
+            return None
+        if not set(fields.names).isdisjoint(self._rows.commit_columns):  # they are added after the read
             return None
         metadata = [name for name in self.metadata if name in map(self._stored.get, fields.names)]
 
@@ -49,6 +53,8 @@ class Converter:
     def _column(self, batch: pa.RecordBatch, field: pa.Field) -> pa.Array:
         if self._rows.change_feed and field.name == CHANGE_TYPE:
             return batch[CHANGE_TYPE] if self._is_keyed else pa.repeat(INSERT, len(batch))
+        if self._rows.change_feed and field.name in self._rows.commit_columns:
+            return batch[field.name].cast(field.type)
         if self._name is not None and self._stored.get(field.name) == "_topic":
             return pa.repeat(pa.scalar(self._name, field.type), len(batch))
         if field.name in self._stored:
@@ -63,7 +69,7 @@ class Converter:
                     f"column {field.name!r} was widened, and has a value that does not fit the table's type. "
                     f"{widening_advice(field.name, kind)}"
                 ) from error
-        # The column is timestampType, one that only other topics have, or the change type in a sample of a feed.
+        # The column is timestampType, one that only other topics have, or one that is added to a sample of a feed.
         array, count = self._constants.get(field.name), batch.num_rows
         if array is None or len(array) < count:
             array = (

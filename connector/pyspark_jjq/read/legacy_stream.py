@@ -14,7 +14,7 @@ from pyspark.sql.datasource import InputPartition
 
 from jjq import JjqError, Topic
 from pyspark_jjq.errors import message_first
-from pyspark_jjq.options.boundaries import LATEST, ByTopic, Edge, Instant, TimesByTopic
+from pyspark_jjq.options.boundaries import LATEST, ByTopic, Edge, Instant, TimesByTopic, Version
 from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.read import ranges
 from pyspark_jjq.read.offsets import INITIAL, Offsets
@@ -27,6 +27,7 @@ _ENDINGS = {
     Edge: "endingOffsets",
     ByTopic: "endingOffsets",
     Instant: "endingTimestamp",
+    Version: "endingVersion",
     TimesByTopic: "endingOffsetsByTimestamp",
 }
 

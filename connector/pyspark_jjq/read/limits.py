@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import time
 from collections.abc import Callable, Mapping, Sequence
 
@@ -53,6 +54,18 @@ class TriggerLimits:
         """Record that a micro-batch has started, so that the next one waits for the minimum."""
         self._last = self._clock()
 
+    def fits(self, backlog: Rows, runs: Callable[[Rows], Runs]) -> Callable[[Rows], bool]:
+        """Return a test of whether the first rows of a backlog are within the limits."""
+        measured = functools.cache(lambda: runs(backlog))
+
+        def test(rows: Rows) -> bool:
+            if sum(rows.values()) > (self._max_rows or LONG_MAX):
+                return False
+            sizes = (_bytes_of(measured()[key], count) for key, count in rows.items() if count)
+            return self._max_bytes is None or sum(sizes) <= self._max_bytes
+
+        return test
+
     def admit(self, backlog: Rows, read_before: int, runs: Callable[[Rows], Runs]) -> Rows:
         """Return each partition's row count for the next micro-batch.
 
@@ -65,3 +78,10 @@ class TriggerLimits:
         # The byte limit may admit fewer rows than the row limit, so rotate by calls instead of by rows read.
         rows = backlog if self._max_rows is None else divide_rows(self._max_rows, backlog, self._rotation)
         return divide_bytes(self._max_bytes, equal_fractions(self._max_bytes, rows, runs(rows)), self._rotation)
+
+
+def _bytes_of(runs: Sequence[tuple[int, int]], rows: int) -> float:
+    total = 0.0
+    for count, size in runs:
+        total, rows = total + size * min(rows, count) / max(1, count), max(0, rows - count)
+    return total

@@ -8,8 +8,9 @@ from typing import Any
 
 from jjq import DataLoss, InvalidArgument, OffsetOutOfRange, PartitionOffsets, Slice, TopicDeleted
 from jjq.integration import store_time_us
-from pyspark_jjq.options.boundaries import EARLIEST, LATEST, Boundary, ByTopic, Edge, Instant, TimesByTopic
+from pyspark_jjq.options.boundaries import EARLIEST, LATEST, Boundary, ByTopic, Edge, Instant, TimesByTopic, Version
 from pyspark_jjq.options.parse import SourceOptions
+from pyspark_jjq.read import feed_ranges
 from pyspark_jjq.read.offsets import Offsets, Position, TopicPositions
 from pyspark_jjq.stores import TopicView, open_store
 
@@ -64,6 +65,10 @@ def resolve(topic: TopicView, boundary: Boundary, options: SourceOptions, *, end
     now = topic.offsets
     if isinstance(boundary, Edge):
         return positions(topic, boundary == LATEST)
+    if isinstance(boundary, Version):
+        if isinstance(offsets := feed_ranges.at_version(options, boundary, topic), str):
+            return positions(topic, end=False)
+        return TopicPositions(topic.id, {p: Position(offsets[p], at.lineage) for p, at in now.items()})
     if isinstance(boundary, ByTopic):
         inside = boundary.topics[topic.name]
         if isinstance(inside, Edge):
@@ -79,12 +84,18 @@ def resolve(topic: TopicView, boundary: Boundary, options: SourceOptions, *, end
     else:
         times = boundary.topics[topic.name]
         _check_partitions(topic, times, end=end)
-    found = {p: topic.reader.seek_time(p, us) for p, us in times.items()}
+    visible = feed_ranges.at_times(options, times, topic, end=end) if options.change_feed else None
+    if visible is None:
+        found = {p: topic.reader.seek_time(p, us) for p, us in times.items()}
+    else:
+        found = {p: offset if offset < now[p].end else None for p, offset in visible.items()}
     none = [p for p, offset in found.items() if offset is None]
     if none and not end and options.starting_without_match == "error":
         raise InvalidArgument(
             f"topic {topic.name!r} has no record at or after the starting time in partition {', '.join(map(str, none))}; start earlier, or set startingOffsetsByTimestampStrategy to latest"
         )
+    if visible is not None:
+        return TopicPositions(topic.id, {p: Position(visible[p], at.lineage) for p, at in now.items()})
     chosen: dict[int, Position] = {}
     for p, at in now.items():
         offset = found.get(p)

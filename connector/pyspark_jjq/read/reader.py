@@ -20,6 +20,7 @@ from pyspark.sql.datasource import DataSourceReader, InputPartition
 from jjq import InvalidArgument, Slice, Store, StoreNotFound, Topic, TopicDeleted
 from jjq.integration import (
     SEALED_BATCH_BYTES,
+    CommitColumns,
     DetachedTopic,
     Divided,
     Filter,
@@ -35,7 +36,7 @@ from jjq.integration import (
 from pyspark_jjq.errors import message_first
 from pyspark_jjq.options.boundaries import EARLIEST, LATEST
 from pyspark_jjq.options.parse import SharedUrl, SourceOptions
-from pyspark_jjq.read import layouts, ranges, scans, table_tasks
+from pyspark_jjq.read import feed_ranges, layouts, ranges, scans, table_tasks
 from pyspark_jjq.read.columnar import messages
 from pyspark_jjq.read.conversion import Converter
 from pyspark_jjq.read.event_time.column import NULL_TIME, TimeRange, find_column, selection
@@ -170,7 +171,8 @@ def _read_topic(
 ) -> Iterator[pa.RecordBatch]:
     store: Store | DetachedTopic
     parts = [each for each in task.parts if each.topic_id == slices[0].topic_id]
-    if (definition := task.topics.get(slices[0].topic_id)) is not None and not any(each.needs_store for each in parts):
+    needs_store = bool(rows.commit_columns) or any(each.needs_store for each in parts)
+    if (definition := task.topics.get(slices[0].topic_id)) is not None and not needs_store:
         store = DetachedTopic(definition, lambda *a, **k: open_store(options.path).read_slices(*a, **k))
         topic = cast(Topic, store)  # only the definition and `reader.matching` are needed
     else:
@@ -188,6 +190,8 @@ def _read_topic(
         found = _read_times(options, policy, log, slices, converter, task.times)
     else:
         found = log.read(slices, columns, converter.metadata)
+    if rows.commit_columns:
+        found = map(CommitColumns(log, feed_ranges.spans_of(slices)).add_to, found)
     for batch in found:
         if (converted := converter.convert(batch)).num_rows:
             yield from messages(converted) if rows.as_messages else [converted]
@@ -338,6 +342,8 @@ class BatchReader(DataSourceReader):
             skip=log.skip,
             ends=ends,
         )
+        if options.change_feed:
+            scan = feed_ranges.with_whole_versions(scan, options, bool(self.rows.commit_columns))
         divided = plan_pieces(scan, log, self.rows.filter(log.topic), table_tasks.split_bytes(options))
         if options.change_feed and self._is_reused and not options.live_read:
             return [replace(each, part=replace(each.part, is_fixed=True)) for each in divided]

@@ -2,7 +2,8 @@
 
 A topic without a schema has the columns of Kafka's source. A topic with a schema has its own columns, plus any
 requested metadata columns. Several topics have the union of their columns. A read of a keyed topic's changes always
-has `_deleted`, so that a delete never looks like a row. A change feed has `_change_type` instead.
+has `_deleted`, so that a delete never looks like a row. A change feed has `_change_type` instead, and
+on request the commit columns.
 """
 
 from __future__ import annotations
@@ -30,9 +31,11 @@ from pyspark.sql.types import (
 from jjq import InvalidArgument, Topic
 from jjq.integration import (
     CHANGE_TYPE,
+    COMMIT_TYPES,
     DELETED,
     Filter,
     Predicate,
+    check_commit_columns,
     check_feed,
     holds,
     leaf_paths,
@@ -64,6 +67,7 @@ KAFKA_TYPES: dict[str, DataType] = {
 _KAFKA_TO_ENGINE = {name: f"_{name}" for name in ("topic", "partition", "offset", "timestamp", "key", "headers")}
 METADATA_TYPES = {column: KAFKA_TYPES[name] for name, column in _KAFKA_TO_ENGINE.items()}
 _FEED_TYPES: dict[str, DataType] = {CHANGE_TYPE: StringType()}
+_COMMIT_TYPES: dict[str, DataType] = dict(zip(COMMIT_TYPES, (LongType(), TimestampType()), strict=True))
 
 
 def spark_schema(topics: Sequence[Topic], options: SourceOptions) -> StructType:
@@ -72,32 +76,42 @@ def spark_schema(topics: Sequence[Topic], options: SourceOptions) -> StructType:
     Raises InvalidArgument if the topics have incompatible schemas or an option names an unknown column.
     """
     available = _Columns(topics, options.change_feed)
-    subject = _name(topics)
+    subject, commits = _name(topics), commit_fields(topics).names if options.change_feed else []
     if not topics or topics[0].schema is None:
-        if options.metadata:
+        if set(options.metadata) - set(commits):
             has = f"{subject} has none" if topics else f"no topic matches {options.selection} yet"
             raise InvalidArgument(
                 f"metadata is for topics with a schema, but {has}; remove the option, as the rows already include "
                 "topic, partition, offset, timestamp and key"
             )
         names = options.columns or tuple(name for name in KAFKA_TYPES if name != "headers")
-        added = ("headers",) if options.include_headers and "headers" not in names else ()
+        wanted = (*(("headers",) if options.include_headers else ()), *options.metadata)
     else:
-        names = options.columns or tuple(name for name in available if name not in METADATA_TYPES)
+        names = options.columns or tuple(name for name in available if name not in (*METADATA_TYPES, *commits))
         wanted = (*options.metadata, *(("_headers",) if options.include_headers else ()))
         if _has_deletes(options) and any(topic.key for topic in topics):
             wanted = (next(name for name in available if name.lower() == DELETED), *wanted)
         elif not options.columns and not any(DELETED in _data_columns(topic) for topic in topics):
             names = tuple(name for name in names if name != DELETED)
-        added = tuple(name for name in dict.fromkeys(wanted) if name not in names)
+    added = tuple(name for name in dict.fromkeys(wanted) if name not in names)
     if options.change_feed and CHANGE_TYPE not in names:
         names = (*names, CHANGE_TYPE)
+    if options.by_version and not options.columns:  # as in Delta Lake
+        added = tuple(dict.fromkeys((*commits, *added)))
+    for topic in topics:
+        check_commit_columns(topic, options.metadata)
     for name in names:
         if name not in available:
             raise InvalidArgument(f"columns: {subject} has no column {name!r}; {suggest_name(name, list(available))}")
     if topics:
         _where(options, available)  # fail at load() rather than at the first action
     return StructType([available[name] for name in (*names, *added)])
+
+
+def commit_fields(topics: Sequence[Topic]) -> StructType:
+    """The commit columns that a change feed can add. A topic's own column of such a name takes its place."""
+    own = {name for topic in topics for name in _data_columns(topic)}
+    return StructType([StructField(name, kind) for name, kind in _COMMIT_TYPES.items() if name not in own])
 
 
 def _has_deletes(options: SourceOptions) -> bool:
@@ -121,7 +135,7 @@ class _Columns(Mapping[str, StructField]):
             )
         self._fixed = METADATA_TYPES if typed else KAFKA_TYPES
         if change_feed:
-            self._fixed = self._fixed | _FEED_TYPES
+            self._fixed = self._fixed | _FEED_TYPES | {field.name: field.dataType for field in commit_fields(topics)}
             for topic in topics:
                 check_feed(topic)
         self._stored: dict[str, list[tuple[str, pa.Field]]] = {}
@@ -186,6 +200,7 @@ class Rows:
     inferred: bool = False  # the schema came from the topics, not from the user or a table
     as_messages: bool = False  # for the catalog's columnar reads
     change_feed: bool = False
+    commit_columns: tuple[str, ...] = ()  # those in `arrow_schema` that the feed adds
     topic_names: Mapping[str, str] = dataclasses.field(default_factory=dict)  # by ID, at a DataFrame's first use
 
     @classmethod
@@ -238,6 +253,10 @@ class Rows:
         arrow = pa.schema([(name, versions.arrow_type(available[name].dataType)) for name in (*names, *hidden)])
         arrow = arrow if where is None else narrowed(arrow, zip(names), paths(where))
         rows = cls(schema, arrow, where, kafka, not _has_deletes(options), inferred, change_feed=options.change_feed)
+        if options.change_feed:
+            rows = dataclasses.replace(
+                rows, commit_columns=tuple(n for n in commit_fields(topics).names if n in arrow.names)
+            )
         if options.change_feed and not pruned and CHANGE_TYPE not in arrow.names:
             raise InvalidArgument(
                 f"the earlier values in a change feed would look like new rows without the column {CHANGE_TYPE}; add "
@@ -268,7 +287,8 @@ class Rows:
         ignored = (*METADATA_TYPES, DELETED) if topic.key else METADATA_TYPES
         if self.change_feed:
             check_feed(topic)
-            ignored = (*ignored, CHANGE_TYPE)
+            check_commit_columns(topic, self.commit_columns)
+            ignored = (*ignored, CHANGE_TYPE, *self.commit_columns)
         columns = [name for name in self.arrow_schema.names if name not in ignored]
         if not self.kafka and columns and not self.stored_names(topic).keys() & columns:
             raise InvalidArgument(

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
-from datetime import UTC, datetime, timedelta
 
 import pyarrow as pa
 
@@ -17,49 +16,48 @@ from jjq.integration import (
     TablePart,
     behind,
     check_feed_start,
+    resolve_times,
     store_time_us,
     stream_starts,
     warn_of_inexact_feed,
 )
-from pyspark_jjq.options.boundaries import EARLIEST, LATEST, Boundary, ByTopic, Edge, Instant, TimesByTopic
+from pyspark_jjq.options.boundaries import EARLIEST, LATEST, Boundary, ByTopic, Edge, Instant, TimesByTopic, Version
 from pyspark_jjq.options.parse import SourceOptions
-from pyspark_jjq.read import ranges
+from pyspark_jjq.read import feed_ranges, ranges
 from pyspark_jjq.read.offsets import Position, TopicPositions
 from pyspark_jjq.stores import TopicView, open_store, open_topics
-
-_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
-_FIRST_US, _LAST_US = -62_135_596_800_000_000, 253_402_300_799_999_999  # of a datetime
 
 
 def await_ending(options: SourceOptions) -> None:
     """Wait for the writes that belong to the table at the ending time. Call this before reading the partitions' ends."""
     if not isinstance(ending := options.ending, Instant | TimesByTopic):
         return
-    if not (options.latest_by_key or options.fail_on_data_loss):  # it also refuses a time before a replacement
+    if not (
+        options.latest_by_key or options.change_feed or options.fail_on_data_loss
+    ):  # it also refuses a time before a replacement
         return
     for topic in open_topics(options.path, options.selection):
         if isinstance(ending, Instant):
             us = ending.at_us(store_time_us(open_store(options.path)))
         else:
             us = max(ending.topics.get(topic.name, {}).values(), default=0)
-        if 0 < us < _LAST_US:
-            topic.pinned().resolve(_time(us), end=True)
+        if 0 < us < feed_ranges.LAST_US:
+            time = feed_ranges.time_of(us)
+            topic.pinned().resolve(resolve_times(topic, time, end=True) if options.change_feed else time, end=True)
 
 
 def position(options: SourceOptions, boundary: Boundary, view: TopicView) -> object:
     """Express a boundary that `ranges.resolve` has accepted as a `start` or `end` of `Topic.read`."""
+    if isinstance(boundary, Version):
+        return feed_ranges.at_version(options, boundary, view)
     if isinstance(boundary, Instant):
-        return _time(boundary.at_us(store_time_us(open_store(options.path))))
+        return feed_ranges.time_of(boundary.at_us(store_time_us(open_store(options.path))))
     if isinstance(boundary, TimesByTopic):
-        return {p: _time(us) for p, us in boundary.topics[view.name].items()}
+        return {p: feed_ranges.time_of(us) for p, us in boundary.topics[view.name].items()}
     inside = boundary.topics[view.name] if isinstance(boundary, ByTopic) else boundary
     if isinstance(inside, Edge):
         return inside.word
     return {p: {-2: EARLIEST.word, -1: LATEST.word}.get(at, at) for p, at in inside.items()}
-
-
-def _time(us: int) -> datetime:
-    return _EPOCH + timedelta(microseconds=max(_FIRST_US, min(us, _LAST_US)))
 
 
 def before_bases(

@@ -38,6 +38,7 @@ from pyspark_jjq.read.rows import Rows
 from pyspark_jjq.read.skipped import warn_of_skipped_records
 from pyspark_jjq.read.stream_losses import StreamLosses, current_name
 from pyspark_jjq.read.stream_tasks import StreamTasks
+from pyspark_jjq.read.whole_commits import WholeCommits
 from pyspark_jjq.stores import (
     TopicView,
     find_topic,
@@ -64,6 +65,7 @@ class BaseStreamReader(DataSourceStreamReader):
         self._checked_ids = {topic.id for topic in topics}
         self._batches = MicroBatches(options, rows, topics, self.policy)
         self._tasks = StreamTasks(options, self._batches.plan)
+        self._commits = WholeCommits(options, bool(rows.commit_columns))
         self._emptied = EmptiedFeeds(options, self.policy)
         self._disorder = Disorder(options)
         self._to_warn_of = [topic.name for topic in topics if hides_deletes(rows, topic)]
@@ -234,6 +236,7 @@ class BaseStreamReader(DataSourceStreamReader):
                     at = begin[p] = Position(min(each.start, last), each.lineage)
                 bases[name, p] = Position(at.offset, each.lineage)
                 backlog[name, p] = max(0, last - at.offset)
+        backlog = self._commits.backlog(views, bases, backlog)
         shares: Mapping[limits.TopicPartition, int] = backlog
         if limited:
             waits = waits and not self._corrections.unfinished  # a replaced topic gets no more records
@@ -242,7 +245,8 @@ class BaseStreamReader(DataSourceStreamReader):
             if any(backlog.values()):
                 read = sum(at.offset for begin in reached.values() for at in begin.values())
                 measure = functools.partial(sizes.measure, self.options.max_bytes_per_trigger or 0, views, bases)
-                shares = self._limits.admit(backlog, read, measure)
+                divide = functools.partial(self._limits.admit, read_before=read, runs=measure)
+                shares = self._commits.admit(views, bases, backlog, divide, self._limits.fits(backlog, measure))
         is_divided = shares != backlog or (before is not None and any(backlog.values()))
         column = self.options.event_time_order if is_divided else None
         for (name, p), rows in (shares if column is None else backlog).items():

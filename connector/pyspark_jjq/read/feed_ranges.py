@@ -1,0 +1,58 @@
+"""Resolves the versions and times that bound a change feed."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
+
+from jjq import Slice
+from jjq.integration import LogAccess, Scan, ending_offsets, resolve_times, starting_offsets, whole_version_ends
+from pyspark_jjq.options.boundaries import LATEST, Version
+from pyspark_jjq.options.parse import SourceOptions
+from pyspark_jjq.stores import TopicView, pinned_topic
+
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+_FIRST_US, LAST_US = -62_135_596_800_000_000, 253_402_300_799_999_999  # of a datetime
+
+
+def time_of(us: int) -> datetime:
+    return _EPOCH + timedelta(microseconds=max(_FIRST_US, min(us, LAST_US)))
+
+
+def at_version(options: SourceOptions, version: Version, view: TopicView) -> dict[int, int] | str:
+    """Return a position for `Topic.read`. If a loss is accepted, that of a start may be `earliest`."""
+    log = LogAccess(pinned_topic(options.path, view.id), not options.fail_on_data_loss)
+    if version.is_end:
+        return ending_offsets(log, version.number)
+    return starting_offsets(log, version.number, may_be_next=True)
+
+
+def at_times(options: SourceOptions, times: Mapping[int, int], view: TopicView, *, end: bool) -> dict[int, int]:
+    """Return the offsets up to which changes had become visible. They may be newer than the view."""
+    topic = pinned_topic(options.path, view.id)
+    position = resolve_times(topic, {p: time_of(us) for p, us in times.items()}, end=end)
+    return topic.resolve(position, end=end, partitions=list(times))
+
+
+def ends_with_version(options: SourceOptions, has_commit_columns: bool) -> bool:
+    """Return whether a read shows versions, and so must not end inside one: the next read may start at the next."""
+    is_open_ended = options.ending in (None, LATEST) or isinstance(options.ending, Version)
+    return is_open_ended and (has_commit_columns or options.asks_for_commits)
+
+
+def with_whole_versions(scan: Scan, options: SourceOptions, has_commit_columns: bool) -> Scan:
+    """Adapt the scan of a batch read of a feed."""
+    if isinstance(options.starting, Version):  # unlike a stream, it cannot wait for the next version
+        start = starting_offsets(LogAccess(scan.topic, scan.skip), options.starting.number)
+        scan = replace(scan, start=start, from_point=True)
+    if not ends_with_version(options, has_commit_columns):
+        return scan
+    ends = whole_version_ends(scan.topic, {p: scan.ends[p][0] for p in scan.partitions or ()})
+    return replace(scan, ends={**scan.ends, **{p: (end, scan.ends[p][1]) for p, end in ends.items()}})
+
+
+def spans_of(slices: Sequence[Slice]) -> dict[int, tuple[int, int]]:
+    """Return the offsets from the first to the last of each partition's ordered slices."""
+    starts = {piece.partition: piece.start for piece in reversed(slices)}
+    return {piece.partition: (starts[piece.partition], piece.end) for piece in slices}

@@ -1,0 +1,159 @@
+"""A change feed's commits in Spark: its columns, ranges of versions and times, and the ends of micro-batches."""
+
+import itertools
+import random
+
+import pyarrow as pa
+import pytest
+
+import jjq
+from pyspark_jjq import versions
+from tests.connector.test_catalog import Adapter
+from tests.readers.model import moment
+from tests.support.readers import advance, batch, rows, stream
+
+COLUMNS = ["id", "n", "_change_type", "_commit_version", "_commit_timestamp"]
+
+
+def create(store, name="t", **settings):
+    return store.create_topic(name, **{"schema": {"id": int, "n": int}, "key": "id", "sync": "none"} | settings)
+
+
+def commit(store, ids, n, name="t"):
+    with store.stage() as stage:
+        stage.write(name, pa.table({"id": ids, "n": [n] * len(ids)}))
+        store.commit(stage.finish())
+
+
+def read(store, reader_of, **options):
+    reader = reader_of(store, readChangeFeed=True, **options)
+    found = rows(reader, reader.partitions()) if reader_of is batch else advance(reader, reader.initialOffset())[1]
+    return [row for row in found if row["_change_type"] != "update_preimage"]
+
+
+def micro_batches(store, at=None, **options):
+    """The values of `n` in each micro-batch."""
+    reader = stream(store, readChangeFeed=True, **options)
+    at = at or reader.initialOffset()
+    while True:
+        at, found = advance(reader, at)
+        if not found:
+            return
+        yield sorted(row["n"] for row in found if row["_change_type"] != "update_preimage")
+
+
+@pytest.mark.parametrize("reader_of", [batch, stream])
+@pytest.mark.parametrize("key", ["id", None])
+def test_versions_select_changes_and_add_the_commit_columns(store, reader_of, key):
+    topic = create(store, key=key, partitions=2)
+    commit(store, [1], 1)
+    commit(store, [1, 2], 2)
+    topic.push({"id": 1, "n": 3})
+    found = read(store, reader_of, startingVersion=2)
+    expected = topic.change_feed(starting_version=2, metadata=COLUMNS[3:], where="_change_type != 'update_preimage'")
+    assert list(found[0]) == COLUMNS
+    assert sorted(tuple(row.values()) for row in found) == sorted(
+        tuple(row.values()) for row in expected.read_all().to_pylist()
+    )
+    assert sorted(row["_commit_version"] for row in found) == [2, 2, 3]
+    assert [list(row) for row in read(store, reader_of, where="_commit_version = 3")] == [COLUMNS[:3]]
+
+
+def test_only_a_stream_can_start_at_the_next_version(store):
+    topic = create(store)
+    commit(store, [1], 1)
+    with pytest.raises(jjq.InvalidArgument):
+        read(store, batch, startingVersion=2)
+    readers = [stream(store, readChangeFeed=True, startingVersion=start) for start in (2, "latest")]
+    starts = [reader.initialOffset() for reader in readers]
+    topic.push({"id": 2, "n": 2})
+    assert [[row["_commit_version"] for row in advance(*pair)[1]] for pair in zip(readers, starts, strict=True)] == [
+        [2]
+    ] * 2
+    assert [row["n"] for row in read(store, batch, startingVersion=0, endingVersion=1)] == [1]
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"startingVersion": 1, "readChangeFeed": False},
+        {"metadata": "_commit_version", "readChangeFeed": False},
+        {"startingVersion": "first"},
+        {"startingVersion": 1, "startingTimestamp": "-1 hour"},
+        {"startingVersion": 2, "endingVersion": 1},
+        {"endingVersion": 1, "subscribe": "t,u"},
+    ],
+)
+def test_contradictory_options_are_refused(store, options):
+    create(store), create(store, "u")
+    with pytest.raises(jjq.InvalidArgument):
+        batch(store, **{"readChangeFeed": True} | options)
+
+
+def test_topic_without_a_schema_has_commit_columns(store):
+    store.create_topic("t").push("a")
+    assert [(row["value"], row["_commit_version"]) for row in read(store, batch, metadata="_commit_version")] == [
+        (b"a", 1)
+    ]
+
+
+@pytest.mark.parametrize("reader_of", [batch, stream])
+@pytest.mark.parametrize("timestamps", ["broker", "producer"])
+def test_time_selects_a_staged_write_by_its_commit(store, reader_of, timestamps):
+    create(store, key=None, timestamps=timestamps)
+    commit(store, [1], 1)
+    with store.stage() as stage:
+        stage.write("t", pa.table({"id": [2], "n": [2]}))
+        files, time = stage.finish(), moment().isoformat()
+        store.commit(files)
+    assert [row["n"] for row in read(store, batch, endingTimestamp=time)] == [1]
+    assert [row["n"] for row in read(store, reader_of, startingTimestamp=time)] == [2]
+
+
+def test_catalog_s_feed_has_hidden_commit_columns(store, monkeypatch):
+    monkeypatch.setattr(versions, "SPARK", (4, 3))
+    create(store)
+    commit(store, [1], 1)
+    adapter = Adapter(store)
+    assert adapter.scan(adapter.table("t$feed")) == [(1, 1, "insert")]
+    assert adapter.scan(adapter.table("t$feed"), columns=["n", "_commit_version"]) == [(1, 1)]
+
+
+def test_micro_batches_end_between_commits(store):
+    create(store, partitions=3)
+    for n, size in enumerate([2, 2, 3, 7, 1, 1, 4]):
+        commit(store, list(range(size)), n)
+    expected = [[0, 0, 1, 1], [2] * 3, [3] * 4, [3, 3, 3, 4], [5], [6] * 4]
+    assert list(micro_batches(store, maxOffsetsPerTrigger=4)) == expected
+
+
+def test_checkpoint_inside_a_commit_resumes(store):
+    create(store, partitions=2)
+    for n in range(3):
+        commit(store, list(range(6)), n)
+    reader = stream(store, startingOffsets="earliest", maxOffsetsPerTrigger=4)  # cuts as earlier releases did in a feed
+    at, _ = advance(reader, reader.initialOffset())
+    assert list(micro_batches(store, at, maxOffsetsPerTrigger=8)) == [[0, 0, *[1] * 6], [2] * 6]
+
+
+@pytest.mark.parametrize("limit", [{"maxOffsetsPerTrigger": 9}, {"maxBytesPerTrigger": 15_000}])
+@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.slow
+def test_no_write_that_fits_the_limit_is_divided(store, limit, seed):
+    chance, sizes = random.Random(seed), {}
+    topics = [create(store, name, key=None, partitions=3) for name in "tu"]
+    for n in range(40):
+        topic, sizes[n] = chance.choice(topics), chance.randint(1, 4)
+        if chance.random() < 0.3:
+            with store.stage() as stage:
+                for _ in range(sizes[n]):
+                    stage.write(topic, pa.table({"id": [0], "n": [n]}), partition=chance.randrange(3))
+                store.commit(stage.finish())
+        else:
+            topic.push_many([{"id": 0, "n": n}] * sizes[n], partition=chance.randrange(3))
+    found = list(micro_batches(store, subscribe="t,u", **limit))
+    assert sorted((n, len(list(own))) for values in found for n, own in itertools.groupby(values)) == list(
+        sizes.items()
+    )
+    assert 2 < len(found) < 40
+    assert max(map(len, found)) <= limit.get("maxOffsetsPerTrigger", 100)

@@ -7,6 +7,8 @@ database: topics
 libraries:
   - glob:
       include: tables.sql
+  - glob:
+      include: aircraft.py
 configuration:
   spark.sql.catalog.jjq: jjq.spark.Catalog
   spark.sql.shuffle.partitions: "2"

@@ -8,12 +8,14 @@ from pathlib import Path
 import pytest
 
 import jjq
+from pyspark_jjq.versions import SPARK
 from tests.spark.test_deploy import rows, run, with_connect, with_pipelines
 from tests.support.examples import blocks
 from tests.support.stores import assert_intact
 
 ROOT = Path(__file__).resolve().parents[2]
 pytestmark = [pytest.mark.soak, pytest.mark.timeout(900), with_connect, with_pipelines]
+COLUMNS = {"carrier": str, "dep_delay": int, "tailnum": str, "dest": str, "time_hour": int}
 LOCAL = "--conf spark.ui.enabled=false --conf spark.connect.grpc.binding.address=127.0.0.1"
 
 
@@ -25,12 +27,24 @@ def test_the_pipeline_runs_twice_and_then_with_a_full_refresh(spark_home: Path, 
     commands = commands.strip().replace("pyspark-shell", f"{LOCAL} pyspark-shell")
     path = os.pathsep.join([str(spark_home / "bin"), str(Path(sys.executable).parent), os.environ["PATH"]])
     with jjq.open(tmp_path / "data" / "jobs") as store:
-        departures, ids = store.create_topic("departures", schema={"carrier": str, "dep_delay": int}), []
+        departures, ids = store.create_topic("departures", schema=COLUMNS), []
         for flags, late in (("", [20]), ("", [20, 30]), ("--full-refresh-all", [20, 30, 40])):
-            departures.push_many([{"carrier": "UA", "dep_delay": each} for each in (1, late[-1])])
-            run("sh", "-euc", f"{commands} {flags} >&2", where=tmp_path, PATH=path)
+            departures.push({"carrier": "UA", "dep_delay": 1})
+            flight = {"tailnum": "N1", "dest": f"to {late[-1]}", "time_hour": late[-1]}
+            departures.push({"carrier": "UA", "dep_delay": late[-1], **flight})
+            run(
+                "sh",
+                "-euc",
+                f"{commands} {flags} >&2",
+                where=tmp_path,
+                PATH=path,
+                PYTHONPATH=os.environ.get("PYTHONPATH", ""),
+            )
             assert [row["dep_delay"] for row in rows(store, "late_departures")] == late
             assert rows(store, "late_by_carrier") == [{"carrier": "UA", "flights": len(late), "worst": late[-1]}]
+            if SPARK >= (4, 3):
+                assert store.topic("aircraft").get("N1")["dest"] == flight["dest"]
+                assert sorted(row["__START_AT"] for row in rows(store, "aircraft_history")) == late
             ids.append(store.topic("late_departures").id)
         assert ids[0] == ids[1] != ids[2]
         assert_intact(store)

@@ -18,6 +18,7 @@ from pyspark_jjq.write.columns import check_names
 LENGTH_KEY = "__CHAR_VARCHAR_TYPE_STRING"  # the metadata of a string column that is CHAR or VARCHAR
 DEFAULT_KEY = "CURRENT_DEFAULT"  # the metadata with a column's default, as SQL
 
+_AUTO_CDC = "__spark_autocdc"  # begins the names of the columns that Auto CDC declares NOT NULL and always fills
 _PROVIDERS = ("jjq", "parquet")  # saveAsTable and toTable name Spark's default format unless they are given one
 _FROM_SPARK = ("provider", "owner", "table_type")
 _CLAUSES = {
@@ -38,6 +39,11 @@ def topic_arguments(
     settings = settings_of(given)
     if changes and DELETED in schema.names and "key" not in settings:
         settings = _inherited(schema) | settings
+    if settings.get("key") and "__END_AT" in schema.names and any(name.startswith(_AUTO_CDC) for name in schema.names):
+        raise InvalidArgument(
+            "a table of SCD type 2 has several rows for each key, and a keyed topic would keep only one; remove the "
+            "table property key"
+        )
     not_stored = {options.get("deletecolumn", "").lower()}
     if "timestampcolumn" in options:
         settings["timestamps"] = "producer"
@@ -82,6 +88,8 @@ def _inherited(schema: StructType) -> dict[str, Any]:
 
 
 def _column(field: StructField, key: Collection[str]) -> StructField:
+    if field.name.startswith(_AUTO_CDC):
+        return StructType([field]).toNullable()[0]
     if _forbids_nulls(field.dataType) or not (field.nullable or field.name.lower() in key):
         raise InvalidArgument(f"column {field.name!r} has NOT NULL, which a topic enforces only for its key; remove it")
     if isinstance(field.dataType, CharType | VarcharType):  # Spark enforces the length that this metadata declares

@@ -5,9 +5,11 @@ import random
 
 import pyarrow as pa
 import pytest
+from pyspark.sql.types import StructField, StructType
 
 import jjq
 from pyspark_jjq import versions
+from pyspark_jjq.adapter.definition import topic_arguments
 from tests.connector.test_catalog import Adapter
 from tests.readers.model import moment
 from tests.support.readers import advance, batch, rows, stream
@@ -59,11 +61,12 @@ def test_versions_select_changes_and_add_the_commit_columns(store, reader_of, ke
     assert [list(row) for row in read(store, reader_of, where="_commit_version = 3")] == [COLUMNS[:3]]
 
 
-def test_only_a_stream_can_start_at_the_next_version(store):
+def test_read_can_start_at_the_next_version(store):
     topic = create(store)
     commit(store, [1], 1)
     with pytest.raises(jjq.InvalidArgument):
-        read(store, batch, startingVersion=2)
+        read(store, batch, startingVersion=3)
+    assert read(store, batch, startingVersion=2) == []
     readers = [stream(store, readChangeFeed=True, startingVersion=start) for start in (2, "latest")]
     starts = [reader.initialOffset() for reader in readers]
     topic.push({"id": 2, "n": 2})
@@ -157,3 +160,27 @@ def test_no_write_that_fits_the_limit_is_divided(store, limit, seed):
     )
     assert 2 < len(found) < 40
     assert max(map(len, found)) <= limit.get("maxOffsetsPerTrigger", 100)
+
+
+@pytest.mark.parametrize(
+    ("start", "end", "inclusive", "expected"),
+    [("1", None, True, [1, 2, 3]), ("1", "3", False, [2]), ("3", None, False, []), ("2", "2", False, [])],
+)
+def test_changes_clause_is_a_read_of_the_feed(store, monkeypatch, start, end, inclusive, expected):
+    monkeypatch.setattr(versions, "SPARK", (4, 2))
+    create(store)
+    for n in (1, 2, 3):
+        commit(store, [n], n)
+    clause = {"deduplication": "dropCarryovers", "unit": "version", "start": start, "end": end}
+    given = {"changes_clause": clause | {"includes_start": inclusive, "includes_end": inclusive}}
+    adapter = Adapter(store)
+    found = adapter.scan(adapter.table("t", **given), options={"startingVersion": start}, **given)
+    assert [row[:4] for row in found] == [(n, n, "insert", n) for n in expected]
+
+
+def test_auto_cdc_s_own_column_may_be_not_null_but_type_2_has_no_key():
+    own = StructField("__spark_autocdc_metadata", StructType().add("sequence", "long", False), False)
+    columns = StructType().add("id", "long").add(own)
+    assert topic_arguments(columns, {"key": "id"}, {}, changes=False)["schema"].field(own.name).nullable
+    with pytest.raises(jjq.InvalidArgument):
+        topic_arguments(columns.add("__START_AT", "long").add("__END_AT", "long"), {"key": "id"}, {}, changes=False)

@@ -68,9 +68,9 @@ def test_ranges_of_versions_are_inclusive(store):
         commit(store, (1, n))
     assert values(topic, starting_version=0) == values(topic, starting_version=1, ending_version=9) == [1, 2, 3]
     assert values(topic, starting_version=2, ending_version=2) == [2]
-    assert values(topic, ending_version=0) == []
+    assert values(topic, ending_version=0) == values(topic, starting_version=4) == []
     for refused in (
-        {"starting_version": 4},
+        {"starting_version": 5},
         {"starting_version": -1},
         {"starting_version": "1"},
         {"starting_version": 2, "ending_version": 1},

@@ -161,3 +161,11 @@ def test_only_a_token_that_may_write_records_a_version(served, caplog):
     assert [record.args for record in caplog.records if record.name == "jjq.topic"] == [("public.t", "2 records")]
     listed = served.http.get("/api/topics/public.t/versions").json()
     assert (len(listed["versions"]), listed["newer_records"]) == (2, 0)
+
+
+def test_reader_of_a_feed_s_commits_closes_the_version_of_the_pushes(served):
+    topic = served.store.create_topic("public.t")
+    for expected in ([1], [1, 2]):
+        topic.push(b"a")
+        feed = served.reader.topic("public.t").change_feed(metadata=["_commit_version"]).read_all()
+        assert feed["_commit_version"].to_pylist() == expected

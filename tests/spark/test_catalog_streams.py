@@ -8,7 +8,7 @@ from datetime import UTC, datetime, timedelta
 
 import pyarrow as pa
 import pytest
-from pyspark.errors import AnalysisException, StreamingQueryException
+from pyspark.errors import StreamingQueryException
 from pyspark.sql.functions import window
 
 import jjq
@@ -131,8 +131,8 @@ def test_feed_is_a_table_beside_the_current_rows(session, store):
     feed.writeStream.format("memory").queryName("feed").trigger(availableNow=True).start().awaitTermination()
     assert session.table("feed").collect() == [(5, "insert", 0), (5, "update_preimage", 1), (6, "update_postimage", 1)]
     if SPARK >= (4, 2):
-        with pytest.raises(AnalysisException, match="readChangeFeed"):
-            session.sql("SELECT * FROM streams.t CHANGES FROM TIMESTAMP '2020-01-01'")
+        changes = session.sql("SELECT n, _commit_version FROM streams.t CHANGES FROM VERSION 0")
+        assert changes.collect() == [(5, 1), (5, 1), (6, 1)]
 
 
 @pytest.mark.exhaustive

@@ -39,3 +39,43 @@ def test_filtered_copy_keeps_the_order_of_split_partitions(session, store, tmp_p
     writer.start(store.location, checkpointLocation=str(tmp_path_factory.mktemp("checkpoint"))).awaitTermination()
     expected = {"id": list(range(1, 9)), "n": [10, 15, *[10] * 6]}
     assert store.topic("copy").table().sort_by("id").to_pydict() == expected
+
+
+def versions_in(frame):
+    return sorted({row["_commit_version"] for row in frame.collect()})
+
+
+def test_changes_clause_selects_versions_and_times(session):
+    def clause(text):
+        return session.sql(f"SELECT * FROM feeds.t CHANGES {text}")
+
+    everything = clause("FROM VERSION 0")
+    assert everything.columns == ["id", "n", "_change_type", "_commit_version", "_commit_timestamp"]
+    assert (everything.count(), versions_in(everything)) == (17, [1, 2, 3])
+    assert versions_in(clause("FROM VERSION 1 EXCLUSIVE TO VERSION 3 EXCLUSIVE")) == [2]
+    assert (
+        versions_in(clause("FROM VERSION 3 EXCLUSIVE"))
+        == versions_in(clause("FROM VERSION 2 EXCLUSIVE TO VERSION 2"))
+        == []
+    )
+    [time] = everything.where("_commit_version = 2").selectExpr("string(max(_commit_timestamp))").first()
+    assert versions_in(clause(f"FROM TIMESTAMP '{time}' TO TIMESTAMP '{time}'")) == [2]
+    assert versions_in(clause(f"FROM TIMESTAMP '{time}' EXCLUSIVE")) == [3]
+    both = clause("FROM VERSION 2 TO VERSION 2").union(clause("FROM VERSION 3"))
+    assert both.groupBy("_commit_version").count().sort("_commit_version").collect() == [(2, 6), (3, 1)]
+    with pytest.raises(PySparkException, match="netChanges"):
+        clause("FROM VERSION 0 WITH (deduplicationMode = 'netChanges')").collect()
+
+
+def test_streams_and_options_have_the_commit_columns(session):
+    feed = session.read.option("readChangeFeed", True)
+    assert versions_in(feed.table("feeds.t").select("_commit_version")) == [1, 2, 3]
+    assert feed.option("startingVersion", 3).table("feeds.t").drop("_commit_timestamp").collect() == [
+        (9, 10, "delete", 3)
+    ]
+    for name, stream in {
+        "by_clause": session.readStream.option("startingVersion", 2).changes("feeds.t"),
+        "by_option": session.readStream.options(readChangeFeed=True, startingVersion=2).table("feeds.t"),
+    }.items():
+        stream.writeStream.format("memory").queryName(name).trigger(availableNow=True).start().awaitTermination()
+        assert (session.table(name).count(), versions_in(session.table(name))) == (7, [2, 3])

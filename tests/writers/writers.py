@@ -158,7 +158,8 @@ def restore_after_load(write):
 
 @writer(adds=(), kinds=ALL - {"piped", "keyed_piped"}, races=False)
 def restore_after_replacement(write):
-    before = moment()
+    topic = write.store.topic("t")
+    before = jjq.ReadPoint.of(topic) if topic.config.timestamps == "producer" else moment()
     write.store.swap_topic(write.store.draft_topic("t", mode="overwrite", partitions=1))
     write.store.restore_topic("t", before)
 

@@ -12,6 +12,7 @@ from jjq.catalog import commit_times, feed_versions
 from jjq.catalog.feed_versions import Row
 from jjq.catalog.versions import may_have_lost_versions
 from jjq.engine.past import record_current
+from jjq.errors import StoreError, StoreReadOnly
 from jjq.model import TopicRow
 from jjq.storage.context import Context
 
@@ -120,10 +121,8 @@ class FeedCommits:
             # The catalog must show that all later records came after this time, whatever their timestamps.
             is_recorded = record_current(self._context, topic)
             if not (later := feed_versions.after(driver, topic, number, 1)):
-                if not is_recorded:
-                    return lows, ends, False
-                self._set_current_until(number, ts)
-                return lows, lows, True
+                is_noted = is_recorded and self._set_current_until(number, ts)
+                return lows, lows if is_recorded else ends, is_noted
         if later[0].recorded_at < ts:  # a concurrent listing had read the clock already
             return self._bounds(ts, ends)
         is_known = self._follows(before, later[0])
@@ -131,6 +130,10 @@ class FeedCommits:
             return lows, lows, True
         return lows, list(map(min, self._ends(later[0]), ends)), is_known and not is_open
 
-    def _set_current_until(self, number: int, ts: int) -> None:
+    def _set_current_until(self, number: int, ts: int) -> bool:
         values = {"origin": self._topic.origin, "number": number, "ts": ts}
-        self._context.catalog.retry(lambda: self._driver.run("set_current_until", durable=True, **values))
+        try:
+            self._context.catalog.retry(lambda: self._driver.run("set_current_until", durable=True, **values))
+        except (StoreReadOnly, StoreError):
+            return False
+        return True

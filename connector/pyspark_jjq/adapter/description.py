@@ -36,7 +36,8 @@ def describe(request: Request, topic: Topic, future_name: str | None = None) -> 
     if version is not None or "timestamp" in request:
         topic = topic_as_of(topic, request.get("timestamp"), version)
     feed = not request.get("privileges") and reads_change_feed(request.get("options", {}))
-    by_version, changes = feed and has_feed_versions(request["options"]), is_changes(request["namespace"])
+    changes = is_changes(request["namespace"])
+    by_version = feed and (has_feed_versions(request["options"]) or "changes_clause" in request)
     table = Table.of(topic, changes=changes, as_of_us=request.get("timestamp"), feed=feed, by_version=by_version)
     table = replace(table, topic=future_name or topic.name, version=version)
     name = table.topic if table.topic.isidentifier() else f"`{table.topic}`"

@@ -8,14 +8,20 @@ from __future__ import annotations
 import json
 
 from jjq import InvalidArgument
+from pyspark_jjq.adapter.changes_clause import range_options, without_parsed
+from pyspark_jjq.adapter.options import CLAUSE
 
 _SUFFIX = "$feed"
 _WRITES = ("write", "begin", "truncate", "delete", "real_time_sink")
 
 
 def with_feed_option(text: str) -> str:
-    """Translate a request about a feed's table. Raises InvalidArgument unless it only reads."""
+    """Translate a request about a feed's table or a CHANGES clause. Raises InvalidArgument unless it only reads."""
     request = json.loads(text)
+    if "changes_clause" in request:
+        options = without_parsed({option.lower(): value for option, value in request.get("options", {}).items()})
+        bounds = {CLAUSE: json.dumps(range_options(request["changes_clause"])), "readchangefeed": "true"}
+        return json.dumps(request | {"options": options | bounds})
     if request.get("name", "").lower().endswith(_SUFFIX):
         name = request["name"] = request["name"][: -len(_SUFFIX)]
         is_read = request["operation"] == "load" and not request.get("privileges")

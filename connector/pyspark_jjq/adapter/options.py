@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Collection, Mapping
 
 from jjq import InvalidArgument
@@ -11,6 +12,7 @@ from pyspark_jjq.options.selection import OPTIONS as SELECTION_OPTIONS
 from pyspark_jjq.options.values import suggest_name
 
 CONNECTION = ("path", "url", "data", *(each.name for each in BROKER_OPTIONS))
+CLAUSE = "$changes"  # an option with the JSON of those that a CHANGES clause stands for, which suit every Spark version
 
 # The options that a table decides, and what to use instead.
 _DECIDED = {
@@ -29,7 +31,7 @@ _DECIDED_BATCH = {
     "includeDeletes": "deletes are in the table changes.NAME",
 }
 # `Table.check_feed` refuses readChangeFeed on a reference that was loaded without it.
-_SAME_ROWS = frozenset({"minpartitions", "maxrecordsperpartition", "failondataloss", "readchangefeed"})
+_SAME_ROWS = frozenset({"minpartitions", "maxrecordsperpartition", "failondataloss", "readchangefeed", CLAUSE})
 _TIME_TRAVEL = ("timestampasof", "versionasof")  # Spark has already loaded the table in that state
 
 
@@ -65,11 +67,11 @@ class Connection:
                 'reference to the table; filter by columns such as _offset and _timestamp, or use format("jjq")',
                 option=changing[0],
             )
-        return own | self._source(topic)
+        return _with_clause(own) | self._source(topic)
 
     def stream(self, topic: str, given: Mapping[str, str]) -> dict[str, str]:
         """The source options of a stream, which by default starts with the rows that the table already has."""
-        own = _checked(given, _DECIDED_READ)
+        own = _with_clause(_checked(given, _DECIDED_READ))
         return ({} if "startingversion" in own else {"startingoffsets": "earliest"}) | own | self._source(topic)
 
     def write(self, topic: str, given: Mapping[str, str]) -> dict[str, str]:
@@ -95,6 +97,11 @@ def merges_schema(given: Mapping[str, str]) -> bool:
 def reads_change_feed(given: Mapping[str, str]) -> bool:
     own = {name.lower(): value for name, value in given.items() if name.lower() == "readchangefeed"}
     return bool(own) and parse_source(own | {"path": "any", "topic": "any"}).change_feed
+
+
+def _with_clause(own: dict[str, str]) -> dict[str, str]:
+    bounds: dict[str, str] = json.loads(own.pop(CLAUSE, "{}"))
+    return own | bounds
 
 
 def _checked(given: Mapping[str, str], decided: Mapping[str, str], ignored: Collection[str] = ()) -> dict[str, str]:

@@ -25,7 +25,7 @@ def at_version(options: SourceOptions, version: Version, view: TopicView) -> dic
     log = LogAccess(pinned_topic(options.path, view.id), not options.fail_on_data_loss)
     if version.is_end:
         return ending_offsets(log, version.number)
-    return starting_offsets(log, version.number, may_be_next=True)
+    return starting_offsets(log, version.number)
 
 
 def at_times(options: SourceOptions, times: Mapping[int, int], view: TopicView, *, end: bool) -> dict[int, int]:
@@ -43,9 +43,8 @@ def ends_with_version(options: SourceOptions, has_commit_columns: bool) -> bool:
 
 def with_whole_versions(scan: Scan, options: SourceOptions, has_commit_columns: bool) -> Scan:
     """Adapt the scan of a batch read of a feed."""
-    if isinstance(options.starting, Version):  # unlike a stream, it cannot wait for the next version
-        start = starting_offsets(LogAccess(scan.topic, scan.skip), options.starting.number)
-        scan = replace(scan, start=start, from_point=True)
+    if isinstance(options.starting, Version):  # its offsets are known to be those of this topic
+        scan = replace(scan, from_point=True)
     if not ends_with_version(options, has_commit_columns):
         return scan
     ends = whole_version_ends(scan.topic, {p: scan.ends[p][0] for p in scan.partitions or ()})

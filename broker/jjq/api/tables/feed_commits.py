@@ -100,13 +100,13 @@ def check_version_order(first: int | None, last: int | None) -> None:
         raise InvalidArgument(f"the ending version, {last}, is before the starting version, {first}")
 
 
-def starting_offsets(log: LogAccess, number: int, *, may_be_next: bool = False) -> dict[int, int] | str:
-    """Where the changes of a version begin. A stream may start at the next version, which does not exist yet."""
+def starting_offsets(log: LogAccess, number: int) -> dict[int, int] | str:
+    """Where the changes of a version begin. It may be the next version, which does not exist yet."""
     topic, number = log.topic, check_int(number, "the starting version")
     newest = topic._log.feed_versions(ANY_VERSION, 0, record=True).before
     if newest is None:
         raise _without_version(topic)
-    if number > newest.number + may_be_next:
+    if number > newest.number + 1:
         raise InvalidArgument(
             f"topic {topic.name!r} has no version {number} to start at; its latest is {newest.number}", topic=topic.name
         )

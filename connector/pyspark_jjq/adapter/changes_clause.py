@@ -1,0 +1,43 @@
+"""Spark's CHANGES clause, which is a read of the change feed with its commit columns."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from jjq import InvalidArgument
+from pyspark_jjq.options.parse import parse_version
+from pyspark_jjq.read.feed_ranges import time_of
+
+# Spark has parsed these into the clause, but passes them to the scan too.
+_PARSED = frozenset(
+    {"deduplicationmode", "computeupdates"}
+    | {side + name for side in ("starting", "ending") for name in ("version", "timestamp", "boundinclusive")}
+)
+
+
+def without_parsed(options: Mapping[str, str]) -> dict[str, str]:
+    return {name: value for name, value in options.items() if name not in _PARSED}
+
+
+def range_options(clause: Mapping[str, Any]) -> dict[str, str]:
+    """Return the source options for a clause that `TopicChangelog.java` has described. Raises InvalidArgument."""
+    if clause["deduplication"].lower() == "netchanges":
+        raise InvalidArgument(
+            "netChanges needs one change of a key in each version, but pushes share a version; remove "
+            "deduplicationMode, or compare the table VERSION AS OF both ends of the range"
+        )
+    if "unit" not in clause:
+        return {}
+    start, end = clause["start"], clause["end"]
+    if clause["unit"] == "time":
+        times = {"startingtimestamp": start + (not clause["includes_start"])}
+        times |= {} if end is None else {"endingtimestamp": end + clause["includes_end"]}
+        return {name: time_of(us).isoformat() for name, us in times.items()}
+    first = parse_version(start) + (not clause["includes_start"])
+    if end is None:
+        return {"startingversion": str(first)}
+    last = parse_version(end) - (not clause["includes_end"])
+    if last < first and parse_version(start) <= parse_version(end):  # the exclusive bounds leave no version
+        return {"startingversion": "latest"}
+    return {"startingversion": str(first), "endingversion": str(max(0, last))}

@@ -134,7 +134,7 @@ public final class Catalog implements StagingTableCatalog,
   // since Spark 4.3
   @Override
   public Set<String> tableStateOptionKeys() {
-    return new HashSet<String>(Arrays.asList(new String[] {"mergeSchema", "readChangeFeed"}));
+    return new HashSet<String>(Arrays.asList(new String[] {"mergeSchema", "readChangeFeed", "startingVersion", "endingVersion"}));
   }
 
   @Override
@@ -159,8 +159,10 @@ public final class Catalog implements StagingTableCatalog,
   // since Spark 4.2
   @Override
   public org.apache.spark.sql.connector.catalog.Changelog loadChangelog(
-      Identifier id, org.apache.spark.sql.connector.catalog.ChangelogContext context, CaseInsensitiveStringMap options) {
-    throw Call.refuse("changes");
+      Identifier id, org.apache.spark.sql.connector.catalog.ChangelogContext context, CaseInsensitiveStringMap options)
+      throws NoSuchTableException {
+    ObjectNode clause = TopicChangelog.describe(context);
+    return new TopicChangelog((TopicTable) loadToRead(id, about(id).putPOJO("changes_clause", clause)), clause);
   }
   // end
 

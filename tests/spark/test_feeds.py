@@ -45,6 +45,7 @@ def versions_in(frame):
     return sorted({row["_commit_version"] for row in frame.collect()})
 
 
+@pytest.mark.skipif(SPARK < (4, 2), reason="CHANGES needs Spark 4.2")
 def test_changes_clause_selects_versions_and_times(session):
     def clause(text):
         return session.sql(f"SELECT * FROM feeds.t CHANGES {text}")
@@ -67,6 +68,7 @@ def test_changes_clause_selects_versions_and_times(session):
         clause("FROM VERSION 0 WITH (deduplicationMode = 'netChanges')").collect()
 
 
+@pytest.mark.skipif(SPARK < (4, 3), reason="a table takes readChangeFeed from Spark 4.3")
 def test_streams_and_options_have_the_commit_columns(session):
     feed = session.read.option("readChangeFeed", True)
     assert versions_in(feed.table("feeds.t").select("_commit_version")) == [1, 2, 3]

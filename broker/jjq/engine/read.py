@@ -1,4 +1,4 @@
-"""The read operation. Consumers, pipes and every protocol of the broker get their records from it.
+"""Reads from positions in a log, for subscribers, channels, pipes, Kafka's fetches and HTTP's polls and streams.
 
 `read` takes positions in any topics and partitions, and returns a `Part` for each. A part has its partition's offsets,
 and gives a batch, nothing at the end of the log, or a `Loss`. `WaitingRead` repeats a read until something arrives.
@@ -6,6 +6,9 @@ A caller that accepts gaps in the offsets can have a partition's base too, as th
 
 A shared store answers for all positions in two statements. A directory does nothing until a part is used. A read that
 waits gets the ends of followed partitions, and their newest records, from memory.
+
+Reads of ranges and tables are scans, in `api/tables/`. Consumers that have caught up may also bypass this module: they
+take batches from `storage/following/` if `is_readable` allows it, and return here after anything unusual.
 """
 
 from __future__ import annotations

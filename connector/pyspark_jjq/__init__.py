@@ -4,9 +4,26 @@ Spark imports every installed `pyspark_*` module when it first looks up any data
 it. Heavy imports (jjq, pyarrow) are therefore deferred until a topic is read or written.
 """
 
+from typing import TYPE_CHECKING, Any
+
 from pyspark_jjq.decoding import decode
 from pyspark_jjq.foreach_batch import write_batches
 from pyspark_jjq.registration import register, register_catalog
-from pyspark_jjq.source import DefaultSource
+
+if TYPE_CHECKING:
+    from pyspark_jjq.source import DefaultSource
 
 __all__ = ["DefaultSource", "decode", "register", "register_catalog", "write_batches"]
+
+
+def __getattr__(name: str) -> Any:
+    """Import PySpark only on demand, because the host must first choose the copy that matches its JVM."""
+    if name != "DefaultSource":
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    from pyspark_jjq import source
+
+    return source.DefaultSource
+
+
+def __dir__() -> list[str]:
+    return [*globals(), "DefaultSource"]

@@ -1,15 +1,14 @@
-"""Error reporting that puts the message on the first line of what Spark shows.
-
-Spark prints a Python source's full traceback, with the message at the bottom. Python prints an error's causes first, so
-each jjq error gets a copy of itself, without a traceback, as its root cause. Spark's traceback simplification drops
-causes, so it is switched off when an error is reported.
-"""
+"""Error reporting that shows jjq's message without the traceback of the process that raised it."""
 
 from __future__ import annotations
 
 import os
+import traceback
 from contextlib import ContextDecorator
 from types import TracebackType
+
+OLD_JAR = "the catalog's jar is from another version of jjq; write it again with `jjq spark-jar`"
+_IN_SPARK_WORKER = "SPARK_AUTH_SOCKET_TIMEOUT"  # Spark sets this variable for each Python process that it starts
 
 
 class message_first(ContextDecorator):  # noqa: N801 - used like a function
@@ -18,28 +17,21 @@ class message_first(ContextDecorator):  # noqa: N801 - used like a function
     def __enter__(self) -> None:
         return None
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
-        if error is None:
-            return
-        from jjq import JjqError  # deferred: Spark imports this module on every data source lookup
-
-        if isinstance(error, JjqError):
-            if (message := error.message_for("spark")) != error.message:
-                error.message, error.args = message, (message,)
-            _put_first(error)
-            # Safe: this process either exits after the error (a task or planner) or serves only this stream.
-            os.environ.pop("SPARK_SIMPLIFIED_TRACEBACK", None)
+    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, _: TracebackType | None) -> None:
+        if error is not None and _reword(error) and _IN_SPARK_WORKER in os.environ:
+            os.environ["SPARK_HIDE_TRACEBACK"] = "1"  # the worker exits after it has reported the error
 
 
-def _put_first(error: BaseException) -> None:
-    root: BaseException = error
-    while (deeper := root.__cause__ or (None if root.__suppress_context__ else root.__context__)) is not None:
-        root = deeper
-    if root.__traceback__ is None and type(root) is type(error):
-        return  # an inner call has already added the copy
-    copy = type(error).__new__(type(error))
-    copy.args = error.args
-    copy.__dict__.update(error.__dict__)  # some errors build their text from attributes
-    root.__cause__ = copy
+def describe(error: BaseException) -> str:
+    """The error's class and message. A traceback follows if it is not one of jjq's errors."""
+    details = [] if _reword(error) else traceback.format_exception(error)
+    return "".join([*traceback.format_exception_only(error), *details])
+
+
+def _reword(error: BaseException) -> bool:
+    """Word the advice of a jjq error for Spark. Return whether it is one."""
+    from jjq import JjqError  # deferred: Spark imports this module on every data source lookup
+
+    if isinstance(error, JjqError) and (message := error.message_for("spark")) != error.message:
+        error.message, error.args = message, (message,)
+    return isinstance(error, JjqError)

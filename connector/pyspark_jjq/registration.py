@@ -14,6 +14,8 @@ import sys
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
+from pyspark_jjq.errors import OLD_JAR
+
 if TYPE_CHECKING:
     from pyspark import SparkContext
     from pyspark.sql import SparkSession
@@ -25,13 +27,15 @@ _ADAPTER_SETTING = "spark.jjq.formatAdapter"
 # Spark copies the settings that begin with "spark" into each job, and so into its event log. Options that can hold
 # credentials have another prefix, whose word "secret" makes Spark redact them everywhere else.
 _SECRET_PREFIX, _SECRET_OPTIONS = "jjq.secret", ("token", "url", "data")
+_INTERPRETER_SETTING = "jjq.interpreter"  # see Interpreter.java
 _MUTABLE_LOADER = "org.apache.spark.util.MutableURLClassLoader"
 
 
 def register(spark: SparkSession) -> None:
     """Run `format("jjq")` through jjq's adapter, which adds update mode, pruned reads and limits on every Spark.
 
-    The first call on a machine compiles the adapter. If that fails, it logs a warning, and the format runs without it.
+    It starts the adapter's Python process, without waiting for it. The first call on a machine compiles the adapter. If
+    either fails, a warning is logged, and the format runs without the adapter.
     A Spark Connect server must already have the adapter.
 
     The source also runs with `PYSPARK_PYTHON` from then on. Otherwise, Spark searches for it once, with
@@ -41,26 +45,50 @@ def register(spark: SparkSession) -> None:
     if _is_remote(spark):
         _register_source(spark)
         return
-    _register_locally(spark)
     if (spark.conf.get(_ADAPTER_SETTING, None) or "").strip().lower() == "false":
+        _register_locally(spark)
         return
     try:
-        _add_jar(spark)
+        _start_adapter(spark)
     except Exception as error:  # noqa: BLE001 - a vendor's Spark can refuse in any way
         reason = " ".join(str(error).partition("\n\tat ")[0].split())  # without Java's stack trace
         log.warning('format("jjq") runs without its adapter, so it has no update mode or pruning: %s', reason)
+        if reason == OLD_JAR:  # it would refuse every read and write
+            spark.conf.set(_ADAPTER_SETTING, "false")
+        _register_locally(spark)
+
+
+def _start_adapter(spark: SparkSession) -> None:
+    """Add the adapter, and tell it which Python to run. Unlike registering a source, that starts no Spark worker."""
+    from pyspark.sql.udf import _wrap_function
+
+    from pyspark_jjq.source import AdapterSource
+
+    if not _add_jar(spark):
+        _register_locally(spark)  # the adapter then takes its Python from the source
+        return
+    jvm: Any = spark._jvm
+    with _using_task_python(spark) as context:
+        jvm.jjq.spark.Interpreter.register(_wrap_function(context, AdapterSource))
 
 
 def _register_locally(spark: SparkSession) -> None:
+    with _using_task_python(spark) as context:
+        sources = spark._jsparkSession.sessionState().dataSourceManager()
+        if name := next(filter(sources.dataSourceExists, ("jjq", "jjq_python")), None):
+            _configure(sources.lookupDataSource(name).dataSourceCls(), context)
+        else:
+            _register_source(spark)
+    spark.conf.set(_INTERPRETER_SETTING, "")
+
+
+@contextlib.contextmanager
+def _using_task_python(spark: SparkSession) -> Iterator[SparkContext]:
     context = spark.sparkContext
     with _activated(spark):
         configured, context.pythonExec = context.pythonExec, _task_python(spark)
         try:
-            sources = spark._jsparkSession.sessionState().dataSourceManager()
-            if name := next(filter(sources.dataSourceExists, ("jjq", "jjq_python")), None):
-                _configure(sources.lookupDataSource(name).dataSourceCls(), context)
-            else:
-                _register_source(spark)
+            yield context
         finally:
             context.pythonExec = configured
 
@@ -142,8 +170,7 @@ def register_catalog(spark: SparkSession, name: str = "jjq", **options: Any) -> 
             f"on Spark Connect, catalog {name!r} keeps the options that it has; choose another name, or start a new session"
         )
     if not remote:
-        _register_locally(spark)
-        _add_jar(spark)
+        _start_adapter(spark)
     for key in earlier.keys() - settings.keys():
         spark.conf.unset(key)
     for key, value in {**settings, setting: CATALOG_CLASS}.items():
@@ -176,18 +203,18 @@ def _activated(spark: SparkSession) -> Iterator[None]:
             sessions.clearActiveSession()
 
 
-def _add_jar(spark: SparkSession) -> None:
-    """Add the adapter to the class loader of spark-submit, or else with ADD JAR, which not every thread sees."""
+def _add_jar(spark: SparkSession) -> bool:
+    """Add the adapter to the class loader of spark-submit, or else with ADD JAR. Return whether every thread sees it."""
     from py4j.java_gateway import is_instance_of
 
     from pyspark_jjq.adapter.jar import cached_jar
 
     jvm: Any = spark._jvm
     loader, outermost = jvm.java.lang.Thread.currentThread().getContextClassLoader(), None
-    if loader.getResource("jjq/spark/Catalog.class") and not loader.getResource("jjq/DefaultSource.class"):
-        # Its classes would be mixed with the new ones.
-        log.warning('format("jjq") cannot use the older jar of this session; write it again with `jjq spark-jar`')
-        return
+    if loader.getResource("jjq/spark/Catalog.class") and not loader.getResource("jjq/spark/Host.class"):
+        from jjq import InvalidArgument
+
+        raise InvalidArgument(OLD_JAR)  # its classes would be mixed with the new ones
     system = jvm.java.lang.System
     jar = cached_jar(spark.version, system.getProperty("java.home"), system.getProperty("java.class.path"))
     while loader is not None and is_instance_of(spark.sparkContext._gateway, loader, "java.net.URLClassLoader"):
@@ -196,5 +223,6 @@ def _add_jar(spark: SparkSession) -> None:
         outermost.addURL(jvm.java.io.File(str(jar)).toURI().toURL())
         if not (context := spark.sparkContext._jsc).isLocal():  # tasks need it too
             context.addJar(jar.as_uri())
-    else:
-        spark.sql(f'ADD JAR "{jar.as_uri()}"')
+        return True
+    spark.sql(f'ADD JAR "{jar.as_uri()}"')
+    return False

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import json
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from pyspark.sql.datasource import DataSource
 
-from pyspark_jjq.adapter import REQUEST_OPTION
-from pyspark_jjq.errors import message_first
+from pyspark_jjq.errors import OLD_JAR, message_first
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -22,7 +20,11 @@ if TYPE_CHECKING:
     )
     from pyspark.sql.types import StructType
 
+    from jjq import Topic
     from pyspark_jjq.options.parse import SourceOptions
+    from pyspark_jjq.read.rows import Rows
+
+_OLD_REQUEST_OPTION = "jjq.catalog"  # holds the requests of the jars up to 0.10.0
 
 
 class DefaultSource(DataSource):
@@ -34,9 +36,6 @@ class DefaultSource(DataSource):
 
     _warned = False  # whether ignored options were logged; pickled copies inherit this
     _inferred = False  # whether Spark asked for the schema, which it does unless the user or a table supplies one
-    _has_adapter = False  # whether the adapter asked for the stream
-    _scan: DataSourceReader | None = None  # the read that the adapter asked for
-    _message_columns: dict[str, Any] | None = None  # the schema inside the messages of a columnar stream
 
     @classmethod
     def name(cls) -> str:
@@ -48,8 +47,7 @@ class DefaultSource(DataSource):
         from pyspark_jjq.session_tables import defined, is_definition, with_options
         from pyspark_jjq.stores import open_topics
 
-        if REQUEST_OPTION in self.options:
-            return self._answer_catalog()
+        self._refuse_old_jar()
         table = defined(self.options) if is_definition(self.options) else None
         options = self._parsed(self.options if table is None else table)
         schema = spark_schema(open_topics(options.path, options.selection), options)
@@ -64,8 +62,6 @@ class DefaultSource(DataSource):
         from pyspark_jjq.session_tables import to_read, warn_about_read
         from pyspark_jjq.stores import open_topics
 
-        if self._scan is not None:
-            return self._scan
         options = self._parsed(to_read(self.options, schema))
         warn_about_read(self.options, schema)
         rows = Rows.of(open_topics(options.path, options.selection), schema, options)
@@ -79,15 +75,22 @@ class DefaultSource(DataSource):
 
     @message_first()
     def streamReader(self, schema: StructType) -> DataSourceStreamReader:
-        from jjq import InvalidArgument
         from pyspark_jjq import versions
         from pyspark_jjq.read.legacy_stream import LegacyStreamReader
+
+        if not versions.ADMISSION_CONTROL:
+            return LegacyStreamReader(*self.stream_arguments(schema))
+        from pyspark_jjq.read.admission_stream import StreamReader
+
+        return StreamReader(*self.stream_arguments(schema))
+
+    def stream_arguments(self, schema: StructType) -> tuple[SourceOptions, Rows, list[Topic]]:
+        """Check a stream's options and columns. The adapter calls this too."""
+        from jjq import InvalidArgument
         from pyspark_jjq.read.rows import Rows
         from pyspark_jjq.session_tables import to_read
         from pyspark_jjq.stores import open_topics
 
-        if self._message_columns is not None:
-            schema = schema.fromJson(self._message_columns)
         options = self._parsed(to_read(self.options, schema))
         topics = open_topics(options.path, options.selection)
         if options.latest_by_key:
@@ -100,52 +103,27 @@ class DefaultSource(DataSource):
                     option="latestByKey",
                 )
             options = replace(options, include_deletes=True)
-        rows = Rows.of(topics, schema, options, inferred=self._inferred)
-        rows = replace(rows, as_messages=self._message_columns is not None)
-        if not versions.ADMISSION_CONTROL:
-            return LegacyStreamReader(options, rows, topics, has_adapter=self._has_adapter)
-        from pyspark_jjq.read.admission_stream import StreamReader
-
-        return StreamReader(options, rows, topics)
+        return options, Rows.of(topics, schema, options, inferred=self._inferred), topics
 
     @message_first()
     def writer(self, schema: StructType, overwrite: bool) -> DataSourceWriter:
         from pyspark_jjq.write.writer import BatchWriter
 
-        if REQUEST_OPTION in self.options:
-            from pyspark_jjq.adapter.writes import batch_writer
-
-            return batch_writer(self._request(), schema)
+        self._refuse_old_jar()
         return BatchWriter(self.options, schema, overwrite)
 
     @message_first()
     def streamWriter(self, schema: StructType, overwrite: bool) -> DataSourceStreamWriter:
         from pyspark_jjq.write.writer import StreamWriter
 
-        if REQUEST_OPTION in self.options:
-            from pyspark_jjq.adapter.writes import stream_writer
-
-            return stream_writer(self._request(), schema, overwrite)
+        self._refuse_old_jar()
         return StreamWriter(self.options, schema, overwrite)
 
-    def _request(self) -> str:
-        from pyspark_jjq.adapter.feed_tables import with_feed_option
+    def _refuse_old_jar(self) -> None:
+        from jjq import InvalidArgument
 
-        request = json.loads(self.options[REQUEST_OPTION])
-        if "options" in request:  # some versions of Spark pass on `.option(name, None)`
-            request["options"] = {name: value for name, value in request["options"].items() if value is not None}
-        return with_feed_option(json.dumps(request))
-
-    def _answer_catalog(self) -> StructType:
-        """Answer a request of the adapter. For a read, this source then stands for that read."""
-        from pyspark_jjq.adapter.requests import answer
-
-        given = answer(self._request())
-        self._scan, self.options, self._inferred = given.reader, dict(given.options or {}), given.inferred
-        if given.options is not None:
-            self._has_adapter, self._message_columns = True, given.reply.get("columns")
-            self._warned = given.inferred and "name" in given.reply  # `schema` has warned at load()
-        return given.as_schema()
+        if _OLD_REQUEST_OPTION in self.options:
+            raise InvalidArgument(OLD_JAR)
 
     def _parsed(self, given: Mapping[str, str]) -> SourceOptions:
         from pyspark_jjq.options.parse import parse_source, warn_ignored
@@ -158,7 +136,7 @@ class DefaultSource(DataSource):
 
 
 class AdapterSource(DefaultSource):
-    """The same source for the adapter to call, if Spark refuses to register `jjq` because the adapter has that name."""
+    """The same source under a second name, because Spark refuses to register `jjq` once the adapter has that name."""
 
     @classmethod
     def name(cls) -> str:

@@ -35,11 +35,9 @@ def arrow_type(kind: DataType) -> pa.DataType:
     return to_arrow_type(kind, **_UTC)
 
 
-REGISTER = "call pyspark_jjq.register(spark) before load(),"
-
-
-def unsupported(option: str, version: str, advice: str = REGISTER) -> InvalidArgument:
+def unsupported(option: str, version: str) -> InvalidArgument:
     return InvalidArgument(
-        f"{option} needs Spark {version} or later, but this is {pyspark.__version__}; {advice} or upgrade Spark",
+        f"{option} needs Spark {version} or later, but this is {pyspark.__version__}; call pyspark_jjq.register(spark) "
+        "before load(), or upgrade Spark",
         option=option,
     )

@@ -11,8 +11,8 @@ from pyspark.sql import types as t
 
 import jjq
 from jjq.integration import OneOf, to_us
-from pyspark_jjq import DefaultSource, versions
-from pyspark_jjq.adapter import REQUEST_OPTION, filters
+from pyspark_jjq import versions
+from pyspark_jjq.adapter import filters, requests
 from tests.support import predicates
 from tests.support.cold import maintain
 from tests.support.readers import drain, location_option, rows
@@ -26,13 +26,18 @@ class Adapter:
     def __init__(self, store):
         self.store = location_option(store)
 
-    def source(self, operation, **arguments):
+    def request(self, operation, **arguments):
         request = {"operation": operation, "catalog": "jjq", "store": self.store, "namespace": [], "options": {}}
-        return DefaultSource({REQUEST_OPTION: json.dumps(request | arguments)})
+        return request | arguments
 
     def call(self, operation, **arguments):
-        source = self.source(operation, **arguments)
-        return json.loads(source.schema()[0].metadata["answer"]), pickle.loads(pickle.dumps(source))
+        """Returns the reply, and the reader or stream."""
+        answer = requests.answer(json.dumps(self.request(operation, **arguments)))
+        attachment = answer.attachment if operation == "stream" else pickle.loads(pickle.dumps(answer.attachment))
+        return json.loads(json.dumps(answer.reply)), attachment
+
+    def writer(self, schema, *, streaming=False, **arguments):
+        return requests.writer(self.request("writer", columns=schema.json(), streaming=streaming, **arguments))
 
     def ask(self, operation, **arguments):
         return self.call(operation, **arguments)[0]
@@ -42,8 +47,7 @@ class Adapter:
         return self.ask("load", namespace=namespace, name=name, **arguments)["table"]
 
     def scan(self, table, **arguments):
-        answer, source = self.call("scan", table=table, **{"moment": {}} | arguments)
-        reader = source.reader(t.StructType.fromJson(answer["schema"]))
+        _, reader = self.call("scan", table=table, **{"moment": {}} | arguments)
         return [tuple(row.values()) for row in rows(reader, reader.partitions())]
 
     def create(self, name, *fields, **arguments):
@@ -101,7 +105,7 @@ def test_a_table_with_a_history_is_whole_and_has_the_size_of_its_rows(adapter, s
     assert adapter.ask("count", table=changes, moment={})["count"] == len(adapter.scan(changes)) == 1
     one = [call("IS_NOT_NULL", "id"), call("=", "id", ONE)]
     assert adapter.scan(table, filters=one) == [(1, "991")]
-    [task] = adapter.call("scan", table=table, moment={}, filters=one)[1].reader(None).partitions()
+    [task] = adapter.call("scan", table=table, moment={}, filters=one)[1].partitions()
     assert [part.rows.keys for part in task.parts] == [(b"1",)]
 
 
@@ -213,8 +217,8 @@ def test_an_equality_stands_without_the_null_check_that_spark_adds():
 @pytest.mark.embedded
 def test_filters_skip_files(adapter, store):
     predicates.create_topic(store)
-    _, source = adapter.call("scan", table=adapter.table("t"), moment={}, filters=[call("=", "id", ONE)])
-    assert [(each.start, each.end) for task in source.reader(None).partitions() for each in task.value] == [(1, 2)]
+    _, reader = adapter.call("scan", table=adapter.table("t"), moment={}, filters=[call("=", "id", ONE)])
+    assert [(each.start, each.end) for task in reader.partitions() for each in task.value] == [(1, 2)]
 
 
 @pytest.mark.embedded
@@ -235,8 +239,7 @@ def test_options_that_change_the_rows_need_spark_4_3(adapter, users, monkeypatch
 
 
 def test_a_stream_starts_at_the_beginning_and_reads_only_changes(adapter, users):
-    answer, source = adapter.call("stream", table=adapter.table("changes/users"), columns=["_offset"])
-    reader = source.streamReader(t.StructType.fromJson(answer["schema"]))
+    _, reader = adapter.call("stream", table=adapter.table("changes/users"), columns=["_offset"])
     _, [batch] = drain(reader, reader.initialOffset())
     assert [tuple(row.values()) for row in batch[::3]] == [(0, 1, "Ann", False), (3, 2, None, True)]
     with pytest.raises(jjq.InvalidArgument):
@@ -244,11 +247,11 @@ def test_a_stream_starts_at_the_beginning_and_reads_only_changes(adapter, users)
 
 
 def test_a_write_never_creates_its_topic_again(adapter, store, users):
-    source = adapter.source("write", table=adapter.table("users"))
-    assert source.writer(t.StructType([ID, NAME]), False).target.key == ("id",)
+    table = adapter.table("users")
+    assert adapter.writer(t.StructType([ID, NAME]), table=table).target.key == ("id",)
     store.delete_topic("users")
     with pytest.raises(jjq.TopicNotFound):
-        source.writer(t.StructType([ID, NAME]), False)
+        adapter.writer(t.StructType([ID, NAME]), table=table)
 
 
 def test_properties_are_topic_settings_and_show_as_given(adapter, store):

@@ -44,7 +44,7 @@ def first(column, limit=1, *, descending=False, nulls_first=False):
 def plan(store, *wanted, **options):
     adapter, columns = Adapter(store), ["id", *(order["column"][0] for order in wanted)]
     request = {"table": adapter.table("t"), "columns": columns, "firstRows": wanted, "options": options}
-    reader = adapter.call("scan", moment={}, **request)[1].reader(None)
+    reader = adapter.call("scan", moment={}, **request)[1]
     return pickle.loads(pickle.dumps(reader)), reader.partitions()  # Spark copies the reader first
 
 
@@ -127,6 +127,6 @@ def test_partitions_share_tasks_only_while_every_core_has_one(store, monkeypatch
     topic, adapter = store.create_topic("t", schema={"id": int}, partitions=12), Adapter(store)
     for partition in range(12):
         topic.push_table(pa.table({"id": range(10 * partition, 10 * partition + 10)}), partition=partition)
-    reader = adapter.call("scan", table=adapter.table("t"), moment={}, cores=cores, options=options)[1].reader(None)
+    reader = adapter.call("scan", table=adapter.table("t"), moment={}, cores=cores, options=options)[1]
     tasks = reader.partitions()
     assert (len(tasks), [row["id"] for row in rows(reader, tasks)]) == (expected, VALUES["id"])

@@ -25,10 +25,10 @@ def test_a_table_reports_the_accepted_format_that_it_was_created_as(store):
 
 def test_a_stream_must_have_the_columns_with_defaults(store):
     adapter, column = Adapter(store), StructField("n", LongType(), metadata={"CURRENT_DEFAULT": "7"})
-    source = adapter.source("write", table=adapter.create("t", ID, column)["table"])
+    table = adapter.create("t", ID, column)["table"]
     with pytest.raises(jjq.SchemaMismatch):
-        source.streamWriter(StructType([ID]), False)
-    assert source.streamWriter(StructType([ID, column]), False).target.wanted.names == ["id", "n"]
+        adapter.writer(StructType([ID]), streaming=True, table=table)
+    assert adapter.writer(StructType([ID, column]), streaming=True, table=table).target.wanted.names == ["id", "n"]
 
 
 def test_the_default_of_a_char_column_is_padded_only_for_writes(store):

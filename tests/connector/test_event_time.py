@@ -12,7 +12,7 @@ from pyspark_jjq import DefaultSource
 from pyspark_jjq.read.event_time.blocks import TopicTimes
 from pyspark_jjq.read.offsets import Offsets
 from tests.connector.test_broker import broker  # noqa: F401 - a fixture
-from tests.support.readers import ALL, advance, drain, rows, stream
+from tests.support.readers import ALL, adapter_stream, advance, drain, rows, stream
 
 TIME = pa.timestamp("us", "UTC")
 START, MINUTE = 1_767_225_600 * 10**6, 60 * 10**6
@@ -50,9 +50,9 @@ def load(store, times, name="t", *, first=0, sealed=0.8, file_rows=250):
     return topic
 
 
-def ordered(store, **options):
+def ordered(store, create=stream, **options):
     usual = {"startingOffsets": "earliest", "eventTimeOrder": "at", "maxOffsetsPerTrigger": LIMIT, "columns": "id"}
-    return stream(store, **{name: value for name, value in (usual | options).items() if value is not None})
+    return create(store, **{name: value for name, value in (usual | options).items() if value is not None})
 
 
 def replay(reader):
@@ -262,9 +262,9 @@ def test_plain_limit_warns_once_of_older_unread_records(store, caplog, order, se
 @pytest.mark.parametrize(("limit", "has_watermark", "warnings"), [(1, True, 1), (3, True, 0), (1, False, 0)])
 def test_watermark_on_a_divided_raw_backlog_warns_once(store, caplog, limit, has_watermark, warnings):
     store.create_topic("t").push_many([b"{}"] * 3)
-    reader = ordered(store, eventTimeOrder=None, maxOffsetsPerTrigger=limit, columns="value")
+    reader = ordered(store, adapter_stream, eventTimeOrder=None, maxOffsetsPerTrigger=limit, columns="value")
     if has_watermark:
-        reader.commit({"request": "watermark"})
+        reader.expect_watermark()
     assert sum(map(len, replay(reader))) == 3
     assert sum(record.module == "disorder" for record in caplog.records) == warnings
 
@@ -350,19 +350,18 @@ def test_adapter_can_end_micro_batches_at_the_times_of_another_source(store):
     load(store, SORTED[10:100], first=10)
     start, batches = ordered(store).initialOffset(), []
     for time in (5, 40, 30, 41, 200, 300):
-        reader = ordered(store)
-        reader.commit({"request": "end_before", "start": start, "time": SORTED[time]})
-        start, batch = advance(reader, start)
-        batches.append(ids([batch]))
+        reader = ordered(store, adapter_stream)
+        end = reader.end_now(start, SORTED[time])
+        batches.append(ids([rows(reader, reader.partitions(start, end))]))
+        start = end
     assert batches == [[], list(range(10, 40)), [], [40], list(range(41, 100)), []]
     assert start["v"] == 1
 
 
 def test_adapter_can_end_the_wait_for_a_minimum(store):
     load(store, SORTED[:3])
-    reader = ordered(store, minOffsetsPerTrigger=4)
+    reader = ordered(store, adapter_stream, minOffsetsPerTrigger=4)
     start, _ = advance(reader, reader.initialOffset())
     store.topic("t").push({"id": 3})
     assert advance(reader, start) == (start, [])
-    reader.commit({"request": "end_now", "start": start})
-    assert ids([advance(reader, start)[1]]) == [3]
+    assert ids([rows(reader, reader.partitions(start, reader.end_now(start)))]) == [3]

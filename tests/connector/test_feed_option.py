@@ -150,5 +150,5 @@ def test_feed_table_can_be_read_on_every_spark_but_never_changed(store, topic, m
         with pytest.raises(jjq.InvalidArgument):
             adapter.ask(operation, **arguments)
     with pytest.raises(jjq.InvalidArgument):
-        adapter.source("write", table=feed).streamWriter(StructType().add("id", "long").add("n", "long"), False)
+        adapter.writer(StructType().add("id", "long").add("n", "long"), streaming=True, table=feed)
     assert adapter.scan(feed) == [(1, 10, "insert"), (1, 10, "update_preimage"), (1, 11, "update_postimage")]

@@ -31,7 +31,7 @@ class Frame:
         return given
 
     def rows(self, **arguments):
-        return rows_of(self.ask("scan", cores=1, **arguments).reader)
+        return rows_of(self.ask("scan", cores=1, **arguments).attachment)
 
     def plain_rows(self):
         return rows_of(DefaultSource(self.options).reader(self.schema))
@@ -85,7 +85,7 @@ def test_pruned_queries_equal_the_plain_read_at_the_first_use(store, options):
 def test_a_live_read_sees_new_records_and_topics(store):
     store.create_topic("t1", schema={"n": int, "m": int}, key="m").push({"n": 1, "m": 1})
     frame = Frame(store, subscribePattern="t.", liveRead=True)
-    reader = frame.ask("scan", columns=["n"], filters=at_least(1)).reader
+    reader = frame.ask("scan", columns=["n"], filters=at_least(1)).attachment
     store.create_topic("t2", schema={"n": int, "m": int}).push_many([{"n": 0}, {"n": 2}])
     assert (rows_of(reader), frame.ask("size").reply["bytes"]) == ([{"n": 1}, {"n": 2}], None)
 
@@ -189,7 +189,7 @@ def test_the_conflict_of_an_overwrite_advises_a_new_load(store):
 def reused(store, adapter, **options):
     """Returns a function that runs the tasks of one plan. The adapter, too, keeps the plan of a repeated query."""
     frame = Frame(store, topic="t", **options)
-    reader = frame.ask("scan").reader if adapter else DefaultSource(frame.options).reader(frame.schema)
+    reader = frame.ask("scan").attachment if adapter else DefaultSource(frame.options).attachment(frame.schema)
     tasks = reader.partitions()
     return lambda: sorted((row for task in tasks for each in reader.read(task) for row in each.to_pylist()), key=repr)
 

@@ -13,7 +13,7 @@ import jjq
 from jjq import InvalidArgument, OffsetOutOfRange
 from jjq.engine.maintenance import scheduler
 from pyspark_jjq import DefaultSource
-from pyspark_jjq.adapter import REQUEST_OPTION
+from pyspark_jjq.adapter import requests
 from pyspark_jjq.options.parse import parse_sink, parse_source
 from pyspark_jjq.stores import open_store
 from tests.connector.test_format_reads import Frame
@@ -56,8 +56,8 @@ def test_the_path_may_be_a_url(parse, option, url):
 
 def test_an_option_without_a_value_is_absent(store):
     rows = pa.record_batch({"topic": ["t"], "value": [b"a"]})
-    request = {"operation": "write", "format": {}, "options": {**sink(store).options, "topic": None, "writerId": None}}
-    writer = DefaultSource({REQUEST_OPTION: json.dumps(request)}).writer(from_arrow_schema(rows.schema), False)
+    request = {"operation": "writer", "format": {}, "options": {**sink(store).options, "topic": None, "writerId": None}}
+    writer = requests.writer(request | {"columns": from_arrow_schema(rows.schema).json(), "streaming": False})
     writer.commit([run_task(writer, [rows])])
     assert [topic.name for topic in store.topics()] == ["t"]
 

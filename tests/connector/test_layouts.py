@@ -78,8 +78,8 @@ def test_every_query_has_the_tasks_of_the_plain_source_at_the_first_use(store, s
         step()
         for filters, passes in QUERIES:
             wanted = [[row for row in task if passes(*row)] for task in expected]
-            assert tasks_of(frame.ask("scan", filters=filters, exactTasks=True, cores=1).reader) == wanted
-            assert flat(tasks_of(frame.ask("scan", filters=filters, cores=1).reader)) == flat(wanted)
+            assert tasks_of(frame.ask("scan", filters=filters, exactTasks=True, cores=1).attachment) == wanted
+            assert flat(tasks_of(frame.ask("scan", filters=filters, cores=1).attachment)) == flat(wanted)
 
 
 @pytest.mark.parametrize("options", [{}, pytest.param({"minPartitions": "7"}, marks=slow)])
@@ -87,7 +87,7 @@ def test_every_query_has_the_tasks_of_the_plain_source_at_the_first_use(store, s
 def test_maintenance_changes_neither_the_tasks_of_a_table_nor_its_order(store, key, options):
     def queries(**more):
         request = {"table": adapter.table("t"), "moment": {}, "options": options, **more}
-        return [tasks_of(adapter.call("scan", filters=filters, **request)[1].reader(None)) for filters, _ in QUERIES]
+        return [tasks_of(adapter.call("scan", filters=filters, **request)[1]) for filters, _ in QUERIES]
 
     load(store, key=key)
     adapter = Adapter(store)

@@ -4,7 +4,6 @@ import json
 from typing import Any
 
 import pytest
-from pyspark.sql.types import StructType
 
 import jjq
 from pyspark_jjq import versions
@@ -119,31 +118,19 @@ def test_unsupported_options_are_refused_by_name(
 
 def legacy_table(store: jjq.Store, **options: str) -> Any:
     adapter = Adapter(store)
-    answer, created = adapter.call("stream", table=adapter.table("t"), options=options)
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(versions, "ADMISSION_CONTROL", False)
-        return created.streamReader(StructType.fromJson(answer["schema"]))
+    return adapter.call("stream", table=adapter.table("t"), options=options)[1]
 
 
 def test_table_continues_a_checkpoint_with_a_limit_and_an_ending(store: jjq.Store) -> None:
     topic = store.create_topic("t")
     topic.push(b"a")
-    at, _ = trigger(legacy_table(store))
+    at, _ = trigger(legacy(store, startingOffsets="earliest"))
     topic.push_many([b"b", b"c", b"d", b"e"])
     reader = legacy_table(store, maxOffsetsPerTrigger="2", endingOffsets='{"t":{"0":4}}')
-    reader.commit({"request": "available_now"})
-    reader.latestOffset()
+    reader.stop_at_current_ends()
     for expected in ([b"b", b"c"], [b"d"], []):
-        reader.commit({"request": "end", "start": at, "limited": True})
-        at, found = trigger(reader, at)
-        assert found == expected
-
-
-def test_limit_is_refused_with_a_jar_that_sends_no_start(store: jjq.Store) -> None:
-    store.create_topic("t")
-    reader = legacy_table(store, maxOffsetsPerTrigger="2")
-    with pytest.raises(jjq.InvalidArgument):
-        trigger(reader)
+        at, found = advance(reader, at)
+        assert [row["value"] for row in found] == expected
 
 
 @pytest.mark.parametrize("create", [legacy, stream])

@@ -1,10 +1,7 @@
-"""The source, sink and child process of real-time mode, without a JVM."""
+"""The source and sink of real-time mode, without a JVM."""
 
-import base64
 import pickle
 import random
-import subprocess
-import sys
 from datetime import UTC, datetime
 
 import pyarrow as pa
@@ -15,7 +12,6 @@ import jjq
 from pyspark_jjq.adapter import real_time
 from pyspark_jjq.adapter.table import Table
 from pyspark_jjq.real_time import source as source_module
-from pyspark_jjq.real_time.__main__ import ERROR, HEADER, OK, READY
 from tests.support import losses
 from tests.support.costs import counting
 from tests.support.readers import advance, drain, json_round_trip, location_option, stream
@@ -29,15 +25,15 @@ def request(store, options):
     return {"store": location_option(store), "table": table, "options": {k: str(v) for k, v in options.items()}}
 
 
-def loaded(answer):
-    return pickle.loads(base64.b64decode(answer["role"]))
+def loaded(role):
+    return pickle.loads(pickle.dumps(role))
 
 
 class Query:
     """Does what the Java adapter does for a source."""
 
     def __init__(self, store, **options):
-        self.source = loaded(real_time.source(request(store, options)))
+        self.source = loaded(real_time.source(request(store, options))[1])
         self.driver = stream(store, startingOffsets="earliest", **options)
         self.at = json_round_trip(self.driver.initialOffset())
 
@@ -262,27 +258,6 @@ def test_round_trips_do_not_grow_with_the_partitions(shared):
     with counting() as reading:
         query.take(2000, 60)
     assert (writing.round_trips, reading.round_trips) == (1, 2)
-
-
-@pytest.mark.slow
-@pytest.mark.embedded
-def test_child_acknowledges_rows_and_reports_an_error(store):
-    def ask(kind, body):
-        child.stdin.write(HEADER.pack(kind, len(body)) + body)
-        child.stdin.flush()
-        status, length = HEADER.unpack(child.stdout.read(HEADER.size))
-        return status, child.stdout.read(length).partition(b":")[0]
-
-    topic, batch = numbered(store, 1), pa.record_batch({"id": [1]})
-    command = [sys.executable, "-m", "pyspark_jjq.real_time"]
-    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as child:
-        assert child.stdout.read(len(READY)) == READY
-        ask(b"L", base64.b64decode(sink_for(store, batch)["role"]))
-        ask(b"B", b'{"index": 0}')
-        assert ask(b"W", message(batch)) == (OK, b"")
-        assert topic.offsets()[0].end == 2
-        store.delete_topic("t")
-        assert ask(b"W", message(batch)) == (ERROR, b"TopicNotFound")
 
 
 @pytest.mark.parametrize(("resumes", "rows", "warnings"), [(True, 0, 1), (True, 1, 0), (False, 0, 0)])

@@ -90,9 +90,8 @@ def test_scans_of_one_query_see_one_version_whenever_swaps_come(store, key):
     adapter, planned = Adapter(store), []
     table = adapter.table("t")
     for n in range(1, 6):
-        answer, source = adapter.call("scan", table=table, moment={})
+        answer, reader = adapter.call("scan", table=table, moment={})
         replace(store, n)
-        reader = source.reader(None)
         planned.append((reader, reader.partitions(), answer["moment"]))
     assert store.maintain().errors == []
     for n, (reader, tasks, shared) in enumerate(planned):

@@ -37,7 +37,7 @@ def plan(store, **options):
 
 def plan_by_size(store, **options):
     """The plan of a query that cannot observe its tasks."""
-    reader = Frame(store, topic="t", latestByKey=True, metadata=",".join(METADATA), **options).ask("scan").reader
+    reader = Frame(store, topic="t", latestByKey=True, metadata=",".join(METADATA), **options).ask("scan").attachment
     return reader, reader.partitions()
 
 

@@ -177,7 +177,7 @@ def test_ranges_of_event_time_repeat(store, events, monkeypatch, size):
 @pytest.mark.parametrize("read", ["filtered_log", pytest.param("table", marks=pytest.mark.slow)])
 def test_two_loads_through_the_adapter_agree(store, monkeypatch, read):
     def tasks(**request):
-        reader = Frame(store, topic="t", **options).ask("scan", cores=1, **request).reader
+        reader = Frame(store, topic="t", **options).ask("scan", cores=1, **request).attachment
         return contents(reader, reader.partitions())
 
     use_size(monkeypatch, "large")
@@ -218,8 +218,8 @@ def test_a_large_micro_batch_is_divided_by_size_and_planned_once(store, monkeypa
 def test_a_query_that_cannot_observe_its_tasks_is_divided_by_size(store, monkeypatch):
     large_records(store, monkeypatch)
     frame = Frame(store, topic="t")
-    assert len(frame.ask("scan", exactTasks=True).reader.partitions()) == 1
-    assert len(frame.ask("scan", cores=8).reader.partitions()) == 3
+    assert len(frame.ask("scan", exactTasks=True).attachment.partitions()) == 1
+    assert len(frame.ask("scan", cores=8).attachment.partitions()) == 3
 
 
 @pytest.mark.embedded

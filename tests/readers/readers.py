@@ -19,14 +19,13 @@ import polars as pl
 import pyarrow as pa
 import pyarrow.parquet as pq
 from kafka.record.memory_records import MemoryRecords
-from pyspark.sql.types import StructType
 
 import jjq
 from jjq.cli import main
 from jjq.integration import to_us
 from jjq.server.kafka.codes import Code
 from pyspark_jjq import DefaultSource
-from pyspark_jjq.adapter import REQUEST_OPTION
+from pyspark_jjq.adapter import requests
 from tests.readers.model import KEYED, KEYS, KINDS, PARTITIONS, TABLES, Change, Model
 from tests.support import readers as spark
 from tests.support.kafka import Wire
@@ -313,10 +312,10 @@ def spark_stream_of_latest_changes(read):
 
 
 def catalog_request(read, operation, **arguments):
-    """Sends a request as the catalog's Java adapter does. Returns the answer and the data source."""
+    """Sends a request as the catalog's Java adapter does. Returns the reply and any reader."""
     request = {"operation": operation, "catalog": "jjq", "store": spark.location_option(read.store), "options": {}}
-    source = DefaultSource({REQUEST_OPTION: json.dumps(request | arguments)})
-    return json.loads(source.schema()[0].metadata["answer"]), source
+    answer = requests.answer(json.dumps(request | arguments))
+    return json.loads(json.dumps(answer.reply)), answer.attachment
 
 
 @reader("catalog_table", Model.table, (*KEYED, "plain"))
@@ -328,8 +327,7 @@ def catalog(read, namespace=(), past=False, **options):
     time = {"timestamp": to_us(read.model.noted_time)} if past else {}
     loaded, _ = catalog_request(read, "load", namespace=namespace, name="t", options=options, **time)
     counted = loaded["counted"] and catalog_request(read, "count", table=loaded["table"], moment={})[0]
-    answer, source = catalog_request(read, "scan", table=loaded["table"], options=options, moment={})
-    scan = source.reader(StructType.fromJson(answer["schema"]))
+    _, scan = catalog_request(read, "scan", table=loaded["table"], options=options, moment={})
     found = run_tasks(read, scan, scan.partitions())
     assert not counted or counted["count"] == len(found)
     return found
@@ -347,8 +345,7 @@ def format_with_adapter(read, past=False, **options):
     request = {"options": given, "format": {"schema": DefaultSource(given).schema().json(), "inferred": True}}
     request["moment"] = catalog_request(read, "size", moment={}, **request)[0]["moment"]
     counted = not options and catalog_request(read, "count", **request)[0]
-    answer, source = catalog_request(read, "scan", cores=1, **request)
-    scan = source.reader(StructType.fromJson(answer["schema"]))
+    _, scan = catalog_request(read, "scan", cores=1, **request)
     found = run_tasks(read, scan, scan.partitions())
     assert not counted or counted["count"] == len(found)
     return found

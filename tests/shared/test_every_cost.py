@@ -13,11 +13,13 @@ from typing import NamedTuple
 import numpy as np
 import pyarrow as pa
 import pytest
+from pyspark.sql.types import StructType
 
 import jjq
 from jjq.api.correction_methods import CorrectionMethods
 from jjq.engine.change_feed import steps
 from jjq.format import spill
+from pyspark_jjq.adapter.requests import stream_reader
 from tests.support import readers
 from tests.support.costs import counting
 from tests.support.proxy import proxy
@@ -305,6 +307,23 @@ def sizes(shared_database, minio):
         patch.setattr(spill, "BUFFER_BYTES", 8 << 20)
         with Shared(shared_database, minio.new_bucket().through(counted.port)) as shared:
             yield Tables(shared, counted, N), Tables(shared, counted, 10 * N)
+
+
+@pytest.mark.slow
+def test_a_pruned_stream_downloads_no_more_than_one_with_the_option_columns(sizes):
+    _, t = sizes
+    topic = t.create(key=None)
+
+    def download(used=None, **options):
+        with t.measuring(topic) as (store, _):
+            stream = readers.adapter_stream(store, subscribe=topic.name, startingOffsets="earliest", **options)
+            tasks = stream.partitions(start := stream.initialOffset(), stream.next_end(start, limited=False))
+            reader = stream_reader(stream, {} if used is None else {"used": used.json()}).attachment
+            assert sum(len(piece) for task in tasks for piece in reader.read(task)) == t.size
+        return t.cost.bytes
+
+    pruned = download(StructType().add("id", "long").add("c3", "double"))
+    assert pruned <= download(columns="id,c3") + 10_000 < download() / 4
 
 
 @pytest.mark.slow

@@ -19,10 +19,9 @@ from tests.spark.programs.real_time_job import SETTINGS, writer_of
 from tests.spark.test_catalog_columnar import NESTED, VALUES, draw
 from tests.support.brokers import create_token_secret, serving
 from tests.support.cluster import wait_until
+from tests.support.host_processes import TASK, descendants, is_running
 
 pytestmark = pytest.mark.skipif(SPARK < (4, 2), reason="real-time mode needs Spark 4.2")
-
-CHILD = "pyspark_jjq.real_time"
 
 
 @pytest.fixture
@@ -64,36 +63,25 @@ def await_checkpoint(query):
     wait_until(lambda: query.awaitTermination(0.1) or len(query.recentProgress) > before)
 
 
-def processes():
-    listed = subprocess.run(["ps", "-Aww", "-o", "pid=,ppid=,args="], capture_output=True, text=True, check=True).stdout
-    return {int(pid): (int(parent), args) for pid, parent, args in (row.split(None, 2) for row in listed.splitlines())}
-
-
-def descendants(root, command):
-    found, own = processes(), [root]
-    for pid in own:
-        own.extend(child for child, (parent, _) in found.items() if parent == pid)
-    return sorted(pid for pid in own[1:] if command in found[pid][1])
-
-
 def test_one_checkpoint_alternates_between_the_modes(session, store, checkpoint):
     topic = store.create_topic("t", schema={"id": int}, partitions=3)
     rows = session.readStream.options(where="id >= 10", minPartitions=2, subscriber="s").table("jjq.t")
     catching_up = writer_of(rows, checkpoint).outputMode("append").trigger(availableNow=True)
     push(topic, range(100))
     catching_up.toTable("jjq.out").awaitTermination()
+    earlier = descendants(os.getpid(), TASK)  # idle after the micro-batches
     query = writer_of(rows, checkpoint).toTable("jjq.out")
     push(topic, range(100, 200))
     await_rows(query, store, 190)
-    children = descendants(os.getpid(), CHILD)
+    children = descendants(os.getpid(), TASK) - earlier
     await_checkpoint(query)
     push(store.alter_topic("t", partitions=24), range(200, 300))
     await_rows(query, store, 290)
     await_checkpoint(query)
     wait_until(lambda: sum(store.subscriber("s").positions().values()) == 300)
-    assert set(descendants(os.getpid(), CHILD)) <= set(children)
+    assert descendants(os.getpid(), TASK) - earlier <= children
     query.stop()
-    wait_until(lambda: not descendants(os.getpid(), CHILD))  # Spark cancels tasks asynchronously
+    wait_until(lambda: descendants(os.getpid(), TASK) <= earlier)  # Spark cancels tasks asynchronously
     push(topic, range(300, 400))
     catching_up.toTable("jjq.out").awaitTermination()
     assert ids(store) == list(range(10, 400))
@@ -121,7 +109,7 @@ def test_every_type_reaches_a_keyed_table_through_a_broker(session, tmp_path_fac
         topic.push_table(table)
         topic.delete_many(range(5))
         await_rows(query, store, 55)
-        for pid in descendants(os.getpid(), CHILD):
+        for pid in descendants(os.getpid(), TASK):
             for file in Path("/proc").glob(f"{pid}/[ce][mn][dv]*"):  # cmdline and environ
                 assert token.encode() not in file.read_bytes()
         query.stop()
@@ -132,7 +120,7 @@ def test_every_type_reaches_a_keyed_table_through_a_broker(session, tmp_path_fac
 def test_errors_stop_the_query_before_its_batch_ends(session, store, checkpoint):
     topic = store.create_topic("t", schema={"id": int})
     store.create_topic("out", schema={"id": int}, key="id")
-    rows = session.readStream.table("jjq.t")
+    rows, earlier = session.readStream.table("jjq.t"), descendants(os.getpid(), TASK)
     topic.push_many([{"id": None}, {"id": 1}])
     with pytest.raises(StreamingQueryException, match=r"InvalidArgument|SchemaMismatch"):
         writer_of(rows, checkpoint, "1 hour").toTable("jjq.out").awaitTermination(60)
@@ -142,7 +130,7 @@ def test_errors_stop_the_query_before_its_batch_ends(session, store, checkpoint)
     with pytest.raises(StreamingQueryException, match="DataLoss"):
         query.awaitTermination(60)
     assert ids(store) == [1]
-    wait_until(lambda: not descendants(os.getpid(), CHILD))
+    wait_until(lambda: descendants(os.getpid(), TASK) <= earlier)
 
 
 @pytest.mark.exhaustive
@@ -174,11 +162,11 @@ def test_no_row_is_lost_when_a_child_an_executor_and_the_driver_are_killed(store
         assert set(ids(store)) == set(sent)
 
     def kill(pid):
-        children = descendants(driver.pid, CHILD)
+        children = descendants(driver.pid, TASK)
         send()
         os.kill(pid, signal.SIGKILL)
         send()
-        wait_until(lambda: not any(CHILD in args for each, (_, args) in processes().items() if each in children))
+        wait_until(lambda: not any(map(is_running, children)))
 
     @contextlib.contextmanager
     def running(master):
@@ -193,10 +181,10 @@ def test_no_row_is_lost_when_a_child_an_executor_and_the_driver_are_killed(store
                     os.killpg(process.pid, signal.SIGKILL)
 
     with running("local-cluster[1,1,1024]") as driver:
-        wait_until(lambda: driver.poll() is not None or descendants(driver.pid, CHILD))
+        wait_until(lambda: driver.poll() is not None or descendants(driver.pid, TASK))
         await_all()
-        for command, index in ((CHILD, 0), (CHILD, 1), ("CoarseGrainedExecutorBackend", 0)):
-            kill(descendants(driver.pid, command)[index])
+        for command, index in ((TASK, 0), (TASK, 1), ("CoarseGrainedExecutorBackend", 0)):
+            kill(sorted(descendants(driver.pid, command))[index])
             await_all()
         kill(driver.pid)
     send()
@@ -214,10 +202,11 @@ def test_micro_batches_resume_after_real_time_mode_discarded_an_unfinished_one(s
         catching_up.toTable("jjq.out").awaitTermination()
     for file in checkpoint.glob("commits/*1*"):
         file.unlink()
+    earlier = descendants(os.getpid(), TASK)
     query = writer_of(rows, checkpoint, "1 hour").toTable("jjq.out")
     await_rows(query, store, 3)
     query.stop()
-    wait_until(lambda: not descendants(os.getpid(), CHILD))
+    wait_until(lambda: descendants(os.getpid(), TASK) <= earlier)
     push(topic, [2])
     catching_up.toTable("jjq.out").awaitTermination()
     assert ids(store) == [0, 1, 1, 1, 2]

@@ -1,7 +1,6 @@
-"""`register` outside the shared session: on a cluster, on Spark Connect, without a compiler and on a slow driver."""
+"""`register` outside the shared session: on a cluster, on Spark Connect and without a compiler."""
 
 import os
-import subprocess
 import sys
 
 import pytest
@@ -9,7 +8,6 @@ import pytest
 import pyspark_jjq
 from jjq import JjqError
 from pyspark_jjq.adapter import jar
-from spark_jobs import submit
 from tests.spark.test_deploy import PROGRAMS, catalog_jar, rows, run, store, with_connect  # noqa: F401
 
 # ruff: noqa: F811
@@ -35,14 +33,6 @@ def test_streams_on_a_cluster_continue_across_register(store, spark_home, tmp_pa
 def test_the_format_uses_the_jar_of_a_spark_connect_server(store, catalog_jar, tmp_path):
     run(sys.executable, PROGRAMS / "register_job.py", store.path, catalog_jar, where=tmp_path)
     check_results(store)
-
-
-@pytest.mark.exhaustive
-def test_a_slow_source_is_started_again_and_none_outlives_its_query(tmp_path):
-    command, environment = [sys.executable, PROGRAMS / "source_start_job.py"], os.environ | submit.spark_environment()
-    done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
-    assert (done.returncode, done.stdout.split()[-1:]) == (0, ["2"]), done.stderr[-3000:]
-    assert done.stderr.count("toTable has created topic 'copy'") == 1
 
 
 def test_register_only_warns_if_the_adapter_cannot_be_compiled(spark, store, monkeypatch, caplog):

@@ -1,5 +1,6 @@
 """Uses each Spark feature once, for `./run test`. It is one test, so that only one process starts Spark."""
 
+import os
 from datetime import UTC, datetime
 
 import pytest
@@ -13,6 +14,7 @@ from tests.spark.test_catalog_real_time import await_rows
 from tests.spark.test_catalog_writes import UPSERT, refused
 from tests.support.adapter import ADAPTER_SETTING
 from tests.support.brokers import serving
+from tests.support.host_processes import DRIVER, descendants
 
 # ruff: noqa: F811
 
@@ -24,6 +26,20 @@ def rows(frame):
 def finish(writer, checkpoint, table=None):
     writer = writer.trigger(availableNow=True).option("checkpointLocation", str(checkpoint))
     (writer.toTable(table) if table else writer.start()).awaitTermination()
+
+
+def stream_in_four_python_processes(spark, store, checkpoint):
+    """The host, the driver's child, and a child each for reading and writing. Spark starts none of its own."""
+    before = descendants(os.getpid(), "pyspark.daemon") | descendants(os.getpid(), "pyspark_jjq.host")
+    source = spark.readStream.format("jjq").load(store.location, topic="log", startingOffsets="earliest")
+    finish(
+        source.select("id").coalesce(1).writeStream.format("jjq").options(path=store.location, topic="first"),
+        checkpoint,
+    )
+    assert stored(store, "first") == [(1,), (2,), (3,)]
+    assert descendants(os.getpid(), "pyspark.daemon") <= before
+    assert len(descendants(os.getpid(), DRIVER)) == 1
+    assert len(descendants(os.getpid(), "pyspark_jjq.host") - before) <= 4
 
 
 def batches_through_a_broker(spark, store, _):
@@ -134,6 +150,7 @@ def real_time_mode(spark, store, checkpoint):
 
 
 STEPS = (
+    stream_in_four_python_processes,
     batches_through_a_broker,
     decoded_stream_without_the_adapter,
     format_in_update_mode,

@@ -7,6 +7,7 @@ from pyspark.sql.streaming.datasource import ReadAllAvailable
 
 import jjq
 from pyspark_jjq import DefaultSource
+from pyspark_jjq.adapter.stream import AdapterStream
 from pyspark_jjq.options import selection
 from pyspark_jjq.read.admission_stream import StreamReader
 from pyspark_jjq.read.reader import BatchReader
@@ -39,6 +40,11 @@ def stream(store: jjq.Store, **options: Any) -> StreamReader:
     return reader
 
 
+def adapter_stream(store: jjq.Store, **options: Any) -> AdapterStream:
+    data_source = source(store, **options)
+    return AdapterStream(*data_source.stream_arguments(data_source.schema()))
+
+
 def rows(reader: BatchReader | StreamReader, partitions: Any) -> list[dict[str, Any]]:
     return [row for part in partitions for piece in reader.read(part) for row in piece.to_pylist()]
 
@@ -58,7 +64,10 @@ def number(count: int, first: int = 0) -> list[bytes]:
 
 def advance(reader: StreamReader, start: dict[str, Any]) -> tuple[dict[str, Any], list[dict[str, Any]]]:
     """The end of the next micro-batch and its rows."""
-    end = json_round_trip(reader.latestOffset(start, reader.getDefaultReadLimit()))
+    if isinstance(reader, AdapterStream):
+        end = json_round_trip(reader.next_end(start, limited=True))
+    else:
+        end = json_round_trip(reader.latestOffset(start, reader.getDefaultReadLimit()))
     if end != start:
         reader.commit(start)
     return end, rows(reader, reader.partitions(start, end))

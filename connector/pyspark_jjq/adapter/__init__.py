@@ -1,3 +1,3 @@
-"""The Spark SQL catalog. The adapter in `java/` passes Spark's calls to `requests`, through the data source."""
+"""The SQL catalog, and the adapter of the format. The classes in `java/` pass Spark's calls to `requests`."""
 
-REQUEST_OPTION = "jjq.catalog"  # a private option of the data source: the adapter's request, as JSON
+LINK_VERSION = "1"  # must equal that of Host.java; raise both when a request or reply changes

@@ -12,7 +12,7 @@ from pyspark_jjq.adapter.changes_clause import range_options, without_parsed
 from pyspark_jjq.adapter.options import CLAUSE
 
 _SUFFIX = "$feed"
-_WRITES = ("write", "begin", "truncate", "delete", "real_time_sink")
+_WRITES = ("writer", "begin", "truncate", "delete", "real_time_sink")
 
 
 def with_feed_option(text: str) -> str:

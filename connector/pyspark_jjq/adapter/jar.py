@@ -6,6 +6,7 @@ import atexit
 import contextlib
 import functools
 import hashlib
+import itertools
 import json
 import os
 import re
@@ -20,9 +21,8 @@ from pathlib import Path
 import pyspark
 from pyspark.find_spark_home import _find_spark_home
 
-from jjq import JjqError
-from pyspark_jjq.versions import SPARK
-
+# `register` imports this module before it starts the host, so it imports neither jjq nor `versions`, which load Arrow.
+SPARK = tuple(map(int, pyspark.__version__.split(".")[:2]))
 _VERSIONED = re.compile(rb"// since Spark (\d+)\.(\d+).*?// end", re.DOTALL)
 # Calls of static interface methods need the class files of Java 8.
 _JANINO = (
@@ -46,6 +46,8 @@ def sources() -> dict[str, bytes]:
 
 def write_jar(target: Path, java_home: str | None = None, class_path: str | None = None) -> None:
     """Compile the adapter and replace `target` atomically. The defaults are the Java and Spark that pyspark starts."""
+    from jjq import JjqError
+
     java_home = java_home or os.environ.get("JAVA_HOME")
     java = os.path.join(java_home, "bin", "java") if java_home else "java"
     class_path = class_path or os.pathsep.join(map(str, sorted(Path(_find_spark_home(), "jars").glob("*.jar"))))
@@ -70,6 +72,11 @@ def write_jar(target: Path, java_home: str | None = None, class_path: str | None
         with zipfile.ZipFile(jar, "w", zipfile.ZIP_DEFLATED) as archive:
             for each in sorted(classes.rglob("*.class")):
                 archive.write(each, each.relative_to(classes))
+            # Spark matches the name of a format in any case, but not the name of a class.
+            entry = (classes / "jjq" / "DefaultSource.class").read_bytes()
+            for letters in list(itertools.product("jJ", "jJ", "qQ"))[1:]:
+                name = f"{''.join(letters)}/DefaultSource"
+                archive.writestr(f"{name}.class", entry.replace(b"jjq/DefaultSource", name.encode()))
         jar.replace(target)
 
 
@@ -108,6 +115,8 @@ def _process_directory() -> Path:
 
 
 if __name__ == "__main__":  # run by `jjq spark-jar FILE`
+    from jjq import JjqError
+
     try:
         write_jar(Path(sys.argv[1]))
     except JjqError as failure:

@@ -2,22 +2,22 @@
 
 from __future__ import annotations
 
-import base64
 import contextlib
-import pickle
+import json
 from collections.abc import Iterable, Mapping
 from typing import Any
 
 from pyspark.sql.types import StructField, StructType
 
 from jjq import Forbidden, InvalidArgument, Store
+from pyspark_jjq.adapter import columnar
 from pyspark_jjq.adapter.format_reads import FormatRead, without_column_options
 from pyspark_jjq.adapter.names import Request
 from pyspark_jjq.adapter.options import Connection
+from pyspark_jjq.adapter.stream import pruned
 from pyspark_jjq.adapter.table import Table
 from pyspark_jjq.adapter.writes import check_defaults, check_update_mode, sink_options_of
 from pyspark_jjq.options.parse import parse_source
-from pyspark_jjq.read import columnar
 from pyspark_jjq.read.rows import METADATA_TYPES, Rows
 from pyspark_jjq.real_time.sink import Sink
 from pyspark_jjq.real_time.source import Source
@@ -34,7 +34,7 @@ _MICRO_BATCH_READS = (
 _MICRO_BATCH_WRITES = ("writerId", "batchId", "txnAppId", "txnVersion")
 
 
-def source(request: Request) -> dict[str, Any]:
+def source(request: Request) -> tuple[dict[str, Any], Source]:
     if "format" in request:
         read = FormatRead.of(request)
         given, whole, inferred = to_read(read.given, read.schema), read.schema, read.inferred
@@ -62,10 +62,15 @@ def source(request: Request) -> dict[str, Any]:
                 "another trigger"
             )
     rows = Rows.of([topic], schema, without_column_options(options), inferred=inferred)
-    return {"role": _pickled(Source(options, rows, topic)), "topic": topic.name, "tasks": options.min_partitions or 1}
+    sent = rows
+    if "used" in request:
+        used = {field.name: field for field in StructType.fromJson(json.loads(request["used"]))}
+        sent = pruned(rows, StructType(list((used | {name: schema[name] for name in place}).values())))
+    reply = {"topic": topic.name, "tasks": options.min_partitions or 1, "schema": sent.schema.jsonValue()}
+    return reply, Source(options, rows, topic, sent)
 
 
-def sink(request: Request) -> dict[str, Any]:
+def sink(request: Request) -> Sink:
     given = sink_options_of(request)
     _refuse(given, _MICRO_BATCH_WRITES, "writes at least once")
     schema = StructType.fromJson(request["schema"])
@@ -81,7 +86,7 @@ def sink(request: Request) -> dict[str, Any]:
         warn_if_new(open_store(options.path).topic(request["table"]["topic"]))
     if "query_id" in request:
         _forget_unfinished(open_store(options.path), request["query_id"], request["batch"])
-    return {"role": _pickled(Sink(options, schema))}
+    return Sink(options, schema)
 
 
 def _forget_unfinished(store: Store, query_id: str, batch: int) -> None:
@@ -102,7 +107,3 @@ def _refuse(given: Mapping[str, str], names: Iterable[str], reason: str) -> None
                 f"{name} is not for real-time mode, which {reason}; remove the option or use another trigger",
                 option=name,
             )
-
-
-def _pickled(role: Source | Sink) -> str:
-    return base64.b64encode(pickle.dumps(role)).decode()

@@ -7,25 +7,36 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
-from pyspark.sql.datasource import DataSourceReader
-from pyspark.sql.types import StringType, StructField, StructType
+from pyspark.sql.datasource import CaseInsensitiveDict
+from pyspark.sql.types import StructType
 
 from jjq import InvalidArgument, Topic, TopicDeleted
-from pyspark_jjq.adapter import ddl, deletes, description, namespaces, real_time, version_tables, views, writes
+from pyspark_jjq.adapter import (
+    columnar,
+    ddl,
+    deletes,
+    description,
+    namespaces,
+    real_time,
+    version_tables,
+    views,
+    writes,
+)
 from pyspark_jjq.adapter.cutoffs import FirstRows
+from pyspark_jjq.adapter.feed_tables import with_feed_option
 from pyspark_jjq.adapter.format_reads import FormatRead, FormatReader
 from pyspark_jjq.adapter.moment import point_in, topic_in
 from pyspark_jjq.adapter.names import CHANGES, Request
 from pyspark_jjq.adapter.options import Connection
 from pyspark_jjq.adapter.scan import QueryReader, TableReader
+from pyspark_jjq.adapter.stream import AdapterStream, MicroBatchReader, pruned
 from pyspark_jjq.adapter.table import Table
+from pyspark_jjq.errors import OLD_JAR
 from pyspark_jjq.options.parse import parse_source, warn_ignored
-from pyspark_jjq.read import columnar
+from pyspark_jjq.source import DefaultSource
+from pyspark_jjq.write.writer import BatchWriter, StreamWriter
 
-_OLD_JAR = "the catalog's jar is from another version of jjq; write it again with `jjq spark-jar`"
 _REFUSALS = {
-    "changes": "a change feed has no column of versions, which CHANGES needs; read the change feed with the option "
-    "readChangeFeed (from Spark 4.3), or as the table `NAME$feed`",
     "row_changes": "the changes of a keyed table can only be appended to, so name it outside the schema changes. For a "
     "table without a key, write the jar again with `jjq spark-jar`",
     "default": "a new column is null in the existing rows, so add it without DEFAULT, and then run ALTER TABLE … ALTER "
@@ -41,21 +52,25 @@ _REFUSALS = {
 
 @dataclass(frozen=True)
 class Answer:
-    """The reply to the adapter, and for a read, the reader or the stream's options that Spark asks for next."""
-
     reply: Any
-    reader: DataSourceReader | None = None
-    options: Mapping[str, str] | None = None
-    inferred: bool = True  # the stream's columns came from its topics
+    attachment: Any = None  # a stream, or the reader or writer that the tasks run
 
-    def as_schema(self) -> StructType:
-        return StructType([StructField("answer", StringType(), metadata={"answer": json.dumps(self.reply)})])
+
+def _normalized(request: Request) -> str:
+    if "options" in request:  # some versions of Spark pass on `.option(name, None)`
+        request = {
+            **request,
+            "options": {name: value for name, value in request["options"].items() if value is not None},
+        }
+    return with_feed_option(json.dumps(request))
 
 
 def answer(text: str) -> Answer:
-    request = json.loads(text)
+    request = json.loads(_normalized(json.loads(text)))
     if version_tables.is_about(request):
         return Answer(*version_tables.answer(request))
+    if request["operation"] == "real_time_sink":
+        return Answer(None, real_time.sink(request))
     if (read := _READS.get(request["operation"])) is None:
         return Answer(_STATEMENTS.get(request["operation"], _refuse)(request))
     try:
@@ -64,8 +79,13 @@ def answer(text: str) -> Answer:
         return read(request)
 
 
+def writer(request: Request) -> BatchWriter | StreamWriter:
+    text, schema = _normalized(request), StructType.fromJson(json.loads(request["columns"]))
+    return writes.stream_writer(text, schema) if request["streaming"] else writes.batch_writer(text, schema)
+
+
 def _refuse(request: Request) -> None:
-    raise InvalidArgument(_REFUSALS.get(request.get("statement", ""), _OLD_JAR))
+    raise InvalidArgument(_REFUSALS.get(request.get("statement", ""), OLD_JAR))
 
 
 def _reader(request: Request) -> tuple[QueryReader, dict[str, Any], Topic | None]:
@@ -87,10 +107,12 @@ def _reader(request: Request) -> tuple[QueryReader, dict[str, Any], Topic | None
 
 
 def _read_format(request: Request, schema: StructType) -> dict[str, Any]:
-    """The schema of the rows that Python sends and, if those are messages, of the columns in them."""
-    if columnar.is_used(request.get("columnar", "false"), schema):
-        return {"schema": columnar.MESSAGES.jsonValue(), "columns": schema.jsonValue()}
-    return {"schema": schema.jsonValue()}
+    """The columns that the tasks send, and whether Spark gets them as columns or as rows."""
+    return {"schema": schema.jsonValue(), "columnar": columnar.is_used(request.get("columnar", "false"), schema)}
+
+
+def _schema(request: Request) -> Answer:
+    return Answer(DefaultSource(CaseInsensitiveDict(request["options"])).schema().jsonValue())
 
 
 def _scan(request: Request) -> Answer:
@@ -101,10 +123,9 @@ def _scan(request: Request) -> Answer:
     reader.numbered_tasks = request.get("numberedTasks", False)
     warn_ignored(() if "format" in request else reader.options.ignored)
     reply = _read_format(request, reader.rows.schema)
-    reader.rows = replace(reader.rows, as_messages="columns" in reply)
     filters = zip(request.get("filters", ()), request.get("filterTexts", ()), strict=False)
     used = ", ".join(text for each, text in filters if reader.uses(each))
-    return Answer(reply | {"moment": moment, "filters": used}, reader=reader)
+    return Answer(reply | {"moment": moment, "filters": used}, reader)
 
 
 def _count(request: Request) -> Answer:
@@ -125,22 +146,30 @@ def _size(request: Request) -> Answer:
     return Answer({"bytes": reader.size(topic), "moment": moment})
 
 
-def _format_stream(request: Request) -> Answer:
-    read = FormatRead.of(request)
-    options, reply = (
-        read.options(),
-        _read_format(request, read.select([*request.get("columns", ()), *read.schema.names])),
-    )
-    reply |= {"ordered": options.event_time_order is not None, "name": str(options.selection)}
-    return Answer(reply, options=read.given, inferred=read.inferred)
+def _open_stream(options: Mapping[str, str], schema: StructType, *, inferred: bool, warned: bool) -> Answer:
+    source = DefaultSource(dict(options))
+    source._inferred, source._warned = inferred, warned
+    stream = AdapterStream(*source.stream_arguments(schema))
+    reply = {"ordered": stream.options.event_time_order is not None, "max_rows": stream.max_rows}
+    return Answer(reply | {"name": str(stream.options.selection)}, stream)
+
+
+def stream_reader(stream: AdapterStream, request: Request) -> Answer:
+    """The reader of a micro-batch whose query uses only the columns in `used`, if the request has those."""
+    rows = stream.rows
+    if "used" in request:
+        rows = pruned(rows, StructType.fromJson(json.loads(request["used"])))
+    return Answer(_read_format(request, rows.schema), MicroBatchReader(stream.options, rows, stream.policy))
 
 
 def _stream(request: Request) -> Answer:
     if "format" in request:
-        return _format_stream(request)
+        read = FormatRead.of(request)
+        schema = read.select([*request.get("columns", ()), *read.schema.names])
+        return _open_stream(read.given, schema, inferred=read.inferred, warned=read.inferred)  # load() has warned
     table = Table.from_json(request["table"])
     options = Connection(request["store"]).stream(table.topic, request["options"])
-    table.check_feed(parsed := parse_source(options))
+    table.check_feed(parse_source(options))
     if table.latest or table.as_of_us is not None or table.version is not None:
         raise InvalidArgument(
             f"a stream reads changes, not the rows at one time; read the table {CHANGES}.`{table.topic}` of this catalog, "
@@ -148,11 +177,17 @@ def _stream(request: Request) -> Answer:
         )
     # Before 4.2, Spark does not say whether it expects the metadata columns after the others.
     expected = request.get("columns", [*table.schema.names, *table.metadata.names])
-    reply = _read_format(request, table.select([*expected, *table.schema.names]))
-    return Answer(reply | {"ordered": parsed.event_time_order is not None}, options=options)
+    return _open_stream(options, table.select([*expected, *table.schema.names]), inferred=True, warned=False)
 
 
-_READS = {"scan": _scan, "count": _count, "size": _size, "stream": _stream}
+_READS: dict[str, Callable[[Request], Answer]] = {
+    "schema": _schema,
+    "scan": _scan,
+    "count": _count,
+    "size": _size,
+    "stream": _stream,
+    "real_time_source": lambda request: Answer(*real_time.source(request)),
+}
 _STATEMENTS: dict[str, Callable[[Request], Any]] = {
     "namespaces": namespaces.children,
     "namespace_exists": namespaces.exists,
@@ -175,7 +210,5 @@ _STATEMENTS: dict[str, Callable[[Request], Any]] = {
     "can_delete": deletes.can_delete,
     "truncate": deletes.truncate,
     "delete": deletes.delete,
-    "real_time_source": real_time.source,
-    "real_time_sink": real_time.sink,
     "refuse": _refuse,
 }

@@ -42,7 +42,7 @@ Ends = Sequence[Sequence[int]]  # the end offset and lineage of each partition
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _GUESSED_BYTES = 20  # of a value whose length varies
 _MAX_SIZED_TOPICS = 8  # the estimate samples each
-_EMPTY_TASK = InputPartition("jjq.empty")  # see EmptyTasks.java
+EMPTY_TASK = InputPartition(None)  # only keeps the numbers of the other tasks
 
 
 def current_offsets(table: Table, topic: Topic) -> Sequence[PartitionOffsets]:
@@ -121,7 +121,7 @@ class QueryReader(BatchReader):
         tasks = cast(list[SlicePartition], super().partitions())
         if self.exact_tasks or self.numbered_tasks:
             return [
-                _FilteredTask(task, self._planned_where) if task.value or task.parts else _EMPTY_TASK for task in tasks
+                _FilteredTask(task, self._planned_where) if task.value or task.parts else EMPTY_TASK for task in tasks
             ]
         tasks = [task for task in tasks if task.value or task.parts]
         may_pack = len(self._topic_ids) == 1 and not any(task.parts for task in tasks)

@@ -63,6 +63,7 @@ def answer(request: Request) -> tuple[Any, DataSourceReader | None]:
             columns = pa.schema(map(_COLUMNS.field, request.get("columns") or _COLUMNS.names))
             rows = [version.to_dict() for version in store_of(request).topic(name).versions()]
             reply = {"schema": from_arrow_schema(columns).jsonValue(), "moment": request.get("moment"), "filters": ""}
+            reply["columnar"] = False
             return reply, _Reader(pa.RecordBatch.from_pylist(rows, columns))
     raise InvalidArgument(f"the versions of {name!r} can only be listed by a query; name the table without {_SUFFIX}")
 

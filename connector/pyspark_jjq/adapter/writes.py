@@ -144,10 +144,10 @@ def _read_point(request: Request) -> ReadPoint | None:
     return replace(point, removed=request.get("removed"), redacted_at=request.get("redacted_at"))
 
 
-def stream_writer(text: str, schema: StructType, complete: bool) -> writer.StreamWriter:
+def stream_writer(text: str, schema: StructType) -> writer.StreamWriter:
     request = json.loads(text)
     check_defaults(request, schema)
-    overwrite, is_first = request.get("overwrite", complete), request.get("is_first", False)
+    overwrite, is_first = request.get("overwrite", False), request.get("is_first", False)
     if "format" in request:  # update mode appends, as in Kafka's sink
         return writer.StreamWriter(_options(request), schema, overwrite)
     found = writer.StreamWriter(_options(request), schema, overwrite, is_table=True, is_first=is_first)

@@ -171,7 +171,7 @@ def run(name: str, main: Callable[[], None]) -> int:
 
 def _summary(error: PySparkException) -> str:
     """Return the jjq error inside a Spark error, or else the first lines of each of its causes."""
-    if found := re.findall(r"^jjq\.errors\.\w+: (.+)$", str(error), re.MULTILINE):
+    if found := re.findall(r"\bjjq\.errors\.\w+: (.+)$", str(error), re.MULTILINE):
         return str(found[-1]).replace("set the option failOnDataLoss to false", "pass --skip-lost")
     causes: list[BaseException] = [error]
     while cause := getattr(causes[-1], "_cause", None):  # PySpark leaves `__cause__` empty for JVM exceptions

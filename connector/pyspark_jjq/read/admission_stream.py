@@ -23,4 +23,4 @@ class StreamReader(BaseStreamReader, SupportsTriggerAvailableNow):
 
     @message_first()
     def latestOffset(self, start: dict[str, object], limit: ReadLimit) -> dict[str, object]:
-        return self._take_reply() or self._next_end(start, limited=not isinstance(limit, ReadAllAvailable))
+        return self._next_end(start, limited=not isinstance(limit, ReadAllAvailable))

@@ -1,7 +1,7 @@
 """Throttling of an idle query: it pauses between polls and wakes when its topics receive records.
 
-Spark polls a query's sources in turn, about every 10 ms, so one source's pause holds up the others. They run in separate
-processes and may not be jjq's. A source therefore infers their activity from the micro-batches that it did not cause.
+Spark polls a query's sources in turn, about every 10 ms, so one source's pause holds up the others. They may not be
+jjq's. A source therefore infers their activity from the micro-batches that it did not cause.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 Every micro-batch starts where the previous one ended, so the start is unknown only in the first trigger of a run. That
 trigger returns the ends of all partitions, and `partitions` checks for data loss when it learns the start.
 
-The adapter supplies both in its requests, so its streams work as on later versions.
+The adapter has a reader of its own, whose streams work as on later versions.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from pyspark_jjq.read.offsets import INITIAL, Offsets
 from pyspark_jjq.read.rows import Rows
 from pyspark_jjq.read.stream import BaseStreamReader
 from pyspark_jjq.stores import snapshot, with_retries
-from pyspark_jjq.versions import REGISTER, unsupported
+from pyspark_jjq.versions import unsupported
 
 _ENDINGS = {
     Edge: "endingOffsets",
@@ -32,7 +32,7 @@ _ENDINGS = {
 }
 
 
-def _refuse_limits(options: SourceOptions, advice: str) -> None:
+def _refuse_limits(options: SourceOptions) -> None:
     limits = {
         "eventTimeOrder": options.event_time_order,
         "maxOffsetsPerTrigger": options.max_offsets_per_trigger,
@@ -40,25 +40,19 @@ def _refuse_limits(options: SourceOptions, advice: str) -> None:
     }
     for name, value in limits.items():
         if value is not None:
-            raise unsupported(name, "4.2", advice)
+            raise unsupported(name, "4.2")
     if options.ending is not None:
-        raise unsupported(_ENDINGS[type(options.ending)], "4.2", advice)
+        raise unsupported(_ENDINGS[type(options.ending)], "4.2")
 
 
 class LegacyStreamReader(BaseStreamReader):
-    def __init__(
-        self, options: SourceOptions, rows: Rows, topics: Sequence[Topic], *, has_adapter: bool = False
-    ) -> None:
-        if not has_adapter:
-            _refuse_limits(options, REGISTER)
+    def __init__(self, options: SourceOptions, rows: Rows, topics: Sequence[Topic]) -> None:
+        _refuse_limits(options)
         super().__init__(options, rows, topics)
         self._last: dict[str, object] | None = None
 
     @message_first()
     def latestOffset(self) -> dict[str, object]:  # type: ignore[override]
-        if (reply := self._take_reply()) is not None:
-            return reply
-        _refuse_limits(self.options, "write the catalog's jar again with `jjq spark-jar`")
         if self._last is None:
             self._last = with_retries(self._first_end)
         else:

@@ -37,7 +37,6 @@ from pyspark_jjq.errors import message_first
 from pyspark_jjq.options.boundaries import EARLIEST, LATEST
 from pyspark_jjq.options.parse import SharedUrl, SourceOptions
 from pyspark_jjq.read import feed_ranges, layouts, ranges, scans, table_tasks
-from pyspark_jjq.read.columnar import messages
 from pyspark_jjq.read.conversion import Converter
 from pyspark_jjq.read.event_time.column import NULL_TIME, TimeRange, find_column, selection
 from pyspark_jjq.read.event_time.redactions import report_erased_times
@@ -194,7 +193,7 @@ def _read_topic(
         found = map(CommitColumns(log, feed_ranges.spans_of(slices)).add_to, found)
     for batch in found:
         if (converted := converter.convert(batch)).num_rows:
-            yield from messages(converted) if rows.as_messages else [converted]
+            yield converted
 
 
 def _read_times(

@@ -198,7 +198,6 @@ class Rows:
     kafka: bool  # the rows of topics without a schema
     latest: bool = False  # every row has values, so `_deleted` is not needed
     inferred: bool = False  # the schema came from the topics, not from the user or a table
-    as_messages: bool = False  # for the catalog's columnar reads
     change_feed: bool = False
     commit_columns: tuple[str, ...] = ()  # those in `arrow_schema` that the feed adds
     topic_names: Mapping[str, str] = dataclasses.field(default_factory=dict)  # by ID, at a DataFrame's first use

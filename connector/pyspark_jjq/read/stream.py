@@ -1,9 +1,6 @@
 """The streaming logic of all Spark versions, which chooses the end of each micro-batch.
 
-Spark keeps each reader in its own Python process for the lifetime of the query.
-
-The adapter has requests for which Spark's protocol has no call. It sends one in place of the offsets of
-`commit`, and gets the answer from the next `latestOffset`.
+A reader stays in one Python process for the lifetime of the query.
 """
 
 from __future__ import annotations
@@ -12,7 +9,6 @@ import functools
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
-from typing import Any
 
 import pyarrow as pa
 from pyspark.sql.datasource import DataSourceStreamReader, InputPartition
@@ -76,7 +72,6 @@ class BaseStreamReader(DataSourceStreamReader):
         self._seen: Offsets | None = None  # partition ends at the last poll
         self._target: Offsets | None = None  # where an AvailableNow query ends
         self._idle = IdleWait(options.path)
-        self._reply: dict[str, object] | None = None  # to the adapter's last request
         self._may_skip = options.starting is None
         self._check_order(topics)
 
@@ -377,37 +372,8 @@ class BaseStreamReader(DataSourceStreamReader):
         fixed = target.partitions
         return min(now.end, fixed[now.partition].offset) if now.partition in fixed else 0
 
-    def _answer(self, request: Mapping[str, Any]) -> dict[str, object] | None:
-        """Answer a request of `TopicStream.java`, or return None if it expects no answer."""
-        start: dict[str, object] = request.get("start", {})
-        match request["request"]:
-            case "available_now":
-                self._fix_target()
-                return {}
-            case "watermark":
-                self._disorder.has_watermark = True
-                return None
-            case "latest":
-                return {} if self._seen is None else self._seen.to_json()
-            case "end":
-                return self._next_end(start, limited=request["limited"])
-            case "end_now" if self.options.min_offsets_per_trigger is None:
-                return start
-            case "end_before" | "end_now":
-                at = self._parse_start(start)
-                end = with_retries(lambda: self._advance(at, True, request.get("time"), waits=False))
-                return start if end == at else self._tasks.record(at, end)
-        raise InvalidArgument("the catalog's jar is from another version of jjq; write it again with `jjq spark-jar`")
-
-    def _take_reply(self) -> dict[str, object] | None:
-        reply, self._reply = self._reply, None
-        return reply
-
     @message_first()
     def commit(self, end: dict[str, object]) -> None:
-        if "request" in end:
-            self._reply = self._answer(end)
-            return
         self._idle.batch_started()  # Spark commits a micro-batch to every source when it starts the next
         self._checkpoint.committed(Offsets.from_json(end))
         self._follow()

@@ -1,1 +1,1 @@
-"""Spark's real-time mode for a catalog's tables. Each task of the Java adapter runs a source or sink in a child process."""
+"""Spark's real-time mode. Each task of the adapter runs a source or sink in a child of the host."""

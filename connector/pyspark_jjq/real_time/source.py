@@ -39,10 +39,12 @@ _POLL_S = 0.02  # for the others
 
 
 class Source(BaseStreamReader):
-    """Created on the driver, and pickled for the children. `rows` must include the partition and the offset."""
+    """Created on the driver, and pickled for the children. Spark gets the columns in `sent`."""
 
-    def __init__(self, options: SourceOptions, rows: Rows, topic: Topic) -> None:
+    def __init__(self, options: SourceOptions, rows: Rows, topic: Topic, sent: Rows) -> None:
+        """`sent` is a part of `rows`, and must include the partition and the offset."""
         super().__init__(options, rows, [topic])
+        self._sent_rows = sent
         self._name, self._batch_count = topic.name, 0
         self._driver_path = DriverPath.of(options.path)
         self._new_columns = NewColumns(options, rows, [topic])
@@ -184,7 +186,7 @@ class Source(BaseStreamReader):
     def _read_sweep(self, view: TopicView) -> Iterator[pa.RecordBatch]:
         if self._log is None:
             self._log = SparkLog.of(self.options, view, self.policy)
-            self._converter = Converter(self.rows, self._log.topic)
+            self._converter = Converter(self._sent_rows, self._log.topic)
         if not (due := self._due(view)):
             return
         source, metadata = self._log, self._converter.metadata

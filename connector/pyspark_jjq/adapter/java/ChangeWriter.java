@@ -18,10 +18,9 @@ import org.apache.spark.sql.types.StructType;
 
 /** The changes to a keyed table. */
 @SuppressWarnings({"rawtypes", "unchecked"})
-final class ChangeWriter extends ChunkWriter {
+final class ChangeWriter extends RowWriter {
   private static final int ADDED_COLUMNS = 3; // _deleted, _headers, and whether the row is an insert
-  // Spark's Arrow writer takes quadratic time for a run of null arrays, so a row without headers has an empty array.
-  // Python restores the null unless the row's last column is false.
+  // A row without headers has an empty array. Python restores the null unless the row's last column is false.
   private static final GenericArrayData NO_HEADERS = new GenericArrayData(new Object[0]);
 
   private final StructField[] fields;
@@ -34,8 +33,8 @@ final class ChangeWriter extends ChunkWriter {
   private final UnsafeProjection oldKey;
   private final UnsafeProjection newKey;
 
-  ChangeWriter(ChunkWriter.Factory factory, int partition, long task) {
-    super(factory, partition, task);
+  ChangeWriter(RowWriter.Factory factory, int partition) {
+    super(factory, partition);
     StructType schema = Call.schema(factory.rules.get("columns"));
     fields = schema.fields();
     toDelete = UnsafeProjection.create(schema);
@@ -79,7 +78,7 @@ final class ChangeWriter extends ChunkWriter {
     }
     values[fields.length - ADDED_COLUMNS] = Boolean.TRUE;
     values[fields.length - 2] = NO_HEADERS;
-    add(output.deletes, toDelete.apply((InternalRow) new GenericInternalRow(values)));
+    deletes.write(toDelete.apply((InternalRow) new GenericInternalRow(values)));
   }
 
   @Override
@@ -88,15 +87,15 @@ final class ChangeWriter extends ChunkWriter {
       throw new IllegalArgumentException(factory.rules.get("changed_key_error").asText());
     }
     if (((InternalRow) metadata).isNullAt(0)) {
-      add(output.upserts, toUpdate.apply((InternalRow) row));
+      upserts.write(toUpdate.apply((InternalRow) row));
     } else {
       InternalRow joined = withHeaders.apply((InternalRow) metadata, (InternalRow) row);
-      add(output.upserts, toUpdateWithHeaders.apply(joined));
+      upserts.write(toUpdateWithHeaders.apply(joined));
     }
   }
 
   @Override
   public void insert(Object row) throws IOException {
-    add(output.upserts, toInsert.apply((InternalRow) row));
+    upserts.write(toInsert.apply((InternalRow) row));
   }
 }

@@ -13,7 +13,7 @@ import org.apache.spark.sql.types.StructField;
 
 /** The changes to a table without a key, in their order. Each row ends with the EDIT_COLUMNS of write/edits.py. */
 @SuppressWarnings({"rawtypes", "unchecked"})
-final class EditWriter extends ChunkWriter {
+final class EditWriter extends RowWriter {
   private static final int ID_COLUMNS = 2;
 
   private final StructField[] fields;
@@ -24,8 +24,8 @@ final class EditWriter extends ChunkWriter {
   private int deletedPartition = -1;
   private long deletedOffset;
 
-  EditWriter(ChunkWriter.Factory factory, int partition, long task) {
-    super(factory, partition, task);
+  EditWriter(RowWriter.Factory factory, int partition) {
+    super(factory, partition);
     fields = Call.schema(factory.rules.get("columns")).fields();
     toDelete = toEdit(true, false);
     toUpdate = toEdit(true, true);
@@ -43,7 +43,7 @@ final class EditWriter extends ChunkWriter {
       columns.add(column(hasId, i, fields[values + i].dataType()));
     }
     columns.add(hasValues ? Literal.FalseLiteral() : Literal.TrueLiteral());
-    return ChunkWriter.projection(columns);
+    return RowWriter.projection(columns);
   }
 
   private static Object column(boolean isGiven, int position, DataType type) {
@@ -57,18 +57,18 @@ final class EditWriter extends ChunkWriter {
     if (position.getInt(0) != deletedPartition || position.getLong(1) != deletedOffset) {
       deletedPartition = position.getInt(0);
       deletedOffset = position.getLong(1);
-      add(output.upserts, toDelete.apply(position));
+      upserts.write(toDelete.apply(position));
     }
   }
 
   @Override
   public void update(Object metadata, Object id, Object row) throws IOException {
     InternalRow joined = withId.apply((InternalRow) id, (InternalRow) row);
-    add(output.upserts, toUpdate.apply(joined));
+    upserts.write(toUpdate.apply(joined));
   }
 
   @Override
   public void insert(Object row) throws IOException {
-    add(output.upserts, toInsert.apply((InternalRow) row));
+    upserts.write(toInsert.apply((InternalRow) row));
   }
 }

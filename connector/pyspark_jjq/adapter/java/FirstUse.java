@@ -33,7 +33,7 @@ final class FirstUse extends Moment {
       ObjectNode shared = arguments.deepCopy();
       shared.remove(Arrays.asList("filters", "filterTexts", "firstRows", "columns", "exactTasks", "numberedTasks"));
       Call call = super.ask(operation, shared.putPOJO("columns", columns).put("exactTasks", true), true);
-      if (operation.equals("size") || call.answer().has("columns")) { // only ColumnarReads can select from the result
+      if (operation.equals("size") || call.answer().get("columnar").asBoolean()) { // rows would cost more than the plan
         return call;
       }
     }

@@ -11,8 +11,8 @@ import org.apache.spark.sql.util.CaseInsensitiveStringMap;
 
 /** The entry point of format("jjq"). Spark creates one for each load, save and use of a table. */
 public class Format implements TableProvider {
-  private final TableProvider python = Call.newSource();
-  private boolean isInferred;
+  private TableProvider plain; // the source without the adapter, if it was needed
+  private CaseInsensitiveStringMap inferredWith; // null if the schema is the user's or a table's
 
   @Override
   public boolean supportsExternalMetadata() {
@@ -21,14 +21,27 @@ public class Format implements TableProvider {
 
   @Override
   public StructType inferSchema(CaseInsensitiveStringMap options) {
-    isInferred = true;
     Map<String, String> given = new HashMap<String, String>(options.asCaseSensitiveMap());
     given.values().removeAll(Collections.singleton(null)); // Spark 4.1 keeps .option(name, None), but cannot send it to Python
-    return python.inferSchema(new CaseInsensitiveStringMap(given));
+    CaseInsensitiveStringMap own = new CaseInsensitiveStringMap(given);
+    boolean isAdapted = !FormatTable.setting().equalsIgnoreCase("false") && Host.isAvailable();
+    StructType schema = isAdapted ? Call.schema(new Call("schema", FormatTable.arguments(own)).answer()) : plain().inferSchema(own);
+    inferredWith = own;
+    return schema;
   }
 
   @Override
   public Table getTable(StructType schema, Transform[] partitioning, Map<String, String> properties) {
-    return new FormatTable(schema, isInferred, python.getTable(schema, partitioning, properties));
+    return new FormatTable(schema, inferredWith != null, this);
+  }
+
+  synchronized TableProvider plain() {
+    if (plain == null) {
+      plain = Interpreter.plainSource();
+      if (inferredWith != null) { // Python remembers that it has inferred the schema
+        plain.inferSchema(inferredWith);
+      }
+    }
+    return plain;
   }
 }

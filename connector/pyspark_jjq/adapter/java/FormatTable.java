@@ -6,6 +6,7 @@ import java.util.Map;
 import org.apache.spark.sql.connector.catalog.SupportsRead;
 import org.apache.spark.sql.connector.catalog.SupportsWrite;
 import org.apache.spark.sql.connector.catalog.Table;
+import org.apache.spark.sql.connector.expressions.Transform;
 import org.apache.spark.sql.connector.read.ScanBuilder;
 import org.apache.spark.sql.connector.write.LogicalWriteInfo;
 import org.apache.spark.sql.connector.write.WriteBuilder;
@@ -21,26 +22,34 @@ final class FormatTable extends BaseTable {
   private static final String[] NOT_COUNTED = {"where", "latestByKey", "readChangeFeed", "liveRead"};
 
   private final boolean isInferred;
-  private final Table python; // the table without the adapter
+  private final Format format;
   private final Map<Object, Object> moments = new HashMap<Object, Object>(); // by the options of a read
-  private String setting; // at the first use
+  private Boolean isAdapted; // at the first use
 
-  FormatTable(StructType schema, boolean isInferred, Table python) {
+  FormatTable(StructType schema, boolean isInferred, Format format) {
     super(schema);
     this.isInferred = isInferred;
-    this.python = python;
+    this.format = format;
   }
 
   /** Spark activates a query's session when it plans the query, but not always when it creates the table. */
   synchronized boolean isAdapted() {
-    if (setting == null) {
-      String given = SQLConf.get().getConfString(SETTING, "true").trim();
+    if (isAdapted == null) {
+      String given = setting();
       if (!given.matches("(?i)true|false")) {
         throw new IllegalArgumentException(SETTING + " must be true or false, not '" + given + "'");
       }
-      setting = given;
+      isAdapted = Boolean.valueOf(given.equalsIgnoreCase("true") && Host.isAvailable());
     }
-    return setting.equalsIgnoreCase("true");
+    return isAdapted.booleanValue();
+  }
+
+  static String setting() {
+    return SQLConf.get().getConfString(SETTING, "true").trim();
+  }
+
+  private Table plain() {
+    return format.plain().getTable(schema, new Transform[0], new HashMap<String, String>());
   }
 
   @Override
@@ -51,7 +60,7 @@ final class FormatTable extends BaseTable {
   @Override
   public ScanBuilder newScanBuilder(CaseInsensitiveStringMap options) {
     if (!isAdapted()) {
-      return ((SupportsRead) python).newScanBuilder(options);
+      return ((SupportsRead) plain()).newScanBuilder(options);
     }
     ObjectNode arguments = arguments(options);
     arguments.putObject("format").put("schema", schema.json()).put("inferred", isInferred);
@@ -79,14 +88,14 @@ final class FormatTable extends BaseTable {
   @SuppressWarnings("cast") // Janino has no generics
   public WriteBuilder newWriteBuilder(LogicalWriteInfo info) {
     if (!isAdapted()) {
-      return ((SupportsWrite) python).newWriteBuilder(info);
+      return ((SupportsWrite) plain()).newWriteBuilder(info);
     }
     ObjectNode arguments = arguments(info.options());
     arguments.putObject("format");
-    return new TopicWrite(this, (String) info.options().get("topic"), arguments, info.queryId(), info.schema());
+    return new TopicWrite(this, (String) info.options().get("topic"), arguments, info.schema());
   }
 
-  private static ObjectNode arguments(CaseInsensitiveStringMap options) {
+  static ObjectNode arguments(CaseInsensitiveStringMap options) {
     return Call.JSON.createObjectNode().putPOJO("options", options.asCaseSensitiveMap());
   }
 

@@ -73,7 +73,7 @@ final class NewTable implements StagedTable, SupportsWrite {
     TopicTable table = new TopicTable(arguments.get("store"), prepared);
     ObjectNode write = table.arguments(info.options());
     write.setAll((ObjectNode) prepared.get("write"));
-    return new TopicWrite(table, table.topic(), write, info.queryId(), info.schema());
+    return new TopicWrite(table, table.topic(), write, info.schema());
   }
 
   /** With a query, the commit of the write has already published the table. */

@@ -261,7 +261,7 @@ final class Plans {
     return found;
   }
 
-  private static List<?> list(scala.collection.Seq<?> values) {
+  static List<?> list(scala.collection.Seq<?> values) {
     return CollectionConverters.asJava(values);
   }
 }

@@ -23,13 +23,15 @@ final class RealTimeReads implements PartitionReaderFactory, TaskFailureListener
   private static final long serialVersionUID = 1L;
   private static final long LONGEST_WAIT_MS = 500; // between checks of the sink
 
-  private final Child.Program program;
-  private final StructType schema;
+  private final RealTimeRole source;
+  private final StructType sent;
+  private final StructType wanted;
   private final CollectionAccumulator<String> failures;
 
-  RealTimeReads(Child.Program program, StructType schema, CollectionAccumulator<String> failures) {
-    this.program = program;
-    this.schema = schema;
+  RealTimeReads(RealTimeRole source, StructType sent, StructType wanted, CollectionAccumulator<String> failures) {
+    this.source = source;
+    this.sent = sent;
+    this.wanted = wanted;
     this.failures = failures;
   }
 
@@ -44,7 +46,7 @@ final class RealTimeReads implements PartitionReaderFactory, TaskFailureListener
     TaskContext.get().addTaskFailureListener(this);
     try {
       JsonNode arguments = ((Share) task).json;
-      PartitionReader<?> reader = new Reader(Child.begin(program, arguments), ((Share) task).index, schema);
+      PartitionReader<?> reader = new Reader(source.begin(arguments), ((Share) task).index, this);
       return (PartitionReader<InternalRow>) reader;
     } catch (IOException error) {
       throw new UncheckedIOException(error.getMessage(), error);
@@ -65,17 +67,17 @@ final class RealTimeReads implements PartitionReaderFactory, TaskFailureListener
   }
 
   private static final class Reader implements SupportsRealTimeRead<Object> {
-    private final Child child;
+    private final Link link;
     private final int index;
-    private final StructType schema;
+    private final RealTimeReads reads;
     private ColumnarBatch batch;
     private int taken;
     private Share reached;
 
-    Reader(Child child, int index, StructType schema) {
-      this.child = child;
+    Reader(Link link, int index, RealTimeReads reads) {
+      this.link = link;
       this.index = index;
-      this.schema = schema;
+      this.reads = reads;
     }
 
     @Override
@@ -90,14 +92,14 @@ final class RealTimeReads implements PartitionReaderFactory, TaskFailureListener
     private boolean fetch(long timeoutMs) throws IOException {
       long began = System.nanoTime();
       for (long left = timeoutMs; left > 0; left = timeoutMs - TimeUnit.NANOSECONDS.toMillis(System.nanoTime() - began)) {
-        byte[] message = child.ask('R', Long.toString(Math.min(left, LONGEST_WAIT_MS)));
+        byte[][] rows = link.call(Link.request("poll").put("ms", Math.min(left, LONGEST_WAIT_MS))).attachments;
         TaskContext.get().killTaskIfInterrupted(); // a stopped query must not pass on a later row
         RealTimeWriter.checkCurrent();
-        if (message == null) {
+        if (rows.length == 0) { // the topic has changed
           return false;
         }
-        if (message.length > 0) {
-          batch = MessageVector.batch(ByteBuffer.wrap(message), schema);
+        if (rows[0].length > 0) {
+          batch = PaddedVector.select(MessageVector.batch(ByteBuffer.wrap(rows[0]), reads.sent), reads.sent, reads.wanted);
           taken = 0;
           return true;
         }
@@ -110,12 +112,12 @@ final class RealTimeReads implements PartitionReaderFactory, TaskFailureListener
     public PartitionOffset getOffset() {
       if (reached == null) {
         try {
-          reached = new Share(index, Call.JSON.readTree(child.ask('E', Integer.toString(taken))));
+          reached = new Share(index, link.call(Link.request("finish").put("taken", taken)).result);
         } catch (IOException error) {
           throw new UncheckedIOException(error.getMessage(), error);
         }
         reached.isRetry = TaskContext.get().attemptNumber() > 0;
-        child.release();
+        link.release(RealTimeRole.IDLE_SECONDS);
       }
       return reached;
     }

@@ -13,7 +13,6 @@ import org.apache.hadoop.fs.Path;
 import org.apache.spark.sql.classic.SparkSession;
 import org.apache.spark.sql.connector.read.InputPartition;
 import org.apache.spark.sql.connector.read.PartitionReaderFactory;
-import org.apache.spark.sql.connector.read.streaming.MicroBatchStream;
 import org.apache.spark.sql.connector.read.streaming.Offset;
 import org.apache.spark.sql.connector.read.streaming.PartitionOffset;
 import org.apache.spark.sql.connector.read.streaming.ReadLimit;
@@ -30,11 +29,8 @@ final class RealTimeStream extends TopicStream implements SupportsRealTimeMode {
 
   private final CollectionAccumulator<String> failures = new CollectionAccumulator<String>(); // of this batch's tasks
   private final SparkSession session = SparkSession.active();
-  private final ObjectNode arguments;
-  private final StructType schema;
   private final Path startFile;
-  private RealTimeReads reads; // null in micro-batch mode
-  private String topic;
+  private String topic; // null in micro-batch mode
   private long wantedTasks;
   private int tasks;
   private int stalledBatches;
@@ -43,11 +39,8 @@ final class RealTimeStream extends TopicStream implements SupportsRealTimeMode {
   private Offset polledFrom;
   private Offset polled;
 
-  RealTimeStream(
-      String name, MicroBatchStream python, StructType columns, ObjectNode arguments, StructType schema, String checkpoint) {
-    super(name, python, columns);
-    this.arguments = arguments;
-    this.schema = schema;
+  RealTimeStream(String name, ObjectNode arguments, StructType schema, String checkpoint) {
+    super(name, arguments, schema);
     startFile = new Path(checkpoint, "start");
   }
 
@@ -57,14 +50,18 @@ final class RealTimeStream extends TopicStream implements SupportsRealTimeMode {
     if (!failures.isRegistered()) {
       failures.register(session.sparkContext(), scala.Option.apply((String) null), true); // also counts failed tasks
     }
-    reads = new RealTimeReads(new Child.Program(answer), schema, failures);
     topic = answer.get("topic").asText();
     wantedTasks = answer.get("tasks").asLong();
   }
 
   @Override
-  public PartitionReaderFactory createReaderFactory() {
-    return reads == null ? super.createReaderFactory() : (PartitionReaderFactory) reads;
+  PartitionReaderFactory reads(StructType columns) {
+    if (topic == null) {
+      return super.reads(columns);
+    }
+    ObjectNode request = arguments.deepCopy();
+    Call call = new Call("real_time_source", withUsed(request, columns));
+    return new RealTimeReads(new RealTimeRole(call), Call.schema(call.answer().get("schema")), schema, failures);
   }
 
   @Override
@@ -173,7 +170,7 @@ final class RealTimeStream extends TopicStream implements SupportsRealTimeMode {
       reached[share.index] = share.json;
     }
     ObjectNode end = (ObjectNode) parse(polled);
-    end.remove("since");
+    end.remove(java.util.Arrays.asList(new String[] {"since", "tasks"}));
     for (JsonNode report : reached) {
       if (report == null) {
         throw new IllegalStateException("a task stopped reading " + this + " before its batch ended; use another trigger");

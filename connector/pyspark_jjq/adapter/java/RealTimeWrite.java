@@ -22,7 +22,7 @@ final class RealTimeWrite implements StreamingWrite, StreamingDataWriterFactory 
   private static final long serialVersionUID = 1L;
   private static final Map<Object, RealTimeWrite> BY_RUN = Collections.synchronizedMap(new WeakHashMap<Object, RealTimeWrite>());
 
-  private final Child.Program program;
+  private final RealTimeRole sink;
   private final StructType schema;
   private final String topic;
 
@@ -30,7 +30,7 @@ final class RealTimeWrite implements StreamingWrite, StreamingDataWriterFactory 
     ObjectNode request = arguments.deepCopy();
     request.put("aggregates", RunningQuery.aggregates()).putRawValue("schema", new RawValue(schema.json()));
     request.put("resumes", RunningQuery.batch() > 0).put("batch", RunningQuery.batch()).put("query_id", RunningQuery.id());
-    program = new Child.Program(new Call("real_time_sink", request).answer());
+    sink = new RealTimeRole(new Call("real_time_sink", request));
     this.schema = schema;
     this.topic = topic;
   }
@@ -47,7 +47,7 @@ final class RealTimeWrite implements StreamingWrite, StreamingDataWriterFactory 
   @Override
   public DataWriter<InternalRow> createWriter(int partition, long task, long batch) {
     try {
-      DataWriter<?> writer = new RealTimeWriter(Child.begin(program, Call.JSON.createObjectNode().put("index", partition)), schema);
+      DataWriter<?> writer = new RealTimeWriter(sink.begin(Call.JSON.createObjectNode().put("index", partition)), schema);
       return (DataWriter<InternalRow>) writer;
     } catch (IOException error) {
       throw new UncheckedIOException(error.getMessage(), error);

@@ -1,19 +1,15 @@
 package jjq.spark;
 
 // since Spark 4.2
-import java.io.ByteArrayOutputStream;
 import java.io.IOException;
 import java.io.InterruptedIOException;
-import java.nio.channels.Channels;
 import java.util.ArrayList;
 import java.util.List;
-import org.apache.arrow.vector.ipc.ArrowStreamWriter;
 import org.apache.spark.sql.catalyst.InternalRow;
 import org.apache.spark.sql.catalyst.expressions.UnsafeProjection;
 import org.apache.spark.sql.catalyst.expressions.UnsafeRow;
 import org.apache.spark.sql.connector.write.DataWriter;
 import org.apache.spark.sql.connector.write.WriterCommitMessage;
-import org.apache.spark.sql.execution.arrow.ArrowWriter;
 import org.apache.spark.sql.types.StructType;
 
 /** One task of a real-time sink. A thread sends real_time/sink.py the rows that arrived during its previous append. */
@@ -23,7 +19,7 @@ final class RealTimeWriter implements DataWriter<Object>, Runnable {
   private static final int ROW_OVERHEAD_BYTES = 64;
   private static final ThreadLocal<RealTimeWriter> CURRENT = new ThreadLocal<RealTimeWriter>();
 
-  private final Child child;
+  private final Link link;
   private final StructType schema;
   private final UnsafeProjection packing;
   private final List<InternalRow> waiting = new ArrayList<InternalRow>();
@@ -32,12 +28,12 @@ final class RealTimeWriter implements DataWriter<Object>, Runnable {
   private boolean isClosed;
   private volatile Throwable failure;
 
-  RealTimeWriter(Child child, StructType schema) {
-    this.child = child;
+  RealTimeWriter(Link link, StructType schema) {
+    this.link = link;
     this.schema = schema;
     packing = UnsafeProjection.create(schema);
     CURRENT.set(this);
-    Child.daemon("jjq-real-time-writer", this);
+    Host.daemon("jjq-real-time-writer", this);
   }
 
   /** Lets an idle source report the failure of its task's sink, which would otherwise wait for the next row. */
@@ -93,7 +89,7 @@ final class RealTimeWriter implements DataWriter<Object>, Runnable {
   @Override
   public void run() {
     try {
-      send(ArrowWriter.create(schema, "UTC", true, false));
+      send(new ArrowRows(schema));
     } catch (Throwable error) {
       synchronized (this) {
         failure = error;
@@ -102,20 +98,16 @@ final class RealTimeWriter implements DataWriter<Object>, Runnable {
     }
   }
 
-  private void send(ArrowWriter columns) throws IOException {
+  private void send(ArrowRows batch) throws IOException {
     try {
       for (Object[] rows = take(); rows != null; rows = take()) {
         for (Object row : rows) {
-          columns.write((InternalRow) row);
+          batch.add((InternalRow) row);
         }
-        columns.finish();
-        ByteArrayOutputStream stream = new ByteArrayOutputStream();
-        new ArrowStreamWriter(columns.root(), null, Channels.newChannel(stream)).writeBatch();
-        child.ask('W', stream.toByteArray());
-        columns.reset();
+        batch.send(link, "append");
       }
     } finally {
-      columns.root().close();
+      batch.close();
     }
   }
 
@@ -124,14 +116,14 @@ final class RealTimeWriter implements DataWriter<Object>, Runnable {
     while (isSending || !waiting.isEmpty()) {
       await();
     }
-    child.release();
+    link.release(RealTimeRole.IDLE_SECONDS);
     return null;
   }
 
-  /** Kills the child at once, so that its rows do not follow those of the next attempt. */
+  /** Ends the child at once, so that its rows do not follow those of the next attempt. */
   @Override
   public void abort() {
-    child.kill();
+    link.close();
   }
 
   @Override

@@ -26,7 +26,7 @@ import org.apache.spark.sql.connector.write.WriterCommitMessage;
 import org.apache.spark.sql.internal.SQLConf;
 import org.apache.spark.sql.util.CaseInsensitiveStringMap;
 
-/** DELETE, UPDATE or MERGE, as one write of the table's columns and those that a ChunkWriter adds. */
+/** DELETE, UPDATE or MERGE, as one write of the table's columns and those that a RowWriter adds. */
 final class RowChanges implements SupportsDelta, RowLevelOperationBuilder {
   private static final String GROUP_FILTER = "spark.sql.optimizer.runtime.rowLevelOperationGroupFilter.enabled";
 
@@ -109,7 +109,7 @@ final class RowChanges implements SupportsDelta, RowLevelOperationBuilder {
     if (!rules.has("row_id")) {
       arguments.put("edits_rows", true);
     }
-    return new Builder(new TopicWrite(table, table.topic(), arguments, info.queryId(), Call.schema(rules.get("columns"))), rules);
+    return new Builder(new TopicWrite(table, table.topic(), arguments, Call.schema(rules.get("columns"))), rules);
   }
 
   private static final class Builder implements DeltaWriteBuilder, DeltaWrite, RequiresDistributionAndOrdering {
@@ -155,10 +155,10 @@ final class RowChanges implements SupportsDelta, RowLevelOperationBuilder {
 
     @Override
     public DeltaWriterFactory createBatchWriterFactory(PhysicalWriteInfo info) {
-      return new ChunkWriter.Factory(python.createBatchWriterFactory(info), rules);
+      return new RowWriter.Factory(python.createBatchWriterFactory(info), rules);
     }
 
-    @Override public void commit(WriterCommitMessage[] messages) { python.commit(ChunkWriter.inOrder(messages)); }
-    @Override public void abort(WriterCommitMessage[] messages) { python.abort(ChunkWriter.inOrder(messages)); }
+    @Override public void commit(WriterCommitMessage[] messages) { python.commit(RowWriter.inOrder(messages)); }
+    @Override public void abort(WriterCommitMessage[] messages) { python.abort(RowWriter.inOrder(messages)); }
   }
 }

@@ -51,6 +51,14 @@ final class RunningQuery {
     return (LogicalPlan) property(current(), "logicalPlan");
   }
 
+  /** The plan of the micro-batch that Spark is preparing, or null if that is not certain. */
+  static LogicalPlan optimizedBatch() {
+    Object query = current();
+    Object execution = query == null ? null : property(query, "lastExecution");
+    boolean isCurrent = execution != null && ((Long) property(execution, "currentBatchId")).longValue() == batch();
+    return isCurrent ? (LogicalPlan) property(execution, "optimizedPlan") : null;
+  }
+
   /** The sources that Spark polls. One that the plan uses twice is listed twice. */
   static List<?> sources() {
     return CollectionConverters.asJava((scala.collection.Seq<?>) property(current(), "sources"));

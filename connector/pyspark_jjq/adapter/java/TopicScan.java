@@ -9,7 +9,6 @@ import org.apache.spark.sql.classic.SparkSession;
 import org.apache.spark.sql.connector.expressions.Expressions;
 import org.apache.spark.sql.connector.expressions.NamedReference;
 import org.apache.spark.sql.connector.expressions.filter.Predicate;
-import org.apache.spark.sql.connector.metric.CustomMetric;
 import org.apache.spark.sql.connector.read.Batch;
 import org.apache.spark.sql.connector.read.InputPartition;
 import org.apache.spark.sql.connector.read.PartitionReaderFactory;
@@ -22,7 +21,7 @@ import org.apache.spark.sql.internal.SQLConf;
 import org.apache.spark.sql.types.StructField;
 import org.apache.spark.sql.types.StructType;
 
-/** A batch or streaming read. Python's rows may have further columns after those of the schema, which Spark ignores. */
+/** A batch or streaming read. Python's rows may have further columns than the schema, which Spark does not get. */
 final class TopicScan implements SupportsReportStatistics, SupportsRuntimeV2Filtering, Batch {
   static final String COLUMNAR = "spark.jjq.columnarReads";
   private static final int MAX_RUNTIME_VALUES = 4096; // eleven years of days; each is compared with every file
@@ -41,7 +40,7 @@ final class TopicScan implements SupportsReportStatistics, SupportsRuntimeV2Filt
   private boolean numberedTasks; // like exactTasks, but keys are still looked up
   private volatile JsonNode plan;
   private JsonNode size;
-  private volatile boolean isStream;
+  private volatile TopicStream stream;
 
   TopicScan(BaseTable table, ObjectNode arguments, StructType schema, boolean isTarget, Moment moment) {
     this.moment = moment;
@@ -59,15 +58,18 @@ final class TopicScan implements SupportsReportStatistics, SupportsRuntimeV2Filt
 
   @Override
   public String description() {
+    if (stream != null) {
+      return name + stream.describeColumns();
+    }
     return plan == null ? name : name + " PushedFilters: [" + plan.get("filters").asText() + "]";
   }
 
   @Override
   public synchronized Statistics estimateStatistics() {
-    if (size == null && !isStream) { // the table's size says nothing about a later micro-batch
+    if (size == null && stream == null) { // the table's size says nothing about a later micro-batch
       size = (moment instanceof FirstUse ? moment.ask("size", arguments, Plans.isRunning(table)) : new Call("size", arguments)).answer();
     }
-    boolean isKnown = !isStream && size.hasNonNull("bytes");
+    boolean isKnown = stream == null && size.hasNonNull("bytes");
     final OptionalLong bytes = isKnown ? OptionalLong.of(size.get("bytes").asLong()) : OptionalLong.empty();
     return new Statistics() {
       @Override public OptionalLong sizeInBytes() { return bytes; }
@@ -78,41 +80,24 @@ final class TopicScan implements SupportsReportStatistics, SupportsRuntimeV2Filt
   /** By default, Spark plans the tasks to find this out. Before an action, that would be too early. */
   @Override
   public Scan.ColumnarSupportMode columnarSupportMode() {
-    if (isStream || (plan == null && Plans.isRunning(table))) {
+    if (stream != null || (plan == null && Plans.isRunning(table))) {
       return Scan.ColumnarSupportMode.PARTITION_DEFINED;
     }
     if (plan == null) {
       plan = scanCall(arguments, false).answer();
     }
-    return plan.has("columns") ? Scan.ColumnarSupportMode.SUPPORTED : Scan.ColumnarSupportMode.UNSUPPORTED;
-  }
-
-  @Override
-  public CustomMetric[] supportedCustomMetrics() {
-    return new Call("scan", arguments).scan(schema).supportedCustomMetrics();
+    return plan.get("columnar").asBoolean() ? Scan.ColumnarSupportMode.SUPPORTED : Scan.ColumnarSupportMode.UNSUPPORTED;
   }
 
   @Override
   public MicroBatchStream toMicroBatchStream(String checkpoint) {
-    isStream = true;
-    Call call = new Call("stream", withSetting(arguments));
-    JsonNode answer = null;
-    MicroBatchStream python = null;
-    CallLimit.START_SOURCE.enter();
-    try {
-      answer = call.answer();
-      python = SourceProcess.start(call.scan(Call.schema(answer.get("schema"))), checkpoint);
-    } finally {
-      CallLimit.START_SOURCE.leave();
-    }
-    String name = answer.has("name") ? answer.get("name").asText() : this.name;
-    StructType columns = answer.has("columns") ? Call.schema(answer.get("columns")) : null;
-    TopicStream stream = new TopicStream(name, python, columns);
+    TopicStream created = new TopicStream(name, withSetting(arguments), schema);
     // since Spark 4.2
-    stream = new RealTimeStream(name, python, columns, arguments, schema, checkpoint);
+    created = new RealTimeStream(name, withSetting(arguments), schema, checkpoint);
     // end
-    stream.isOrdered = answer.get("ordered").asBoolean();
-    return stream;
+    created.open();
+    stream = created;
+    return created;
   }
 
   private ObjectNode withSetting(ObjectNode request) {
@@ -158,16 +143,13 @@ final class TopicScan implements SupportsReportStatistics, SupportsRuntimeV2Filt
     if (request != null) { // the first plan's reader runs these tasks, which carry their filter
       call = scanCall(request, true);
     }
-    return call.batch().planInputPartitions();
+    return call.tasks();
   }
 
   @Override
   public PartitionReaderFactory createReaderFactory() {
-    PartitionReaderFactory python = new EmptyTasks(planned().batch().createReaderFactory());
-    if (!plan.has("columns")) {
-      return python;
-    }
-    return new ColumnarReads(python, moment instanceof FirstUse ? Call.schema(plan.get("columns")) : schema, schema);
+    Call call = planned();
+    return new TaskReads(call.interpreter, call.attachment(), call.answer(), schema);
   }
 
   private Call scanCall(ObjectNode request, boolean isAction) {

@@ -81,7 +81,7 @@ final class TopicScanBuilder
   }
 
   /** Keeps the used fields of a struct, at any depth. Arrays and maps stay whole. */
-  private static StructField narrowed(StructField whole, StructField used) {
+  static StructField narrowed(StructField whole, StructField used) {
     if (!(whole.dataType() instanceof StructType && used.dataType() instanceof StructType)) {
       return whole;
     }

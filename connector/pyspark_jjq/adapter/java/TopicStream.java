@@ -10,7 +10,6 @@ import java.util.Map;
 import java.util.Optional;
 import org.apache.spark.sql.connector.read.InputPartition;
 import org.apache.spark.sql.connector.read.PartitionReaderFactory;
-import org.apache.spark.sql.connector.read.streaming.AcceptsLatestSeenOffset;
 import org.apache.spark.sql.connector.read.streaming.MicroBatchStream;
 import org.apache.spark.sql.connector.read.streaming.Offset;
 import org.apache.spark.sql.connector.read.streaming.ReadAllAvailable;
@@ -20,42 +19,115 @@ import org.apache.spark.sql.connector.read.streaming.SupportsTriggerAvailableNow
 import org.apache.spark.sql.types.StructType;
 import org.slf4j.LoggerFactory;
 
-/**
- * A Python stream with a name, metrics, columnar reads and, on every Spark, limits. Offsets, and so checkpoints, are those
- * of the Python stream.
- */
-class TopicStream implements MicroBatchStream, AcceptsLatestSeenOffset, ReportsSourceMetrics, SupportsTriggerAvailableNow {
-  private final String name;
-  private final MicroBatchStream python;
-  private final StructType columns; // null if Python sends rows
+/** A stream that adapter/stream.py plans over a link of its own. Its checkpoints are those of the Python source. */
+class TopicStream implements MicroBatchStream, ReportsSourceMetrics, SupportsTriggerAvailableNow {
+  final Interpreter interpreter = Interpreter.ofSession();
+  final ObjectNode arguments;
+  final StructType schema;
+  private String name;
+  private volatile Link link;
+  private volatile boolean isStopped;
+  private ReadLimit defaultLimit;
   private volatile Offset latest; // the ends of the partitions at the last poll
-  private final SupportsTriggerAvailableNow limits; // null before Spark 4.2
-  private boolean isReadPlanned;
+  private volatile StructType used; // the columns of the last micro-batch
+  private PartitionReaderFactory reads; // of those columns
   private boolean isPolled;
   private boolean hasTarget; // where an availableNow query ends
+  private boolean hasWatermark;
+  private boolean hasUnloggedStart; // only Python knows that the query is new
   boolean isOrdered; // by eventTimeOrder
   OrderedStreams group; // set at the first poll
 
-  TopicStream(String name, MicroBatchStream python, StructType columns) {
+  TopicStream(String name, ObjectNode arguments, StructType schema) {
     this.name = name;
-    this.python = python;
-    this.columns = columns;
-    limits = python instanceof SupportsTriggerAvailableNow ? (SupportsTriggerAvailableNow) python : null;
+    this.arguments = arguments;
+    this.schema = schema;
+  }
+
+  void open() {
+    try {
+      JsonNode answer = connect();
+      name = arguments.has("format") ? answer.get("name").asText() : name;
+      isOrdered = answer.get("ordered").asBoolean();
+      defaultLimit = answer.hasNonNull("max_rows") ? ReadLimit.maxRows(answer.get("max_rows").asLong()) : ReadLimit.allAvailable();
+    } catch (IOException error) {
+      throw Errors.onDriver(error);
+    }
+  }
+
+  private JsonNode connect() throws IOException {
+    link = Host.link(interpreter, Host.DRIVER, null);
+    ObjectNode request = Link.request("stream");
+    request.setAll(arguments);
+    JsonNode answer = link.call(request).result;
+    if (hasTarget) {
+      link.call(request("available_now"));
+    }
+    if (hasWatermark) {
+      link.call(request("watermark"));
+    }
+    return answer;
+  }
+
+  private static ObjectNode request(String operation) {
+    return Link.request("stream_" + operation);
+  }
+
+  private Link.Reply call(ObjectNode request) {
+    try {
+      return callOrReconnect(request);
+    } catch (IOException error) {
+      throw Errors.inStream(request.get("operation").asText(), error);
+    }
+  }
+
+  /** If the driver's child dies, the stream goes on in the next one, as it would after a restart of the query. */
+  private Link.Reply callOrReconnect(ObjectNode request) throws IOException {
+    try {
+      return link.call(request);
+    } catch (IOException error) {
+      if (error instanceof Link.Refused || Errors.isStop(error) || isStopped || hasUnloggedStart) {
+        throw error;
+      }
+    }
+    LoggerFactory.getLogger("jjq.spark").warn("the Python process of " + this + " has exited; starting it again");
+    connect();
+    return link.call(request);
+  }
+
+  private Offset ask(ObjectNode request, Offset start) {
+    JsonNode offsets = call(start == null ? request : request.put("start", start.json())).result;
+    return offsets.isNull() ? null : deserializeOffset(offsets.asText());
   }
 
   @Override
-  public PartitionReaderFactory createReaderFactory() {
-    if (!isReadPlanned) { // Spark keeps the plan for the later micro-batches
-      CallLimit.PLAN_READ.enter();
-      try {
-        python.createReaderFactory();
-      } finally {
-        CallLimit.PLAN_READ.leave();
-      }
-      isReadPlanned = true;
+  public InputPartition[] planInputPartitions(Offset start, Offset end) {
+    hasUnloggedStart = false;
+    return TaskReads.tasks(call(request("tasks").put("start", start.json()).put("end", end.json())));
+  }
+
+  @Override
+  public synchronized PartitionReaderFactory createReaderFactory() {
+    StructType now = UsedColumns.of(this, schema);
+    if (!now.equals(used)) {
+      reads = reads(now);
+      used = now;
     }
-    PartitionReaderFactory rows = python.createReaderFactory();
-    return columns == null ? rows : (PartitionReaderFactory) new ColumnarReads(rows, columns);
+    return reads;
+  }
+
+  /** Returns the reader of these columns. */
+  PartitionReaderFactory reads(StructType columns) {
+    Link.Reply reply = call(withUsed(request("reader"), columns).put("columnar", arguments.get("columnar").asText()));
+    return new TaskReads(interpreter, reply.attachments[0], reply.result, schema);
+  }
+
+  ObjectNode withUsed(ObjectNode request, StructType columns) {
+    return columns.equals(schema) ? request : request.put("used", columns.json());
+  }
+
+  String describeColumns() {
+    return used == null ? "" : " ReadSchema: " + used.catalogString();
   }
 
   /** The metrics of Spark's Kafka source, over the table's partitions. */
@@ -98,24 +170,19 @@ class TopicStream implements MicroBatchStream, AcceptsLatestSeenOffset, ReportsS
 
   @Override
   public void prepareForTriggerAvailableNow() {
+    call(request("available_now"));
     hasTarget = true;
-    if (limits == null) {
-      ask(request("available_now"), null);
-    } else {
-      limits.prepareForTriggerAvailableNow();
-    }
   }
 
   /** Python applies its own limits, unless a trigger replaces this one with ReadAllAvailable. */
   @Override
   public ReadLimit getDefaultReadLimit() {
-    return limits == null ? ReadLimit.maxRows(Long.MAX_VALUE) : limits.getDefaultReadLimit();
+    return defaultLimit;
   }
 
   @Override
   public Offset reportLatestOffset() {
-    Offset ends = limits == null ? ask(request("latest"), null) : limits.reportLatestOffset();
-    latest = ends != null && parse(ends).has("topics") ? ends : null;
+    latest = ask(request("latest"), null);
     return latest;
   }
 
@@ -137,15 +204,13 @@ class TopicStream implements MicroBatchStream, AcceptsLatestSeenOffset, ReportsS
           + " is format(\"jjq\"), call pyspark_jjq.register(spark) before its load()");
     }
     if (Watermarks.exist()) {
-      tell(request("watermark"));
+      call(request("watermark"));
+      hasWatermark = true;
     }
   }
 
   /** The end of the next micro-batch, without regard to other streams. */
   Offset ownEnd(Offset start, ReadLimit limit) {
-    if (limits != null) {
-      return limits.latestOffset(start, limit);
-    }
     return ask(request("end").put("limited", !(limit instanceof ReadAllAvailable)), start);
   }
 
@@ -155,38 +220,34 @@ class TopicStream implements MicroBatchStream, AcceptsLatestSeenOffset, ReportsS
   }
 
   Offset endBefore(Offset start, long eventTime) {
-    return ask(request("end_before").put("time", eventTime), start);
-  }
-
-  private static ObjectNode request(String kind) {
-    return Call.JSON.createObjectNode().put("request", kind);
-  }
-
-  /** Sends a request to read/stream.py through commit, the only call that carries arbitrary JSON on every Spark. */
-  private void tell(ObjectNode request) {
-    python.commit(deserializeOffset(request.toString()));
-  }
-
-  private Offset ask(ObjectNode request, Offset start) {
-    if (start != null) {
-      request.set("start", parse(start));
-    }
-    tell(request);
-    return limits == null ? python.latestOffset() : limits.latestOffset(start, ReadLimit.allAvailable());
+    return ask(request("end_now").put("before", eventTime), start);
   }
 
   @Override
-  public void setLatestSeenOffset(Offset offset) {
-    if (python instanceof AcceptsLatestSeenOffset) {
-      ((AcceptsLatestSeenOffset) python).setLatestSeenOffset(offset);
-    }
+  public Offset initialOffset() {
+    Offset initial = ask(request("initial"), null);
+    hasUnloggedStart = true;
+    return initial;
   }
 
-  @Override public InputPartition[] planInputPartitions(Offset from, Offset to) { return python.planInputPartitions(from, to); }
-  @Override public Offset initialOffset() { return python.initialOffset(); }
+  @Override
+  public void stop() {
+    isStopped = true;
+    link.close();
+  }
+
   @Override public Offset latestOffset() { throw new UnsupportedOperationException("a poll needs its start"); }
-  @Override public Offset deserializeOffset(String json) { return python.deserializeOffset(json); }
-  @Override public void commit(Offset end) { python.commit(end); }
-  @Override public void stop() { python.stop(); }
+  @Override public Offset deserializeOffset(String json) { return new Offsets(json); }
+  @Override public void commit(Offset end) { call(request("commit").put("end", end.json())); }
   @Override public String toString() { return "jjq[" + name + "]"; }
+
+  private static final class Offsets extends Offset {
+    private final String json;
+
+    Offsets(String json) {
+      this.json = json;
+    }
+
+    @Override public String json() { return json; }
+  }
 }

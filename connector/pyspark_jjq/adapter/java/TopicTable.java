@@ -107,7 +107,7 @@ final class TopicTable extends BaseTable implements SupportsMetadataColumns, Sup
 
   @Override
   public WriteBuilder newWriteBuilder(LogicalWriteInfo info) {
-    return new TopicWrite(this, topic(), arguments(info.options()), info.queryId(), info.schema());
+    return new TopicWrite(this, topic(), arguments(info.options()), info.schema());
   }
 
   @Override

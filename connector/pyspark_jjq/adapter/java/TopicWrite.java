@@ -2,15 +2,11 @@ package jjq.spark;
 
 import com.fasterxml.jackson.databind.node.ObjectNode;
 import org.apache.spark.sql.connector.expressions.filter.Predicate;
-import org.apache.spark.sql.connector.metric.CustomMetric;
 import org.apache.spark.sql.connector.write.BatchWrite;
-import org.apache.spark.sql.connector.write.DataWriterFactory;
-import org.apache.spark.sql.connector.write.PhysicalWriteInfo;
 import org.apache.spark.sql.connector.write.SupportsDynamicOverwrite;
 import org.apache.spark.sql.connector.write.SupportsOverwriteV2;
 import org.apache.spark.sql.connector.write.Write;
 import org.apache.spark.sql.connector.write.WriteBuilder;
-import org.apache.spark.sql.connector.write.WriterCommitMessage;
 import org.apache.spark.sql.connector.write.streaming.StreamingWrite;
 import org.apache.spark.sql.internal.connector.SupportsStreamingUpdateAsAppend;
 import org.apache.spark.sql.types.StructType;
@@ -21,14 +17,12 @@ final class TopicWrite implements SupportsOverwriteV2, SupportsDynamicOverwrite,
   private final BaseTable table;
   private final String topic; // null if the rows name their topics
   private final ObjectNode arguments;
-  private final String queryId;
   private final StructType schema;
 
-  TopicWrite(BaseTable table, String topic, ObjectNode arguments, String queryId, StructType schema) {
+  TopicWrite(BaseTable table, String topic, ObjectNode arguments, StructType schema) {
     this.table = table;
     this.topic = topic;
     this.arguments = arguments;
-    this.queryId = queryId;
     this.schema = schema;
   }
 
@@ -56,35 +50,10 @@ final class TopicWrite implements SupportsOverwriteV2, SupportsDynamicOverwrite,
   }
 
   @Override
-  public CustomMetric[] supportedCustomMetrics() {
-    return new Call("write", arguments).write(queryId, schema).supportedCustomMetrics();
-  }
-
-  @Override
   public BatchWrite toBatch() {
     RunningQuery.describe(arguments);
-    final StructType named = table.beginWrite(arguments, schema, moment, topic);
-    final BatchWrite python = new Call("write", arguments).write(queryId, named).toBatch();
-    final BaseTable target = table;
-    final String changed = topic;
-    return new BatchWrite() {
-      @Override
-      public DataWriterFactory createBatchWriterFactory(PhysicalWriteInfo info) {
-        return new SizedBatches(python.createBatchWriterFactory(info), named);
-      }
-
-      @Override
-      public void commit(WriterCommitMessage[] messages) {
-        python.commit(messages);
-        target.committed();
-        Plans.refreshCaches(changed);
-      }
-
-      @Override
-      public void abort(WriterCommitMessage[] messages) {
-        python.abort(messages);
-      }
-    };
+    StructType named = table.beginWrite(arguments, schema, moment, topic);
+    return new WriteJob(table, topic, arguments, named, false);
   }
 
   @Override
@@ -96,7 +65,7 @@ final class TopicWrite implements SupportsOverwriteV2, SupportsDynamicOverwrite,
     // end
     RunningQuery.describe(arguments);
     arguments.put("is_first", !table.hasStreamed).put("aggregates", RunningQuery.aggregates());
-    return new MicroBatchWrite(table, topic, new Call("write", arguments).write(queryId, schema).toStreaming(), schema);
+    return new WriteJob(table, topic, arguments, schema, true);
   }
 
   @Override

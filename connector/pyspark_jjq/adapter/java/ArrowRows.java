@@ -1,0 +1,51 @@
+package jjq.spark;
+
+import java.io.IOException;
+import java.nio.ByteBuffer;
+import java.nio.channels.WritableByteChannel;
+import java.util.ArrayList;
+import java.util.List;
+import org.apache.arrow.vector.ipc.ArrowStreamWriter;
+import org.apache.spark.sql.catalyst.InternalRow;
+import org.apache.spark.sql.execution.arrow.ArrowWriter;
+import org.apache.spark.sql.types.StructType;
+
+/** Collects rows, and sends them to a child as an Arrow IPC stream, straight from Arrow's buffers. */
+final class ArrowRows {
+  private final ArrowWriter columns;
+
+  ArrowRows(StructType schema) {
+    columns = ArrowWriter.create(schema, "UTC", true, false);
+  }
+
+  void add(InternalRow row) {
+    columns.write(row);
+  }
+
+  void send(Link link, String operation) throws IOException {
+    columns.finish();
+    final List<ByteBuffer> pieces = new ArrayList<ByteBuffer>();
+    new ArrowStreamWriter(columns.root(), null, new WritableByteChannel() {
+      @Override
+      public int write(ByteBuffer piece) {
+        int length = piece.remaining();
+        if (piece.isDirect()) {
+          pieces.add(piece.duplicate());
+          ((java.nio.Buffer) piece).position(piece.limit());
+        } else { // a header, whose buffer Arrow reuses
+          pieces.add(ByteBuffer.wrap(ByteBuffer.allocate(length).put(piece).array()));
+        }
+        return length;
+      }
+
+      @Override public boolean isOpen() { return true; }
+      @Override public void close() {}
+    }).writeBatch();
+    link.call(Link.request(operation), new Object[] {pieces.toArray(new ByteBuffer[0])});
+    columns.reset();
+  }
+
+  void close() {
+    columns.root().close();
+  }
+}

@@ -1,0 +1,128 @@
+package jjq.spark;
+
+import java.io.File;
+import java.io.Serializable;
+import java.util.ArrayList;
+import java.util.Arrays;
+import java.util.List;
+import java.util.Map;
+import java.util.TreeMap;
+import org.apache.spark.JobArtifactState;
+import org.apache.spark.SparkFiles;
+import org.apache.spark.api.python.PythonFunction;
+import org.apache.spark.api.python.PythonUtils;
+import org.apache.spark.sql.classic.SparkSession;
+import org.apache.spark.sql.connector.catalog.TableProvider;
+import org.apache.spark.sql.execution.datasources.DataSourceManager;
+import org.apache.spark.sql.execution.datasources.v2.python.PythonDataSourceV2;
+import org.apache.spark.sql.execution.datasources.v2.python.UserDefinedPythonDataSource;
+import org.apache.spark.sql.internal.SQLConf;
+
+/** The Python program, variables and modules with which a session runs the connector. Tasks get it from the driver. */
+@SuppressWarnings("cast") // Janino has no generics
+public final class Interpreter implements Serializable {
+  private static final long serialVersionUID = 1L;
+  private static final String SETTING = "jjq.interpreter"; // an index of REGISTERED; a session's copies inherit it
+  private static final String PLAIN_NAME = "jjq_python"; // see AdapterSource in source.py
+  private static final List<Interpreter> REGISTERED = new ArrayList<Interpreter>();
+
+  private final String python;
+  private final TreeMap<String, String> environment;
+  private final ArrayList<String> includes;
+  private final transient PythonFunction source;
+
+  private Interpreter(PythonFunction source) {
+    this.source = source;
+    python = source.pythonExec();
+    environment = new TreeMap<String, String>(source.envVars());
+    includes = new ArrayList<String>(source.pythonIncludes());
+  }
+
+  /** registration.py calls this with the pickled AdapterSource. It starts the host without waiting for it. */
+  public static synchronized void register(PythonFunction source) {
+    Interpreter given = new Interpreter(source);
+    int index = 0;
+    while (index < REGISTERED.size() && !((Interpreter) REGISTERED.get(index)).key().equals(given.key())) {
+      index++;
+    }
+    if (index == REGISTERED.size()) {
+      REGISTERED.add(given);
+    }
+    REGISTERED.set(index, given); // the earlier source may belong to a stopped context
+    SparkSession.active().conf().set(SETTING, Integer.toString(index));
+    Host.of(given, true);
+  }
+
+  /** Returns null if the source is Spark's to find, as on Spark Connect. A new session has the latest interpreter. */
+  private static synchronized Interpreter registered() {
+    String index = SQLConf.get().getConfString(SETTING, Integer.toString(REGISTERED.size() - 1));
+    return index.matches("[0-9]+") ? (Interpreter) REGISTERED.get(Integer.parseInt(index)) : null;
+  }
+
+  static Interpreter ofSession() {
+    Interpreter given = registered();
+    return given != null ? given : new Interpreter(((PythonDataSourceV2) plainSource()).source().dataSourceCls());
+  }
+
+  /** The Python data source as Spark itself runs it. Spark has no public way to create one. */
+  static TableProvider plainSource() {
+    DataSourceManager sources = SparkSession.active().sessionState().dataSourceManager();
+    Interpreter given = registered();
+    if (given != null && !(sources.dataSourceExists(PLAIN_NAME) && sources.lookupDataSource(PLAIN_NAME).dataSourceCls() == given.source)) {
+      sources.registerDataSource(PLAIN_NAME, new UserDefinedPythonDataSource(given.source));
+    }
+    boolean isRenamed = given != null || (!sources.dataSourceExists("jjq") && sources.dataSourceExists(PLAIN_NAME));
+    PythonDataSourceV2 plain = new PythonDataSourceV2();
+    plain.setShortName(isRenamed ? PLAIN_NAME : "jjq");
+    return plain;
+  }
+
+  private List<Object> key() {
+    return Arrays.asList(new Object[] {python, environment, includes});
+  }
+
+  /** Sessions share a host if they have the same interpreter and files. */
+  List<Object> hostKey(File files) {
+    return Arrays.asList(new Object[] {key(), files});
+  }
+
+  /** The folder of the running session's artifacts, if it has any for Python. Otherwise, that of all sessions. */
+  static File files() {
+    scala.Option<JobArtifactState> session = org.apache.spark.JobArtifactSet$.MODULE$.getCurrentJobArtifactState();
+    if (session.isDefined()) {
+      File own = new File(SparkFiles.getRootDirectory(), ((JobArtifactState) session.get()).uuid());
+      String[] names = own.list();
+      for (int i = 0; names != null && i < names.length; i++) {
+        if (!names[i].endsWith(".jar")) {
+          return own.getAbsoluteFile();
+        }
+      }
+    }
+    return sharedFiles();
+  }
+
+  private static File sharedFiles() {
+    return new File(SparkFiles.getRootDirectory()).getAbsoluteFile();
+  }
+
+  /** The command of a host. Its folder and search path are those of Spark's own workers. */
+  ProcessBuilder command(File files, String linkVersion) {
+    ProcessBuilder command = new ProcessBuilder(new String[] {
+      python, "-m", "pyspark_jjq.host", linkVersion, org.apache.spark.package$.MODULE$.SPARK_VERSION(), PythonUtils.sparkPythonPath()
+    });
+    List<String> paths = new ArrayList<String>();
+    for (Object name : includes) {
+      paths.add(new File(files, name.toString()).getPath());
+    }
+    paths.add(files.getPath());
+    paths.add(environment.get("PYTHONPATH"));
+    paths.add(System.getenv("PYTHONPATH"));
+    paths.removeAll(Arrays.asList(new String[] {null, ""}));
+    Map<String, String> variables = command.environment();
+    variables.putAll(environment);
+    variables.put("PYTHONPATH", String.join(File.pathSeparator, paths));
+    variables.put("PYTHONUNBUFFERED", "1");
+    variables.putIfAbsent("OMP_NUM_THREADS", "1"); // as in Spark's workers, whose tasks have one core each
+    return command.directory(files.equals(sharedFiles()) ? null : files).redirectErrorStream(true);
+  }
+}

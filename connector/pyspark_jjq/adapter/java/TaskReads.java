@@ -1,0 +1,169 @@
+package jjq.spark;
+
+import com.fasterxml.jackson.databind.JsonNode;
+import java.io.ByteArrayInputStream;
+import java.io.IOException;
+import java.nio.ByteBuffer;
+import org.apache.arrow.vector.VectorSchemaRoot;
+import org.apache.arrow.vector.ValueVector;
+import org.apache.arrow.vector.ipc.ArrowStreamReader;
+import org.apache.spark.sql.catalyst.InternalRow;
+import org.apache.spark.sql.catalyst.expressions.UnsafeProjection;
+import org.apache.spark.sql.connector.read.InputPartition;
+import org.apache.spark.sql.connector.read.PartitionReader;
+import org.apache.spark.sql.connector.read.PartitionReaderFactory;
+import org.apache.spark.sql.types.StructType;
+import org.apache.spark.sql.util.ArrowUtils;
+import org.apache.spark.sql.vectorized.ArrowColumnVector;
+import org.apache.spark.sql.vectorized.ColumnVector;
+import org.apache.spark.sql.vectorized.ColumnarBatch;
+
+/** The tasks of a batch read or a micro-batch. Each asks a child for one batch of rows at a time. */
+@SuppressWarnings({"rawtypes", "unchecked", "cast"}) // Janino has no generics, so the readers return Object
+final class TaskReads implements PartitionReaderFactory {
+  private static final long serialVersionUID = 1L;
+
+  private final Interpreter interpreter;
+  private final byte[] reader;
+  private final StructType sent;
+  private final StructType wanted;
+  private final boolean isColumnar;
+
+  /** `answer` describes the rows that the pickled reader sends, of which Spark gets the `wanted` columns. */
+  TaskReads(Interpreter interpreter, byte[] reader, JsonNode answer, StructType wanted) {
+    this.interpreter = interpreter;
+    this.reader = reader;
+    this.wanted = wanted;
+    sent = Call.schema(answer.get("schema"));
+    isColumnar = answer.get("columnar").asBoolean();
+  }
+
+  static InputPartition[] tasks(Link.Reply planned) {
+    InputPartition[] tasks = new InputPartition[planned.attachments.length];
+    for (int i = 0; i < tasks.length; i++) {
+      tasks[i] = new Task(planned.attachments[i]);
+    }
+    return tasks;
+  }
+
+  @Override
+  public boolean supportColumnarReads(InputPartition task) {
+    return isColumnar;
+  }
+
+  @Override
+  public PartitionReader createColumnarReader(InputPartition task) {
+    return new Batches(this, ((Task) task).pickled);
+  }
+
+  @Override
+  public PartitionReader createReader(InputPartition task) {
+    return new Rows(new Batches(this, ((Task) task).pickled), wanted);
+  }
+
+  private static final class Task implements InputPartition {
+    private static final long serialVersionUID = 1L;
+    final byte[] pickled; // empty if it has nothing to read
+
+    Task(byte[] pickled) {
+      this.pickled = pickled;
+    }
+  }
+
+  private static final class Batches implements PartitionReader {
+    private final TaskReads reads;
+    private final byte[] task;
+    private Link link; // null before the first batch and after the last
+    private boolean isDone;
+    private ArrowStreamReader arrow; // owns the buffers of a batch that is not columnar
+    private ColumnarBatch batch;
+
+    Batches(TaskReads reads, byte[] task) {
+      this.reads = reads;
+      this.task = task;
+      isDone = task.length == 0;
+    }
+
+    @Override
+    public boolean next() throws IOException {
+      byte[][] rows = isDone ? new byte[0][] : fetch();
+      if (rows.length > 0) {
+        ColumnarBatch all = reads.isColumnar ? MessageVector.batch(ByteBuffer.wrap(rows[0]), reads.sent) : load(rows[0]);
+        batch = PaddedVector.select(all, reads.sent, reads.wanted);
+      } else if (!isDone) {
+        isDone = true;
+        link.release(Call.IDLE_SECONDS);
+        link = null;
+      }
+      return !isDone;
+    }
+
+    private byte[][] fetch() {
+      try {
+        if (link != null) {
+          return link.call(Link.request("next")).attachments;
+        }
+        link = Host.link(reads.interpreter, Host.TASK, Host.TASK);
+        return link.call(Link.request("read").put("columnar", reads.isColumnar), new Object[] {reads.reader, task}).attachments;
+      } catch (IOException error) {
+        throw Errors.inTask(error);
+      }
+    }
+
+    /** Spark's own vectors read every type. */
+    private ColumnarBatch load(byte[] stream) throws IOException {
+      if (arrow != null) {
+        arrow.close();
+      }
+      arrow = new ArrowStreamReader(new ByteArrayInputStream(stream), ArrowUtils.rootAllocator());
+      arrow.loadNextBatch();
+      VectorSchemaRoot root = arrow.getVectorSchemaRoot();
+      ColumnVector[] columns = new ColumnVector[reads.sent.length()];
+      for (int i = 0; i < columns.length; i++) {
+        columns[i] = new ArrowColumnVector((ValueVector) root.getVector(i));
+      }
+      return new ColumnarBatch(columns, root.getRowCount());
+    }
+
+    @Override
+    public Object get() {
+      return batch;
+    }
+
+    /** If rows remain, as after a limit, this ends the child. */
+    @Override
+    public void close() throws IOException {
+      if (link != null) {
+        link.close();
+      }
+      if (arrow != null) {
+        arrow.close();
+        arrow = null;
+      }
+    }
+  }
+
+  private static final class Rows implements PartitionReader {
+    private final Batches batches;
+    private final UnsafeProjection packing;
+    private ColumnarBatch batch;
+    private int row;
+
+    Rows(Batches batches, StructType schema) {
+      this.batches = batches;
+      packing = UnsafeProjection.create(schema);
+    }
+
+    @Override
+    public boolean next() throws IOException {
+      if (batch == null || ++row == batch.numRows()) {
+        batch = batches.next() ? (ColumnarBatch) batches.get() : null;
+        row = 0;
+      }
+      return batch != null;
+    }
+
+    @Override public Object get() { return packing.apply((InternalRow) batch.getRow(row)); }
+    @Override public void close() throws IOException { batches.close(); }
+  }
+}

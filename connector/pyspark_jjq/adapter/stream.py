@@ -1,0 +1,74 @@
+"""A stream as TopicStream.java sees it. The adapter gives it a start and a limit on every version of Spark."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+
+import pyarrow as pa
+from pyspark.sql.datasource import InputPartition
+from pyspark.sql.types import IntegerType, StructField, StructType
+
+from jjq.integration import paths
+from pyspark_jjq import versions
+from pyspark_jjq.options.parse import SourceOptions
+from pyspark_jjq.read.ranges import LossPolicy
+from pyspark_jjq.read.reader import read_slices
+from pyspark_jjq.read.rows import Rows
+from pyspark_jjq.read.stream import BaseStreamReader
+from pyspark_jjq.stores import with_retries
+
+Json = dict[str, object]
+
+
+class AdapterStream(BaseStreamReader):
+    @property
+    def max_rows(self) -> int | None:
+        return self._limits.max_rows
+
+    def stop_at_current_ends(self) -> None:
+        self._fix_target()
+
+    def expect_watermark(self) -> None:
+        self._disorder.has_watermark = True
+
+    def partition_ends(self) -> Json | None:
+        """The ends that the last poll found."""
+        return None if self._seen is None else self._seen.to_json()
+
+    def next_end(self, start: Json, *, limited: bool) -> Json:
+        return self._next_end(start, limited=limited)
+
+    def end_now(self, start: Json, before: int | None = None) -> Json:
+        """Choose the end of a micro-batch again: before an event time, or else without waiting for a minimum."""
+        if before is None and self.options.min_offsets_per_trigger is None:
+            return start
+        at = self._parse_start(start)
+        end = with_retries(lambda: self._advance(at, True, before, waits=False))
+        return start if end == at else self._tasks.record(at, end)
+
+
+@dataclass(frozen=True)
+class MicroBatchReader:
+    """What the tasks of a micro-batch need. The driver plans them with all columns, so pruning never changes a task."""
+
+    options: SourceOptions
+    rows: Rows
+    policy: LossPolicy
+
+    def read(self, task: InputPartition) -> Iterator[pa.RecordBatch]:
+        return read_slices(self.options, self.rows, self.policy, task)
+
+
+def pruned(rows: Rows, used: StructType) -> Rows:
+    """Keep the columns and struct fields that a query uses, and the whole columns that the option `where` tests."""
+    tested = {path[0] for path in paths(rows.where)} if rows.where else set()
+    fields = [rows.schema[field.name] if field.name in tested else field for field in used]
+    if not fields:  # a batch needs a column to have rows
+        fields = [StructField("partition" if rows.kafka else "_partition", IntegerType())]
+    schema = StructType(fields)
+    sent = [pa.field(field.name, versions.arrow_type(field.dataType)) for field in fields]
+    hidden = [field for field in rows.arrow_schema if field.name in tested and field.name not in schema.names]
+    arrow = pa.schema(sent + hidden)
+    commits = tuple(name for name in rows.commit_columns if name in arrow.names)
+    return replace(rows, schema=schema, arrow_schema=arrow, commit_columns=commits)

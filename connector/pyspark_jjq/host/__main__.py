@@ -1,0 +1,36 @@
+"""`python -m pyspark_jjq.host LINK_VERSION SPARK_VERSION SPARK_PATH`, which Host.java runs."""
+
+from __future__ import annotations
+
+import faulthandler
+import importlib.util
+import os
+import signal
+import sys
+from pathlib import Path
+
+from pyspark_jjq.adapter import LINK_VERSION
+from pyspark_jjq.errors import OLD_JAR
+
+
+def _has_pyspark(version: str) -> bool:
+    spec = importlib.util.find_spec("pyspark")
+    file = Path(spec.origin).with_name("version.py") if spec and spec.origin else None
+    return file is not None and file.is_file() and version in file.read_text().replace("'", '"').split('"')
+
+
+def main(link_version: str, spark_version: str, spark_path: str) -> None:
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl+C in a shell or notebook reaches the whole process group
+    faulthandler.enable()
+    if link_version != LINK_VERSION:
+        sys.exit(OLD_JAR)
+    if not _has_pyspark(spark_version):  # Spark's own copy is a zip file, which Python compiles at every start
+        sys.path[:0] = filter(None, spark_path.split(os.pathsep))
+
+    from pyspark_jjq.host.processes import run_host
+
+    run_host()
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:4])

@@ -1,0 +1,77 @@
+"""The requests of a driver. Only a stream keeps state, and it has a link of its own."""
+
+from __future__ import annotations
+
+import json
+import pickle
+from collections.abc import Sequence
+from typing import Any
+
+from pyspark.sql.datasource import DataSourceReader, InputPartition
+
+from pyspark_jjq.adapter import requests
+from pyspark_jjq.adapter.scan import EMPTY_TASK
+from pyspark_jjq.adapter.stream import AdapterStream
+from pyspark_jjq.host.link import Link, Message
+
+
+class DriverCalls:
+    """Answers the requests of one link."""
+
+    _stream: AdapterStream
+
+    def __init__(self, _: Link) -> None:
+        pass
+
+    def answer(self, message: Message) -> Message:
+        request = message.value
+        match request["operation"]:
+            case "tasks":
+                reader: DataSourceReader = message.load(0)
+                return _tasks(reader.partitions() or [EMPTY_TASK])
+            case "writer":
+                return Message(None, [pickle.dumps(requests.writer(request))])
+            case "commit" | "abort" as step:
+                # A micro-batch plans its commit again, because its tasks may have created or changed the topic.
+                writer = message.load(0) or requests.writer(request)
+                outputs = [message.load(index) for index in range(1, len(message.attachments))]
+                getattr(writer, step)(outputs, *([request["batch"]] if "batch" in request else []))
+                return Message()
+            case operation if operation.startswith("stream_"):
+                return self._answer_stream(request)
+        answer = requests.answer(json.dumps(request))
+        if isinstance(answer.attachment, AdapterStream):
+            self._stream = answer.attachment
+            return Message(answer.reply)
+        return Message(answer.reply, [] if answer.attachment is None else [pickle.dumps(answer.attachment)])
+
+    def _answer_stream(self, request: dict[str, Any]) -> Message:
+        """Offsets travel as text, because Spark compares them as text."""
+        stream, offsets = self._stream, None
+        start, end = (json.loads(request.get(name, "{}")) for name in ("start", "end"))
+        match request["operation"].removeprefix("stream_"):
+            case "tasks":
+                return _tasks(stream.partitions(start, end))
+            case "reader":
+                answer = requests.stream_reader(stream, request)
+                return Message(answer.reply, [pickle.dumps(answer.attachment)])
+            case "initial":
+                offsets = stream.initialOffset()
+            case "latest":
+                offsets = stream.partition_ends()
+            case "end":
+                offsets = stream.next_end(start, limited=request["limited"])
+            case "end_now":
+                offsets = stream.end_now(start, request.get("before"))
+            case "available_now":
+                stream.stop_at_current_ends()
+            case "watermark":
+                stream.expect_watermark()
+            case "commit":
+                stream.commit(end)
+        return Message(None if offsets is None else json.dumps(offsets))
+
+
+def _tasks(tasks: Sequence[InputPartition]) -> Message:
+    """The JVM ends an empty task by itself."""
+    return Message(None, [b"" if task.value in (None, ()) else pickle.dumps(task) for task in tasks])

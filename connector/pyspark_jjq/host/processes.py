@@ -1,0 +1,155 @@
+"""The host and its children.
+
+The host imports the connector, opens no store and starts no thread, so it can fork safely. It listens on two sockets.
+One child accepts all links to `driver`, and answers each in a thread. Each link to `task` has a child of its own.
+
+A child exits when the JVM has closed all its links, even during a call to a store that does not answer. The host exits
+when its standard input closes. Both also happen if the JVM is killed.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import gc
+import os
+import select
+import shutil
+import signal
+import socket
+import sys
+import tempfile
+import threading
+import traceback
+from pathlib import Path
+from typing import NoReturn
+
+import pyarrow as pa
+
+from jjq.integration import preload
+from pyspark_jjq.host.driver import DriverCalls
+from pyspark_jjq.host.link import Link
+from pyspark_jjq.host.tasks import TaskCalls
+
+DRIVER, TASK = "driver", "task"
+READY = "jjq host listens in "  # Host.java waits for this line
+
+_MAX_FOLDER_BYTES = 80  # of the temporary folder, because a socket's path is limited to about 100
+_POLL_MS = 1000  # macOS misses a hang-up that follows data within one poll
+# A thread that returns from a system call waits this long for another that computes, such as one that plans a replay.
+_SWITCH_INTERVAL_S = 0.0005
+
+
+def run_host() -> None:
+    if _can_fork():
+        preload("directory")
+        pa.array([0])  # imports pandas, if it is installed
+        gc.freeze()  # a collection would copy the pages that the children share
+    signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # leaves no zombies
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit())
+    is_short = len(os.fsencode(tempfile.gettempdir())) <= _MAX_FOLDER_BYTES
+    folder = tempfile.mkdtemp(prefix="jjq-", dir=None if is_short else "/tmp")  # noqa: S108 - only we can enter it
+    try:
+        driver, tasks = (
+            socket.create_server(os.path.join(folder, role), family=socket.AF_UNIX, backlog=socket.SOMAXCONN)
+            for role in (DRIVER, TASK)
+        )
+        os.write(1, os.fsencode(f"\n{READY}{folder}\n"))
+        _start_children(driver, tasks)
+    finally:
+        shutil.rmtree(folder, ignore_errors=True)
+
+
+def _can_fork() -> bool:
+    """The system libraries of macOS fail after a fork, and another thread may hold a lock."""
+    return sys.platform == "linux" and threading.active_count() == 1
+
+
+def _start_children(driver: socket.socket, tasks: socket.socket) -> None:
+    """Start children until standard input closes."""
+    driver_alive: int | None = None  # a pipe that the driver's child holds open
+    while True:
+        ready, _, _ = select.select([0, tasks.fileno(), driver_alive or driver.fileno()], [], [])
+        if 0 in ready:
+            return
+        own = [tasks.fileno(), *([driver_alive] if driver_alive else [])]
+        if tasks.fileno() in ready:
+            with tasks.accept()[0] as link:
+                _start_child(TASK, link.fileno(), [*own, driver.fileno()])
+        elif driver_alive in ready:
+            os.close(driver_alive)
+            driver_alive = None
+        else:
+            driver_alive, held = os.pipe()
+            os.set_inheritable(held, True)
+            _start_child(DRIVER, driver.fileno(), [*own, driver_alive])
+            os.close(held)
+
+
+def _start_child(role: str, descriptor: int, unused: list[int]) -> None:
+    if not _can_fork():
+        command = [sys.executable, "-m", __name__, role]
+        environment = os.environ | {"PYTHONPATH": os.pathsep.join(sys.path)}
+        os.posix_spawn(sys.executable, command, environment, file_actions=[(os.POSIX_SPAWN_DUP2, descriptor, 0)])
+    elif os.fork() == 0:
+        for number in unused:
+            os.close(number)
+        _run_child(role, descriptor)
+
+
+def _run_child(role: str, descriptor: int) -> NoReturn:
+    try:
+        for number in (signal.SIGCHLD, signal.SIGTERM):
+            signal.signal(number, signal.SIG_DFL)
+        with contextlib.suppress(OSError):  # the name in `top`, as a forked child has the host's command line
+            Path("/proc/self/comm").write_text(f"python:{role}")
+        (_serve_driver if role == DRIVER else _serve_task)(socket.socket(fileno=descriptor))
+    except BaseException:  # noqa: BLE001 - a forked child must never return to the host's code
+        traceback.print_exc()
+    finally:
+        os._exit(0)
+
+
+def _serve_driver(listener: socket.socket) -> None:
+    """Return when no link is left. A link that arrives later waits in the socket for the next child."""
+    sys.setswitchinterval(_SWITCH_INTERVAL_S)
+    links: dict[int, socket.socket] = {}
+    events = select.poll()
+    events.register(listener, select.POLLIN)
+    while True:
+        for descriptor, _ in events.poll(_POLL_MS):
+            if descriptor == listener.fileno():
+                link, _ = listener.accept()
+                links[link.fileno()] = link
+                events.register(link, select.POLLHUP)
+                threading.Thread(target=_answer, args=(link.dup(), DriverCalls), daemon=True).start()
+            else:
+                events.unregister(descriptor)
+                links.pop(descriptor).close()
+        if not links:
+            return
+
+
+def _serve_task(link: socket.socket) -> None:
+    def exit_at_hang_up() -> None:
+        while not events.poll(_POLL_MS):
+            pass
+        os._exit(0)
+
+    events = select.poll()
+    events.register(link, select.POLLHUP)
+    threading.Thread(target=exit_at_hang_up, daemon=True).start()
+    _answer(link, TaskCalls)
+
+
+def _answer(connection: socket.socket, calls: type[DriverCalls | TaskCalls]) -> None:
+    with connection:
+        try:
+            link = Link(connection)
+            link.serve(calls(link).answer)
+        finally:
+            with contextlib.suppress(OSError):
+                connection.shutdown(socket.SHUT_RDWR)
+
+
+if __name__ == "__main__":  # a spawned child has its socket as standard input
+    _run_child(sys.argv[1], 0)

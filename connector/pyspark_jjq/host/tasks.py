@@ -1,0 +1,71 @@
+"""The requests of a task. Its child serves one task at a time, and is then reused."""
+
+from __future__ import annotations
+
+import pickle
+from collections.abc import Iterator
+from typing import Any
+
+import pyarrow as pa
+from pyspark import TaskContext
+
+from pyspark_jjq.host.link import Link, Message
+from pyspark_jjq.real_time.sink import Sink
+
+_MESSAGE_BYTES = 1 << 20  # a message is copied twice, which is faster within the CPU's cache
+_MESSAGE_ROWS = 1 << 15  # Spark notices a cancellation only between batches
+
+
+class TaskCalls:
+    """Answers the requests of one link."""
+
+    _real_time: Any = None  # the source or sink, which stays for the query's later batches
+
+    def __init__(self, link: Link) -> None:
+        self._link = link
+
+    def answer(self, message: Message) -> Message:
+        request = message.value
+        match request.pop("operation"):
+            case "read":
+                self._read(message)
+            case "write":
+                context = TaskContext._getOrCreate()
+                context._partitionId, context._localProperties = request["partition"], request["properties"]
+                return Message(None, [pickle.dumps(message.load(0).write(self._received_rows()))])
+            case "begin":
+                self._real_time = self._real_time or message.load(0)
+                if request["index"] or not isinstance(self._real_time, Sink):
+                    TaskContext._getOrCreate()  # without it, a query's first writer runs maintenance
+                self._real_time.begin(**request)
+            case "poll":
+                rows = self._real_time.next_message(request["ms"] / 1000)
+                return Message() if rows is None else Message(None, [rows])
+            case "finish":
+                return Message(self._real_time.finish(request["taken"]))
+            case "append":
+                self._real_time.write(message.attachments[0])
+        return Message()
+
+    def _read(self, message: Message) -> None:
+        """Reply to each request with the next rows, which are read while the JVM works on the previous ones."""
+        TaskContext._getOrCreate()
+        for batch in filter(len, message.load(0).read(message.load(1))):
+            step = min(_MESSAGE_ROWS, -(-len(batch) // max(1, batch.nbytes // _MESSAGE_BYTES)))
+            for start in range(0, len(batch), step):
+                rows = batch.slice(start, step)
+                self._link.reply(Message(None, [rows.serialize() if message.value["columnar"] else _stream(rows)]))
+
+    def _received_rows(self) -> Iterator[pa.RecordBatch]:
+        """Acknowledge each request at once, so that the JVM builds its next rows while these are written."""
+        self._link.reply(Message())
+        while (request := self._link.receive()).value["operation"] == "rows":
+            self._link.reply(Message())
+            yield pa.ipc.open_stream(request.attachments[0]).read_next_batch()
+
+
+def _stream(batch: pa.RecordBatch) -> pa.Buffer:
+    sink = pa.BufferOutputStream()
+    with pa.ipc.new_stream(sink, batch.schema) as stream:
+        stream.write_batch(batch)
+    return sink.getvalue()

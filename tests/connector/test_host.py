@@ -1,0 +1,168 @@
+"""The host, its children and their link, with this process in place of a JVM."""
+
+import contextlib
+import fcntl
+import json
+import os
+import pickle
+import signal
+import socket
+import stat
+import subprocess
+import sys
+from pathlib import Path
+
+import pyarrow as pa
+import pyspark
+import pytest
+from pyspark.sql.pandas.types import from_arrow_schema
+
+import jjq
+from pyspark_jjq import DefaultSource, adapter
+from pyspark_jjq.errors import OLD_JAR
+from pyspark_jjq.host.link import Link, LinkClosedError
+from pyspark_jjq.host.processes import READY
+from tests.support.cluster import wait_until
+from tests.support.host_processes import DRIVER, TASK, descendants, is_running
+from tests.support.readers import location_option
+
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="finds the children by their names in /proc")
+ROWS = pa.record_batch({"n": [1, 2, 3]})
+SCHEMA = from_arrow_schema(ROWS.schema).json()
+
+
+class Caller(Link):
+    """The JVM's end of a link."""
+
+    def call(self, operation, *attachments, **arguments):
+        self.send(operation, *attachments, **arguments)
+        reply = self.receive()
+        return reply.value, [each.to_pybytes() for each in reply.attachments]
+
+    def send(self, operation, *attachments, **arguments):
+        self._owes_reply = True
+        self._send({"operation": operation, **arguments}, attachments)
+
+    def close(self):
+        self._connection.close()
+
+
+class Host:
+    def __init__(self, stack, **variables):
+        command = [sys.executable, "-m", "pyspark_jjq.host", adapter.LINK_VERSION, pyspark.__version__, ""]
+        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+        self.process = stack.enter_context(subprocess.Popen(command, env=os.environ | variables, text=True, **pipes))
+        self.folder = Path(next(line for line in self.process.stdout if line.startswith(READY))[len(READY) : -1])
+        self._stack = stack
+
+    def link(self, role):
+        connection = self._stack.enter_context(socket.socket(socket.AF_UNIX))
+        connection.connect(str(self.folder / role))
+        return Caller(connection)
+
+    def children(self, name):
+        return descendants(self.process.pid, name)
+
+
+@pytest.fixture
+def stack():
+    with contextlib.ExitStack() as opened:
+        yield opened
+
+
+def options(store):
+    return location_option(store) | {"topic": "t"}
+
+
+def stage(host, driver, store):
+    """Run the task of a batch write, and return the attachments of its commit."""
+    _, [writer] = driver.call("writer", format={}, options=options(store), columns=SCHEMA, streaming=False)
+    task, sink = host.link("task"), pa.BufferOutputStream()
+    with pa.ipc.new_stream(sink, ROWS.schema) as stream:
+        stream.write_batch(ROWS)
+    assert task.call("write", writer, partition=0, properties={}) == task.call("rows", sink.getvalue())
+    return writer, *task.call("end")[1]
+
+
+def read(host, driver, store):
+    request = {"options": options(store), "format": {"schema": SCHEMA, "inferred": True}, "moment": {}}
+    _, [reader] = driver.call("scan", **request)
+    _, [planned] = driver.call("tasks", reader)
+    task = host.link("task")
+    _, [rows] = task.call("read", reader, planned, columnar=True)
+    assert task.call("next") == ({"result": None}, [])
+    return pa.ipc.read_record_batch(pa.py_buffer(rows), ROWS.schema)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("forks", [True, False])
+def test_children_write_and_read_and_end_with_their_links(store, stack, tmp_path_factory, forks):
+    site = tmp_path_factory.mktemp("site")
+    thread = "import threading; threading.Thread(target=threading.Event().wait, daemon=True).start()"
+    (site / "sitecustomize.py").write_text("" if forks else thread)
+    long = site / ("x" * 120)
+    long.mkdir()
+    host = Host(stack, PYTHONPATH=os.pathsep.join([str(site), *sys.path]), TMPDIR=str(long))
+    driver = host.link("driver")
+    assert driver.call("commit", *stage(host, driver, store)) == ({"result": None}, [])
+    assert read(host, host.link("driver"), store) == ROWS
+    assert stat.S_IMODE(host.folder.stat().st_mode) == 0o700
+    assert (len(host.children(DRIVER)), len(host.children(TASK))) == (1, 2)
+    assert len(host.children("host.processes")) == (0 if forks else 3)
+    children = host.children("python:")
+    stack.close()
+    wait_until(lambda: not any(map(is_running, children)))
+    assert not host.folder.exists()
+
+
+@pytest.mark.slow
+@pytest.mark.embedded
+def test_an_error_leaves_the_link_usable_and_a_killed_child_is_replaced(store, stack):
+    host = Host(stack)
+    driver = host.link("driver")
+    assert driver.call("schema", options=options(store))[0]["error"].startswith("jjq.errors.TopicNotFound: ")
+    assert driver.call("unknown")[0] == {"error": f"jjq.errors.InvalidArgument: {OLD_JAR}\n"}
+    staged = stage(host, driver, store)
+    os.kill(*host.children(DRIVER), signal.SIGKILL)
+    with pytest.raises(LinkClosedError):
+        driver.call("commit", *staged)
+    host.link("driver").call("commit", *staged)
+    assert store.topic("t").read().read_all()["n"].to_pylist() == [1, 2, 3]
+
+
+@pytest.mark.slow
+@pytest.mark.embedded
+def test_a_stuck_call_holds_up_no_other_and_ends_with_the_last_link(store, stack):
+    topic = store.create_topic("t", schema=ROWS.schema)
+    topic.push({"n": 0})
+    host, directory = Host(stack), store.partition_dir(topic.id, 0)
+    stuck, other = host.link("driver"), host.link("driver")
+    staged, before = stage(host, stuck, store), set(directory.iterdir())
+    with next(directory.glob("*lock")).open() as held:
+        fcntl.flock(held, fcntl.LOCK_EX)
+        stuck.send("commit", *staged)
+        wait_until(lambda: set(directory.iterdir()) != before)
+        assert read(host, other, store)["n"].to_pylist() == [0]
+        stuck.close()
+        other.close()
+        wait_until(lambda: not host.children(DRIVER))
+    assert topic.read().read_all()["n"].to_pylist() == [0]
+
+
+@pytest.mark.slow
+def test_a_jar_with_another_link_version_gets_advice():
+    command = [sys.executable, "-m", "pyspark_jjq.host", "0", pyspark.__version__, ""]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert (done.returncode, done.stderr.strip()) == (1, OLD_JAR)
+
+
+def test_the_jar_and_the_host_have_the_same_link_version():
+    java = (Path(adapter.__file__).with_name("java") / "Host.java").read_text()
+    assert (f'LINK_VERSION = "{adapter.LINK_VERSION}"' in java, f'READY = "{READY}"' in java) == (True, True)
+
+
+@pytest.mark.parametrize("method", ["schema", "writer", "streamWriter"])
+def test_the_request_of_an_older_jar_gets_advice(method):
+    source = pickle.loads(pickle.dumps(DefaultSource({"jjq.catalog": json.dumps({"operation": "load"})})))
+    with pytest.raises(jjq.InvalidArgument, match="jjq spark-jar"):
+        getattr(source, method)(*(() if method == "schema" else (from_arrow_schema(ROWS.schema), False)))

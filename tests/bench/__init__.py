@@ -63,6 +63,8 @@ MODULES = (
     "spark_write",
     "spark_memory",
     "spark_replay",
+    "spark_pruning",
+    "spark_start",
     "release",
     "kafka",
     "kafka.rows",

@@ -24,7 +24,13 @@ from tests.compat.harness import RELEASES, release_named
 
 ROOT = Path(__file__).resolve().parents[2]
 MEMORY_DISKS = ("tmpfs", "ramfs")
-OWN_IMPORT_PATH = ("kafka", "delta", "release", "services")  # their processes would not import the chosen release
+OWN_IMPORT_PATH = (
+    "kafka",
+    "delta",
+    "release",
+    "services",
+    "spark_start",
+)  # their processes would not import the chosen release
 
 
 def benchmarks() -> dict[str, Benchmark]:

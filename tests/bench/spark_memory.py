@@ -20,8 +20,8 @@ MOST_MORE = 100e6
 
 
 def workers() -> list[int]:
-    """Spark's Python processes: the descendants of this one that run pyspark's daemon."""
-    return descendants(b"pyspark.daemon")
+    """The Python processes of Spark and of the adapter."""
+    return descendants(b"pyspark.daemon") + descendants(b"pyspark_jjq.host")
 
 
 def descendants(command: bytes) -> list[int]:

@@ -2,6 +2,7 @@
 
 import contextlib
 import functools
+import os
 import threading
 
 import numpy as np
@@ -10,9 +11,10 @@ from pyspark.sql.functions import window
 
 from pyspark_jjq import register_catalog
 from tests.bench.run import Run, seconds
-from tests.bench.spark_memory import anonymous, descendants
+from tests.bench.spark_memory import anonymous
 from tests.bench.spark_session import Place, place, session
 from tests.bench.table import Row, at_most, at_most_more
+from tests.support.host_processes import DRIVER, descendants
 
 PARTITIONS, STEP_US, JITTER_US = 4, 100_000, 600 * 10**6
 
@@ -37,7 +39,7 @@ def replay(here: Place, name: str, rows: int, **options) -> tuple[float, int]:
 
     def watch() -> None:
         while not done.wait(0.1):
-            sizes.extend(map(anonymous, descendants(b"python_streaming_source_runner")))
+            sizes.extend(map(anonymous, descendants(os.getpid(), DRIVER)))
 
     watcher = threading.Thread(target=watch)
     watcher.start()

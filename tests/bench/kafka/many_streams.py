@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import contextlib
-import re
 import time
 from collections.abc import Callable
-from pathlib import Path
 
 from confluent_kafka import Producer
 from pyspark.sql.streaming import StreamingQuery
@@ -21,6 +19,7 @@ from tests.bench.spark_memory import descendants
 from tests.bench.spark_session import session, with_adapter
 from tests.bench.table import Row, at_most
 from tests.support import services
+from tests.support.host_processes import memory_of_pythons
 
 PARTITIONS, KEYS, VALUE = 6, [str(number) for number in range(60)], b"x" * 200
 CATALOG, FORMAT, PLAIN = "catalog", 'format("jjq")', "without the adapter"
@@ -39,17 +38,6 @@ def _cpu_s_of(action: Callable[[], object]) -> float:
     before = used()
     action()
     return sum(seconds - before.get(pid, 0) for pid, seconds in used().items())
-
-
-def _memory(command: bytes) -> int:
-    """Processes divide their shared pages between them."""
-    total = 0
-    for pid in descendants(command):
-        with contextlib.suppress(OSError):
-            total += (
-                int(re.findall(r"^Pss: +(\d+)", Path(f"/proc/{pid}/smaps_rollup").read_text(), re.MULTILINE)[0]) << 10
-            )
-    return total
 
 
 class _Streams:
@@ -93,7 +81,7 @@ class _Streams:
                         query.processAllAvailable()
 
             micro_batches()
-            figures = {"batch": _cpu_s_of(micro_batches) / rounds / len(queries), "memory": _memory(b"-m\0pyspark.")}
+            figures = {"batch": _cpu_s_of(micro_batches) / rounds / len(queries), "memory": memory_of_pythons()[1]}
             for query in queries:
                 assert sum(progress.numInputRows for progress in query.recentProgress) == 2 * rounds * len(KEYS)
             time.sleep(idle_s)

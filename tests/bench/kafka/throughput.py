@@ -16,7 +16,7 @@ import jjq
 from tests.bench.kafka.broker import CONSUMER, PRODUCER, Kafka
 from tests.bench.run import Run
 from tests.bench.shared import needs_servers
-from tests.bench.spark_session import memory_stream, place, read_rate
+from tests.bench.spark_session import memory_stream, place, read_rate, with_adapter
 from tests.bench.spark_shared import shared_place
 from tests.bench.table import Row, at_least
 
@@ -168,9 +168,15 @@ def sink(run: Run, kafka: Kafka) -> list[Row]:
             ours = {"topic": name, "path": str(here.store.path)}
             theirs = kafka.options(topic=name)
             large = theirs | PRODUCER
+
+            def adapted(options: dict[str, str] = ours, frame: Callable[[], DataFrame] = incoming) -> float:
+                with with_adapter():
+                    return stream_rate(here.run_stream(frame(), "jjq", **options))
+
             figures = run.interleave(
                 {
-                    "ours": lambda o=ours, i=incoming: stream_rate(here.run_stream(i(), "jjq", **o)),
+                    "ours": adapted,
+                    "plain": lambda o=ours, i=incoming: stream_rate(here.run_stream(i(), "jjq", **o)),
                     "kafka": lambda o=theirs, i=incoming: stream_rate(here.run_stream(i(), "kafka", **o)),
                     "tuned": lambda o=large, i=incoming: stream_rate(here.run_stream(i(), "kafka", **o)),
                 },
@@ -180,5 +186,6 @@ def sink(run: Run, kafka: Kafka) -> list[Row]:
             peer = f"{CONNECTOR}, at least once"
             rows.append(Row(what, peer, "/s", figures["ours"], figures["kafka"]))
             rows.append(Row(what, f"{peer}, large batches", "/s", figures["ours"], figures["tuned"]))
+            rows.append(Row(what, "jjq without its adapter", "/s", figures["ours"], figures["plain"]))
             topic.empty()
     return rows

@@ -121,6 +121,7 @@ nav:
       - architecture.md
       - reference/file-format.md
       - reference/connector-interface.md
+      - reference/spark-host.md
       - reference/spark-internals.md
       - decisions/README.md
       - project/SECURITY.md

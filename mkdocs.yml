@@ -118,6 +118,7 @@ nav:
       - project/CHANGELOG.md
   - Contributing:
       - project/CONTRIBUTING.md
+      - project/tests/README.md
       - architecture.md
       - reference/file-format.md
       - reference/connector-interface.md

@@ -33,7 +33,7 @@ from tests.api import reference
 from tests.support.examples import blocks, python_blocks, run_block, statements
 
 ROOT = Path(__file__).resolve().parents[2]
-PAGES = sorted([*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md")])
+PAGES = sorted([*ROOT.glob("*.md"), ROOT / "tests" / "README.md", *(ROOT / "docs").rglob("*.md")])
 API = "docs/reference/python-api.md"
 ERRORS = "docs/reference/errors.md"
 TOPICS = "docs/reference/topics.md"

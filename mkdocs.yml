@@ -106,7 +106,6 @@ nav:
           - reference/broker-settings.md
           - reference/http.md
           - reference/http-routes.md
-          - reference/nsq.md
           - reference/flight-protocol.md
       - Storage:
           - reference/storage.md

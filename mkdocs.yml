@@ -109,7 +109,6 @@ nav:
           - reference/flight-protocol.md
       - Storage:
           - reference/storage.md
-          - reference/cold-store.md
           - reference/shared-store.md
   - Benchmarks: benchmarks.md
   - Releases:

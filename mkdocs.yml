@@ -33,7 +33,6 @@ nav:
   - Guides:
       - Python:
           - guides/producing.md
-          - guides/choosing-a-consumer.md
           - guides/consuming.md
           - guides/channels.md
           - guides/services.md

@@ -31,6 +31,15 @@ nav:
       - quickstart.md
       - glossary.md
   - Guides:
+      - Spark:
+          - guides/spark.md
+          - guides/sql.md
+          - guides/dbt.md
+          - guides/spark-updates.md
+          - guides/replaying.md
+          - guides/real-time.md
+          - guides/spark-deployment.md
+          - guides/jobs.md
       - Python:
           - guides/producing.md
           - guides/consuming.md
@@ -44,15 +53,6 @@ nav:
           - guides/redaction.md
           - guides/change-feed.md
           - guides/dashboards.md
-      - Spark:
-          - guides/spark.md
-          - guides/sql.md
-          - guides/dbt.md
-          - guides/spark-updates.md
-          - guides/replaying.md
-          - guides/real-time.md
-          - guides/spark-deployment.md
-          - guides/jobs.md
       - Kafka:
           - guides/kafka.md
           - guides/pipes.md
@@ -75,6 +75,11 @@ nav:
           - guides/cluster.md
           - guides/capacity.md
   - Reference:
+      - Spark:
+          - reference/spark-options.md
+          - reference/spark-behaviour.md
+          - reference/spark-sql.md
+          - reference/jobs.md
       - Topics and tables:
           - reference/topics.md
           - reference/types.md
@@ -88,11 +93,6 @@ nav:
           - reference/producers.md
           - reference/consumers.md
           - reference/errors.md
-      - Spark:
-          - reference/spark-options.md
-          - reference/spark-behaviour.md
-          - reference/spark-sql.md
-          - reference/jobs.md
       - Kafka:
           - reference/kafka.md
           - reference/pipes.md

@@ -11,7 +11,7 @@ def is_signal_point(frame: FrameType, event: str, function: Any) -> bool:
     if frame.f_code.co_name == "<genexpr>":  # exceptions raised while a generator is closed are ignored
         return False
     # No handler runs between a built-in `__enter__` and its block, although Python 3.15 reports the return.
-    # Python 3.14 does run one there, and skips `__exit__`. The README lists that bug under "Limits".
+    # Python 3.14 does run one there, and skips `__exit__`. docs/reference/storage.md lists that bug.
     return event == "call" or (event == "c_return" and function.__name__ != "__enter__")
 
 

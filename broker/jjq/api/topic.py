@@ -27,10 +27,10 @@ from jjq.api.tables.compatibility import ReleasedTableReads
 from jjq.api.tables.listing import list_versions, warn_of_newer
 from jjq.api.tables.planning import warn_of_omitted_base
 from jjq.api.tables.reading import lookup, open_scan
-from jjq.api.tables.scan import Scan
+from jjq.api.tables.scan import Scan, check_selection
 from jjq.api.topic_log import TopicLog, TopicReader
 from jjq.api.topic_state import Headers, Timestamp
-from jjq.base.checks import check_int, flag, list_of
+from jjq.base.checks import check_int, flag
 from jjq.base.clock import seek_time_us
 from jjq.base.continuation import Copied
 from jjq.base.suggestions import suggest_keywords
@@ -60,17 +60,6 @@ from jjq.model import (
 from jjq.start import check_order
 
 _warned_ids: set[str] = set()
-
-
-def _selection(
-    columns: Any, metadata: Any, partitions: Any, where: object
-) -> tuple[list[str] | None, list[str] | None, list[int] | None, str | None]:
-    columns = None if columns is None else list_of(columns, str, "columns must be a list of names")
-    metadata = None if metadata is None else list_of(metadata, str, "metadata must be a list of names")
-    partitions = None if partitions is None else list_of(partitions, int, "partitions must be a list of numbers")
-    if where is not None and not isinstance(where, str):
-        raise InvalidArgument(f"where must be SQL text, such as 'total > 100', not {type(where).__name__}")
-    return columns, metadata, partitions, where
 
 
 @suggest_keywords("change_feed", "get", "get_many", "push_file", "push_many", "push_table", "read")
@@ -369,7 +358,7 @@ class Topic(HidesInternals, AsyncTopicMethods, ReleasedTableReads):
 
         `version` is a number from `versions`, in place of `end`. It raises DataLoss unless all its records remain.
         """
-        columns, metadata, partitions, where = _selection(columns, metadata, partitions, where)
+        columns, metadata, partitions, where = check_selection(columns, metadata, partitions, where)
         current, skip = flag(latest_by_key, "latest_by_key"), skips_loss(on_data_loss)
         scan = Scan(self, start, end, columns, metadata, partitions, where, current, skip=skip, version=version)
         is_whole = isinstance(start, str) and isinstance(end, str) and (start, end) == ("earliest", "latest")
@@ -450,7 +439,7 @@ class Topic(HidesInternals, AsyncTopicMethods, ReleasedTableReads):
         by when they became visible. A start at a version, point or time raises DataLoss if the topic has been emptied
         or replaced since. Correcting a topic without a key replaces it.
         """
-        chosen, skip = _selection(columns, metadata, partitions, where), skips_loss(on_data_loss)
+        chosen, skip = check_selection(columns, metadata, partitions, where), skips_loss(on_data_loss)
         self._check_offsets(start, end, partitions=chosen[2])
         scan = Scan(self, start, end, *chosen, with_base=True, skip=skip, changes=True)
         return open_feed(scan, starting_version, ending_version)

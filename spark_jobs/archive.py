@@ -36,6 +36,8 @@ import jjq
 from pyspark_jjq import jobs
 
 REDACTION_CHECK_S = 30
+MAPPING_MODE = "delta.columnMapping.mode"
+NEED_COLUMN_MAPPING = frozenset(" ,;{}()\n\t=")  # otherwise, Delta refuses these characters in a name
 
 
 def pipeline(spark: SparkSession, topic: jjq.Topic, options: argparse.Namespace) -> DataStreamWriter:
@@ -49,14 +51,44 @@ def pipeline(spark: SparkSession, topic: jjq.Topic, options: argparse.Namespace)
         raise jobs.Refused(f"--date: the topic already has a column {options.date!r}; choose another name")
     require_same_date(spark, options)
     check_types(spark, records.schema, options)
+    dated = records.withColumn(options.date, F.to_date(F.col(quoted(time))))
+    if options.format == "delta":
+        enable_delta_features(spark, dated.schema, options)
     return (
-        records.withColumn(options.date, F.to_date(F.col(f"`{time}`")))
-        .repartition(options.date)  # one file per date and micro-batch, instead of one per task
+        dated.repartition(quoted(options.date))  # one file per date and micro-batch, instead of one per task
         .writeStream.format(options.format)
         .partitionBy(options.date)
         .option("mergeSchema", True)
         .option("path", options.output)
     )
+
+
+def quoted(name: str) -> str:
+    return f"`{name.replace('`', '``')}`"
+
+
+def enable_delta_features(spark: SparkSession, schema: T.StructType, options: argparse.Namespace) -> None:
+    """Enable only the table features that the columns need, because each one excludes some older readers."""
+    leaves, table = list(leaf_types(schema)), f"delta.{quoted(options.output)}"
+    for name, kind in leaves:
+        if isinstance(kind, T.DayTimeIntervalType):
+            raise jobs.Refused(f"--format: Delta has no type for the duration column {name!r}; use --format parquet")
+    mapped = [name for name, _ in leaves if not NEED_COLUMN_MAPPING.isdisjoint(name)]
+    local = [name for name, kind in leaves if isinstance(kind, T.TimestampNTZType)]
+    if last_batch(spark, f"{options.output}/_delta_log", ".json") < 0:
+        if mapped:  # a stream cannot set the properties of the table that it creates
+            empty = spark.range(0).select([F.lit(None).cast(field.dataType).alias(field.name) for field in schema])
+            writer = empty.write.format("delta").option(MAPPING_MODE, "name")
+            writer.partitionBy(options.date).save(options.output)
+    elif mapped or local:
+        detail = spark.sql(f"DESCRIBE DETAIL {table}").collect()[0]
+        for columns, is_enabled, setting in (
+            (mapped, detail.properties.get(MAPPING_MODE, "none") != "none", f"'{MAPPING_MODE}' = 'name'"),
+            (local, "timestampNtz" in detail.tableFeatures, "'delta.feature.timestampNtz' = 'supported'"),
+        ):
+            if columns and not is_enabled:
+                spark.sql(f"ALTER TABLE {table} SET TBLPROPERTIES ({setting})")
+                warn(f"set {setting} on {options.output} for column {columns[0]!r}; its readers must support that")
 
 
 def require_same_date(spark: SparkSession, options: argparse.Namespace) -> None:
@@ -157,7 +189,7 @@ def last_delta_batch(spark: SparkSession, options: argparse.Namespace, is_new: b
     output, checkpoint = options.output, options.checkpoint
     if last_batch(spark, f"{output}/_delta_log", ".json") < 0:
         return -1
-    history = spark.sql(f"DESCRIBE HISTORY delta.`{output.replace('`', '``')}`")
+    history = spark.sql(f"DESCRIBE HISTORY delta.{quoted(output)}")
     commits = {row[0]: row[1] or {} for row in history.select("version", "operationParameters").collect()}
     query_id = json.loads(read_text(spark, f"{checkpoint}/metadata") or "{}").get("id", "")
     own = [int(commit["epochId"]) for commit in commits.values() if commit.get("queryId") == query_id]

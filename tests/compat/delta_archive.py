@@ -4,6 +4,7 @@ import contextlib
 import io
 import re
 import shutil
+from datetime import date, datetime, timedelta
 from decimal import Decimal
 from pathlib import Path
 
@@ -92,9 +93,42 @@ def check_overflow(spark, store):
     assert "lacks the records" in warnings.getvalue()
 
 
+def check_table_features(spark, store):
+    def run(topic, *flags):
+        words = ["--store", str(store.path), "--topic", topic, "--format", "delta", "--output", topic]
+        archive.main([*words, "--checkpoint", f"{topic}-checkpoint", *flags], spark)
+        rows = (
+            spark.read.format("delta").load(topic).sort("_offset").drop("_partition", "_offset", "_timestamp", "date")
+        )
+        return [row.asDict(recursive=True) for row in rows.collect()]
+
+    local = datetime(2026, 3, 1, 9, 30)  # noqa: DTZ001
+    orders = store.create_topic("orders", schema={"Order ID": int, "Order `date`": date})
+    orders.push(order := {"Order ID": 1, "Order `date`": local.date()})
+    assert run("orders", "--time", "Order `date`") == [order]
+    orders = store.alter_topic("orders", add_columns={"seen": "timestamp_ntz"})
+    orders.push(order | {"seen": local})
+    assert run("orders", "--time", "Order `date`") == [order | {"seen": None}, order | {"seen": local}]
+
+    store.create_topic("plain", schema={"id": int}).push({"id": 1})
+    run("plain")
+    assert spark.sql(f"DESCRIBE DETAIL delta.`{Path('plain').absolute()}`").first().minReaderVersion == 1
+    added = {"size": {"width (cm)": int, "at": "timestamp_ntz"}}
+    store.alter_topic("plain", add_columns=added).push(row := {"id": 2, "size": {"width (cm)": 3, "at": local}})
+    assert run("plain") == [{"id": 1, "size": None}, row]
+
+    store.create_topic("waits", schema={"wait": timedelta}).push({"wait": timedelta(1)})
+    with pytest.raises(jobs.Refused):
+        run("waits")
+    words = ["--store", str(store.path), "--topic", "waits", "--output", "waits", "--checkpoint", "waits-checkpoint"]
+    archive.main([*words, "--format", "parquet"], spark)
+    assert spark.read.parquet("waits").first().wait == timedelta(1)
+
+
 if __name__ == "__main__":
     with delta_session() as session, jjq.open("store") as opened:
         register(session)
         check_archive(session, opened)
         check_widened_column(session, opened)
         check_overflow(session, opened)
+        check_table_features(session, opened)

@@ -165,14 +165,15 @@ class Batch:
             if each is not None:
                 del each[len(self.values) :]
 
-    def divide(self) -> list[Batch]:
-        """Routes the records again under the current partition count."""
-        parts: dict[tuple[int, int], Batch] = {}
+    def divide(self, *, in_halves: bool = False) -> list[Batch]:
+        """Routes the records again under the current partition count or, with `in_halves`, keeps their route."""
+        parts: dict[tuple[int, int, bool], Batch] = {}
         self._moved = []
         for i, value in enumerate(self.values):
             key = None if self.keys is None else self.keys[i]
-            route = self.topic.choose(None, key)
-            part = parts.setdefault(route, Batch(self.topic, *route, self.row_format))
+            route = (self.partition, self.partition_count) if in_halves else self.topic.choose(None, key)
+            which = *route, in_halves and i >= len(self.values) // 2
+            part = parts.get(which) or parts.setdefault(which, Batch(self.topic, *route, self.row_format))
             headers = None if self.headers is None else self.headers[i]
             stamp = None if self.stamps is None else self.stamps[i]
             self._moved.append((part, part.add(value, key, headers, stamp)))

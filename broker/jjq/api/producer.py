@@ -31,7 +31,16 @@ from jjq.columns.buffers import Key, key_to_bytes
 from jjq.columns.deferral import Delay, defer, delay_us
 from jjq.columns.headers import check_headers, headers_size
 from jjq.columns.row_format import RowFormat
-from jjq.errors import BrokerUnavailable, InvalidArgument, JjqError, StoreClosed, TopicDeleted, TopicNotFound
+from jjq.errors import (
+    BrokerUnavailable,
+    InvalidArgument,
+    JjqError,
+    RecordTooLarge,
+    SchemaMismatch,
+    StoreClosed,
+    TopicDeleted,
+    TopicNotFound,
+)
 from jjq.format.requests import MorePartitions
 from jjq.model import check_topic
 
@@ -430,22 +439,29 @@ class Producer:
         """An embedded write is never abandoned, because the store would close under it."""
         self._writing_since = time.monotonic() if batches and batches[0].topic._log.is_remote else math.inf
 
-    def _deliver(self, batch: Batch, failure: BaseException | None = None) -> None:
-        """`failure` is the error of a first attempt that was made together with other batches."""
+    def _deliver(self, batch: Batch, failure: BaseException | None = None, divide_until: float | None = None) -> None:
+        """`failure` is the error of a first attempt that was made together with other batches.
+
+        A batch with a refused record is halved until that record is alone, or `divide_until` has passed.
+        """
         self._start_clock([batch])
         try:
-            error = self._write(batch, failure)
+            error = self._write(batch, None if _blames_a_record(failure) else failure)
         except MorePartitions:
             parts = batch.divide()
-            with self._mutex:
-                if self._is_abandoned:
-                    return
-                self._unreported = [each for each in (*parts, *self._unreported) if each is not batch]
-            for part in parts:
-                self._deliver(part)
-            batch.finish(None)
         else:
-            self._finish(batch, error)
+            divide_until = divide_until or time.monotonic() + max(self._delivery_timeout_s, _ANSWER_S)
+            if len(batch.values) == 1 or not _blames_a_record(error) or time.monotonic() > divide_until:
+                self._finish(batch, error)
+                return
+            parts = batch.divide(in_halves=True)
+        with self._mutex:
+            if self._is_abandoned:
+                return
+            self._unreported = [each for each in (*parts, *self._unreported) if each is not batch]
+        for part in parts:
+            self._deliver(part, None, divide_until)
+        batch.finish(None)
 
     def _finish(self, batch: Batch, error: BaseException | None) -> None:
         with self._mutex:
@@ -584,3 +600,8 @@ class Producer:
         self._begin()
         for batch in batches:
             batch.leave_to_parent()
+
+
+def _blames_a_record(error: BaseException | None) -> bool:
+    """Whether nothing was written, and the other records of the write may be acceptable."""
+    return isinstance(error, (RecordTooLarge, SchemaMismatch)) and error.outcome is None

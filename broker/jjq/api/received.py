@@ -26,6 +26,16 @@ _SINGLES = 256  # up to this many rows, the message template is several times fa
 _PAIRS = 16 * _SINGLES  # the most headers to convert to Python objects
 
 
+def check_limit(subject: str, size: int, limit: int, setting: str, **details: Any) -> None:
+    """Checks one of the broker's limits, which no setting of a topic can raise."""
+    if size > limit:
+        raise RecordTooLarge(
+            f"{subject} has {size:,} bytes, but the broker's limit is {limit:,} ({setting}); restart the broker with a "
+            f"larger --{setting.replace('_', '-')}",
+            **details,
+        )
+
+
 def append(
     topic: Topic,
     partition: int,
@@ -178,14 +188,10 @@ def _plain(
 ) -> Append:
     """The path for small batches, whose columnar checks would take longer than the append."""
     for key, value in zip(keys, values, strict=True):
-        size = len(value or b"") + len(key or b"")
-        if size > max_record_bytes:
-            raise RecordTooLarge(
-                f"the record has {size:,} bytes, but the broker's limit is {max_record_bytes:,} (max_record_bytes)"
-            )
+        check_limit("the record", len(value or b"") + len(key or b""), max_record_bytes, "max_record_bytes")
     if headers is not None:
         longest = max(headers_size(each or ()) for each in headers)
-        topic.check_size(longest, max_record_bytes, "the headers of a record")
+        check_limit("the headers of a record", longest, max_record_bytes, "max_record_bytes")
     return build_request(topic, values, keys, headers, None)
 
 
@@ -206,6 +212,11 @@ def _request(topic: Topic, batch: pa.RecordBatch, max_record_bytes: int) -> Appe
             pairs = [each and [(pair["key"], pair["value"]) for pair in each] for each in listed]
         return _plain(topic, keys.to_pylist(), values.to_pylist(), pairs, max_record_bytes)
     limit = min(topic.config.max_record_bytes, max_record_bytes)
+
+    def check(size: int, limit: int, subject: str, **details: Any) -> None:
+        check_limit(subject, size, max_record_bytes, "max_record_bytes", **details)
+        topic.check_size(size, limit, subject, **details)
+
     topic.check_size(buffer_bytes(batch), topic.config.max_batch_bytes, "the batch")
     keys = cast(batch.column("_key"), pa.binary(), "_key")
     headers = header_column(batch.column("_headers"))
@@ -215,9 +226,9 @@ def _request(topic: Topic, batch: pa.RecordBatch, max_record_bytes: int) -> Appe
         if keys.null_count:
             raise InvalidArgument(f"topic {topic.name!r} is keyed, but the client sent no key; upgrade the client")
         _, user = with_declared_keys(topic, user, keys)
-    topic.check_records([keys, *user.columns], limit)
+    topic.check_records([keys, *user.columns], limit, check)
     if headers.null_count < len(headers):
-        topic.check_size(longest_headers(headers), limit, "the headers of a record")
+        check(longest_headers(headers), limit, "the headers of a record")
     body = pa.RecordBatch.from_arrays(
         [keys, headers, *(each.combine_chunks() for each in user.columns)], schema=pushed(user.schema)
     )

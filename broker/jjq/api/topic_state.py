@@ -192,23 +192,25 @@ class TopicState:
     @staticmethod
     def check_size(size: int, limit: int, what: str, **details: Any) -> None:
         if size > limit:
+            setting = "--max-request-bytes" if what == "the batch" else "--max-record-bytes"
+            also = f"; a broker's {setting} must allow it too"
             raise RecordTooLarge(
                 f"{what} has {size:,} bytes, but the limit is {limit:,}",
                 hint=Hint(
-                    "raise the limit with alter_topic, or store large objects with push_file",
-                    cli="raise the limit with `jjq topic alter`",
-                    http="raise the limit with PATCH /api/topics/TOPIC",
-                    spark="raise the limit with `jjq topic alter`",
+                    f"store large objects with push_file, or raise the limit with alter_topic{also}",
+                    cli=f"raise the limit with `jjq topic alter`{also}",
+                    http=f"raise the limit with PATCH /api/topics/TOPIC{also}",
+                    spark=f"raise the limit with `jjq topic alter`{also}",
                 ),
                 **details,
             )
 
-    def check_records(self, columns: Sequence[Any], limit: int) -> None:
-        """Raises RecordTooLarge when a row of Arrow columns takes more than `limit` bytes."""
+    def check_records(self, columns: Sequence[Any], limit: int, check: Callable[..., None] | None = None) -> None:
+        """Raises RecordTooLarge when a row of Arrow columns takes more than `limit` bytes. `check` replaces `check_size`."""
         rows = pa.Table.from_arrays(list(columns), names=[str(i) for i in range(len(columns))])
         found = first_larger(rows, limit)
         if found is not None:
-            self.check_size(
+            (check or self.check_size)(
                 found[1], limit, "the record" if rows.num_rows == 1 else f"record {found[0]}", record=found[0]
             )
 

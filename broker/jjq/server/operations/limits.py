@@ -5,19 +5,15 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+from jjq.api.received import check_limit as check_limit
 from jjq.base.checks import byte_limit
 from jjq.columns import records
-from jjq.errors import JjqError, RecordTooLarge
+from jjq.errors import JjqError
 from jjq.model import Record
 
 RESPONSE_BYTES = 8 << 20  # both the broker and the client hold a complete response in memory
 _POSITION_BYTES = 64  # topic, offset and other metadata
 MAX_RECORDS = RESPONSE_BYTES // _POSITION_BYTES
-
-
-def check_limit(subject: str, size: int, limit: int, setting: str) -> None:
-    if size > limit:
-        raise RecordTooLarge(f"{subject} has {size:,} bytes; the broker's limit is {limit:,} ({setting})")
 
 
 def response_bytes(max_bytes: Any) -> int:

@@ -406,6 +406,13 @@ def test_json_text_that_could_be_the_value_itself_is_logged(annotation, stored, 
         assert record({"x": stored}).to(kind, pushed_as="object").x == stored
 
 
+def test_excluded_field_is_stored_with_one_warning(round_trip, caplog):
+    secret = model(str, pydantic.Field(exclude=True))
+    assert round_trip(holder(secret)(secret(x="nested"))).x.x == "nested"
+    assert round_trip(secret(x="again")).x == "again"
+    assert [record.args[1] for record in caplog.records] == ["'x'"]
+
+
 @pytest.mark.parametrize(("annotation", "default", "expected"), [(int, 5, 5), (int | None, 5, None), (int, None, None)])
 def test_pushed_none_that_will_become_a_default_is_logged(round_trip, annotation, default, expected, caplog):
     plain = dataclasses.make_dataclass("Plain", [("x", annotation, default)])

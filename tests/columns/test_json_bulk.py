@@ -24,7 +24,7 @@ def test_agrees_with_row_conversion(shape):
         schema = pa.schema([("c", wrap(leaf))])
         rows = [f'{{"c":{form % each}}}'.encode() for each in VALUES + DOUBTFUL] + [b"{}", b'{"c":null}']
         valid = [row for row in rows if one_by_one([row], schema)]
-        for texts in [[row] for row in rows] + [chance.choices(valid, k=3) for _ in range(20)]:
+        for texts in [[row] for row in rows] + [chance.choices(valid, k=3) for _ in range(40)]:
             if (found := parsed(texts, schema)) is not None:
                 found[0].validate(full=True)
                 assert found == one_by_one(texts, schema), (leaf, texts)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import functools
+import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Context, Decimal, Inexact, InvalidOperation
@@ -18,7 +19,7 @@ import pyarrow as pa
 
 from jjq.base.annotations import is_path_or_url
 from jjq.base.clock import EARLIEST_US, LATEST_US, timestamp_problem
-from jjq.base.constructors import warn_once
+from jjq.base.constructors import pydantic_fields, warn_once
 from jjq.base.instances import defaulted_fields
 from jjq.columns import compute as pc
 from jjq.columns.schema import match_names
@@ -60,12 +61,25 @@ def as_mapping(value: Any) -> Mapping[Any, Any] | None:
 
 def _attributes(value: Any, kind: Any, names: Iterable[str]) -> dict[str, Any]:
     """A reader cannot tell a pushed None from the null of an added column, so the writer warns of it."""
+    _warn_of_excluded(kind)
     row = {}
     for name in names:
         row[name] = item = getattr(value, name)
         if item is None and name in defaulted_fields(kind):
             warn_once(kind, f"will get its default in place of the None pushed in {name!r}; add `| None` to its type")
     return row
+
+
+@functools.lru_cache(1024)
+def _warn_of_excluded(kind: Any) -> None:
+    """Warns once for each class. Users of pydantic may rely on `exclude` to keep a secret out of their output."""
+    fields = pydantic_fields(kind) if hasattr(kind, "__pydantic_validator__") else {}
+    if names := [name for name, info in fields.items() if info.exclude or getattr(info, "exclude_if", None)]:
+        logging.getLogger("jjq").warning(
+            "%s excludes %s from its output, but jjq stores every field; push model_dump() to leave such fields out",
+            kind.__name__,
+            ", ".join(map(repr, names)),
+        )
 
 
 @functools.lru_cache(256)
@@ -297,7 +311,14 @@ def _check_lists(values: Sequence[Any], kind: pa.DataType) -> None:
         check_values([item for each in values if hasattr(each, "__len__") for item in each], kind.value_type)
 
 
+def _refuse_text(values: Sequence[Any]) -> None:
+    """pyarrow would take empty text for an empty map or struct."""
+    if any(issubclass(each, (str, bytes)) for each in set(map(type, values))):
+        raise TypeError("expected a mapping, not text")
+
+
 def _check_maps(values: Sequence[Any], kind: pa.DataType) -> None:
+    _refuse_text(values)
     pairs = [
         (pair.get("key"), pair.get("value")) if isinstance(pair, dict) and len(pair) == 2 else pair
         for each in values
@@ -309,6 +330,7 @@ def _check_maps(values: Sequence[Any], kind: pa.DataType) -> None:
 
 
 def _check_structs(values: Sequence[Any], kind: pa.DataType) -> None:
+    _refuse_text(values)
     names = [field.name for field in kind]
     known, rows = set(names), []
     for value in values:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import re
-from datetime import date, datetime
+from datetime import UTC, date, datetime, time
 
 import pyarrow as pa
 
@@ -27,6 +27,7 @@ OFFSET_OR_RANGE = r"^[^T:]* (\d\d?):?(\d\d)?\s?-(\d\d):?(\d\d)?$"
 _OFFSET_OR_RANGE = re.compile(OFFSET_OR_RANGE)
 # No zone is west of UTC-12, so this is always a second time.
 _RANGE = re.compile(r"^[^T:]*[T ]\d\d?:?(\d\d)?\s?-(1[3-9]|2\d|12:?([1-5]|0[1-9]))")
+_NANOSECONDS = re.compile(r"[.,]\d{6}0*[1-9]")
 _IS_RANGE = "the value is a range of times, since no zone has that UTC offset; use a string column"
 
 
@@ -62,6 +63,26 @@ def parse_iso(text: str) -> date | None:
         return value.replace(tzinfo=zoneinfo.ZoneInfo(match["name"]))
     except (KeyError, OSError):
         raise ValueError(f"unknown time zone {match['name']}") from None
+
+
+def midnight_date(value: object) -> date | None:
+    """The date of a date, or of a midnight in UTC or without a zone. Returns None for anything else."""
+    if isinstance(value, datetime):
+        return value.date() if value.time() == time() and not value.utcoffset() else None
+    return value if type(value) is date else None
+
+
+def parse_exactly(text: str, kind: pa.DataType) -> date | None:
+    """`parse_iso` for a date or timestamp column. Returns None instead of cutting digits or assuming an offset."""
+    match = _ISO.fullmatch(text)
+    if match is None or "/" in (match["name"] or "") or _NANOSECONDS.search(text) or may_be_range(text):
+        return None
+    value = parse_iso(text)
+    if pa.types.is_date(kind):
+        return midnight_date(value)
+    if not isinstance(value, datetime) or (value.tzinfo is None) != (kind.tz is None):
+        return None
+    return value.astimezone(UTC) if kind.tz else value
 
 
 def cast_times(values: pa.Array, kind: pa.DataType) -> pa.Array:

@@ -20,7 +20,7 @@ from jjq.base.checks import unique
 from jjq.columns.buffers import integers
 from jjq.columns.coercion import CONVERSION_ERRORS, to_array
 from jjq.columns.iso_times import cast_times
-from jjq.columns.json_values import fitted
+from jjq.columns.json_values import fitted, json_number
 from jjq.columns.schema import match_names
 from jjq.errors import SchemaMismatch
 
@@ -42,7 +42,7 @@ def decode_json(
     """
     try:
         return json.loads(
-            data, parse_constant=_no_constant, object_pairs_hook=pairs, parse_float=Decimal if exact else None
+            data, parse_constant=_no_constant, object_pairs_hook=pairs, parse_float=json_number if exact else None
         )
     except ArithmeticError as error:
         raise ValueError("invalid JSON: the exponent of a number is too large") from error
@@ -65,7 +65,7 @@ def parse_row(text: bytes, schema: pa.Schema, index: int) -> dict[str, Any]:
 
 
 def fit_row(value: Any, schema: pa.Schema) -> dict[str, Any]:
-    """Convert a decoded JSON value to a row. Raises ValueError."""
+    """Convert a value from `decode_json` with `exact` to a row. Raises ValueError."""
     names = schema.names
     if not isinstance(value, dict):
         raise ValueError(f"the topic expects JSON objects with the columns {', '.join(names)}")  # noqa: TRY004
@@ -73,7 +73,9 @@ def fit_row(value: Any, schema: pa.Schema) -> dict[str, Any]:
     for name, each in zip(match_names(list(value), names), value.values(), strict=True):
         kind = schema.field(name).type if name in names else None
         try:
-            row[name] = each if kind is None else fitted(each, kind)
+            row[name] = each if kind is None else fitted(each, kind, spelled=True)
+        except RecursionError:
+            raise ValueError(f"column {name!r} is nested too deeply") from None
         except (pa.ArrowInvalid, ValueError, OverflowError) as error:
             raise ValueError(f"column {name!r} takes {kind}: {error}") from error
     return row

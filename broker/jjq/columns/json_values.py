@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import datetime as dt
+import json
 import math
 import re
 import struct
@@ -13,12 +14,54 @@ from typing import Any
 import pyarrow as pa
 
 from jjq.columns.coercion import exact_decimal
-from jjq.columns.iso_times import cast_time
+from jjq.columns.iso_times import cast_time, parse_exactly
 from jjq.columns.schema import match_names
 
 _NUMBER = re.compile(r"[+-]?(\d+(\.\d*)?|\.\d+)([eE][+-]?\d{1,9})?", re.ASCII)
-_INTEGER = re.compile(r"0|-?[1-9]\d{0,18}", re.ASCII)
+_PLAIN_NUMBER = re.compile(r"[-+]?(0|[1-9]\d*)(\.\d+)?([eE][-+]?\d{1,4})?", re.ASCII)
+NON_FINITE = re.compile(r"[-+]?(inf|infinity|nan)", re.IGNORECASE)
+BOOLEANS = {"true": True, "false": False}
 _TIME = re.compile(r"\d\d:\d\d(:\d\d(\.\d{1,6}0*)?)?", re.ASCII)
+
+
+class SpelledNumber(Decimal):
+    """A JSON number that Decimal would print in another way, such as 1e3. It keeps its text for a text column."""
+
+    __slots__ = ("_text",)
+
+    def __init__(self, text: str) -> None:
+        self._text = text
+
+    def __str__(self) -> str:
+        return self._text
+
+
+def json_number(text: str) -> Decimal:
+    """Parse a number with a fraction or an exponent. The result has all its digits, and `str` returns the text."""
+    number = Decimal(text)
+    return number if str(number) == text else SpelledNumber(text)
+
+
+def as_number(value: Any) -> int | Decimal | None:
+    """A finite number, also if it is written as text. Returns None for anything else."""
+    if type(value) is int or isinstance(value, Decimal):
+        return value
+    text = repr(value) if type(value) is float else value
+    if type(text) is str and len(text) < 400 and (match := _PLAIN_NUMBER.fullmatch(text)):
+        return Decimal(text) if match[2] or match[3] else int(text)
+    return None
+
+
+def json_text(value: Any, *, strict: bool = True) -> str:
+    """A decoded value as JSON, with its numbers as they were sent. With `strict`, NaN and infinities become text."""
+    if isinstance(value, (list, tuple)):
+        return f"[{','.join(json_text(each, strict=strict) for each in value)}]"
+    if isinstance(value, dict):
+        pairs = (f"{json_text(str(key))}:{json_text(each, strict=strict)}" for key, each in value.items())
+        return "{" + ",".join(pairs) + "}"
+    if isinstance(value, Decimal):
+        return str(value)
+    return json.dumps(jsonable(value) if strict else value, ensure_ascii=False)
 
 
 def jsonable(value: Any) -> Any:
@@ -49,47 +92,75 @@ def jsonable(value: Any) -> Any:
     return str(value)
 
 
-def fitted(value: Any, kind: pa.DataType) -> Any:
-    """Convert a JSON value for a column of type `kind`, reversing `jsonable`. A map is an object or a list of pairs."""
+def fitted(value: Any, kind: pa.DataType, spelled: bool = False) -> Any:
+    """Convert a JSON value for a column of type `kind`, reversing `jsonable`. A map is an object or a list of pairs.
+
+    With `spelled`, its numbers come from `json_number`, so a text column can take the JSON text of any value.
+    """
     if value is None:
         return None
+    if isinstance(value, str):
+        return _from_text(value, kind)
+    if pa.types.is_string(kind):
+        if not spelled:
+            raise ValueError("expected text")
+        return json_text(value)
     if pa.types.is_binary(kind) and isinstance(value, dict):
         return decode_base64(value)
-    if pa.types.is_map(kind) and (isinstance(value, dict) or (isinstance(value, list) and all(map(_is_pair, value)))):
-        entries = value.items() if isinstance(value, dict) else value
-        return [(_map_key(key, kind.key_type), fitted(each, kind.item_type)) for key, each in entries]
+    if pa.types.is_map(kind) and (entries := entries_of(value)) is not None:
+        return [(fitted(key, kind.key_type, spelled), fitted(each, kind.item_type, spelled)) for key, each in entries]
     if pa.types.is_list(kind) and isinstance(value, list):
-        return [fitted(each, kind.value_type) for each in value]
+        return [fitted(each, kind.value_type, spelled) for each in value]
     if pa.types.is_struct(kind) and isinstance(value, dict):
         return {
-            name: fitted(each, kind.field(name).type) if kind.get_field_index(name) >= 0 else each
+            name: fitted(each, kind.field(name).type, spelled) if kind.get_field_index(name) >= 0 else each
             for name, each in zip(match_names(list(value), kind.names), value.values(), strict=True)
         }
-    is_text, is_number = isinstance(value, str), isinstance(value, (int, Decimal)) and not isinstance(value, bool)
-    if pa.types.is_date(kind) and not is_text:
+    if pa.types.is_date(kind):
         raise ValueError(f"{value} is not a date")
-    if is_text and (pa.types.is_timestamp(kind) or pa.types.is_date(kind)):
-        return cast_time(value, kind)
-    if pa.types.is_decimal(kind) and (is_text or is_number):
-        if is_text and not _NUMBER.fullmatch(value):
-            raise ValueError(f"{value!r} is not a decimal number")
-        return exact_decimal(kind)(Decimal(value))
-    if pa.types.is_time(kind) and is_text:
-        if not _TIME.fullmatch(value):
-            raise ValueError(f"{value!r} is not a time such as 09:30:00.123456")
-        return dt.time.fromisoformat(value)
-    if pa.types.is_floating(kind) and is_text and value in ("nan", "inf", "-inf"):
-        return float(value)
-    if pa.types.is_floating(kind) and is_number:
-        return _float(value, "f" if kind == pa.float32() else "d")
+    if isinstance(value, (int, Decimal)) and not isinstance(value, bool):
+        if pa.types.is_decimal(kind):
+            return exact_decimal(kind)(Decimal(value))
+        if pa.types.is_floating(kind):
+            return _float(value, "f" if kind == pa.float32() else "d")
     return value
 
 
-def _map_key(key: Any, kind: pa.DataType) -> Any:
-    """The keys of a JSON object are always text, even if they stand for integers."""
-    if isinstance(key, str) and pa.types.is_integer(kind) and _INTEGER.fullmatch(key):
-        return int(key)
-    return fitted(key, kind)
+def _from_text(text: str, kind: pa.DataType) -> Any:
+    """Text that does not fit may be returned as it is, for the column to refuse."""
+    is_ = pa.types
+    if is_.is_timestamp(kind) or is_.is_date(kind):
+        try:
+            return cast_time(text, kind)
+        except ValueError:
+            if (found := parse_exactly(text, kind)) is None:
+                raise
+            return found
+    if is_.is_decimal(kind):
+        if not _NUMBER.fullmatch(text):
+            raise ValueError(f"{text!r} is not a decimal number")
+        return exact_decimal(kind)(Decimal(text))
+    if is_.is_time(kind):
+        if not _TIME.fullmatch(text):
+            raise ValueError(f"{text!r} is not a time such as 09:30:00.123456")
+        return dt.time.fromisoformat(text)
+    if is_.is_floating(kind) and NON_FINITE.fullmatch(text):
+        return float(text)
+    if (is_.is_integer(kind) or is_.is_floating(kind) or is_.is_duration(kind)) and (
+        number := as_number(text)
+    ) is not None:
+        return fitted(number, kind)
+    return BOOLEANS.get(text, text) if is_.is_boolean(kind) else text
+
+
+def entries_of(value: Any) -> list[Any] | None:
+    """The pairs of a map, which is an object or a list of pairs. Returns None for anything else."""
+    if type(value) is dict:
+        return list(value.items())
+    is_pairs = type(value) is list and all(
+        isinstance(each, (list, tuple)) and len(each) == 2 and each[0] is not None for each in value
+    )
+    return value if is_pairs else None
 
 
 def decode_base64(value: Any) -> bytes:
@@ -104,13 +175,12 @@ def decode_base64(value: Any) -> bytes:
 
 def _float(value: int | Decimal, code: str) -> float:
     """Convert a number to a float. Fractions may be rounded, but integers must be exact."""
-    found: float = struct.unpack(code, struct.pack(code, value))[0]
+    try:
+        found: float = struct.unpack(code, struct.pack(code, float(value)))[0]
+    except OverflowError:
+        found = math.inf
     if math.isinf(found):
-        raise ValueError(f"{value} is too large")
+        raise ValueError(f"{Decimal(value):.6g} is too large")
     if isinstance(value, int) and found != value:
         raise ValueError(f"{value} would be rounded")
     return found
-
-
-def _is_pair(value: Any) -> bool:
-    return isinstance(value, list) and len(value) == 2

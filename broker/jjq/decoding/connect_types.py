@@ -16,6 +16,7 @@ from typing import Any
 
 import pyarrow as pa
 
+from jjq.columns.json_values import SpelledNumber
 from jjq.columns.provisional import innermost
 from jjq.columns.schema import MAX_DIGITS, TIMESTAMP
 from jjq.decoding.declared import AS_IS, NEW, Declared, field_type, list_of, map_of, struct_of, unscaled
@@ -55,7 +56,9 @@ def _bit(value: Any) -> bool:
 
 
 def _float(value: Any) -> float:
-    return float(value if value in ("NaN", "Infinity", "-Infinity") else _expect(value, Decimal, int, float))
+    return float(
+        value if value in ("NaN", "Infinity", "-Infinity") else _expect(value, Decimal, SpelledNumber, int, float)
+    )
 
 
 def _text(value: Any) -> str:
@@ -119,7 +122,7 @@ def _number(value: Any, scale: int) -> Decimal:
     """A decimal is a two's complement integer in bytes or base64, a JSON number, or a struct with its own scale."""
     if type(value) is dict:
         value, scale = value["value"], _expect(value["scale"], int)
-    if type(value) in (int, Decimal):
+    if type(value) in (int, Decimal, SpelledNumber):
         return Decimal(value)
     return unscaled(value if type(value) is bytes else _bytes(value), scale)
 

@@ -13,6 +13,7 @@ import pyarrow as pa
 
 from jjq.columns.evolution import merge_schemas
 from jjq.columns.iso_times import may_be_range
+from jjq.columns.json_values import SpelledNumber
 from jjq.columns.provisional import innermost, is_inferred, is_placeholder, known_type, marked, with_innermost
 from jjq.columns.schema import MAX_DEPTH, MAX_DIGITS, TIME, TIMESTAMP
 from jjq.decoding.values import as_number, entries_of, fits_double, parse_time
@@ -21,7 +22,7 @@ from jjq.errors import SchemaMismatch
 _NONE, _OBJECT, _LIST, _NUMBER = pa.null(), pa.struct([]), pa.list_(pa.null()), pa.int64()
 _LOCAL = pa.timestamp("us")
 _KINDS = {bool: pa.bool_(), dict: _OBJECT, list: _LIST, bytes: pa.binary(), date: pa.date32(), time: TIME}
-_KINDS |= dict.fromkeys((int, Decimal, float), _NUMBER)
+_KINDS |= dict.fromkeys((int, Decimal, SpelledNumber, float), _NUMBER)
 _SCALES = (0, 2, 6, 12, 19)  # few steps, because each one changes the schema
 _INT64_DIGITS = 19
 _EMPTY_OBJECT = pa.map_(pa.string(), _NONE)
@@ -127,9 +128,9 @@ def _first_type(values: Sequence[Any], has_zone: bool) -> pa.DataType:
 
 
 def _number_type(values: Sequence[Any]) -> pa.DataType:
-    if not any(type(each) in (Decimal, float) for each in values):
+    if not any(isinstance(each, (Decimal, float)) for each in values):
         return _NUMBER
-    exact = [each for each in values if type(each) in (int, Decimal)]
+    exact = [each for each in values if type(each) in (int, Decimal, SpelledNumber)]
     if all(fits_double(Decimal(each)) for each in exact if len(str(each)) > 15):
         return pa.float64()
     kind = _widened(pa.decimal128(1), exact)

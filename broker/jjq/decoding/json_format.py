@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import functools
 import json
-from decimal import Decimal
 from typing import Any
 
 import pyarrow as pa
@@ -14,6 +13,7 @@ from jjq.base.checks import short_repr, unique
 from jjq.columns import compute as pc
 from jjq.columns.iso_times import OFFSET_OR_RANGE, cast_times
 from jjq.columns.json_bulk import parse_objects
+from jjq.columns.json_values import json_number
 from jjq.columns.provisional import can_replace, innermost, is_inferred, leaves
 from jjq.decoding.connect import ConnectSchemas, is_envelope
 from jjq.decoding.registry import PREFIX_BYTES
@@ -22,7 +22,7 @@ from jjq.decoding.rows import RECORD_ERRORS, Rows
 from jjq.decoding.values import Converters
 from jjq.errors import SchemaMismatch
 
-_PARSER = json.JSONDecoder(parse_float=Decimal, object_pairs_hook=unique)
+_PARSER = json.JSONDecoder(parse_float=json_number, object_pairs_hook=unique)
 _FIRST_ROWS = 10_000  # from which a new schema is inferred
 _CHUNK_ROWS = 500  # that are converted one by one because of an unusual record
 _BULK_BYTES = 4096  # a smaller batch is converted row by row, because the bulk parser is slow to start

@@ -113,15 +113,16 @@ def has_inexact_time(value: Any) -> bool:
 
 
 def _type_check(kind: pa.DataType) -> Callable[[Any], Any]:
-    """Refuses text for a number, and anything else for text, because the original could not be recovered."""
+    """Refuses text for a number or boolean, and anything else for text, because the original could not be recovered."""
     is_ = pa.types
     item = (
         _type_check(kind.value_type) if is_.is_list(kind) else _type_check(kind.item_type) if is_.is_map(kind) else None
     )
-    is_text, is_number = is_.is_string(kind), is_.is_integer(kind) or is_.is_floating(kind) or is_.is_decimal(kind)
+    is_text = is_.is_string(kind)
+    is_parsed = is_.is_integer(kind) or is_.is_floating(kind) or is_.is_decimal(kind) or is_.is_boolean(kind)
 
     def check(value: Any) -> Any:
-        if is_number if type(value) is str else is_text and value is not None:
+        if is_parsed if type(value) is str else is_text and value is not None:
             raise Unfit("it has another type than its column")
         if item is not None and type(value) is (list if is_.is_list(kind) else dict):
             for each in value.values() if type(value) is dict else value:

@@ -15,8 +15,11 @@ import pyarrow as pa
 from jjq.base.checks import short_repr
 from jjq.base.clock import EARLIEST_US, LATEST_US
 from jjq.columns.coercion import exact_decimal
-from jjq.columns.iso_times import parse_iso
-from jjq.columns.json_values import decode_base64, fitted, jsonable
+from jjq.columns.iso_times import midnight_date, parse_iso
+from jjq.columns.json_values import BOOLEANS, NON_FINITE, decode_base64, fitted
+from jjq.columns.json_values import as_number as as_number
+from jjq.columns.json_values import entries_of as entries_of
+from jjq.columns.json_values import json_text as json_text
 from jjq.columns.provisional import is_inferred, known_type
 from jjq.columns.schema import MAX_DIGITS, match_names
 from jjq.errors import SchemaMismatch
@@ -24,8 +27,6 @@ from jjq.errors import SchemaMismatch
 Convert = Callable[[Any], Any]
 _SAFE_DIGITS, _DOUBLE_DIGITS, _SAFE_EXPONENT = 15, 17, 300
 MICROSECONDS = {"s": Decimal(1_000_000), "ms": Decimal(1000), "us": Decimal(1), "ns": Decimal("0.001")}
-_NUMBER = re.compile(r"[-+]?(0|[1-9]\d*)(\.\d+)?([eE][-+]?\d{1,4})?", re.ASCII)
-_NON_FINITE = re.compile(r"nan|[-+]?inf(inity)?", re.IGNORECASE)
 _EXTRA_DIGITS = re.compile(r"(?<=\.\d{6})\d+")
 _EPOCH, _MICROSECOND = datetime(1970, 1, 1, tzinfo=UTC), timedelta(microseconds=1)
 
@@ -67,16 +68,6 @@ def parse_time(text: str) -> date | None:
         return None
 
 
-def as_number(value: Any) -> int | Decimal | None:
-    """A finite number, also if it is written as text. Returns None for anything else."""
-    if type(value) is int or type(value) is Decimal:
-        return value
-    text = repr(value) if type(value) is float else value
-    if type(text) is str and len(text) < 400 and (match := _NUMBER.fullmatch(text)):
-        return Decimal(text) if match[2] or match[3] else int(text)
-    return None
-
-
 def fits_double(number: Decimal) -> bool:
     """Whether a double has all its digits. Some producers print more of a double's digits than identify it."""
     _, digits, exponent = number.as_tuple()
@@ -90,15 +81,6 @@ def fits_double(number: Decimal) -> bool:
 
 def _significant(number: Decimal) -> int:
     return len(bytes(number.as_tuple().digits).rstrip(b"\0")) or 1
-
-
-def json_text(value: Any) -> str:
-    """A decoded value as JSON, with all digits of its numbers."""
-    if isinstance(value, (list, tuple)):
-        return f"[{','.join(map(json_text, value))}]"
-    if isinstance(value, dict):
-        return "{" + ",".join(f"{json_text(str(key))}:{json_text(each)}" for key, each in value.items()) + "}"
-    return str(value) if isinstance(value, Decimal) else json.dumps(jsonable(value), ensure_ascii=False)
 
 
 def _unfit(value: Any, kind: pa.DataType, error: type[Unfit] = Unfit) -> Unfit:
@@ -229,14 +211,12 @@ class Converters:
         is_, given = pa.types, type(value)
         if is_.is_boolean(kind) and given is bool:
             return value
+        if is_.is_boolean(kind) and given is str and value in BOOLEANS:
+            return BOOLEANS[value]
         if is_.is_binary(kind) and given in (bytes, str, dict):
             return value if given is bytes else value.encode() if given is str else decode_base64(value)
-        if is_.is_date(kind):
-            found = parse_time(value) if given is str else value
-            if isinstance(found, datetime) and found.time() == time() and not found.utcoffset():
-                return found.date()
-            if type(found) is date:
-                return found
+        if is_.is_date(kind) and (found := midnight_date(parse_time(value) if given is str else value)):
+            return found
         if is_.is_time(kind) and given in (time, str):
             return value if given is time else fitted(_EXTRA_DIGITS.sub("", value), kind)
         if is_.is_duration(kind) and given is timedelta:
@@ -244,16 +224,6 @@ class Converters:
         if is_.is_duration(kind) and (number := as_number(value)) is not None:
             return self._microseconds(number)
         raise _unfit(value, kind)
-
-
-def entries_of(value: Any) -> list[Any] | None:
-    """The pairs of a map, which is an object or a list of pairs. Returns None for anything else."""
-    if type(value) is dict:
-        return list(value.items())
-    is_pairs = type(value) is list and all(
-        isinstance(each, (list, tuple)) and len(each) == 2 and each[0] is not None for each in value
-    )
-    return value if is_pairs else None
 
 
 def _integer(kind: pa.DataType) -> Convert:
@@ -290,10 +260,10 @@ def _float(kind: pa.DataType) -> Convert:
     safe = 1 << (24 if narrow else 53)
 
     def convert(value: Any) -> float:
-        if type(value) is Decimal and -safe < (found := float(value)) < safe:
+        if isinstance(value, Decimal) and -safe < (found := float(value)) < safe:
             return found
         if (number := as_number(value)) is None:
-            if type(value) is float or (type(value) is str and _NON_FINITE.fullmatch(value)):
+            if type(value) is float or (type(value) is str and NON_FINITE.fullmatch(value)):
                 return float(value)
             raise _unfit(value, kind)
         try:
@@ -312,14 +282,14 @@ def _first_item(_: Any) -> Any:
 
 
 def _inferred_integer(value: Any) -> Any:
-    if type(value) is float or (type(value) is Decimal and fits_double(value)):
+    if type(value) is float or (isinstance(value, Decimal) and fits_double(value)):
         raise _unfit(value, pa.int64(), Outgrown)
     return _long(value)
 
 
 def _exact_double(value: Any) -> Any:
     result = _double(value)
-    if type(value) is not float and type(number := as_number(value)) is Decimal and not _may_be_double(number):
+    if type(value) is not float and isinstance(number := as_number(value), Decimal) and not _may_be_double(number):
         raise Unfit(f"{_unfit(value, pa.float64())} without rounding; to allow that, declare the column's type")
     return result
 

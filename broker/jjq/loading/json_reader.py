@@ -15,7 +15,7 @@ from pyarrow import json as arrow_json
 
 from jjq.base.checks import short_repr
 from jjq.columns import compute as pc
-from jjq.columns.schema import TIMESTAMP
+from jjq.columns.schema import MAX_DIGITS, TIMESTAMP
 from jjq.loading.names import target_names
 from jjq.loading.numbers import SAFE_DIGITS, all_fit_double
 from jjq.loading.sources import Source
@@ -158,7 +158,8 @@ def parse_fast(source: Source, batch: Documents, schema: pa.Schema, *, exact: bo
     if data.isspace() or _NULL_LINE.search(data):
         return None
     leaves = [kind for field in schema for kind in _leaf_types(field.type)]
-    if any(map(pa.types.is_decimal, leaves)) and _QUOTED_POINT_OR_THOUSANDS.search(data):
+    scales = [kind.scale for kind in leaves if pa.types.is_decimal(kind)]
+    if scales and (_QUOTED_POINT_OR_THOUSANDS.search(data) or _may_overflow(data, max(scales))):
         return None
     with contextlib.suppress(pa.ArrowException):
         readable = pa.schema([(field.name, _readable(field.type, options.spark_rules)) for field in schema])
@@ -167,6 +168,8 @@ def parse_fast(source: Source, batch: Documents, schema: pa.Schema, *, exact: bo
             arrow_json.ReadOptions(use_threads=False, block_size=len(data) + 1),
             arrow_json.ParseOptions(explicit_schema=readable, unexpected_field_behavior="error"),
         )
+        if scales:
+            table.validate(full=True)  # pyarrow does not check the precision after rescaling
         if TIMESTAMP in leaves and any(
             _has_ranges(chunk, field.type) for field in schema for chunk in table[field.name].chunks
         ):
@@ -175,6 +178,19 @@ def parse_fast(source: Source, batch: Documents, schema: pa.Schema, *, exact: bo
         if len(table) == len(batch.texts) - batch.texts.count(b"") and not any(map(needs_checking, table.columns)):
             return None if exact and pa.float64() in leaves and not _fractions_fit_double(data) else table
     return None
+
+
+def _may_overflow(data: bytes, scale: int) -> bool:
+    """Whether a number may need over 38 digits at this scale. pyarrow would wrap it around, or turn it into zero."""
+    whole = MAX_DIGITS - scale
+    forms = [
+        rf"\d{{{whole + 1}}}",
+        r"[\d.]{39}",
+        r"\d*\.\d{29}",
+        r"[\d.]+[eE][-+]?0*[1-9]\d+[\s\",\]}]",  # the other forms allow for an exponent of one digit
+        rf"\d{{{max(0, whole - 8)}}}[\d.]*[eE]",
+    ]
+    return bool(pc.match_substring_regex(pa.array([data]), rf'[:,\[]\s*"?[-+]?(?:{"|".join(forms)})')[0].as_py())
 
 
 def _leaf_types(kind: pa.DataType) -> list[pa.DataType]:

@@ -23,7 +23,6 @@ _ACCOUNTING_NEGATIVE = re.compile(r"\((.+)\)|(.+)-")
 SAFE_DIGITS = 15  # a double preserves this many
 PLAIN = r"^-?(0|[1-9][0-9]*)(\.[0-9]+([eE][-+]?[0-9]{1,2})?|[eE][-+][0-9]{1,2})?$"
 POINT_OR_THOUSANDS = r"^[-+]?[1-9][0-9]{0,2}\.[0-9]{3}$"
-NON_FINITE = re.compile(r"[-+]?(inf|infinity|nan)", re.IGNORECASE)
 
 
 def readings(text: str, marks: str) -> dict[str, str]:

@@ -16,8 +16,9 @@ import pyarrow as pa
 from jjq.base.checks import short_repr
 from jjq.columns import compute as pc
 from jjq.columns.iso_times import OFFSET_OR_RANGE
+from jjq.columns.json_values import NON_FINITE
 from jjq.columns.schema import MAX_COLUMNS, MAX_DEPTH, TIMESTAMP
-from jjq.loading.numbers import NON_FINITE, PLAIN, SAFE_DIGITS, all_fit_double, any_match, contains, fits_double
+from jjq.loading.numbers import PLAIN, SAFE_DIGITS, all_fit_double, any_match, contains, fits_double
 from jjq.loading.options import AmbiguousValue, InputError
 from jjq.loading.sources import Notify
 from jjq.loading.times import TimeRange

@@ -17,20 +17,20 @@ from pyarrow import csv
 from jjq.base.checks import short_repr, unique
 from jjq.columns import compute as pc
 from jjq.columns.coercion import first_out_of_range
-from jjq.columns.iso_times import OFFSET_OR_RANGE, has_ranges
-from jjq.columns.json_values import fitted
+from jjq.columns.iso_times import OFFSET_OR_RANGE, has_ranges, parse_exactly
+from jjq.columns.json_values import NON_FINITE, entries_of, fitted, json_number, json_text
 from jjq.columns.rows import rows_to_table
 from jjq.columns.schema import TIMESTAMP, match_names
 from jjq.errors import SchemaMismatch
 from jjq.loading import times
 from jjq.loading.conventions import ColumnPath, Conventions
-from jjq.loading.numbers import NON_FINITE, POINT_OR_THOUSANDS, any_match, contains, readings
+from jjq.loading.numbers import POINT_OR_THOUSANDS, any_match, contains, readings
 from jjq.loading.options import DECIMAL_MARKS, AmbiguousValue
 from jjq.loading.sources import Source
 
 NULL_WORDS = frozenset([*csv.ConvertOptions().null_values, "\\N", "<NA>", "NaT"])
 VALUE_ERRORS = (ValueError, ArithmeticError, RecursionError, pa.ArrowException)
-JSON_DECODER = json.JSONDecoder(parse_float=Decimal, object_pairs_hook=unique)
+JSON_DECODER = json.JSONDecoder(parse_float=json_number, object_pairs_hook=unique)
 MAX_JSON_VALUES = 4_000_000  # in one document; as Python objects, each takes up to 200 bytes
 _JSON_STRING = re.compile(rb'"[^"\\]*+(?:\\.[^"\\]*+)*+"?')
 _BOOLEANS = dict.fromkeys(("true", "t", "yes", "y", "1"), True) | dict.fromkeys(("false", "f", "no", "n", "0"), False)
@@ -209,7 +209,8 @@ class ColumnParser:
         if is_.is_date(kind):
             return times.to_date(self.time(text))
         if is_.is_timestamp(kind):
-            return times.to_timestamp(self.time(text), kind.tz is not None, self.options.timezone)
+            named = parse_exactly(text, kind) if text.endswith("]") else None  # as in +01:00[Europe/Paris]
+            return named or times.to_timestamp(self.time(text), kind.tz is not None, self.options.timezone)
         return fitted(text, kind)
 
     def from_json(self, value: Any, kind: pa.DataType) -> Any:
@@ -217,27 +218,26 @@ class ColumnParser:
         if value is None:
             return None
         if is_.is_string(kind):
-            return value if isinstance(value, str) else _json_text(value)
+            return value if isinstance(value, str) else json_text(value, strict=False)
         if isinstance(value, str) and not is_.is_nested(kind):
             if is_.is_binary(kind):
                 return base64.b64decode(value, validate=True) if spark else value
-            return (
-                float(value) if is_.is_floating(kind) and NON_FINITE.fullmatch(value) else self.from_text(value, kind)
-            )
+            if is_.is_floating(kind) and NON_FINITE.fullmatch(value):
+                return float(value)
+            return self.from_text(value, kind)
+        if value == "":
+            return None
         if isinstance(value, list) and is_.is_list(kind):
             return [self.from_json(each, kind.value_type) for each in value]
         if isinstance(value, dict) and is_.is_struct(kind):
             value = dict(zip(match_names(list(value), kind.names), value.values(), strict=True))
             fields = {each.name: self.field(each.name).from_json(value.get(each.name), each.type) for each in kind}
             return fields if spark else value | fields
-        if isinstance(value, dict) and is_.is_map(kind):
-            return [
-                (self.from_json(key, kind.key_type), self.from_json(each, kind.item_type))
-                for key, each in value.items()
-            ]
+        if is_.is_map(kind) and (entries := entries_of(value)) is not None:
+            return [(self.from_json(key, kind.key_type), self.from_json(each, kind.item_type)) for key, each in entries]
         if isinstance(value, Decimal) and value.adjusted() > 400:  # converting it to an integer could take minutes
             raise ValueError(f"{value} is too large")
-        if spark and is_.is_timestamp(kind) and type(value) in (int, Decimal):
+        if spark and is_.is_timestamp(kind) and (type(value) is int or isinstance(value, Decimal)):
             return value * 1_000_000
         return fitted(value, kind)
 
@@ -269,15 +269,6 @@ def has_more_values(text: bytes, limit: int) -> bool:
         if total <= limit or index > 2 * limit:
             break
     return total > limit
-
-
-def _json_text(value: Any) -> str:
-    """Serialise a parsed value with all digits of its numbers."""
-    if isinstance(value, list):
-        return f"[{','.join(map(_json_text, value))}]"
-    if isinstance(value, dict):
-        return "{" + ",".join(f"{_json_text(key)}:{_json_text(each)}" for key, each in value.items()) + "}"
-    return str(value) if isinstance(value, Decimal) else json.dumps(value, ensure_ascii=False)
 
 
 def needs_checking(column: Any) -> bool:

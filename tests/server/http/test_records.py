@@ -82,6 +82,13 @@ def test_objects_go_into_a_topic_with_columns(front: RunningServer) -> None:
     assert record["value"] == value
     for wrong in ({"n": "x"}, {"n": 1.5}, {"m": 1}, {"at": "noon"}, {"raw": {"base64": "?"}}):
         assert front.code("POST", "/api/topics/typed/records", json={"value": wrong}) == (400, "schema_mismatch")
+    front.store.alter_topic("typed", add_columns={"f": "float", "d": "double", "text": "string"})
+    for wrong in ({"f": 10**400}, {"d": -(10**400)}):
+        assert front.code("POST", "/api/topics/typed/records", json={"value": wrong}) == (400, "schema_mismatch")
+    body = b'{"value": {"text": 0.00000012, "d": 1e3, "n": "7"}}'
+    front.json("POST", "/api/topics/typed/records", content=body, headers={"content-type": "application/json"})
+    row = front.store.topic("typed").read().read_all().to_pylist()[-1]
+    assert (row["text"], row["d"], row["n"]) == ("0.00000012", 1000, 7)
     assert front.code("POST", "/api/topics/typed/records", json={"value": "text"}) == (400, "schema_mismatch")
     assert front.code("POST", "/api/topics/plain/records", json={"value": {"n": 1}}) == (400, "schema_mismatch")
     for path in ("/api/topics/typed/records", "/api/topics/typed/publish", "/pub?topic=typed", "/mpub?topic=typed"):

@@ -262,9 +262,9 @@ def test_last_attempts_after_a_lost_consumer_run_one_at_a_time(store, run):
 @pytest.mark.parametrize("ordered", [False, True])
 @pytest.mark.parametrize("is_released", [False, True])
 def test_last_attempt_after_a_lost_consumer_waits_for_running_jobs(store, run, ordered, is_released, monkeypatch):
-    monkeypatch.setattr("jjq.api.worker._WAIT_S", 0.02)
     store.create_topic("jobs", sync="none").push_many([b"suspect", b"other"], keys=[b"a", b"b"])
     channel, beside = store.channel("jobs", "work", create=True, max_attempts=2, ordered=ordered), []
+    channel._worker_wait_s = 0.02
     lost = store.channel("jobs", "work")
     assert len(lost.receive()) == 1
     receives, receive = [], channel._receive

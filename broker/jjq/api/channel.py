@@ -131,6 +131,8 @@ class Channel(HidesInternals, Handle):
 
     _factory = "channel"
     _internal = frozenset({"consume_for", "fetch_lag", "join", "oldest_seconds", "row", "seconds_until_due"})
+    _worker_wait_s: float | None = 1.0  # the timeout of a worker's receives
+    _leased_at = 0.0  # a `time.monotonic` before the leases of the last receive began, if that is known
 
     def __init__(self, store: StoreState, topic: Topic, row: ChannelRow, max_in_flight: int) -> None:
         super().__init__(store)

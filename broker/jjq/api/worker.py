@@ -22,7 +22,7 @@ from jjq.errors import BrokerUnavailable, DeliveryExpired, JjqError, StoreClosed
 
 log = logging.getLogger("jjq.worker")
 
-_WAIT_S = 1.0  # of one receive
+_END_S = 1.0  # the least time that the last settlements get
 _AHEAD_S = 0.05  # the jobs that are received in advance should start within this time
 _STALE_S = 0.5  # those that have not started after this time go to other workers
 _REPLY_S = 5.0  # after a slower receive, this consumer may have been declared dead
@@ -221,7 +221,7 @@ class Worker:
         with self._mutex:
             self._is_ending = True
             self._has_results.notify()
-        self._settler.join(max(deadline - monotonic(), _WAIT_S))
+        self._settler.join(max(deadline - monotonic(), _END_S))
         if self._running or self._settler.is_alive():
             log.warning("%r stopped with unsettled jobs, which will be delivered again", self._channel)
 
@@ -264,6 +264,10 @@ class Worker:
         now, least_s, most_s = monotonic(), self._channel.ack_timeout, self._settings.time_limit_s or math.inf
         return sum(least_s < now - job.started_at < most_s and job.delivery._settled is None for job in self._running)
 
+    def _limit_suspects_locked(self) -> None:
+        if not self.is_stopping:
+            self._channel._suspect_beside = self._long_jobs_locked() + len(self._blocked)
+
     def _receive(self) -> None:
         backoff, asked_at = None, 0.0
         while True:
@@ -272,11 +276,11 @@ class Worker:
                 if self.must_stop:
                     return
                 room = self._room_locked()
-                self._channel._suspect_beside = self._long_jobs_locked() + len(self._blocked)
+                self._limit_suspects_locked()
             if backoff is None:  # otherwise, this call may get the reply that an earlier one missed
                 asked_at = monotonic()
             try:
-                deliveries = self._channel.receive(max(room, 1), _WAIT_S)
+                deliveries = self._channel.receive(max(room, 1), self._channel._worker_wait_s)
             except JjqError as error:
                 self._outlast(error, backoff := backoff or _backoff())
                 continue
@@ -284,7 +288,7 @@ class Worker:
             if deliveries and self._is_ending:  # the settler may have ended
                 self._channel._give_back(deliveries)
             elif deliveries:
-                self._add(deliveries, asked_at)
+                self._add(deliveries, max(asked_at, self._channel._leased_at))
 
     def _add(self, deliveries: list[Any], asked_at: float) -> None:
         now, is_ordered = monotonic(), self._channel.ordered
@@ -323,6 +327,7 @@ class Worker:
                     self._is_settler_idle = not (self._running or self._waiting)
                     self._has_results.wait(None if self._is_settler_idle else check_at - monotonic())
                     self._is_settler_idle = False
+                self._limit_suspects_locked()  # for a receive that is waiting
                 due: list[Job] = []
                 if (now := monotonic()) >= check_at:
                     touch_s = self._channel.ack_timeout / 3  # it can change when the broker restarts

@@ -59,6 +59,8 @@ register_at_fork(after_in_child=lambda: [lock.close() for lock in list(_locks)])
 class FileWatchLock:
     """Implements `WatchLock`. A wait for a file lock cannot be cancelled, so it has a thread of its own."""
 
+    schedules_checks = False
+
     def __init__(self, path: Path, acquired: Callable[[], None]) -> None:
         self._file, self._acquired = FileLock(path), acquired
         self._mutex = threading.RLock()

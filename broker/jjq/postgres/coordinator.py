@@ -13,7 +13,7 @@ from jjq.errors import JjqError
 from jjq.postgres.driver import PostgresDriver
 from jjq.postgres.heartbeats import Heartbeat, Heartbeats
 from jjq.postgres.notifications import DatabaseListener, Notifications
-from jjq.storage.coordinator import Duty, Subscription
+from jjq.storage.coordinator import Duty, Subscription, WatchLock
 
 
 class _Registration:
@@ -124,8 +124,8 @@ class PostgresCoordinator:
         live = {scope for (scope,) in self._driver.rows("live_scopes", scopes=list(scopes))} if scopes else set()
         return [consumer for scope, consumer in scopes.items() if scope not in live]
 
-    def watch_lock(self, channel_id: int, acquired: Callable[[], None]) -> None:
-        """Handing a lock from one machine to the next would cost as much as waking them all."""
+    def watch_lock(self, channel_id: int, acquired: Callable[[], None]) -> WatchLock | None:
+        return self.notifications.watch_lock(f"channel {channel_id}", acquired)
 
     def forget_consumer(self, channel_id: int, consumer: str) -> None:
         """Maintenance removes expired heartbeats."""

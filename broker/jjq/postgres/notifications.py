@@ -7,17 +7,23 @@ for a part of the origin, and so check the whole topic.
 from __future__ import annotations
 
 import contextlib
+import select
+import socket
 import threading
 import time
 import uuid
 import weakref
+from collections import deque
 from collections.abc import Callable, Collection, Iterable
 
 import psycopg
 
 from jjq.base.checks import live_members
+from jjq.base.clock import monotonic
 from jjq.errors import JjqError
+from jjq.postgres.connection import Connection
 from jjq.postgres.driver import PostgresDriver
+from jjq.postgres.watch_locks import QueuedWatchLock, WatchSession
 from jjq.system.notification import Listener
 
 SAFETY_POLL_S = 2.0
@@ -25,6 +31,7 @@ _POLL_S = 0.1  # while notifications cannot be received
 _SEND_INTERVAL_S = 0.01
 _IDLE_S = 1.0
 _MAX_PARTITIONS = 1000  # a payload has less than 8,000 bytes
+_MAX_WATCH_LOCKS = 8
 
 
 class DatabaseListener(Listener):
@@ -68,6 +75,10 @@ class Notifications:
         self._pending: dict[str, set[int] | None] = {}
         self._has_pending = threading.Event()
         self._sending = self._receiving = False
+        self._locks: weakref.WeakSet[QueuedWatchLock] = weakref.WeakSet()
+        self._changed_locks: set[QueuedWatchLock] = set()  # keeps a closed lock until it has left its queue
+        self._muted: set[str] = set()
+        self._alarm: socket.socket | None = None  # wakes the receiving thread
         self.poll_s = _POLL_S
 
     def announce(self, subject: str, appended: Collection[int] | None = None) -> None:
@@ -112,36 +123,112 @@ class Notifications:
 
     def add(self, listener: DatabaseListener) -> None:
         with self._mutex:
+            is_new = listener not in self._listeners
             self._listeners.add(listener)
+            if is_new and self._muted:
+                self._interrupt()
             if not self._database.connector.behind_pooler:  # LISTEN is session state
                 self._receiving = self._receiving or _start(self._receive, "jjq-listen")
+
+    def watch_lock(self, subject: str, wake: Callable[[], None]) -> QueuedWatchLock | None:
+        """A process with many channels gets few locks, because those channels share their other statements."""
+        if self._database.connector.behind_pooler or len(self._open_locks()) >= _MAX_WATCH_LOCKS:
+            return None
+        self._locks.add(lock := QueuedWatchLock(subject, wake, self._lock_changed))
+        return lock
+
+    def _open_locks(self) -> list[QueuedWatchLock]:
+        return [lock for lock in live_members(self._locks) if not lock.is_closed]
+
+    def _lock_changed(self, lock: QueuedWatchLock) -> None:
+        if self._alarm is not None:
+            self._changed_locks.add(lock)
+            self._interrupt()
+
+    def _interrupt(self) -> None:
+        if (alarm := self._alarm) is not None:
+            with contextlib.suppress(OSError):  # it is full or closed
+                alarm.send(b"!")
 
     def _is_needed(self) -> bool:
         return bool(self._listeners) and not self._database.closed
 
+    def _must_listen(self) -> bool:
+        """Whether any listener has a use for notifications. That of a channel has none while another process is first."""
+        muted = self._muted = {lock.subject for lock in self._open_locks() if not lock.is_first}
+        return not muted or any(
+            not listener.is_closed and muted.isdisjoint(listener.subjects) for listener in live_members(self._listeners)
+        )
+
     def _receive(self) -> None:
         while True:
-            with contextlib.suppress(psycopg.Error), self._database.connector.connect() as connection:
-                connection.execute(f"LISTEN {self._channel}")
-                self.poll_s = SAFETY_POLL_S
-                self._wake()  # for changes made before LISTEN took effect
-                while self._is_needed():
-                    for each in connection.notifies(timeout=_IDLE_S):
-                        origin, _, subject = each.payload.partition(" ")
-                        origin, _, partitions = origin.partition(":")
-                        if origin != self._origin:
-                            self._wake(subject, [int(n) for n in partitions.split(",") if n.isdecimal()] or None)
-            self.poll_s = _POLL_S
+            with contextlib.suppress(psycopg.Error, OSError), self._database.connector.connect() as connection:
+                alarm, alarms = socket.socketpair()
+                with alarm, alarms:
+                    alarm.setblocking(False)
+                    self._alarm = alarm
+                    self._receive_on(connection, alarms)
+            self._alarm, self.poll_s = None, _POLL_S
+            self._changed_locks.clear()
             self._wake()
+            for lock in self._open_locks():
+                lock.disconnect()
             with self._mutex:
                 if not self._is_needed():
                     self._receiving = False
                     return
             time.sleep(_IDLE_S)
 
+    def _receive_on(self, connection: Connection, alarms: socket.socket) -> None:
+        received: deque[tuple[str, str]] = deque()
+        connection.add_notify_handler(lambda each: received.append((each.channel, each.payload)))  # during statements
+        events = select.poll()
+        for source in (connection, alarms):
+            events.register(source, select.POLLIN)
+        session, is_listening = None, False
+        while self._is_needed() or self._changed_locks:
+            while received:
+                self._dispatch(*received.popleft())
+            if self._locks and session is None:
+                session = WatchSession(connection, self._driver.schema)
+            is_listening, until = self._update(connection, session, is_listening)
+            for fd, _ in () if received else events.poll(max(0.0, until - monotonic()) * 1000):
+                if fd == alarms.fileno():
+                    alarms.recv(4096)
+                else:
+                    connection.pgconn.consume_input()
+            while each := connection.pgconn.notifies():
+                received.append((each.relname.decode(), each.extra.decode()))
+
+    def _dispatch(self, channel: str, payload: str) -> None:
+        if channel == self._channel:
+            origin, _, subject = payload.partition(" ")
+            origin, _, partitions = origin.partition(":")
+            if origin != self._origin:
+                self._wake(subject, [int(n) for n in partitions.split(",") if n.isdecimal()] or None)
+        else:
+            member, position, length = payload.split()
+            for lock in self._open_locks():
+                lock.advance(member, int(position), int(length))
+
+    def _update(self, connection: Connection, session: WatchSession | None, is_listening: bool) -> tuple[bool, float]:
+        """Sends the statements that are due. Returns whether the connection listens, and when to call this again."""
+        changed = [self._changed_locks.pop() for _ in range(len(self._changed_locks))]
+        locks = {*changed, *self._open_locks()}
+        to_wake = [lock for lock in locks if session is not None and lock.update(session)]
+        if (must_listen := self._must_listen()) != is_listening:
+            connection.execute(f"{'LISTEN' if must_listen else 'UNLISTEN'} {self._channel}")
+        self.poll_s = SAFETY_POLL_S
+        if not is_listening and (must_listen or to_wake):
+            self._wake()  # for changes that were made while it did not listen
+        for lock in to_wake:
+            lock.wake()
+        return must_listen, min([monotonic() + _IDLE_S, *(lock.renew_at for lock in locks)])
+
     def close(self) -> None:
         self._flush()
         self._has_pending.set()
+        self._interrupt()
 
 
 def _payload(origin: str, subject: str, appended: Collection[int] | None) -> str:

@@ -35,7 +35,10 @@ class Lock(Protocol):
 class WatchLock(Protocol):
     """Chooses the one process that a channel's new records wake. No method blocks."""
 
-    is_held: bool
+    schedules_checks: bool  # whether it tells a queued process when to check for a frozen holder
+
+    @property
+    def is_held(self) -> bool: ...
 
     def acquire(self) -> bool:
         """Returns whether the lock is held. If not, this process queues for it until `release`."""
@@ -135,7 +138,8 @@ class Coordinator(Protocol):
     def watch_lock(self, channel_id: int, acquired: Callable[[], None]) -> WatchLock | None:
         """The lock of a channel that has a consumer, or None if every process must watch it.
 
-        Another thread calls `acquired` when this process gets the lock after queueing for it.
+        Another thread calls `acquired` when this process gets the lock after queueing for it. With
+        `schedules_checks`, it also calls it whenever this process should check the channel without the lock.
         """
 
     def forget_consumer(self, channel_id: int, consumer: str) -> None:

@@ -70,6 +70,7 @@ class EngineChannel(Channel):
         "share_records",
     }
     _shares_records = False
+    _worker_wait_s = None  # a receive that ends loses its turn, and must ask the store
 
     def __init__(
         self,

@@ -32,6 +32,7 @@ class Consumer(Protocol):
 
     row: ChannelRow
     _consumer_id: str | None
+    _leased_at: float
     _shares_records: bool
     _suspect_beside: int | None
 
@@ -77,6 +78,7 @@ class Deal:
     results: dict[Receive, list[Delivery] | Exception] = field(default_factory=dict)
     full: list[Consumer] = field(default_factory=list)  # the consumers that must settle deliveries first
     at_end: bool = False  # nothing is left to deal
+    is_outrun: bool = False  # other processes took the records that it offered
     is_blocked: bool = False  # a deal that may block must follow
 
 
@@ -214,6 +216,7 @@ class ChannelLeaser:
         counts = shares(wanted, self.reader.count(offers)) if len(wanted) > 1 else wanted
         for receive, count in zip(deal.receives, counts, strict=False):
             consumer = receive.consumer
+            consumer._leased_at = monotonic()
             # With object storage, due records are always read first, so that an outage costs no delivery attempt.
             reads_first = (count > 1 and receive.most_bytes < MAX_INT) or self._context.cold.is_set()
             deal.requests[receive] = LeaseRequest(
@@ -282,6 +285,8 @@ class ChannelLeaser:
             deal.full.append(consumer)
         elif not (has_grown or _has_changed(grant)):
             self._reach_end(deal, state)
+        else:
+            deal.is_outrun = not (has_grown or grant.dead or grant.redelivered)
 
     # Dead consumers
 

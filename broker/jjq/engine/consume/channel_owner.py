@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import copy
 import functools
+import math
 import threading
 import weakref
 from collections.abc import Callable
@@ -83,6 +84,8 @@ class ChannelOwner:
                 while receive in self._dealing.ready:  # it leaves the queue when it is done
                     deal = self._run_deal(only, is_last=is_last, directly=directly)
                     if deal.at_end and (directly or deal.wait is not None):
+                        break
+                    if not is_last and self._must_queue(deal):
                         break
         finally:
             despite_interrupts(self._stop_running, receive, [receive] if is_last else [])
@@ -161,7 +164,9 @@ class ChannelOwner:
 
     def _watch_acquired(self) -> None:
         with self._mutex:
-            self._dealing, self.leaser.is_outdated = self._dealing.notify(), True
+            lock, dealing = self._watch_lock, self._dealing.notify()
+            is_check = lock is not None and lock.schedules_checks and not lock.is_held and bool(dealing.ready)
+            self._dealing, self.leaser.is_outdated = dealing.check() if is_check else dealing, True
             self._schedule()
 
     def _watch(self) -> bool:
@@ -297,15 +302,22 @@ class ChannelOwner:
         for consumer, deliveries in unwanted:
             consumer._return_later(deliveries)
 
+    def _must_queue(self, deal: Deal) -> bool:
+        """Whether to wait for the lock. A pool that keeps racing for each new record can be too slow to reach the end."""
+        lock = self._watch_lock
+        return deal.is_outrun and not deal.results and lock is not None and lock.schedules_checks and not lock.is_held
+
     def _deal_locked(self, deal: Deal) -> list[tuple[Consumer, list[Delivery]]]:
         """Returns the deliveries of the receives that have ended since the deal began."""
-        dealing = self._dealing.end_deal(deal.results, deal.full, at_end=deal.at_end)
+        if must_queue := self._must_queue(deal):
+            self.leaser.is_behind = False  # so the next deal arms the listener, whose connection the lock needs
+        dealing = self._dealing.end_deal(deal.results, deal.full, at_end=deal.at_end or must_queue)
         # Until a deal has armed the listener, there may be records that no notification will announce.
-        self._dealing = dealing.notify() if deal.wait is None else dealing
+        self._dealing = dealing.notify() if deal.wait is None or must_queue else dealing
         now, unwanted = monotonic(), []
         self._dealing = self._dealing.check_later(
             now + self.leaser.seconds_until_due(self.leaser.listener.is_notified or deal.wait is None),
-            now + STANDBY_S,
+            math.inf if self._watch_lock is not None and self._watch_lock.schedules_checks else now + STANDBY_S,
         )
         for receive, result in deal.results.items():
             if isinstance(result, Exception):

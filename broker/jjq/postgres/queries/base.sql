@@ -63,6 +63,29 @@ DELETE FROM heartbeats WHERE expires_at < :before
 -- name: notify
 SELECT pg_notify(:channel, payload) FROM unnest(:payloads::text[]) payload
 
+-- name: begin_watching
+SET synchronous_commit = off; SET default_transaction_isolation = 'read committed';
+SELECT pg_advisory_lock(hashtextextended(:holder, 0))
+
+-- name: queue_to_watch
+-- The statements are sent as one, so a frozen process cannot keep the lock. A row's body is the time of its arrival.
+SELECT pg_advisory_xact_lock(hashtextextended(:schema || :scope, 0));
+INSERT INTO heartbeats SELECT :scope, :member, :holder, now_us(), now_us() + :lifetime WHERE :member <> ''
+ON CONFLICT (scope, member) DO UPDATE SET expires_at = excluded.expires_at;
+WITH gone AS (
+    DELETE FROM heartbeats WHERE scope = :scope AND (member = :former OR expires_at < now_us()
+    OR (holder <> :holder AND pg_try_advisory_xact_lock_shared(hashtextextended(holder, 0)))) RETURNING member
+), waiting AS (
+    SELECT member, holder, row_number() OVER (ORDER BY body, member) - 1 AS ahead, count(*) OVER () AS length
+    FROM heartbeats WHERE scope = :scope AND member NOT IN (TABLE gone)
+), shortened AS (
+    UPDATE heartbeats SET expires_at = now_us() + :first_lifetime
+    WHERE scope = :scope AND member = (SELECT member FROM waiting WHERE ahead = 0) AND expires_at > now_us() + :first_lifetime
+)
+SELECT (SELECT ahead FROM waiting WHERE member = :member), (SELECT count(*) FROM waiting),
+count(pg_notify('jjq_watch_' || holder, concat_ws(' ', member, ahead, length))) FROM waiting
+WHERE ahead < 2 AND member <> :member AND (EXISTS (TABLE gone) OR (:is_new AND length = 2))
+
 -- name: add_dropped
 INSERT INTO dropped SELECT id, :records FROM topics WHERE id = :topic_id
 ON CONFLICT (topic_id) DO UPDATE SET records = dropped.records + excluded.records

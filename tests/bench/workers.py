@@ -25,7 +25,8 @@ from tests.support.brokers import serving
 from tests.support.programs import MissingProgram
 from tests.support.shared import wait_until
 
-JOBS_PER_S = 50
+JOBS_PER_S = 5  # far below saturation, which would let jobs share wake-ups and hide the cost of idle workers
+WARM_UP_PER_S = 50
 JOB = bytes(200)
 SIDES = {"embedded": "embedded", "broker": "through a broker", "shared": "on a shared store"}
 REDIS = "Redis XREADGROUP and XACK, via redis-py"
@@ -77,11 +78,11 @@ class Pool:
             (worker := self.workers.pop()).kill()
             worker.join()
 
-    def cpu_per_job(self, count: int) -> float:
+    def cpu_per_job(self, count: int, per_s: float = JOBS_PER_S) -> float:
         target, before, began = sum(self.done) + count, cpu_by_process(), time.monotonic()
         for number in range(count):
-            time.sleep(max(0.0, began + number / JOBS_PER_S - time.monotonic()))
             self.push([JOB])
+            time.sleep(max(0.0, began + (number + 1) / per_s - time.monotonic()))
         wait_until(lambda: sum(self.done) >= target)
         return sum(used - before.get(pid, 0.0) for pid, used in cpu_by_process().items()) / count
 
@@ -140,12 +141,12 @@ def pool_on(run: Run, side: str) -> Iterator[Pool]:
 
 def measure(run: Run, side: str, sizes: tuple[int, int]) -> dict[int | str, list[float]]:
     """CPU seconds for a job by pool size, and the jobs a second at which one worker drains a backlog."""
-    rounds, jobs, backlog = range(run.amount(3, 1)), run.amount(150, 5), run.amount(2000, 20)
+    rounds, jobs, backlog = range(run.amount(3, 1)), run.amount(64, 2), run.amount(2000, 20)
     figures: dict[int | str, list[float]] = {}
     with pool_on(run, side) as pool:
         for size in sizes:
             pool.grow(size)
-            pool.cpu_per_job(run.amount(2 * max(sizes), 2))  # each worker's first job costs more
+            pool.cpu_per_job(run.amount(10 * max(sizes), 2), WARM_UP_PER_S)  # each worker's first jobs cost more
             figures[size] = [pool.cpu_per_job(jobs) for _ in rounds]
         pool.stop()
         pool.grow(1, uses_run=True)
@@ -172,7 +173,7 @@ def workers(run: Run) -> list[Row]:
     rows = []
     for side, where in SIDES.items():
         cpu, drain = f"workers: CPU for a job, {where}", f"workers: backlog with `run`, {where}"
-        scaling, speed = None if side == "shared" else at_most(1.5), at_least(1) if side == "broker" else None
+        scaling, speed = at_most(2 if side == "shared" else 1.5), at_least(1) if side == "broker" else None
         rows += [
             row(f"{cpu}, 1 worker", side, one, (REDIS, "redis", one), "s", None),
             row(f"{cpu}, {many} workers", side, many, (REDIS, "redis", many), "s", None),

@@ -10,6 +10,7 @@ import pytest
 import jjq
 from jjq.base.clock import MINUTE_US
 from jjq.catalog import commit_times, feed_versions, versions
+from jjq.engine import feed_commits
 from tests.readers.model import moment
 from tests.support.tables import pass_history
 
@@ -133,6 +134,21 @@ def test_late_push_follows_a_range_that_found_nothing_new(store):
     assert values(topic, end=time) == [1]
     topic.push({"id": 2, "n": 2}, timestamp=time - timedelta(days=1))
     assert (values(topic, time), values(topic, end=time)) == ([2], [1])
+
+
+@pytest.mark.embedded
+def test_late_push_during_a_read_is_in_exactly_one_range(store, monkeypatch):
+    topic = create(store, timestamps="producer")
+    topic.push({"id": 1, "n": 1})
+    time, record = moment(), feed_commits.record_current
+
+    def record_after_a_push(*arguments):
+        monkeypatch.undo()
+        topic.push({"id": 2, "n": 2}, timestamp=time - TICK)
+        return record(*arguments)
+
+    monkeypatch.setattr(feed_commits, "record_current", record_after_a_push)
+    assert values(topic, end=time) + values(topic, time) == [1, 2]
 
 
 def test_rows_of_a_replacement_have_its_time(store):

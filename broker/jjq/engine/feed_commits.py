@@ -10,6 +10,7 @@ from jjq.base.clock import MINUTE_US
 from jjq.base.versions import FeedPage, FeedVersion
 from jjq.catalog import commit_times, feed_versions
 from jjq.catalog.feed_versions import Row
+from jjq.catalog.rows import MAX_OFFSET
 from jjq.catalog.versions import may_have_lost_versions
 from jjq.engine.past import record_current
 from jjq.errors import StoreError, StoreReadOnly
@@ -87,19 +88,19 @@ class FeedCommits:
         partitions = range(self._topic.partitions)
         if ts <= visible_from(self._topic):
             return [0] * len(partitions), True
-        has_times = commit_times.has_commit_times(self._topic.config)
-        if has_times:
+        lows, highs, is_exact = [0] * len(partitions), [MAX_OFFSET] * len(partitions), True
+        if has_times := commit_times.has_commit_times(self._topic.config):
             self._reader.await_time(partitions, ts)
+            is_exact = ts > self._thinned_until() or ts % MINUTE_US == 0
         else:
             self._reader.source.await_writes(partitions, ts)
-        is_past, offsets = ts <= self._context.now_us(), self._reader.source.offsets(partitions)
-        lows, highs = [0] * len(offsets), [bounds.end for bounds in offsets]
-        if has_times:
-            is_exact = ts > self._thinned_until() or ts % MINUTE_US == 0
-        elif not is_past:
-            return highs, True
-        else:
-            lows, highs, is_exact = self._bounds(ts, highs)
+            if ts > self._context.now_us():
+                return [bounds.end for bounds in self._reader.source.offsets(partitions)], True
+            lows, highs, is_exact = self._bounds(ts)
+            if lows != highs:  # the version may have pushes that are not visible yet
+                self._reader.source.await_writes(partitions, ts)
+        ends = [bounds.end for bounds in self._reader.source.offsets(partitions)]
+        lows, highs = list(map(min, lows, ends)), list(map(min, highs, ends))
         # Broker timestamps are the times of pushes. Producer timestamps only divide the pushes of one version.
         unknown = [p for p in partitions if lows[p] < highs[p]]
         sought = self._reader.seek_times(unknown, ts, by_commit=has_times, as_of=True) if unknown else []
@@ -108,11 +109,11 @@ class FeedCommits:
                 highs[partition] = max(lows[partition], min(offset, highs[partition]))
         return highs, is_exact
 
-    def _bounds(self, ts: int, ends: list[int]) -> tuple[list[int], list[int], bool]:
+    def _bounds(self, ts: int) -> tuple[list[int], list[int], bool]:
         """The ends that the versions allow at a past time, and whether they leave no room for a later, late change."""
         driver, topic = self._driver, self._topic
         before = feed_versions.last_where(driver, topic, lambda row: row.recorded_at < ts)
-        lows = list(map(min, self._ends(before), ends)) if before else [0] * len(ends)
+        lows = self._ends(before) if before else [0] * topic.partitions
         if ts <= (before.current_until if before else min(topic.created_at, topic.named_at)):
             return lows, lows, True
         number = before.number if before else -1
@@ -122,13 +123,13 @@ class FeedCommits:
             is_recorded = record_current(self._context, topic)
             if not (later := feed_versions.after(driver, topic, number, 1)):
                 is_noted = is_recorded and self._set_current_until(number, ts)
-                return lows, lows if is_recorded else ends, is_noted
+                return lows, lows if is_recorded else [MAX_OFFSET] * len(lows), is_noted
         if later[0].recorded_at < ts:  # a concurrent listing had read the clock already
-            return self._bounds(ts, ends)
+            return self._bounds(ts)
         is_known = self._follows(before, later[0])
         if is_known and later[0].operation not in ("push", "unknown"):
             return lows, lows, True
-        return lows, list(map(min, self._ends(later[0]), ends)), is_known and not is_open
+        return lows, self._ends(later[0]), is_known and not is_open
 
     def _set_current_until(self, number: int, ts: int) -> bool:
         values = {"origin": self._topic.origin, "number": number, "ts": ts}

@@ -48,9 +48,10 @@ final class TopicChangelog implements Changelog {
     return false;
   }
 
+  /** Spark asks only in order to compute net changes, which Python has refused. It would require a row ID otherwise. */
   @Override
   public boolean containsIntermediateChanges() {
-    return true;
+    return false;
   }
 
   @Override

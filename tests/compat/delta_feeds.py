@@ -11,7 +11,7 @@ from pyspark_jjq import register_catalog
 STATEMENTS = [
     "INSERT INTO {t} VALUES (1, 10), (2, 20), (3, 30)",
     "UPDATE {t} SET n = n + 1 WHERE id < 3",
-    """MERGE INTO {t} t USING (VALUES (1, 0), (3, 33), (4, 40)) s(id, n) ON t.id = s.id
+    """MERGE INTO {t} t USING (SELECT * FROM VALUES (1, 0), (3, 33), (4, 40) v(id, n)) s ON t.id = s.id
     WHEN MATCHED AND s.n = 0 THEN DELETE WHEN MATCHED THEN UPDATE SET * WHEN NOT MATCHED THEN INSERT *""",
     "DELETE FROM {t} WHERE n > 35",
 ]

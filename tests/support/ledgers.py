@@ -206,7 +206,7 @@ class Consumers(Clients):
         self.callback(readers.close_stores)
         at = (stream := readers.stream(self._store, **options)).initialOffset()
         consumer = functools.cache(lambda: self._assign(offsets))
-        cursor = self._http.get(f"/api/topics/t/records?start={offset}&end={offset}").raise_for_status().json()["next"]
+        cursor = self._http.get(f"/api/topics/t/records?start=0&max={offset}").raise_for_status().json()["next"]
 
         def http():
             nonlocal cursor

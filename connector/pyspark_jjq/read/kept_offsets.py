@@ -28,11 +28,17 @@ def moved(at: TopicPositions, topic: Topic) -> tuple[TopicPositions, bool]:
     return replace(at, id=topic.id, partitions=places), all(is_exact for _, is_exact in resumed.values())
 
 
-def starting_offsets(path: str, view: TopicView, given: Mapping[int, int], reported_id: str | None) -> dict[int, int]:
-    """Return where a read goes on from offsets that may be from before corrections. Negative ones are edges."""
-    if max(given.values(), default=-1) < 0 or (topic := kept_topic(path, view.id)) is None:
-        return dict(given)
-    return {p: at if at < 0 else resume_at(topic.row, reported_id, p, at) for p, at in given.items()}
+def given_offsets(
+    path: str, view: TopicView, given: Mapping[int, int], reported: TopicPositions | None
+) -> tuple[Mapping[int, int], TopicPositions | None]:
+    """Move an option's offsets, which may be from before corrections, and any progress report that they come from."""
+    if max(given.values(), default=-1) < 0 or (topic := kept_topic(path, view.id)) is None:  # negative ones are edges
+        return given, reported
+    if reported is not None and not topic.row.keeps_offsets_of(reported.id):
+        return given, reported
+    old_id = reported.id if reported else None
+    offsets = {p: offset if offset < 0 else resume_at(topic.row, old_id, p, offset) for p, offset in given.items()}
+    return offsets, reported and moved(reported, topic)[0]
 
 
 def in_topic(at: Offsets, name: str, old_id: str, topic: Topic) -> tuple[Offsets, bool]:

@@ -86,6 +86,7 @@ def _keep(key: _Key, identity: object, store: Store) -> Store:
     kept = _opened.setdefault(key, (identity, store))[1]
     if kept is not store:
         store.close()
+    freeze_gc.cache_clear()  # opening a store imports its backend
     freeze_gc()
     return kept
 

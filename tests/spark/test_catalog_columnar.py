@@ -128,10 +128,13 @@ def wait_until(condition):
 
 
 @pytest.mark.exhaustive
-def test_memory_is_released_after_a_limit_a_failure_and_a_cancellation(spark, large):
+def test_memory_of_rows_is_released_after_a_limit_a_failure_and_a_cancellation(spark, large, request):
+    """Columns stay on the heap."""
+    spark.conf.set(SETTING, False)
+    request.addfinalizer(lambda: spark.conf.unset(SETTING))
     allocated = spark._jvm.org.apache.spark.sql.util.ArrowUtils.rootAllocator().getAllocatedMemory
     before = allocated()
-    assert run(spark, "SELECT id FROM jjq.large LIMIT 1") == (["Row(id=0)"], True)
+    assert run(spark, "SELECT id FROM jjq.large LIMIT 1") == (["Row(id=0)"], False)
     wait_until(lambda: allocated() <= before)
     with pytest.raises(PySparkException, match="DIVIDE_BY_ZERO"):
         run(spark, "SELECT sum(1 / (id - 100000)) FROM jjq.large")

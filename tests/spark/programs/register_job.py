@@ -3,6 +3,7 @@
 Arguments: the store, and the jar of a Spark Connect server to start. Without a jar, the session is spark-submit's.
 """
 
+import os
 import sys
 
 from pyspark.sql import SparkSession
@@ -38,4 +39,8 @@ for query in running:
 counts = flights().groupBy("carrier").count().writeStream.format("jjq").outputMode("update").trigger(availableNow=True)
 counts.start(path, topic="counts", key="carrier", checkpointLocation="counts").awaitTermination()
 assert spark.read.format("jjq").load(path, topic="late").select("delay").collect() == [(31,), (40,)]
+if jar:  # the executor has a class loader for each stream
+    from tests.support.host_processes import hosts
+
+    assert len(hosts(os.getpid())) == 1
 spark.stop()

@@ -19,6 +19,9 @@ import org.slf4j.LoggerFactory;
  *
  * <p>Closing a link is the only way to end a call or a child. A thread does that for cancelled tasks, ended queries and
  * idle links. If the process dies, its children go on, and the next new link starts another host.
+ *
+ * <p>An executor loads this class again for each session of Spark Connect. The copy that starts a host therefore publishes
+ * its folder in a system property, which is empty until the host is ready. The other copies only connect to it.
  */
 @SuppressWarnings("cast") // Janino has no generics
 final class Host {
@@ -30,11 +33,12 @@ final class Host {
   private static final long CHECK_MS = 200;
   private static final long IDLE_NS = TimeUnit.MINUTES.toNanos(30); // without any link
   private static final Map<Object, Host> RUNNING = new HashMap<Object, Host>();
+  private static final Object STARTING = "jjq.spark.Host"; // a literal is the same object in every class loader
 
-  private final Object key;
+  private final String key; // also the name of the system property
   private final File files;
   private final List<Link> links = new ArrayList<Link>(); // the most recently released is last
-  private Process process;
+  private Process process; // null if another class loader has started the host
   private File folder; // of the sockets; null until the host is ready
   private String failure; // why it never became ready
   private boolean hasWarned;
@@ -44,10 +48,13 @@ final class Host {
   /** Returns the host at once. One that could not start is replaced only with `retry`. */
   static Host of(Interpreter interpreter, boolean retry) {
     File files = Interpreter.files();
-    Object key = interpreter.hostKey(files);
-    synchronized (RUNNING) {
+    String key = "jjq.host." + interpreter.digest(files);
+    synchronized (STARTING) {
       Host host = (Host) RUNNING.get(key);
       if (host == null || host.isOver(retry)) {
+        if (host != null) {
+          host.stop();
+        }
         host = new Host(key, files);
         host.start(interpreter.command(files, LINK_VERSION));
         RUNNING.put(key, host);
@@ -62,6 +69,7 @@ final class Host {
     try {
       return host.open(role, pool);
     } catch (java.net.SocketException justDied) {
+      host.withdraw();
       host.stop();
       return of(interpreter, true).open(role, pool);
     }
@@ -77,7 +85,7 @@ final class Host {
     }
   }
 
-  private Host(Object key, File files) {
+  private Host(String key, File files) {
     this.key = key;
     this.files = files;
   }
@@ -89,28 +97,42 @@ final class Host {
   }
 
   synchronized void start(ProcessBuilder command) { // not private, because Janino would then lock the class
-    try {
-      process = command.start();
-    } catch (IOException error) {
-      failure = error.getMessage();
-      return;
+    if (System.getProperty(key) == null) {
+      try {
+        process = command.start();
+      } catch (IOException error) {
+        failure = error.getMessage();
+        return;
+      }
+      System.setProperty(key, "");
+      daemon("jjq-host-log", new Runnable() {
+        @Override public void run() { copyLog(); }
+      });
     }
-    daemon("jjq-host-log", new Runnable() {
-      @Override public void run() { copyLog(); }
-    });
     daemon("jjq-host-watch", new Runnable() {
       @Override public void run() { watch(); }
     });
   }
 
   synchronized boolean isOver(boolean retry) {
-    return failure != null ? retry : isStopped || (folder != null && !process.isAlive());
+    return failure != null ? retry : isStopped || (folder != null && !isAlive());
+  }
+
+  private boolean isAlive() {
+    return process == null ? folder == null || folder.exists() : process.isAlive();
   }
 
   synchronized boolean awaitStart() throws IOException {
     try {
       while (folder == null && failure == null) {
-        wait(CHECK_MS);
+        String published = process == null ? System.getProperty(key) : "";
+        if (published == null) {
+          failure = "see the earlier error of another task";
+        } else if (published.isEmpty()) {
+          wait(CHECK_MS);
+        } else {
+          folder = new File(published);
+        }
         if (TaskContext.get() != null) {
           TaskContext.get().killTaskIfInterrupted();
         }
@@ -186,6 +208,11 @@ final class Host {
     }
     folder = sockets;
     failure = reason;
+    if (sockets == null || isStopped) {
+      System.clearProperty(key);
+    } else {
+      System.setProperty(key, sockets.getPath());
+    }
     notifyAll();
     return true;
   }
@@ -198,7 +225,7 @@ final class Host {
     } catch (InterruptedException exiting) {
       stop();
     }
-    synchronized (RUNNING) {
+    synchronized (STARTING) {
       if (isOver(false)) {
         RUNNING.remove(key, this);
       }
@@ -217,14 +244,24 @@ final class Host {
         links.remove(i);
       }
     }
-    if (!isStopped && (!hasContext || !process.isAlive() || System.nanoTime() - usedAt > IDLE_NS)) {
+    if (!isStopped && (!hasContext || !isAlive() || System.nanoTime() - usedAt > IDLE_NS)) {
       stop();
     }
     return !(isStopped && links.isEmpty());
   }
 
+  synchronized void withdraw() {
+    if (folder != null) {
+      System.getProperties().remove(key, folder.getPath());
+    }
+  }
+
   synchronized void stop() {
     isStopped = true;
+    if (process == null) {
+      return;
+    }
+    withdraw();
     try {
       process.getOutputStream().close();
     } catch (IOException alreadyClosed) {

@@ -2,11 +2,13 @@ package jjq.spark;
 
 import java.io.File;
 import java.io.Serializable;
+import java.nio.charset.StandardCharsets;
 import java.util.ArrayList;
 import java.util.Arrays;
 import java.util.List;
 import java.util.Map;
 import java.util.TreeMap;
+import java.util.UUID;
 import org.apache.spark.JobArtifactState;
 import org.apache.spark.SparkFiles;
 import org.apache.spark.api.python.PythonFunction;
@@ -82,8 +84,9 @@ public final class Interpreter implements Serializable {
   }
 
   /** Sessions share a host if they have the same interpreter and files. */
-  List<Object> hostKey(File files) {
-    return Arrays.asList(new Object[] {key(), files});
+  String digest(File files) {
+    String text = Call.JSON.createArrayNode().addPOJO(key()).add(files.getPath()).toString();
+    return UUID.nameUUIDFromBytes(text.getBytes(StandardCharsets.UTF_8)).toString();
   }
 
   /** The folder of the running session's artifacts, if it has any for Python. Otherwise, that of all sessions. */

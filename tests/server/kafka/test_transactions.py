@@ -1,6 +1,7 @@
 """Transactions over the protocol: visibility, offsets, fencing, rights and limits."""
 
 import json
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -10,7 +11,7 @@ from confluent_kafka import KafkaError, KafkaException
 
 from jjq.engine.transactions.held import HeldTransactions
 from jjq.server.kafka.codes import Code
-from jjq.server.kafka.transactions import retries
+from jjq.server.kafka.transactions import coordinator, retries
 from tests.server.kafka.test_consumer_groups import revoking
 from tests.server.kafka.test_groups import Member
 from tests.support.brokers import create_token_secret
@@ -181,6 +182,32 @@ def test_request_on_a_closed_connection_is_not_repeated(broker, repeating, monke
     abandoned.close()
     until(lambda: server.session_count == 1)
     assert (broker.values("t"), repeating.describe().transaction_state) == ([], "Ongoing")
+
+
+@pytest.mark.parametrize("kind", ["commit", "send_offset"])
+def test_stalled_request_is_not_repeated_for_a_later_transaction(broker, repeating, monkeypatch, kind):
+    """The client has given up, but a network partition keeps the end of its connection from the broker."""
+    monkeypatch.setattr(retries, "WAIT_S", 0.2)
+    monkeypatch.setattr(retries, "CLOCK_ERROR_S", 0)
+    stalled, resume, load = threading.Event(), threading.Event(), coordinator.load
+
+    def stall_once(*arguments):
+        if not stalled.is_set():
+            stalled.set()
+            resume.wait(WAIT_S)
+        return load(*arguments)
+
+    monkeypatch.setattr(coordinator, "load", stall_once)
+    request = getattr(repeating.but(wire=broker.wire()), kind)
+    with ThreadPoolExecutor() as pool:
+        abandoned = pool.submit(request, *(() if kind == "commit" else ("g", "t", 1)))
+        assert stalled.wait(WAIT_S)
+        assert repeating.abort() == 0
+        repeating.write("t", [b"debit"])
+        resume.set()
+        assert abandoned.result() in retries.TEMPORARY
+    assert broker.values("t") == []
+    assert (repeating.commit(), repeating.wire.committed("g", "t")) == (0, -1)
 
 
 def test_broker_waits_for_room_for_a_transaction_but_not_for_ever(serve, monkeypatch):

@@ -153,7 +153,8 @@ class Session:
         if name == "SaslAuthenticate":
             return [(request, await asyncio.to_thread(self._authenticate, request.body.auth_bytes))]
         self._check_established()
-        deadline = time.monotonic() + retries.WAIT_S
+        self._client.asked_at = time.monotonic()
+        deadline = self._client.asked_at + retries.WAIT_S
         reply = await self._handle(request)
         while name in retries.REQUESTS and not self._is_patient and _finish(request, reply) in retries.TEMPORARY:
             if time.monotonic() + retries.PAUSE_S > deadline:

@@ -179,6 +179,7 @@ class Client:
     failed_batches: dict[tuple[str, int, int], Failed] = field(default_factory=dict)  # by topic, partition and producer
     id: str = field(default_factory=lambda: uuid.uuid4().hex)
     seen_transactions: dict[str, tuple[int, int, int]] = field(default_factory=dict)  # the last open one of each ID
+    asked_at: float = 0.0  # when the running request was first executed, on the monotonic clock
     fetches: int = 0
     needs_idle_epochs: bool = False
     fenced_epochs: dict[tuple[str, int], int] = field(default_factory=dict)  # see `idle_epochs.require_validation`

@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import secrets
+import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from typing import Any, TypeVar
@@ -20,6 +21,7 @@ from jjq.server.auth.guard import NEEDS
 from jjq.server.kafka.codes import Code, KafkaError
 from jjq.server.kafka.messages import Reply, Request
 from jjq.server.kafka.state import Client, check_partition
+from jjq.server.kafka.transactions import retries
 from jjq.server.kafka.transactions.transaction import Partition, Producer, Serial, Transaction, Unconfirmed
 from jjq.server.operations.internals import Overtaken, Phase, StaleGeneration, TransactionRow, cluster_of, store_time_us
 
@@ -67,7 +69,9 @@ def change(client: Client, name: str, step: Callable[[TransactionRow, Transactio
         except Overtaken:
             continue
         except Unconfirmed as refusal:
-            _note_seen(client, name, refusal.serial)
+            age_s = (store_time_us(client.state.store) - transaction.began_at) / 1e6
+            if time.monotonic() - client.asked_at <= age_s + retries.CLOCK_ERROR_S:  # or the request is the older one
+                _note_seen(client, name, refusal.serial)
             raise
 
 

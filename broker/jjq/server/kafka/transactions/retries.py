@@ -4,7 +4,8 @@ KafkaJS retries no error of AddOffsetsToTxn or EndTxn, and none of these in TxnO
 producer can neither commit nor abort. Sarama gives up after five seconds.
 
 Some requests are refused once to learn whether their client still waits (see `Unconfirmed`). Here, a connection that
-stays open during a pause stands in for that proof, because clients close the connections that they abandon.
+stays open during a pause stands in for that proof, because clients close the connections that they abandon. A network
+partition can hide that, so a request is never confirmed for a transaction that began after its arrival.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from jjq.server.kafka.messages import Request
 REQUESTS = ("InitProducerId", "AddPartitionsToTxn", "AddOffsetsToTxn", "TxnOffsetCommit", "EndTxn")
 TEMPORARY = (Code.CONCURRENT_TRANSACTIONS, Code.COORDINATOR_LOAD_IN_PROGRESS, Code.COORDINATOR_NOT_AVAILABLE)
 PAUSE_S = 0.25  # longer than a round trip, so that the end of an abandoned connection follows its last request
+CLOCK_ERROR_S = 0.25  # allowed between two brokers' estimates of the store's time
 WAIT_S = 20.0  # clients wait 30 s for a response
 _PATIENT = ("apache-kafka-java", "librdkafka", "confluent-kafka", "kafka-python")
 

@@ -7,6 +7,7 @@ import pytest
 
 from tests.client.test_stopped_broker import start  # noqa: F401 - a fixture
 from tests.support.programs import cached
+from tests.support.proxy import proxy
 from tests.support.service_fixtures import required
 
 pytestmark = pytest.mark.slow
@@ -56,6 +57,26 @@ else:
     sys.exit("no error")
 """,
 }
+# The broker is frozen from the first line of input to the second.
+FROZEN = """
+table = store.create_topic("table", schema={"id": "int64"}, key="id")
+calls = [lambda: topic.push(b"job"), lambda: table.push({"id": 1}), lambda: topic.read().read_all()]
+for call in calls:
+    call()
+store.create_topic("other").push(b"idle")
+print(flush=True)
+input()
+for call in calls:
+    with gevent.Timeout(0.1, False):
+        call()
+        sys.exit("no timeout")
+gevent.sleep(2)  # idle streams are closed meanwhile
+print(flush=True)
+input()
+last = topic.push(b"last")
+assert topic.read().read_all()["value"][last.offset].as_py() == b"last"
+store.close()
+"""
 
 
 @pytest.mark.parametrize("name", PROGRAMS)
@@ -64,3 +85,15 @@ def test_greenlets_run_while_others_wait_for_the_broker(start, name):  # noqa: F
     command = [sys.executable, "-c", PATCHED + PROGRAMS[name], *arguments]
     done = subprocess.run(command, capture_output=True, text=True, timeout=100)
     assert (done.returncode, done.stderr) == (0, "")
+
+
+def test_timeouts_end_pushes_and_reads_while_the_broker_is_frozen(start):  # noqa: F811
+    with proxy(start()[1]) as relay:
+        program = "import signal; signal.alarm(40)" + PATCHED + FROZEN
+        command = [sys.executable, "-c", program, required(cached, "gevent").parent, relay.url]
+        with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0) as process:
+            for step in (relay.hang, relay.flow):
+                assert process.stdout.readline() == b"\n"
+                step()
+                process.stdin.write(b"\n")
+        assert (process.returncode, relay.connections) == (0, 1)  # a blocked program outlasts its connection

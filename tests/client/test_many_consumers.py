@@ -72,6 +72,17 @@ def test_each_connection_carries_a_limited_number_of_consumers(start, monkeypatc
     assert calls_of(link) == [0, 0, 0]
 
 
+def test_pushes_to_many_topics_leave_room_for_calls_on_the_connection(start, monkeypatch):  # noqa: F811
+    monkeypatch.setattr(brokers, "_CONSUMER_CALLS", 2)
+    monkeypatch.setattr(brokers, "_PUSH_CALLS", 1)
+    monkeypatch.setattr("jjq.client.log.Streams.sweep.__defaults__", (600,))
+    with proxy(start()[1]) as relay, jjq.connect(relay.url) as store:
+        topics, link = [store.create_topic(name, sync="none") for name in "abcd"], store.backend.connection._flight
+        assert [topic.push(b"x").offset for topic in topics * 2] == [0] * 4 + [1] * 4
+        assert (len(link.push_calls), calls_of(link), relay.connections) == (1, [2, 1], 2)
+    assert (len(link.push_calls), calls_of(link)) == (0, [0, 0])
+
+
 def test_nginx_example_leaves_the_default_ports_to_the_broker(tmp_path):
     defaults = ServerSettings(store=tmp_path)
     port = int(re.search(r"```nginx\n.*?listen (\d+)", GUIDE.read_text(encoding="utf-8"), re.DOTALL)[1])

@@ -20,6 +20,7 @@ from jjq.errors import InvalidArgument
 
 _AVOID_S = 60.0  # how long reads bypass a broker that failed
 _CONSUMER_CALLS = 64  # on one connection. Proxies allow 100 or 128 calls, and the others must remain for pushes
+_PUSH_CALLS = 24  # append streams stay open between pushes, so further ones count as consumers' calls
 _SPARE_ATTEMPTS = 10  # to reach the same broker through a load balancer
 _SPARE_PAUSE_S = 10.0  # after they have failed
 
@@ -31,6 +32,7 @@ class Link(flight.FlightClient):  # type: ignore[misc] # pyarrow has no types
         super().__init__(f"grpc{'+tls' if address.tls else ''}://{address.host}:{address.port}", **options)
         self.address, self._options, self.session = address, options, ""
         self.consumer_calls: weakref.WeakSet[object] = weakref.WeakSet()
+        self.push_calls: weakref.WeakSet[object] = weakref.WeakSet()
         self._spares: list[Link] = []
         self._no_spare_until = 0.0
         self._choosing = threading.Lock()
@@ -38,6 +40,19 @@ class Link(flight.FlightClient):  # type: ignore[misc] # pyarrow has no types
     def action(self, name: str, body: dict[str, Any], options: flight.FlightCallOptions) -> Any:
         request = flight.Action(name, wire.encode(body))
         return wire.decode(blocking(lambda: list(self.do_action(request, options)))[0].body)
+
+    def get_flight_info(self, descriptor: flight.FlightDescriptor, options: flight.FlightCallOptions) -> Any:
+        return blocking(super().get_flight_info, descriptor, options)
+
+    def do_get(self, ticket: flight.Ticket, options: flight.FlightCallOptions) -> Any:
+        return blocking(super().do_get, ticket, options)
+
+    def push_carrier(self, call: object, options: flight.FlightCallOptions) -> Link:
+        """`carrier` for an append stream. The first ones have reserved room, so that they never wait for a connection."""
+        if len(self.push_calls) >= _PUSH_CALLS:
+            return self.carrier(call, options)
+        self.push_calls.add(call)
+        return self
 
     def carrier(self, call: object, options: flight.FlightCallOptions) -> Link:
         """The link for a consumer's long call: this one, or another connection to its broker if this one has many.

@@ -141,7 +141,8 @@ class Connection:
             [] if token is None else [(wire.TOKEN_HEADER.encode(), f"Bearer {_check_token(token)}".encode())]
         )
         self.brokers = Brokers(seeds, client_options(self.address, tls_ca, tls_cert, tls_key))
-        self._streams = ConsumerStreams(self._headers, self.options(_PING_ANSWER_S))
+        self.hello_options = self.options(_PING_ANSWER_S)  # for checking a further connection
+        self._streams = ConsumerStreams(self._headers, self.hello_options)
         self.failed_over_at = float("-inf")
         self._old_sessions: list[str] = []
         self._connecting = threading.Lock()
@@ -220,7 +221,7 @@ class Connection:
                 return client.action(name, message, self.options(answer_s))
             if (reply := self._streams.send(client, name, message, answer_s)) is not None:
                 return wire.decode(reply)
-            carrier = client.carrier(number, self.options(_PING_ANSWER_S))
+            carrier = client.carrier(number, self.hello_options)
             try:
                 return carrier.action(name, message, self.options(answer_s))
             finally:

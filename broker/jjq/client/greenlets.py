@@ -12,11 +12,18 @@ Result = TypeVar("Result")
 _MAX_THREADS = 10_000  # they start on demand; no call may queue behind those that wait for records
 
 
-def blocking(call: Callable[..., Result], *arguments: Any) -> Result:
-    """Makes the call, in a native thread if threads are greenlets. It must not use any lock or event of Python."""
+def blocking(call: Callable[..., Result], *arguments: Any, cleanup: Callable[[], object] = lambda: None) -> Result:
+    """Makes the call, in a native thread if threads are greenlets. It must not use any lock or event of Python.
+
+    After any exception, `cleanup` runs under the same rule once the call has ended. A greenlet does not wait for that.
+    """
     monkey = sys.modules.get("gevent.monkey")
     if monkey is None or not monkey.is_module_patched("threading"):
-        return call(*arguments)
+        try:
+            return call(*arguments)
+        except BaseException:
+            cleanup()
+            raise
     hub = importlib.import_module("gevent").get_hub()
     if not hasattr(hub, "jjq_threads"):
         hub.jjq_threads = importlib.import_module("gevent.threadpool").ThreadPool(_MAX_THREADS)
@@ -25,10 +32,16 @@ def blocking(call: Callable[..., Result], *arguments: Any) -> Result:
         try:
             return call(*arguments), None
         except Exception as error:  # noqa: BLE001 - gevent would also print it
+            cleanup()
             return None, error
 
     result: Result
-    result, failure = hub.jjq_threads.apply(attempt)
+    running = hub.jjq_threads.spawn(attempt)
+    try:
+        result, failure = running.get()
+    except BaseException:  # a timeout, or the greenlet was killed
+        running.rawlink(lambda _: hub.jjq_threads.spawn(cleanup))
+        raise
     if failure is not None:
         raise failure
     return result

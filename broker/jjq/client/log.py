@@ -31,44 +31,38 @@ _ROWS: Key = "", 0, None  # a stream of rows serves all topics
 class _Stream:
     """One DoPut stream; for one thread at a time."""
 
-    def __init__(
-        self,
-        client: Link,
-        key: Key,
-        schema: pa.Schema,
-        options: flight.FlightCallOptions,
-        command: bytes,
-    ) -> None:
+    def __init__(self, connection: Connection, client: Link, key: Key, schema: pa.Schema, command: bytes) -> None:
         self.client, self.key = client, key
+        self._carrier = client.push_carrier(self, connection.hello_options)
         descriptor = flight.FlightDescriptor.for_command(command)
-        self._writer, self._reader = client.do_put(descriptor, schema, options)
+        self._writer, self._reader = self._carrier.do_put(descriptor, schema, connection.options())
         self.used_at = 0.0
 
     def send(self, batch: pa.RecordBatch | None, about: bytes) -> dict[str, Any]:
-        """Sends one append and returns the reply. Any exception ends the stream."""
+        """Sends one append and returns the reply. Any exception ends the stream, even an interrupt; see `put_stream`."""
+        return wire.unpack_answer(blocking(self._exchange, batch, about, cleanup=self.close).to_pybytes())
+
+    def _exchange(self, batch: pa.RecordBatch | None, about: bytes) -> pa.Buffer:
         try:
-            reply = blocking(self._exchange, batch, about)
+            if batch is None:
+                self._writer.write_metadata(about)
+            else:
+                self._writer.write_with_metadata(batch, about)
+            reply = self._reader.read()
         except (flight.FlightError, pa.ArrowException, OSError):
             self._writer.close()  # raises the broker's error, if there is one
-            raise
-        except BaseException:  # an interrupt, see `put_stream`
-            self.close()
             raise
         if reply is None:
             self._writer.close()
             raise flight.FlightUnavailableError("the broker ended the stream")
-        return wire.unpack_answer(reply.to_pybytes())
-
-    def _exchange(self, batch: pa.RecordBatch | None, about: bytes) -> pa.Buffer | None:
-        if batch is None:
-            self._writer.write_metadata(about)
-        else:
-            self._writer.write_with_metadata(batch, about)
-        return self._reader.read()
+        return reply
 
     def close(self) -> None:
+        """Waits for the broker."""
         with contextlib.suppress(flight.FlightError, pa.ArrowException, OSError):
             self._writer.close()
+        self._carrier.push_calls.discard(self)
+        self._carrier.consumer_calls.discard(self)
 
     def __del__(self) -> None:
         if hasattr(self, "_writer"):
@@ -174,7 +168,7 @@ class Streams:
             command |= {"session": client.session, "producer": self._producer}
             command |= {} if key[2] is None else {"name": key[2]}
             schema = PLAIN if batch is None else batch.schema
-            stream = _Stream(client, key, schema, self._connection.options(), wire.encode(command))
+            stream = _Stream(self._connection, client, key, schema, wire.encode(command))
         reply = stream.send(batch, about)
         self._give(stream)
         error = reply.get("error")
@@ -211,7 +205,7 @@ class Streams:
             old = [each for each in self._idle if each.used_at <= before]
             self._idle = [each for each in self._idle if each.used_at > before]
         for each in old:
-            each.close()
+            blocking(each.close)
 
     def close(self) -> None:
         self.sweep(idle_s=-1.0)

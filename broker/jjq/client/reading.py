@@ -14,6 +14,7 @@ from jjq.client.address import known_error
 from jjq.client.alignment import aligned
 from jjq.client.brokers import Link
 from jjq.client.connection import Connection
+from jjq.client.greenlets import blocking
 from jjq.errors import StoreError
 from jjq.wire import Range, Ticket
 
@@ -67,6 +68,6 @@ def _read_resuming(connection: Connection, ticket: Ticket, schema: pa.Schema) ->
 
 def next_batch(stream: flight.FlightStreamReader) -> pa.RecordBatch | None:
     try:
-        return aligned(stream.read_chunk().data)
+        return aligned(blocking(stream.read_chunk).data)
     except StopIteration:
         return None

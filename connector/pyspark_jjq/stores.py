@@ -46,7 +46,7 @@ Result = TypeVar("Result")
 
 _Key = tuple[int, str | tuple[str, Access]]
 _opened: dict[_Key, tuple[object, Store]] = {}
-_polled_ids: dict[str, set[str]] = {}  # by a shared store's URL, the topics of its last poll
+_polled_ids: dict[object, set[str]] = {}  # by a shared store's URL and a selection, the topics of its last poll
 
 # Spark does not retry a source's driver-side calls, so a transient disk error would end the query.
 ATTEMPTS = 5
@@ -272,17 +272,17 @@ def _offsets(path: str, selection: Selection) -> tuple[Store, dict[str, TopicOff
         store = open_store(path)
         return store, read(store)
     # A shared store that still has the topics of the last poll cannot have been replaced.
-    polled = polled_store(path)
+    polled, key = polled_store(path), (path.full, selection.names, selection.pattern)
     try:
         offsets = read(polled)
-        if _polled_ids.get(path.full, set()) >= (ids := {each.id for each in offsets.values()}):
+        if _polled_ids.get(key, set()) >= (ids := {each.id for each in offsets.values()}):
             return polled, offsets
     except JjqError:
         if (store := open_store(path)) is polled:
             raise
         return store, read(store)
     store = open_store(path)
-    _polled_ids[path.full] = ids
+    _polled_ids[key] = ids
     return store, offsets if store is polled else read(store)
 
 

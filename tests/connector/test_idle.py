@@ -6,7 +6,8 @@ import pytest
 
 import jjq
 from pyspark_jjq.read import idle_wait
-from tests.support.readers import ALL, json_round_trip, rows, stream
+from pyspark_jjq.stores import open_store
+from tests.support.readers import ALL, close_stores, json_round_trip, rows, stream
 
 
 @pytest.fixture
@@ -99,3 +100,14 @@ def test_partitions_stay_followed_between_waits_until_they_are_unused(store, mon
     monkeypatch.setattr("jjq.engine.awaited_ends._LINGER_S", 0)
     store.topic("t")
     assert store.context.followers.all() == []
+
+
+def test_streams_of_one_process_poll_a_shared_store_without_probing_it(shared, monkeypatch):
+    store, probes = shared.open(), []
+    readers = [stream(store, subscribe=store.create_topic(name).name) for name in "ab"]
+    starts = [json_round_trip(reader.initialOffset()) for reader in readers]
+    monkeypatch.setattr(open_store(readers[0].options.path).engine, "probe", lambda: probes.append(1))
+    for reader, at in [*zip(readers, starts, strict=True)] * 2:
+        assert reader.latestOffset(at, ALL) == at
+    close_stores()
+    assert probes == []

@@ -33,7 +33,7 @@ final class Host {
   private static final long CHECK_MS = 200;
   private static final long IDLE_NS = TimeUnit.MINUTES.toNanos(30); // without any link
   private static final Map<Object, Host> RUNNING = new HashMap<Object, Host>();
-  private static final Object STARTING = "jjq.spark.Host"; // a literal is the same object in every class loader
+  private static final String STARTING = "jjq.spark.Host"; // a literal is the same object in every class loader
 
   private final String key; // also the name of the system property
   private final File files;

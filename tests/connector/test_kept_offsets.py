@@ -1,5 +1,6 @@
 """A stream with skipChangeCommits makes its topic keep the offsets, and needs no replaced topic once it is past the rows."""
 
+import json
 import random
 
 import pytest
@@ -114,3 +115,13 @@ def test_stream_that_has_passed_the_removed_rows_gets_each_append_once(store, op
     found += [row for batch in readers.drain(reader, at)[1] for row in batch]
     assert ids(found) == appended
     assert len({(row["_partition"], row["_offset"]) for row in found}) == len(found)
+
+
+def test_starting_offsets_from_before_a_correction_skip_nothing(store):
+    report, _ = drain(skipping(store))
+    push(store, 3, 5, 7, 9)
+    erase(store, 5, 7)
+    for given, expected in ((report, [3, 9]), ({"t": {"0": 1, "1": 1}}, [1, 3, 9])):
+        reader = readers.batch(store, startingOffsets=json.dumps(given))
+        assert ids(readers.rows(reader, reader.partitions())) == expected
+        assert drain(skipping(store, startingOffsets=json.dumps(given)))[1] == expected

@@ -11,6 +11,7 @@ from jjq.integration import store_time_us
 from pyspark_jjq.options.boundaries import EARLIEST, LATEST, Boundary, ByTopic, Edge, Instant, TimesByTopic, Version
 from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.read import feed_ranges
+from pyspark_jjq.read.kept_offsets import given_offsets
 from pyspark_jjq.read.offsets import Offsets, Position, TopicPositions
 from pyspark_jjq.stores import TopicView, open_store
 
@@ -74,8 +75,10 @@ def resolve(topic: TopicView, boundary: Boundary, options: SourceOptions, *, end
         if isinstance(inside, Edge):
             return positions(topic, inside == LATEST)
         _check_partitions(topic, inside, end=end)
-        if boundary.reported is not None:
-            _check_reported(topic, Offsets.from_json(boundary.reported).topics[topic.name])
+        reported = None if boundary.reported is None else Offsets.from_json(boundary.reported).topics[topic.name]
+        inside, reported = given_offsets(options.path, topic, inside, reported)
+        if reported is not None:
+            _check_reported(topic, reported)
         return TopicPositions(
             topic.id, {p: Position(_offset(topic.name, inside[p], at, end), at.lineage) for p, at in now.items()}
         )

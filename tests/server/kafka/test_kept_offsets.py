@@ -38,6 +38,15 @@ def test_a_fetch_marks_its_topic_and_is_moved_exactly(cluster, caplog):
     assert wire.fetch("t", 1).error_code == Code.OFFSET_OUT_OF_RANGE
 
 
+def test_a_seek_to_the_new_start_is_not_taken_for_the_earlier_position(broker):
+    topic, wire = create(broker.store), broker.wire()
+    wire.fetch("t", 0)
+    topic.push_many(list("xxx"))
+    broker.store.delete_rows("t", "value = 'x'")
+    reply = wire.call("ListOffsets", topics=[{"name": "t", "partitions": [{"partition_index": 0, "timestamp": -2}]}])
+    assert (reply.topics[0].partitions[0].offset, values(wire.fetch("t", 3))) == (3, b"abc")
+
+
 def test_one_transaction_marks_all_topics_of_a_fetch(shared, serve):
     names, store = [f"t{number}" for number in range(20)], shared.open()
     for name in names:

@@ -130,6 +130,13 @@ def _list_offsets(client: Client, request: Request, undecided: set[tuple[str, in
                 if (name, asked.partition_index) in undecided:
                     raise KafkaError(Code.LEADER_NOT_AVAILABLE)
                 reply["offset"], reply["timestamp"] = offset_at(topic, offsets, asked.timestamp)
+                served = client.served.get(key := (name, asked.partition_index))
+                if (
+                    served is not None
+                    and served.offset == reply["offset"] < offsets.end
+                    and served.topic_id != topic.id
+                ):
+                    del client.served[key]  # a fetch from there is now a seek, which no correction may move
                 if reply["offset"] > 0:
                     holds.append(partitions.hold_s(topic, offsets))
                 if reply["offset"] >= 0:

@@ -166,7 +166,7 @@ def committed(client: Client, body: Any, with_epochs: bool, only_stable: bool) -
             if error.code == Code.KAFKA_STORAGE_ERROR:
                 raise KafkaError(Code.COORDINATOR_NOT_AVAILABLE) from error
             return reply | {"error_code": error.code}
-        if stored.topic_id not in (topic.id, *topic.row.earlier_ids):
+        if not topic.row.stands_for(stored.topic_id):
             return reply
         return reply | {
             "committed_offset": stored.offset if reused is None else reused,

@@ -38,7 +38,7 @@ def _hold(client: Client, name: str, writes: Sequence[Write]) -> list[KafkaError
     ends = client.state.store.offsets(sorted({topic.name for topic, _, _ in writes}))
     current = {topic: client.state.topic(topic, offsets.id).row for topic, offsets in ends.items()}
     for topic, _, _ in writes:
-        if (found := current.get(topic.name)) is None or topic.id not in (found.id, *found.earlier_ids):
+        if (found := current.get(topic.name)) is None or not found.stands_for(topic.id):
             raise TopicDeleted(f"topic {topic.name!r} was replaced, renamed or deleted")
         if topic.config.ephemeral:
             raise KafkaError(Code.INVALID_RECORD, "a transaction cannot write to an ephemeral topic, which may vanish")

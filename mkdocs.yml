@@ -85,7 +85,6 @@ nav:
           - reference/types.md
           - reference/tables.md
           - reference/corrections.md
-          - reference/overwrites.md
           - reference/redaction.md
       - Python:
           - reference/python-api.md

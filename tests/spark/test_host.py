@@ -148,7 +148,7 @@ def test_cancelling_a_job_ends_a_task_whose_child_is_stuck(own, store):
     children = descendants(os.getpid(), TASK)
 
     def running_tasks():
-        return own.sparkContext._jsc.statusTracker().getExecutorInfos()[0].numRunningTasks()
+        return own.sparkContext._jsc.sc().statusTracker().getExecutorInfos()[0].numRunningTasks()
 
     with ThreadPoolExecutor() as pool:
         try:

@@ -171,6 +171,9 @@ def exploded(rows, rng):
 
 
 def with_state(rows, rng):
+    if SPARK < (4, 1):
+        pytest.skip("transformWithState needs Spark 4.1")
+
     class Joined(StatefulProcessor):
         def init(self, handle):
             self.seen = handle.getValueState("seen", "seen string")

@@ -180,6 +180,13 @@ class Writers(Clients):
         return write
 
 
+def _consumed(consumer):
+    messages = consumer.consume(500, 0.2)
+    if error := next(filter(None, (message.error() for message in messages)), None):
+        raise confluent_kafka.KafkaException(error)
+    return [json.loads(message.value()) for message in messages]
+
+
 class Consumers(Clients):
     """They start at the end. A step passes its rows to `note` before it acknowledges them."""
 
@@ -190,7 +197,7 @@ class Consumers(Clients):
     def assigned(self):
         ends = {bounds.partition: bounds.end for bounds in self._store.topic("t").offsets()}
         consumer = self._assign(ends)
-        return lambda note: note(json.loads(message.value()) for message in consumer.consume(500, 0.2))
+        return lambda note: note(_consumed(consumer))
 
     def _assign(self, offsets):
         settings = {"group.id": "unused", "enable.auto.commit": False, "auto.offset.reset": "error"}
@@ -216,7 +223,7 @@ class Consumers(Clients):
 
         return {
             "read": lambda: topic.read(offsets).read_all().to_pylist(),
-            "kafka": lambda: [json.loads(message.value()) for message in consumer().consume(500, 0.2)],
+            "kafka": lambda: _consumed(consumer()),
             "stream": lambda: [row for batch in readers.drain(stream, at)[1] for row in batch],
             "http": http,
         }

@@ -6,10 +6,11 @@ import random
 import confluent_kafka
 import pytest
 
+from jjq.engine.read import WaitingRead
 from jjq.server.kafka.codes import Code
 from tests.support import readers
 from tests.support.costs import counting
-from tests.support.kafka import fetch_fields, records_in, until
+from tests.support.kafka import batch, fetch_fields, produce_fields, records_in, until
 
 
 def values(reply):
@@ -45,6 +46,22 @@ def test_a_seek_to_the_new_start_is_not_taken_for_the_earlier_position(broker):
     broker.store.delete_rows("t", "value = 'x'")
     reply = wire.call("ListOffsets", topics=[{"name": "t", "partitions": [{"partition_index": 0, "timestamp": -2}]}])
     assert (reply.topics[0].partitions[0].offset, values(wire.fetch("t", 3))) == (3, b"abc")
+
+
+def test_a_push_that_follows_a_correction_does_not_disturb_a_running_fetch(broker, monkeypatch):
+    monkeypatch.setattr("jjq.server.operations.topics._FRESH_S", 600)
+    topic, wire = create(broker.store), broker.wire()
+    wire.fetch("t", 0)
+    topic.push("d")
+
+    def correct_and_poll(*arguments, poll=WaitingRead.poll):
+        monkeypatch.setattr(WaitingRead, "poll", poll)
+        broker.store.delete_rows("t", "value = 'd'")
+        broker.wire().call("Produce", **produce_fields("t", batch([b"e"])))  # moves the broker's handle
+        return poll(*arguments)
+
+    monkeypatch.setattr(WaitingRead, "poll", correct_and_poll)
+    assert values(wire.fetch("t", 3)) == b"e"
 
 
 def test_one_transaction_marks_all_topics_of_a_fetch(shared, serve):

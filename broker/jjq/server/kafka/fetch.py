@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import copy
 import time
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
@@ -149,7 +150,8 @@ class _Fetch:
             with self._reporting(cursor):
                 self._client.caller.authorize("read", cursor.name)
         with self._reporting(*self._open_cursors()):
-            topics = state.topics(each.name for each in self._open_cursors())
+            found = state.topics(each.name for each in self._open_cursors())
+            topics = {name: _unmoving(topic) for name, topic in found.items()}
             keep_offsets(state.store, topics.values())
             for cursor in self._open_cursors():
                 with self._reporting(cursor):
@@ -168,7 +170,7 @@ class _Fetch:
             raise KafkaError(Code.UNKNOWN_TOPIC_OR_PARTITION)
         if cursor.partition >= topic.partitions:
             self._client.state.forget_topic(cursor.name)
-            (topic := self._client.state.topic(cursor.name)).keep_offsets()
+            (topic := _unmoving(self._client.state.topic(cursor.name))).keep_offsets()
         check_partition(cursor.partition, range(topic.partitions))
         self._follow_corrections(cursor, topic)
         served, room = self._served(cursor), max(min(cursor.room, self._room), 1)
@@ -277,6 +279,11 @@ class _Fetch:
         if self._client.needs_idle_epochs:
             idle_epochs.add(self._request, reply)
         return reply
+
+
+def _unmoving(topic: Topic) -> Topic:
+    """Producers share the broker's handles, and a push moves one to the successor of a corrected topic."""
+    return copy.copy(topic).stay()
 
 
 def _is_local(part: Part) -> bool:

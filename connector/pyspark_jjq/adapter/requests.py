@@ -151,7 +151,7 @@ def _open_stream(options: Mapping[str, str], schema: StructType, *, inferred: bo
     source._inferred, source._warned = inferred, warned
     stream = AdapterStream(*source.stream_arguments(schema))
     reply = {"ordered": stream.options.event_time_order is not None, "max_rows": stream.max_rows}
-    return Answer(reply | {"name": str(stream.options.selection)}, stream)
+    return Answer(reply | {"name": str(stream.options.selection), "schema": schema.jsonValue()}, stream)
 
 
 def stream_reader(stream: AdapterStream, request: Request) -> Answer:

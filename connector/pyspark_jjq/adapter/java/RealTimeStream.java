@@ -39,8 +39,8 @@ final class RealTimeStream extends TopicStream implements SupportsRealTimeMode {
   private Offset polledFrom;
   private Offset polled;
 
-  RealTimeStream(String name, ObjectNode arguments, StructType schema, String checkpoint) {
-    super(name, arguments, schema);
+  RealTimeStream(String name, ObjectNode arguments, String checkpoint) {
+    super(name, arguments);
     startFile = new Path(checkpoint, "start");
   }
 

@@ -91,9 +91,9 @@ final class TopicScan implements SupportsReportStatistics, SupportsRuntimeV2Filt
 
   @Override
   public MicroBatchStream toMicroBatchStream(String checkpoint) {
-    TopicStream created = new TopicStream(name, withSetting(arguments), schema);
+    TopicStream created = new TopicStream(name, withSetting(arguments));
     // since Spark 4.2
-    created = new RealTimeStream(name, withSetting(arguments), schema, checkpoint);
+    created = new RealTimeStream(name, withSetting(arguments), checkpoint);
     // end
     created.open();
     stream = created;

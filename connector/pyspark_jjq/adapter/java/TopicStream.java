@@ -23,7 +23,7 @@ import org.slf4j.LoggerFactory;
 class TopicStream implements MicroBatchStream, ReportsSourceMetrics, SupportsTriggerAvailableNow {
   final Interpreter interpreter = Interpreter.ofSession();
   final ObjectNode arguments;
-  final StructType schema;
+  StructType schema; // begins with the columns that Spark expects, which before 4.2 may be more than those of the scan
   private String name;
   private volatile Link link;
   private volatile boolean isStopped;
@@ -38,16 +38,16 @@ class TopicStream implements MicroBatchStream, ReportsSourceMetrics, SupportsTri
   boolean isOrdered; // by eventTimeOrder
   OrderedStreams group; // set at the first poll
 
-  TopicStream(String name, ObjectNode arguments, StructType schema) {
+  TopicStream(String name, ObjectNode arguments) {
     this.name = name;
     this.arguments = arguments;
-    this.schema = schema;
   }
 
   void open() {
     try {
       JsonNode answer = connect();
       name = arguments.has("format") ? answer.get("name").asText() : name;
+      schema = Call.schema(answer.get("schema"));
       isOrdered = answer.get("ordered").asBoolean();
       defaultLimit = answer.hasNonNull("max_rows") ? ReadLimit.maxRows(answer.get("max_rows").asLong()) : ReadLimit.allAvailable();
     } catch (IOException error) {

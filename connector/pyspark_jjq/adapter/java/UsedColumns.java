@@ -65,6 +65,9 @@ final class UsedColumns {
       List<?> output = Plans.list(node.output());
       for (int i = 0; i < output.size() && i < schema.length(); i++) {
         below.put(((Attribute) output.get(i)).exprId(), schema.fields()[i].name());
+        if (!((Expression) output.get(i)).nullable()) { // see `select`
+          field(schema.fields()[i].name()).isWhole = true;
+        }
       }
       return below;
     }

@@ -228,6 +228,7 @@ def test_relative_time_is_in_the_past() -> None:
         ("2013-01-01T10:00:00", "has no time zone"),
         ("2013-01-01", "has no time zone"),
         ("2013-13-01T10:00:00Z", "is not an ISO-8601 time"),
+        ("2013-01-01T10:00:00+05:75", "is not an ISO-8601 time"),
         ("-10 fortnights", "unknown unit"),
         ("yesterday", "'yesterday'"),
         ("", "-10 minutes"),

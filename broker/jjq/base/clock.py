@@ -21,6 +21,7 @@ _RELATIVE = re.compile(r"^([+-])\s*(\d+(?:\.\d+)?)\s*([a-z]+)$")
 _DURATION = re.compile(r"^(\d+(?:\.\d+)?)\s*([a-z]+)$")
 # Also matches a bare date, so that it gets the error about a missing time zone.
 _ISO = re.compile(r"^\d{4}-\d{2}-\d{2}([T ].*)?$")
+_OFFSET_OVER_59 = re.compile(r"[T ].*[-+]\d\d(:?\d\d)?:?[6-9]\d(:?\d\d)?$")
 
 MINUTE_US = _UNITS["minute"]
 EARLIEST_US = -62_135_596_800_000_000  # 0001-01-01, the minimum of Python's datetime
@@ -35,6 +36,14 @@ _NANOSECONDS = range(LATEST_US + 1, 4_102_444_800_000_000_000)  # the years 1978
 # For deadlines that threads share. In an application's tests, freezegun replaces `time.monotonic` and its aliases with a
 # clock that is frozen or real depending on the depth of the call.
 monotonic = functools.partial(time.monotonic)
+
+
+def from_iso(text: str) -> datetime:
+    """Like `datetime.fromisoformat`, which would read the invalid offset +05:75 as +06:15."""
+    moment = datetime.fromisoformat(text)
+    if moment.utcoffset() and _OFFSET_OVER_59.search(text):
+        raise ValueError("the minutes and seconds of a UTC offset must be in 0..59")
+    return moment
 
 
 def now_us() -> int:
@@ -134,7 +143,7 @@ def parse_instant(text: str, now: int | None = None) -> int | None:
         return (now_us() if now is None else now) + (delta if sign == "+" else -delta)
     if _ISO.match(text):
         try:
-            moment = datetime.fromisoformat(text)
+            moment = from_iso(text)
         except ValueError as error:
             raise InvalidArgument(f"{text!r} is not an ISO-8601 time: {error}") from error
         return to_us(moment)

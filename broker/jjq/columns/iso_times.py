@@ -11,6 +11,7 @@ from datetime import UTC, date, datetime, time
 
 import pyarrow as pa
 
+from jjq.base.clock import from_iso
 from jjq.columns import compute as pc
 from jjq.columns.coercion import first_out_of_range
 
@@ -54,7 +55,7 @@ def parse_iso(text: str) -> date | None:
         return None
     if len(match["local"]) == 10:
         return date.fromisoformat(text)
-    value = datetime.fromisoformat(match["local"] + (match["offset"] or ""))
+    value = from_iso(match["local"] + (match["offset"] or ""))
     if not match["name"]:
         return value
     import zoneinfo

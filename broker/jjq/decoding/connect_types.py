@@ -16,6 +16,7 @@ from typing import Any
 
 import pyarrow as pa
 
+from jjq.base.clock import from_iso
 from jjq.columns.json_values import SpelledNumber
 from jjq.columns.provisional import innermost
 from jjq.columns.schema import MAX_DIGITS, TIMESTAMP
@@ -87,7 +88,7 @@ def _time(value: Any, unit_ns: int) -> time:
 def _instant(value: Any) -> datetime:
     if re.search(r"\.\d{6}0*[1-9]", _expect(value, str)):
         raise ValueError("it is more precise than a microsecond")
-    if (parsed := datetime.fromisoformat(value)).tzinfo is None:
+    if (parsed := from_iso(value)).tzinfo is None:
         raise ValueError("it has no time zone")
     return parsed.astimezone(UTC)
 

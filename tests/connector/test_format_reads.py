@@ -189,7 +189,7 @@ def test_the_conflict_of_an_overwrite_advises_a_new_load(store):
 def reused(store, adapter, **options):
     """Returns a function that runs the tasks of one plan. The adapter, too, keeps the plan of a repeated query."""
     frame = Frame(store, topic="t", **options)
-    reader = frame.ask("scan").attachment if adapter else DefaultSource(frame.options).attachment(frame.schema)
+    reader = frame.ask("scan").attachment if adapter else DefaultSource(frame.options).reader(frame.schema)
     tasks = reader.partitions()
     return lambda: sorted((row for task in tasks for each in reader.read(task) for row in each.to_pylist()), key=repr)
 

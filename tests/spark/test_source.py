@@ -1,6 +1,7 @@
 """Reading topics through Spark itself: rows, types, options, streams and their checkpoints."""
 
 import datetime as dt
+import json
 from collections.abc import Iterator
 from decimal import Decimal
 from pathlib import Path
@@ -287,7 +288,7 @@ def test_a_running_stream_sees_what_is_pushed(spark: SparkSession, store: jjq.St
             assert seen == [b"%d" % n for n in range(i + 1)]
         progress = query.lastProgress
         assert progress is not None
-        assert '"t": {"id"' in str(progress.sources[0].latestOffset)
+        assert json.loads(progress.json)["sources"][0]["latestOffset"]["topics"]["t"]["id"] == topic.id
     finally:
         query.stop()
 

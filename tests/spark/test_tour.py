@@ -123,7 +123,8 @@ def merge_of_a_view_without_a_key(spark, store, _):
 
 def change_feed_in_update_mode(spark, store, checkpoint):
     store.create_topic("kinds", schema={"kind": str, "count": int}, key="kind")
-    feed = spark.readStream.option("readChangeFeed", True).table("jjq.users").selectExpr("_change_type AS kind")
+    name = "jjq.users" if SPARK >= (4, 3) else "jjq.`users$feed`"
+    feed = spark.readStream.option("readChangeFeed", True).table(name).selectExpr("_change_type AS kind")
     finish(feed.groupBy("kind").count().writeStream.outputMode("update"), checkpoint, "jjq.kinds")
     assert dict(stored(store, "kinds")) == {"insert": 4, "update_preimage": 2, "update_postimage": 2, "delete": 1}
 

@@ -44,6 +44,7 @@ class MicroBatches:
         self.options, self.rows, self.policy = options, rows, policy
         self._new_columns = NewColumns(options, rows, topics)
         self._replay: Replay | None = None
+        self._checked_from: dict[str, Mapping[int, Position]] = {}  # by topic ID; a micro-batch may be planned twice
 
     def plan(self, start: Offsets, end: Offsets) -> list[Reading]:
         if end.backlog is not None:
@@ -141,8 +142,9 @@ class MicroBatches:
                 continue
             first = start.topics.get(name)
             begin = first.partitions if first is not None and first.id == last.id else {}
-            if name not in end.since and start.backlog is None:
+            if name not in end.since and start.backlog is None and self._checked_from.get(view.id) != begin:
                 report_if_emptied(self.options, view, begin, self.policy)
+                self._checked_from[view.id] = begin
             begin = {**begin, **(end.since[name].partitions if name in end.since else {})}
             earliest = ranges.positions(view, end=False).partitions
             # Checkpoints from earlier versions have no `since` entry for new partitions.

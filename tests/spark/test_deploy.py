@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 import pyarrow as pa
+import pyspark
 import pytest
 
 import jjq
@@ -45,7 +46,9 @@ def store(tmp_path: Path) -> Iterator[jjq.Store]:
 
 def run(*command: str | Path, where: Path, **environment: str) -> str:
     """Return the program's output, or fail with its errors."""
-    settings = {"PYSPARK_PYTHON": sys.executable, "SPARK_LOCAL_IP": "127.0.0.1", "PYTHONPATH": ""} | environment
+    packages = Path(pyspark.__file__).parents[1]
+    path = "" if packages.is_relative_to(sys.prefix) else str(packages)  # another version of Spark than the locked one
+    settings = {"PYSPARK_PYTHON": sys.executable, "SPARK_LOCAL_IP": "127.0.0.1", "PYTHONPATH": path} | environment
     arguments = [str(each) for each in command]
     done = subprocess.run(arguments, cwd=where, env=os.environ | settings, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr[-5000:]

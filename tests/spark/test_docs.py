@@ -14,6 +14,7 @@ from tests.support.examples import python_blocks, run_block
 ROOT = Path(__file__).resolve().parents[2]
 SEQUELS = {"docs/guides/spark.md": ["docs/guides/spark-updates.md"]}  # pages that continue another's examples
 needs_real_time = pytest.mark.skipif(SPARK < (4, 2), reason="real-time mode needs Spark 4.2")
+needs_feed_option = pytest.mark.skipif(SPARK < (4, 3), reason="a table takes readChangeFeed only from Spark 4.3")
 
 
 @pytest.mark.parametrize(
@@ -24,7 +25,7 @@ needs_real_time = pytest.mark.skipif(SPARK < (4, 2), reason="real-time mode need
         "docs/guides/spark.md",
         "docs/guides/sql.md",
         "docs/guides/replaying.md",
-        "docs/guides/change-feed.md",
+        pytest.param("docs/guides/change-feed.md", marks=needs_feed_option),
         pytest.param("docs/reference/spark-sql.md", marks=pytest.mark.exhaustive),
         pytest.param("docs/guides/time-travel.md", marks=pytest.mark.exhaustive),
         pytest.param("docs/guides/correcting-data.md", marks=pytest.mark.exhaustive),

@@ -31,7 +31,7 @@ def test_streams_on_a_cluster_continue_across_register(store, spark_home, tmp_pa
 @with_connect
 @pytest.mark.exhaustive
 def test_the_format_uses_the_jar_of_a_spark_connect_server(store, catalog_jar, tmp_path):
-    root = str(PROGRAMS.parents[2])
+    root = os.pathsep.join([str(PROGRAMS.parents[2]), os.environ.get("PYTHONPATH", "")])
     run(sys.executable, PROGRAMS / "register_job.py", store.path, catalog_jar, where=tmp_path, PYTHONPATH=root)
     check_results(store)
 

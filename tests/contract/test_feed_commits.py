@@ -136,16 +136,28 @@ def test_late_push_follows_a_range_that_found_nothing_new(store):
     assert (values(topic, time), values(topic, end=time)) == ([2], [1])
 
 
+def test_start_that_leaves_out_a_push_by_its_timestamp_warns(store, caplog):
+    topic = create(store, timestamps="producer")
+    time = moment()
+    topic.push({"id": 1, "n": 1}, timestamp=time - timedelta(days=1))
+    topic.versions()
+    assert (values(topic, time), len(caplog.records)) == ([], 1)
+    time = moment()
+    assert values(topic, end=time) == [1]
+    topic.push({"id": 2, "n": 2}, timestamp=time - timedelta(days=1))
+    assert (values(topic, time), len(caplog.records)) == ([2], 1)
+
+
 @pytest.mark.embedded
 def test_late_push_during_a_read_is_in_exactly_one_range(store, monkeypatch):
     topic = create(store, timestamps="producer")
     topic.push({"id": 1, "n": 1})
     time, record = moment(), feed_commits.record_current
 
-    def record_after_a_push(*arguments):
+    def record_after_a_push(*arguments, **options):
         monkeypatch.undo()
         topic.push({"id": 2, "n": 2}, timestamp=time - TICK)
-        return record(*arguments)
+        return record(*arguments, **options)
 
     monkeypatch.setattr(feed_commits, "record_current", record_after_a_push)
     assert values(topic, end=time) + values(topic, time) == [1, 2]
@@ -212,13 +224,13 @@ def test_restore_to_a_time_matches_a_read_or_is_refused(store):
         store.restore_topic("t", replaced)
 
 
-def test_restore_to_the_instant_of_a_write_must_choose_a_side(store):
+def test_restore_to_a_commit_timestamp_keeps_that_commit(store, caplog):
     topic = create(store)
-    commit(store, (1, 1))
-    commit(store, (1, 2))
+    for n in (1, 2, 3):
+        commit(store, (1, n))
     time = changes(topic)[1][2]
-    with pytest.raises(jjq.InvalidArgument):
-        store.restore_topic("t", time)
+    assert store.restore_topic("t", time).table().to_pylist() == [{"id": 1, "n": 2}]
+    assert [record.levelname for record in caplog.records] == ["WARNING"]
     for side, n in ((time - TICK, 1), (time + TICK, 2)):
         assert (
             store.restore_topic("t", side).table().to_pylist() == topic.table(side).to_pylist() == [{"id": 1, "n": n}]
@@ -264,6 +276,22 @@ def test_feed_keeps_the_versions_that_have_left_the_list(store, engine, monkeypa
     store.maintain()
     assert kept(engine, topic) == sorted(version.version for version in topic.versions(up_to=9999))
     assert [row[:1] for row in changes(topic)] == [(1101,)]
+
+
+def test_polling_reader_displaces_only_its_own_versions(store, monkeypatch):
+    monkeypatch.setattr(versions, "_LISTED_FOR_FEEDS", 2)
+    topic, seen = create(store), []
+    for n in range(1, 11):
+        commit(store, (1, n)) if n == 3 else topic.push({"id": 1, "n": n})
+        seen += changes(topic, starting_version=n)
+        if n == 5:
+            assert topic.versions(1)[0].version == 5
+    listed = topic.versions()
+    assert [(version.version, version.writer) for version in listed] == [(n, None) for n in (10, 9, 5, 3, 2, 0)]
+    assert changes(topic) == seen
+    assert [row[:2] for row in seen] == [(n, n) for n in range(1, 11)]
+    assert values(topic, starting_version=6, ending_version=7) == [6, 7]
+    assert store.restore_topic("t", version=5).get(1)["n"] == 5
 
 
 def test_topic_without_a_key_keeps_old_versions_only_at_whole_minutes(store, engine, monkeypatch, caplog):

@@ -20,6 +20,8 @@ from jjq.model import PartitionOffsets, TopicRow, is_hidden
 DAMAGED = -1  # the `starts` of a state in which some end is unknown
 REPAIR_LINEAGES = 1000  # what a rebuild of the catalog adds to each lineage
 _THIN_EVERY = 100
+_FOR_FEED = "#feed"  # stored as the writer of a version that only a change feed has asked for
+_LISTED_FOR_FEEDS = 100
 
 
 class State(NamedTuple):
@@ -59,6 +61,7 @@ class VersionRow(NamedTuple):
     recorded_at: int
     summary: Summary
     state: State
+    is_for_feed: bool = False
 
 
 def closed_offsets(tx: Statements, topic_id: str) -> list[PartitionOffsets]:
@@ -79,7 +82,9 @@ def latest(reads: Statements | Driver, origin: str) -> VersionRow | None:
 
 
 def _version_row(row: Sequence[Any]) -> VersionRow:
-    return VersionRow(row[0], row[1], Summary(*row[2:6]), State(*row[6:9], *map(json.loads, row[9:])))
+    is_for_feed = row[5] == _FOR_FEED
+    summary = Summary(row[2], row[3], row[4], None if is_for_feed else row[5])
+    return VersionRow(row[0], row[1], summary, State(*row[6:9], *map(json.loads, row[9:])), is_for_feed)
 
 
 def _counts_rows(topic: TopicRow) -> bool:
@@ -121,11 +126,22 @@ def record_rename(tx: Statements, topic: TopicRow, before: State, after: State) 
     _record(tx, topic, before, after, Summary("rename"), topic.named_at)
 
 
-def record_found(tx: Statements, topic: TopicRow, last: VersionRow | None, found: State, now: int) -> bool:
-    """Records a state that was read after the version `last`. Returns False, without that, if there is a later version."""
-    if is_next := latest(tx, topic.origin) == last:
-        _save(tx, topic, [_found_row(topic, last, found, now)])
-    return is_next
+def record_found(
+    tx: Statements, topic: TopicRow, last: VersionRow | None, found: State, now: int, *, for_feed: bool = False
+) -> bool:
+    """Records a state that was read after the version `last`. Returns False, without that, if there is a later version.
+
+    A feed's versions leave the list early, or a polling reader would soon displace all others.
+    """
+    newest = latest(tx, topic.origin)
+    if (newest and newest.number) != (last and last.number):
+        return False
+    row = _found_row(topic, last, found, now)
+    if for_feed and row.summary.operation in ("push", "trim"):
+        row = row._replace(summary=row.summary._replace(writer=_FOR_FEED))
+        tx.run("unlist_feed_versions", origin=topic.origin, writer=_FOR_FEED, kept=_LISTED_FOR_FEEDS - 1)
+    _save(tx, topic, [row])
+    return True
 
 
 def save_alteration(tx: Statements, old: TopicRow, new: TopicRow, update: dict[str, Any], now: int) -> None:

@@ -49,7 +49,7 @@ class FeedCommits:
         """See `TopicLog.feed_versions`."""
         driver, topic = self._driver, self._topic
         if record:
-            record_current(self._context, topic)
+            record_current(self._context, topic, for_feed=True)
         if isinstance(after, int):
             first = next(iter(feed_versions.up_to(driver, topic, after)), None)
         else:
@@ -107,7 +107,8 @@ class FeedCommits:
         for partition, offset in zip(unknown, sought, strict=True):
             if offset is not None:
                 highs[partition] = max(lows[partition], min(offset, highs[partition]))
-        return highs, is_exact
+        # A push before the cut may have arrived after `ts` with an older timestamp.
+        return highs, is_exact and (has_times or highs == lows)
 
     def _bounds(self, ts: int) -> tuple[list[int], list[int], bool]:
         """The ends that the versions allow at a past time, and whether they leave no room for a later, late change."""
@@ -120,7 +121,7 @@ class FeedCommits:
         later = feed_versions.after(driver, topic, number, 1)
         if is_open := not later:
             # The catalog must show that all later records came after this time, whatever their timestamps.
-            is_recorded = record_current(self._context, topic)
+            is_recorded = record_current(self._context, topic, for_feed=True)
             if not (later := feed_versions.after(driver, topic, number, 1)):
                 is_noted = is_recorded and self._set_current_until(number, ts)
                 return lows, lows if is_recorded else [MAX_OFFSET] * len(lows), is_noted

@@ -68,22 +68,22 @@ def list_versions(context: Context, topic: TopicRow, count: int | None, newest: 
             state.topic_id,
             state.places,
         )
-        for number, at, summary, state in rows
+        for number, at, summary, state, _ in rows
     ]
 
 
-def record_current(context: Context, topic: TopicRow) -> bool:
+def record_current(context: Context, topic: TopicRow, *, for_feed: bool = False) -> bool:
     """Gives a version to the latest pushes, if there are any. Returns False if it cannot."""
     try:
         # A concurrent listing can win with an earlier state. A second winner has read the table after this call began.
-        if not _record_current(context, topic):
-            _record_current(context, topic)
+        if not _record_current(context, topic, for_feed):
+            _record_current(context, topic, for_feed)
     except (StoreReadOnly, StoreError, TopicDeleted, DamagedSegment):
         return False
     return True
 
 
-def _record_current(context: Context, topic: TopicRow) -> bool:
+def _record_current(context: Context, topic: TopicRow, for_feed: bool) -> bool:
     """Gives a version to the pushes and trims since the last one. Returns False if another version came first."""
     context.check_open(write=True)
     catalog = context.catalog
@@ -92,11 +92,14 @@ def _record_current(context: Context, topic: TopicRow) -> bool:
         return True
     found = versions.State.of(row, context.reader(row.id, row.name).source.offsets(range(row.partitions)))
     if last is not None and last.state.includes(found):
+        if last.is_for_feed and not for_feed:  # the caller may restore it later
+            values = {"origin": topic.origin, "number": last.number}
+            catalog.retry(lambda: catalog.driver.run("keep_version_listed", durable=True, **values))
         return True
 
     def record() -> bool:
         with context.storage.topics.lock_versions(row.id), catalog.driver.write(durable=True) as tx:
-            return versions.record_found(tx, row, last, found, context.now_us())
+            return versions.record_found(tx, row, last, found, context.now_us(), for_feed=for_feed)
 
     return catalog.retry(record)
 

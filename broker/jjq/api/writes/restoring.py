@@ -182,7 +182,7 @@ def _has_later_records(topic: Topic, time_us: int) -> bool:
 
 
 def _check_time(current: Topic, past: Past[Topic], time_us: int) -> None:
-    """Refuses a time at which a read of the table would show other rows than the restore gives."""
+    """Refuses a time at which a read of the table would show other rows than the restore gives. Both are inclusive."""
     topic = past.topic
     reads_other_topic = current.config.timestamps == "producer" and topic is not current
     if reads_other_topic or (topic.config.timestamps == "producer" and _has_later_records(topic, time_us)):
@@ -194,10 +194,12 @@ def _check_time(current: Topic, past: Past[Topic], time_us: int) -> None:
     if topic.key or topic.config.cleanup_policy == "compact":
         before = locate(current, At(time_us - 1))
         if before.gap is None and (before.topic.id, before.ends) != (topic.id, past.ends):
-            raise InvalidArgument(
-                f"topic {topic.name!r} was written at exactly {iso(time_us)}, which TIMESTAMP AS OF includes and the "
-                f"end of a read does not; restore it to {iso(time_us + 1)} to keep that write, or to "
-                f"{iso(time_us - 1)} to undo it"
+            _log.warning(
+                "topic %r was written at exactly %s. The restore keeps that write, as TIMESTAMP AS OF does, although a "
+                "read that ends at that time lacks it; to undo it, restore to %s",
+                topic.name,
+                iso(time_us),
+                iso(time_us - 1),
             )
     if not any(past.ends.values()) and time_us < topic.created_at and not topic.row.swap.was_current(time_us):
         message = f"topic {topic.name!r} cannot be restored to a state before its creation at {iso(topic.created_at)}"

@@ -20,6 +20,18 @@ AND number NOT IN (
         SELECT number FROM versions WHERE origin = :origin AND operation NOT IN ('append', 'push', 'trim')
         ORDER BY number DESC LIMIT 500) kept)
 
+-- name: unlist_feed_versions
+-- Keeps the last few with this writer, and those just before a write.
+DELETE FROM versions WHERE origin = :origin AND writer = :writer
+AND number <= (
+    SELECT number FROM versions WHERE origin = :origin AND writer = :writer ORDER BY number DESC LIMIT 1 OFFSET :kept)
+AND NOT EXISTS (
+    SELECT 1 FROM versions later
+    WHERE later.origin = :origin AND later.number = versions.number + 1 AND later.operation NOT IN ('push', 'trim'))
+
+-- name: keep_version_listed
+UPDATE versions SET writer = NULL WHERE origin = :origin AND number = :number
+
 -- name: last_load
 SELECT MAX(number) FROM versions
 WHERE origin = :origin AND topic_id = :topic_id AND operation = 'load' AND recorded_at >= :since

@@ -22,6 +22,7 @@ right for a correction by a release without that field.
 
 from __future__ import annotations
 
+import contextlib
 import uuid
 from collections.abc import Mapping, Sequence
 from itertools import zip_longest
@@ -30,8 +31,10 @@ from typing import Any, NamedTuple
 CORRECT = "correct"  # the mode of a draft that continues its topic
 RETENTION_WAITS_US = 3600 * 10**6  # for such a draft; an older one may have been abandoned
 _REMOVALS = 128  # entries of `earlier_removals`
-# The parts of a successor's ID after its random beginning: a tag for the series, and its number in that series.
-_TAG, _NUMBER = slice(12, 24), slice(24, 32)
+# The parts of a successor's ID after its random beginning: its number in the series plus the tag, a tag for the series, and
+# that number. The first part is for HTTP cursors, which hold only the characters before the tag.
+_SUM, _TAG, _NUMBER = slice(4, 12), slice(12, 24), slice(24, 32)
+_NUMBERS = 1 << 32
 
 Removal = Sequence[int]  # a partition, its first removed offset, its floor and its number of removed records
 
@@ -87,6 +90,15 @@ class Continuation(NamedTuple):
                 # A later number that is not in `earlier` belongs to a draft that lost.
                 return steps if (steps := number - _number_of(topic_id)) > len(self.earlier) else None
         return self.kept if self.kept and topic_id == self.numbered_by else None
+
+    def earlier_id(self, prefix: str) -> str | None:
+        """The ID of a topic that this one continues, given the characters before its tag."""
+        candidates = [*self.earlier, self.numbered_by, self.first_id]
+        if tag := self.last_id[_TAG]:
+            with contextlib.suppress(ValueError):  # a client may send any text
+                candidates.append(_tagged_id(prefix, tag, (int(prefix[_SUM], 16) - int(tag, 16)) % _NUMBERS))
+        matching = (found for found in candidates if found[: _SUM.stop] == prefix)
+        return next((found for found in matching if self.distance(found) is not None), None)
 
     def keeps_offsets_of(self, topic_id: str) -> bool:
         steps = self.distance(topic_id)
@@ -161,8 +173,12 @@ def successor_id(last: Continuation | None) -> str:
     """An ID for the draft of a correction, given the continuation of the topic that it corrects."""
     random = uuid.uuid4().hex
     if last and last.earlier and last.last_id:
-        return f"{random[: _TAG.start]}{last.last_id[_TAG]}{_number_of(last.last_id) + 1:08x}"
-    return f"{random[: _TAG.stop]}{1:08x}"
+        return _tagged_id(random, last.last_id[_TAG], _number_of(last.last_id) + 1)
+    return _tagged_id(random, random[_TAG], 1)
+
+
+def _tagged_id(random: str, tag: str, number: int) -> str:
+    return f"{random[: _SUM.start]}{(int(tag, 16) + number) % _NUMBERS:08x}{tag}{number:08x}"
 
 
 def first_of_series(last: Continuation | None, old_id: str, new_id: str) -> str:
@@ -177,7 +193,7 @@ def _number_of(topic_id: str) -> int:
     try:
         return int(topic_id[_NUMBER], 16)
     except ValueError:
-        return 1 << 32
+        return _NUMBERS
 
 
 def _entry(values: Sequence[int], partition: int) -> int:

@@ -28,6 +28,33 @@ def test_a_cursor_before_the_removed_row_moves_with_its_record(front, path):
     assert [record["value"] for record in front.json("GET", path, params=query | {"start": cursor})["records"]] == ["c"]
 
 
+@pytest.mark.parametrize("path", ["/api/topics/t/records", "/api/records"])
+def test_a_cursor_outlasts_any_number_of_corrections(front, monkeypatch, path):
+    def page(start, **query):
+        return front.json("GET", path, params=query | {"start": start} | ({} if "/t/" in path else {"topics": "t"}))
+
+    monkeypatch.setattr("jjq.engine.continuation._EARLIER_IDS", 1)
+    (topic := front.store.create_topic("t", sync="none")).push_many(list("abxyzc"))
+    topic.keep_offsets()
+    cursors = []
+    for value in "xyz":
+        cursors.append(page("earliest", max=1)["next"])
+        front.store.delete_rows("t", f"value = '{value}'")
+    front.store.erase_replaced("t")
+    assert [[record["value"] for record in page(cursor)["records"]] for cursor in cursors] == [["b", "c"]] * 3
+
+
+def test_the_cursor_of_another_corrected_topic_is_refused(front, monkeypatch):
+    monkeypatch.setattr("jjq.engine.continuation._EARLIER_IDS", 1)
+    for name, values in (("t", "abc"), ("u", "a")):
+        (topic := front.store.create_topic(name, sync="none")).push_many(list("abcd"))
+        topic.keep_offsets()
+        for value in values:
+            front.store.delete_rows(name, f"value = '{value}'")
+    for cursor in (front.json("GET", "/api/topics/u/records")["next"], "no_hex_digit=0:3@0", "a=0:3@0"):
+        assert front.code("GET", "/api/topics/t/records", params={"start": cursor})[1] == "topic_deleted"
+
+
 def test_a_cursor_is_refused_if_the_offsets_restart(front):
     front.store.create_topic("t").push_many([b"a", b"b", b"c"])
     cursor = front.json("GET", "/api/topics/t/records?max=1")["next"]

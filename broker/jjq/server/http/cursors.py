@@ -12,13 +12,13 @@ checked, and are taken as plain offsets.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from jjq.api.kept_offsets import resume_at
 from jjq.api.topic import Topic
 from jjq.errors import DataLoss, TopicDeleted
-from jjq.model import PartitionOffsets, Place
+from jjq.model import PartitionOffsets, Place, TopicRow
 from jjq.server.http.errors import RequestError
 from jjq.server.http.records import start_in, start_of
 from jjq.server.operations.internals import Wanted, read, rewound
@@ -138,11 +138,19 @@ def check_place(topic: Topic, partition: int, place: Place) -> tuple[PartitionOf
     return bounds, loss.error if loss is not None and loss.kind == "rewound" else None
 
 
+def earlier_cursors(row: TopicRow, cursors: Mapping[str, TopicCursor]) -> Iterator[tuple[str, TopicCursor]]:
+    """Yield the cursors of the topics that this one continues, each with its topic's ID."""
+    if (found := row.swap.continuation) is not None:
+        for key, cursor in cursors.items():
+            if topic_id := found.earlier_id(key):
+                yield topic_id, cursor
+
+
 def continued(topic: Topic, cursors: Mapping[str, TopicCursor]) -> TopicCursor | None:
     """The cursor of a corrected topic whose offsets this one keeps, moved to this one."""
     row = topic.row
-    for topic_id in filter(row.keeps_offsets_of, (*row.earlier_ids, row.numbered_by)):
-        if cursor := cursors.get(topic_key(topic_id)):
+    for topic_id, cursor in earlier_cursors(row, cursors):
+        if row.keeps_offsets_of(topic_id):
             return cursor._replace(offsets={p: resume_at(row, topic_id, p, at) for p, at in cursor.offsets.items()})
     return None
 

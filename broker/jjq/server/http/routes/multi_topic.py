@@ -96,13 +96,14 @@ class TopicSelection:
         held = self.held(request)
         known = cursors.parse_cursor(start)
         if known is not None:
-            resumption, gone = cursors.Resumption(), bool(known.keys() - map(cursors.topic_key, held))
+            resumption = cursors.Resumption()
+            gone = {key: known[key] for key in known.keys() - map(cursors.topic_key, held)}
             for topic_id, each in held.items():
                 opener = functools.cache(functools.partial(request.store.topic_by_id, topic_id))
                 with contextlib.suppress(TopicDeleted):
                     cursor = known.get(cursors.topic_key(topic_id))
                     if cursor is None and gone:
-                        cursor = cursors.continued(opener(), known) or _translated(opener().row, each, known)
+                        cursor = cursors.continued(opener(), gone) or _translated(opener().row, each, gone)
                     cursor = cursor or cursors.TopicCursor({}, {})
                     if not cursor.lineages:
                         _check_range(each, cursor.offsets)
@@ -125,11 +126,10 @@ def _translated(
     row: TopicRow, held: TopicOffsets, known: Mapping[str, cursors.TopicCursor]
 ) -> cursors.TopicCursor | None:
     """Convert a client's cursor from before a correction to the topic's current offsets. Returns None if it has none."""
-    for old_id in row.earlier_ids:
-        if cursor := known.get(cursors.topic_key(old_id)):
-            reached = {partition: (offset, 0) for partition, offset in cursor.offsets.items()}
-            places = resumed(row, held.partitions, old_id, reached)
-            return cursors.TopicCursor({partition: offset for partition, (offset, _) in places.items()}, {})
+    for old_id, cursor in cursors.earlier_cursors(row, known):
+        reached = {partition: (offset, 0) for partition, offset in cursor.offsets.items()}
+        places = resumed(row, held.partitions, old_id, reached)
+        return cursors.TopicCursor({partition: offset for partition, (offset, _) in places.items()}, {})
     return None
 
 

@@ -71,6 +71,56 @@ def test_a_planned_batch_and_an_available_now_run_outlast_an_erasure(store):
     assert ids(first) + drain(reader, end)[1] == [3, 5]
 
 
+def test_a_planned_batch_that_ends_between_erased_rows_skips_nothing(store):
+    at, _ = drain(reader := skipping(store, failOnDataLoss=False))
+    push(store, 3, 5)
+    end = readers.json_round_trip(reader.latestOffset(at, reader.getDefaultReadLimit()))
+    erase(store, 2)
+    push(store, 7, 9)
+    store.delete_rows("t", "id IN (1, 7)")
+    assert {3, 5, 9} <= {*ids(readers.rows(reader, reader.partitions(at, end))), *drain(reader, end)[1]}
+
+
+def test_a_position_that_moves_to_the_start_is_not_taken_for_an_emptying(store, caplog):
+    at, _ = drain(reader := skipping(store))
+    push(store, 3)
+    end = readers.json_round_trip(reader.latestOffset(at, reader.getDefaultReadLimit()))
+    erase(store, 1, 2)
+    assert ids(readers.rows(reader, reader.partitions(at, end))) == [3]
+    assert not [entry for entry in caplog.records if entry.name == "jjq.spark"]
+
+
+def test_a_batch_with_recorded_tasks_is_planned_again_after_an_erasure(store):
+    options = {"maxOffsetsPerTrigger": 1, "eventTimeOrder": "_timestamp", "failOnDataLoss": False}
+    at, _ = drain(reader := skipping(store, **options))
+    erase(store, 1)
+    push(store, 3, 5)
+    end = readers.json_round_trip(reader.latestOffset(at, reader.getDefaultReadLimit()))
+    assert "tasks" in end
+    erase(store, 2)
+    assert ids(readers.rows(reader, reader.partitions(at, end))) + drain(reader, end)[1] == [3, 5]
+
+
+def test_stream_reads_a_partition_that_was_added_between_erased_corrections(store):
+    at, _ = drain(skipping(store))
+    push(store, 3)
+    store.overwrite_topic("t", [{"id": -1}], "id IN (1, -1)")
+    store.alter_topic("t", partitions=3)
+    store.topic("t").push_many([{"id": 4}, {"id": 5}], partition=2)
+    erase(store, 5)
+    assert drain(skipping(store), at)[1] == [3, 4]
+
+
+def test_a_backlog_outlasts_the_correction_of_an_added_partition(store):
+    push(store, 3)
+    reader = skipping(store, maxOffsetsPerTrigger=1, eventTimeOrder="_timestamp")
+    at, first = readers.advance(reader, reader.initialOffset())
+    store.alter_topic("t", partitions=3)
+    store.topic("t").push_many([{"id": 4}, {"id": 5}], partition=2)
+    erase(store, 4)
+    assert ids(first) + drain(reader, at)[1] == [1, 2, 3, 5]
+
+
 def test_subscriber_and_latest_offsets_keep_showing_the_lag(store):
     at, _ = drain(reader := skipping(store, subscriber="s", maxOffsetsPerTrigger=1))
     push(store, 3, 5, 7)

@@ -123,6 +123,11 @@ class Continuation(NamedTuple):
             return Resumed(moved, is_exact or moved < start)
         return Resumed(max(moved, start), is_exact or offset == lowest or (topic_id is None and offset == start))
 
+    def end_of(self, topic_id: str, partition: int, offset: int) -> int:
+        """Like `resume`, for the end of a range. If that is not exact, the result is high enough to leave nothing out."""
+        moved, is_exact = self.resume(topic_id, partition, offset)
+        return moved if is_exact else max(moved, _entry(self.highest_floors, partition))
+
     def lowest_of(self, partition: int) -> int:
         """See `lowest`. Without that field, it is the previous topic's start."""
         return self.lowest[partition] if self.lowest else self.starts[partition] + _entry(self.early_shifts, partition)

@@ -17,7 +17,7 @@ from typing import NamedTuple
 import pyarrow as pa
 
 from jjq import InvalidArgument, SchemaMismatch, Topic, TopicDeleted, Version
-from jjq.integration import ANY_VERSION, UNKNOWN_REPLACEMENT, holds_fields
+from jjq.integration import ANY_VERSION, UNKNOWN_REPLACEMENT, holds_fields, resume_at
 from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.read import ranges
 from pyspark_jjq.read.added_rows import first_added_offsets
@@ -118,14 +118,17 @@ class SkippedCorrections:
         return Offsets({**seen.topics, **self._later})
 
     def in_kept_topics(self, *offsets: Offsets, is_target: bool = False) -> list[Offsets]:
-        """Move the positions in each topic that the last offsets end in, if only a successor has its records now."""
+        """Move the positions in each topic that the last offsets end in, if only a successor has its records now.
+
+        Two offsets are the start and end of a planned micro-batch.
+        """
         found, path = list(offsets), self._options.path
         ends = [offsets[-1].topics, *(at.backlog.until for at in offsets if at.backlog)]
         named = {(name, at.id) for topics in ends for name, at in topics.items() if not at.gone}
         for name, old_id in sorted(named) if self._options.skip_change_commits else ():
             if kept_topic(path, old_id) is None and (topic := find_topic(open_store(path), name)):
                 for i, at in enumerate(found) if topic.row.keeps_offsets_of(old_id) else ():
-                    found[i], is_exact = in_topic(at, name, old_id, topic)
+                    found[i], is_exact = in_topic(at, name, old_id, topic, is_end=i > 0)
                     if not (is_exact or is_target):
                         self._may_repeat(name, old_id)
         return found
@@ -240,6 +243,10 @@ class SkippedCorrections:
             self._check_columns(topic.schema, last)
             (begin, is_exact), (until, is_end_exact) = self._moved(first, topic), moved(end, topic)
             if source == i or (is_exact and is_end_exact and not _has_no_new_rows(topic, ids[i])):
+                # A partition that was added later belongs to a later stretch.
+                begin = replace(
+                    begin, partitions={p: at for p, at in begin.partitions.items() if p in until.partitions}
+                )
                 if _is_before(begin, until):
                     yield Stretch(begin, until), topic
                 continue
@@ -256,11 +263,12 @@ class SkippedCorrections:
 
     def _moved(self, start: TopicPositions, topic: Topic) -> tuple[TopicPositions, bool]:
         """Like `moved`. A partition that was added after the position starts at 0, which may have moved too."""
-        if start.id != topic.id and self._options.selection.assigned is None:
-            start = replace(
-                start, partitions=dict.fromkeys(range(topic.partitions), Position(0, 0)) | dict(start.partitions)
-            )
-        return moved(start, topic)
+        begin, is_exact = moved(start, topic)
+        if self._options.selection.assigned is None:
+            added = (p for p in range(topic.partitions) if p not in begin.partitions)
+            first = {p: Position(resume_at(topic.row, None, p, 0), 0) for p in added}
+            begin = replace(begin, partitions={**first, **begin.partitions})
+        return begin, is_exact
 
     def _read_on(
         self,

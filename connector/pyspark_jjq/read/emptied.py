@@ -48,6 +48,9 @@ def report_if_emptied(
         row = open_store(options.path).topic_by_id(view.id).row
         if any(at > emptied_at(row, p) for p, at in offsets.items()):
             return
+        starts = found.starts if options.skip_change_commits and (found := row.swap.continuation) else ()
+        if all(p < len(starts) and emptied_at(row, p) == starts[p] for p in offsets):
+            return  # a correction has moved the start up
         if options.change_feed:
             policy.lost(
                 f"topic {view.name!r} was emptied, and its change feed has no deletes for the removed rows; to start "

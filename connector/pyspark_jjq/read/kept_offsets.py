@@ -28,6 +28,14 @@ def moved(at: TopicPositions, topic: Topic) -> tuple[TopicPositions, bool]:
     return replace(at, id=topic.id, partitions=places), all(is_exact for _, is_exact in resumed.values())
 
 
+def moved_end(at: TopicPositions, topic: Topic) -> TopicPositions:
+    """Like `moved`, for the end of a planned micro-batch. The next one may start at the exact positions."""
+    found = topic.row.swap.continuation
+    assert found is not None
+    places = {p: replace(place, offset=found.end_of(at.id, p, place.offset)) for p, place in at.partitions.items()}
+    return replace(at, id=topic.id, partitions=places)
+
+
 def given_offsets(
     path: str, view: TopicView, given: Mapping[int, int], reported: TopicPositions | None
 ) -> tuple[Mapping[int, int], TopicPositions | None]:
@@ -41,7 +49,7 @@ def given_offsets(
     return offsets, reported and moved(reported, topic)[0]
 
 
-def in_topic(at: Offsets, name: str, old_id: str, topic: Topic) -> tuple[Offsets, bool]:
+def in_topic(at: Offsets, name: str, old_id: str, topic: Topic, *, is_end: bool) -> tuple[Offsets, bool]:
     """Apply `moved` to all positions that the offsets of a name have in one topic."""
     exact = [True]
 
@@ -53,4 +61,7 @@ def in_topic(at: Offsets, name: str, old_id: str, topic: Topic) -> tuple[Offsets
         return {**topics, name: positions}
 
     backlog = at.backlog and replace(at.backlog, until=move(at.backlog.until))
-    return Offsets(move(at.topics), move(at.since), backlog), all(exact)
+    topics = move(at.topics)
+    if is_end and backlog is None and topics is not at.topics:  # in a backlog, they are the first unread offsets
+        topics = {**topics, name: moved_end(at.topics[name], topic)}
+    return Offsets(topics, move(at.since), backlog), all(exact)

@@ -36,7 +36,7 @@ class StreamTasks:
     def __init__(self, options: SourceOptions, plan: Callable[[Offsets, Offsets], Sequence[Reading]]) -> None:
         self._options, self._plan = options, plan
         self._record_bytes: float | None = None  # in the last plan
-        self._prepared: tuple[Offsets, Mapping[str, Any], Sequence[Reading]] | None = None
+        self._prepared: tuple[Offsets, Offsets, Sequence[Reading]] | None = None
 
     def record(self, start: Offsets, end: Offsets) -> dict[str, Any]:
         """Return the checkpoint form of a micro-batch's end. A large one is planned now, and `tasks` reuses that plan."""
@@ -58,13 +58,13 @@ class StreamTasks:
         saved[_TASKS] = [
             [[[names[topic], p, first] for topic, p, first in task] for task in layout] for layout in chosen
         ]
-        self._prepared = start, saved, readings
+        self._prepared = start, Offsets.from_json(saved), readings
         return saved
 
     def tasks(self, start: Offsets, end: Offsets, saved: Mapping[str, Any]) -> list[InputPartition]:
         """Return the tasks of a micro-batch. `saved` is the checkpoint form of its end."""
         prepared, self._prepared = self._prepared, None
-        readings = prepared[2] if prepared and prepared[:2] == (start, saved) else self._measured(start, end)
+        readings = prepared[2] if prepared and prepared[:2] == (start, end) else self._measured(start, end)
         if _TASKS in saved:
             chosen = _parse(saved[_TASKS], end, len(readings))
         else:

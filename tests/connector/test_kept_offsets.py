@@ -73,12 +73,13 @@ def test_a_planned_batch_and_an_available_now_run_outlast_an_erasure(store):
 
 def test_a_planned_batch_that_ends_between_erased_rows_skips_nothing(store):
     at, _ = drain(reader := skipping(store, failOnDataLoss=False))
-    push(store, 3, 5)
+    push(store, 4, 6)
     end = readers.json_round_trip(reader.latestOffset(at, reader.getDefaultReadLimit()))
-    erase(store, 2)
-    push(store, 7, 9)
-    store.delete_rows("t", "id IN (1, 7)")
-    assert {3, 5, 9} <= {*ids(readers.rows(reader, reader.partitions(at, end))), *drain(reader, end)[1]}
+    store.overwrite_topic("t", [{"id": -1}], "id IN (1, -1)")
+    store.delete_rows("t", "id IN (2, -1)")
+    store.erase_replaced("t")
+    push(store, 8)
+    assert {4, 6, 8} <= {*ids(readers.rows(reader, reader.partitions(at, end))), *drain(reader, end)[1]}
 
 
 def test_a_position_that_moves_to_the_start_is_not_taken_for_an_emptying(store, caplog):
@@ -88,6 +89,17 @@ def test_a_position_that_moves_to_the_start_is_not_taken_for_an_emptying(store, 
     erase(store, 1, 2)
     assert ids(readers.rows(reader, reader.partitions(at, end))) == [3]
     assert not [entry for entry in caplog.records if entry.name == "jjq.spark"]
+
+
+def test_a_planned_batch_leaves_the_offsets_of_the_next_one_unused(store):
+    at, _ = drain(reader := skipping(store, metadata="_offset"))
+    push(store, 3)
+    end = readers.json_round_trip(reader.latestOffset(at, reader.getDefaultReadLimit()))
+    erase(store, 2)
+    push(store, 5, 7)
+    store.delete_rows("t", "id = 7")
+    found = readers.rows(reader, reader.partitions(at, end)) + readers.advance(reader, end)[1]
+    assert [(row["_offset"], row["id"]) for row in found] == [(1, 3), (2, 5), (3, 7)]
 
 
 def test_a_batch_with_recorded_tasks_is_planned_again_after_an_erasure(store):

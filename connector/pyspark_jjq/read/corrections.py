@@ -21,7 +21,7 @@ from jjq.integration import ANY_VERSION, UNKNOWN_REPLACEMENT, holds_fields, resu
 from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.read import ranges
 from pyspark_jjq.read.added_rows import first_added_offsets
-from pyspark_jjq.read.kept_offsets import in_topic, kept_topic, moved
+from pyspark_jjq.read.kept_offsets import first_holder, in_topic, kept_topic, moved
 from pyspark_jjq.read.offsets import Offsets, Position, TopicPositions
 from pyspark_jjq.read.ranges import LossPolicy
 from pyspark_jjq.stores import TopicView, find_topic, open_store, pinned_topic, view_of
@@ -127,6 +127,8 @@ class SkippedCorrections:
         named = {(name, at.id) for topics in ends for name, at in topics.items() if not at.gone}
         for name, old_id in sorted(named) if self._options.skip_change_commits else ():
             if kept_topic(path, old_id) is None and (topic := find_topic(open_store(path), name)):
+                if len(found) > 1:
+                    topic = first_holder(path, topic, old_id)
                 for i, at in enumerate(found) if topic.row.keeps_offsets_of(old_id) else ():
                     found[i], is_exact = in_topic(at, name, old_id, topic, is_end=i > 0)
                     if not (is_exact or is_target):

@@ -19,6 +19,15 @@ def kept_topic(path: str, topic_id: str) -> Topic | None:
         return None
 
 
+def first_holder(path: str, current: Topic, old_id: str) -> Topic:
+    """Return the first kept successor with a topic's offsets. Later ones may use offsets that the next micro-batch needs."""
+    earlier = list(current.row.earlier_ids)
+    for topic_id in earlier[earlier.index(old_id) + 1 :] if old_id in earlier else earlier:
+        if (topic := kept_topic(path, topic_id)) and topic.row.keeps_offsets_of(old_id):
+            return topic
+    return current
+
+
 def moved(at: TopicPositions, topic: Topic) -> tuple[TopicPositions, bool]:
     """Return positions in a topic that keeps their offsets, and whether they are exact. If not, records may repeat."""
     if at.id == topic.id or (found := topic.row.swap.continuation) is None:

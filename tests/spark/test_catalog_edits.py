@@ -94,7 +94,8 @@ def test_a_merge_fits_defaults_to_the_length_of_their_columns(spark, store, requ
     if SPARK < (4, 3):  # as the reference advises
         spark.conf.set("spark.sql.readSideCharPadding", False)
         request.addfinalizer(lambda: spark.conf.unset("spark.sql.readSideCharPadding"))
-    columns = "id INT, c CHAR(3) DEFAULT 'é', v VARCHAR(2) DEFAULT 'b   ', n CHAR(1) DEFAULT NULL"
+    columns = "id INT, c CHAR(3) DEFAULT 'é', v VARCHAR(2) DEFAULT 'b   ', n CHAR(1)"
+    columns += "" if SPARK == (4, 1) else " DEFAULT NULL"  # that version refuses it before it calls any catalog
     insert = "MERGE INTO jjq.t USING (SELECT {} i) ON id = i {} WHEN NOT MATCHED THEN INSERT (id) VALUES (i)"
     spark.sql(f"CREATE TABLE jjq.t ({columns}) {properties}")
     spark.sql(insert.format(1, ""))

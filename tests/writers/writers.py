@@ -1,6 +1,5 @@
 """Every way to write to a topic, and what each should do to the model. Spark's writers run without a JVM."""
 
-import base64
 import pickle
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -210,8 +209,7 @@ def real_time(write):
 
 def real_time_write(catalog, rows, options):
     schema = from_arrow_schema(rows.schema).jsonValue()
-    answer = catalog.ask("real_time_sink", table=catalog.table("t"), options=options, schema=schema, aggregates=False)
-    task = pickle.loads(base64.b64decode(answer["role"]))
+    _, task = catalog.call("real_time_sink", table=catalog.table("t"), options=options, schema=schema, aggregates=False)
     task.begin(0)
     task.write(rows.schema.serialize().to_pybytes() + rows.serialize().to_pybytes())
 
@@ -227,7 +225,7 @@ def run_statement(catalog, rows, meanwhile=tuple, **arguments):
     if arguments.keys() & {"overwrite", "changes_rows"}:
         arguments |= catalog.ask("begin", moment={}, **arguments)
     meanwhile()
-    job = pickle.loads(pickle.dumps(catalog.source("write", **arguments).writer(from_arrow_schema(rows.schema), False)))
+    job = pickle.loads(pickle.dumps(catalog.writer(from_arrow_schema(rows.schema), **arguments)))
     messages = []
     try:
         messages.append(run_task(job, [rows]))

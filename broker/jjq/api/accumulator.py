@@ -19,7 +19,7 @@ from jjq.columns.declared_key import DELETED
 from jjq.columns.evolution import with_doubles
 from jjq.columns.records import python_value
 from jjq.columns.row_format import RowFormat
-from jjq.errors import JjqError, StoreError, TopicDeleted
+from jjq.errors import JjqError, RecordTooLarge, SchemaMismatch, StoreError, TopicDeleted
 from jjq.format.requests import OVERHEAD_BYTES, Append, TopicAppend
 from jjq.model import Position
 
@@ -321,3 +321,8 @@ def write_together(batches: Sequence[Batch]) -> dict[Batch, BaseException | None
         if request.offset >= 0:
             batch.offset, batch.timestamp, results[batch] = request.offset, request.timestamp, None
     return results
+
+
+def blames_a_record(error: BaseException | None) -> bool:
+    """Return whether nothing of a batch was written, and its other records may be acceptable."""
+    return isinstance(error, (RecordTooLarge, SchemaMismatch)) and error.outcome is None

@@ -19,7 +19,7 @@ from types import TracebackType
 from typing import Any, Protocol
 
 from jjq.api import append, outcomes
-from jjq.api.accumulator import Batch, OverflowFuture, PushFuture, write_together
+from jjq.api.accumulator import Batch, OverflowFuture, PushFuture, blames_a_record, write_together
 from jjq.api.open_producers import close_at_exit, producers
 from jjq.api.topic import Topic
 from jjq.api.topic_state import Headers, Timestamp
@@ -31,16 +31,7 @@ from jjq.columns.buffers import Key, key_to_bytes
 from jjq.columns.deferral import Delay, defer, delay_us
 from jjq.columns.headers import check_headers, headers_size
 from jjq.columns.row_format import RowFormat
-from jjq.errors import (
-    BrokerUnavailable,
-    InvalidArgument,
-    JjqError,
-    RecordTooLarge,
-    SchemaMismatch,
-    StoreClosed,
-    TopicDeleted,
-    TopicNotFound,
-)
+from jjq.errors import BrokerUnavailable, InvalidArgument, JjqError, StoreClosed, TopicDeleted, TopicNotFound
 from jjq.format.requests import MorePartitions
 from jjq.model import check_topic
 
@@ -446,12 +437,12 @@ class Producer:
         """
         self._start_clock([batch])
         try:
-            error = self._write(batch, None if _blames_a_record(failure) else failure)
+            error = self._write(batch, None if blames_a_record(failure) else failure)
         except MorePartitions:
             parts = batch.divide()
         else:
             divide_until = divide_until or time.monotonic() + max(self._delivery_timeout_s, _ANSWER_S)
-            if len(batch.values) == 1 or not _blames_a_record(error) or time.monotonic() > divide_until:
+            if len(batch.values) == 1 or not blames_a_record(error) or time.monotonic() > divide_until:
                 self._finish(batch, error)
                 return
             parts = batch.divide(in_halves=True)
@@ -600,8 +591,3 @@ class Producer:
         self._begin()
         for batch in batches:
             batch.leave_to_parent()
-
-
-def _blames_a_record(error: BaseException | None) -> bool:
-    """Whether nothing was written, and the other records of the write may be acceptable."""
-    return isinstance(error, (RecordTooLarge, SchemaMismatch)) and error.outcome is None

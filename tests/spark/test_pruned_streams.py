@@ -1,11 +1,13 @@
 """A stream reads only the columns that its query uses, and gives the same rows as one that reads all."""
 
+import os
 import random
 import uuid
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pyarrow as pa
+import pyspark
 import pytest
 from pyspark.errors import StreamingQueryException
 from pyspark.sql import Row
@@ -15,7 +17,7 @@ from pyspark.sql.streaming import StatefulProcessor
 import jjq
 import pyspark_jjq
 from pyspark_jjq.versions import SPARK
-from tests.compat.harness import V0_10
+from tests.compat.harness import V0_10, run_python
 from tests.spark.programs import stateful_sums
 from tests.spark.programs.real_time_job import SETTINGS, writer_of
 from tests.support.adapter import ADAPTER_SETTING
@@ -263,7 +265,9 @@ def test_real_time_mode_reads_only_the_used_fields(own, store, tmp_path):
 @pytest.mark.timeout(600)
 def test_a_stateful_query_continues_from_a_release_and_with_another_select(own, store, tmp_path):
     topic, arguments = store.topic("t"), (store.location, str(tmp_path / "checkpoint"))
-    V0_10.python(Path(stateful_sums.__file__), *arguments, "id", "k", "a AS amount")
+    variables = V0_10.environment()
+    variables["PYTHONPATH"] += os.pathsep + str(Path(pyspark.__file__).parents[1])  # this run's version of Spark
+    run_python(stateful_sums.__file__, *arguments, "id", "k", "a AS amount", env=variables)
     push(topic, range(30, 60))
     stateful_sums.run(own, *arguments, "id", "k", "a AS amount")
     push(topic, range(50, 80))

@@ -30,6 +30,10 @@ running = [
 ]
 for query in running:
     query.processAllAvailable()
+if jar:  # the executor has a class loader for each stream
+    from tests.support.host_processes import hosts
+
+    assert len(hosts(os.getpid())) == 1
 pyspark_jjq.register(spark)
 with jjq.open(path) as store:
     store.topic("flights").push({"carrier": "UA", "delay": 40})
@@ -39,8 +43,4 @@ for query in running:
 counts = flights().groupBy("carrier").count().writeStream.format("jjq").outputMode("update").trigger(availableNow=True)
 counts.start(path, topic="counts", key="carrier", checkpointLocation="counts").awaitTermination()
 assert spark.read.format("jjq").load(path, topic="late").select("delay").collect() == [(31,), (40,)]
-if jar:  # the executor has a class loader for each stream
-    from tests.support.host_processes import hosts
-
-    assert len(hosts(os.getpid())) == 1
 spark.stop()

@@ -11,6 +11,8 @@ import subprocess
 import sys
 import uuid
 
+from confluent_kafka.admin import AdminClient, NewTopic
+
 import jjq
 from tests.bench import start_job
 from tests.bench.delta import delta_environment
@@ -37,6 +39,12 @@ def _environments(run: Run) -> dict[str, dict[str, str]]:
 
 def _measure(run: Run, workload: str, side: str, environment: dict[str, str], address: str) -> dict[str, float]:
     names = [f"t{uuid.uuid4().hex}" for _ in range(1 if workload == "job" else run.amount(10, 2))]
+    if FORMATS[side] == "kafka":
+        admin = AdminClient({"bootstrap.servers": address, "log_level": 0})
+        for created in admin.create_topics(
+            [NewTopic(name + end, 1) for name in names for end in ("", "_out")]
+        ).values():
+            created.result()
     with run.place() as folder, contextlib.chdir(folder):
         for name in names:
             start_job.feed(FORMATS[side], address, name, 1000)

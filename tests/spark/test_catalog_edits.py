@@ -158,3 +158,22 @@ def test_an_insert_from_the_table_itself_is_a_plain_append(spark, store):
     spark.sql("INSERT INTO jjq.log SELECT * FROM jjq.log WHERE id = 1")
     spark.table("jjq.log").limit(1).writeTo("jjq.log").append()
     assert [version.operation for version in store.topic("log").versions(2)] == ["append", "append"]
+
+
+def test_a_moved_source_record_is_not_changed_by_its_offset_alone(spark, store):
+    store.create_topic("raw").push_many([f'{{"n": {n}}}' for n in range(6)], keys=list("abcdef"))
+    store.create_pipe("raw", "t", name="p")
+    store.run_pipes()
+    store.delete_rows("raw", "_key = 'd'")  # a, b and c move up
+    on_offset = "MERGE INTO jjq.raw r USING (VALUES ({}, 'b') s(o, k)) s ON r.offset = s.o WHEN MATCHED {} THEN DELETE"
+    for statement in (
+        on_offset.format(1, ""),
+        "UPDATE jjq.raw SET value = X'00' WHERE partition = 0 AND offset = 3",
+        "DELETE FROM jjq.raw r WHERE EXISTS (SELECT 1 FROM jjq.log WHERE id = r.offset)",
+    ):
+        refused(spark, statement, "InvalidArgument(?s:.*)_source_offset")
+    assert "drafts" not in store.topic("raw").describe()
+    spark.sql(on_offset.format(4, ""))
+    spark.sql(on_offset.format(3, "AND string(r.key) = s.k"))
+    spark.sql("DELETE FROM jjq.raw WHERE offset IN (SELECT offset FROM jjq.raw WHERE string(key) = 'c')")
+    assert [row["_key"] for row in records(store, "raw")] == [b"a", b"f"]

@@ -81,6 +81,7 @@ def batch_writer(text: str, schema: StructType) -> writer.BatchWriter:
         operation=request.get("command", "update" if "changes_rows" in request else "append").lower(),
         has_change_columns="command" in request,
         has_edit_columns="edits_rows" in request,
+        selected_by=_selected_by(request),
         filled_columns=request.get("filled_columns", ()),
         # Spark turns a MERGE that only inserts into an append.
         is_merge=request.get("command") == "MERGE" if "changes_rows" in request else request.get("merges", False),
@@ -95,6 +96,12 @@ def batch_writer(text: str, schema: StructType) -> writer.BatchWriter:
             if None in own_reads:
                 warn_of_unknown_read(topic.row.origin, topic.name)
     return found
+
+
+def _selected_by(request: Request) -> list[str]:
+    """The columns by which a statement selects records, unless it may have looked up their offsets in the table itself."""
+    names = [] if request.get("own_reads") else request.get("selected_by", [])
+    return names if request["table"]["typed"] else [f"_{name.removeprefix('_')}" for name in names]
 
 
 def _format_writer(request: Request, schema: StructType) -> writer.BatchWriter:

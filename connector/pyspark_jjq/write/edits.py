@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 import pyarrow as pa
@@ -27,7 +28,14 @@ class EditedRows(Destination):
     plan: EditRecords
 
     @classmethod
-    def of(cls, options: SinkOptions, schema: StructType, read_at: ReadPoint, operation: str) -> EditedRows:
+    def of(
+        cls,
+        options: SinkOptions,
+        schema: StructType,
+        read_at: ReadPoint,
+        operation: str,
+        selected_by: Sequence[str] = (),
+    ) -> EditedRows:
         rows = destination(options, StructType(schema.fields[: -len(EDIT_COLUMNS)]), streaming=False)
         metadata = [f"_{name}" for name in _KAFKA_METADATA if rows.wanted is None]
         plan = EditRecords.begin(open_store(options.path), read_at, metadata)
@@ -36,7 +44,7 @@ class EditedRows(Destination):
             rows.schema,
             rows.wanted,
             inserts=rows,
-            plan=replace(plan, operation=operation),
+            plan=replace(plan, operation=operation, selected_by=selected_by),
             origin=rows.origin,
             driver_path=rows.driver_path,
         )

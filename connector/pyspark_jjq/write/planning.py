@@ -60,6 +60,7 @@ class Statement:
     has_change_columns: bool = False  # the rows end with CHANGE_COLUMNS
     has_edit_columns: bool = False  # they end with EDIT_COLUMNS
     filled_columns: Sequence[str] = ()  # those that the query lacks, and that Spark has filled with nulls
+    selected_by: Sequence[str] = ()  # see `EditRecords`
     is_merge: bool = False
     operation: str = "append"  # or the command that changes rows, in lower case
     source: Literal["itself", "elsewhere", "unknown"] = "unknown"  # of an overwrite's rows
@@ -102,7 +103,7 @@ def plan_batch(options: SinkOptions, schema: StructType, overwrite: bool, statem
     if options.replace_where is not None:
         raise InvalidArgument('replaceWhere chooses the rows that an overwrite replaces; add .mode("overwrite")')
     if statement.has_edit_columns and statement.read_at is not None:
-        return EditedRows.of(options, schema, statement.read_at, statement.operation)
+        return EditedRows.of(options, schema, statement.read_at, statement.operation, statement.selected_by)
     if statement.has_change_columns:
         schema = StructType(schema.fields[: -len(CHANGE_COLUMNS)])
     target = destination(options, schema, streaming=False)

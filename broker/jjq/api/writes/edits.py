@@ -20,6 +20,7 @@ from jjq.api.topic import Topic
 from jjq.api.writes.copies import Records, by_partition
 from jjq.api.writes.keeping import Offsets, copy_records
 from jjq.api.writes.losses import is_compacted
+from jjq.api.writes.moved_offsets import check_selected_unmoved
 from jjq.api.writes.overlaps import as_overwrite
 from jjq.api.writes.overwrites import Overwrite, check_may_overwrite
 from jjq.api.writes.partial_swap import KEPT, REMOVED, Marked, check_current, remaining
@@ -50,6 +51,7 @@ class EditRecords(WritePlan):
     schema_version: int
     scratch: str | None = None
     refusal: JjqError | None = None  # why there is no scratch topic, which matters only if there are edits
+    selected_by: Sequence[str] = ()  # the columns that the caller tested to choose the edited records, if it knows them
     operation: str = "update"  # of the version
 
     @classmethod
@@ -86,6 +88,9 @@ class EditRecords(WritePlan):
         if self.scratch is not None:
             scratch = find(self.scratch)
             for partition, rows in by_partition(pa.record_batch(edits, ["_partition", *scratch.select(None).names])):
+                if partition is not None and "_offset" in self.selected_by:
+                    first = pc.min(rows[_OFFSET]).as_py()
+                    check_selected_unmoved(find(self.read_at.topic).row, self.selected_by, partition, first)
                 stage.write(scratch, rows.drop_columns("_partition"), partition=partition)
         return Admitted(edit_counts=[len(edits[0])])
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 
 from jjq.errors import InvalidArgument
 from jjq.filters.predicates import Junction, Predicate, paths
@@ -21,15 +21,26 @@ def check_offsets_unmoved(topic: TopicRow, where: Filter) -> None:
         for partition, floor in enumerate(found.piped_floors):
             moved = {"_partition": Bounds(partition, partition, 0, 1), "_offset": Bounds(0, floor - 1, 0, floor)}
             if floor and "_offset" in _columns(branch, where) and _selects(branch, where, moved):
-                raise InvalidArgument(
-                    f"a correction has moved the records before offset {floor} of partition {partition} of topic "
-                    f"{topic.name!r}, so the _source_offset of a pipe's row may name another record, and nothing was "
-                    "changed; select the record by its value or _key instead, or read the topic to find its present "
-                    "offset, and add its _timestamp to the condition",
-                    topic=topic.name,
-                    partition=partition,
-                    offset=floor,
-                )
+                raise _moved(topic, partition, floor)
+
+
+def check_selected_unmoved(topic: TopicRow, columns: Collection[str], partition: int, offset: int) -> None:
+    """Like `check_offsets_unmoved`, for a record that another engine has selected by testing these columns."""
+    floors = found.piped_floors if (found := topic.swap.continuation) else ()
+    if "_offset" in columns and set(columns) <= _POSITION and partition < len(floors) and offset < floors[partition]:
+        raise _moved(topic, partition, floors[partition])
+
+
+def _moved(topic: TopicRow, partition: int, floor: int) -> InvalidArgument:
+    return InvalidArgument(
+        f"a correction has moved the records before offset {floor} of partition {partition} of topic "
+        f"{topic.name!r}, so the _source_offset of a pipe's row may name another record, and nothing was "
+        "changed; select the record by its value or _key instead, or read the topic to find its present "
+        "offset, and add its _timestamp to the condition",
+        topic=topic.name,
+        partition=partition,
+        offset=floor,
+    )
 
 
 def _branches(predicate: Predicate) -> Iterator[Predicate]:

@@ -14,6 +14,8 @@ import org.apache.spark.sql.catalyst.expressions.Literal;
 import org.apache.spark.sql.catalyst.expressions.PythonUDF;
 import org.apache.spark.sql.catalyst.plans.logical.Join;
 import org.apache.spark.sql.catalyst.plans.logical.LogicalPlan;
+import org.apache.spark.sql.catalyst.plans.logical.MergeRows;
+import org.apache.spark.sql.catalyst.plans.logical.RowLevelWrite;
 import org.apache.spark.sql.catalyst.plans.logical.Sort;
 import org.apache.spark.sql.catalyst.plans.logical.V2WriteCommand;
 import org.apache.spark.sql.catalyst.trees.TreeNode;
@@ -50,6 +52,9 @@ final class Plans {
         describeOwnReads(arguments.putArray("own_reads"), write, table);
         if (readsTarget(write) && arguments.path("command").asText("MERGE").equals("MERGE")) {
           describeMerge(arguments, write);
+        }
+        if (write instanceof RowLevelWrite && readsTarget(write)) {
+          describeSelection(arguments.putArray("selected_by"), write);
         }
       }
     }
@@ -192,15 +197,39 @@ final class Plans {
     }
   }
 
+  /** Adds the table's columns that the conditions of a DELETE, UPDATE or MERGE test. */
+  private static void describeSelection(ArrayNode names, V2WriteCommand write) {
+    List<Object> tested = nodes(((RowLevelWrite) write).condition());
+    for (Object node : nodes(write.query())) {
+      for (Object clause : list(((LogicalPlan) node).expressions())) {
+        if (clause instanceof MergeRows.Instruction) {
+          tested.addAll(nodes(((MergeRows.Instruction) clause).condition()));
+        }
+      }
+    }
+    for (Object column : list(targetRead(write).output())) {
+      for (Object used : tested) {
+        if (used instanceof Attribute && ((Attribute) used).exprId().equals(((Attribute) column).exprId())) {
+          names.add(((Attribute) column).name());
+          break;
+        }
+      }
+    }
+  }
+
   /** A MERGE that only inserts becomes an append. Unlike an INSERT, it reads and writes one reference to the table. */
   private static boolean readsTarget(V2WriteCommand write) {
+    return targetRead(write) != null;
+  }
+
+  private static LogicalPlan targetRead(V2WriteCommand write) {
     Attribute column = (Attribute) ((LogicalPlan) write.table()).output().apply(0);
     for (Object node : nodes(write.query())) {
       if (node instanceof DataSourceV2Relation && ((LogicalPlan) node).outputSet().contains(column)) {
-        return true;
+        return (LogicalPlan) node;
       }
     }
-    return false;
+    return null;
   }
 
   /** Whether Spark casts a value to a column's type that may not hold it. */

@@ -93,6 +93,23 @@ def test_a_position_that_a_trim_has_passed_is_still_a_loss(store):
             read(topic, offset)
 
 
+@pytest.mark.parametrize("change", ["rename", "revert"])
+def test_a_position_below_the_start_outlasts_a_rename_or_revert(store, change):
+    (topic := create(store)).keep_offsets()
+    topic.trim(1)
+    topic.push_many(rows(4, 5))
+    store.delete_rows("t", "n IN (2, 3)")
+    if change == "revert":
+        store.delete_rows("t", "n = 4")
+    topic = store.revert_topic("t") if change == "revert" else store.rename_topic("t", "u")
+    assert [read(topic, offset) for offset in (1, 2, 4)] == [[1, 4, 5], [1, 4, 5], [4, 5]]
+    store.delete_rows(topic.name, "n = 5")
+    topic = store.topic(topic.name)
+    assert read(topic, 1) == [1, 4]
+    with pytest.raises(jjq.DataLoss):
+        read(topic, 0)
+
+
 def test_follow_goes_on_before_a_removed_row(store):
     (topic := create(store)).keep_offsets()
     batches = store.follow(topic, {0: (0, 0)})

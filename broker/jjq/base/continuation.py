@@ -110,6 +110,9 @@ class Continuation(NamedTuple):
         The result is below the start only if retention or a trim has passed the position.
         """
         if not self.kept or offset >= _entry(self.highest_floors, partition):
+            # A rename or revert forgets the corrections, but a move to the start can skip nothing.
+            if partition < len(self.lowest) and self.lowest[partition] <= offset < self.starts[partition]:
+                return Resumed(self.starts[partition], offset == self.lowest[partition])
             return Resumed(offset, True)
         start, lowest, moved = self.starts[partition], self.lowest_of(partition), offset
         steps, history = self.distance(topic_id) if topic_id else None, self._removals()

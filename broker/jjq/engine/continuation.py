@@ -248,7 +248,7 @@ class Handover:
                 max(0, part.rows + part.removed - (part.end - start))
                 for part, start in zip(self._copied, self._old_starts, strict=True)
             ],
-            lowest=self._lowest(old, keeping) if self._keeps_offsets else (),
+            lowest=self._lowest(old, last if last and last.lowest else keeping) if self._keeps_offsets else (),
             piped_floors=self._piped_floors(last, offsets),
             earlier_removals=keeping.recent_removals() if keeping else (),
             without_rows=0

@@ -110,7 +110,7 @@ class TableSource(TopicState):
         """Like `_check_offsets`, but a topic that has kept its offsets only warns that records may repeat."""
         if self._first_row is not None and not self._row.keeps_offsets_of(self._first_row.id):
             self._check_offsets(start, partitions=partitions)
-        elif (found := self._row.swap.continuation) and found.kept:
+        elif (found := self._row.swap.continuation) and (found.kept or found.lowest):
             for partition in range(len(found.floors)) if partitions is None else partitions:
                 offset = start.get(partition) if isinstance(start, Mapping) else start
                 if isinstance(offset, int) and offset > 0:

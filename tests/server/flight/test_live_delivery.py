@@ -20,6 +20,7 @@ from jjq.server.auth.guard import Guard
 from jjq.server.auth.tokens import TokenFile
 from jjq.server.flight.server import FlightServer
 from jjq.server.settings import ServerSettings
+from jjq.storage.cluster import Cluster
 from jjq.storage.following.recent import RecentBatch
 from jjq.system import notification
 from tests.compat.harness import V0_9, broker, run_python
@@ -55,7 +56,9 @@ def served(store, folder, **options):
     server.port = server.start()
     server.url, server.tokens = f"jjq://127.0.0.1:{server.port}", TokenFile(settings.tokens_file)
     try:
-        yield server
+        # At its next ping, a client leaves a broker that is not in its shared store's cluster.
+        with mock.patch.object(Cluster, "urls", lambda _: [server.url]):
+            yield server
     finally:
         server.stop(30)
 

@@ -4,8 +4,9 @@ import com.fasterxml.jackson.databind.JsonNode;
 import java.io.ByteArrayInputStream;
 import java.io.IOException;
 import java.nio.ByteBuffer;
-import org.apache.arrow.vector.VectorSchemaRoot;
+import org.apache.arrow.memory.BufferAllocator;
 import org.apache.arrow.vector.ValueVector;
+import org.apache.arrow.vector.VectorSchemaRoot;
 import org.apache.arrow.vector.ipc.ArrowStreamReader;
 import org.apache.spark.sql.catalyst.InternalRow;
 import org.apache.spark.sql.catalyst.expressions.UnsafeProjection;
@@ -115,7 +116,8 @@ final class TaskReads implements PartitionReaderFactory {
       if (arrow != null) {
         arrow.close();
       }
-      arrow = new ArrowStreamReader(new ByteArrayInputStream(stream), ArrowUtils.rootAllocator());
+      Object allocator = ArrowUtils.rootAllocator(); // javac warns of that class, whose annotations Spark does not ship
+      arrow = new ArrowStreamReader(new ByteArrayInputStream(stream), (BufferAllocator) allocator);
       arrow.loadNextBatch();
       VectorSchemaRoot root = arrow.getVectorSchemaRoot();
       ColumnVector[] columns = new ColumnVector[reads.sent.length()];

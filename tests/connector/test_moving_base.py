@@ -66,7 +66,9 @@ def test_statistics_rule_out_deletes_in_sealed_segments(store, topic, monkeypatc
 
 @pytest.mark.parametrize("check_bytes", [0, 1 << 20])
 @pytest.mark.parametrize("options", SPLITS[:2], ids=str)
-def test_a_dropped_delete_of_a_returned_row_is_data_loss(store, topic, monkeypatch, options, check_bytes):
+def test_a_dropped_delete_of_a_returned_row_is_data_loss(store, topic, monkeypatch, options, check_bytes, backend):
+    if backend == "shared":  # a single task would have fetched the deletes before the base moves
+        options = {"minPartitions": 2} | options
     monkeypatch.setattr(planning, "_CHECKED_BYTES", check_bytes)
     topic.delete_many(range(10))
     with pytest.raises(jjq.DataLoss):

@@ -64,18 +64,20 @@ def test_statistics_rule_out_deletes_in_sealed_segments(store, topic, monkeypatc
     assert applied(first_batch(store, 1)) == applied(topic.table().to_pylist())
 
 
+@pytest.fixture(params=SPLITS[:2], ids=str)
+def options(request, backend):
+    """In a shared store, a single task would have fetched the deletes before the base moves."""
+    return ({"minPartitions": 2} if backend == "shared" else {}) | request.param
+
+
 @pytest.mark.parametrize("check_bytes", [0, 1 << 20])
-@pytest.mark.parametrize("options", SPLITS[:2], ids=str)
-def test_a_dropped_delete_of_a_returned_row_is_data_loss(store, topic, monkeypatch, options, check_bytes, backend):
-    if backend == "shared":  # a single task would have fetched the deletes before the base moves
-        options = {"minPartitions": 2} | options
+def test_a_dropped_delete_of_a_returned_row_is_data_loss(store, topic, monkeypatch, options, check_bytes):
     monkeypatch.setattr(planning, "_CHECKED_BYTES", check_bytes)
     topic.delete_many(range(10))
     with pytest.raises(jjq.DataLoss):
         first_batch(store, 1, **options)
 
 
-@pytest.mark.parametrize("options", SPLITS[:2], ids=str)
 def test_accepting_the_loss_keeps_every_current_row(store, topic, caplog, options):
     topic.delete_many(range(10))
     found = applied(first_batch(store, 1, failOnDataLoss=False, **options))

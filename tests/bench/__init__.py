@@ -19,6 +19,7 @@ Benchmark = Callable[["Run"], list["Row"]]
 HEADLINE = (
     *("push-always", "push-table", "poll", "channel", "shared-push", "flight-get", "pipe-json"),
     *(
+        "spark-start",
         "kafka-schema",
         "kafka-sink",
         "kafka-port-rates",

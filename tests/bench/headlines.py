@@ -22,6 +22,9 @@ def _single_records(label: str, side: str) -> Headline:
 
 
 HEADLINES = {
+    "A new Spark job, against the same job on Parquet": (
+        Headline("Stream 1,000 rows, from the session's start", "spark-start", "a job of", "Parquet"),
+    ),
     "Spark, against its connector for Kafka": (
         Headline("Read 100-byte values", "kafka-source", "Spark batch read, 100 B"),
         Headline("Write 1 KB values", "kafka-sink", ".* 1 KB", ".*large batches"),

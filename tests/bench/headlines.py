@@ -39,7 +39,9 @@ HEADLINES = {
         _single_records("Kafka's clients", "Kafka's clients"),
     ),
     "CPU time for a job, against Redis Streams": (
-        Headline("32 workers on PostgreSQL, without a broker", "workers", ".*on a shared store, 32 workers$"),
+        Headline(
+            "32 workers on PostgreSQL, without a broker, in 0.10.0", "workers", ".*on a shared store, 32 workers$"
+        ),
     ),
 }
 Ratios = dict[str, dict[str, float]]

@@ -48,7 +48,7 @@ def _commit_to_delta(file, schema):
     added = {"path": file.name, "partitionValues": {}, "size": file.stat().st_size, "modificationTime": 0}
     actions, version = [{"add": added | {"dataChange": True}}], len(list(log.glob("*.json")))
     if not version:
-        table = {"id": str(uuid.uuid4()), "format": {"provider": "parquet"}, "partitionColumns": []}
+        table = {"id": str(uuid.uuid4()), "format": {"provider": "parquet", "options": {}}, "partitionColumns": []}
         table |= {"schemaString": from_arrow_schema(schema).json(), "configuration": {}}
         actions += [{"protocol": {"minReaderVersion": 1, "minWriterVersion": 2}}, {"metaData": table}]
     Path("next").write_text("\n".join(map(json.dumps, actions)))

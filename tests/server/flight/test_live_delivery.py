@@ -57,7 +57,7 @@ def served(store, folder, **options):
     server.url, server.tokens = f"jjq://127.0.0.1:{server.port}", TokenFile(settings.tokens_file)
     try:
         # At its next ping, a client leaves a broker that is not in its shared store's cluster.
-        with mock.patch.object(Cluster, "urls", lambda _: [server.url]):
+        with mock.patch.object(Cluster, "urls", return_value=[server.url]):
             yield server
     finally:
         server.stop(30)

@@ -8,7 +8,7 @@ from contextlib import ContextDecorator
 from types import TracebackType
 
 OLD_JAR = "the catalog's jar is from another version of jjq; write it again with `jjq spark-jar`"
-_IN_SPARK_WORKER = "SPARK_AUTH_SOCKET_TIMEOUT"  # Spark sets this variable for each Python process that it starts
+_WORKER_PREFIX = "PYTHON_WORKER_FACTORY_"  # of the variables that Spark sets for its workers, but not for a driver
 
 
 class message_first(ContextDecorator):  # noqa: N801 - used like a function
@@ -18,7 +18,7 @@ class message_first(ContextDecorator):  # noqa: N801 - used like a function
         return None
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, _: TracebackType | None) -> None:
-        if error is not None and _reword(error) and _IN_SPARK_WORKER in os.environ:
+        if error is not None and _reword(error) and any(name.startswith(_WORKER_PREFIX) for name in os.environ):
             os.environ["SPARK_HIDE_TRACEBACK"] = "1"  # the worker exits after it has reported the error
 
 

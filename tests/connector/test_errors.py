@@ -37,7 +37,7 @@ def shown_by_spark(error: Exception) -> list[str]:
 
 @pytest.fixture
 def worker(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(os, "environ", {"SPARK_AUTH_SOCKET_TIMEOUT": "15", "SPARK_SIMPLIFIED_TRACEBACK": "1"})
+    monkeypatch.setattr(os, "environ", {"PYTHON_WORKER_FACTORY_SECRET": "s", "SPARK_SIMPLIFIED_TRACEBACK": "1"})
 
 
 @pytest.mark.parametrize(
@@ -55,6 +55,7 @@ def test_other_errors_keep_their_traceback(worker: None) -> None:
     assert (lines[0], any("in fail" in line for line in lines)) == ("KeyError: 'x'", True)
 
 
-def test_a_program_outside_spark_keeps_its_tracebacks() -> None:
+def test_a_driver_keeps_its_tracebacks(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("SPARK_AUTH_SOCKET_TIMEOUT", "15")  # as a SparkContext does
     assert any("in fail" in line for line in shown_by_spark(DataLoss("gone")))
     assert "SPARK_HIDE_TRACEBACK" not in os.environ

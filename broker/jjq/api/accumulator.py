@@ -324,5 +324,5 @@ def write_together(batches: Sequence[Batch]) -> dict[Batch, BaseException | None
 
 
 def blames_a_record(error: BaseException | None) -> bool:
-    """Return whether nothing of a batch was written, and its other records may be acceptable."""
+    """Return whether one invalid record may have caused this error, and nothing was written."""
     return isinstance(error, (RecordTooLarge, SchemaMismatch)) and error.outcome is None

@@ -107,7 +107,7 @@ def _reader(request: Request) -> tuple[QueryReader, dict[str, Any], Topic | None
 
 
 def _read_format(request: Request, schema: StructType) -> dict[str, Any]:
-    """The columns that the tasks send, and whether Spark gets them as columns or as rows."""
+    """Return the schema of the tasks' batches, and whether Spark reads them as columns or rows."""
     return {"schema": schema.jsonValue(), "columnar": columnar.is_used(request.get("columnar", "false"), schema)}
 
 

@@ -35,7 +35,7 @@ READY = "jjq host listens in "  # Host.java waits for this line
 
 _MAX_FOLDER_BYTES = 80  # of the temporary folder, because a socket's path is limited to about 100
 _POLL_MS = 1000  # macOS misses a hang-up that follows data within one poll
-# A thread that returns from a system call waits this long for another that computes, such as one that plans a replay.
+# Switch threads often, so that a stream that plans a long replay does not delay the others after each system call.
 _SWITCH_INTERVAL_S = 0.0005
 
 

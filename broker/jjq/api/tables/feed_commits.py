@@ -101,7 +101,7 @@ def check_version_order(first: int | None, last: int | None) -> None:
 
 
 def starting_offsets(log: LogAccess, number: int) -> dict[int, int] | str:
-    """Where the changes of a version begin. It may be the next version, which does not exist yet."""
+    """Return where a version's changes begin. This also works for the next version, before it exists."""
     topic, number = log.topic, check_int(number, "the starting version")
     newest = topic._log.feed_versions(ANY_VERSION, 0, record=True).before
     if newest is None:

@@ -37,8 +37,7 @@ def test_imports_help_and_a_first_open_load_only_what_they_need(tmp_path):
     )
     assert {name for name in plain if name.startswith("jjq.")} == {
         *("jjq._aliases", "jjq._exports", "jjq._ranges", "jjq.errors", "jjq.api", "jjq.api.open_producers"),
-        *("jjq.base", "jjq.base.checks", "jjq.base.clock", "jjq.base.imports", "jjq.base.urls"),
-        *("jjq.system", "jjq.system.posix"),
+        *("jjq.base", "jjq.base.checks", "jjq.base.clock", "jjq.base.forks", "jjq.base.imports", "jjq.base.urls"),
     }
     assert not integration & {"jjq.catalog", "jjq.directory", "jjq.server", "click"}
     assert not usage & {*EMBEDDED, *REMOTE, *OPTIONAL}
@@ -111,7 +110,7 @@ def push(name):
         offsets.append(store.create_topic("t").push(b"a").offset)
 
 sys.meta_path.insert(0, Paused())
-sys.unraisablehook = lambda error: os._exit(3)
+sys.unraisablehook = lambda error: (sys.__unraisablehook__(error), os._exit(3))
 warnings.simplefilter("ignore", DeprecationWarning)
 os.register_at_fork(before=forking.set)
 offsets, threads = [], [threading.Thread(target=push, args=[number]) for number in range(3)]
@@ -131,6 +130,27 @@ print(offsets, os.waitpid(child, 0)[1])
 @pytest.mark.slow
 def test_a_fork_waits_for_threads_that_open_their_first_store(tmp_path):
     assert run_python("-c", FORK_DURING_OPEN, tmp_path) == "[0, 0, 0] 0\n"
+
+
+# The first hook stands for the wait for another thread's import, which registers hooks of its own.
+HOOKS_ADDED_DURING_A_FORK = """
+import os
+from jjq.base.forks import register_at_fork
+
+def add(name, before=list):
+    register_at_fork(
+        before=lambda: (print("before", name), before()), after_in_parent=lambda: print("after", name), after_in_child=list
+    )
+
+add("first", lambda: add("late"))
+add("second")
+os.fork() or os._exit(0)
+"""
+
+
+def test_hooks_that_are_added_during_a_fork_run_in_pairs():
+    calls = run_python("-c", HOOKS_ADDED_DURING_A_FORK).splitlines()
+    assert calls == ["before second", "before first", "before late", "after first", "after second", "after late"]
 
 
 LATE = {

@@ -12,7 +12,7 @@ from typing import Any
 import pyarrow as pa
 
 from jjq.base.checks import counted, live_members
-from jjq.system.posix import register_at_fork
+from jjq.base.forks import register_at_fork
 
 log = logging.getLogger("jjq.producer")
 

@@ -20,9 +20,9 @@ from typing import TYPE_CHECKING, Any
 from jjq.api.worker import ACK, RELEASE, Job, Settlement, Worker, WorkerSettings, log
 from jjq.base.awaiting import in_thread
 from jjq.base.clock import monotonic
+from jjq.base.forks import register_at_fork
 from jjq.base.interrupts import in_main_thread
 from jjq.errors import InvalidArgument
-from jjq.system.posix import register_at_fork
 
 if TYPE_CHECKING:
     import asyncio

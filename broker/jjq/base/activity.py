@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import contextlib
-import os
 import threading
 import time
 from collections.abc import Iterator
+
+from jjq.base.forks import register_at_fork
 
 
 class Activity:
@@ -14,8 +15,7 @@ class Activity:
 
     def __init__(self) -> None:
         self._reset()
-        if hasattr(os, "register_at_fork"):
-            os.register_at_fork(after_in_child=self._reset)
+        register_at_fork(after_in_child=self._reset)
 
     def _reset(self) -> None:
         self._mutex = threading.RLock()

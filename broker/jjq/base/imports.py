@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import contextlib
 import datetime as dt
-import os
 import threading
 import time
 from collections.abc import Iterator
+
+from jjq.base.forks import register_at_fork
 
 _FORK_WAIT_S = 30.0
 # In a container, because freezegun also replaces the globals of modules.
@@ -44,9 +45,8 @@ def _after_fork_in_child() -> None:
     _lock = threading.RLock()
 
 
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(
-        before=lambda: _lock.acquire(timeout=_FORK_WAIT_S),
-        after_in_parent=_after_fork_in_parent,
-        after_in_child=_after_fork_in_child,
-    )
+register_at_fork(
+    before=lambda: _lock.acquire(timeout=_FORK_WAIT_S),
+    after_in_parent=_after_fork_in_parent,
+    after_in_child=_after_fork_in_child,
+)

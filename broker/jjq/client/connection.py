@@ -21,6 +21,7 @@ from jjq import wire
 from jjq.api import outcomes
 from jjq.base.backoff import Backoff, retry_limit
 from jjq.base.checks import between
+from jjq.base.forks import register_at_fork
 from jjq.client.address import (
     GUESSES,
     Address,
@@ -35,7 +36,6 @@ from jjq.client.alignment import READ_OPTIONS
 from jjq.client.brokers import Brokers, Link, leak
 from jjq.client.consumer_streams import ConsumerStreams
 from jjq.errors import BrokerUnavailable, InvalidArgument, JjqError, StoreClosed, StoreError, TooManyRequests
-from jjq.system.posix import register_at_fork
 
 StateCallback = Callable[[str], object]
 Answer = TypeVar("Answer")

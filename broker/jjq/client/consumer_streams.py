@@ -14,9 +14,9 @@ import pyarrow as pa
 from pyarrow import flight
 
 from jjq import wire
+from jjq.base.forks import register_at_fork
 from jjq.client.brokers import Link, leak
 from jjq.client.greenlets import blocking
-from jjq.system.posix import register_at_fork
 
 _IDLE_S = 1.0  # an open stream occupies a broker's thread, and delays its shutdown
 _LIFE_S = 600.0  # a stream's gRPC deadline, which frees that thread if the client vanishes

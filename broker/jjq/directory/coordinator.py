@@ -22,12 +22,12 @@ import weakref
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from pathlib import Path
 
+from jjq.base.forks import register_at_fork
 from jjq.base.patterns import glob
 from jjq.storage.coordinator import Duty, Subscription
 from jjq.system import descriptors, files
 from jjq.system.liveness import LivenessLock, is_locked
 from jjq.system.notification import Listener
-from jjq.system.posix import register_at_fork
 
 _INT64 = struct.Struct("<q")
 _STALE_S = 60.0  # a younger consumer file may not be locked yet

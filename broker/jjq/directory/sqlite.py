@@ -24,12 +24,12 @@ from typing import Any, Self, TypeVar
 from jjq.base.blocking import before_blocking
 from jjq.base.checks import live_members
 from jjq.base.clock import now_us
+from jjq.base.forks import register_at_fork
 from jjq.base.shortages import USE_TEMPORARY
 from jjq.catalog.statements import QUERIES, additions, migrations
 from jjq.directory.layout import BACKUP_MARKER
 from jjq.errors import StoreClosed, StoreError, StoreFormat, StoreReadOnly, TopicDeleted
 from jjq.system import files
-from jjq.system.posix import register_at_fork
 
 MIN_SQLITE = (3, 24, 0)  # for INSERT ... ON CONFLICT
 # Statistics and held records have values that may be erased later. A transaction is useless without its records.
@@ -549,7 +549,7 @@ def _before_fork() -> None:
 
 
 def _after_fork_in_parent() -> None:
-    for driver in getattr(_stopped, "drivers", ()):  # unset if the fork waited for this module to load
+    for driver in _stopped.drivers:
         with contextlib.suppress(RuntimeError):  # acquiring it timed out
             driver._mutex.release()
     _stopped.drivers = []

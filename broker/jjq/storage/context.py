@@ -10,6 +10,7 @@ from collections.abc import Callable, Collection, Iterable
 from typing import Protocol, Self
 
 from jjq.base.checks import live_members
+from jjq.base.forks import register_at_fork
 from jjq.model import TopicRow, visible_name
 from jjq.storage.cache import HotStore
 from jjq.storage.contracts import Storage, WatchedTopic
@@ -17,7 +18,6 @@ from jjq.storage.following.follower import Key
 from jjq.storage.reader import LogReader
 from jjq.system.descriptors import READERS, WRITERS
 from jjq.system.notification import Listener
-from jjq.system.posix import register_at_fork
 
 
 class Handle(Protocol):

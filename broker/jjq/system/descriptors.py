@@ -14,8 +14,8 @@ from collections.abc import Callable, Hashable, Sequence
 from pathlib import Path
 from typing import Any, Protocol, TypeVar
 
+from jjq.base.forks import register_at_fork
 from jjq.system import platform
-from jjq.system.posix import register_at_fork
 
 _MAX_LIMIT = 20_480  # a higher limit does not enlarge the pools
 _MAX_GROUP = 128  # partitions that one thread works on at once

@@ -15,9 +15,9 @@ import weakref
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from jjq.base.forks import register_at_fork
 from jjq.base.interrupts import despite_interrupts
 from jjq.system import descriptors, files
-from jjq.system.posix import register_at_fork
 
 if TYPE_CHECKING:
     import subprocess

@@ -18,9 +18,9 @@ from typing import TYPE_CHECKING, TypeVar
 
 from jjq.base.backoff import Backoff
 from jjq.base.clock import monotonic
+from jjq.base.forks import register_at_fork
 from jjq.base.interrupts import despite_interrupts
 from jjq.system.platform import Inotify
-from jjq.system.posix import register_at_fork
 
 if TYPE_CHECKING:
     import asyncio

@@ -5,12 +5,9 @@ Windows lacks them. There, jjq can be imported and used as a client, and `requir
 
 from __future__ import annotations
 
-import os
-from collections.abc import Callable
-
 from jjq.errors import Hint, StoreError
 
-__all__ = ["AVAILABLE", "F_RDLCK", "F_UNLCK", "F_WRLCK", "fcntl", "register_at_fork", "require", "resource"]
+__all__ = ["AVAILABLE", "F_RDLCK", "F_UNLCK", "F_WRLCK", "fcntl", "require", "resource"]
 
 try:
     import fcntl
@@ -22,12 +19,6 @@ except ImportError:
     AVAILABLE = False
 
 F_RDLCK, F_WRLCK, F_UNLCK = (fcntl.F_RDLCK, fcntl.F_WRLCK, fcntl.F_UNLCK) if AVAILABLE else (0, 0, 0)
-
-
-def register_at_fork(**hooks: Callable[[], object]) -> None:
-    """`os.register_at_fork`, on systems that can fork."""
-    if hasattr(os, "register_at_fork"):
-        os.register_at_fork(**hooks)
 
 
 def require() -> None:

@@ -15,9 +15,9 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+from jjq.base.forks import register_at_fork
 from jjq.base.interrupts import despite_interrupts
 from jjq.system import descriptors, files, platform
-from jjq.system.posix import register_at_fork
 
 MAX_THREADS = 128
 _IDLE_S = 5.0  # after which a thread ends

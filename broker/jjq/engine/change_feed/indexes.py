@@ -12,11 +12,11 @@ from collections.abc import Iterator, Sequence
 import pyarrow as pa
 
 from jjq.api.tables.latest import Changes
+from jjq.base.forks import register_at_fork
 from jjq.columns import compute as pc
 from jjq.engine.snapshots import tail_index
 from jjq.engine.snapshots.tail_index import TailIndex, scan
 from jjq.storage.context import Context
-from jjq.system.posix import register_at_fork
 
 _PER_PARTITION = 4
 _SEARCH_ROWS = 10  # a binary search for a key takes about as long as scanning this many

@@ -12,6 +12,7 @@ from typing import Any
 from jjq.api.continued_reads import resumed
 from jjq.api.pubsub import Message, PubSub
 from jjq.api.topic import Topic
+from jjq.base.forks import register_at_fork
 from jjq.base.patterns import glob
 from jjq.engine.consume.feed import Feed
 from jjq.engine.consume.live import until_records, wait_for_records
@@ -21,7 +22,6 @@ from jjq.errors import DataLoss, JjqError, TopicDeleted
 from jjq.model import Place, TopicRow
 from jjq.storage.context import Context
 from jjq.storage.following.follower import Wait
-from jjq.system.posix import register_at_fork
 
 _subscriptions: weakref.WeakSet[EnginePubSub] = weakref.WeakSet()
 

@@ -14,6 +14,7 @@ import pyarrow as pa
 
 from jjq.api.tables import latest
 from jjq.base.background import overlapped
+from jjq.base.forks import register_at_fork
 from jjq.engine.snapshots import tail_index
 from jjq.engine.snapshots.files import SnapshotFile, Unusable
 from jjq.engine.snapshots.locator import Locator, Plan, with_ends
@@ -22,7 +23,6 @@ from jjq.errors import DataLoss
 from jjq.format.snapshots import erased
 from jjq.model import Slice, TablePart
 from jjq.storage.context import Context
-from jjq.system.posix import register_at_fork
 
 _GAP_ROWS = 1024  # wanted records that are further apart are read separately
 

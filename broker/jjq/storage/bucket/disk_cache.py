@@ -20,10 +20,10 @@ from typing import NamedTuple
 import pyarrow as pa
 
 from jjq.base.environment import process_settings
+from jjq.base.forks import register_at_fork
 from jjq.format.codec import crc32c
 from jjq.storage.bucket.object_store import ObjectFile
 from jjq.system import descriptors, files
-from jjq.system.posix import register_at_fork
 
 _FREE_BYTES = 1 << 30  # left for the temporary files that writes need
 _EXTENT_BYTES = 256 << 10  # an extent is read and verified as a unit

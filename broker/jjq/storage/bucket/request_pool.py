@@ -6,7 +6,6 @@ no free slot does the work itself. Nested use therefore cannot deadlock, and a h
 
 from __future__ import annotations
 
-import os
 import threading
 from collections import deque
 from collections.abc import Callable, Generator, Iterable
@@ -14,6 +13,7 @@ from functools import partial
 from typing import TypeVar
 
 from jjq.base.background import Task
+from jjq.base.forks import register_at_fork
 
 Item = TypeVar("Item")
 Result = TypeVar("Result")
@@ -31,8 +31,7 @@ def _reset() -> None:
     _slots = threading.Semaphore(SLOTS)
 
 
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_reset)
+register_at_fork(after_in_child=_reset)
 
 
 def ordered(

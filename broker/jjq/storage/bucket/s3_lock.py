@@ -7,10 +7,11 @@ A silent bucket would therefore stop every thread. Waiting here first stops only
 from __future__ import annotations
 
 import contextlib
-import os
 import threading
 import time
 from collections.abc import Iterator
+
+from jjq.base.forks import register_at_fork
 
 _DRAIN_S = 1.0  # the longest that new requests are held back at a time
 _OPEN_S = 4.0  # between such attempts
@@ -57,5 +58,4 @@ class S3Lock:
 
 
 S3_LOCK = S3Lock()
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=S3_LOCK.reset)
+register_at_fork(after_in_child=S3_LOCK.reset)

@@ -1,0 +1,47 @@
+"""The hooks that run around a fork.
+
+Python lists the hooks once before a fork and again after it. If another thread imports a module in between, only the
+second half of that module's pair would run. This module runs each pair whole or not at all.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import threading
+from collections.abc import Callable
+
+_Hook = Callable[[], object]
+
+_pairs: list[tuple[_Hook, _Hook | None]] = []
+_prepared = threading.local()  # `count` is the number of pairs whose first hook has run for this thread's fork
+
+
+def register_at_fork(
+    *, before: _Hook | None = None, after_in_parent: _Hook | None = None, after_in_child: _Hook
+) -> None:
+    """Like `os.register_at_fork`, but `after_in_parent` runs only if `before` has. It does nothing on Windows."""
+    if hasattr(os, "register_at_fork"):
+        os.register_at_fork(after_in_child=after_in_child)
+        if before is not None:
+            _pairs.append((before, after_in_parent))
+
+
+def _before_fork() -> None:
+    _prepared.count = 0
+    while added := _pairs[_prepared.count :]:  # one hook waits for running imports, which may add pairs
+        _prepared.count += len(added)
+        with contextlib.ExitStack() as hooks:  # runs them in reverse order, even if one fails
+            for before, _ in added:
+                hooks.callback(before)
+
+
+def _after_fork_in_parent() -> None:
+    with contextlib.ExitStack() as hooks:
+        for _, after in reversed(_pairs[: getattr(_prepared, "count", 0)]):
+            if after is not None:
+                hooks.callback(after)
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(before=_before_fork, after_in_parent=_after_fork_in_parent)

@@ -16,7 +16,6 @@ import pytest
 from pyspark.sql.types import StructType
 
 import jjq
-from jjq.api.correction_methods import CorrectionMethods
 from jjq.engine.change_feed import steps
 from jjq.format import spill
 from pyspark_jjq.adapter.requests import stream_reader
@@ -351,7 +350,9 @@ def test_cost_grows_as_declared(sizes, name):
 
 
 def test_every_correction_and_table_read_declares_its_cost():
-    public = [name for name in vars(CorrectionMethods) if not name.startswith("_")]
+    methods = inspect.getmembers(jjq.Store, inspect.isfunction)
+    public = [name for name, method in methods if "self._correction(" in inspect.getsource(method)]
+    assert {*public} >= {"delete_rows", "overwrite_topic", "restore_topic"}
     for name, method in inspect.getmembers(jjq.Topic, inspect.isfunction):
         if name[0] != "_" and {"on_data_loss", "options"} & inspect.signature(method).parameters.keys():
             public += [name] * (name not in jjq.Topic._internal and not name.startswith("apush"))  # not reads

@@ -13,10 +13,10 @@ from jjq.api.channel import Channel
 from jjq.api.dry_run import DryRunTopic
 from jjq.api.features import Features
 from jjq.api.groups import GroupInfo
-from jjq.api.handle import StoreState
 from jjq.api.pipes import Pipes
 from jjq.api.pubsub import PubSub
 from jjq.api.stage import CommitRequest, Stage
+from jjq.api.store_state import StoreState
 from jjq.api.subscriber import Subscriber
 from jjq.api.topic import Topic
 from jjq.api.topic_log import TopicReader

@@ -15,8 +15,9 @@ from dataclasses import asdict
 from datetime import timedelta
 from typing import Any
 
-from jjq.api.handle import Handle, HidesInternals, StoreState, embedded_only
+from jjq.api.handle import Handle, HidesInternals, embedded_only
 from jjq.api.runners import TaskRunner, ThreadRunner
+from jjq.api.store_state import StoreState
 from jjq.api.topic import Topic
 from jjq.api.worker import Flag, WorkerSettings, locked
 from jjq.base.awaiting import in_thread

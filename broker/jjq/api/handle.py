@@ -3,23 +3,27 @@
 from __future__ import annotations
 
 import threading
-from abc import abstractmethod
-from typing import ClassVar, Protocol, Self
+from abc import ABC, abstractmethod
+from typing import ClassVar, Self
 
-from jjq.api.async_methods import AsyncClosing
+from jjq.api.store_state import StoreState
+from jjq.base.awaiting import in_thread
 from jjq.errors import InvalidArgument, StoreClosed, StoreReadOnly
 
 
-class StoreState(Protocol):
-    """What a handle knows about its store."""
+class AsyncClosing(ABC):
+    @abstractmethod
+    def close(self) -> None: ...
 
-    id: str
-    location: str  # the directory or URL, for messages
-    identity: str  # equal for two open stores exactly when they share their consumers
-    read_only: bool
+    async def aclose(self) -> None:
+        """The awaitable form of `close`."""
+        await in_thread(self.close)
 
-    def check_open(self, write: bool = False) -> None:
-        """Raises StoreClosed or, with `write`, StoreReadOnly."""
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.aclose()
 
 
 class HidesInternals:

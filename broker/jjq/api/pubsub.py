@@ -27,8 +27,9 @@ from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
 from typing import Any
 
 from jjq.api.accumulator import PushFuture
-from jjq.api.handle import Handle, StoreState
+from jjq.api.handle import Handle
 from jjq.api.redis_compat import Name, as_payload, as_text, flag_may_come_first, flatten, text_list
+from jjq.api.store_state import StoreState
 from jjq.base.checks import counted, flag, short_repr, size_of, timeout_s
 from jjq.base.patterns import check_pattern
 from jjq.base.suggestions import keywords

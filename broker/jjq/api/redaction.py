@@ -1,41 +1,15 @@
-"""`Store.redact`."""
+"""Checks a redaction's arguments, runs its steps and describes the copies that it leaves."""
 
 from __future__ import annotations
 
-import logging
-from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
-from jjq.api.backend import Backend, RedactionStep
+from jjq.api.backend import RedactionStep
 from jjq.base.checks import counted, list_of, short_repr
 from jjq.errors import InvalidArgument
 from jjq.model import check_name
 from jjq.reports import Progress
-
-_log = logging.getLogger("jjq.topic")
-
-
-class RedactionMethods(ABC):
-    @abstractmethod
-    def _open(self, write: bool = False) -> Backend: ...
-
-    def redact(
-        self, name: str, where: str, *, columns: Sequence[str] | None = None, progress: Progress | None = None
-    ) -> int:
-        """Sets the values of the records that match a SQL condition to null. Returns the number that it changed.
-
-        It erases `columns`, which may include `_key` and `_headers`, or else all columns, the record key, the headers
-        and any large object. Offsets and timestamps stay, so producers and consumers carry on. It cannot be undone.
-        After an interruption, call it again. A warning names the topics that may have copies.
-        Raises InvalidArgument for a keyed or compacted topic.
-        """
-        if not (progress is None or callable(progress)):
-            raise InvalidArgument(f"progress must be a function, not {short_repr(progress)}")
-        result = run_steps(self._open(write=True).redact(*check_request(name, where, columns), False), progress)
-        if result.copies:
-            _log.warning("%s", describe_copies(result.copies))
-        return result.records
 
 
 def check_request(name: object, where: object, columns: object) -> tuple[str, str, list[str] | None]:

@@ -12,8 +12,8 @@ from typing import Any, NamedTuple
 
 import pyarrow as pa
 
-from jjq.api.handle import StoreState
 from jjq.api.read_point import ReadPoint
+from jjq.api.store_state import StoreState
 from jjq.api.topic_state import TopicState
 from jjq.base.checks import check_int, flag, list_of, short_repr
 from jjq.base.versions import Change, check_change

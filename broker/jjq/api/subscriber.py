@@ -15,7 +15,8 @@ from dataclasses import asdict
 from typing import Any, NamedTuple
 
 from jjq.api import notebook
-from jjq.api.handle import Handle, HidesInternals, StoreState, embedded_only
+from jjq.api.handle import Handle, HidesInternals, embedded_only
+from jjq.api.store_state import StoreState
 from jjq.api.topic import Topic
 from jjq.base.awaiting import in_thread, with_lock
 from jjq.base.checks import byte_limit, check_int, timeout_s

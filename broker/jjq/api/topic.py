@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import functools
 import logging
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import pyarrow as pa
 
 from jjq.api import append, notebook, polars_scan, row_keys
-from jjq.api.async_methods import AsyncTopicMethods
 from jjq.api.data_loss import (
     check_on_data_loss,
     plan_or_raise,
@@ -23,15 +23,16 @@ from jjq.api.data_loss import (
 from jjq.api.handle import HidesInternals
 from jjq.api.objects import ObjectRecord, Source, record_of
 from jjq.api.tables.change_feed import open_feed
-from jjq.api.tables.compatibility import ReleasedTableReads
 from jjq.api.tables.listing import list_versions, warn_of_newer
-from jjq.api.tables.planning import warn_of_omitted_base
+from jjq.api.tables.planning import plan, warn_of_omitted_base
 from jjq.api.tables.reading import lookup, open_scan
 from jjq.api.tables.scan import Scan, check_selection
+from jjq.api.tables.source import LogAccess, TableSource
 from jjq.api.topic_log import TopicLog, TopicReader
 from jjq.api.topic_state import Headers, Timestamp
+from jjq.base.awaiting import in_thread
 from jjq.base.checks import check_int, flag
-from jjq.base.clock import seek_time_us
+from jjq.base.clock import iso, seek_time_us
 from jjq.base.continuation import Copied
 from jjq.base.suggestions import suggest_keywords
 from jjq.base.versions import Version
@@ -54,6 +55,7 @@ from jjq.model import (
     Record,
     SegmentInfo,
     Slice,
+    TablePart,
     TopicRow,
     make_position,
 )
@@ -63,7 +65,7 @@ _warned_ids: set[str] = set()
 
 
 @suggest_keywords("change_feed", "get", "get_many", "push_file", "push_many", "push_table", "read")
-class Topic(HidesInternals, AsyncTopicMethods, ReleasedTableReads):
+class Topic(HidesInternals, TableSource):
     """A thread-safe handle for one topic. It is bound to the topic's `id`, not to a name that may be reused.
 
     After a correction of some rows, its next push or read of the whole topic moves it to the corrected topic.
@@ -256,6 +258,14 @@ class Topic(HidesInternals, AsyncTopicMethods, ReleasedTableReads):
             atomic=atomic,
             delay=delay,
         )
+
+    async def apush(self, value: Any, **options: Any) -> Position:
+        """The awaitable form of `push`. Cancelling it does not undo the push."""
+        return await in_thread(lambda: self.push(value, **options))
+
+    async def apush_many(self, values: Sequence[Any], **options: Any) -> Positions:
+        """The awaitable form of `push_many`. Cancelling it does not undo the push."""
+        return await in_thread(lambda: self.push_many(values, **options))
 
     def push_table(
         self,
@@ -596,3 +606,30 @@ class Topic(HidesInternals, AsyncTopicMethods, ReleasedTableReads):
     def unpause(self) -> None:
         """Resumes delivery by the topic's channels."""
         self._channels_log().set_paused(False)
+
+    # The reads that release 0.4.0 offered to connectors
+
+    def read_latest(
+        self,
+        start: Any,
+        end: Any,
+        columns: Sequence[str] | None,
+        metadata: Sequence[str] | None,
+        partitions: Sequence[int] | None,
+        on_data_loss: str,
+        times: Mapping[int, int] | None = None,
+    ) -> pa.RecordBatchReader:
+        scan = Scan(self, start, end, columns, metadata, partitions, current=True, skip=skips_loss(on_data_loss))
+        return open_scan(self._ending_at(scan, end, times) if times else scan)[1]
+
+    def table_parts(
+        self, start: Any, end: Any, last: Any, chosen: Sequence[int], skip: bool, times: Mapping[int, int]
+    ) -> dict[int, TablePart]:
+        scan = self._ending_at(Scan(self, start, end, partitions=chosen, current=True, skip=skip), last, times)
+        return {each.rows.partition: each.rows for each in plan(scan, LogAccess(self, skip))}
+
+    def _ending_at(self, scan: Scan, last: Any, times: Mapping[int, int]) -> Scan:
+        """Ends a scan at the offsets `last`, and at any producer times."""
+        offsets, lasts = self.offsets(), self.resolve(last, end=True)
+        ends = {each.partition: (lasts[each.partition], each.lineage) for each in offsets}
+        return replace(scan, end={p: iso(us) for p, us in times.items()} or scan.end, ends=ends)

@@ -1,0 +1,15 @@
+"""What handles and stages know about their store."""
+
+from __future__ import annotations
+
+from typing import Protocol
+
+
+class StoreState(Protocol):
+    id: str
+    location: str  # the directory or URL, for messages
+    identity: str  # equal for two open stores exactly when they share their consumers
+    read_only: bool
+
+    def check_open(self, write: bool = False) -> None:
+        """Raises StoreClosed or, with `write`, StoreReadOnly."""

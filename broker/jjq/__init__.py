@@ -56,18 +56,18 @@ from jjq.errors import (
 if _typing.TYPE_CHECKING:
     from types import ModuleType
 
-    from jjq.api.accumulator import PushFuture
-    from jjq.api.channel import Channel, Delivery
-    from jjq.api.groups import GroupInfo, GroupMember, GroupPartition
-    from jjq.api.producer import Producer
-    from jjq.api.pubsub import PubSub
-    from jjq.api.read_point import ReadPoint
-    from jjq.api.stage import Stage
-    from jjq.api.subscriber import Subscriber
+    from jjq.access.read_point import ReadPoint
+    from jjq.access.stage import Stage
+    from jjq.access.topic_log import TopicReader
+    from jjq.api.consume.channel import Channel, Delivery
+    from jjq.api.consume.groups import GroupInfo, GroupMember, GroupPartition
+    from jjq.api.consume.pubsub import PubSub
+    from jjq.api.consume.subscriber import Subscriber
+    from jjq.api.produce.accumulator import PushFuture
+    from jjq.api.produce.producer import Producer
     from jjq.api.topic import Topic
-    from jjq.api.topic_log import TopicReader
-    from jjq.base.versions import Version
     from jjq.config import TopicConfig
+    from jjq.history.versions import Version
     from jjq.model import (
         ChannelCounts,
         Commit,

@@ -1,4 +1,4 @@
-"""Keeps the module paths of release 0.1.0 importable. An alias loads its targets on first use."""
+"""Keeps released module paths importable. An alias loads its targets on first use."""
 
 from __future__ import annotations
 
@@ -10,17 +10,28 @@ from typing import Any
 
 # Released path: the modules that now hold its names, searched in order.
 ALIASES: dict[str, tuple[str, ...]] = {
-    "jjq.batch": ("jjq.api.accumulator",),
-    "jjq.channel": ("jjq.api.channel",),
+    "jjq.batch": ("jjq.api.produce.accumulator",),
+    "jjq.channel": ("jjq.api.consume.channel",),
     "jjq.clock": ("jjq.base.clock",),
     "jjq.hints": ("jjq.base.suggestions",),
-    "jjq.objects": ("jjq.api.objects", "jjq.model"),
-    "jjq.producer": ("jjq.api.producer",),
-    "jjq.pubsub": ("jjq.api.pubsub",),
-    "jjq.staging": ("jjq.api.stage",),
-    "jjq.subscriber": ("jjq.api.subscriber",),
+    "jjq.objects": ("jjq.access.objects", "jjq.model"),
+    "jjq.producer": ("jjq.api.produce.producer",),
+    "jjq.pubsub": ("jjq.api.consume.pubsub",),
+    "jjq.staging": ("jjq.access.stage",),
+    "jjq.subscriber": ("jjq.api.consume.subscriber",),
     "jjq.topic": ("jjq.api.topic",),
     "jjq.values": ("jjq.base.checks",),
+    # Release 0.10.0 defined public classes here. Pickles name these paths, as do imports that an editor has added.
+    "jjq.api.accumulator": ("jjq.api.produce.accumulator",),
+    "jjq.api.channel": ("jjq.api.consume.channel",),
+    "jjq.api.groups": ("jjq.api.consume.groups",),
+    "jjq.api.producer": ("jjq.api.produce.producer",),
+    "jjq.api.pubsub": ("jjq.api.consume.pubsub",),
+    "jjq.api.read_point": ("jjq.access.read_point",),
+    "jjq.api.stage": ("jjq.access.stage",),
+    "jjq.api.subscriber": ("jjq.api.consume.subscriber",),
+    "jjq.api.topic_log": ("jjq.access.topic_log",),
+    "jjq.base.versions": ("jjq.history.versions",),
 }
 
 

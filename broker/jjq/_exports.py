@@ -7,23 +7,23 @@ import importlib
 import sys
 from typing import Any
 
-import jjq.api.open_producers  # registers its exit handler before the program's, so that it runs after them
+import jjq.api.produce.open_producers  # registers its exit handler before the program's, so that it runs after them
 import jjq.base.clock  # noqa: F401 - keeps the real clock before a test can replace it
 from jjq._aliases import ALIASES
 from jjq.base.imports import late_import
 
 _NAMES_BY_MODULE = {
-    "api.accumulator": "PushFuture",
-    "api.channel": "Channel Delivery",
-    "api.groups": "GroupInfo GroupMember GroupPartition",
-    "api.producer": "Producer",
-    "api.pubsub": "PubSub",
-    "api.read_point": "ReadPoint",
-    "api.stage": "Stage",
-    "api.subscriber": "Subscriber",
+    "api.produce.accumulator": "PushFuture",
+    "api.consume.channel": "Channel Delivery",
+    "api.consume.groups": "GroupInfo GroupMember GroupPartition",
+    "api.produce.producer": "Producer",
+    "api.consume.pubsub": "PubSub",
+    "access.read_point": "ReadPoint",
+    "access.stage": "Stage",
+    "api.consume.subscriber": "Subscriber",
     "api.topic": "Topic",
-    "api.topic_log": "TopicReader",
-    "base.versions": "Version",
+    "access.topic_log": "TopicReader",
+    "history.versions": "Version",
     "config": "TopicConfig",
     "model": "ChannelCounts Commit ConsumerInfo ObjectInfo PartitionLag PartitionOffsets Position PositionRange "
     "Positions Record SegmentInfo Slice StagedFile TopicOffsets WriterInfo",

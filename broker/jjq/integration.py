@@ -8,54 +8,13 @@ from __future__ import annotations
 import os
 from typing import TYPE_CHECKING, Any
 
+from jjq.access.erased_times import erased_times
+from jjq.access.kept_offsets import resume_at
+from jjq.access.read_point import last_emptied, last_redacted
+from jjq.access.row_keys import record_keys
 from jjq.api import table_names
-from jjq.api.appending_stage import AppendingStage
-from jjq.api.erased_times import erased_times
-from jjq.api.kept_offsets import resume_at
-from jjq.api.read_point import last_emptied, last_redacted
-from jjq.api.row_keys import record_keys
-from jjq.api.tables.as_of import ends_as_of
-from jjq.api.tables.change_feed import CHANGE_TYPE, INSERT, check_feed, read_feed
-from jjq.api.tables.dividing import Divided, divide, plan_pieces
-from jjq.api.tables.feed_commits import (
-    COMMIT_SOURCES,
-    COMMIT_TYPES,
-    CommitColumns,
-    check_commit_columns,
-    check_version_order,
-    ending_offsets,
-    resolve_times,
-    starting_offsets,
-    versions_after,
-    whole_version_ends,
-)
-from jjq.api.tables.history import check_feed_start, check_history, emptied_at, warn_of_inexact_feed
-from jjq.api.tables.latest import check_placement, read_before, warn_of_ordinary_marker
-from jjq.api.tables.past import topic_to_read_at, version_of
-from jjq.api.tables.planning import (
-    check_keys_stay,
-    check_parts,
-    following_bases,
-    lookup_parts,
-    plan_first_batch,
-    refuse_omitted_base,
-    stream_starts,
-    warn_of_omitted_base,
-)
-from jjq.api.tables.reading import read_latest, read_parts
-from jjq.api.tables.scan import Part, Scan
-from jjq.api.tables.source import LogAccess
+from jjq.api.produce.appending_stage import AppendingStage
 from jjq.api.views import Views, find_view
-from jjq.api.writes.corrections import Correction
-from jjq.api.writes.edits import EditRecords
-from jjq.api.writes.losses import check_losses, warn_of_unknown_read
-from jjq.api.writes.overwrites import Overwrite, plan_overwrite
-from jjq.api.writes.partition_values import matching_values
-from jjq.api.writes.plan import ALL_ROWS, Admitted, Append, ChangeRows, Swap, WritePlan, WriterBatch, plan_append
-from jjq.api.writes.preconditions import APPEND_ONLY, Precondition, check_may_change
-from jjq.api.writes.provenance import Provenance
-from jjq.api.writes.rebasing import rebase
-from jjq.api.writes.target import DATABASE_BYTES, Owner
 from jjq.backends import preload
 from jjq.base.background import overlapped
 from jjq.base.backoff import Backoff
@@ -63,11 +22,8 @@ from jjq.base.checks import counted, reject_tilde, short_repr, unique
 from jjq.base.clock import format_duration, host, parse_instant, to_us
 from jjq.base.names import is_hidden
 from jjq.base.offset_ranges import behind
-from jjq.base.run_ids import PER_TABLE, RunId, run_with_call
 from jjq.base.suggestions import did_you_mean
 from jjq.base.urls import is_connection_string, is_database_url, without_password
-from jjq.base.versions import ANY_VERSION, Change
-from jjq.base.versions import UNKNOWN as UNKNOWN_REPLACEMENT
 from jjq.client.detached import DetachedTopic
 from jjq.columns import compute
 from jjq.columns.casting import cast, conform, convertible
@@ -96,8 +52,52 @@ from jjq.filters.pruning import Filter, intersect
 from jjq.format.fields import leaf_paths, name_of, narrowed
 from jjq.format.sealed import SEALED_BATCH_BYTES
 from jjq.format.statistics import Bounds
+from jjq.history.run_ids import PER_TABLE, RunId, run_with_call
+from jjq.history.versions import ANY_VERSION, Change
+from jjq.history.versions import UNKNOWN as UNKNOWN_REPLACEMENT
 from jjq.model import TablePart, TableRead, TableSnapshot, check_name, visible_name
 from jjq.pipe_settings import Decoding
+from jjq.plans.corrections import Correction
+from jjq.plans.edits import EditRecords
+from jjq.plans.losses import check_losses, warn_of_unknown_read
+from jjq.plans.overwrites import Overwrite, plan_overwrite
+from jjq.plans.partition_values import matching_values
+from jjq.plans.plan import ALL_ROWS, Admitted, Append, ChangeRows, Swap, WritePlan, WriterBatch, plan_append
+from jjq.plans.preconditions import APPEND_ONLY, Precondition, check_may_change
+from jjq.plans.provenance import Provenance
+from jjq.plans.rebasing import rebase
+from jjq.plans.target import DATABASE_BYTES, Owner
+from jjq.scans.as_of import ends_as_of
+from jjq.scans.change_feed import CHANGE_TYPE, INSERT, check_feed, read_feed
+from jjq.scans.dividing import Divided, divide, plan_pieces
+from jjq.scans.feed_commits import (
+    COMMIT_SOURCES,
+    COMMIT_TYPES,
+    CommitColumns,
+    check_commit_columns,
+    check_version_order,
+    ending_offsets,
+    resolve_times,
+    starting_offsets,
+    versions_after,
+    whole_version_ends,
+)
+from jjq.scans.history import check_feed_start, check_history, emptied_at, warn_of_inexact_feed
+from jjq.scans.latest import check_placement, read_before, warn_of_ordinary_marker
+from jjq.scans.past import topic_to_read_at, version_of
+from jjq.scans.planning import (
+    check_keys_stay,
+    check_parts,
+    following_bases,
+    lookup_parts,
+    plan_first_batch,
+    refuse_omitted_base,
+    stream_starts,
+    warn_of_omitted_base,
+)
+from jjq.scans.reading import read_latest, read_parts
+from jjq.scans.scan import Part, Scan
+from jjq.scans.source import LogAccess
 from jjq.store import Store
 from jjq.system.platform import boot_id
 

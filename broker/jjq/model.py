@@ -14,7 +14,6 @@ import pyarrow as pa
 
 from jjq._ranges import PositionRange as PositionRange
 from jjq.base.checks import unique
-from jjq.base.instances import to_instance
 from jjq.base.names import DRAFT as DRAFT
 from jjq.base.names import check_name as check_name
 from jjq.base.names import check_named as check_named
@@ -24,8 +23,9 @@ from jjq.base.names import is_replaced as is_replaced
 from jjq.base.names import replaced_name as replaced_name
 from jjq.base.names import visible_name as visible_name
 from jjq.base.pickling import loads_older_pickles
-from jjq.base.swap_record import SwapRecord
+from jjq.classes.instances import to_instance
 from jjq.errors import InvalidArgument
+from jjq.history.swap_record import SwapRecord
 
 EPHEMERAL = "#ephemeral"
 SWAP = "swap"  # an entry beside the stored settings of a topic that is hidden or has changed its name

@@ -14,8 +14,8 @@ import pyarrow as pa
 import pytest
 
 import jjq
-from jjq.api.accumulator import PushFuture
-from jjq.api.producer import Producer
+from jjq.api.produce.accumulator import PushFuture
+from jjq.api.produce.producer import Producer
 from jjq.system import files
 
 

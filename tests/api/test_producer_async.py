@@ -6,8 +6,8 @@ import threading
 import pytest
 
 import jjq
-from jjq.api import accumulator
-from jjq.api import producer as producer_module
+from jjq.api.produce import accumulator
+from jjq.api.produce import producer as producer_module
 
 
 @pytest.fixture

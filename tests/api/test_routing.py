@@ -6,8 +6,8 @@ from types import SimpleNamespace
 import pyarrow as pa
 import pytest
 
-from jjq.api.partitioning import split
-from jjq.api.topic_state import partition_of
+from jjq.access.partitioning import split
+from jjq.access.topic_state import partition_of
 
 
 def routed(keys, partitions, default=0):

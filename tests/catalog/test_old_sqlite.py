@@ -102,7 +102,7 @@ def test_minimum_version_passes_the_consumer_tests(executable_dir):
         "tests/contract/test_channel.py",
         "tests/contract/test_subscriber.py",
         "tests/contract/test_restored_cursors.py",
-        "tests/engine/consume/test_channel_ordered.py",
+        "tests/engine/channels/test_channel_ordered.py",
     ]
     assert_pass_on_minimum_version(executable_dir, *tests)
 

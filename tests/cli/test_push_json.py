@@ -6,7 +6,7 @@ from decimal import Decimal
 import pyarrow as pa
 import pytest
 
-from jjq.api.topic_state import partition_of
+from jjq.access.topic_state import partition_of
 from jjq.loading.options import InputError
 from tests.support.cli import Cli
 from tests.support.loading import load

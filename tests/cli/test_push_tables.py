@@ -8,7 +8,7 @@ import pyarrow as pa
 import pytest
 from pyarrow import csv, parquet
 
-from jjq.api.topic_state import partition_of
+from jjq.access.topic_state import partition_of
 from tests.support.cli import Cli
 from tests.support.pushed import COLUMNS, FLAT, ROWS, SCHEMA, records
 

@@ -95,6 +95,14 @@ def test_released_pickles_equal_the_same_values_built_today(release: Release) ->
     assert {path: pickle.loads(base64.b64decode(released[path]["pickle"])) for path in expected} == expected
 
 
+@pytest.mark.slow
+def test_public_classes_import_from_the_modules_that_defined_them_in_0_10() -> None:
+    script = "import jjq; print(*(f'{getattr(jjq, name).__module__}:{name}' for name in jjq.__all__ if name != 'open'))"
+    paths = V0_10.python("-c", script).split()
+    assert "jjq.api.producer:Producer" in paths
+    assert [pkgutil.resolve_name(path) for path in paths] == [getattr(jjq, path.split(":")[1]) for path in paths]
+
+
 def test_every_picklable_public_class_has_a_recording(tmp_path: Path) -> None:
     """A class that is not released yet needs a value in `names.examples`, which the next release then records."""
 

@@ -7,7 +7,7 @@ from hypothesis import strategies as st
 from pyspark.sql.types import StringType, StructField, StructType, VariantType
 
 import jjq
-from jjq.api.writes import deletes
+from jjq.plans import deletes
 from pyspark_jjq.session_tables import defined
 from tests.support import readers
 from tests.support.writers import LATE_TASK, micro_batch, run_tasks, sink

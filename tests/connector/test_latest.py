@@ -12,7 +12,7 @@ from pyspark.sql.datasource import LessThan
 from pyspark.sql.types import LongType, StringType, StructField, StructType
 
 import jjq
-from jjq.api.topic_state import partition_of
+from jjq.access.topic_state import partition_of
 from pyspark_jjq.read import planning
 from tests.support.cold import maintain
 from tests.support.readers import advance, batch, drain, rows, source, stream

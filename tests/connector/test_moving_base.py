@@ -7,7 +7,7 @@ import pyarrow as pa
 import pytest
 
 import jjq
-from jjq.api.tables import planning
+from jjq.scans import planning
 from pyspark_jjq.read import reader as batch_reader
 from tests.support.readers import stream
 from tests.support.tables import eager_snapshots, pass_history  # noqa: F401

@@ -8,7 +8,7 @@ import pytest
 from pyspark.sql import types as t
 
 import jjq
-from jjq.api.writes.partition_values import distinct_values, matching_values
+from jjq.plans.partition_values import distinct_values, matching_values
 from pyspark_jjq.write.partition_columns import PARTITIONED_BY, SESSION_MODE
 from tests.connector.test_catalog import ID, NAME, Adapter
 from tests.connector.test_rewrites import ROW, SCHEMA, rows

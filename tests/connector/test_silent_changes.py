@@ -8,8 +8,8 @@ import pytest
 
 import jjq
 from jjq.api.features import Features
-from jjq.api.writes.corrections import EVERY_ROW, Correction
 from jjq.client.connection import Connection
+from jjq.plans.corrections import EVERY_ROW, Correction
 from pyspark_jjq.options.parse import parse_sink
 from pyspark_jjq.stores import open_store
 from tests.support.brokers import serving

@@ -10,7 +10,7 @@ import pytest
 
 import jjq
 from jjq.directory.archive import policy
-from jjq.engine.consume.channel import EngineChannel
+from jjq.engine.channels.channel import EngineChannel
 from jjq.engine.consume.subscriber import EngineSubscriber
 from jjq.engine.maintenance import scheduler
 from tests.support.cold import maintain

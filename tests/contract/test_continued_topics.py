@@ -11,11 +11,11 @@ import pyarrow as pa
 import pytest
 
 import jjq
-from jjq.api.writes.overwrites import plan_overwrite
-from jjq.api.writes.plan import Swap
-from jjq.api.writes.provenance import Provenance
 from jjq.engine import continuation
 from jjq.filters.predicates import Junction
+from jjq.plans.overwrites import plan_overwrite
+from jjq.plans.plan import Swap
+from jjq.plans.provenance import Provenance
 from tests.contract.test_edits import start as start_edits
 
 

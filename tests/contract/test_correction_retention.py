@@ -5,9 +5,9 @@ import random
 import pytest
 
 import jjq
-from jjq.api.writes import keeping
 from jjq.base.clock import now_us
 from jjq.config import DAY_US
+from jjq.plans import keeping
 from tests.contract.test_kept_segments import ROWS, add_segment, contents, day, load
 from tests.support.cold import maintain_at
 

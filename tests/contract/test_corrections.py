@@ -8,9 +8,9 @@ import pyarrow as pa
 import pytest
 
 import jjq
-from jjq.api.tables import source
-from jjq.api.writes import copies
 from jjq.base.clock import from_us
+from jjq.plans import copies
+from jjq.scans import source
 from tests.readers.model import moment
 from tests.support.tables import eager_snapshots, pass_history  # noqa: F401
 

@@ -9,8 +9,8 @@ import pyarrow as pa
 import pytest
 
 import jjq
-from jjq.api.writes.partition_values import distinct_values, matching_values
 from jjq.integration import Overwrite, Provenance, WriterBatch
+from jjq.plans.partition_values import distinct_values, matching_values
 from tests.contract.test_write_plans import create, failed_precondition, start, table
 from tests.contract.test_write_plans import load as static
 

@@ -6,10 +6,10 @@ import pyarrow as pa
 import pytest
 
 import jjq
-from jjq.api.writes import corrections
-from jjq.base.continuation import Continuation
 from jjq.catalog.continuations import mark_key
 from jjq.engine import continuation
+from jjq.history.continuation import Continuation
+from jjq.plans import corrections
 from tests.contract.test_continued_topics import (  # noqa: F401
     after,
     before_swap,

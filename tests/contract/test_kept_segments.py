@@ -8,8 +8,8 @@ import pytest
 
 import jjq
 from jjq.api.features import Features
-from jjq.api.writes import keeping
-from jjq.api.writes.copies import Records
+from jjq.plans import keeping
+from jjq.plans.copies import Records
 from tests.contract.test_edits import start as start_edits
 
 METADATA = ["_partition", "_offset", "_timestamp", "_key", "_headers"]

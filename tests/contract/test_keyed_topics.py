@@ -11,7 +11,7 @@ import pyarrow as pa
 import pytest
 
 import jjq
-from jjq.api.topic_state import partition_of
+from jjq.access.topic_state import partition_of
 
 
 @dataclass

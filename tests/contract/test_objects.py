@@ -10,7 +10,7 @@ import pyarrow as pa
 import pytest
 
 import jjq
-from jjq.api.objects import HEADER
+from jjq.access.objects import HEADER
 from tests.support.messages import mentioning
 
 LARGE = os.urandom(1 << 20) * 9 + b"and a bit"  # several pieces

@@ -12,8 +12,8 @@ import pyarrow as pa
 import pytest
 
 import jjq
-from jjq.api.accumulator import PushFuture
-from jjq.api.topic_state import partition_of
+from jjq.access.topic_state import partition_of
+from jjq.api.produce.accumulator import PushFuture
 from tests.support.messages import mentioning
 from tests.support.partitions import Reopen, elsewhere, grow, topic  # noqa: F401
 

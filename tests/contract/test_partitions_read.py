@@ -138,8 +138,8 @@ def test_consumers_include_partitions_added_just_after_their_start_was_resolved(
         grow(elsewhere, topic.partitions + 1)
         return places
 
-    for module in ("subscriber_admin", "channel_admin"):
-        monkeypatch.setattr(f"jjq.engine.consume.{module}.resolve_positions", late)
+    for module in ("consume.subscriber_admin", "channels.admin"):
+        monkeypatch.setattr(f"jjq.engine.{module}.resolve_positions", late)
     subscriber = store.create_subscriber("t", "s", start="latest")
     assert subscriber.positions() == {0: 2, 1: 2, 2: 0}
     channel = store.channel("t", "c", create=True, start="latest")
@@ -323,7 +323,7 @@ def test_waiting_consumer_is_woken_by_a_record_in_a_new_partition(
 ) -> None:
     """A notification must wake it, not periodic polling."""
     monkeypatch.setattr("jjq.system.notification._SAFETY_S", 3600.0)
-    monkeypatch.setattr("jjq.engine.consume.channel_leaser.CHECK_S", 3600.0)
+    monkeypatch.setattr("jjq.engine.channels.leaser.CHECK_S", 3600.0)
     waiting = begin(store)
     for count in range(3, 15):
         waiter = Waiter(functools.partial(wait, waiting))

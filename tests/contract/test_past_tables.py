@@ -10,7 +10,7 @@ import pyarrow as pa
 import pytest
 
 import jjq
-from jjq.api import partitioning
+from jjq.access import partitioning
 from jjq.catalog.commit_times import pending_at
 from jjq.directory.log.active import ActiveFile
 

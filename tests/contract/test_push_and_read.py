@@ -12,7 +12,7 @@ import pyarrow as pa
 import pytest
 
 import jjq
-from jjq.api.topic_state import partition_of
+from jjq.access.topic_state import partition_of
 from jjq.columns.headers import headers_array, null_headers
 from tests.support.messages import mentioning
 

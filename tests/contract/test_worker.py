@@ -121,7 +121,7 @@ def test_thread_is_not_touched_beyond_its_time_limit(store):
 
 @pytest.mark.slow
 def test_jobs_behind_a_slow_one_go_to_another_worker(store, run, monkeypatch):
-    monkeypatch.setattr("jjq.api.worker._AHEAD_S", 3600.0)  # all of them, however slow the machine is
+    monkeypatch.setattr("jjq.api.consume.worker._AHEAD_S", 3600.0)  # all of them, however slow the machine is
     channel, stolen = jobs(store, 20), []
 
     def handle(delivery):
@@ -395,8 +395,8 @@ def test_no_job_waits_on_its_only_attempt(store):
 
 @pytest.mark.embedded
 def test_job_that_was_received_ahead_is_released_while_a_slow_one_runs(store, monkeypatch):
-    monkeypatch.setattr("jjq.api.worker._AHEAD_S", 3600.0)
-    monkeypatch.setattr("jjq.api.worker._STALE_S", 0.1)
+    monkeypatch.setattr("jjq.api.consume.worker._AHEAD_S", 3600.0)
+    monkeypatch.setattr("jjq.api.consume.worker._STALE_S", 0.1)
     channel, stolen = jobs(store, 3), []
 
     def handle(delivery):

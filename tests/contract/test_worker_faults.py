@@ -14,7 +14,7 @@ import time
 import anyio
 import pytest
 
-from jjq.api import runners
+from jjq.api.consume import runners
 from tests.contract.test_worker import When, jobs, reasons, run  # noqa: F401
 from tests.support.shared import wait_until
 
@@ -41,7 +41,7 @@ def test_job_that_timed_out_on_its_way_is_not_started(store, run, monkeypatch):
 
 
 def test_late_job_starts_once_a_touch_confirms_its_lease(store, run, monkeypatch):
-    monkeypatch.setattr("jjq.api.worker._REPLY_S", 0.0)
+    monkeypatch.setattr("jjq.api.consume.worker._REPLY_S", 0.0)
     channel, seen = jobs(store, 1), []
     run(channel, lambda each: seen.append(each.attempts), stop=When(lambda: seen))
     assert (seen, channel.counts().acked) == ([1], 1)
@@ -49,7 +49,7 @@ def test_late_job_starts_once_a_touch_confirms_its_lease(store, run, monkeypatch
 
 @pytest.mark.embedded
 def test_worker_that_is_cut_off_starts_no_job_that_it_received_ahead(store, run, monkeypatch):
-    monkeypatch.setattr("jjq.api.worker._AHEAD_S", 3600.0)
+    monkeypatch.setattr("jjq.api.consume.worker._AHEAD_S", 3600.0)
     channel, seen, reconnected = jobs(store, 5), [], threading.Event()
     settle, receive, calls = channel._settle, channel._receive, itertools.count()
     monkeypatch.setattr(channel, "_receive", lambda *args: (next(calls) < 2 or reconnected.wait(30)) and receive(*args))
@@ -113,7 +113,7 @@ def test_hanging_job_is_logged_and_becomes_a_dead_letter_while_others_run(store,
 
 @pytest.mark.embedded
 def test_replacement_threads_are_limited_and_concurrency_returns(store, monkeypatch):
-    monkeypatch.setattr("jjq.api.worker._SPARE_THREADS", 2)
+    monkeypatch.setattr("jjq.api.consume.worker._SPARE_THREADS", 2)
     channel, unblock, capacities = jobs(store, 5), threading.Event(), []
 
     def is_done():

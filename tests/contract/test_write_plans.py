@@ -6,8 +6,8 @@ import pyarrow as pa
 import pytest
 
 import jjq
-from jjq.api.writes import inserts
 from jjq.integration import Append, ChangeRows, Column, Correction, OneOf, WriterBatch, plan_append, plan_overwrite
+from jjq.plans import inserts
 
 
 def create(store, name="t", key="id", **settings):

@@ -11,7 +11,7 @@ import pyarrow as pa
 import pytest
 
 import jjq
-from jjq.api.accumulator import PushFuture
+from jjq.api.produce.accumulator import PushFuture
 from tests.support.brokers import Served, serving
 from tests.support.proxy import proxy
 from tests.support.stores import assert_intact

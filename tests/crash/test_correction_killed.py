@@ -6,8 +6,8 @@ import pyarrow as pa
 import pytest
 
 import jjq
-from jjq.api.writes.corrections import Correction
 from jjq.engine.maintenance.run import Maintenance
+from jjq.plans.corrections import Correction
 from jjq.storage.upkeep import STAGED_US
 from jjq.system import files
 from tests.contract.test_kept_segments import contents, load

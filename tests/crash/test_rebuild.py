@@ -12,10 +12,10 @@ import pytest
 
 import jjq
 from jjq.base.clock import now_us
-from jjq.base.run_ids import RunId
 from jjq.directory.log import linking
 from jjq.engine.maintenance.run import Maintenance
 from jjq.errors import DataLoss, WriterConflict
+from jjq.history.run_ids import RunId
 from jjq.recovery import repair
 from jjq.system import files
 from tests.crash.losing import contradict_catalog, damage_catalog, empty_catalog, link, lose_catalog

@@ -7,10 +7,10 @@ import pytest
 from pyarrow import flight
 
 import jjq
-from jjq.api.tables import change_feed
-from jjq.api.tables.source import LogAccess
 from jjq.client import table_stream
 from jjq.engine.change_feed import steps
+from jjq.scans import change_feed
+from jjq.scans.source import LogAccess
 from jjq.server.run import Broker
 from jjq.server.settings import ServerSettings
 from tests.support.costs import WIDTHS, counting

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 import jjq
-from jjq.api.topic_state import partition_of
+from jjq.access.topic_state import partition_of
 from tests.engine.consume.test_subscriber_processes import pop_until
 from tests.support.stores import assert_intact
 

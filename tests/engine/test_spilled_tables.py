@@ -10,9 +10,9 @@ import pyarrow as pa
 import pytest
 
 import jjq
-from jjq.api.tables import latest, source
 from jjq.engine.snapshots import tail_index
 from jjq.format import spill
+from jjq.scans import latest, source
 from tests.support.tables import eager_snapshots, pass_history, scanned, spilling  # noqa: F401
 
 METADATA = ["_partition", "_offset", "_key"]

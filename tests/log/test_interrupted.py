@@ -19,8 +19,8 @@ import pytest
 
 import jjq
 from jjq import Stage
-from jjq.api.accumulator import Batch
-from jjq.api.producer import Producer
+from jjq.api.produce.accumulator import Batch
+from jjq.api.produce.producer import Producer
 from jjq.directory import sqlite
 from jjq.directory.log.active import ActiveFile
 from jjq.directory.log.partition import PartitionLog

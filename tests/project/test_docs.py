@@ -18,16 +18,16 @@ import pytest
 
 import jjq
 from jjq import Stage, model, pipe_settings, reports
-from jjq.api import groups
-from jjq.api.accumulator import PushFuture
-from jjq.api.producer import Producer
-from jjq.base import versions
+from jjq.api.consume import groups
+from jjq.api.produce.accumulator import PushFuture
+from jjq.api.produce.producer import Producer
 from jjq.columns.schema import METADATA_TYPES
 from jjq.config import TopicConfig
 from jjq.directory.log import peer_sync
 from jjq.engine.write import objects
 from jjq.errors import JjqError
 from jjq.format import codec as fmt
+from jjq.history import versions
 from jjq.server.settings import ServerSettings
 from tests.api import reference
 from tests.support.examples import blocks, python_blocks, run_block, statements

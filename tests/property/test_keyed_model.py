@@ -13,11 +13,11 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule, run_state_machine_as_test
 
 import jjq
-from jjq.api.tables import latest
 from jjq.columns.declared_key import declare
 from jjq.columns.row_format import RowFormat
 from jjq.columns.rows import rows_to_columns
 from jjq.integration import read_latest
+from jjq.scans import latest
 from tests.support.cold import evict_everything, maintain
 from tests.support.stores import assert_intact, roll
 from tests.support.tiers import by_tier

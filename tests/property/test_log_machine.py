@@ -22,7 +22,7 @@ from hypothesis.stateful import (
 )
 
 import jjq
-from jjq.api.topic_state import partition_of
+from jjq.access.topic_state import partition_of
 from jjq.directory.log import active
 from jjq.errors import DataLoss, StagedFileMissing, TopicDeleted
 from jjq.model import StagedFile

@@ -12,10 +12,10 @@ from unittest import mock
 
 import pyarrow as pa
 
-from jjq.api.stage import CommitRequest
-from jjq.base.versions import Change as ChangeLabel
+from jjq.access.stage import CommitRequest
 from jjq.engine.continuation import Handover
 from jjq.engine.write import staging
+from jjq.history.versions import Change as ChangeLabel
 from tests.support.cold import evict_everything, maintain
 from tests.support.layouts import new_files, old_files
 from tests.support.stores import roll

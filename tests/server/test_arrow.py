@@ -13,7 +13,7 @@ import pyarrow as pa
 import pytest
 
 import jjq
-from jjq.api.received import append
+from jjq.api.produce.received import append
 from jjq.columns.headers import headers_array, longest_headers
 from jjq.columns.schema import HEADERS, PLAIN
 from jjq.format.flatbuffers import unpacked_bytes

@@ -17,8 +17,8 @@ import pytest
 from pyarrow import flight
 
 import jjq
-from jjq.api.writes.overlaps import as_overwrite
 from jjq.errors import Forbidden, InvalidArgument, JjqError, Unauthorized
+from jjq.plans.overlaps import as_overwrite
 from jjq.server.auth.guard import NEEDS
 from jjq.server.auth.tokens import TokenFile
 from jjq.server.http.app import all_operations

@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from jjq.engine.consume.open_channels import open_channels
+from jjq.engine.channels.open_channels import open_channels
 from tests.support.nsq import nsq_serving, port_of, until
 from tests.support.ports import free_port
 

@@ -7,7 +7,7 @@ import time
 import pytest
 
 import jjq
-from jjq.api import worker
+from jjq.api.consume import worker
 from jjq.base.clock import now_us
 from jjq.server.auth.guard import Guard
 from jjq.server.flight.server import FlightServer

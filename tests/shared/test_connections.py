@@ -272,7 +272,7 @@ def test_a_server_that_withholds_its_identity_still_works(database, bucket):
 
 
 def test_closing_a_channel_does_not_wait_out_an_outage(shared, monkeypatch):
-    monkeypatch.setattr("jjq.engine.consume.channel._CLOSE_S", 0.2)
+    monkeypatch.setattr("jjq.engine.channels.channel._CLOSE_S", 0.2)
     with proxy(shared.database.port) as link, ThreadPoolExecutor(1) as pool:
         store = shared.open(link.port, retry_s=60)
         store.create_topic("t").push(b"a")

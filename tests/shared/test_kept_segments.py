@@ -6,9 +6,9 @@ import pyarrow as pa
 import pytest
 
 import jjq
-from jjq.api.writes import keeping
 from jjq.engine import drafts
 from jjq.engine.continuation import Handover
+from jjq.plans import keeping
 from jjq.storage.bucket.object_client import Client
 from jjq.storage.bucket.object_store import ObjectStore
 from tests.contract.test_kept_segments import add_segment, checksums, contents, day, load

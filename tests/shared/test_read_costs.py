@@ -26,7 +26,7 @@ def topic(request, store):
 def store(shared, monkeypatch):
     recheck_after(monkeypatch, 3600.0)
     monkeypatch.setattr("jjq.engine.consume.subscriber.RECHECK_S", 3600.0)
-    monkeypatch.setattr("jjq.engine.consume.channel_leaser.CHECK_S", 3600.0)
+    monkeypatch.setattr("jjq.engine.channels.leaser.CHECK_S", 3600.0)
     return shared.open()
 
 

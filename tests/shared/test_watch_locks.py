@@ -5,7 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from jjq.engine.consume.channel_leaser import ChannelLeaser
+from jjq.engine.channels.leaser import ChannelLeaser
 from jjq.postgres import watch_locks
 from jjq.postgres.connection import Connection
 from jjq.postgres.notifications import Notifications
@@ -19,7 +19,7 @@ pytestmark = pytest.mark.slow
 def topic(shared, monkeypatch):
     """No timer makes up for a missing notification."""
     for name in (
-        "engine.consume.channel_leaser.CHECK_S",
+        "engine.channels.leaser.CHECK_S",
         "postgres.notifications.SAFETY_POLL_S",
         "postgres.watch_locks.STANDBY_S",
         "postgres.watch_locks.RENEW_S",

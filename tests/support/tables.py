@@ -8,9 +8,9 @@ from unittest import mock
 import pyarrow as pa
 import pytest
 
-from jjq.api.tables import latest, merging
 from jjq.engine.maintenance import snapshots
 from jjq.format import spill
+from jjq.scans import latest, merging
 from jjq.storage import snapshot_writer
 
 

@@ -6,7 +6,7 @@ from functools import partial
 import pytest
 
 import jjq
-from jjq.api.topic_state import partition_of
+from jjq.access.topic_state import partition_of
 from jjq.directory.log.partition import PartitionLog
 from jjq.directory.log.rounds import run
 from jjq.format.codec import NO_PRODUCER

@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 import pyarrow as pa
 
-from jjq.api.topic_state import partition_of
+from jjq.access.topic_state import partition_of
 from jjq.base.clock import to_us
 from tests.support.tables import pass_history
 

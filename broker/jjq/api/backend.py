@@ -9,17 +9,17 @@ from typing import IO, Any, NamedTuple, Protocol
 
 import pyarrow as pa
 
-from jjq.api.channel import Channel
+from jjq.access.stage import CommitRequest, Stage
+from jjq.access.store_state import StoreState
+from jjq.access.topic_log import TopicReader
+from jjq.api.consume.channel import Channel
+from jjq.api.consume.groups import GroupInfo
+from jjq.api.consume.pubsub import PubSub
+from jjq.api.consume.subscriber import Subscriber
 from jjq.api.dry_run import DryRunTopic
 from jjq.api.features import Features
-from jjq.api.groups import GroupInfo
 from jjq.api.pipes import Pipes
-from jjq.api.pubsub import PubSub
-from jjq.api.stage import CommitRequest, Stage
-from jjq.api.store_state import StoreState
-from jjq.api.subscriber import Subscriber
 from jjq.api.topic import Topic
-from jjq.api.topic_log import TopicReader
 from jjq.api.views import Views
 from jjq.errors import JjqError, TopicExists, TopicNotFound
 from jjq.model import (

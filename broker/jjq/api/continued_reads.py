@@ -6,8 +6,8 @@ import contextlib
 import logging
 from collections.abc import Iterator, Mapping, Sequence
 
+from jjq.access.kept_offsets import resume_at
 from jjq.api.backend import Backend
-from jjq.api.kept_offsets import resume_at
 from jjq.api.topic import Topic
 from jjq.errors import TopicDeleted
 from jjq.model import PartitionOffsets, Place, Record, TopicRow

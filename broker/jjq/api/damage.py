@@ -6,8 +6,8 @@ import errno
 from collections.abc import Callable, Iterable
 from typing import Any, TypeVar
 
-from jjq.api.channel import Channel
-from jjq.api.subscriber import Subscriber
+from jjq.api.consume.channel import Channel
+from jjq.api.consume.subscriber import Subscriber
 from jjq.api.topic import Topic
 from jjq.errors import (
     ChannelNotFound,

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any, cast
 
-from jjq.api.append import prepared
-from jjq.api.objects import ObjectRecord, Source
+from jjq.access.append import prepared
+from jjq.access.objects import ObjectRecord, Source
+from jjq.access.topic_log import TopicLog
+from jjq.access.topic_state import TopicState
 from jjq.api.topic import Topic
-from jjq.api.topic_log import TopicLog
-from jjq.api.topic_state import TopicState
 from jjq.base.clock import now_us
 from jjq.config import TopicConfig
 from jjq.format.requests import Append

@@ -6,7 +6,7 @@ import threading
 from abc import ABC, abstractmethod
 from typing import ClassVar, Self
 
-from jjq.api.store_state import StoreState
+from jjq.access.store_state import StoreState
 from jjq.base.awaiting import in_thread
 from jjq.errors import InvalidArgument, StoreClosed, StoreReadOnly
 

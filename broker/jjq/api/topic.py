@@ -11,8 +11,8 @@ from typing import Any
 
 import pyarrow as pa
 
-from jjq.api import append, notebook, polars_scan, row_keys
-from jjq.api.data_loss import (
+from jjq.access import append, row_keys
+from jjq.access.data_loss import (
     check_on_data_loss,
     plan_or_raise,
     plan_skipping_loss,
@@ -20,22 +20,15 @@ from jjq.api.data_loss import (
     resolve_skipping_loss,
     skips_loss,
 )
+from jjq.access.objects import ObjectRecord, Source, record_of
+from jjq.access.topic_log import TopicLog, TopicReader
+from jjq.access.topic_state import Headers, Timestamp
+from jjq.api import notebook, polars_scan
 from jjq.api.handle import HidesInternals
-from jjq.api.objects import ObjectRecord, Source, record_of
-from jjq.api.tables.change_feed import open_feed
-from jjq.api.tables.listing import list_versions, warn_of_newer
-from jjq.api.tables.planning import plan, warn_of_omitted_base
-from jjq.api.tables.reading import lookup, open_scan
-from jjq.api.tables.scan import Scan, check_selection
-from jjq.api.tables.source import LogAccess, TableSource
-from jjq.api.topic_log import TopicLog, TopicReader
-from jjq.api.topic_state import Headers, Timestamp
 from jjq.base.awaiting import in_thread
 from jjq.base.checks import check_int, flag
 from jjq.base.clock import iso, seek_time_us
-from jjq.base.continuation import Copied
 from jjq.base.suggestions import suggest_keywords
-from jjq.base.versions import Version
 from jjq.columns import compute as pc
 from jjq.columns.buffers import Key, key_to_bytes
 from jjq.columns.declared_key import DELETED
@@ -47,6 +40,8 @@ from jjq.errors import InvalidArgument, TopicDeleted
 from jjq.format.projection import output_schema
 from jjq.format.requests import MorePartitions
 from jjq.format.sealed import BATCH_BYTES
+from jjq.history.continuation import Copied
+from jjq.history.versions import Version
 from jjq.model import (
     PartitionOffsets,
     Position,
@@ -59,6 +54,12 @@ from jjq.model import (
     TopicRow,
     make_position,
 )
+from jjq.scans.change_feed import open_feed
+from jjq.scans.listing import list_versions, warn_of_newer
+from jjq.scans.planning import plan, warn_of_omitted_base
+from jjq.scans.reading import lookup, open_scan
+from jjq.scans.scan import Scan, check_selection
+from jjq.scans.source import LogAccess, TableSource
 from jjq.start import check_order
 
 _warned_ids: set[str] = set()

@@ -13,8 +13,6 @@ from pathlib import Path
 
 import pyarrow as pa
 
-from jjq.base.epochs import TopicLineages
-from jjq.base.run_ids import PER_TABLE
 from jjq.catalog import versions
 from jjq.catalog.channels import ChannelState, channel_row, set_append_only
 from jjq.catalog.continuations import numbered_by
@@ -45,6 +43,8 @@ from jjq.catalog.uploads import UploadCatalog
 from jjq.catalog.views import is_view
 from jjq.catalog.writers import FIRST_TABLE, LAST_RESET, known_batch
 from jjq.errors import SubscriberBusy, TopicDeleted
+from jjq.history.epochs import TopicLineages
+from jjq.history.run_ids import PER_TABLE
 from jjq.model import (
     ChannelRow,
     Segment,

@@ -7,11 +7,11 @@ import uuid
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from jjq.base.continuation import Copied
-from jjq.base.swap_record import SwapRecord
 from jjq.catalog.pipes import PipeRow, Progress
 from jjq.catalog.rows import Driver, Statements, topic_row
 from jjq.errors import TopicInUse
+from jjq.history.continuation import Copied
+from jjq.history.swap_record import SwapRecord
 from jjq.model import DRAFT, SWAP, PartitionOffsets, TopicRow, visible_name
 
 _MOVES = ("copy_pause", "copy_letter_entries", "copy_unplaced_references", "move_pipes", "copy_routes_to_target")

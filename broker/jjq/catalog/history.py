@@ -10,13 +10,13 @@ import contextlib
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 
-from jjq.base.continuation import RETENTION_WAITS_US
 from jjq.catalog.garbage import segment_keys
 from jjq.catalog.removal_times import record_removal
 from jjq.catalog.retention import Floor, Waits, floors
 from jjq.catalog.rows import Driver, Statements, add_garbage, segment_values, transaction
 from jjq.catalog.snapshot_rows import drop_snapshots
 from jjq.errors import StagedFileMissing
+from jjq.history.continuation import RETENTION_WAITS_US
 from jjq.model import Segment
 
 

@@ -11,10 +11,10 @@ import operator
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-from jjq.base.epochs import ORIGIN_S
-from jjq.base.versions import UNKNOWN, Change
 from jjq.catalog.rows import MAX_OFFSET, Driver, Statements
 from jjq.config import EMPTIED, has_bases
+from jjq.history.epochs import ORIGIN_S
+from jjq.history.versions import UNKNOWN, Change
 from jjq.model import PartitionOffsets, TopicRow, is_hidden
 
 DAMAGED = -1  # the `starts` of a state in which some end is unknown

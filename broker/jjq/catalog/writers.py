@@ -6,9 +6,9 @@ import json
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from jjq.base.run_ids import RunId
 from jjq.catalog.rows import Driver, Positions, Statements, unpack_positions
 from jjq.errors import Hint, WriterConflict
+from jjq.history.run_ids import RunId
 
 KEPT_BATCHES = 100  # batches remembered per writer
 FIRST_TABLE = "first table "  # prefix of a key in the meta table; see `engine.write.table_writers`

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 import click
 
 from jjq import errors
-from jjq.api.outcomes import REPORTED
+from jjq.access.outcomes import REPORTED
 from jjq.base.urls import hide_passwords
 from jjq.cli.commands import COMPLETE_VARIABLE, root
 from jjq.cli.exits import ERROR, INTERRUPTED, OK, PIPE_CLOSED, TERMINATED, USAGE, Terminated

@@ -13,9 +13,6 @@ import pyarrow as pa
 
 from jjq.api.backend import RedactionStep
 from jjq.api.redaction import check_request, describe_copies, describe_effects, run_steps
-from jjq.api.writes.copies import Records
-from jjq.api.writes.corrections import EVERY_ROW, Correction
-from jjq.api.writes.restoring import Restore
 from jjq.base.checks import short_repr
 from jjq.cli import arguments, output
 from jjq.cli.exits import interrupt_on_sigterm
@@ -31,6 +28,9 @@ from jjq.filters.pruning import Filter
 from jjq.loading.conventions import Conventions
 from jjq.loading.options import ReadOptions
 from jjq.model import check_name
+from jjq.plans.copies import Records
+from jjq.plans.corrections import EVERY_ROW, Correction
+from jjq.plans.restoring import Restore
 
 _name = click.argument("topic")
 

@@ -13,7 +13,7 @@ from typing import IO, Any
 import click
 import pyarrow as pa
 
-from jjq.api.data_loss import ON_DATA_LOSS
+from jjq.access.data_loss import ON_DATA_LOSS
 from jjq.cli import arguments, output
 from jjq.cli.exits import interrupt_on_sigterm
 from jjq.cli.file_options import notifier, warnings_to

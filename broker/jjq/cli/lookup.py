@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 import click
 
-from jjq.api.row_keys import from_text
+from jjq.access.row_keys import from_text
 from jjq.cli.exits import NOTHING, OK
 from jjq.cli.invocation import Invocation
 from jjq.cli.parsing import Command, option

@@ -14,7 +14,7 @@ import click
 import pyarrow as pa
 
 import jjq
-from jjq.api import outcomes
+from jjq.access import outcomes
 from jjq.base.checks import check_int, size
 from jjq.base.properties import cached_property
 from jjq.base.suggestions import command_line

@@ -10,7 +10,7 @@ from typing import Any
 import click
 import pyarrow as pa
 
-from jjq.api.data_loss import ON_DATA_LOSS
+from jjq.access.data_loss import ON_DATA_LOSS
 from jjq.cli import arguments, output
 from jjq.cli.exits import interrupt_on_sigterm
 from jjq.cli.export import FORMATS, Export, rows_of
@@ -54,7 +54,7 @@ def sql(
     A keyed topic has its current rows, and changes.NAME its records. A printed table ends after 1,000 rows. With FILE,
     --format or --json, all rows are written as by `jjq export`.
     """
-    from jjq.api.sql.query import quoted, require_duckdb
+    from jjq.store.sql.query import quoted, require_duckdb
 
     duckdb, export = require_duckdb(), Export(file, file_format, raw=raw, overwrite=overwrite)
     with interrupt_on_sigterm(), warnings_to(notifier(as_json=cli.json)), cli.open() as store:

@@ -12,14 +12,13 @@ from typing import Any
 import click
 
 import jjq
-from jjq.api.data_loss import (
+from jjq.access.data_loss import (
     ON_DATA_LOSS,
     plan_before_loss,
     plan_skipping_loss,
     read_skipping_loss,
     resolve_skipping_loss,
 )
-from jjq.api.tables.planning import warn_of_omitted_base
 from jjq.base.suggestions import command_line
 from jjq.cli import arguments, output
 from jjq.cli.file_options import notifier, warnings_to
@@ -29,6 +28,7 @@ from jjq.cli.records import output_option, record_printer
 from jjq.cli.usage import UsageError
 from jjq.columns.records import METADATA, to_records
 from jjq.model import Record
+from jjq.scans.planning import warn_of_omitted_base
 from jjq.start import check_order
 
 _DEFAULT_COUNT = 10

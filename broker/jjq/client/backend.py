@@ -9,16 +9,16 @@ from typing import IO, Any
 import pyarrow as pa
 
 from jjq import wire
+from jjq.access.stage import CommitRequest, Stage
+from jjq.access.topic_log import TopicReader
 from jjq.api.backend import Backend, RedactionStep
-from jjq.api.channel import MAX_IN_FLIGHT, Channel
+from jjq.api.consume.channel import MAX_IN_FLIGHT, Channel
+from jjq.api.consume.groups import GroupInfo, unpack_group
+from jjq.api.consume.pubsub import PubSub
+from jjq.api.consume.subscriber import Subscriber
 from jjq.api.features import Features, require
-from jjq.api.groups import GroupInfo, unpack_group
 from jjq.api.handle import embedded_only
-from jjq.api.pubsub import PubSub
-from jjq.api.stage import CommitRequest, Stage
-from jjq.api.subscriber import Subscriber
 from jjq.api.topic import Topic
-from jjq.api.topic_log import TopicReader
 from jjq.base.clock import now_us
 from jjq.client import objects, staging
 from jjq.client.channel import RemoteChannel

@@ -14,7 +14,7 @@ from dataclasses import replace
 from typing import Any
 
 from jjq import wire
-from jjq.api.channel import Channel, Delivery
+from jjq.api.consume.channel import Channel, Delivery
 from jjq.api.features import require
 from jjq.base.awaiting import executor, in_thread, with_lock
 from jjq.base.backoff import retrying_until

@@ -18,7 +18,7 @@ import pyarrow as pa
 from pyarrow import flight
 
 from jjq import wire
-from jjq.api import outcomes
+from jjq.access import outcomes
 from jjq.base.backoff import Backoff, retry_limit
 from jjq.base.checks import between
 from jjq.base.forks import register_at_fork

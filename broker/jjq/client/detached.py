@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Sequence
 
 import pyarrow as pa
 
-from jjq.api.topic_state import TopicState
+from jjq.access.topic_state import TopicState
 from jjq.base.clock import now_us
 from jjq.client.direct_read import DirectReader
 from jjq.format.sealed import BATCH_BYTES

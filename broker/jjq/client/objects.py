@@ -11,7 +11,7 @@ import pyarrow as pa
 from pyarrow import flight
 
 from jjq import wire
-from jjq.api import objects
+from jjq.access import objects
 from jjq.client.brokers import Link
 from jjq.client.connection import put_stream
 from jjq.client.session import Session

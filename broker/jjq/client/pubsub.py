@@ -6,7 +6,7 @@ import contextlib
 import threading
 from typing import Any
 
-from jjq.api.pubsub import Message, PubSub
+from jjq.api.consume.pubsub import Message, PubSub
 from jjq.base.patterns import glob
 from jjq.client.handle import RemoteHandle
 from jjq.client.session import Session

@@ -10,7 +10,7 @@ from typing import Any
 import pyarrow as pa
 
 from jjq import wire
-from jjq.api import outcomes
+from jjq.access import outcomes
 from jjq.client.session import Session
 from jjq.columns.row_format import RowFormat
 from jjq.errors import BrokerUnavailable, InvalidArgument, JjqError

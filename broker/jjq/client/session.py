@@ -9,14 +9,14 @@ from collections import deque
 from concurrent.futures import ThreadPoolExecutor
 
 from jjq import wire
+from jjq.access.topic_log import TopicLog
 from jjq.api.features import Features
-from jjq.api.topic_log import TopicLog
 from jjq.base.clock import now_us
-from jjq.base.run_ids import PER_TABLE
 from jjq.client.connection import Connection
 from jjq.client.direct_read import DirectReader
 from jjq.client.log import Streams
 from jjq.errors import InvalidArgument, JjqError, StoreReadOnly
+from jjq.history.run_ids import PER_TABLE
 
 
 class Session:

@@ -10,8 +10,8 @@ import pyarrow as pa
 from pyarrow import flight
 
 from jjq import wire
+from jjq.access.stage import CommitRequest, Stage
 from jjq.api.features import require
-from jjq.api.stage import CommitRequest, Stage
 from jjq.base.backoff import Backoff
 from jjq.client.brokers import Link
 from jjq.client.connection import put_stream

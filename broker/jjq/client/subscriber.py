@@ -10,7 +10,7 @@ from collections import deque
 from typing import Any
 
 from jjq import wire
-from jjq.api.subscriber import Subscriber
+from jjq.api.consume.subscriber import Subscriber
 from jjq.api.topic import Topic
 from jjq.base.awaiting import in_thread, with_lock
 from jjq.client.handle import RemoteHandle

@@ -9,7 +9,6 @@ import pyarrow as pa
 from pyarrow import flight
 
 from jjq import wire
-from jjq.api.tables.change_feed import CHANGE_TYPE, feed_schema
 from jjq.client.address import known_error
 from jjq.client.brokers import Link
 from jjq.client.connection import Connection
@@ -17,6 +16,7 @@ from jjq.client.reading import next_batch
 from jjq.errors import InvalidArgument
 from jjq.format.projection import output_schema
 from jjq.model import TablePart, TableRead
+from jjq.scans.change_feed import CHANGE_TYPE, feed_schema
 
 _KEYS_BYTES = 1 << 20  # of the keys in one ticket, which must fit the broker's limit on requests
 

@@ -13,16 +13,14 @@ import pyarrow as pa
 from pyarrow import flight
 
 from jjq import wire
+from jjq.access.objects import ObjectRecord, Source
+from jjq.access.stage import CommitRequest, Stage
+from jjq.access.topic_log import TopicLog
+from jjq.access.topic_state import TopicState
 from jjq.api.features import require
 from jjq.api.handle import embedded_only
-from jjq.api.objects import ObjectRecord, Source
-from jjq.api.stage import CommitRequest, Stage
-from jjq.api.topic_log import TopicLog
-from jjq.api.topic_state import TopicState
 from jjq.base.checks import MAX_INT
 from jjq.base.clock import now_us
-from jjq.base.continuation import Copied
-from jjq.base.versions import FeedPage, FeedVersion, Version
 from jjq.client import objects, staging, table_stream
 from jjq.client.log import RemoteLog
 from jjq.client.reading import read_ticket
@@ -38,6 +36,8 @@ from jjq.format.projection import output_schema
 from jjq.format.requests import Append, TopicAppend, batch_for
 from jjq.format.sealed import BATCH_BYTES
 from jjq.format.statistics import Bounds, Outline, Test
+from jjq.history.continuation import Copied
+from jjq.history.versions import FeedPage, FeedVersion, Version
 from jjq.model import (
     Commit,
     PartitionOffsets,

@@ -17,10 +17,10 @@ from uuid import UUID
 
 import pyarrow as pa
 
-from jjq.base.annotations import is_path_or_url
 from jjq.base.clock import EARLIEST_US, LATEST_US, timestamp_problem
-from jjq.base.constructors import pydantic_fields, warn_once
-from jjq.base.instances import defaulted_fields
+from jjq.classes.annotations import is_path_or_url
+from jjq.classes.constructors import pydantic_fields, warn_once
+from jjq.classes.instances import defaulted_fields
 from jjq.columns import compute as pc
 from jjq.columns.schema import match_names
 from jjq.errors import SchemaMismatch

@@ -15,8 +15,8 @@ from uuid import UUID
 
 import pyarrow as pa
 
-from jjq.base.annotations import aliased_type, is_path_or_url
 from jjq.base.checks import short_repr
+from jjq.classes.annotations import aliased_type, is_path_or_url
 from jjq.columns.evolution import has_type
 from jjq.columns.frames import is_frame, is_pandas, to_table
 from jjq.columns.schema import MAX_DEPTH, MAX_DIGITS, TIME, TIMESTAMP, check_schema

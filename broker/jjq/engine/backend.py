@@ -10,25 +10,25 @@ from typing import IO, Any
 
 import pyarrow as pa
 
-from jjq.api import successors
+from jjq.access import successors
+from jjq.access.objects import ObjectRecord, Pairs
+from jjq.access.stage import CommitRequest, Stage
+from jjq.access.topic_log import TopicReader
+from jjq.access.topic_state import Timestamp
 from jjq.api.backend import Backend, RedactionStep
-from jjq.api.channel import Channel
-from jjq.api.groups import GroupInfo
-from jjq.api.objects import ObjectRecord, Pairs
-from jjq.api.pubsub import PubSub
-from jjq.api.stage import CommitRequest, Stage
-from jjq.api.subscriber import Subscriber
+from jjq.api.consume.channel import Channel
+from jjq.api.consume.groups import GroupInfo
+from jjq.api.consume.pubsub import PubSub
+from jjq.api.consume.subscriber import Subscriber
 from jjq.api.topic import Topic
-from jjq.api.topic_log import TopicReader
-from jjq.api.topic_state import Timestamp
-from jjq.base.epochs import TopicLineages
 from jjq.base.patterns import glob
 from jjq.catalog.groups import GroupCatalog
 from jjq.catalog.views import ViewCatalog
 from jjq.engine import conditions, drafts, hidden_topics, swap, topics
 from jjq.engine.awaited_ends import AwaitedEnds
-from jjq.engine.consume import channel_admin, feed, groups, subscriber_admin, warming
-from jjq.engine.consume.channel import EngineChannel, all_channels
+from jjq.engine.channels import admin as channel_admin
+from jjq.engine.channels.channel import EngineChannel, all_channels
+from jjq.engine.consume import feed, groups, subscriber_admin, warming
 from jjq.engine.consume.pubsub import EnginePubSub
 from jjq.engine.maintenance.scheduler import MaintenanceScheduler, is_attended, reduce_backlog, release_files_while_open
 from jjq.engine.pipes.admin import EnginePipes
@@ -39,6 +39,7 @@ from jjq.engine.write import ephemeral, objects, staging, table_writers
 from jjq.errors import TopicDeleted
 from jjq.format.requests import Append
 from jjq.format.statistics import Bounds
+from jjq.history.epochs import TopicLineages
 from jjq.model import (
     Commit,
     ObjectInfo,

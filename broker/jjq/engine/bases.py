@@ -12,7 +12,6 @@ from typing import TypeVar
 
 import pyarrow as pa
 
-from jjq.api.tables import latest
 from jjq.api.topic import Topic
 from jjq.base.background import overlapped
 from jjq.columns import compute as pc
@@ -21,6 +20,7 @@ from jjq.engine.snapshots.files import SnapshotFile, Unusable
 from jjq.engine.snapshots.locator import Locator
 from jjq.engine.topic_log import context_of, log_reader
 from jjq.model import TablePart, TableSnapshot
+from jjq.scans import latest
 from jjq.storage.context import Context
 
 Result = TypeVar("Result")

@@ -14,15 +14,11 @@ from collections.abc import Iterable, Iterator, Sequence
 
 import pyarrow as pa
 
-from jjq.api.objects import digests_in
-from jjq.api.read_point import OverwritePoint, ReadPoint, last_emptied
-from jjq.api.stage import CommitRequest
-from jjq.api.tables.history import emptied_at
-from jjq.api.tables.latest import partition_runs
-from jjq.api.writes.preconditions import Precondition
+from jjq.access.objects import digests_in
+from jjq.access.read_point import OverwritePoint, ReadPoint, last_emptied
+from jjq.access.stage import CommitRequest
 from jjq.base.background import overlapped
 from jjq.base.checks import short_repr
-from jjq.base.versions import LOAD, Change
 from jjq.catalog.objects import copy_references
 from jjq.catalog.rows import MAX_OFFSET, Positions, Statements, committed_before
 from jjq.columns import compute as pc
@@ -32,7 +28,11 @@ from jjq.engine.write import overwrites, repeats, staging
 from jjq.errors import CommitConflict, DataLoss, InvalidArgument, StagedFileMissing, StaleChange, TopicDeleted
 from jjq.format.sealed import SEALED_BATCH_BYTES
 from jjq.format.snapshots import erased
+from jjq.history.versions import LOAD, Change
 from jjq.model import NOW, Commit, Slice, StagedFile, TablePart, TableRead
+from jjq.plans.preconditions import Precondition
+from jjq.scans.history import emptied_at
+from jjq.scans.latest import partition_runs
 from jjq.storage.context import Context
 from jjq.storage.contracts import OffsetRange
 from jjq.storage.stage_writer import read_staged
@@ -56,7 +56,7 @@ def commit(context: Context, request: CommitRequest) -> Commit:
     try:
         loads = {point.topic: point.topic_id for point in request.read_at if isinstance(point, OverwritePoint)}
         is_repeat = any(loads.get(file.topic, file.topic_id) != file.topic_id for file in request.staged)
-        if is_repeat and (successors := staging.find_successors(context, request)):  # see api/writes/repeating.py
+        if is_repeat and (successors := staging.find_successors(context, request)):  # see plans/repeating.py
             return staging.commit_moved(context, request, successors, functools.partial(_commit_if_unchanged, context))
         return _commit_if_unchanged(context, request)
     except (CommitConflict, StaleChange, StagedFileMissing) as error:

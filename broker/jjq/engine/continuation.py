@@ -15,12 +15,8 @@ from typing import Any
 
 import pyarrow as pa
 
-from jjq.api.read_point import OverwritePoint
-from jjq.api.tables.history import emptied_at
-from jjq.api.writes.losses import is_compacted
-from jjq.api.writes.preconditions import Precondition, may_expire
+from jjq.access.read_point import OverwritePoint
 from jjq.base.checks import counted, short_repr
-from jjq.base.continuation import Continuation, Copied, first_of_series
 from jjq.catalog import continuations, versions
 from jjq.catalog.removal_times import record_removal
 from jjq.catalog.rows import Driver, Statements
@@ -31,7 +27,11 @@ from jjq.engine.topic_log import open_topic
 from jjq.engine.write import objects, overwrites, staging
 from jjq.engine.write.swap_state import SwapState, check_state
 from jjq.errors import CommitConflict, Hint, InvalidArgument, TopicInUse
+from jjq.history.continuation import Continuation, Copied, first_of_series
 from jjq.model import SWAP, PartitionOffsets, Slice, StagedFile, TopicOffsets, TopicRow, visible_name
+from jjq.plans.losses import is_compacted
+from jjq.plans.preconditions import Precondition, may_expire
+from jjq.scans.history import emptied_at
 from jjq.storage.context import Context
 from jjq.storage.contracts import CommitBatch
 from jjq.storage.stage_writer import read_staged

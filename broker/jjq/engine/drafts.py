@@ -10,18 +10,18 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import cast
 
-from jjq.api.stage import CommitRequest
-from jjq.api.tables.source import LogAccess
+from jjq.access.stage import CommitRequest
 from jjq.api.topic import Topic
-from jjq.api.writes.copies import CARRIED, stage_records
-from jjq.api.writes.keeping import age_group, passes
-from jjq.api.writes.preconditions import Precondition
 from jjq.engine.topic_log import open_topic
 from jjq.engine.write import staging
 from jjq.engine.write.swap_state import SwapState, check_state
 from jjq.errors import DataLoss, InvalidArgument, JjqError, SchemaMismatch
 from jjq.filters.pruning import intersect, spans_of
 from jjq.model import DRAFT, Slice, StagedFile, TablePart, TopicRow, visible_name
+from jjq.plans.copies import CARRIED, stage_records
+from jjq.plans.keeping import age_group, passes
+from jjq.plans.preconditions import Precondition
+from jjq.scans.source import LogAccess
 from jjq.storage.context import Context
 from jjq.storage.kept_files import KeptFile, aged
 

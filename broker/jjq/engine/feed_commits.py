@@ -5,16 +5,16 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping, Sequence
 
-from jjq.api.tables.history import visible_from
 from jjq.base.clock import MINUTE_US
-from jjq.base.versions import FeedPage, FeedVersion
 from jjq.catalog import commit_times, feed_versions
 from jjq.catalog.feed_versions import Row
 from jjq.catalog.rows import MAX_OFFSET
 from jjq.catalog.versions import may_have_lost_versions
 from jjq.engine.past import record_current
 from jjq.errors import StoreError, StoreReadOnly
+from jjq.history.versions import FeedPage, FeedVersion
 from jjq.model import TopicRow
+from jjq.scans.history import visible_from
 from jjq.storage.context import Context
 
 _EARLY_US = 10_000_000  # a write can take its time this long before the previous version is recorded

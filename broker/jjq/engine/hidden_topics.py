@@ -10,7 +10,6 @@ import contextlib
 from collections.abc import Callable
 from typing import Any
 
-from jjq.api.writes.preconditions import discarded_draft
 from jjq.catalog.continuations import mark_key
 from jjq.catalog.pipes import PipeCatalog
 from jjq.catalog.rows import MAX_OFFSET, topic_row
@@ -19,6 +18,7 @@ from jjq.config import DAY_US, GRACE_US
 from jjq.engine import topics
 from jjq.errors import TopicDeleted, TopicNotFound
 from jjq.model import DRAFT, TopicRow, is_hidden, is_replaced, replaced_name, visible_name
+from jjq.plans.preconditions import discarded_draft
 from jjq.storage.context import Context
 from jjq.storage.upkeep import STAGED_US
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 import math
 from dataclasses import replace
 
-from jjq.api.writes.restoring import LIMITS
-from jjq.base.versions import Change
 from jjq.catalog.rows import Statements
 from jjq.config import TopicConfig
 from jjq.engine.early_closes import CLOSED_EARLY, WEIGHTS, weighting
+from jjq.history.versions import Change
 from jjq.model import DRAFT, Segment, TopicRow, is_hidden, is_replaced
+from jjq.plans.restoring import LIMITS
 from jjq.storage.retention import inherit
 
 

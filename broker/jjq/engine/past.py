@@ -8,17 +8,17 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import NamedTuple
 
-from jjq.api.read_point import ReadPoint, last_emptied
-from jjq.api.tables.history import check_replaced, emptied_at, was_away
-from jjq.api.tables.past import find_gap
-from jjq.api.topic_state import TopicState
-from jjq.base.versions import Version
+from jjq.access.read_point import ReadPoint, last_emptied
+from jjq.access.topic_state import TopicState
 from jjq.catalog import versions
 from jjq.catalog.commit_times import has_commit_times, seeks_by_commit, thinned_until
 from jjq.catalog.removal_times import last_removal
 from jjq.engine import hidden_topics
 from jjq.errors import DamagedSegment, StoreError, StoreReadOnly, TopicDeleted
+from jjq.history.versions import Version
 from jjq.model import PastState, TopicRow, visible_name
+from jjq.scans.history import check_replaced, emptied_at, was_away
+from jjq.scans.past import find_gap
 from jjq.start import At
 from jjq.storage.context import Context
 

@@ -7,7 +7,7 @@ A caller that accepts gaps in the offsets can have a partition's base too, as th
 A shared store answers for all positions in two statements. A directory does nothing until a part is used. A read that
 waits gets the ends of followed partitions, and their newest records, from memory.
 
-Reads of ranges and tables are scans, in `api/tables/`. Consumers that have caught up may also bypass this module: they
+Reads of ranges and tables are scans, in `scans/`. Consumers that have caught up may also bypass this module: they
 take batches from `storage/following/` if `is_readable` allows it, and return here after anything unusual.
 """
 

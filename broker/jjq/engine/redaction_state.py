@@ -12,8 +12,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
-from jjq.api.erased_times import ErasedTimes, with_erased_times
-from jjq.api.read_point import last_redacted
+from jjq.access.erased_times import ErasedTimes, with_erased_times
+from jjq.access.read_point import last_redacted
 from jjq.api.topic import Topic
 from jjq.engine.topic_log import context_of
 from jjq.errors import StoreError, TopicDeleted

@@ -6,14 +6,14 @@ from collections.abc import Iterable
 from dataclasses import asdict
 from typing import Any
 
-from jjq.api.channel import Channel
+from jjq.api.consume.channel import Channel
+from jjq.api.consume.subscriber import Subscriber
 from jjq.api.damage import Damaged, describe_existing
-from jjq.api.subscriber import Subscriber
 from jjq.api.topic import Topic
 from jjq.catalog.uploads import Tiers
 from jjq.engine import hidden_topics
+from jjq.engine.channels.channel import all_channels
 from jjq.engine.consume import groups, subscriber_admin
-from jjq.engine.consume.channel import all_channels
 from jjq.engine.maintenance.scheduler import last_run
 from jjq.engine.pipes.admin import EnginePipes
 from jjq.engine.topic_log import all_topics, log_reader

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
-from jjq.base.epochs import epoch_s
 from jjq.catalog.rows import Statements
+from jjq.history.epochs import epoch_s
 from jjq.model import SWAP, PartitionOffsets, TopicRow
 
 

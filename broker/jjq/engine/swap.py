@@ -16,15 +16,8 @@ from typing import Any, NamedTuple
 
 import pyarrow as pa
 
-from jjq.api.read_point import inherit_redaction_time
-from jjq.api.stage import CommitRequest
-from jjq.api.writes.corrections import Correction
-from jjq.api.writes.preconditions import may_copy_again
-from jjq.api.writes.restoring import Restore
-from jjq.api.writes.target import WriteStore
-from jjq.base.continuation import CORRECT, successor_id
-from jjq.base.swap_record import SwapRecord
-from jjq.base.versions import Change
+from jjq.access.read_point import inherit_redaction_time
+from jjq.access.stage import CommitRequest
 from jjq.catalog import continuations, versions
 from jjq.catalog.pipes import PipeRow, inherit_positions
 from jjq.catalog.rows import Driver, Statements, topic_row, update_topic
@@ -54,6 +47,9 @@ from jjq.errors import (
     TopicInUse,
     TopicNotFound,
 )
+from jjq.history.continuation import CORRECT, successor_id
+from jjq.history.swap_record import SwapRecord
+from jjq.history.versions import Change
 from jjq.model import (
     DRAFT,
     EPHEMERAL,
@@ -66,6 +62,10 @@ from jjq.model import (
     replaced_name,
     visible_name,
 )
+from jjq.plans.corrections import Correction
+from jjq.plans.preconditions import may_copy_again
+from jjq.plans.restoring import Restore
+from jjq.plans.target import WriteStore
 from jjq.storage.context import Context
 
 _LATER_PERIODS = 15  # recorded after the first period in which a topic was current; each revert or rename adds one

@@ -9,15 +9,12 @@ from typing import Any
 
 import pyarrow as pa
 
-from jjq.api.objects import ObjectRecord, Source, opened, read_source
-from jjq.api.read_point import table_redacted_at
-from jjq.api.stage import CommitRequest, Stage
-from jjq.api.tables.filtering import read_filtered
+from jjq.access.objects import ObjectRecord, Source, opened, read_source
+from jjq.access.read_point import table_redacted_at
+from jjq.access.stage import CommitRequest, Stage
+from jjq.access.topic_log import TopicLog
+from jjq.access.topic_state import TopicState
 from jjq.api.topic import Topic
-from jjq.api.topic_log import TopicLog
-from jjq.api.topic_state import TopicState
-from jjq.base.continuation import Copied
-from jjq.base.versions import FeedPage, Version
 from jjq.catalog.commit_times import seeks_by_commit
 from jjq.config import has_snapshots
 from jjq.engine import hidden_topics, past, subscriber_moves, topics
@@ -28,6 +25,8 @@ from jjq.engine.write import correction_drafts, ephemeral, objects, staging, tri
 from jjq.errors import JjqError
 from jjq.format.requests import Append, TopicAppend
 from jjq.format.statistics import Outline
+from jjq.history.continuation import Copied
+from jjq.history.versions import FeedPage, Version
 from jjq.model import (
     Commit,
     PartitionOffsets,
@@ -42,6 +41,7 @@ from jjq.model import (
     is_replaced,
     visible_name,
 )
+from jjq.scans.filtering import read_filtered
 from jjq.start import At, Edge, offset_of, parse_for
 from jjq.storage.context import Context
 from jjq.storage.contracts import OffsetRange, PartitionAppender

@@ -11,7 +11,7 @@ from urllib.parse import quote
 
 import pyarrow as pa
 
-from jjq.api.topic_state import TopicState
+from jjq.access.topic_state import TopicState
 from jjq.base.checks import counted
 from jjq.base.suggestions import which
 from jjq.catalog.garbage import segment_keys

@@ -15,13 +15,13 @@ from typing import IO, NamedTuple, Protocol
 
 import pyarrow as pa
 
-from jjq.base.versions import Change
 from jjq.catalog.base import Catalog
 from jjq.catalog.rows import Positions, Statements
 from jjq.errors import DamagedSegment
 from jjq.format.requests import Append, TopicAppend
 from jjq.format.sealed import SealedReader, SealedWriter
 from jjq.format.stream import StreamReader
+from jjq.history.versions import Change
 from jjq.model import PartitionOffsets, Segment, Slice, StagedFile, TableSnapshot, TopicOffsets, TopicRow
 from jjq.reports import VerifyReport
 from jjq.storage.bucket.cold import ColdStore

@@ -9,7 +9,7 @@ import pyarrow as pa
 import pytest
 
 import jjq
-from jjq.api.objects import HEADER, digest_of
+from jjq.access.objects import HEADER, digest_of
 from jjq.base.clock import now_us
 from jjq.directory import storage
 from jjq.directory.log import partition

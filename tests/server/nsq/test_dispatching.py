@@ -3,8 +3,8 @@
 import fcntl
 import threading
 
-from jjq.engine.consume.channel_reader import ChannelReader
-from jjq.engine.consume.open_channels import open_channels
+from jjq.engine.channels.open_channels import open_channels
+from jjq.engine.channels.reader import ChannelReader
 from jjq.server.nsq.session import Session
 from tests.support.nsq import RESPONSE, mpub, pub, until
 
@@ -50,7 +50,7 @@ def test_a_consumer_that_waits_for_storage_holds_up_no_other(broker, monkeypatch
 
 def test_a_deferred_fin_delays_no_message_and_survives_a_disconnection(broker, monkeypatch):
     producer, [consumer] = subscribed(broker, 1)
-    monkeypatch.setattr("jjq.engine.consume.channel_owner.ACK_DELAY_S", 3600)
+    monkeypatch.setattr("jjq.engine.channels.owner.ACK_DELAY_S", 3600)
     for number in range(20):
         assert producer.call(pub("t", b"%d" % number)) == b"OK"
         message = consumer.message()

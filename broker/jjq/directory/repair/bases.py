@@ -7,7 +7,6 @@ from pathlib import Path
 
 import pyarrow as pa
 
-from jjq.api.tables.history import emptied_at
 from jjq.base.clock import now_us
 from jjq.catalog.base import Catalog
 from jjq.catalog.snapshot_rows import add_snapshots
@@ -16,6 +15,7 @@ from jjq.directory.log.salvage import DamagedFile
 from jjq.directory.repair.candidates import RecoveredTopic
 from jjq.directory.segments import PartitionFiles
 from jjq.model import TableSnapshot
+from jjq.scans.history import emptied_at
 
 
 def find_base(

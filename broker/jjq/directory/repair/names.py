@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 from dataclasses import replace
 
-from jjq.base.swap_record import SwapRecord
 from jjq.directory.repair.candidates import RecoveredTopic
 from jjq.directory.topic_file import MOVING
+from jjq.history.swap_record import SwapRecord
 from jjq.model import SWAP, is_hidden, is_replaced, replaced_name, visible_name
 
 

@@ -14,9 +14,7 @@ from pathlib import Path
 
 import pyarrow as pa
 
-from jjq.api.tables.history import emptied_at
 from jjq.base.clock import now_us
-from jjq.base.epochs import epoch_s
 from jjq.catalog.base import Catalog
 from jjq.catalog.continuations import is_marked, mark_key
 from jjq.catalog.rows import PartitionRow
@@ -51,8 +49,10 @@ from jjq.directory.repair.names import assign_names
 from jjq.errors import SchemaMismatch
 from jjq.format.codec import NO_TS, stream_head
 from jjq.format.sealed import file_crc
+from jjq.history.epochs import epoch_s
 from jjq.model import Segment, TableSnapshot, TopicRow, WriterInfo
 from jjq.reports import LostRange, RepairReport
+from jjq.scans.history import emptied_at
 from jjq.storage.reader import LOST
 from jjq.system import files
 

@@ -8,7 +8,6 @@ from collections.abc import Iterator, Mapping, Sequence
 
 import pyarrow as pa
 
-from jjq.api.tables import latest, merging
 from jjq.columns import compute as pc
 from jjq.columns.declared_key import DELETED
 from jjq.engine.change_feed.indexes import indexes_of, search
@@ -20,6 +19,7 @@ from jjq.engine.snapshots.tail_index import TailIndex, scan
 from jjq.filters.pruning import intersect, spans_of
 from jjq.format.snapshots import erased
 from jjq.model import Slice, TablePart, TableSnapshot
+from jjq.scans import latest, merging
 
 _SCAN_BYTES = 16 << 20  # of the rows that are compared with the keys at once
 _GAP_BYTES = 1 << 20  # wanted records that are further apart are read separately

@@ -6,10 +6,10 @@ from collections.abc import Iterator
 
 import pyarrow as pa
 
-from jjq.api.tables.change_feed import CHANGE_TYPE, INSERT
 from jjq.columns import compute as pc
 from jjq.columns.declared_key import DELETED
 from jjq.columns.schema import METADATA_TYPES
+from jjq.scans.change_feed import CHANGE_TYPE, INSERT
 
 _PREIMAGE = "update_preimage"
 

@@ -11,11 +11,11 @@ from collections.abc import Iterator, Sequence
 
 import pyarrow as pa
 
-from jjq.api.tables.latest import Changes
 from jjq.base.forks import register_at_fork
 from jjq.columns import compute as pc
 from jjq.engine.snapshots import tail_index
 from jjq.engine.snapshots.tail_index import TailIndex, scan
+from jjq.scans.latest import Changes
 from jjq.storage.context import Context
 
 _PER_PARTITION = 4

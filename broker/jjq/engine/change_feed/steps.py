@@ -7,9 +7,6 @@ from collections.abc import Iterator
 
 import pyarrow as pa
 
-from jjq.api.tables import history, latest, merging
-from jjq.api.tables.change_feed import feed_schema
-from jjq.api.tables.source import LogAccess
 from jjq.api.topic import Topic
 from jjq.columns import compute as pc
 from jjq.engine.change_feed.earlier import EarlierRecords
@@ -19,6 +16,9 @@ from jjq.engine.snapshots.locator import Locator
 from jjq.errors import DataLoss, Hint
 from jjq.format.sealed import rebatch
 from jjq.model import TablePart, TableRead
+from jjq.scans import history, latest, merging
+from jjq.scans.change_feed import feed_schema
+from jjq.scans.source import LogAccess
 from jjq.storage.context import Context
 
 STEP_BYTES = 16 << 20  # of the records

@@ -1,1 +1,1 @@
-"""Subscribers, channels and publish/subscribe."""
+"""Subscribers, subscriptions and Kafka's groups, and the cursors and live records that channels use too."""

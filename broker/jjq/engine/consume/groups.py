@@ -6,7 +6,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import replace
 from typing import Any
 
-from jjq.api.groups import GroupInfo, GroupMember, GroupPartition
+from jjq.api.consume.groups import GroupInfo, GroupMember, GroupPartition
 from jjq.catalog.groups import GroupState, check_unused, not_found
 from jjq.engine.bases import unread_rows
 from jjq.engine.consume.cursors import resolve_positions

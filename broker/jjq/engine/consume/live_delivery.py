@@ -9,7 +9,7 @@ from __future__ import annotations
 import functools
 import time
 
-from jjq.api.subscriber import Credit
+from jjq.api.consume.subscriber import Credit
 from jjq.api.topic import Topic
 from jjq.engine.consume.live import LiveRecords, live_records
 from jjq.engine.read import is_readable

@@ -9,8 +9,8 @@ import weakref
 from dataclasses import dataclass, field
 from typing import Any
 
+from jjq.api.consume.pubsub import Message, PubSub
 from jjq.api.continued_reads import resumed
-from jjq.api.pubsub import Message, PubSub
 from jjq.api.topic import Topic
 from jjq.base.forks import register_at_fork
 from jjq.base.patterns import glob

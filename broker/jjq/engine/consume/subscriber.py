@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable, Mapping
 from typing import Any, TypeVar
 
-from jjq.api.subscriber import Credit, Subscriber
+from jjq.api.consume.subscriber import Credit, Subscriber
 from jjq.api.topic import Topic
 from jjq.base.awaiting import in_thread, with_lock
 from jjq.catalog.base import fenced

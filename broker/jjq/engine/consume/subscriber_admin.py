@@ -5,7 +5,7 @@ from __future__ import annotations
 import uuid
 from typing import Any
 
-from jjq.api.subscriber import Subscriber
+from jjq.api.consume.subscriber import Subscriber
 from jjq.api.topic import Topic
 from jjq.base.suggestions import which
 from jjq.engine.consume import warming

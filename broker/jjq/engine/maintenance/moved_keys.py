@@ -10,13 +10,13 @@ from collections.abc import Callable
 
 import pyarrow as pa
 
-from jjq.api.tables.history import table_starts
-from jjq.api.topic_state import TopicState
+from jjq.access.topic_state import TopicState
 from jjq.columns import compute as pc
 from jjq.columns.schema import RAW
 from jjq.engine.snapshots import reading
 from jjq.engine.snapshots.locator import Locator
 from jjq.model import TablePart, TableRead
+from jjq.scans.history import table_starts
 
 _VALUE = RAW.names[0]
 _METADATA = ("_key", "_offset")

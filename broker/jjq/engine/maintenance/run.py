@@ -16,7 +16,7 @@ from jjq.base.checks import check_int
 from jjq.catalog.rows import PartitionRow
 from jjq.config import GRACE_US, TopicConfig
 from jjq.engine import early_closes, hidden_topics, inherited_retention
-from jjq.engine.consume import ephemeral_channels
+from jjq.engine.channels import ephemeral as ephemeral_channels
 from jjq.engine.maintenance import retention, time_travel
 from jjq.engine.maintenance.compactor import STEP_ERRORS, Compactor
 from jjq.engine.maintenance.failed_builds import FailedBuilds

@@ -9,7 +9,6 @@ from functools import partial
 
 import pyarrow as pa
 
-from jjq.api.tables import history, latest
 from jjq.base.clock import MINUTE_US
 from jjq.columns import compute as pc
 from jjq.columns.schema import RAW
@@ -22,6 +21,7 @@ from jjq.engine.topic_log import open_topic
 from jjq.errors import DamagedSegment, DataLoss, JjqError
 from jjq.format.codec import NO_TS
 from jjq.model import PartitionOffsets, Slice, TablePart, TableSnapshot, TopicRow
+from jjq.scans import history, latest
 from jjq.storage.context import Context
 from jjq.storage.snapshot_writer import STORED_METADATA, discard, write
 from jjq.storage.upkeep import SYNC_BYTES, Housekeeping, MaintenanceRun

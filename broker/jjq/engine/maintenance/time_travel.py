@@ -6,10 +6,10 @@ import functools
 import json
 
 from jjq.base.clock import MINUTE_US
-from jjq.base.swap_record import SwapRecord
 from jjq.catalog import commit_times, feed_versions
 from jjq.catalog.base import Catalog
 from jjq.catalog.removal_times import record_removal
+from jjq.history.swap_record import SwapRecord
 from jjq.model import SWAP
 
 

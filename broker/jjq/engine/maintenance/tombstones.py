@@ -13,12 +13,12 @@ from typing import NamedTuple
 
 import pyarrow as pa
 
-from jjq.api.tables import latest
 from jjq.api.topic import Topic
 from jjq.base.properties import cached_property
 from jjq.config import TopicConfig, has_bases
 from jjq.engine.bases import rows_of
 from jjq.model import TableSnapshot, TopicRow
+from jjq.scans import latest
 from jjq.storage.context import Context
 
 _KEY = "tombstones"

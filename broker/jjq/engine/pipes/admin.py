@@ -18,7 +18,7 @@ from jjq.catalog.pipes import BLOCKED, Overtaken, PipeCatalog, PipeRow, Progress
 from jjq.columns.evolution import schema_from_text
 from jjq.config import EMPTIED
 from jjq.engine import topics
-from jjq.engine.consume.dead_letter_topics import used_by_channels
+from jjq.engine.channels.dead_letter_topics import used_by_channels
 from jjq.engine.pipes.source import source_offsets, start_positions
 from jjq.engine.topic_log import open_topic
 from jjq.errors import Hint, InvalidArgument, PipeExists

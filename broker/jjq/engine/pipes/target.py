@@ -9,8 +9,8 @@ from typing import Any
 
 import pyarrow as pa
 
-from jjq.api.objects import HEADER as OBJECT
-from jjq.api.objects import digest_of
+from jjq.access.objects import HEADER as OBJECT
+from jjq.access.objects import digest_of
 from jjq.api.topic import Topic
 from jjq.base.clock import format_duration
 from jjq.catalog.pipes import PipeRow
@@ -27,7 +27,7 @@ from jjq.decoding.names import DECLARED, RESCUED, SOURCE, as_declared
 from jjq.decoding.rows import Decoded
 from jjq.decoding.sizes import fixed_bytes
 from jjq.engine import topics
-from jjq.engine.consume.dead_letter_topics import PREFIX
+from jjq.engine.channels.dead_letter_topics import PREFIX
 from jjq.engine.pipes.stored import has_origins
 from jjq.engine.topic_log import find_topic
 from jjq.errors import Hint, InvalidArgument, SchemaMismatch, TopicExists

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 import pyarrow as pa
 
-from jjq.api.stage import CommitRequest, Stage
+from jjq.access.stage import CommitRequest, Stage
 from jjq.api.topic import Topic
 from jjq.catalog.objects import copy_references
 from jjq.catalog.pipes import BLOCKED, MAY_SKIP, Move, Overtaken, PipeCatalog, PipeRow, Progress
@@ -25,7 +25,7 @@ from jjq.decoding.names import RESCUED, SOURCE, Rules
 from jjq.decoding.rows import Decoded
 from jjq.decoding.sizes import TooLarge
 from jjq.decoding.values import reason_of
-from jjq.engine.consume.dead_letter_topics import record_source
+from jjq.engine.channels.dead_letter_topics import record_source
 from jjq.engine.pipes import gaps, rebuild
 from jjq.engine.pipes import target as targets
 from jjq.engine.pipes.mirror import Blocked, Mirror, without_placeholders

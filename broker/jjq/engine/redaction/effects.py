@@ -7,12 +7,12 @@ from typing import Any
 
 import pyarrow as pa
 
-from jjq.api.tables import latest
 from jjq.api.topic import Topic
 from jjq.catalog.pipes import PipeCatalog, Progress
 from jjq.columns import compute as pc
 from jjq.decoding.names import NO_COLUMNS
 from jjq.model import Slice
+from jjq.scans import latest
 from jjq.storage.context import Context
 
 _LISTED = 100  # positions; they are stored with the topic until the redaction ends

@@ -9,7 +9,7 @@ import pyarrow as pa
 from jjq.columns import compute as pc
 from jjq.columns.deferral import NOT_BEFORE, Pairs
 from jjq.columns.headers import headers_array, null_headers
-from jjq.engine.consume.dead_letter_topics import PREFIX
+from jjq.engine.channels.dead_letter_topics import PREFIX
 
 # Producers can set these headers too, so a value is kept only if it has the form that jjq writes.
 _NUMBER, _NAME = re.compile(rb"-?\d{1,19}"), re.compile(rb"[\w.#-]+")

@@ -12,11 +12,10 @@ from dataclasses import replace
 
 import pyarrow as pa
 
+from jjq.access.erased_times import ErasedTimes
+from jjq.access.objects import digests_in
 from jjq.api.backend import RedactionStep
-from jjq.api.erased_times import ErasedTimes
-from jjq.api.objects import digests_in
 from jjq.api.topic import Topic
-from jjq.api.writes.copies import by_partition
 from jjq.catalog.garbage import segment_keys
 from jjq.catalog.pipes import PipeCatalog
 from jjq.catalog.rows import Statements
@@ -34,6 +33,7 @@ from jjq.filters.pruning import intersect
 from jjq.format.projection import output_schema, project
 from jjq.format.sealed import BATCH_BYTES
 from jjq.model import Segment, Slice, is_replaced
+from jjq.plans.copies import by_partition
 from jjq.storage.context import Context
 from jjq.storage.contracts import OffsetRange
 from jjq.storage.rewriter import SegmentWriter

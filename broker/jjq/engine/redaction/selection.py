@@ -8,8 +8,6 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 import pyarrow as pa
 
 from jjq.api.topic import Topic
-from jjq.api.writes.moved_offsets import check_offsets_unmoved
-from jjq.api.writes.preconditions import check_may_change
 from jjq.columns import compute as pc
 from jjq.columns.schema import METADATA_TYPES
 from jjq.config import has_bases
@@ -20,6 +18,8 @@ from jjq.filters.language import parse_where
 from jjq.filters.predicates import paths
 from jjq.filters.pruning import Filter
 from jjq.format.projection import output_schema
+from jjq.plans.moved_offsets import check_offsets_unmoved
+from jjq.plans.preconditions import check_may_change
 
 _MAX_CHARACTERS = 1_000_000  # 25,000 UUIDs
 _METADATA = ("_key", "_headers")

@@ -10,7 +10,6 @@ from collections.abc import Collection, Iterator, Sequence
 
 import pyarrow as pa
 
-from jjq.api.tables.latest import numbers_of
 from jjq.engine.snapshots.caching import cache_on_disk
 from jjq.errors import DamagedSegment
 from jjq.format.projection import columns_of, output_schema, project
@@ -18,6 +17,7 @@ from jjq.format.sealed import SealedReader
 from jjq.format.snapshots import SnapshotIndex
 from jjq.format.statistics import Bounds
 from jjq.model import Slice, TableSnapshot
+from jjq.scans.latest import numbers_of
 from jjq.storage.bucket.reader import ColdReader
 from jjq.storage.context import Context
 

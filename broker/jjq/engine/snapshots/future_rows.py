@@ -10,8 +10,6 @@ from collections.abc import Iterator, Sequence
 
 import pyarrow as pa
 
-from jjq.api.tables import latest
-from jjq.api.tables.merging import merged, working_columns
 from jjq.base.checks import counted, short_repr
 from jjq.base.clock import iso
 from jjq.columns import compute as pc
@@ -19,6 +17,8 @@ from jjq.engine.snapshots.files import SnapshotFile
 from jjq.engine.snapshots.locator import Locator
 from jjq.errors import DataLoss, Hint
 from jjq.model import Slice, TablePart
+from jjq.scans import latest
+from jjq.scans.merging import merged, working_columns
 
 
 def without_future_rows(

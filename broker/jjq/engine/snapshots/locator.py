@@ -7,13 +7,13 @@ import logging
 from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
-from jjq.api.tables import history
-from jjq.api.tables.source import LogAccess
 from jjq.api.topic import Topic
 from jjq.config import GRACE_US
 from jjq.engine.snapshots.files import Unusable
 from jjq.errors import DamagedSegment, DataLoss, JjqError
 from jjq.model import NOW, Slice, TablePart, TableSnapshot
+from jjq.scans import history
+from jjq.scans.source import LogAccess
 from jjq.storage.context import Context
 
 _log = logging.getLogger("jjq.topic")

@@ -12,7 +12,6 @@ from collections.abc import Iterator, Sequence
 
 import pyarrow as pa
 
-from jjq.api.tables import latest
 from jjq.base.background import overlapped
 from jjq.base.forks import register_at_fork
 from jjq.engine.snapshots import tail_index
@@ -22,6 +21,7 @@ from jjq.engine.snapshots.tail_index import Change, TailIndex, TailIndexes
 from jjq.errors import DataLoss
 from jjq.format.snapshots import erased
 from jjq.model import Slice, TablePart
+from jjq.scans import latest
 from jjq.storage.context import Context
 
 _GAP_ROWS = 1024  # wanted records that are further apart are read separately

@@ -9,8 +9,6 @@ from typing import TypeVar
 
 import pyarrow as pa
 
-from jjq.api.tables import latest
-from jjq.api.tables.merging import merged, working_columns
 from jjq.api.topic import Topic
 from jjq.base.background import overlapped
 from jjq.columns import compute as pc
@@ -23,6 +21,8 @@ from jjq.format.projection import output_schema
 from jjq.format.sealed import rebatch
 from jjq.format.statistics import Outline
 from jjq.model import Slice, TablePart, TableRead, TableSnapshot
+from jjq.scans import latest
+from jjq.scans.merging import merged, working_columns
 from jjq.storage.context import Context
 
 _AHEAD_BYTES = 4 << 20  # of each snapshot in object storage that is opened before its turn

@@ -13,8 +13,8 @@ from typing import Any, NamedTuple
 
 import pyarrow as pa
 
-from jjq.api.tables import latest
 from jjq.columns import compute as pc
+from jjq.scans import latest
 
 MAX_BYTES = 128 << 20  # of all tail indexes of a store
 _RUN_RATIO = 8  # each run is more than this many times as long as the next

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import functools
 
-from jjq.api.stage import CommitRequest
+from jjq.access.stage import CommitRequest
 from jjq.catalog.rows import Positions, Statements
 from jjq.catalog.transactions import Overtaken, Phase, TransactionRow, save
 from jjq.engine import topics

@@ -6,12 +6,12 @@ import logging
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 
-from jjq.api.writes.preconditions import Precondition
-from jjq.base.continuation import CORRECT, RETENTION_WAITS_US, Copied
 from jjq.catalog.continuations import is_marked, mark_key
 from jjq.catalog.pipes import PipeCatalog
 from jjq.errors import InvalidArgument, StoreError, TopicInUse
+from jjq.history.continuation import CORRECT, RETENTION_WAITS_US, Copied
 from jjq.model import DRAFT, SWAP, TopicRow, visible_name
+from jjq.plans.preconditions import Precondition
 from jjq.storage.context import Context
 
 _log = logging.getLogger("jjq.topic")

@@ -9,8 +9,8 @@ import contextlib
 import threading
 from collections.abc import Sequence
 
+from jjq.access.topic_state import TopicState
 from jjq.api.topic import Topic
-from jjq.api.topic_state import TopicState
 from jjq.base.checks import counted
 from jjq.catalog.garbage import segment_keys
 from jjq.engine import topics

@@ -17,7 +17,7 @@ from typing import IO, Any
 
 import pyarrow as pa
 
-from jjq.api.objects import HEADER, ObjectRecord
+from jjq.access.objects import HEADER, ObjectRecord
 from jjq.base.checks import counted
 from jjq.base.shortages import raise_if_shortage
 from jjq.catalog.continuations import successor

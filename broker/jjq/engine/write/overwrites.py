@@ -1,13 +1,13 @@
-"""The offsets that a topic's recent overwrites have appended; see `api/writes/overlaps.py`."""
+"""The offsets that a topic's recent overwrites have appended; see `plans/overlaps.py`."""
 
 from __future__ import annotations
 
 import json
 from collections.abc import Mapping
 
-from jjq.api.read_point import OverwritePoint
-from jjq.api.writes.preconditions import Precondition
+from jjq.access.read_point import OverwritePoint
 from jjq.catalog.rows import Driver, Statements
+from jjq.plans.preconditions import Precondition
 
 _KEPT = 16  # earlier overwrites are joined into one, which includes the appends between them
 _REPORTED = 100  # partitions in one error, whose size gRPC limits

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections import Counter
 
-from jjq.api.stage import CommitRequest
+from jjq.access.stage import CommitRequest
 from jjq.base.checks import counted
-from jjq.base.run_ids import RunId
 from jjq.catalog.rows import Positions
 from jjq.catalog.writers import BatchRecord, batch_record, last_batches, reset_advice, topic_ids_in
 from jjq.errors import Hint, WriterConflict
+from jjq.history.run_ids import RunId
 from jjq.model import Commit
 from jjq.storage.context import Context
 

@@ -10,11 +10,9 @@ from typing import Any
 
 import pyarrow as pa
 
-from jjq.api.partitioning import prepare, split
-from jjq.api.stage import CommitRequest, Stage
-from jjq.api.topic_state import TopicState
-from jjq.api.writes.copies import stage_records
-from jjq.base.versions import Change
+from jjq.access.partitioning import prepare, split
+from jjq.access.stage import CommitRequest, Stage
+from jjq.access.topic_state import TopicState
 from jjq.catalog.continuations import successor
 from jjq.catalog.rows import Positions, Statements, committed_before
 from jjq.columns.evolution import merge_schemas, schema_to_text
@@ -23,7 +21,9 @@ from jjq.config import TopicConfig
 from jjq.engine import topics
 from jjq.engine.write.repeats import find_repeat, skip_repeat
 from jjq.errors import JjqError, StagedFileMissing, TopicDeleted
+from jjq.history.versions import Change
 from jjq.model import DRAFT, Commit, MergingFile, StagedFile, StagedRows, TopicRow, is_replaced, visible_name
+from jjq.plans.copies import stage_records
 from jjq.storage.bucket.cold import staged_key
 from jjq.storage.context import Context
 from jjq.storage.contracts import CommitBatch

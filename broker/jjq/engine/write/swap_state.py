@@ -7,12 +7,12 @@ import zlib
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from jjq.api.writes.preconditions import Precondition
-from jjq.base.continuation import CORRECT
-from jjq.base.swap_record import SwapRecord
 from jjq.engine.early_closes import CLOSED_EARLY
 from jjq.errors import Hint
+from jjq.history.continuation import CORRECT
+from jjq.history.swap_record import SwapRecord
 from jjq.model import PartitionOffsets, TopicRow
+from jjq.plans.preconditions import Precondition
 
 
 class SwapState(NamedTuple):

@@ -9,9 +9,9 @@ from __future__ import annotations
 
 import json
 
-from jjq.api.stage import CommitRequest
-from jjq.base.run_ids import PER_TABLE
+from jjq.access.stage import CommitRequest
 from jjq.catalog.writers import FIRST_TABLE, KEPT_BATCHES, topic_ids_in
+from jjq.history.run_ids import PER_TABLE
 from jjq.storage.context import Context
 
 

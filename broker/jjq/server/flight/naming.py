@@ -5,13 +5,13 @@ from __future__ import annotations
 from typing import Any
 
 from jjq import wire
-from jjq.api.tables.listing import list_versions
 from jjq.api.topic import Topic
 from jjq.base.checks import check_int, flag
-from jjq.base.continuation import Copied
-from jjq.base.versions import ANY_VERSION
 from jjq.errors import InvalidArgument
+from jjq.history.continuation import Copied
+from jjq.history.versions import ANY_VERSION
 from jjq.model import PartitionOffsets, TopicOffsets, check_name
+from jjq.scans.listing import list_versions
 from jjq.server.flight.actions import Call, action, listed, named_values, pack_topic
 from jjq.server.flight.staging import staged_files
 from jjq.server.operations import rights

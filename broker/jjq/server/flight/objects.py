@@ -11,7 +11,7 @@ import pyarrow as pa
 from pyarrow import flight
 
 from jjq import wire
-from jjq.api.objects import CHUNK_BYTES, record_of
+from jjq.access.objects import CHUNK_BYTES, record_of
 from jjq.base.checks import short_repr, size_of
 from jjq.columns.buffers import binaries
 from jjq.columns.headers import check_headers

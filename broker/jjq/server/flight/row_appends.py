@@ -6,8 +6,8 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from jjq import wire
-from jjq.api import outcomes
-from jjq.api.received import append_topics, format_of, rows_request
+from jjq.access import outcomes
+from jjq.api.produce.received import append_topics, format_of, rows_request
 from jjq.api.topic import Topic
 from jjq.base.checks import check_int, size_of
 from jjq.errors import InvalidArgument, JjqError, StoreError, TopicDeleted

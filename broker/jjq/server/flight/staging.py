@@ -6,8 +6,8 @@ import threading
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from jjq.api.read_point import OverwritePoint, ReadPoint
-from jjq.api.stage import Stage
+from jjq.access.read_point import OverwritePoint, ReadPoint
+from jjq.access.stage import Stage
 from jjq.base.checks import check_int
 from jjq.errors import InvalidArgument, JjqError, StoreError, TopicDeleted
 from jjq.model import Slice, StagedFile

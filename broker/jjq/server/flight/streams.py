@@ -12,8 +12,8 @@ import pyarrow as pa
 from pyarrow import flight
 
 from jjq import wire
-from jjq.api import outcomes
-from jjq.api.received import append, append_parts, append_value
+from jjq.access import outcomes
+from jjq.api.produce.received import append, append_parts, append_value
 from jjq.api.topic import Topic
 from jjq.base.checks import check_int, counted, flag, short_repr
 from jjq.columns.evolution import holds

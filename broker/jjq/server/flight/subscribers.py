@@ -13,8 +13,8 @@ from operator import index
 from typing import Any
 
 from jjq import wire
-from jjq.api.pubsub import Message, PubSub
-from jjq.api.subscriber import Credit, Subscriber
+from jjq.api.consume.pubsub import Message, PubSub
+from jjq.api.consume.subscriber import Credit, Subscriber
 from jjq.api.topic import Topic
 from jjq.base.checks import check_int, flag, short_repr
 from jjq.errors import InvalidArgument, JjqError, StoreClosed, SubscriberNotFound, TopicNotFound

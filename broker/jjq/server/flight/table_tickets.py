@@ -10,14 +10,14 @@ from typing import Any
 import pyarrow as pa
 
 from jjq import wire
-from jjq.api.tables.change_feed import check_feed, feed_schema
-from jjq.api.tables.feed_commits import MAX_PAGE
 from jjq.api.topic import Topic
 from jjq.base.checks import MAX_INT, check_int, flag, short_repr
 from jjq.columns.schema import MAX_COLUMNS
 from jjq.errors import InvalidArgument
 from jjq.format.projection import output_schema
 from jjq.model import NOW, TablePart, TableRead, check_named
+from jjq.scans.change_feed import check_feed, feed_schema
+from jjq.scans.feed_commits import MAX_PAGE
 from jjq.server.flight.actions import MAX_RANGES, Call, action, listed, texts
 from jjq.server.flight.streams import MAX_TARGET, check_columns, streamed
 

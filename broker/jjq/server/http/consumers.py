@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from jjq.api.channel import MAX_IN_FLIGHT
+from jjq.api.consume.channel import MAX_IN_FLIGHT
 from jjq.base.checks import counted
 from jjq.errors import DeliveryExpired, JjqError, TooManyRequests
 from jjq.server.operations.deliveries import DeliveryTracker

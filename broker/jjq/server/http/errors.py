@@ -7,7 +7,7 @@ import uuid
 from http import HTTPStatus
 from typing import Any
 
-from jjq.api.outcomes import REPORTED
+from jjq.access.outcomes import REPORTED
 from jjq.errors import InvalidArgument, JjqError
 from jjq.server.operations.redaction import without_paths
 from jjq.store import Store

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from jjq.api.topic import Topic
-from jjq.base.epochs import ORIGIN_S, epoch_s
+from jjq.history.epochs import ORIGIN_S, epoch_s
 from jjq.model import PartitionOffsets
 from jjq.server.kafka.codes import Code, KafkaError
 

@@ -11,10 +11,10 @@ from dataclasses import dataclass, field
 
 import pyarrow as pa
 
-from jjq.api.kept_offsets import resume_at
-from jjq.api.tables.history import emptied_at
+from jjq.access.kept_offsets import resume_at
 from jjq.api.topic import Topic
 from jjq.errors import JjqError, TooManyRequests, TopicDeleted
+from jjq.scans.history import emptied_at
 from jjq.server.kafka import idle_epochs
 from jjq.server.kafka.codes import Code, KafkaError
 from jjq.server.kafka.epochs import check_epoch, epoch_of, hold_s

@@ -10,10 +10,10 @@ import contextlib
 import time
 from typing import Any
 
-from jjq.api.tables.history import emptied_at
 from jjq.api.topic import Topic
 from jjq.base.blocking import WouldBlock
 from jjq.errors import JjqError
+from jjq.scans.history import emptied_at
 from jjq.server.kafka import idle_epochs
 from jjq.server.kafka.epochs import epoch_of, is_own
 from jjq.server.kafka.fetch_encoding import encode_recent

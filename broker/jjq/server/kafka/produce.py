@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 
 import pyarrow as pa
 
-from jjq.api import append
+from jjq.access import append
 from jjq.api.topic import Topic
 from jjq.base.background import overlapped
 from jjq.base.blocking import WouldBlock, before_blocking, without_blocking

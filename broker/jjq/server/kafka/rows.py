@@ -7,9 +7,9 @@ from typing import Any
 
 import pyarrow as pa
 
-from jjq.api.partitioning import partition_of_each
+from jjq.access.partitioning import partition_of_each
+from jjq.access.topic_state import partition_of
 from jjq.api.topic import Topic
-from jjq.api.topic_state import partition_of
 from jjq.base.checks import short_repr
 from jjq.columns import compute as pc
 from jjq.columns.declared_key import DELETED, KeyFormat

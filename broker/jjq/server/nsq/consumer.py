@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from typing import Any
 
-from jjq.api.channel import Channel, Delivery
+from jjq.api.consume.channel import Channel, Delivery
 from jjq.errors import ChannelNotFound, TopicNotFound
 from jjq.model import EPHEMERAL
 from jjq.server.auth.guard import Caller

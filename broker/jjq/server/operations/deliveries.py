@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, cast
 
-from jjq.api.channel import Channel, Delivery
+from jjq.api.consume.channel import Channel, Delivery
 from jjq.errors import DeliveryExpired
 from jjq.model import Record
 from jjq.server.operations.internals import EngineChannel

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from jjq.api.groups import GroupInfo
+from jjq.api.consume.groups import GroupInfo
 from jjq.errors import GroupNotFound
 from jjq.server.auth.guard import NEEDS, Caller
 from jjq.server.operations.internals import transactions_of

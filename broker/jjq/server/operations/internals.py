@@ -10,22 +10,21 @@ import contextlib
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from typing import IO, Any, NamedTuple, Protocol
 
+from jjq.access.objects import Pairs
+from jjq.access.topic_state import Timestamp
 from jjq.api.backend import RedactionStep
 from jjq.api.damage import Damaged, describe_existing
-from jjq.api.objects import Pairs
 from jjq.api.topic import Topic
-from jjq.api.topic_state import Timestamp
 from jjq.api.views import Views
-from jjq.base.epochs import TopicLineages
 from jjq.catalog.continuations import successor
 from jjq.catalog.groups import GroupCatalog, GroupState, Membership, SavedMember
 from jjq.catalog.transactions import Overtaken, Phase, TransactionRow
 from jjq.engine.bases import bases_of, first_records, highest_times, may_have_bases
-from jjq.engine.consume import dead_letter_topics
-from jjq.engine.consume.channel import EngineChannel
-from jjq.engine.consume.channel_admin import ACK_TIMEOUT_US
-from jjq.engine.consume.channel_leaser import Receive
-from jjq.engine.consume.dead_letter_topics import AppendOnly
+from jjq.engine.channels import dead_letter_topics
+from jjq.engine.channels.admin import ACK_TIMEOUT_US
+from jjq.engine.channels.channel import EngineChannel
+from jjq.engine.channels.dead_letter_topics import AppendOnly
+from jjq.engine.channels.leaser import Receive
 from jjq.engine.consume.feed import Feed
 from jjq.engine.consume.live import LiveRecords, until_records, wait_for_records
 from jjq.engine.consume.subscriber import EngineSubscriber
@@ -41,6 +40,7 @@ from jjq.engine.write.correction_drafts import mark
 from jjq.engine.write.ephemeral import Holder
 from jjq.format.requests import Append
 from jjq.format.statistics import Bounds
+from jjq.history.epochs import TopicLineages
 from jjq.model import Position, Slice, StagedFile, TopicRow
 from jjq.storage.bucket.object_store import OWNER
 from jjq.storage.bucket.range_cache import CACHE

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from jjq.api.received import check_limit as check_limit
+from jjq.api.produce.received import check_limit as check_limit
 from jjq.base.checks import byte_limit
 from jjq.columns import records
 from jjq.errors import JjqError

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import IO
 
-from jjq.api import objects
+from jjq.access import objects
 from jjq.model import Record
 from jjq.server.auth.guard import NEEDS, Caller
 from jjq.server.operations.internals import internals

@@ -7,11 +7,11 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
-from jjq.api.channel import Channel
+from jjq.api.consume.channel import Channel
 from jjq.api.topic import Topic
 from jjq.base.checks import flag
-from jjq.base.versions import ANY_VERSION, Version
 from jjq.errors import Forbidden, TopicDeleted
+from jjq.history.versions import ANY_VERSION, Version
 from jjq.model import TopicRow, check_name, is_replaced
 from jjq.server.auth.guard import NEEDS, Caller
 from jjq.server.operations.internals import AppendOnly, dead_letter_use, internals

@@ -9,7 +9,7 @@ from typing import Any
 
 import pyarrow as pa
 
-from jjq.api.partitioning import check_route, with_declared_keys
+from jjq.access.partitioning import check_route, with_declared_keys
 from jjq.api.topic import Topic
 from jjq.base.checks import short_repr
 from jjq.columns.declared_key import DELETED

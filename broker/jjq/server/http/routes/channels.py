@@ -7,7 +7,7 @@ import contextlib
 import time
 from typing import Any
 
-from jjq.api.channel import Channel, Delivery
+from jjq.api.consume.channel import Channel, Delivery
 from jjq.errors import ChannelNotFound, JjqError, TopicDeleted
 from jjq.server.http.bodies import TOPIC_NAME, ChannelSettings, DeliveryIds, Reject, Requeue
 from jjq.server.http.cursors import checked_start

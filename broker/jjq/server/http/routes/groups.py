@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from jjq.api.groups import GroupInfo
+from jjq.api.consume.groups import GroupInfo
 from jjq.server.http.bodies import Body, Start
 from jjq.server.http.parameters import TOPIC_FILTER
 from jjq.server.http.records import instant, start_in

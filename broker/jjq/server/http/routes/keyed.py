@@ -7,16 +7,16 @@ from typing import Annotated, Any, Literal
 
 from msgspec import Meta
 
-from jjq.api.data_loss import ON_DATA_LOSS
-from jjq.api.row_keys import from_text
-from jjq.api.tables.past import replaced_ids, resolve_scan
-from jjq.api.tables.reading import open_scan
-from jjq.api.tables.scan import Part, Scan
+from jjq.access.data_loss import ON_DATA_LOSS
+from jjq.access.row_keys import from_text
 from jjq.api.topic import Topic
 from jjq.base.checks import size_of
 from jjq.base.clock import iso
 from jjq.columns.records import METADATA, to_records
 from jjq.model import Positions, Record
+from jjq.scans.past import replaced_ids, resolve_scan
+from jjq.scans.reading import open_scan
+from jjq.scans.scan import Part, Scan
 from jjq.server.http.bodies import Body, check, parse_json
 from jjq.server.http.cursors import checked_start, format_cursor, moved, parse_cursor, places_of, topic_key
 from jjq.server.http.errors import RequestError

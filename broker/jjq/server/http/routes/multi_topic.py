@@ -13,11 +13,11 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any
 
 from jjq.api.continued_reads import resumed
-from jjq.api.tables.planning import omitted_base_rows
 from jjq.api.topic import Topic
 from jjq.base.patterns import check_pattern, glob
 from jjq.errors import DataLoss, JjqError, OffsetOutOfRange, TopicDeleted
 from jjq.model import Record, TopicOffsets, TopicRow, check_name
+from jjq.scans.planning import omitted_base_rows
 from jjq.server.http import cursors
 from jjq.server.http.cursors import Places, format_cursor
 from jjq.server.http.errors import RequestError

@@ -6,9 +6,9 @@ from typing import Any
 
 from starlette.responses import Response
 
-from jjq.api.tables.listing import list_versions as versions_of
 from jjq.base.clock import iso
 from jjq.model import check_name
+from jjq.scans.listing import list_versions as versions_of
 from jjq.server.auth.guard import ANY, NEEDS
 from jjq.server.http.bodies import TOPIC_NAME, NewDraft, Rename
 from jjq.server.http.parameters import TOPIC

@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import asdict
 from typing import IO, Any
 
-from jjq.api.objects import digest_of
+from jjq.access.objects import digest_of
 from jjq.api.topic import Topic
 from jjq.base.checks import counted
 from jjq.errors import InvalidArgument, StoreReadOnly

@@ -9,14 +9,14 @@ from typing import Any, Literal
 import pyarrow as pa
 from starlette.responses import Response, StreamingResponse
 
-from jjq.api.data_loss import ON_DATA_LOSS
-from jjq.api.tables.past import resolve_scan
-from jjq.api.tables.planning import omitted_base_rows
-from jjq.api.tables.reading import open_scan
-from jjq.api.tables.scan import Scan
+from jjq.access.data_loss import ON_DATA_LOSS
 from jjq.api.topic import Topic
 from jjq.format.codec import tight
 from jjq.model import Record
+from jjq.scans.past import resolve_scan
+from jjq.scans.planning import omitted_base_rows
+from jjq.scans.reading import open_scan
+from jjq.scans.scan import Scan
 from jjq.server.http.cursors import Places, checked_start, format_cursor, moved, offsets_of, parse_cursor, places_of
 from jjq.server.http.errors import RequestError
 from jjq.server.http.long_poll import long_poll

@@ -8,7 +8,7 @@ from typing import Any
 
 from starlette.responses import Response
 
-from jjq.api.subscriber import Subscriber
+from jjq.api.consume.subscriber import Subscriber
 from jjq.base.checks import short_repr
 from jjq.errors import TopicDeleted
 from jjq.model import Record

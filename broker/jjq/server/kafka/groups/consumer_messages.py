@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
-from jjq.api.groups import MAX_NAME
+from jjq.api.consume.groups import MAX_NAME
 from jjq.base.checks import short_repr
 from jjq.server.kafka.codes import Code, KafkaError
 from jjq.server.kafka.groups.assignors import ASSIGNORS, Partition, Topics

@@ -1,0 +1,38 @@
+"""Where a reader goes on in a corrected topic that has kept its offsets; see `history/continuation.py`."""
+
+from __future__ import annotations
+
+import functools
+import logging
+
+from jjq.model import TopicRow
+
+_log = logging.getLogger("jjq.topic")
+
+
+def resume_at(row: TopicRow, topic_id: str | None, partition: int, offset: int) -> int:
+    """Returns the offset for a position in a topic whose offsets `row` keeps, and warns if records may repeat.
+
+    `topic_id` is None if the reader does not say in which topic it got the position.
+    """
+    if topic_id == row.id or (found := row.swap.continuation) is None:
+        return offset
+    moved, is_exact = found.resume(topic_id, partition, offset)
+    if not is_exact and topic_id is None:
+        _warn_once(row.id, row.name, partition)
+    elif not is_exact:
+        message = (
+            "a reader of partition %d of topic %r was behind rows that a correction removed, so records may repeat"
+        )
+        _log.warning(message, partition, row.name)
+    return moved
+
+
+@functools.lru_cache(maxsize=4096)
+def _warn_once(topic_id: str, name: str, partition: int) -> None:
+    _log.warning(
+        "a read of partition %d of topic %r starts before rows that a correction removed; if its offset is from before "
+        "that correction, records may repeat",
+        partition,
+        name,
+    )

@@ -1,0 +1,111 @@
+"""References to large objects. A record names its object by SHA-256 in the header `jjq-object`."""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import os
+import re
+from collections.abc import Iterator
+from typing import IO, Any, NamedTuple
+
+import pyarrow as pa
+
+from jjq.access.topic_state import Headers, Timestamp, TopicState
+from jjq.columns import compute as pc
+from jjq.columns.coercion import as_mapping
+from jjq.columns.headers import check_headers
+from jjq.columns.records import python_value
+from jjq.columns.rows import rows_to_table
+from jjq.errors import InvalidArgument, SchemaMismatch
+from jjq.model import Record
+
+HEADER = "jjq-object"
+CHUNK_BYTES = 1 << 20
+_REFERENCE = re.compile(r"sha256:([0-9a-f]{64})")
+Pairs = list[tuple[str, bytes | None]]
+Source = str | os.PathLike[str] | bytes | IO[bytes]
+
+
+class ObjectRecord(NamedTuple):
+    """The arguments of `Topic.push` for the record that refers to an object."""
+
+    value: Any
+    key: bytes | str | None
+    headers: Pairs
+    timestamp: Timestamp
+    partition: int | None
+
+
+def record_of(topic: TopicState, source: Source, value: Any, headers: Headers) -> tuple[Any, Pairs]:
+    """Checks the value and headers of a record that will refer to an object."""
+    if topic.schema is not None and as_mapping(value) is None:
+        raise SchemaMismatch(
+            f"topic {topic.name!r} has a schema; pass its columns as the value, as in push_file(source, "
+            f"{{{topic.schema.names[0]!r}: ...}}), or use a topic without a schema"
+        )
+    if topic.schema is not None:  # checked before the upload, and reduced to the types that a broker receives
+        topic.refresh_before_rounding()
+        row = topic.retry_schema(lambda: rows_to_table([value], topic.schema))
+        value = {name: python_value(row[name][0]) for name in row.column_names}
+    if topic.schema is None and value is None:
+        value = os.fspath(source).rpartition(os.sep)[2] if isinstance(source, (str, os.PathLike)) else b""
+    pairs = check_headers(headers) or []
+    if any(name == HEADER for name, _ in pairs):
+        raise InvalidArgument(f"the header {HEADER!r} is reserved for push_file; use another name")
+    return value, pairs
+
+
+@contextlib.contextmanager
+def opened(source: Source) -> Iterator[IO[bytes]]:
+    if isinstance(source, bytes):
+        yield io.BytesIO(source)
+    elif isinstance(source, (str, os.PathLike)):
+        try:
+            stream = open(source, "rb")  # noqa: SIM115 - closed below
+        except OSError as error:
+            raise InvalidArgument(f"cannot read {os.fspath(source)}: {error.strerror}") from error
+        with stream:
+            yield stream
+    elif hasattr(source, "read"):
+        yield source
+    else:
+        raise InvalidArgument(f"push_file takes a path, bytes or a binary file, not {type(source).__name__}")
+
+
+def read_source(stream: IO[bytes], most: int = CHUNK_BYTES) -> bytes:
+    """The next chunk of the source, or empty bytes at its end."""
+    try:
+        chunk = stream.read(most)
+    except OSError as error:  # must not be mistaken for a store or connection error
+        raise InvalidArgument(f"the source cannot be read: {error.strerror or error}") from error
+    if not isinstance(chunk, bytes):
+        raise InvalidArgument("the file is open in text mode; open it with mode 'rb'")
+    return chunk
+
+
+def digest_of(record: Record | str | bytes) -> str:
+    """The hex SHA-256 in a record or a `sha256:...` reference. Raises InvalidArgument."""
+    text: object = record
+    if isinstance(record, Record):
+        text = next((value for name, value in record.headers or () if name == HEADER), None)
+        if text is None:
+            raise InvalidArgument(f"the record at offset {record.offset} of {record.topic!r} refers to no object")
+    if isinstance(text, bytes):
+        text = text.decode("ascii", "replace")
+    match = _REFERENCE.fullmatch(text) if isinstance(text, str) else None
+    if match is None:
+        raise InvalidArgument(f"invalid object reference {text!r}; expected sha256: followed by 64 hexadecimal digits")
+    return match.group(1)
+
+
+def digests_in(headers: pa.Array) -> list[str | None]:
+    """The hash of the object that each record refers to, if any, given the column `_headers`."""
+    digests: list[str | None] = [None] * len(headers)
+    names, values = pc.list_flatten(headers).flatten()
+    chosen = pc.equal(names, HEADER)
+    rows = pc.list_parent_indices(headers).filter(chosen)
+    for row, value in zip(rows.to_pylist(), values.filter(chosen).to_pylist(), strict=True):
+        with contextlib.suppress(InvalidArgument):
+            digests[row] = digests[row] or digest_of(value)
+    return digests

@@ -1,0 +1,146 @@
+"""Converts tables to a topic's columns and routes their rows to partitions, for appends and stages alike."""
+
+from __future__ import annotations
+
+from array import array
+from typing import Any
+
+import pyarrow as pa
+
+from jjq.access.topic_state import TopicState
+from jjq.base.checks import short_repr
+from jjq.columns import compute as pc
+from jjq.columns.casting import cast, conform
+from jjq.columns.declared_key import KeyFormat, check_keeps_keys
+from jjq.columns.frames import to_table
+from jjq.columns.headers import header_column, null_headers
+from jjq.columns.keys import column_keys, key_bytes
+from jjq.columns.schema import RAW, SYSTEM_FIELDS, TIMESTAMP, index_advice, is_uuid, match_names
+from jjq.errors import InvalidArgument, SchemaMismatch
+from jjq.format.codec import crc32c
+
+
+def prepare(
+    topic: TopicState,
+    data: Any,
+    *,
+    schema: pa.Schema | None = None,
+    key: str | None = None,
+    keys: Any = None,
+    headers: Any = None,
+    timestamps: Any = None,
+    is_copy: bool = False,
+) -> pa.Table:
+    """Converts data to the topic's physical columns. Missing timestamps become the current time.
+
+    A topic without a schema takes the column `value` and, optionally, `key`, `headers` and `timestamp`. `schema`
+    replaces the topic's own in a write that changes it. A copy may bring `timestamps` to a topic that assigns its own.
+    """
+    table, keeps_times = to_table(data), is_copy and timestamps is not None
+    if topic.schema is None:
+        extra = [name for name in table.schema.names if name not in ("key", "value", "headers", "timestamp")]
+        if extra or "value" not in table.schema.names:
+            raise SchemaMismatch(
+                f"topic {topic.name!r} has no schema, so it takes the column `value` and optionally `key`, `headers` "
+                f"and `timestamp`, not {', '.join(table.schema.names)}{index_advice(extra, table.schema)}"
+            )
+        names = table.schema.names
+        keys = table.column("key") if keys is None and key is None and "key" in names else keys
+        headers = table.column("headers") if headers is None and "headers" in names else headers
+        timestamps = table.column("timestamp") if timestamps is None and "timestamp" in names else timestamps
+        user = table.select(["value"])
+    else:
+        user = conform(table, schema or topic.schema)
+    if topic.key:
+        if key is not None and (column_name(user, key),) != topic.key:
+            raise InvalidArgument(
+                f"topic {topic.name!r} takes its key from {', '.join(topic.key)}, not {short_repr(key)}; leave the key out"
+            )
+        keys, user = with_declared_keys(topic, user, None if keys is None else key_bytes(keys))
+    elif key is not None:
+        key = column_name(table, key)
+        if key not in table.schema.names:
+            raise InvalidArgument(
+                f"key {short_repr(key)} is not a column of the data, which has {', '.join(table.schema.names)}"
+            )
+        keys = table.column(key)
+        if topic.schema is not None and not is_uuid(keys.type):  # a UUID is its text, even in a binary column
+            stored = column_name(user, key)
+            keys = column_keys(user.column(stored), user.schema.field(stored))
+    rows = len(table)
+    user = conform(user, RAW) if topic.schema is None else user
+    if timestamps is not None:
+        if not keeps_times:
+            topic.check_producer_timestamps()
+        if pa.types.is_integer(timestamps.type):
+            stamps = cast(timestamps, pa.int64(), "timestamp").cast(TIMESTAMP)
+        else:
+            stamps = cast(timestamps, TIMESTAMP, "timestamp")
+        if stamps.null_count:
+            raise InvalidArgument("a timestamp is null; give every record one, or leave the column out")
+    else:
+        stamps = pa.repeat(pa.scalar(topic._source.now_us(), pa.int64()), rows).cast(TIMESTAMP)
+    columns = [
+        stamps,
+        pa.nulls(rows, pa.binary()) if keys is None else key_bytes(keys),
+        null_headers(rows) if headers is None else header_column(headers),
+        *user.columns,
+    ]
+    topic.check_records([each for each in columns[1:] if each.null_count < rows], topic.config.max_record_bytes)
+    return pa.Table.from_arrays(columns, schema=pa.schema([*SYSTEM_FIELDS, *user.schema]))
+
+
+def with_declared_keys(topic: TopicState, user: pa.Table, given: Any) -> tuple[Any, pa.Table]:
+    """`KeyFormat.apply` for rows in any version of a keyed topic's schema, including a proposed one."""
+    assert topic.key
+    if given is not None and len(given) != len(user):
+        raise InvalidArgument(f"{len(user)} rows and {len(given)} keys: give one for each, or none")
+    if user.schema != topic.schema:
+        check_keeps_keys(topic.schema, user.schema, topic.key)
+    keys, columns = KeyFormat(user.schema, topic.key, topic.config.sequence_by).apply(user.columns, given)
+    return keys, pa.Table.from_arrays(columns, schema=user.schema)
+
+
+def check_route(topic: TopicState, keys: Any, partition: int) -> None:
+    """Raises InvalidArgument unless a caller's choice of partition suits every key of a keyed topic."""
+    if topic.key and topic.partitions > 1:
+        for key in keys.unique().to_pylist():
+            topic.choose(partition, key)
+
+
+def column_name(table: pa.Table, name: Any) -> Any:
+    """The table's spelling of a column name that the caller gave."""
+    return match_names([name], table.schema.names)[0] if isinstance(name, str) else name
+
+
+def split(topic: TopicState, table: pa.Table, partition: int | None, default: int) -> list[tuple[int, pa.RecordBatch]]:
+    """Splits a table into `(partition, batch)` pairs, preserving row order within each partition."""
+    if not len(table):
+        return []
+    if partition is not None:
+        topic.check_partition(partition)
+        check_route(topic, table.column("_key"), partition)
+        return [(partition, batch) for batch in table.to_batches()]
+    keys = table.column("_key")
+    if topic.partitions == 1 or keys.null_count == len(keys):
+        return [(default, batch) for batch in table.to_batches()]
+    found: list[tuple[int, pa.RecordBatch]] = []
+    for batch in table.to_batches():
+        chosen = partition_of_each(batch.column(1), topic.partitions, default)
+        order, at = pc.sort_indices(chosen), 0  # a stable counting sort
+        counts = chosen.value_counts()
+        for index, count in sorted(zip(*(each.to_pylist() for each in counts.flatten()), strict=True)):
+            # A copy, because a writer that buffers a slice would keep the rows of all partitions in memory.
+            found.append((index, batch if count == len(batch) else batch.take(order.slice(at, count))))
+            at += count
+    return found
+
+
+def partition_of_each(keys: pa.Array, partitions: int, default: int) -> pa.Array:
+    """`partition_of` for each key, without a Python call for any of them. A null key goes to `default`."""
+    encoded = keys.dictionary_encode()
+    checksums = array("I", map(crc32c, encoded.dictionary.to_pylist()))
+    hashes = pa.Array.from_buffers(pa.uint32(), len(checksums), [None, pa.py_buffer(checksums)])
+    count = pa.scalar(partitions, pa.uint32())
+    routing = pc.subtract(hashes, pc.multiply(pc.divide(hashes, count), count)).cast(pa.int32())
+    return routing.take(encoded.indices).fill_null(default)

@@ -1,0 +1,112 @@
+"""The forms in which callers name a key: its value, a tuple of values, or a row with at least the key columns."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
+
+import pyarrow as pa
+
+from jjq.access.topic_state import TopicState
+from jjq.base.checks import short_repr
+from jjq.columns.buffers import key_to_bytes
+from jjq.columns.coercion import as_mapping
+from jjq.columns.declared_key import DELETED
+from jjq.columns.frames import is_frame, to_table
+from jjq.columns.json_rows import decode_json, fit_row
+from jjq.columns.json_values import decode_base64
+from jjq.columns.row_format import RowFormat
+from jjq.columns.schema import match_names
+from jjq.errors import InvalidArgument
+
+
+def listed(topic: TopicState, keys: Any, single: str) -> Iterable[Any]:
+    """The keys in the argument of a method for many. `single` names the method for one."""
+    if isinstance(keys, (pa.Array, pa.ChunkedArray)):
+        return list(keys.to_pylist())
+    if topic.key and (is_frame(keys) or isinstance(keys, pa.RecordBatchReader)):
+        return list(to_table(keys, topic.schema).to_pylist())
+    if isinstance(keys, (str, bytes, Mapping, tuple)) or is_frame(keys) or not isinstance(keys, Iterable):
+        raise InvalidArgument(f"{single}_many takes a list of keys, not {type(keys).__name__}; use {single} for one")
+    return keys
+
+
+def as_row(topic: TopicState, key: Any) -> Mapping[str, Any]:
+    """A key of a keyed topic as a row."""
+    assert topic.key
+    row = as_mapping(key)
+    if row is not None:
+        return {topic.key[0]: row} if _is_struct_key(topic, row) else row
+    values = key if isinstance(key, (tuple, list)) else (key,)
+    if len(values) != len(topic.key):
+        raise InvalidArgument(
+            f"the key of topic {topic.name!r} is {', '.join(topic.key)}, which {short_repr(key)} does not match"
+        )
+    return dict(zip(topic.key, values, strict=True))
+
+
+def from_text(topic: TopicState, text: str) -> Any:
+    """A key that a person has typed: the text itself for a column of text or times, and otherwise JSON."""
+    data = text.encode(errors="surrogateescape")
+    if not topic.key or topic.schema is None:
+        return _typed_bytes(data)
+    kind = topic.schema.field(topic.key[0]).type if len(topic.key) == 1 else pa.null()
+    if kind == pa.binary():
+        return _typed_bytes(data)
+    try:
+        is_text = kind == pa.string() or (pa.types.is_temporal(kind) and not text.lstrip("-").isdecimal())
+        return fit_row(dict(as_row(topic, text if is_text else decode_json(data, exact=True))), topic.schema)
+    except ValueError as error:
+        advice = "; give the values as a JSON array" if len(topic.key) > 1 else ""
+        raise InvalidArgument(
+            f"{short_repr(text)} is not a key of topic {topic.name!r} ({', '.join(topic.key)}): {error}{advice}"
+        ) from error
+
+
+def _typed_bytes(data: bytes) -> bytes:
+    """The text itself, unless it is the JSON in which bytes that are not UTF-8 are printed."""
+    with contextlib.suppress(ValueError):
+        if data.startswith(b"{"):
+            decoded = decode_base64(decode_json(data))
+            if decoded.decode(errors="ignore").encode() != decoded:
+                return decoded
+    return data
+
+
+def _is_struct_key(topic: TopicState, row: Mapping[str, Any]) -> bool:
+    """Whether a mapping is the value of the only key column, rather than a row that has this column."""
+    assert topic.key
+    assert topic.schema is not None
+    name, *others = topic.key
+    if others or not pa.types.is_struct(topic.schema.field(name).type):
+        return False
+    return name.lower() not in (str(each).lower() for each in row)
+
+
+def record_keys(topic: TopicState, keys: Iterable[Any]) -> list[bytes]:
+    """The distinct record keys, in order of first appearance. Raises SchemaMismatch for a value of the wrong type."""
+    if not (names := topic.key):
+        return list(dict.fromkeys(map(key_to_bytes, keys)))
+    rows = [_key_columns(as_row(topic, key), names) for key in keys]
+
+    def encode() -> list[bytes]:
+        assert topic.schema is not None
+        key_format = _key_format(tuple(topic.schema.field(n).remove_metadata() for n in (*names, DELETED)), names)
+        assert key_format.key is not None
+        return list(dict.fromkeys(key_format.key.of_row(key_format.check(row)[0]) for row in rows))
+
+    found: list[bytes] = topic.retry_schema(encode)
+    return found
+
+
+def _key_columns(row: Mapping[str, Any], names: Sequence[str]) -> dict[str, Any]:
+    if not all(name in row for name in names):
+        row = dict(zip(match_names(list(map(str, row)), names), row.values(), strict=True))
+    return {name: row.get(name) for name in names}
+
+
+@functools.lru_cache(256)
+def _key_format(fields: tuple[pa.Field, ...], names: tuple[str, ...]) -> RowFormat:
+    return RowFormat(pa.schema(fields), 0, names)

@@ -1,0 +1,39 @@
+"""Lets an append go on in the successor of a corrected topic. Every writer's appends pass through here."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import cast
+
+from jjq.access.topic_log import TopicLog
+from jjq.access.topic_state import TopicState
+from jjq.errors import TopicDeleted
+from jjq.format.requests import Append
+
+
+def _resume(
+    topic: TopicState, log: TopicLog, requests: Sequence[tuple[int, Append]], partition_count: int, error: TopicDeleted
+) -> None:
+    """Appends the requests that `log` has refused with `error`, or raises that. A successor has the same schemas."""
+    if error.outcome is not None or not topic.follow(log):
+        raise error
+    unwritten = [(partition, request) for partition, request in requests if request.offset < 0]
+    for _, request in unwritten:
+        request.error = None
+    append_all(topic, cast(TopicLog, topic._source), unwritten, partition_count * (len(unwritten) == len(requests)))
+
+
+def append_all(topic: TopicState, log: TopicLog, requests: Sequence[tuple[int, Append]], partition_count: int) -> None:
+    """See `TopicLog.append_all`."""
+    try:
+        log.append_all(requests, partition_count)
+    except TopicDeleted as error:
+        _resume(topic, log, requests, partition_count, error)
+
+
+def append(topic: TopicState, log: TopicLog, partition: int, request: Append) -> None:
+    """See `TopicLog.append`."""
+    try:
+        log.append(partition, request)
+    except TopicDeleted as error:
+        _resume(topic, log, [(partition, request)], request.partition_count, error)

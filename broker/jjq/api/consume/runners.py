@@ -1,0 +1,273 @@
+"""Calls the handler of `Channel.run` in threads, and that of `Channel.arun` in tasks, until the worker is stopped."""
+
+from __future__ import annotations
+
+import contextlib
+import contextvars
+import decimal
+import functools
+import inspect
+import math
+import queue
+import signal
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator
+from types import FrameType
+from typing import TYPE_CHECKING, Any
+
+from jjq.api.consume.worker import ACK, RELEASE, Job, Settlement, Worker, WorkerSettings, log
+from jjq.base.awaiting import in_thread
+from jjq.base.clock import monotonic
+from jjq.base.forks import register_at_fork
+from jjq.base.interrupts import in_main_thread
+from jjq.errors import InvalidArgument
+
+if TYPE_CHECKING:
+    import asyncio
+
+Handler = Callable[[Any], object]
+
+_POLL_S = 0.1  # between checks of a `stop` event or a time limit
+_SIGNALS = (signal.SIGTERM, signal.SIGINT)
+_GRACE_POLL_S = 0.01
+_CANCEL_S = 2.0  # for cancelled handlers to clean up
+_CUT_SHORT: Settlement = ("requeue_many", 0.0, "its worker stopped")
+
+_listeners: list[Callable[[int], None]] = []  # the workers of the main thread
+_replaced: dict[int, Any] = {}  # the program's own signal handlers
+_masks: dict[int, set[int | signal.Signals]] = {}  # the signals that each forking thread had blocked before
+
+
+def _on_signal(number: int, frame: FrameType | None) -> None:
+    for listener in _listeners:
+        listener(number)
+    previous = _replaced.get(number)
+    if callable(previous) and not (_listeners and previous is signal.default_int_handler):
+        previous(number, frame)  # such as a web server's, which must stop too
+    elif not _listeners and signal.getsignal(number) is _on_signal:  # other code restored it after the workers ended
+        signal.signal(number, signal.SIG_DFL)
+        signal.raise_signal(number)
+
+
+@contextlib.contextmanager
+def _signals(listener: Callable[[int], None]) -> Iterator[None]:
+    """In the main thread, passes SIGTERM and SIGINT to `listener` in place of their default actions."""
+    if not in_main_thread():
+        yield
+        return
+    _listeners.append(listener)
+    try:
+        for number in _SIGNALS:
+            # A handler that replaced ours may call it, so replacing that one in turn could form a loop.
+            if len(_listeners) == 1 and signal.getsignal(number) not in (signal.SIG_IGN, None, _on_signal):
+                _replaced[number] = signal.signal(number, _on_signal)
+        yield
+    finally:
+        if listener in _listeners:  # a forked child has none
+            _listeners.remove(listener)
+        if not _listeners:
+            _restore_handlers()
+
+
+def _restore_handlers() -> None:
+    for number, previous in _replaced.items():
+        if signal.getsignal(number) is _on_signal:
+            signal.signal(number, previous)
+
+
+def _before_fork() -> None:
+    """A child would lose a signal that arrives before it has restored the handlers."""
+    if _listeners:
+        _masks[threading.get_ident()] = signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
+
+
+def _after_fork() -> None:
+    if (mask := _masks.pop(threading.get_ident(), None)) is not None:
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+
+
+def _after_fork_in_child() -> None:
+    _listeners.clear()
+    _restore_handlers()
+    _after_fork()
+
+
+register_at_fork(before=_before_fork, after_in_parent=_after_fork, after_in_child=_after_fork_in_child)
+
+
+class _Runner:
+    def __init__(self, handler: Handler, settings: WorkerSettings, wake: Callable[[], object]) -> None:
+        self._handler, self._settings, self._wake = handler, settings, wake
+        # A signal that the kernel gives to another thread ends no wait, so even that needs polling.
+        self._poll_s = 1.0 if settings.stop is None and settings.time_limit_s is None else _POLL_S
+        self._grace_until = math.inf
+        self._was_interrupted = False
+        self._context, self._decimals = contextvars.copy_context(), decimal.getcontext().copy()
+
+    def _job_context(self) -> contextvars.Context:
+        """A copy of the caller's context. Programs change `decimal`'s settings in place, so those are copied too."""
+        context = self._context.copy()
+        context.run(decimal.setcontext, self._decimals.copy())
+        return context
+
+    def _hear(self, worker: Worker, number: int) -> None:
+        """Runs in a signal handler, so it takes no lock. A second Ctrl-C ends the grace period."""
+        if number == signal.SIGINT:
+            self._grace_until = 0.0 if self._was_interrupted else self._grace_until
+            self._was_interrupted = True
+        worker.is_stopping = True
+        self._wake()
+
+    def _grace(self, worker: Worker) -> Iterator[float]:
+        """Stops the worker, and yields pauses while its jobs may still finish."""
+        worker.stop()
+        if self._settings.grace_s is not None:
+            self._grace_until = min(self._grace_until, monotonic() + self._settings.grace_s)
+        while worker.is_busy and monotonic() < self._grace_until:
+            yield _GRACE_POLL_S
+
+
+class ThreadRunner(_Runner):
+    def __init__(self, channel: Any, handler: Handler, settings: WorkerSettings) -> None:
+        self._events: queue.SimpleQueue[None] = queue.SimpleQueue()  # safe in a signal handler
+        super().__init__(handler, settings, lambda: self._events.put(None))
+        self._worker = Worker(channel, settings, lambda: self._worker.is_stopping and self._wake())
+
+    def run(self) -> None:
+        worker = self._worker
+        with _signals(functools.partial(self._hear, worker)):
+            worker.start()
+            try:
+                threads = 0
+                while not worker.must_stop:
+                    if self._settings.time_limit_s is not None:
+                        worker.replace_overdue(self._settings.time_limit_s)
+                    while threads < worker.capacity:
+                        threading.Thread(target=self._work, name="jjq-worker", daemon=True).start()
+                        threads += 1
+                    with contextlib.suppress(queue.Empty):
+                        self._events.get(timeout=self._poll_s)
+            finally:
+                try:
+                    for pause in self._grace(worker):
+                        time.sleep(pause)
+                finally:
+                    worker.end()
+        if worker.error is not None:
+            raise worker.error
+
+    def _work(self) -> None:
+        worker = self._worker
+        while (job := worker.take(wait=True)) is not None:
+            settlement = ACK
+            try:
+                if inspect.iscoroutine(result := self._job_context().run(self._handler, job.delivery)):
+                    result.close()
+                    settlement = RELEASE
+                    worker.fail(InvalidArgument("the handler is a coroutine function; use `await channel.arun(...)`"))
+            except BaseException as error:  # noqa: BLE001 - logged, and raised by `run` unless it is an Exception
+                settlement = worker.failure(job, error)
+            worker.finish(job, settlement)
+
+
+class TaskRunner(_Runner):
+    def __init__(self, channel: Any, handler: Handler, settings: WorkerSettings) -> None:
+        import asyncio
+
+        self._loop, self._stopping = asyncio.get_running_loop(), asyncio.Event()
+        super().__init__(handler, settings, self._dispatch_soon)
+        self._worker = Worker(channel, settings, self._wake)
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    async def run(self) -> None:
+        import asyncio
+
+        worker = self._worker
+        with _signals(functools.partial(self._hear, worker)):
+            worker.start()
+            try:
+                while not worker.must_stop:
+                    with contextlib.suppress(TimeoutError):
+                        async with asyncio.timeout(self._poll_s):
+                            await self._stopping.wait()
+            finally:
+                worker.stop()  # now, because another job could start before the task does
+                await _despite_cancellation(self._loop.create_task(self._shut_down()))
+        if worker.error is not None:
+            raise worker.error
+
+    async def _shut_down(self) -> None:
+        import asyncio
+
+        try:
+            for pause in self._grace(self._worker):
+                await asyncio.sleep(pause)
+        finally:
+            await self._end()
+
+    async def _end(self) -> None:
+        import asyncio
+
+        try:
+            for task in self._tasks:
+                task.cancel()
+            if self._tasks:
+                await asyncio.wait(self._tasks, timeout=_CANCEL_S)
+        finally:
+            await in_thread(self._worker.end)
+
+    def _dispatch_soon(self) -> None:
+        with contextlib.suppress(RuntimeError):  # the loop is closed
+            self._loop.call_soon_threadsafe(self._dispatch)
+
+    def _dispatch(self) -> None:
+        for _ in range(self._worker.demand() - len(self._tasks)):
+            self._tasks.add(task := self._loop.create_task(self._take_job(), context=self._job_context()))
+            task.add_done_callback(self._forget)
+        if self._worker.must_stop:
+            self._stopping.set()
+
+    def _forget(self, task: asyncio.Task[None]) -> None:
+        self._tasks.discard(task)
+        self._dispatch()
+
+    async def _take_job(self) -> None:
+        """The task takes its own job, because a lease can end while the loop is blocked before the task's first step."""
+        if (job := self._worker.take(wait=False)) is not None:
+            self._worker.finish(job, await self._work(job))
+
+    async def _work(self, job: Job) -> Settlement:
+        import asyncio
+
+        limit = asyncio.timeout(self._settings.time_limit_s)
+        try:
+            async with limit:
+                if inspect.isawaitable(result := self._handler(job.delivery)):
+                    await result
+        except asyncio.CancelledError:
+            log.warning("the handler was cancelled on %r", job.delivery)
+            return _CUT_SHORT if self._worker.must_stop else self._worker.retry(job, "its handler was cancelled")
+        except BaseException as error:  # noqa: BLE001 - logged, and raised by `run` unless it is an Exception
+            if limit.expired():
+                error.add_note(f"The job exceeded its time_limit of {self._settings.time_limit_s:g} s.")
+            return self._worker.failure(job, error)
+        return ACK
+
+
+async def _despite_cancellation(task: asyncio.Task[None]) -> None:
+    """Waits for a task to end, and then raises any cancellation that the caller got meanwhile."""
+    import asyncio
+
+    anyio, cancellation = sys.modules.get("anyio"), None
+    # AnyIO would repeat its cancellation in every iteration of the loop, which takes a whole core.
+    with contextlib.nullcontext() if anyio is None else anyio.CancelScope(shield=True):
+        while not task.done():
+            try:
+                await asyncio.wait([task])
+            except asyncio.CancelledError as error:
+                cancellation = error
+    task.result()
+    if cancellation is not None:
+        raise cancellation

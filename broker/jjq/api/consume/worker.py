@@ -1,0 +1,409 @@
+"""The deliveries of `Channel.run` and `Channel.arun`, from receiving to settling. `jjq.api.consume.runners` calls the handler.
+
+One thread receives and another settles and touches, so each request carries all the work that arose during the last.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import math
+import threading
+import time
+import traceback
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass
+from typing import Any, Protocol
+
+from jjq.base.backoff import Backoff
+from jjq.base.clock import monotonic
+from jjq.errors import BrokerUnavailable, DeliveryExpired, JjqError, StoreClosed, StoreError
+
+log = logging.getLogger("jjq.worker")
+
+_END_S = 1.0  # the least time that the last settlements get
+_AHEAD_S = 0.05  # the jobs that are received in advance should start within this time
+_STALE_S = 0.5  # those that have not started after this time go to other workers
+_REPLY_S = 5.0  # after a slower receive, this consumer may have been declared dead
+_SPARE_THREADS = 32  # these, or `concurrency` if that is more, can replace threads whose jobs are overdue
+_LONGEST_DELAY_S = 600.0
+_FLUSH_S = 3.0  # for the last requests, after the grace period
+
+Settlement = tuple[Any, ...]  # the name of a channel's method, and its arguments after the deliveries
+ACK: Settlement = ("ack_many",)
+RELEASE: Settlement = ("release_many",)
+
+
+class Flag(Protocol):
+    """An event of `threading`, `asyncio` or `multiprocessing`."""
+
+    def is_set(self) -> bool: ...
+
+
+@dataclass(frozen=True, slots=True)
+class WorkerSettings:
+    concurrency: int
+    retry_delay_s: float
+    time_limit_s: float | None
+    grace_s: float | None
+    stop: Flag | None
+
+
+@dataclass(eq=False, slots=True)
+class Job:
+    """Times are monotonic."""
+
+    delivery: Any
+    received_at: float
+    touched_at: float  # no later than the start of its ack timeout
+    start_by: float  # after this, its lease may have ended, so it must be touched before it starts
+    key: bytes | None  # only in an ordered channel
+    started_at: float = math.inf
+
+
+class Worker:
+    """Thread-safe. `on_change` is called from any thread when jobs can start or the worker has failed."""
+
+    def __init__(self, channel: Any, settings: WorkerSettings, on_change: Callable[[], object]) -> None:
+        self._channel, self._settings, self._on_change = channel, settings, on_change
+        self._mutex = threading.Lock()
+        self._has_room, self._has_jobs, self._has_results = (threading.Condition(self._mutex) for _ in range(3))
+        self._waiting: deque[Job] = deque()
+        self._running: set[Job] = set()
+        self._overdue: set[Job] = set()  # the running jobs whose threads have exceeded `time_limit`
+        self._keys: dict[bytes, Job] = {}  # the running jobs by key
+        self._blocked: list[Job] = []  # each waits for a running job that has its key but has lost its lease
+        self.capacity = settings.concurrency  # the most running jobs, including overdue ones
+        self._results: dict[Settlement, list[Job]] = {}
+        self._job_s = math.inf  # the recent mean duration of a job
+        self._is_retrying = False  # the last receive returned a redelivery
+        self._suspect: Job | None = None  # nothing is received until it is settled, so a crash ends one last attempt
+        self._is_settler_idle = False  # it has no timer, because there was nothing to touch
+        self._is_ending = False
+        self.is_stopping = False  # a signal handler may set it, without the mutex
+        self.error: BaseException | None = None
+        self._receiver = threading.Thread(target=self._guard, args=(self._receive,), name="jjq-receive", daemon=True)
+        self._settler = threading.Thread(target=self._guard, args=(self._settle,), name="jjq-settle", daemon=True)
+
+    def start(self) -> None:
+        self._settler.start()
+        self._receiver.start()
+
+    @property
+    def must_stop(self) -> bool:
+        return self.is_stopping or (self._settings.stop is not None and self._settings.stop.is_set())
+
+    @property
+    def is_busy(self) -> bool:
+        return bool(self._running)
+
+    def demand(self) -> int:
+        """The number of jobs that are running or can start now."""
+        with self._mutex:
+            ready = len(self._waiting) if self._can_start_locked() and not self.must_stop else 0
+            return min(self.capacity, len(self._running) + ready)
+
+    def _can_start_locked(self) -> bool:
+        return bool(self._waiting) and len(self._running) < self.capacity and monotonic() < self._waiting[0].start_by
+
+    def take(self, *, wait: bool) -> Job | None:
+        """Starts the next job. Returns None once the worker is stopping or, without `wait`, if none can start."""
+        with self._mutex:
+            while not self.must_stop:
+                if self._can_start_locked():
+                    if self._start_locked(job := self._waiting.popleft()):
+                        return job
+                    self._has_room.notify()
+                elif wait:
+                    self._has_jobs.wait()
+                else:
+                    break
+        return None
+
+    def _start_locked(self, job: Job) -> bool:
+        """Returns False if the job is dropped, requeued or blocked instead."""
+        if job.delivery.expired:
+            self._suspect = None if job is self._suspect else self._suspect
+        elif self._overdue and self._would_hang_locked(job):
+            self._queue_locked(
+                self.retry(job, "an earlier attempt exceeded its time_limit and is still running"), [job]
+            )
+        elif job.key is not None and self._keys.setdefault(job.key, job) is not job:
+            self._blocked.append(job)
+        else:
+            job.started_at, job.delivery._is_started = monotonic(), True
+            self._running.add(job)
+            return True
+        return False
+
+    def _would_hang_locked(self, job: Job) -> bool:
+        """One record may take two threads, or one if its key is ordered."""
+        record, records = job.delivery.record, [overdue.delivery.record for overdue in self._overdue]
+        threads = sum((other.partition, other.offset) == (record.partition, record.offset) for other in records)
+        return threads >= (2 if job.key is None else 1)
+
+    def _unblock_locked(self, key: bytes | None) -> None:
+        if unblocked := [job for job in self._blocked if job.key == key]:
+            self._blocked = [job for job in self._blocked if job.key != key]
+            self._waiting.extendleft(reversed(unblocked))
+
+    def replace_overdue(self, limit_s: float) -> None:
+        """Raises `capacity` for each job that has exceeded its time limit, because a thread cannot be interrupted."""
+        with self._mutex:
+            started_by = monotonic() - limit_s
+            if not (late := [job for job in self._running - self._overdue if job.started_at <= started_by]):
+                return
+            self._set_overdue_locked(self._overdue.union(late))
+            for job in late:
+                self._unblock_locked(job.key)
+            left = self.capacity - len(self._overdue)
+            self._has_room.notify()
+            self._has_jobs.notify_all()
+        for job in late:
+            log.error("the handler exceeded its time_limit of %g s on %r, and is still running", limit_s, job.delivery)
+        if left < self._settings.concurrency:
+            log.error("too many handlers hang on %r, which leaves %d threads; restart the worker", self._channel, left)
+
+    def _set_overdue_locked(self, jobs: set[Job]) -> None:
+        concurrency = self._settings.concurrency
+        self._overdue, self.capacity = jobs, concurrency + min(len(jobs), max(concurrency, _SPARE_THREADS))
+
+    def finish(self, job: Job, settlement: Settlement) -> None:
+        """Queues the settlement of a running job. It does not apply if the handler has settled the delivery."""
+        took = monotonic() - job.started_at
+        with self._mutex:
+            self._running.discard(job)
+            if job in self._overdue:
+                self._set_overdue_locked(self._overdue - {job})
+            if job.key is not None:
+                del self._keys[job.key]
+                self._unblock_locked(job.key)
+            self._job_s = took if self._job_s == math.inf else 0.9 * self._job_s + 0.1 * took
+            self._queue_locked(settlement, [job])
+            if self._room_locked():
+                self._has_room.notify()
+
+    def failure(self, job: Job, error: BaseException) -> Settlement:
+        """Logs the exception of a handler, and returns the settlement that it calls for."""
+        log.error("the handler failed on %r", job.delivery, exc_info=error)
+        if not isinstance(error, Exception):
+            self.fail(error)
+        return self.retry(job, "".join(traceback.format_exception_only(error)).strip())
+
+    def retry(self, job: Job, reason: str) -> Settlement:
+        first = self._settings.retry_delay_s
+        delay = min(first * 2 ** min(job.delivery.attempts - 1, 40), max(first, _LONGEST_DELAY_S))
+        return "requeue_many", delay, reason
+
+    def fail(self, error: BaseException) -> None:
+        """Stops the worker. The caller of `run` gets the first such error."""
+        self.error, self.is_stopping = self.error or error, True
+        self._on_change()
+
+    def stop(self) -> None:
+        """Starts no more jobs, and releases those that are waiting."""
+        with self._mutex:
+            self.is_stopping = True
+            self._waiting.extend(self._blocked)
+            self._blocked.clear()
+            self._release_waiting_locked()
+            self._has_jobs.notify_all()
+            self._has_room.notify()
+
+    def end(self) -> None:
+        """Waits for the last requests, after `stop`. Jobs that still run are no longer touched or settled."""
+        deadline = monotonic() + _FLUSH_S
+        while self._receiver.is_alive() and monotonic() < deadline:
+            self._channel._interrupt()  # again, since it can overtake the receive
+            self._receiver.join(0.05)
+        self._channel._suspect_beside = None
+        with self._mutex:
+            self._is_ending = True
+            self._has_results.notify()
+        self._settler.join(max(deadline - monotonic(), _END_S))
+        if self._running or self._settler.is_alive():
+            log.warning("%r stopped with unsettled jobs, which will be delivered again", self._channel)
+
+    def _guard(self, loop: Callable[[], None]) -> None:
+        try:
+            loop()
+        except BaseException as error:  # noqa: BLE001 - `run` raises it
+            self.fail(error)
+
+    def _outlast(self, error: JjqError, backoff: Backoff) -> None:
+        """Pauses after an outage of the broker, database or bucket. Raises any other error."""
+        self._channel._check_open()  # otherwise, StoreClosed comes from a broker that is stopping
+        if not (error.retryable or isinstance(error, BrokerUnavailable | StoreError | StoreClosed)):
+            raise error
+        self._doubt_leases()
+        log.warning("%r: %s; trying again in %.1f s", self._channel, error, backoff.delay)
+        time.sleep(backoff.next())
+
+    def _doubt_leases(self) -> None:
+        """After a failed request, this consumer may have lost all its deliveries."""
+        with self._mutex:
+            for job in (*self._waiting, *self._blocked):
+                job.start_by = -math.inf
+
+    def _room_locked(self) -> int:
+        """The number of jobs to receive now."""
+        if self._suspect is not None:
+            return 0
+        concurrency, ahead = self._settings.concurrency, 0
+        # A crash uses an attempt of every job that the process holds. So none waits behind a job that may have caused
+        # a crash before, and none waits on its only attempt.
+        if self._channel._releases and self._channel.max_attempts != 1 and not self._is_retrying:
+            spare = (self._channel.max_in_flight - concurrency) // 2  # the rest is for unsent acknowledgements
+            ahead = min(spare, int(concurrency * _AHEAD_S / max(self._job_s, 1e-6)))
+        room = self.capacity + ahead - len(self._running) - len(self._waiting)
+        return room if room > ahead // 2 else 0
+
+    def _long_jobs_locked(self) -> int:
+        """Counts the jobs that have run longer than `ack_timeout`. They may hang, so last attempts do not wait for them."""
+        now, least_s, most_s = monotonic(), self._channel.ack_timeout, self._settings.time_limit_s or math.inf
+        return sum(least_s < now - job.started_at < most_s and job.delivery._settled is None for job in self._running)
+
+    def _limit_suspects_locked(self) -> None:
+        if not self.is_stopping:
+            self._channel._suspect_beside = self._long_jobs_locked() + len(self._blocked)
+
+    def _receive(self) -> None:
+        backoff, asked_at = None, 0.0
+        while True:
+            with self._mutex:
+                self._has_room.wait_for(lambda: self.must_stop or self._room_locked())
+                if self.must_stop:
+                    return
+                room = self._room_locked()
+                self._limit_suspects_locked()
+            if backoff is None:  # otherwise, this call may get the reply that an earlier one missed
+                asked_at = monotonic()
+            try:
+                deliveries = self._channel.receive(max(room, 1), self._channel._worker_wait_s)
+            except JjqError as error:
+                self._outlast(error, backoff := backoff or _backoff())
+                continue
+            backoff = None
+            if deliveries and self._is_ending:  # the settler may have ended
+                self._channel._give_back(deliveries)
+            elif deliveries:
+                self._add(deliveries, max(asked_at, self._channel._leased_at))
+
+    def _add(self, deliveries: list[Any], asked_at: float) -> None:
+        now, is_ordered = monotonic(), self._channel.ordered
+        start_by = min(now + _STALE_S, asked_at + min(self._channel.ack_timeout, _REPLY_S))
+        for delivery in deliveries:
+            delivery._lock = threading.RLock()
+        with self._mutex:
+            self._is_retrying = any(delivery.attempts > 1 for delivery in deliveries)
+            self._waiting.extend(
+                Job(delivery, now, asked_at, start_by, delivery.record.key if is_ordered else None)
+                for delivery in deliveries
+            )
+            self._suspect = next((job for job in self._waiting if job.delivery._is_suspect), None)
+            if self.is_stopping:
+                self._release_waiting_locked()
+            self._has_jobs.notify(len(deliveries))
+            if self._is_settler_idle:
+                self._has_results.notify()
+        self._on_change()
+
+    def _queue_locked(self, settlement: Settlement, jobs: Iterable[Job]) -> None:
+        if not self._results:
+            self._has_results.notify()
+        self._results.setdefault(settlement, []).extend(jobs)
+
+    def _release_waiting_locked(self) -> None:
+        if self._waiting and self._channel._releases:
+            self._queue_locked(RELEASE, self._waiting)
+            self._waiting.clear()
+
+    def _settle(self) -> None:
+        check_at = 0.0
+        while True:
+            with self._mutex:
+                if not self._results and not self._is_ending:
+                    self._is_settler_idle = not (self._running or self._waiting)
+                    self._has_results.wait(None if self._is_settler_idle else check_at - monotonic())
+                    self._is_settler_idle = False
+                self._limit_suspects_locked()  # for a receive that is waiting
+                due: list[Job] = []
+                if (now := monotonic()) >= check_at:
+                    touch_s = self._channel.ack_timeout / 3  # it can change when the broker restarts
+                    due, check_at = self._review_locked(now, touch_s), now + min(touch_s, _STALE_S) / 2
+                results, self._results = self._results, {}
+                if self._is_ending and not results:
+                    return
+            if due:
+                self._touch(due)
+            for settlement, jobs in results.items():
+                self._send(settlement, jobs)
+            if self._suspect is not None:
+                with self._mutex:
+                    if any(self._suspect in jobs for jobs in results.values()):
+                        self._suspect = None
+                        self._has_room.notify()
+
+    def _review_locked(self, now: float, touch_s: float) -> list[Job]:
+        """Releases jobs that wait behind slow ones. Returns the jobs to touch."""
+        if self._waiting and now - self._waiting[0].received_at > _STALE_S:
+            self._job_s = math.inf
+            self._release_waiting_locked()
+            self._has_room.notify()
+        if self._suspect is not None and now - self._suspect.received_at > self._channel.ack_timeout:
+            self._suspect = None  # a job that hangs must not stop the worker
+            self._has_room.notify()
+        limit = math.inf if self._settings.time_limit_s is None else self._settings.time_limit_s
+        held = [job for job in (*self._running, *self._waiting, *self._blocked) if now - job.started_at < limit]
+        is_due = any(now - job.touched_at >= touch_s for job in held)
+        return held if is_due or any(now >= job.start_by for job in self._waiting) else []
+
+    def _touch(self, jobs: list[Job]) -> None:
+        asked_at = monotonic()
+        self._send(("touch_many",), jobs)
+        with self._mutex:
+            now = monotonic()
+            start_by = min(now + _STALE_S, asked_at + self._channel.ack_timeout)
+            for job in jobs:
+                if job.start_by <= asked_at:  # it was waiting for this touch, and not behind a slow job
+                    job.received_at = now
+                job.touched_at, job.start_by = asked_at, math.inf if job.delivery.expired else start_by
+            self._has_jobs.notify(len(self._waiting))
+        if start_by <= now:
+            log.warning("%r: a touch took %.3f s, which is longer than its ack_timeout", self._channel, now - asked_at)
+        self._on_change()
+
+    def _send(self, settlement: Settlement, jobs: list[Job]) -> None:
+        method, *arguments = settlement
+        backoff = None
+        while jobs:
+            try:
+                # A touch skips a delivery that its handler is settling or touching, rather than delay the others.
+                with locked([job.delivery for job in jobs], wait=method != "touch_many") as deliveries:
+                    if held := [delivery for delivery in deliveries if delivery._settled is None]:
+                        getattr(self._channel, method)(held, *arguments)
+                return
+            except DeliveryExpired as error:
+                self._doubt_leases()
+                log.warning("%s", error)
+                return
+            except JjqError as error:
+                self._outlast(error, backoff := backoff or _backoff())
+
+
+@contextlib.contextmanager
+def locked(deliveries: list[Any], *, wait: bool = True) -> Iterator[list[Any]]:
+    """Locks a worker's deliveries, always in the same order. Yields those that are not locked by another thread."""
+    with contextlib.ExitStack() as stack:
+        busy = set()
+        for lock in sorted((delivery._lock for delivery in deliveries if delivery._lock is not None), key=id):
+            if lock.acquire(blocking=wait):
+                stack.callback(lock.release)
+            else:
+                busy.add(lock)
+        yield [delivery for delivery in deliveries if delivery._lock not in busy]
+
+
+def _backoff() -> Backoff:
+    return Backoff(0.1, 2.0, jitter=True)

@@ -1,0 +1,1 @@
+"""Producers, and the other writers that are built on `Topic`."""

@@ -1,0 +1,328 @@
+"""A producer's pending batches and the futures of their records."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Generator, Sequence
+from typing import TYPE_CHECKING, Any
+
+import pyarrow as pa
+
+from jjq.access import append
+from jjq.api.topic import Topic
+from jjq.base.checks import timeout_s
+from jjq.columns.declared_key import DELETED
+from jjq.columns.evolution import with_doubles
+from jjq.columns.records import python_value
+from jjq.columns.row_format import RowFormat
+from jjq.errors import JjqError, RecordTooLarge, SchemaMismatch, StoreError, TopicDeleted
+from jjq.format.requests import OVERHEAD_BYTES, Append, TopicAppend
+from jjq.model import Position
+
+if TYPE_CHECKING:
+    import asyncio
+
+log = logging.getLogger("jjq.producer")
+_MAX_BYTES = 1 << 30  # so that each column fits in one Arrow array
+
+
+class PushFuture:
+    """The future position of one record. Call `result`, or `await` it in asyncio code.
+
+    Cancelling the wait does not withdraw the record.
+    """
+
+    __slots__ = ("_batch", "_index")  # sharing the batch's state is cheaper than a standard future
+
+    def __init__(self, batch: Batch, index: int) -> None:
+        self._batch, self._index = batch, index
+
+    def __await__(self) -> Generator[Any, None, Position]:
+        """Like `result`, without blocking the event loop."""
+        if not self._batch.finished:
+            yield from self._batch.event().wait().__await__()
+        return self.result()
+
+    def done(self) -> bool:
+        """Whether the record has been written or has failed."""
+        return self._batch.finished
+
+    def result(self, timeout: float | None = None) -> Position:
+        """Waits up to `timeout` seconds (None: forever). Raises TimeoutError or the error of the push."""
+        error = self.exception(timeout)
+        if error is not None:
+            raise error
+        batch, index = self._batch.where(self._index)
+        stamp = batch.timestamp if batch.stamps is None else batch.stamps[index]
+        return Position(batch.partition, -1 if batch.offset < 0 else batch.offset + index, stamp)
+
+    def exception(self, timeout: float | None = None) -> BaseException | None:
+        """Waits like `result`, and returns the error of the push, or None if it succeeded."""
+        self._batch.wait(timeout)
+        return self._batch.where(self._index)[0].error
+
+    def add_done_callback(self, callback: Callable[[PushFuture], Any]) -> None:
+        """Calls `callback(self)` from the writer thread on completion, or immediately if already done."""
+        self._batch.when_done(lambda: callback(self))
+
+
+class OverflowFuture(PushFuture):
+    """The future of a record that was accepted beyond the window, so that an event loop would not block.
+
+    Its size counts towards the batch's `overflow` except while a task awaits it, because that task pushes no more.
+    """
+
+    __slots__ = ("_size",)
+
+    def __init__(self, future: PushFuture, size: int) -> None:
+        super().__init__(future._batch, future._index)
+        self._size = size
+        self._batch.overflow += size
+
+    def __await__(self) -> Generator[Any, None, Position]:
+        size, self._size = self._size, 0
+        self._batch.overflow -= size
+        try:
+            return (yield from super().__await__())
+        finally:
+            self._batch.overflow += size
+            self._size += size
+
+
+class Batch:
+    """Records for one append. `partition_count` is the partition count used for routing, or 0 if the caller chose."""
+
+    __slots__ = (
+        "_callbacks",
+        "_events",
+        "_moved",
+        "_waiters",
+        "began",
+        "error",
+        "finished",
+        "headers",
+        "keys",
+        "limit",
+        "offset",
+        "overflow",
+        "partition",
+        "partition_count",
+        "plain",
+        "ready",
+        "row_format",
+        "size",
+        "stamps",
+        "timestamp",
+        "topic",
+        "values",
+    )
+
+    def __init__(self, topic: Topic, partition: int, partition_count: int, row_format: RowFormat | None = None) -> None:
+        self.row_format = row_format  # has checked the values, if the topic has a schema
+        self.topic, self.partition, self.partition_count = topic, partition, partition_count
+        self.values: list[Any] = []
+        self.keys: list[bytes | None] | None = None  # these three lists are created on first use
+        self.headers: list[Any] | None = None
+        self.stamps: list[int] | None = None
+        self.plain = True  # no keys, headers or timestamps
+        self.ready = False  # queued for writing, but still accepting records
+        self.size = 0
+        self.overflow = 0  # see `OverflowFuture`
+        self.limit = min(topic.config.max_batch_bytes, _MAX_BYTES)
+        self.began = time.monotonic()
+        self.offset = -1
+        self.timestamp: int | None = 0
+        self.error: BaseException | None = None
+        self.finished = False
+        self._waiters: list[threading.Lock] = []
+        self._callbacks: deque[Callable[[], Any]] = deque()
+        self._events: dict[asyncio.AbstractEventLoop, asyncio.Event] = {}
+        self._moved: list[tuple[Batch, int]] | None = None  # each record's location after `divide`
+
+    def add(self, value: Any, key: bytes | None, headers: Any, stamp: int | None) -> int:
+        """Adds a record and returns its index."""
+        index = len(self.values)
+        if key is not None or self.keys is not None:
+            self.keys = self.keys if self.keys is not None else [None] * index
+            self.keys[index:] = [key]  # slice assignment overwrites leftovers of an interrupted add
+        if headers is not None or self.headers is not None:
+            self.headers = self.headers if self.headers is not None else [None] * index
+            self.headers[index:] = [headers]
+        if stamp is not None:
+            self.stamps = self.stamps or []
+            self.stamps[index:] = [stamp]
+        self.plain = self.keys is None and self.headers is None and self.stamps is None
+        self.values.append(value)  # last, because this makes the record count
+        return index
+
+    def trim(self) -> None:
+        """Removes leftovers of an interrupted add, once the batch is complete."""
+        for each in (self.keys, self.headers, self.stamps):
+            if each is not None:
+                del each[len(self.values) :]
+
+    def divide(self, *, in_halves: bool = False) -> list[Batch]:
+        """Routes the records again under the current partition count or, with `in_halves`, keeps their route."""
+        parts: dict[tuple[int, int, bool], Batch] = {}
+        self._moved = []
+        for i, value in enumerate(self.values):
+            key = None if self.keys is None else self.keys[i]
+            route = (self.partition, self.partition_count) if in_halves else self.topic.choose(None, key)
+            which = *route, in_halves and i >= len(self.values) // 2
+            part = parts.get(which) or parts.setdefault(which, Batch(self.topic, *route, self.row_format))
+            headers = None if self.headers is None else self.headers[i]
+            stamp = None if self.stamps is None else self.stamps[i]
+            self._moved.append((part, part.add(value, key, headers, stamp)))
+        for part in parts.values():
+            part.size = self.size  # an upper bound
+        return list(parts.values())
+
+    def move_to(self, topic: Topic) -> None:
+        """Moves the batch to its topic's replacement. If the rows do not fit it, raises the same error as a push."""
+        old, new, values, keys = self.row_format, topic._row_format, self.values, self.keys
+        if old is not None and (new is None or (old.schema, self.topic.key) != (new.schema, topic.key)):
+            rows = pa.array(values, with_doubles(pa.struct(old.schema)))
+            # A column that the caller left out is null by now, and the new topic need not have it.
+            values = [
+                {
+                    name: cell
+                    for name, cell in python_value(row).items()
+                    if cell is not None and (cell or name != DELETED)
+                }
+                for row in rows
+            ]
+            old, keys = None, None if self.topic.key else keys
+        if new is not None and old is None:
+            checked = list(map(new.check, values))
+            values, self.size = [row for row, _ in checked], self.size + sum(size for _, size in checked)
+            if new.key is not None:
+                keys = list(map(new.key.of_row, values, keys or [None] * len(values)))
+        if new is not None:
+            topic.check_records(new.columns(values), topic.config.max_record_bytes)
+        if not self.partition_count:
+            for key in keys or [None]:
+                topic.choose(self.partition, key)
+        self.stamps = topic.stamps(self.stamps, len(values))
+        self.topic, self.row_format, self.values, self.keys = topic, new, values, keys
+
+    def request(self) -> Append:
+        """Raises the errors of an invalid push."""
+        if (row_format := self.row_format) is None:
+            return append.request(self.topic, self.values, self.keys, self.headers, self.stamps)
+        size = self.size + OVERHEAD_BYTES
+        return Append(
+            row_format.version, self.keys, self.values, self.headers, None, self.stamps, size, row_format=row_format
+        )
+
+    def write(self) -> None:
+        """Appends the records and notes their position. Raises MorePartitions and the errors of a push."""
+        written = append.append_one(self.topic, self.topic._log, self.partition, self.partition_count, self.request())
+        self.offset, self.timestamp = written.start, written.timestamp
+
+    def where(self, index: int) -> tuple[Batch, int]:
+        """The final batch and index of a record."""
+        if self._moved is None or self.error is not None:
+            return self, index
+        batch, index = self._moved[index]
+        return batch.where(index)
+
+    # The following methods share no lock, because an interrupt could leave it held.
+
+    def wait(self, timeout: float | None) -> None:
+        seconds = timeout_s(timeout)
+        if not self.finished:
+            self._wait(-1 if seconds is None else seconds)
+
+    def _wait(self, seconds: float) -> None:
+        waiter = threading.Lock()
+        waiter.acquire()
+        self._waiters.append(waiter)  # before checking `finished`, so that no wake-up is missed
+        if not self.finished and not waiter.acquire(timeout=seconds):
+            with contextlib.suppress(ValueError):
+                self._waiters.remove(waiter)
+            raise TimeoutError("the record is not written yet; it may be written later")
+
+    def when_done(self, callback: Callable[[], Any]) -> None:
+        self._callbacks.append(callback)
+        if self.finished:
+            self._call_back()
+
+    def event(self) -> asyncio.Event:
+        """An event of the running loop that is set on completion. The records share it, so the loop is woken once."""
+        import asyncio  # slow to import
+
+        loop = asyncio.get_running_loop()
+        if loop not in self._events:
+            event = self._events[loop] = asyncio.Event()
+
+            def wake() -> None:
+                with contextlib.suppress(RuntimeError):  # the loop is closed
+                    loop.call_soon_threadsafe(event.set)
+
+            self.when_done(wake)
+        return self._events[loop]
+
+    def leave_to_parent(self) -> None:
+        self._waiters, self._callbacks = [], deque()
+        self.finish(
+            StoreError(
+                "the record was pushed before the fork, so only the parent process writes it and learns its position"
+            )
+        )
+
+    def finish(self, error: BaseException | None) -> None:
+        self.error = error
+        self.finished = True
+        with contextlib.suppress(IndexError):  # a waiter that times out removes itself concurrently
+            while True:
+                self._waiters.pop().release()
+        self._call_back()
+
+    def _call_back(self) -> None:
+        with contextlib.suppress(IndexError):  # another thread may be draining the queue too
+            while True:
+                callback = self._callbacks.popleft()
+                try:
+                    callback()
+                except Exception:
+                    log.exception("a push callback failed")
+
+
+def _is_final(error: BaseException | None) -> bool:
+    """A batch for a replaced topic is written again alone, which finds any successor."""
+    return isinstance(error, JjqError) and not (isinstance(error, TopicDeleted) and error.outcome is None)
+
+
+def write_together(batches: Sequence[Batch]) -> dict[Batch, BaseException | None]:
+    """Appends batches for different partitions in one call. Those of a topic must have the same routing.
+
+    Returns None for each written batch, and the error for each one in a write that failed. The rest were not attempted.
+    """
+    try:
+        requests = {batch: batch.request() for batch in sorted(batches, key=lambda each: each.partition)}
+    except Exception:  # noqa: BLE001 - the batch at fault raises it again when it is written alone
+        return {}
+    by_topic: dict[tuple[Topic, int], list[tuple[int, Append]]] = {}
+    for batch, request in requests.items():
+        by_topic.setdefault((batch.topic, batch.partition_count), []).append((batch.partition, request))
+    writes = {topic._log: TopicAppend(topic.id, topic.name, own, count) for (topic, count), own in by_topic.items()}
+    results: dict[Batch, BaseException | None]
+    try:
+        batches[0].topic._log.append_topics(writes)
+    except Exception as error:  # noqa: BLE001 - the futures must receive every error
+        results = dict.fromkeys(batches, error)
+    else:
+        results = {batch: request.error for batch, request in requests.items() if _is_final(request.error)}
+    for batch, request in requests.items():
+        if request.offset >= 0:
+            batch.offset, batch.timestamp, results[batch] = request.offset, request.timestamp, None
+    return results
+
+
+def blames_a_record(error: BaseException | None) -> bool:
+    """Return whether one invalid record may have caused this error, and nothing was written."""
+    return isinstance(error, (RecordTooLarge, SchemaMismatch)) and error.outcome is None

@@ -1,0 +1,593 @@
+"""The batching producer, which collects records for a few milliseconds and writes them in one append.
+
+```python
+with store.producer(linger_ms=5) as producer:
+    future = producer.push("events", b"value", key=b"k")
+    future.result()        # the Position, when it is as durable as the topic promises
+```
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import threading
+import time
+from collections import deque
+from collections.abc import Callable
+from types import TracebackType
+from typing import Any, Protocol
+
+from jjq.access import append, outcomes
+from jjq.access.topic_state import Headers, Timestamp
+from jjq.api.produce.accumulator import Batch, OverflowFuture, PushFuture, blames_a_record, write_together
+from jjq.api.produce.open_producers import close_at_exit, producers
+from jjq.api.topic import Topic
+from jjq.base.awaiting import in_thread, on_event_loop
+from jjq.base.backoff import Backoff, retrying_until
+from jjq.base.checks import between, check_int, counted, short_repr, timeout_s
+from jjq.base.suggestions import suggest_keywords
+from jjq.columns.buffers import Key, key_to_bytes
+from jjq.columns.deferral import Delay, defer, delay_us
+from jjq.columns.headers import check_headers, headers_size
+from jjq.columns.row_format import RowFormat
+from jjq.errors import BrokerUnavailable, InvalidArgument, JjqError, StoreClosed, TopicDeleted, TopicNotFound
+from jjq.format.requests import MorePartitions
+from jjq.model import check_topic
+
+log = logging.getLogger("jjq.producer")
+
+_FIRST_RETRY_S = 0.05
+_LONGEST_RETRY_S = 2.0
+_GROUP_BYTES = 32 << 20  # the most to write together
+_MAX_GROWTH = 8  # a full batch that is waiting may grow to this multiple of `batch_bytes`
+_OVERFLOW_BYTES = 64 << 20  # what event loops may push beyond the window without awaiting it
+_RECORD_OVERHEAD = 256  # the approximate memory of a pending record, beside its data
+_ANSWER_S = 2.0  # the least time that a broker gets to answer a closing producer
+_CHECK_S = 0.1
+
+
+class ProducerStore(Protocol):
+    """The members of `Store` that a producer uses."""
+
+    _closing: bool
+
+    def topic(self, name: str) -> Topic: ...
+
+    def topic_on_first_use(self, name: str, use: Callable[[Topic], object]) -> Topic: ...
+
+
+@suggest_keywords("__init__")
+class Producer:
+    """Batches pushes and writes them in the background. Thread-safe.
+
+    Close it, or use a `with` or `async with` block; otherwise `Store.close` or a normal process exit does so.
+
+    A batch is written within `linger_ms` or when it reaches `batch_bytes`, and keeps growing while another is being
+    written. Each partition keeps push order. `push` blocks while `window` records are unacknowledged. Transient
+    failures, such as a full disk, are retried in order for `delivery_timeout_s`. An append that may have taken effect
+    is never repeated: its futures fail with an error whose `outcome` is "unknown". `on_error` is called with the future
+    of each failed record. `acknowledged` and `failed` count the records so far.
+    """
+
+    def __init__(
+        self,
+        store: ProducerStore,
+        *,
+        linger_ms: float = 5.0,
+        batch_bytes: int = 1 << 20,
+        window: int = 65_536,
+        delivery_timeout_s: float = 30.0,
+        on_error: Callable[[PushFuture], Any] | None = None,
+    ) -> None:
+        between(linger_ms, "linger_ms", 0, 60_000)
+        check_int(batch_bytes, "batch_bytes", 1, 1 << 30)
+        check_int(window, "window", 1, 100_000_000)
+        between(delivery_timeout_s, "delivery_timeout_s", 0, 1e9)
+        if on_error is not None and not callable(on_error):
+            raise InvalidArgument(
+                f"on_error must be a function that takes a failed record's future, not {short_repr(on_error)}"
+            )
+        self._store = store
+        self._linger_s = linger_ms / 1000
+        self._batch_bytes, self._window = batch_bytes, window
+        self._delivery_timeout_s = delivery_timeout_s
+        self._on_error = on_error
+        self._topics: dict[str, Topic] = {}
+        self._routings: dict[str, tuple[str, int]] = {}  # the topic ID and partition count last used for each name
+        self._open: dict[tuple[str, int], Batch] = {}
+        self._ready: deque[Batch] = deque()
+        self._writing: list[Batch] = []
+        self._unreported: list[Batch] = []  # those being written, or their parts, until they have a result
+        self._writing_since = math.inf  # while the writer waits for a broker
+        self._is_abandoned = False  # `close` has failed the pending records, so the writer's results come too late
+        self._pending = 0  # records pushed and not yet acknowledged
+        self._closed = False
+        self._until = math.inf  # the deadline for retries after closing
+        self._unreached: BrokerUnavailable | None = None  # once set, the remaining batches fail with it
+        self.acknowledged = 0
+        self.failed = 0
+        self._begin()
+        producers.add(self)
+        if store._closing:  # checked after registering, so that a concurrent close cannot miss this producer
+            raise StoreClosed("the store is closed or closing; open it again to create a producer")
+
+    def _begin(self) -> None:
+        """Initialises the state that a fork resets. The thread starts with the first record."""
+        self._mutex = threading.Lock()
+        self._changed = threading.Condition(self._mutex)
+        self._flushing = 0
+        self._full: list[threading.Lock] = []  # one lock for each push that waits for the window
+        self._thread: threading.Thread | None = None
+
+    def push(
+        self,
+        topic: str,
+        value: Any,
+        *,
+        key: Key = None,
+        headers: Headers = None,
+        timestamp: Timestamp = None,
+        partition: int | None = None,
+        delay: Delay = None,
+    ) -> PushFuture:
+        """Queues a record, with the arguments of `Topic.push`. Blocks only when the window is full.
+
+        In asyncio code, `await` the result. On an event loop, a full window delays the `await` instead of the call,
+        unless 64 MiB of records beyond the window are not being awaited.
+
+        Invalid arguments raise immediately. Later errors go to the future and are counted in `failed`.
+        """
+        data, row_format, size, limit = value, None, 0, -1
+        target = self._topics.get(topic) if type(topic) is str else None
+        if target is None:
+            target = self._topics[topic] = self._first_use(
+                topic, value, key=key, headers=headers, timestamp=timestamp, partition=partition, delay=delay
+            )
+        if delay is not None:
+            headers = defer(None if headers is None else check_headers(headers), target._log.now_us() + delay_us(delay))
+        if target._row_format is not None:
+            try:
+                row_format, data, size = target._check_row(value)  # here, so that a bad row fails alone
+            except TopicDeleted:  # the row may fit the topic that has the name now
+                self._topics.pop(topic, None)
+                return self.push(topic, value, key=key, headers=headers, timestamp=timestamp, partition=partition)
+            if target.most_at_once is None:
+                limit = target._record_bytes
+        elif type(value) is bytes:
+            size, limit = len(value), target._plain_bytes
+        if (
+            size <= limit
+            and key is None
+            and headers is None
+            and timestamp is None
+            and (partition is None or type(partition) is int)
+        ):
+            # Fast path: the value joins an open batch whose partition is already checked.
+            chosen, partition_count = (0, 1) if partition is None else (partition, 0)
+            with self._mutex:
+                batch = self._open.get((topic, chosen))
+                if (
+                    batch is not None
+                    and batch.plain
+                    and batch.partition_count == partition_count
+                    and batch.row_format is row_format
+                    and batch.size + size <= batch.limit
+                    and self._pending < self._window
+                    and not self._closed
+                ):
+                    values = batch.values
+                    values.append(data)
+                    self._pending += 1
+                    batch.size = filled = batch.size + size
+                    if filled >= self._batch_bytes:
+                        self._fill_locked(batch)
+                    return PushFuture(batch, len(values) - 1)
+        plain_key = None if key is None else key_to_bytes(key)
+        if row_format is not None and row_format.key is not None:
+            plain_key = row_format.key.of_row(data, plain_key)
+        chosen, partition_count = target.choose(partition, plain_key)
+        if row_format is None:
+            data = value if type(value) is bytes or value is None else target.plain(value)
+            size = len(data or b"") + len(plain_key or b"")
+            target.check_size(size, target.config.max_record_bytes, "the record")
+        elif (size := size + len(plain_key or b"")) > target._record_bytes:
+            append.request(target, [value], [plain_key], None, None)  # `size` is an upper bound; this check is exact
+        pairs = None if headers is None else check_headers(headers)
+        if pairs:
+            long = headers_size(pairs)
+            target.check_size(long, target.config.max_record_bytes, "the headers of a record")
+            size += long
+        stamps = target.stamps(None if timestamp is None else [timestamp], 1)
+        while True:
+            with self._mutex:
+                if self._closed:
+                    raise StoreClosed("the producer was closed; create another with store.producer()")
+                if (fits := self._pending < self._window) or self._may_overflow_locked():
+                    stamp = None if stamps is None else stamps[0]
+                    future = self._add_locked(
+                        target, chosen, partition_count, data, size, plain_key, pairs, stamp, row_format
+                    )
+                    if fits:
+                        return future
+                    self._changed.notify_all()
+                    return OverflowFuture(future, size + _RECORD_OVERHEAD)
+                # The window is full, so flush and wait. Condition.wait is unsafe here: if it is interrupted while
+                # reacquiring the mutex, the `with` block would release another thread's lock.
+                room = threading.Lock()
+                room.acquire()
+                self._full.append(room)
+                self._changed.notify_all()
+            room.acquire()
+
+    def _may_overflow_locked(self) -> bool:
+        """Whether to accept a record beyond the window, because waiting for room would block an event loop."""
+        if not on_event_loop():
+            return False
+        batches = {*self._writing, *self._ready, *self._open.values()}
+        return sum(each.overflow for each in batches if not each.finished) < _OVERFLOW_BYTES
+
+    def _is_urgent_locked(self) -> bool:
+        """Whether a caller is waiting for the pending records, so that batches must not linger."""
+        return bool(self._flushing or self._full or self._closed or self._pending > self._window)
+
+    def _first_use(self, topic: str, value: Any, **options: Any) -> Topic:
+        known = self._topics.get(check_topic(topic))
+        return known or self._store.topic_on_first_use(topic, lambda dry_run: dry_run.push(value, **options))
+
+    def _add_locked(
+        self,
+        target: Topic,
+        chosen: int,
+        partition_count: int,
+        data: Any,
+        size: int,
+        key: bytes | None,
+        headers: Any,
+        stamp: int | None,
+        row_format: RowFormat | None,
+    ) -> PushFuture:
+        topic = target.name
+        routing = target.id, partition_count
+        if partition_count and self._routings.setdefault(topic, routing) != routing:
+            # An earlier record with this key may be in another partition's batch, which must go first.
+            self._routings[topic] = routing
+            for each in [each for each in self._open if each[0] == topic]:
+                self._end_locked(self._open[each])
+        if self._thread is None:
+            close_at_exit()
+            thread = threading.Thread(target=self._run, name="jjq-producer", daemon=True)
+            thread.start()
+            self._thread = thread  # only now, because an interrupt may prevent the start
+        batch = self._open.get((topic, chosen))
+        if batch is not None and (
+            batch.partition_count != partition_count
+            or batch.topic is not target
+            or batch.row_format is not row_format
+            or batch.size + size > batch.limit
+            or len(batch.values) == target.most_at_once
+        ):
+            self._end_locked(batch)
+            batch = None
+        if batch is None:
+            batch = Batch(target, chosen, partition_count, row_format)
+            if not self._open:
+                self._changed.notify_all()
+        index = batch.add(data, key, headers, stamp)
+        self._open[topic, chosen] = batch  # only now, so that an interrupt cannot leave an empty batch
+        self._pending += 1
+        batch.size += size
+        if batch.size >= self._batch_bytes:
+            self._fill_locked(batch)
+        return PushFuture(batch, index)
+
+    def _notify_locked(self) -> None:
+        """Wakes the writer thread and all blocked pushes."""
+        self._changed.notify_all()
+        for room in self._full:
+            if room.locked():
+                room.release()
+        self._full.clear()  # last, so that an interrupted call can be repeated
+
+    def _fill_locked(self, batch: Batch) -> None:
+        """Queues a full batch. It keeps growing until it is written, which saves writes and syncs."""
+        if not batch.ready:
+            self._changed.notify_all()  # first, in case of an interrupt
+            batch.ready = True
+            self._ready.append(batch)
+        if batch.size >= _MAX_GROWTH * self._batch_bytes:
+            self._end_locked(batch)
+
+    def _end_locked(self, batch: Batch) -> None:
+        """Closes a batch to further records and queues it."""
+        del self._open[batch.topic.name, batch.partition]
+        if not batch.ready:
+            batch.ready = True
+            self._ready.append(batch)
+
+    def flush(self, timeout: float | None = None) -> None:
+        """Waits until all earlier pushes are written or have failed. Raises TimeoutError after `timeout` seconds."""
+        seconds = timeout_s(timeout)
+        deadline = None if seconds is None else time.monotonic() + seconds
+        with self._mutex:
+            # Track batches rather than a count, because later records of other topics may finish first.
+            before = [*self._writing, *self._ready, *self._open.values()]
+            self._flushing += 1
+            self._changed.notify_all()
+        try:
+            for batch in before:
+                batch.wait(None if deadline is None else max(0.0, deadline - time.monotonic()))
+        except TimeoutError:
+            raise TimeoutError(f"{counted(self._pending, 'record is', 'records are')} not written yet") from None
+        finally:
+            with self._mutex:
+                self._flushing -= 1
+
+    def close(self) -> None:
+        """Writes the pending records and stops, retrying for at most `delivery_timeout_s`. Safe to repeat."""
+        self._end()
+        if self._thread is not None and self._thread is not threading.current_thread():
+            self._wait_for_writer(self._join)
+
+    def _join(self, seconds: float) -> None:
+        if self._thread is not None:
+            self._thread.join(seconds)
+            if self._thread.is_alive():
+                raise TimeoutError
+
+    def _wait_for_writer(self, wait: Callable[[float], object]) -> None:
+        """After `_end`, repeats `wait` while it times out, unless the broker has stopped answering."""
+        while not self._is_abandoned:
+            try:
+                wait(_CHECK_S)
+            except TimeoutError:
+                self._abandon_if_stalled()
+            else:
+                return
+
+    def _abandon_if_stalled(self) -> None:
+        """Fails the pending records in place of the writer, whose request cannot be interrupted."""
+        seconds = max(self._delivery_timeout_s, _ANSWER_S)
+        with self._mutex:
+            if self._is_abandoned or time.monotonic() < max(self._until, self._writing_since + seconds):
+                return
+            self._is_abandoned = self._closed = True
+            self._unreached = error = BrokerUnavailable(f"the broker did not answer within {seconds:g} s")
+            sent, queued = self._unreported, dict.fromkeys([*self._ready, *self._open.values()])
+            divided = [each for each in self._writing if each not in sent and not each.finished]
+            self._ready.clear()
+            self._open.clear()
+        for batch in sent:
+            self._report(batch, outcomes.unknown(error))
+        for batch in queued:
+            self._report(batch, error)
+        for batch in divided:
+            batch.finish(None)
+
+    def _end(self, *, close: bool = True) -> None:
+        """Stops lingering and sets the retry deadline. With `close`, also rejects new pushes."""
+        with self._mutex:
+            if not self._closed:
+                self._until = time.monotonic() + self._delivery_timeout_s
+            self._flushing += 1
+            self._closed = self._closed or close
+            self._notify_locked()
+
+    def __enter__(self) -> Producer:
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self.close()
+
+    async def __aenter__(self) -> Producer:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.aclose()
+
+    async def aflush(self, timeout: float | None = None) -> None:
+        """The awaitable form of `flush`."""
+        await in_thread(lambda: self.flush(timeout))
+
+    async def aclose(self) -> None:
+        """The awaitable form of `close`."""
+        self._end()  # here, in case the wait is cancelled before its thread starts
+        await in_thread(self.close)
+
+    def __repr__(self) -> str:
+        state = "closed" if self._closed else "open"
+        return f"<Producer {state}, {self._pending} pending, {self.acknowledged} acknowledged, {self.failed} failed>"
+
+    def _run(self) -> None:
+        with self._mutex:
+            if self._thread is not threading.current_thread():
+                return  # the start was interrupted; the next push starts another thread
+        with retrying_until(lambda: self._until):
+            self._write_all()
+
+    def _write_all(self) -> None:
+        while True:
+            with self._mutex:
+                first = self._next_locked()
+                self._writing = batches = [] if first is None else [first, *self._companions_locked(first)]
+                self._unreported = list(batches)
+                self._start_clock(batches)
+            if not batches:
+                return
+            for batch in batches:
+                batch.trim()
+            results = write_together(batches) if len(batches) > 1 and self._unreached is None else {}
+            # The written batches go first, so that they do not wait for the retries of others.
+            for batch in sorted(batches, key=lambda each: each.offset < 0):
+                if batch.offset >= 0:
+                    self._finish(batch, None)
+                else:
+                    self._deliver(batch, results.get(batch))
+
+    def _start_clock(self, batches: list[Batch]) -> None:
+        """An embedded write is never abandoned, because the store would close under it."""
+        self._writing_since = time.monotonic() if batches and batches[0].topic._log.is_remote else math.inf
+
+    def _deliver(self, batch: Batch, failure: BaseException | None = None, divide_until: float | None = None) -> None:
+        """`failure` is the error of a first attempt that was made together with other batches.
+
+        A batch with a refused record is halved until that record is alone, or `divide_until` has passed.
+        """
+        self._start_clock([batch])
+        try:
+            error = self._write(batch, None if blames_a_record(failure) else failure)
+        except MorePartitions:
+            parts = batch.divide()
+        else:
+            divide_until = divide_until or time.monotonic() + max(self._delivery_timeout_s, _ANSWER_S)
+            if len(batch.values) == 1 or not blames_a_record(error) or time.monotonic() > divide_until:
+                self._finish(batch, error)
+                return
+            parts = batch.divide(in_halves=True)
+        with self._mutex:
+            if self._is_abandoned:
+                return
+            self._unreported = [each for each in (*parts, *self._unreported) if each is not batch]
+        for part in parts:
+            self._deliver(part, None, divide_until)
+        batch.finish(None)
+
+    def _finish(self, batch: Batch, error: BaseException | None) -> None:
+        with self._mutex:
+            if self._is_abandoned:
+                return
+            self._unreported.remove(batch)
+            self._writing_since = math.inf
+        self._report(batch, error)
+
+    def _report(self, batch: Batch, error: BaseException | None) -> None:
+        with self._mutex:
+            rows = len(batch.values)
+            self._pending -= rows
+            if error is None:
+                self.acknowledged += rows
+            else:
+                self.failed += rows
+                if isinstance(error, TopicDeleted) and self._topics.get(batch.topic.name) is batch.topic:
+                    del self._topics[batch.topic.name]  # the next push finds or creates the topic again
+            self._notify_locked()
+        batch.finish(error)
+        if error is not None:
+            outcome = "possibly not" if isinstance(error, JjqError) and error.outcome == "unknown" else "not"
+            log.warning("%s for topic %r %s written: %s", counted(rows, "record"), batch.topic.name, outcome, error)
+            if self._on_error is not None:
+                for index in range(rows):
+                    try:
+                        self._on_error(PushFuture(batch, index))
+                    except Exception:
+                        log.exception("a producer's on_error callback failed")
+
+    def _next_locked(self) -> Batch | None:
+        """Waits for the next due batch. Returns None when the producer is closed and drained."""
+        while True:
+            left = None
+            oldest = next((each for each in self._open.values() if not each.ready), None)
+            if oldest is not None:
+                left = oldest.began + self._linger_s - time.monotonic()
+                # Oldest first, so that full batches cannot starve a lingering one. This also keeps partition order.
+                due = left <= 0 or self._is_urgent_locked()
+                if due and not (self._ready and self._ready[0].began <= oldest.began):
+                    del self._open[oldest.topic.name, oldest.partition]
+                    return oldest
+            if self._ready:
+                batch = self._ready.popleft()
+                topic_partition = batch.topic.name, batch.partition
+                if self._open.get(topic_partition) is batch:
+                    del self._open[topic_partition]
+                return batch
+            if left is not None:
+                self._changed.wait(left)
+            elif self._closed:
+                return None
+            else:
+                self._changed.wait()
+
+    def _companions_locked(self, first: Batch) -> list[Batch]:
+        """Takes the batches of other partitions and topics that can be written together with `first`.
+
+        Once one batch has lingered, the younger ones go with it, which costs less than writes of their own.
+        """
+        if first.topic.config.ephemeral:  # a full topic refuses or drops each batch separately
+            return []
+        began_by = math.inf if self._is_urgent_locked() or not first.ready else time.monotonic() - self._linger_s
+        found, size = {(first.topic.name, first.partition): first}, first.size
+        routings: dict[str, object] = {first.topic.name: (first.topic, first.partition_count)}
+        for batch in [*self._ready, *(each for each in self._open.values() if not each.ready)]:
+            name, routing = batch.topic.name, (batch.topic, batch.partition_count)
+            if routings.setdefault(name, routing) != routing or batch.topic.config.ephemeral:
+                routings[name] = None  # this batch may hold earlier records for the keys of any later one
+            elif (name, batch.partition) not in found and (batch.ready or batch.began <= began_by):
+                if (size := size + batch.size) > _GROUP_BYTES:
+                    break
+                found[name, batch.partition] = batch
+        companions = list(found.values())[1:]
+        for batch in companions:
+            if self._open.get(key := (batch.topic.name, batch.partition)) is batch:
+                del self._open[key]
+            if batch.ready:
+                self._ready.remove(batch)
+        return companions
+
+    def _write(self, batch: Batch, failure: BaseException | None) -> BaseException | None:
+        """Writes with retries and returns the final error, if any. Raises MorePartitions to request rerouting."""
+        deadline = time.monotonic() + self._delivery_timeout_s
+        backoff = Backoff(_FIRST_RETRY_S, _LONGEST_RETRY_S)
+        if self._unreached is not None:
+            return failure or self._unreached
+        while True:
+            try:
+                if (first_error := failure) is not None:
+                    failure = None
+                    raise first_error
+                batch.write()
+                return None
+            except TopicDeleted as error:
+                try:
+                    if error.outcome or not self._follow_swap(batch):
+                        return error
+                except Exception as refusal:  # noqa: BLE001 - handled like the error of a write
+                    failure = refusal
+            except MorePartitions:
+                raise
+            except JjqError as error:
+                if not error.retryable or time.monotonic() + backoff.delay > min(deadline, self._until):
+                    if self._until < math.inf and isinstance(error, BrokerUnavailable):
+                        # So that close does not wait again for every batch. The later ones are never sent.
+                        unsent = BrokerUnavailable("the broker could not be reached for an earlier record")
+                        self._unreached = unsent if error.outcome else error
+                    return error
+                log.warning("topic %r: %s; trying again in %.2f s", batch.topic.name, error, backoff.delay)
+            except Exception as error:  # noqa: BLE001 - the futures must receive every error
+                return error
+            time.sleep(backoff.next())
+
+    def _follow_swap(self, batch: Batch) -> bool:
+        """Moves an unwritten batch to the topic that has replaced its own, if any. Raises MorePartitions to route it."""
+        try:
+            current = self._store.topic(batch.topic.name)
+        except TopicNotFound:
+            return False
+        if current.id == batch.topic.id or current.row.origin != batch.topic.row.origin:
+            return False
+        self._topics[current.name] = current
+        batch.move_to(current)
+        if batch.partition_count:
+            raise MorePartitions
+        return True
+
+    def _after_fork(self) -> None:
+        """In a forked child, leaves the pending records to the parent."""
+        batches = [*self._writing, *self._ready, *self._open.values()]
+        self._open.clear()
+        self._ready.clear()
+        self._writing, self._pending, self._writing_since = [], 0, math.inf
+        self._begin()
+        for batch in batches:
+            batch.leave_to_parent()

@@ -1,0 +1,237 @@
+"""Checks and appends records that a broker's client has already encoded and routed to a partition."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+import pyarrow as pa
+
+from jjq.access.append import append_one, checked_request
+from jjq.access.append import request as build_request
+from jjq.access.partitioning import check_route, with_declared_keys
+from jjq.api.topic import Topic
+from jjq.base.checks import check_int
+from jjq.columns.buffers import key_to_bytes
+from jjq.columns.casting import cast, conform
+from jjq.columns.headers import check_headers, header_column, headers_size, longest_headers
+from jjq.columns.row_format import RowFormat
+from jjq.columns.schema import PLAIN, RAW, SYSTEM_COLUMNS, pushed
+from jjq.columns.views import buffer_bytes
+from jjq.errors import InvalidArgument, JjqError, RecordTooLarge
+from jjq.format.codec import NO_PRODUCER, tight
+from jjq.format.requests import OVERHEAD_BYTES, Append, MorePartitions, TopicAppend, as_batch, keys_of
+
+_SINGLES = 256  # up to this many rows, the message template is several times faster than pyarrow
+_PAIRS = 16 * _SINGLES  # the most headers to convert to Python objects
+
+
+def check_limit(subject: str, size: int, limit: int, setting: str, **details: Any) -> None:
+    """Checks one of the broker's limits, which no setting of a topic can raise."""
+    if size > limit:
+        raise RecordTooLarge(
+            f"{subject} has {size:,} bytes, but the broker's limit is {limit:,} ({setting}); restart the broker with a "
+            f"larger --{setting.replace('_', '-')}",
+            **details,
+        )
+
+
+def append(
+    topic: Topic,
+    partition: int,
+    partition_count: int,
+    batch: pa.RecordBatch,
+    stamps: Sequence[int] | None,
+    max_record_bytes: int,
+    push_id: tuple[bytes, int] | None,
+) -> tuple[int, int]:
+    """Appends a batch of `_key`, `_headers` and the topic's columns. Returns the first offset and timestamp.
+
+    `partition_count` is as in `Topic.choose`, and `push_id` is the client's producer ID and sequence. Raises MorePartitions if the
+    client must route again, and the errors of `Topic.push_many`.
+    """
+    return _append(
+        topic, partition, partition_count, _checked(topic, partition, batch, stamps, max_record_bytes), push_id
+    )
+
+
+def append_parts(
+    topic: Topic,
+    parts: Sequence[tuple[int, int]],
+    partition_count: int,
+    batch: pa.RecordBatch,
+    stamps: Sequence[int] | None,
+    max_record_bytes: int,
+    push_id: tuple[bytes, int] | None,
+    written: Mapping[int, tuple[int, int]],
+) -> tuple[list[tuple[int, Append]], JjqError | None]:
+    """`append` for a batch that consists of (partition, rows) parts. Returns their requests, which have the results.
+
+    `written` has the results of the parts that an earlier attempt wrote, by partition. Once any part is written, an
+    error is returned instead of raised.
+    """
+    if sum(rows for _, rows in parts) != batch.num_rows or len(dict(parts)) != len(parts):
+        raise InvalidArgument("parts must name each partition once, and their rows must add up to the batch")
+    requests, at = [], 0
+    for partition, rows in parts:
+        own_stamps = None if stamps is None else stamps[at : at + rows]
+        request = _checked(topic, partition, tight(batch.slice(at, rows)), own_stamps, max_record_bytes)
+        request.producer, request.sequence = push_id or NO_PRODUCER
+        request.offset, request.timestamp = written.get(partition, (-1, 0))
+        requests.append((partition, request))
+        at += rows
+    try:
+        topic._log.append_all([each for each in requests if each[0] not in written], 0 if written else partition_count)
+    except MorePartitions:
+        topic.refresh()
+        raise
+    except JjqError as error:
+        if all(request.offset < 0 for _, request in requests):
+            raise
+        return requests, error
+    return requests, None
+
+
+def _checked(
+    topic: Topic, partition: int, batch: pa.RecordBatch, stamps: Sequence[int] | None, max_record_bytes: int
+) -> Append:
+    topic.check_partition(partition)
+    missing = [name for name in ("_key", "_headers") if name not in batch.schema.names]
+    if missing:
+        raise InvalidArgument(f"the batch has no column {missing[0]}; it may be null in every row")
+    if not batch.num_rows:
+        raise InvalidArgument("the batch has no rows")
+    request = _request(topic, batch, max_record_bytes)
+    if topic.key and request.batch is not None:
+        check_route(topic, request.batch.column(0), partition)
+    if stamps is not None:
+        request.stamps = _stamps(topic, stamps, batch.num_rows)
+    return request
+
+
+def append_value(
+    topic: Topic,
+    partition: int,
+    partition_count: int,
+    value: bytes,
+    key: bytes | None,
+    max_record_bytes: int,
+    push_id: tuple[bytes, int],
+) -> tuple[int, int]:
+    """`append` for one value without headers, in a topic without a schema."""
+    if len(value) + len(key or b"") <= min(topic._plain_bytes, max_record_bytes):
+        appender = topic._log.appender(topic.check_partition(partition))
+        return appender.append_value(topic.schema_version, value, partition_count, key, push_id)
+    request = rows_request(topic, topic._row_format, partition, max_record_bytes, [value], [key], None, None)
+    return _append(topic, partition, partition_count, request, push_id)
+
+
+def append_topics(writes: Mapping[Topic, TopicAppend]) -> None:
+    """See `TopicLog.append_topics`."""
+    if writes:
+        next(iter(writes))._log.append_topics({topic._log: write for topic, write in writes.items()})
+
+
+def rows_request(
+    topic: Topic,
+    row_format: RowFormat | None,
+    partition: int,
+    max_record_bytes: int,
+    values: list[Any],
+    keys: list[Any] | None,
+    headers: list[Any] | None,
+    stamps: list[Any] | None,
+) -> Append:
+    """Checks Python values as a push does. With a schema, each is a list with the columns of `row_format`."""
+    topic.check_partition(partition)
+    keys = [None if key is None else key_to_bytes(key) for key in keys or [None] * len(values)]
+    headers = headers and list(map(check_headers, headers))
+    if row_format is None:
+        values = [value if value is None or type(value) is bytes else topic.plain(value) for value in values]
+        request = _plain(topic, keys, values, headers, max_record_bytes)
+    else:
+        names = row_format.types
+        if any(type(row) is not list or len(row) != len(names) for row in values):
+            raise InvalidArgument(f"topic {topic.name!r} has a schema, so a row must be a list of its columns' values")
+        checked = [row_format.check(dict(zip(names, row, strict=True))) for row in values]
+        request = checked_request(row_format, checked, keys, headers, None)
+        if request.size > min(topic._record_bytes, max_record_bytes):
+            _request(topic, as_batch(request), max_record_bytes)  # the size is an upper bound; this check is exact
+        for key in keys_of(request) if topic.key else ():
+            topic.choose(partition, key)
+    request.stamps = _stamps(topic, stamps, len(values))
+    return request
+
+
+def format_of(topic: Topic, version: int, physical: Callable[[Topic, int], pa.Schema]) -> RowFormat | None:
+    """The format of a client's rows, whose schema version may be older or newer than this handle's."""
+    if version > topic.schema_version:
+        topic.refresh()
+    if (current := topic._row_format) is None or current.version == version:
+        return current
+    fields = list(physical(topic, check_int(version, "version", 1, current.version)))[SYSTEM_COLUMNS:]
+    return RowFormat(pa.schema(fields), version, topic.config.key, topic.config.sequence_by)
+
+
+def _append(
+    topic: Topic, partition: int, partition_count: int, request: Append, push_id: tuple[bytes, int] | None
+) -> tuple[int, int]:
+    if push_id is not None:
+        request.producer, request.sequence = push_id
+    appended = append_one(topic, topic._log, partition, partition_count, request)
+    assert appended.timestamp is not None  # only a duplicate commit lacks one
+    return appended.start, appended.timestamp
+
+
+def _plain(
+    topic: Topic, keys: list[bytes | None], values: list[bytes | None], headers: list[Any] | None, max_record_bytes: int
+) -> Append:
+    """The path for small batches, whose columnar checks would take longer than the append."""
+    for key, value in zip(keys, values, strict=True):
+        check_limit("the record", len(value or b"") + len(key or b""), max_record_bytes, "max_record_bytes")
+    if headers is not None:
+        longest = max(headers_size(each or ()) for each in headers)
+        check_limit("the headers of a record", longest, max_record_bytes, "max_record_bytes")
+    return build_request(topic, values, keys, headers, None)
+
+
+def _stamps(topic: Topic, given: Sequence[int] | None, rows: int) -> list[int] | None:
+    """Accepts any int64: the client has checked Python values, and table columns are unrestricted."""
+    if given is not None and topic.config.timestamps == "broker":
+        topic.refresh()  # a new pipe gives its target producer timestamps
+    return topic.stamps(given, rows, lambda stamp: check_int(stamp, "a timestamp", -(1 << 63), (1 << 63) - 1))
+
+
+def _request(topic: Topic, batch: pa.RecordBatch, max_record_bytes: int) -> Append:
+    few = topic.schema is None and batch.num_rows <= _SINGLES and batch.schema.equals(PLAIN)
+    if few and len(batch.column(1).values) <= _PAIRS:
+        keys, headers, values = batch.columns
+        pairs: list[Any] | None = None
+        if headers.null_count < len(headers):
+            listed = header_column(headers).to_pylist()
+            pairs = [each and [(pair["key"], pair["value"]) for pair in each] for each in listed]
+        return _plain(topic, keys.to_pylist(), values.to_pylist(), pairs, max_record_bytes)
+    limit = min(topic.config.max_record_bytes, max_record_bytes)
+
+    def check(size: int, limit: int, subject: str, **details: Any) -> None:
+        check_limit(subject, size, max_record_bytes, "max_record_bytes", **details)
+        topic.check_size(size, limit, subject, **details)
+
+    topic.check_size(buffer_bytes(batch), topic.config.max_batch_bytes, "the batch")
+    keys = cast(batch.column("_key"), pa.binary(), "_key")
+    headers = header_column(batch.column("_headers"))
+    own = pa.Table.from_batches([batch]).drop_columns(["_key", "_headers"])
+    user: pa.Table = topic.retry_schema(lambda: conform(own, RAW if topic.schema is None else topic.schema))
+    if topic.key:
+        if keys.null_count:
+            raise InvalidArgument(f"topic {topic.name!r} is keyed, but the client sent no key; upgrade the client")
+        _, user = with_declared_keys(topic, user, keys)
+    topic.check_records([keys, *user.columns], limit, check)
+    if headers.null_count < len(headers):
+        check(longest_headers(headers), limit, "the headers of a record")
+    body = pa.RecordBatch.from_arrays(
+        [keys, headers, *(each.combine_chunks() for each in user.columns)], schema=pushed(user.schema)
+    )
+    return Append(
+        topic.schema_version, batch=body, stamps=topic.stamps(None, body.num_rows), size=body.nbytes + OVERHEAD_BYTES
+    )

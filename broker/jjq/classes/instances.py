@@ -1,0 +1,270 @@
+"""Rebuilds instances of dataclasses, pydantic models, named tuples and typed dicts from the values of records."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import enum
+import functools
+import sys
+import typing
+from collections.abc import Mapping, Sequence
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
+from types import NoneType, UnionType
+from typing import Annotated, Any, Literal, NamedTuple
+from uuid import UUID
+
+from jjq.base.checks import short_repr
+from jjq.classes.annotations import aliased_type, is_path_or_url
+from jjq.classes.constructors import (
+    PUSHED_AS,
+    REFUSALS,
+    Ambiguous,
+    Values,
+    alias_paths,
+    construct,
+    family,
+    pydantic_config,
+    pydantic_fields,
+    snapshot,
+    warn_once,
+)
+from jjq.errors import InvalidArgument, SchemaMismatch
+
+_UNIONS = (typing.Union, UnionType)
+_SCALARS = frozenset({bool, int, float, str, bytes, Decimal, date, datetime, time, timedelta})
+
+
+class _Field(NamedTuple):
+    annotation: Any
+    has_default: bool
+    aliases: Sequence[Sequence[Any]] = ()
+
+
+class _Unparsed(ValueError):
+    """A value is not a valid literal, enum, UUID or URL. A pydantic validator may still turn it into one."""
+
+
+def to_instance(kind: Any, value: Any, subject: str, pushed_as: str | None = None) -> Any:
+    """Converts a record's value. `subject` names the record in errors."""
+    if not isinstance(kind, type) or _fields(kind) is None:
+        raise InvalidArgument(f"expected a dataclass, pydantic model, NamedTuple or TypedDict, not {short_repr(kind)}")
+    if pushed_as not in (None, "object", "dict"):
+        raise InvalidArgument(f"pushed_as must be 'object' or 'dict', not {short_repr(pushed_as)}")
+    if not isinstance(value, dict):
+        raise SchemaMismatch(f"{subject} has no columns; decode its value, or create the topic with a schema")
+    if value.get("_deleted"):
+        raise SchemaMismatch(f"{subject} is a deletion; check record.value['_deleted'] first")
+    token = PUSHED_AS.set(pushed_as)
+    try:
+        return _convert(kind, {name: each for name, each in value.items() if name != "_deleted"})
+    except (*REFUSALS, Ambiguous) as error:
+        raise SchemaMismatch(f"{subject} does not fit {kind.__name__}: {error}") from error
+    finally:
+        PUSHED_AS.reset(token)
+
+
+@functools.lru_cache(256)
+def _fields(kind: Any) -> Mapping[str, _Field] | None:
+    if hasattr(kind, "__pydantic_validator__"):
+        return {name: _pydantic_field(info) for name, info in pydantic_fields(kind).items()}
+    if not (dataclasses.is_dataclass(kind) or typing.is_typeddict(kind) or hasattr(kind, "_field_defaults")):
+        return None
+    try:
+        hints = typing.get_type_hints(kind)
+    except NameError as error:
+        raise InvalidArgument(
+            f"cannot resolve the annotations of {kind.__name__}: {error}; define its types at module level"
+        ) from error
+    if typing.is_typeddict(kind):
+        return {name: _Field(hint, name in kind.__optional_keys__) for name, hint in hints.items()}
+    if not dataclasses.is_dataclass(kind):
+        return {name: _Field(hints.get(name, Any), name in kind._field_defaults) for name in kind._fields}
+    missing = (dataclasses.MISSING, dataclasses.MISSING, True)
+    return {
+        field.name: _Field(hints[field.name], (field.default, field.default_factory, field.init) != missing)
+        for field in dataclasses.fields(kind)
+    }
+
+
+@functools.lru_cache(256)
+def defaulted_fields(kind: Any) -> Sequence[str]:
+    """The fields in which `to_instance` replaces a null with a default other than None."""
+    try:
+        fields = _fields(kind) or {}
+        names = [name for name, field in fields.items() if field.has_default and not _allows_none(field.annotation)]
+    except Exception:  # noqa: BLE001 - annotations can raise anything, and a push does not need them
+        return ()
+    infos = getattr(kind, "model_fields", None) or getattr(kind, "__dataclass_fields__", {})
+    defaults = getattr(kind, "_field_defaults", None) or {name: infos[name].default for name in names}
+    return [name for name in names if defaults[name] is not None]
+
+
+def _pydantic_field(info: Any) -> _Field:
+    choosers = [item for item in (info, *info.metadata) if _discriminator(item)]
+    annotation = Annotated[info.annotation, choosers[0]] if choosers else info.annotation
+    return _Field(annotation, not info.is_required(), alias_paths(info))
+
+
+def _discriminator(metadata: Any) -> Any:
+    """The function in pydantic's `Discriminator`, which may be inside a `Field`."""
+    found = getattr(metadata, "discriminator", None)
+    return found if found is None or callable(found) else _discriminator(found)
+
+
+def _convert(kind: Any, value: Any, exact: bool = False) -> Any:
+    """With `exact`, which tells the members of a union apart, also refuses values that `kind` could not have stored."""
+    if value is None:
+        if exact and not _allows_none(kind):
+            raise ValueError(f"null is not {short_repr(kind)}")
+        return kind(None) if isinstance(kind, enum.EnumType) and _allows_none(kind) else None
+    if type(value) is kind and kind in _SCALARS:
+        return value
+    if kind is Any or kind is object or kind is getattr(sys.modules.get("pydantic.types"), "JsonValue", Any):
+        # Arrow gives tuples only for the entries of a map.
+        is_map = isinstance(value, dict) or (isinstance(value, list) and value and isinstance(value[0], tuple))
+        kind = dict if is_map else type(value)
+    origin, arguments = typing.get_origin(kind) or kind, typing.get_args(kind)
+    if origin is Annotated:
+        return _convert(_tagged_member(arguments[0], arguments[1:], value), value, exact)
+    if (aliased := aliased_type(kind)) is not None:
+        return _convert(aliased, value, exact)
+    if origin is Literal:
+        for choice in arguments:
+            if getattr(choice, "value", choice) == value:
+                return choice
+        raise _Unparsed(f"{short_repr(value)} is not one of {short_repr(list(arguments))}")
+    if origin in _UNIONS:
+        members = [member for member in arguments if member is not NoneType]
+        return _union(members, value, exact) if len(members) > 1 else _convert(members[0], value, exact)
+    if not isinstance(origin, type):
+        return value
+    if (fields := _fields(origin)) is not None:
+        values = functools.partial(_field_values, origin, fields, dict(value), exact)
+        return origin(**values()) if issubclass(origin, dict | tuple) else construct(origin, values)
+    if issubclass(origin, UUID) and isinstance(value, bytes):
+        return origin(bytes=value)
+    is_text = is_path_or_url(origin) or issubclass(origin, UUID)
+    if issubclass(origin, enum.Enum) or (is_text and isinstance(value, str)):
+        try:
+            return origin(value)
+        except ValueError as error:
+            raise _Unparsed(error) from None
+    if isinstance(value, list | dict) and origin not in _SCALARS:
+        return _collection(origin, arguments, value, exact)
+    if exact and (is_text or arguments or origin in _SCALARS) and family(origin) is not family(type(value)):
+        raise ValueError(f"{short_repr(value)} is not {origin.__name__}")
+    return value
+
+
+def _tagged_member(kind: Any, metadata: Sequence[Any], value: Any) -> Any:
+    """The member of a union that a discriminator function chooses, or else `kind` itself."""
+    for choose in filter(None, map(_discriminator, metadata)):
+        with contextlib.suppress(*REFUSALS):
+            tag = choose(_convert(Any, value))
+            for member in typing.get_args(kind) if tag else ():
+                if any(getattr(item, "tag", None) == tag for item in getattr(member, "__metadata__", ())):
+                    return member
+    return kind
+
+
+def _union(members: Sequence[Any], value: Any, exact: bool) -> Any:
+    errors: list[Exception] = []
+    for is_exact in [True] if exact else [True, False]:
+        found, errors = [], []
+        for member in members:
+            try:
+                found.append(_convert(member, value, is_exact))
+            except REFUSALS as error:
+                errors.append(error)
+        for other in found[1:]:
+            _check_same(value, found[0], other)
+        if found:
+            return found[0]
+    refusal = _Unparsed if all(isinstance(error, _Unparsed) for error in errors) else ValueError
+    raise refusal(f"no member of the union fits: {'; '.join(map(str, errors))}")
+
+
+def _check_same(value: Any, first: Any, other: Any) -> None:
+    """Refuses different results of a union's members, but only warns of two forms of one value."""
+    if PUSHED_AS.get() == "dict" or snapshot([first]) == snapshot([other]):
+        return
+    kinds = type(first), type(other)
+    both = f"fits both {kinds[0].__name__} and {kinds[1].__name__}"
+    is_text = all(kind in (str, UUID) or is_path_or_url(kind) for kind in kinds)
+    is_sequence = set(kinds) == {list, tuple} and snapshot(list(first)) == snapshot(list(other))
+    if PUSHED_AS.get() == "object" or not (is_text or is_sequence):
+        raise Ambiguous(
+            f"{short_repr(value)} {both}; use one type, or give each class of the union a tag such as "
+            "kind: Literal['refund']"
+        )
+    warn_once("a value", f"{both}, and becomes the first; declare one type")
+
+
+def _collection(origin: type, arguments: Sequence[Any], value: Any, exact: bool) -> Any:
+    if issubclass(origin, Mapping):
+        key_type, item_type = arguments if len(arguments) == 2 else (Any, Any)
+        pairs = value.items() if isinstance(value, dict) else value
+        found = {_convert(key_type, key, exact): _convert(item_type, item, exact) for key, item in pairs}
+        if len(found) < len(value):
+            raise ValueError(f"the map {short_repr(value)} repeats a key")
+        return found
+    if isinstance(value, dict):
+        if exact:
+            raise ValueError(f"{short_repr(value)} is not {origin.__name__}")
+        return value
+    if origin is tuple and arguments and arguments[-1] is not ...:
+        return tuple(_convert(kind, item, exact) for kind, item in zip(arguments, value, strict=True))
+    items = [_convert(arguments[0] if arguments else Any, item, exact) for item in value]
+    return origin(items) if origin in (tuple, set, frozenset) else items
+
+
+def _allows_none(kind: Any) -> bool:
+    if (aliased := aliased_type(kind)) is not None:
+        return _allows_none(aliased)
+    if typing.get_origin(kind) in (*_UNIONS, Literal, Annotated):
+        return any(map(_allows_none, typing.get_args(kind)))
+    if isinstance(kind, type) and issubclass(kind, enum.Enum):
+        return any(member.value is None for member in kind)
+    return kind in (None, NoneType, Any, object)
+
+
+def _field_values(kind: Any, fields: Mapping[str, _Field], row: Values, exact: bool) -> Values:
+    """The arguments for a class, by field name."""
+    extra = {name: value for name, value in row.items() if name not in fields}
+    folded, given, validates = {name.lower(): name for name in extra}, {}, hasattr(kind, "__pydantic_validator__")
+    for name, field in fields.items():
+        found: list[Any] = []
+        for first, *rest in ([name], *field.aliases):
+            column = first if first in row else folded.get(first.lower())
+            if column is not None and not (found and column in fields):
+                extra.pop(column, None)
+                found.append(_follow(row[column], rest))
+        if not found and not field.has_default:
+            raise ValueError(f"there is no column or field {name!r}")
+        # Records from before a column was added have null in it.
+        value = next((value for value in found if value is not None), None)
+        if found and (value is not None or not field.has_default or _allows_none(field.annotation)):
+            try:
+                given[name] = _convert(field.annotation, value, exact)
+            except _Unparsed:
+                if exact or not validates:
+                    raise
+                given[name] = _convert(Any, value)
+    if extra and pydantic_config(kind).get("extra") != "allow":
+        extra = {name: value for name, value in extra.items() if value is not None}
+        if extra and exact:
+            raise ValueError(f"{kind.__name__} has no field {next(iter(extra))!r}")
+    takes_extra = extra and validates and not getattr(kind, "__pydantic_root_model__", False)
+    return {**_convert(Any, extra), **given} if takes_extra else given
+
+
+def _follow(value: Any, path: Sequence[Any]) -> Any:
+    """The value at the rest of an alias's path, or None."""
+    try:
+        for step in path:
+            value = (value if isinstance(step, int) else dict(value))[step]
+    except REFUSALS:
+        return None
+    return value

@@ -1,0 +1,1 @@
+"""Channels: leasing records, dealing them to consumers, and dead letters."""

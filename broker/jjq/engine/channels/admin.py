@@ -1,0 +1,89 @@
+"""Creates, finds and alters channels. `settings` holds the arguments of `Store.channel` that the caller gave."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any
+from urllib.parse import quote
+
+from jjq.api.consume.channel import dead_letter_name
+from jjq.api.topic import Topic
+from jjq.base.clock import parse_duration
+from jjq.base.suggestions import which
+from jjq.engine.channels import dead_letter_topics
+from jjq.engine.consume.cursors import resolve_positions
+from jjq.errors import ChannelNotFound, Hint, InvalidArgument, TopicDeleted
+from jjq.model import ChannelRow, Place
+from jjq.storage.context import Context
+
+MAX_ATTEMPTS = 5
+ACK_TIMEOUT_US = 60_000_000
+
+
+def get(context: Context, topic: Topic, name: str, create: bool, settings: Mapping[str, Any]) -> ChannelRow:
+    try:
+        return _get(context, topic, name, create, settings)
+    except (ChannelNotFound, TopicDeleted):
+        if not topic.follow(topic._log):  # a correction may just have moved the channel
+            raise
+    return get(context, topic, name, create, settings)
+
+
+def _get(context: Context, topic: Topic, name: str, create: bool, settings: Mapping[str, Any]) -> ChannelRow:
+    catalog = context.catalog
+    known = catalog.channel(topic.id, name)
+    append_only = isinstance(settings.get("dead_letter"), dead_letter_topics.AppendOnly)
+    if known is None and create:
+        context.check_open(write=True)
+        dead_letter = dead_letter_topics.newly_used(context, topic.name, name, None, settings)
+        row, places = new(topic, name, {**settings, "dead_letter": dead_letter})
+        if row.max_attempts is not None:
+            dead_letter_topics.check_fits(context, topic, row.dead_letter, append_only=append_only)
+        number = catalog.add_channel(row, places, append_only)
+        if number is not None:
+            return replace(row, id=number)
+        known = catalog.channel(topic.id, name)
+    if known is None:
+        similar = which(name, [each.name for each in catalog.channels() if each.topic_id == topic.id])
+        hint = Hint(
+            "pass create=True to create it",
+            cli="create it with `jjq channel create`",
+            http=f"create it with PUT /api/topics/{quote(topic.name)}/channels/{quote(name)}",
+        )
+        raise ChannelNotFound(
+            f"topic {topic.name!r} has no channel {name!r}", hint=Hint(similar) if similar else hint, channel=name
+        )
+    if settings.get("ordered", known.ordered) != known.ordered:
+        raise InvalidArgument(
+            f"channel {name!r} of topic {topic.name!r} has ordered={known.ordered}, which cannot be changed"
+        )
+    row = _altered(known, settings)
+    if row != known:
+        context.check_open(write=True)
+        state = catalog.channel_state(row)
+        append_only |= row.dead_letter == known.dead_letter and state.is_append_only()
+        if row.max_attempts is not None and dead_letter_topics.newly_used(context, topic.name, name, known, settings):
+            dead_letter_topics.check_fits(context, topic, row.dead_letter, append_only=append_only)
+        state.alter(row.ack_timeout_us, row.max_attempts, row.dead_letter, append_only)
+    return row
+
+
+def new(topic: Topic, name: str, settings: Mapping[str, Any]) -> tuple[ChannelRow, dict[int, Place]]:
+    """The row and start positions of a new channel. Writes nothing."""
+    dead_letter = dead_letter_name(topic.name, name, settings.get("dead_letter"))
+    ordered = settings.get("ordered", False)
+    row = ChannelRow(
+        0, topic.id, topic.name, name, ACK_TIMEOUT_US, MAX_ATTEMPTS, ordered, dead_letter, False, topic._log.now_us()
+    )
+    return _altered(row, settings), resolve_positions(topic, settings.get("start", "earliest"), "error")
+
+
+def _altered(row: ChannelRow, settings: Mapping[str, Any]) -> ChannelRow:
+    row = replace(row, **{name: settings[name] for name in ("max_attempts", "dead_letter") if name in settings})
+    row = replace(row, dead_letter=str(row.dead_letter))  # not an AppendOnly
+    if "ack_timeout" in settings:
+        row = replace(row, ack_timeout_us=parse_duration(settings["ack_timeout"], "ack_timeout") or 0)
+    if row.dead_letter == row.topic:
+        raise InvalidArgument(f"topic {row.topic!r} cannot be the dead-letter topic for itself")
+    return row

@@ -1,0 +1,469 @@
+"""Channel consumers in the engine. Deliveries are leases of offset ranges; see `jjq.catalog.channels`."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+import threading
+import time
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from concurrent.futures import Future, wait
+from dataclasses import replace
+from typing import Any
+
+from jjq.api.consume.channel import MAX_IN_FLIGHT, Channel, Delivery
+from jjq.api.topic import Topic
+from jjq.base.awaiting import in_thread
+from jjq.base.clock import host, now_us, parse_duration
+from jjq.catalog.channel_requests import FinishRequest
+from jjq.catalog.continuations import new_consumer_id
+from jjq.catalog.leases import Lease, Mark
+from jjq.columns.deferral import delay_us
+from jjq.engine.channels import dead_letters
+from jjq.engine.channels import ephemeral as ephemeral_channels
+from jjq.engine.channels.leaser import Receive
+from jjq.engine.channels.open_channels import open_channels
+from jjq.engine.channels.owner import ChannelOwner, in_background, owner_for
+from jjq.engine.channels.reader import FATAL_ERRORS, READ_ERRORS
+from jjq.engine.consume.cursors import lags_of
+from jjq.engine.topic_log import all_topics
+from jjq.errors import StoreClosed
+from jjq.model import ChannelCounts, ChannelRow, ConsumerInfo
+from jjq.storage.context import Context
+from jjq.storage.coordinator import Membership
+
+_CLOSE_S = 5.0  # how long `close` waits for the database of a shared store
+_log = logging.getLogger("jjq.channel")
+
+
+class _Thread(threading.local):
+    closing: list[EngineChannel] | None = None  # during `_guarded`, the handles that a signal handler has closed
+
+
+_thread = _Thread()
+
+
+def _guarded(call: Callable[..., Any], *arguments: Any, **named: Any) -> Any:
+    """Makes a call that uses locks or a transaction. A signal handler's `close` takes effect after it."""
+    if _thread.closing is not None:
+        return call(*arguments, **named)
+    closing: list[EngineChannel] = []
+    try:
+        _thread.closing = closing
+        return call(*arguments, **named)
+    finally:
+        _thread.closing = None
+        for channel in closing:
+            with contextlib.suppress(StoreClosed):
+                channel.close()
+
+
+class EngineChannel(Channel):
+    """A server that waits by itself calls `begin_receive`, and `end_receive` once it is woken."""
+
+    _internal = Channel._internal | {
+        "ack_soon",
+        "begin_receive",
+        "cancel_receive",
+        "end_receive",
+        "flush_acks",
+        "share_records",
+    }
+    _shares_records = False
+    _worker_wait_s = None  # a receive that ends loses its turn, and must ask the store
+
+    def __init__(
+        self,
+        context: Context,
+        topic: Topic,
+        row: ChannelRow,
+        max_in_flight: int = MAX_IN_FLIGHT,
+        clock: Callable[[], int] = now_us,
+    ) -> None:
+        super().__init__(context, topic, row, max_in_flight)
+        self._context, self._coordinator = context, context.coordinator
+        self._clock = context.now_us if clock is now_us else clock
+        self._state = context.catalog.channel_state(row)
+        self._membership: Membership | None = None
+        self._begin()
+        context.handles.add(self)
+
+    def _begin(self) -> None:
+        """Initialises the state that a fork resets."""
+        self._mutex = threading.RLock()
+        self._shared = open_channels(self._context.catalog.driver)
+        self._owner: ChannelOwner | None = None  # set by the first receive
+        self._receives: set[Receive] = set()
+        self._closing: Future[None] | None = None
+        self._opened_at = time.monotonic()
+        self._ahead.clear()
+
+    def share_records(self) -> None:
+        """Lets this consumer get the same `Record` objects as others. Its caller must never modify them."""
+        self._shares_records = True
+
+    # Receiving
+
+    def _own(self) -> ChannelOwner:
+        if self._owner is None:
+            self._check_writable("receive")
+            self._owner = owner_for(self, self._context, self._clock)
+        return self._owner
+
+    def _new_receive(self, receive: Receive) -> ChannelOwner:
+        owner = self._own()
+        self._receives.add(receive)
+        self._check_open()  # last, so that a concurrent `close` cannot miss the receive
+        return owner
+
+    def _receive(self, most: int, seconds: float | None, most_bytes: int) -> list[Delivery]:
+        woken = threading.Lock()
+        woken.acquire()
+        receive = Receive(self, most, most_bytes, woken.release)
+        try:
+            owner = _guarded(self._new_receive, receive)
+            _guarded(owner.receive, receive, is_last=seconds == 0, directly=seconds == 0)
+            if seconds != 0 and not woken.acquire(timeout=min(seconds or -1, threading.TIMEOUT_MAX)):
+                _guarded(owner.receive, receive, is_last=True)
+            return self.end_receive(receive)
+        except BaseException:
+            _guarded(self.cancel_receive, receive)
+            raise
+
+    async def _areceive(self, most: int, seconds: float | None, most_bytes: int) -> list[Delivery]:
+        """Records that a blocked loop does not collect are released before they time out, and the call asks again."""
+        owner: ChannelOwner = _guarded(self._own)
+        until, is_starved = None if seconds is None else time.monotonic() + seconds, False
+        while True:
+            collections, collect_s = owner.collections, None if is_starved else self._collect_s
+            if (deliveries := await self._await_deal(most, seconds, most_bytes, collect_s)) is not None:
+                owner.collections += bool(deliveries)
+                return deliveries
+            # If something other than these jobs keeps blocking the loop, one call at a time keeps its records.
+            is_starved = owner.collections == collections
+            owner.collections += is_starved
+            await in_thread(self._return_unseen)  # or the next deal could miss them
+            seconds = None if until is None else max(0.0, until - time.monotonic())
+
+    async def _await_deal(
+        self, most: int, seconds: float | None, most_bytes: int, collect_s: float | None
+    ) -> list[Delivery] | None:
+        """Returns None if the records were not collected in time."""
+        import asyncio  # imported lazily to keep `import jjq` fast
+
+        loop, woken = asyncio.get_running_loop(), asyncio.Event()
+
+        def wake() -> None:
+            with contextlib.suppress(RuntimeError):  # the loop is already closed
+                loop.call_soon_threadsafe(woken.set)
+
+        receive, timer = Receive(self, most, most_bytes, wake, collect_s=collect_s), None
+        try:
+            owner = _guarded(self._new_receive, receive)
+            if seconds != 0:
+                _guarded(owner.join, receive)
+                timer = None if seconds is None else loop.call_later(seconds, woken.set)
+                await woken.wait()
+            if not receive.is_done:
+                await in_thread(lambda: owner.receive(receive, is_last=True, directly=seconds == 0))
+            deliveries = self.end_receive(receive)
+            return None if receive.is_reclaimed else deliveries
+        except BaseException:
+            _guarded(self.cancel_receive, receive)
+            raise
+        finally:
+            if timer is not None:
+                timer.cancel()
+
+    def begin_receive(self, most: int, most_bytes: int, wake: Callable[[], object]) -> Receive:
+        """Joins the channel's queue without blocking. The caller may change the result's `most` while it waits."""
+        receive = Receive(self, most, most_bytes, wake, self._opened_at)  # a subscription is one long wait
+        self._new_receive(receive).join(receive)
+        return receive
+
+    def end_receive(self, receive: Receive) -> list[Delivery]:
+        """Leaves the queue without blocking. Returns the deliveries so far, or raises the receive's error."""
+        deliveries: list[Delivery] = _guarded(self._own().leave, receive)
+        self._receives.discard(receive)
+        if not deliveries:
+            self._check_open()
+            if receive.error is not None:
+                raise receive.error
+        return deliveries
+
+    def cancel_receive(self, receive: Receive) -> None:
+        """Leaves the queue without blocking. Records that were already dealt return without using an attempt."""
+        if self._owner is not None and (deliveries := self._owner.leave(receive)):
+            self._return_later(deliveries)
+        self._receives.discard(receive)
+
+    def _interrupt(self) -> None:
+        if (owner := self._owner) is not None:
+            for receive in self._receives.copy():
+                owner.interrupt(receive)
+
+    def _return_later(self, deliveries: list[Delivery]) -> None:
+        self._ahead.extend(deliveries)
+        in_background(self._return_unseen)
+
+    def _return_unseen(self) -> None:
+        with self._mutex:  # `close` waits for this, because it would count an attempt
+            self._give_back([self._ahead.popleft() for _ in range(len(self._ahead))])
+
+    def join(self, ack_timeout: float | None = None) -> str:
+        owner = self._own()
+        with owner.deal_lock:
+            self._check_writable("receive")
+            if ack_timeout is not None:
+                self.row = replace(self.row, ack_timeout_us=parse_duration(ack_timeout, "ack_timeout") or 0)
+            if self._consumer_id is None:
+                _guarded(owner.register, self)
+            assert self._consumer_id is not None
+            return self._consumer_id
+
+    def seconds_until_due(self) -> float:
+        return self._own().leaser.seconds_until_due(is_notified=True)
+
+    # Settling
+
+    def _bury(self, leases: Sequence[Lease], now: int) -> None:
+        try:
+            dead_letters.bury(self._context, self._topic, self.row, self._state, leases, now)
+            self.row = replace(self.row, dead_letter=self._state.row().dead_letter)
+        except FATAL_ERRORS:
+            pass  # the next call raises it
+        except READ_ERRORS:
+            _log.exception("channel %r of topic %r cannot write its dead letters", self.name, self._topic.name)
+            self._state.postpone(leases, now + self.row.ack_timeout_us)
+
+    def ack_soon(
+        self,
+        deliveries: list[Delivery],
+    ) -> Future[None]:
+        """Acknowledges unsettled deliveries in the channel's next transaction, or marks them as expired."""
+        self._check_open()
+        request, done = FinishRequest(self._state, self._clock(), _marks(deliveries)), Future[None]()
+
+        def served() -> None:
+            if request.error is not None:
+                done.set_exception(request.error)
+            else:
+                self._record_settled(deliveries, "acknowledged", request.late)
+                done.set_result(None)
+
+        done.set_running_or_notify_cancel()
+        self._own().acknowledge(request, served, is_urgent=self.ordered)
+        return done
+
+    def flush_acks(self) -> None:
+        """Commits the acknowledgements of `ack_soon` now."""
+        _guarded(self._own().flush)
+
+    def _settle(self, deliveries: list[Delivery], how: str, **options: Any) -> None:
+        _guarded(self._apply, deliveries, how, **options)
+
+    def _apply(self, deliveries: list[Delivery], how: str, **options: Any) -> None:
+        now, marks = self._clock(), _marks(deliveries)
+        if how == "acknowledged":
+            self._shared.requests.serve(request := FinishRequest(self._state, now, marks))
+            request.check()
+            late = request.late
+        elif how == "requeued":
+            leases, late = self._state.requeue(marks, now + delay_us(options["delay"]), options["reason"] or how, now)
+            if dead := [
+                each for each in leases if self.max_attempts is not None and each.attempts >= self.max_attempts
+            ]:
+                self._bury(dead, now)
+        elif how == "rejected":
+            # No consumer can take them before they are buried. If that fails, they return after the ack timeout.
+            leases, late = self._state.requeue(marks, now + self.row.ack_timeout_us, options["reason"] or how, now)
+            if leases:
+                self._bury(leases, now)
+        elif how == "released":
+            # A job that its handler releases must not become a suspect, or repeating that would block all others.
+            reason = "released by its handler" if all(each._is_started for each in deliveries) else "released"
+            late = self._state.give_back(marks, reason, now)
+        else:
+            moved, late = self._state.touch(marks, now + self.row.ack_timeout_us, now)
+            renewed = {key: lease for mark, lease in moved for key in _keys(mark)}
+            for each in deliveries:
+                each._lease = renewed.get(_key(each), each._lease)
+        self._record_settled(deliveries, how, late)
+
+    def _record_settled(self, deliveries: list[Delivery], how: str, late: Sequence[Mark]) -> None:
+        expired, state = {key for mark in late for key in _keys(mark)}, None if how == "touched" else how
+        for each in deliveries:
+            each._settled = "expired" if expired and _key(each) in expired else state
+        if how == "touched":
+            return
+        if how != "acknowledged" or self.ordered:
+            if self._owner is not None:
+                self._owner.leaser.listener.wake()  # at once, since the notification may take a moment
+            self._coordinator.notify_channel(self.id)
+        for holder in {delivery._channel for delivery in deliveries}:
+            if isinstance(holder, EngineChannel) and holder._receives and holder._owner is not None:
+                holder._owner.free(holder)
+
+    # Administration
+
+    @property
+    def paused(self) -> bool:
+        return self._state.row().paused
+
+    def pause(self) -> None:
+        self._check_open(write=True)
+        self._state.pause(True)
+
+    def unpause(self) -> None:
+        self._check_open(write=True)
+        self._state.pause(False)
+        self._coordinator.notify_channel(self.id)
+
+    def empty(self) -> None:
+        self._check_open(write=True)
+        self._state.empty({each.partition: (each.end, each.lineage) for each in self._topic.offsets()})
+        self._coordinator.notify_channel(self.id)
+
+    def revive(self) -> int:
+        self._check_open(write=True)
+        count = dead_letters.revive(self._context, self._topic, self.row, self._state, self._clock())
+        self._coordinator.notify_channel(self.id)
+        return count
+
+    def counts(self) -> ChannelCounts:
+        self._check_open()
+        positions, sums, load = self._state.counts(self._clock())
+        ahead = sum(each["records"] for each in self._lag_from(positions))
+        return ChannelCounts(load.waiting + ahead, load.in_flight, load.deferred, **sums)
+
+    def fetch_lag(self) -> list[dict[str, int]]:
+        self._check_open()
+        return self._lag_from({partition: offset for partition, (offset, _) in self._state.places().items()})
+
+    def oldest_seconds(self) -> float | None:
+        self._check_open()
+        ends = {each.partition: each.end for each in self._topic.offsets()}
+        lagging = {p: at for p, at in self._state.first_unfinished().items() if at[0] < ends.get(p, 0)}
+        ages = [each.seconds for each in lags_of(self._topic, lagging)]
+        return None if None in ages else max(filter(None, ages), default=0.0)
+
+    def _lag_from(self, positions: dict[int, int]) -> list[dict[str, int]]:
+        lag = []
+        for each in self._topic.offsets():
+            position = max(each.start, positions.get(each.partition, 0))
+            records = max(0, each.end - position)
+            lag.append({"partition": each.partition, "position": position, "end": each.end, "records": records})
+        return lag
+
+    def consumers(self) -> list[ConsumerInfo]:
+        self._check_open()
+        found = [ConsumerInfo(*row) for row in self._state.consumers(self._clock())]
+        dead = set(self._coordinator.dead_consumers(self.id, [consumer.id for consumer in found]))
+        return [consumer for consumer in found if consumer.id not in dead]
+
+    # Joining and leaving
+
+    def _register(self) -> None:
+        """Registers this consumer with the coordinator and in the catalog."""
+        is_remote_worker = self._process is not None and self._suspect_beside is not None
+        consumer = new_consumer_id(needs_handover=is_remote_worker and self.ordered)
+        self._membership = self._coordinator.join_channel(self.id, consumer)
+        try:
+            self._state.add_consumer(consumer, *(self._process or (host(), os.getpid())), self._clock())
+        except BaseException:
+            self._leave()
+            raise
+        self._consumer_id = consumer
+
+    def _leave(self, *, remove: bool = True) -> None:
+        membership, self._membership, self._consumer_id = self._membership, None, None
+        if membership is not None:
+            membership.close(remove=remove)
+
+    def close(self) -> None:
+        self._closed = True
+        if _thread.closing is not None:
+            _thread.closing.append(self)
+        elif (owner := self._owner) is not None:
+            _guarded(self._close if self._context.cluster is None else self._close_in_thread, owner)
+
+    def _close_in_thread(self, owner: ChannelOwner) -> None:
+        """In an outage, each step would retry for `retry_s`, and so would the threads whose locks it needs."""
+        if self._closing is not None:
+            wait([self._closing], _CLOSE_S)
+            return
+        closing = Future[None]()
+
+        def close() -> None:
+            try:
+                self._close(owner)
+                closing.set_result(None)
+            except Exception as error:  # noqa: BLE001 - the caller raises it
+                closing.set_exception(error)
+
+        try:
+            threading.Thread(target=close, name="jjq-channel-close", daemon=True).start()
+        except RuntimeError:  # the interpreter is exiting
+            close()
+        self._closing = closing
+        if wait([closing], _CLOSE_S).done:
+            closing.result()
+        else:
+            _log.warning("%r got no answer from the database; its unsettled records will be delivered again", self)
+
+    def _close(self, owner: ChannelOwner) -> None:
+        try:
+            self._end_consumer(owner)
+        finally:
+            owner.remove(self)
+
+    def _end_consumer(self, owner: ChannelOwner) -> None:
+        for receive in self._receives.copy():
+            self._ahead.extend(owner.leave(receive))
+        owner.flush()
+        with self._mutex:
+            if (consumer := self._consumer_id) is not None:
+                try:
+                    self._return_unseen()
+                    self._state.release(consumer, self._clock(), "its consumer closed")
+                finally:
+                    self._leave()
+                self._coordinator.notify_channel(self.id)
+                ephemeral_channels.reap(self._context, self.row)
+
+    def _after_fork(self) -> None:
+        """The parent keeps the consumer. The child becomes a new one when it receives."""
+        self._leave(remove=False)
+        self._begin()
+
+
+def _key(delivery: Delivery) -> tuple[int, int, int]:
+    """Distinguishes two deliveries of a record, and two records that got the same offset after a failed sync."""
+    return delivery._lease.id, delivery.attempts, delivery.record.offset
+
+
+def _keys(mark: Mark) -> Iterator[tuple[int, int, int]]:
+    return ((mark.lease, mark.attempts, offset) for offset in mark.offsets())
+
+
+def _marks(deliveries: Iterable[Delivery]) -> list[Mark]:
+    marks: dict[tuple[int, int], Mark] = {}  # keyed by attempt too, since a lease survives redelivery
+    for each in deliveries:
+        lease = each._lease
+        mark = marks.get((lease.id, each.attempts))
+        if mark is None:
+            mark = marks[lease.id, each.attempts] = Mark(lease.id, each.attempts, lease.partition, lease.start, 0)
+        mark.bits |= 1 << (each.record.offset - lease.start)
+    return list(marks.values())
+
+
+def all_channels(context: Context, topic: str | None) -> list[Channel]:
+    context.check_open()
+    rows = context.catalog.channels()  # first, so that a topic's handle is never older than a correction of its channel
+    topics = {handle.name: handle for handle in all_topics(context, topic).values()}
+    return [
+        EngineChannel(context, handle, row)
+        for row in rows
+        if (handle := topics.get(row.topic)) and handle.row.stands_for(row.topic_id)
+    ]

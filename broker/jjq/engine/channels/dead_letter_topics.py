@@ -1,0 +1,155 @@
+"""Chooses, checks and creates the topics that receive a channel's dead letters.
+
+The catalog records for which channel a topic was created. Dead letters may always change the schema of such a topic.
+They may change another topic's schema unless a caller without that right chose it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import re
+from collections.abc import Mapping
+from typing import Any
+
+import pyarrow as pa
+
+from jjq.api.consume.channel import dead_letter_name
+from jjq.api.topic import Topic
+from jjq.catalog.pipes import PipeCatalog
+from jjq.columns.casting import conform
+from jjq.columns.evolution import merge_schemas
+from jjq.columns.schema import RAW
+from jjq.config import TopicConfig
+from jjq.engine import topics
+from jjq.engine.topic_log import find_topic, open_topic
+from jjq.errors import DamagedSegment, SchemaMismatch, TopicExists
+from jjq.model import EPHEMERAL, ChannelRow, Record, TopicRow, check_name
+from jjq.storage.context import Context
+
+PREFIX = "jjq-dead-"
+
+
+class AppendOnly(str):
+    """The name of a dead-letter topic, chosen by a caller who may not alter that topic."""
+
+    __slots__ = ()
+
+
+def origin_of(record: Record) -> dict[str, bytes]:
+    """The `jjq-dead-*` headers of a dead letter, without the prefix."""
+    return {name.removeprefix(PREFIX): value or b"" for name, value in record.headers or () if name.startswith(PREFIX)}
+
+
+def created_for(context: Context, dead: TopicRow) -> tuple[str, str] | None:
+    """The names of the topic and channel for whose dead letters a topic was created."""
+    owner = context.catalog.driver.row("meta", key=f"dead letters {dead.id}")
+    if owner is not None:
+        topic, channel = owner[0].split()
+        return topic, channel
+    if not dead.name.endswith(".dead"):
+        return None
+    # Version 0.2.0 kept no record, so a topic with a default name is recognised by its oldest letter.
+    found = open_topic(context, dead)
+    with contextlib.suppress(DamagedSegment):
+        bounds = found.offsets()[0]
+        for record in found.records(found.plan(0, bounds.start, min(bounds.end, bounds.start + 1), skip_lost=True)):
+            topic, channel = (
+                origin_of(record).get(each, b"").decode("ascii", "replace") for each in ("topic", "channel")
+            )
+            if is_default(dead.name, topic, channel):
+                return topic, channel
+    return None
+
+
+def is_default(name: str, topic: str, channel: str) -> bool:
+    """Whether a name has the form of this channel's default dead-letter topic."""
+    first = f"{topic.removesuffix(EPHEMERAL)}.{channel.removesuffix(EPHEMERAL)}.dead"
+    return re.fullmatch(rf"{re.escape(first)}(-\d+)?", name) is not None
+
+
+def named_by_pipes(context: Context) -> set[str]:
+    return {str(pipe.settings.dead_letter) for pipe in PipeCatalog(context.catalog.driver).all()}
+
+
+def used_by_channels(context: Context) -> set[str]:
+    """The topics that a channel names for its dead letters, or to which one has sent any."""
+    return {name for (name,) in context.catalog.driver.rows("channel_letter_topics")}
+
+
+def default_name(context: Context, topic: str, channel: str, *, unused: bool = False) -> str:
+    """`<topic>.<channel>.dead`, with `-2`, `-3` and so on if a pipe or channel has it or, with `unused`, a topic."""
+    first = dead_letter_name(topic, channel, None)
+    taken = {each.dead_letter for each in context.catalog.channels() if (each.topic, each.name) != (topic, channel)}
+    taken |= named_by_pipes(context)
+
+    def is_free(name: str) -> bool:
+        if name in taken:
+            return False
+        dead = context.catalog.topic(name)
+        return dead is None or (not unused and created_for(context, dead) in (None, (topic, channel)))
+
+    numbered = (check_name(f"{first}-{number}", "topic") for number in itertools.count(2))
+    return next(filter(is_free, itertools.chain([first], numbered)))
+
+
+def newly_used(
+    context: Context, topic: str, channel: str, known: ChannelRow | None, settings: Mapping[str, Any]
+) -> str | None:
+    """The topic to which these settings begin to send dead letters, or that they choose for later, if any."""
+    chosen: str | None = settings.get("dead_letter")
+    if known is None:
+        return chosen or default_name(context, topic, channel)
+    if chosen not in (None, known.dead_letter):
+        return chosen
+    return known.dead_letter if known.max_attempts is None and settings.get("max_attempts") is not None else None
+
+
+def may_alter(context: Context, source: str, dead: TopicRow, *, append_only: bool) -> bool:
+    return not append_only or (created_for(context, dead) or ("", ""))[0] == source
+
+
+def check_fits(context: Context, topic: Topic, name: str, *, append_only: bool) -> None:
+    """Raises SchemaMismatch if a topic with this name exists and cannot hold the records of `topic`."""
+    if (dead := context.catalog.topic(name)) is None:
+        return
+    if dead.config.get("key"):
+        raise SchemaMismatch(f"topic {name!r} is keyed, so it cannot hold dead letters; choose another name")
+    source, target = (RAW if each is None else each for each in (topic.schema, dead.schema))
+    try:
+        if None not in (topic.schema, dead.schema) and may_alter(context, topic.name, dead, append_only=append_only):
+            target = merge_schemas(target, source)
+        conform(pa.table([pa.nulls(0, each.type) for each in source], schema=source), target)
+    except SchemaMismatch as error:
+        reason = "it has no schema" if dead.schema is None else "it has a schema" if topic.schema is None else error
+        raise SchemaMismatch(
+            f"topic {name!r} cannot hold the dead letters of topic {topic.name!r} ({reason}); choose a topic with the "
+            "same columns, or a new name"
+        ) from None
+
+
+def find_or_create(context: Context, topic: Topic, channel: ChannelRow) -> Topic:
+    """The dead-letter topic. An existing one may have any settings."""
+    limits = ("max_record_bytes", "max_batch_bytes")
+    settings = {each: max(getattr(topic.config, each), getattr(TopicConfig(), each)) for each in limits}
+    try:
+        row = topics.create(
+            context, channel.dead_letter, None, topic.schema, False, settings | {"sync": topic.config.sync}
+        )
+    except TopicExists:
+        dead = find_topic(context, channel.dead_letter)
+        if context.catalog.meta(key := f"channel letters {dead.id}") is None:
+            context.catalog.set_meta(key, "")
+        record_source(context, topic.row, dead.row)
+        return dead
+    context.catalog.driver.run(
+        "set_meta", durable=True, key=f"dead letters {row.id}", value=f"{topic.name} {channel.name}"
+    )
+    record_source(context, topic.row, row)
+    return open_topic(context, row)
+
+
+def record_source(context: Context, source: TopicRow, dead: TopicRow) -> None:
+    """Lets a redaction find a topic's dead letters after their channel or pipe has been deleted."""
+    if context.catalog.meta(key := f"letters {source.id} {dead.id}") is None:
+        context.catalog.set_meta(key, source.name)

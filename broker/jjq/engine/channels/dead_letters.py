@@ -1,0 +1,214 @@
+"""Moves records that have used all their attempts to a dead-letter topic, and revives them.
+
+One transaction adds the record to that topic and removes it from the channel, so it arrives exactly once.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+
+import pyarrow as pa
+
+from jjq.access import objects
+from jjq.access.stage import CommitRequest
+from jjq.api.topic import Topic
+from jjq.base.checks import counted
+from jjq.catalog.channels import ChannelState
+from jjq.catalog.continuations import REVIVAL_GUARD
+from jjq.catalog.leases import Lease, Mark
+from jjq.catalog.objects import copy_references
+from jjq.catalog.rows import Positions, Statements
+from jjq.columns.casting import conform
+from jjq.columns.deferral import NOT_BEFORE, Pairs
+from jjq.columns.headers import headers_array
+from jjq.columns.records import METADATA
+from jjq.engine.channels import dead_letter_topics, letter_origins
+from jjq.engine.channels.dead_letter_topics import PREFIX
+from jjq.engine.channels.lookahead import key_hash, rows_at
+from jjq.engine.channels.open_channels import open_channels
+from jjq.engine.topic_log import find_topic
+from jjq.engine.write import staging
+from jjq.errors import InvalidArgument, RecordTooLarge, SchemaMismatch, TopicNotFound
+from jjq.model import ChannelRow
+from jjq.storage.context import Context
+
+_log = logging.getLogger("jjq.channel")
+_REVIVED_AT_ONCE = 1000
+
+
+def bury(
+    context: Context, topic: Topic, channel: ChannelRow, state: ChannelState, leases: Sequence[Lease], now: int
+) -> None:
+    """Moves exhausted leases to the dead-letter topic. If two consumers race, only one succeeds."""
+    tables: list[pa.Table] = []
+    headers: list[Pairs] = []
+    intact: list[Lease] = []
+    gone: list[Mark] = []
+    for lease, rows in zip(leases, rows_at(topic, ((each.partition, each.offsets()) for each in leases)), strict=True):
+        batches = list(rows)
+        missing = set(lease.offsets()).difference(*(batch.column("_offset").to_pylist() for batch in batches))
+        if missing:
+            bits = sum(1 << (offset - lease.start) for offset in missing)
+            gone.append(Mark(lease.id, lease.attempts, lease.partition, lease.start, bits))
+            continue  # the rest of the lease is immediately due again
+        intact.append(lease)
+        tables += [pa.Table.from_batches([batch]) for batch in batches]
+        headers += [each for batch in batches for each in _headers(batch, replace(channel, topic_id=topic.id), lease)]
+    if gone:
+        open_channels(context.catalog.driver).requests.lose(state, gone, now)
+    if intact:
+        table = pa.concat_tables([conform(each, tables[-1].schema) for each in tables])  # the last schema is the newest
+        channel = state.row()  # another process may have chosen another topic
+        dead = dead_letter_topics.find_or_create(context, topic, channel)
+        try:
+            _move(context, topic, dead, channel, state, intact, table, headers, now)
+        except (SchemaMismatch, RecordTooLarge) as error:
+            smaller = dead.config.max_record_bytes < topic.config.max_record_bytes
+            if dead.schema == topic.schema and not smaller and not dead.key:
+                raise  # a new topic would refuse them too
+            channel = _divert(context, channel, state, error)
+            dead = dead_letter_topics.find_or_create(context, topic, channel)
+            _move(context, topic, dead, channel, state, intact, table, headers, now)
+
+
+def _divert(context: Context, channel: ChannelRow, state: ChannelState, error: Exception) -> ChannelRow:
+    """Gives a channel a new dead-letter topic, since records that its own refuses would block their keys forever."""
+    if (current := state.row()).dead_letter != channel.dead_letter:
+        return current  # another consumer was first
+    name = dead_letter_topics.default_name(context, channel.topic, channel.name, unused=True)
+    state.alter(current.ack_timeout_us, current.max_attempts, name, state.is_append_only())
+    _log.warning(
+        "topic %r cannot hold the dead letters of channel %r of topic %r (%s); they now go to topic %r",
+        channel.dead_letter,
+        channel.name,
+        channel.topic,
+        error,
+        name,
+    )
+    return replace(current, dead_letter=name)
+
+
+def _move(
+    context: Context,
+    topic: Topic,
+    dead: Topic,
+    channel: ChannelRow,
+    state: ChannelState,
+    leases: Sequence[Lease],
+    table: pa.Table,
+    headers: Sequence[Pairs],
+    now: int,
+) -> None:
+    if dead.key:
+        raise SchemaMismatch("it is keyed")
+    merge = topic.schema is not None and dead.schema is not None
+    merge = merge and dead_letter_topics.may_alter(context, topic.name, dead.row, append_only=state.is_append_only())
+    digests = list(map(_digest, headers))
+
+    def also(tx: Statements, positions: Positions) -> None:
+        if not state.bury(tx, leases, now):
+            raise _BuriedByAnother
+        copy_references(tx, topic.id, dead.id, 0, positions[dead.name][0][0], digests, now)
+
+    with staging.EngineStage(context, inline_bytes=staging.INLINE_BYTES) as stage:
+        stage.write(
+            dead,
+            table.drop_columns(list(METADATA)),
+            partition=0,
+            keys=table.column("_key"),
+            headers=headers_array(headers),
+            timestamps=table.column("_timestamp") if dead.config.timestamps == "producer" else None,
+            merge_schema=merge,
+        )
+        files = stage.finish()
+    try:
+        staging.commit(context, CommitRequest(files), also, state.scope)
+    except _BuriedByAnother:
+        context.sink.discard(files)
+        return
+    except BaseException:
+        context.sink.discard(files)
+        raise
+    first = leases[0]
+    _log.info(
+        "channel %r of topic %r gave up on %s, the first at offset %d of partition %d after %s (%r); moved to topic %r",
+        channel.name,
+        topic.name,
+        counted(len(headers), "record"),
+        first.start,
+        first.partition,
+        counted(first.attempts, "attempt"),
+        first.reason,
+        dead.name,
+    )
+
+
+class _BuriedByAnother(Exception):
+    """Rolls the transaction back."""
+
+
+def _digest(headers: Pairs) -> str | None:
+    """The hash of the large object that a record refers to, if any."""
+    if reference := next((value for name, value in headers if name == objects.HEADER), None):
+        with contextlib.suppress(InvalidArgument):
+            return objects.digest_of(reference)
+    return None
+
+
+def _headers(batch: pa.RecordBatch, channel: ChannelRow, lease: Lease) -> Iterator[Pairs]:
+    """Each record's own headers, followed by its origin and the reason for the failure."""
+    stamps = batch.column("_timestamp").cast(pa.int64()).to_pylist()
+    offsets = batch.column("_offset").to_pylist()
+    for headers, offset, stamp in zip(batch.column("_headers").to_pylist(), offsets, stamps, strict=True):
+        origin = {
+            "topic": channel.topic,
+            "topic-id": channel.topic_id,
+            "partition": lease.partition,
+            "offset": offset,
+            "timestamp": stamp,
+            "channel": channel.name,
+            "attempts": lease.attempts,
+            "reason": lease.reason or "unknown",
+        }
+        own = [(each["key"], each["value"]) for each in headers or ()]
+        kept = [pair for pair in own if not pair[0].startswith(PREFIX) and pair[0] != NOT_BEFORE]
+        yield [*kept, *((PREFIX + name, str(value).encode()) for name, value in origin.items())]
+
+
+def revive(context: Context, topic: Topic, channel: ChannelRow, state: ChannelState, now: int) -> int:
+    """Requeues the dead letters that have not been revived before. Returns their number.
+
+    They are delivered from the source topic with a fresh attempt count, so those that have expired there are skipped.
+    """
+    count, channel = 0, state.row()
+    while True:
+        position = state.dead_position()
+        try:
+            dead = find_topic(context, channel.dead_letter)
+        except TopicNotFound:
+            return count
+        bounds = dead.offsets()[0]
+        start = max(bounds.start, position[1] & ~REVIVAL_GUARD) if position[0] == dead.id else bounds.start
+        end = min(bounds.end, start + _REVIVED_AT_ONCE)
+        if start >= end:
+            return count
+        topic.catch_up()
+        records = letter_origins.origins(topic, channel, dead.records(dead.plan(0, start, end, skip_lost=True)))
+        alive = [
+            (origin.partition, origin.offset, key_hash(origin.letter.key) if channel.ordered else None)
+            for origin in letter_origins.remaining(topic, records)
+        ]
+        guard = position[1] & REVIVAL_GUARD if end < bounds.end else 0
+        if state.revive(position, (dead.id, end | guard), alive, now):
+            count += len(alive)
+            if expired := len(records) - len(alive):
+                _log.warning(
+                    "channel %r cannot revive %s whose records have left topic %r; read them from topic %r",
+                    channel.name,
+                    counted(expired, "dead letter"),
+                    topic.name,
+                    dead.name,
+                )

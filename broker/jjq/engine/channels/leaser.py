@@ -1,0 +1,319 @@
+"""The store's side of a deal: what to lease for the waiting receives, and which records they then get."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, field
+from typing import NamedTuple, Protocol, cast
+
+from jjq.api.consume.channel import Channel, Delivery
+from jjq.api.topic import Topic
+from jjq.base.blocking import WouldBlock
+from jjq.base.checks import MAX_INT
+from jjq.base.clock import monotonic
+from jjq.catalog.channel_requests import LeaseRequest
+from jjq.catalog.leases import NEVER, Address, Grant, Lease, Offer, SizesNeeded, State
+from jjq.engine.channels.dealing import shares
+from jjq.engine.channels.open_channels import open_channels
+from jjq.engine.channels.reader import ChannelReader
+from jjq.model import ChannelRow, Record
+from jjq.storage.context import Context
+from jjq.storage.following.follower import Wait
+
+CHECK_S = 1.0  # the interval between checks for dead consumers and lost notifications
+_LATE_S = 0.005  # a timer may fire slightly early
+_POLL_S = 0.02  # the interval between deals without notifications
+_BULK_RECORDS = 256  # receiving this many at once gains nothing from the followers
+
+
+class Consumer(Protocol):
+    """What the owner and the leaser use of an `EngineChannel`."""
+
+    row: ChannelRow
+    _consumer_id: str | None
+    _leased_at: float
+    _shares_records: bool
+    _suspect_beside: int | None
+
+    @property
+    def topic(self) -> Topic: ...
+    @property
+    def max_in_flight(self) -> int: ...
+    def __hash__(self) -> int: ...
+    def _register(self) -> None: ...
+    def _leave(self) -> None: ...
+    def _bury(self, leases: Sequence[Lease], now: int) -> None: ...
+    def _return_later(self, deliveries: list[Delivery]) -> None: ...
+
+
+@dataclass(eq=False, slots=True)
+class Receive:
+    """A call that waits for up to `most` records. `wake` is called once, in any thread, and must not block."""
+
+    consumer: Consumer
+    most: int
+    most_bytes: int
+    wake: Callable[[], object]
+    began: float = field(default_factory=time.monotonic)
+    collect_s: float | None = None  # its records are released if the caller has not collected them after this time
+    is_reclaimed: bool = False  # they were
+    is_done: bool = False
+    deliveries: list[Delivery] = field(default_factory=list)
+    error: Exception | None = None
+    measured: tuple[dict[Address, int], dict[Address, Record]] | None = None  # due records, for its next request
+
+
+@dataclass(eq=False, slots=True)
+class Deal:
+    """Without `wait`, a deal asks the store and relies on no notification.
+
+    Without `may_block`, it deals only new records that are in memory. It raises WouldBlock if there is other work.
+    """
+
+    receives: Sequence[Receive]
+    wait: Wait | None
+    may_block: bool
+    requests: dict[Receive, LeaseRequest] = field(default_factory=dict)
+    results: dict[Receive, list[Delivery] | Exception] = field(default_factory=dict)
+    full: list[Consumer] = field(default_factory=list)  # the consumers that must settle deliveries first
+    at_end: bool = False  # nothing is left to deal
+    is_outrun: bool = False  # other processes took the records that it offered
+    is_blocked: bool = False  # a deal that may block must follow
+
+
+class _Known(NamedTuple):
+    """A state without due records. It holds until the listener is woken, `next_due` passes or a survey differs."""
+
+    state: State
+    token: int  # the listener's, before the state was read
+    at: float  # the `time.monotonic` before it was read
+
+
+class ChannelLeaser:
+    """For one thread at a time. The caller serves a deal's requests between `plan` and `collect`."""
+
+    def __init__(self, context: Context, topic: Topic, row: ChannelRow, clock: Callable[[], int]) -> None:
+        self._context, self._clock, self._id = context, clock, row.id
+        self._state, self._shared = context.catalog.channel_state(row), open_channels(context.catalog.driver)
+        topics = self._topics = [topic]
+        self.listener = context.listen(lambda: topics, channel=row.id)
+        self.reader = ChannelReader(topic, row, self._state, self._shared.requests)
+        self.local_consumers: Callable[[], set[str | None]] = set  # those that are known to be alive
+        self.is_behind = True  # working off a backlog, for which following the partitions would only add cost
+        self.is_outdated = False  # others have probably moved the positions, so reading them saves a transaction
+        self.next_due = NEVER
+        self._known: _Known | None = None
+        self._before_request = 0, 0.0  # the `token` and `at` of the state that the deal's requests will return
+        self._check_at, self._joins_until_sweep = 0.0, 0
+
+    def seconds_until_due(self, is_notified: bool) -> float:
+        """How long the next deal can wait for a notification."""
+        until_check = self._check_at - monotonic() + _LATE_S
+        until_due = max(0.001, (self.next_due - self._clock()) / 1_000_000)
+        poll_s = self._context.followers.watch.poll_s if is_notified else _POLL_S
+        return min(until_due, until_check if until_check > 0 else CHECK_S, poll_s)
+
+    def admit(self, topic: Topic, row: ChannelRow) -> None:
+        """Prepares for a new consumer, which must get no record or schema that was buffered before it was opened."""
+        reader = ChannelReader(topic, row, self._state, self._shared.requests)
+        reader.learn(self._state.places())
+        self.reader, self._topics[0], self._known, self.is_behind = reader, topic, None, True
+        self._joins_until_sweep -= 1
+        if self._joins_until_sweep > 0:
+            self._release_dead_holders()
+        else:  # checking all consumers at each join would be quadratic
+            consumers = [consumer for consumer, *_ in self._state.consumers(self._clock())]
+            self._check_at, self._joins_until_sweep = monotonic() + CHECK_S, len(consumers) // 2
+            self._release(self._context.coordinator.dead_consumers(self._id, consumers))
+
+    # Before the transaction
+
+    def plan(self, deal: Deal) -> None:
+        """Sets the deal's requests or `at_end`. If it sets neither, it has learnt something for the next deal."""
+        is_surveyed = deal.wait is not None and self._follow(deal, deal.wait)
+        has_checked = not is_surveyed and monotonic() >= self._check_at
+        if has_checked:
+            self._release_dead_holders()
+        if self.is_outdated and self._read_state(deal) is None:
+            return
+        known = self._known_state() if is_surveyed else None
+        if known is not None and known.paused:
+            self._reach_end(deal, known)
+            return
+        offers, error = self._offers(deal)
+        if offers:
+            self._request(deal, offers)
+        elif known is not None and error is None:
+            self._reach_end(deal, known)
+        elif (state := self._read_state(deal)) is None:
+            return
+        elif state.paused:
+            self._reach_end(deal, state)
+        elif state.ready:
+            self._request(deal, [])
+        elif error is not None:
+            raise error
+        elif is_surveyed or has_checked or not self._release_dead_holders():
+            self._reach_end(deal, state)
+
+    def _follow(self, deal: Deal, wait: Wait) -> bool:
+        """Arms the listener and applies the process's latest survey. Returns whether that is recent enough."""
+        self.listener.arm()
+        began, channels = self._shared.survey(self._id, CHECK_S)
+        self._check_at, summary = began + CHECK_S, channels.get(self._id)
+        if (known := self._known) is not None and began > known.at:
+            if summary is None or (summary.paused, summary.partitions) != (known.state.paused, len(known.state.places)):
+                self._known = None
+            else:
+                known.state.next_due, self._known = summary.next_due, known._replace(at=began)
+        if summary is not None and summary.holders:
+            if dead := self._dead(summary.holders):
+                _before_blocking(deal)
+                self._release(dead)
+            summary.holders.clear()
+        return began >= wait.began or not wait.is_last
+
+    def _known_state(self) -> State | None:
+        known = self._known
+        if known is None or self.listener.woken(known.token) or not self.listener.is_notified:
+            return None
+        return known.state if known.state.paused or known.state.next_due > self._clock() else None
+
+    def _read_state(self, deal: Deal) -> State | None:
+        """Returns None if the deal must start again, because there are new partitions to follow and read."""
+        self._known, self._before_request = None, (self.listener.token, monotonic())
+        consumer = deal.receives[0].consumer
+        state = self._state.state(consumer._consumer_id or "", self._clock())
+        self.is_outdated = False
+        return None if self._learn(deal, state) else state
+
+    def _learn(self, deal: Deal, state: State) -> bool:
+        """Returns whether the state has new partitions."""
+        is_stable = deal.wait is not None and (state.paused or not state.ready)
+        self._known = _Known(state, *self._before_request) if is_stable else None
+        self.next_due = state.next_due
+        return self.reader.learn(state.places)
+
+    def _reach_end(self, deal: Deal, state: State) -> None:
+        for receive in deal.receives:
+            receive.measured = None
+        deal.at_end, self.is_behind, self.next_due = True, False, NEVER if state.paused else state.next_due
+
+    def _offers(self, deal: Deal) -> tuple[list[Offer], Exception | None]:
+        receives, wait = deal.receives, deal.wait
+        want = sum([receive.most for receive in receives])
+        if wait is not None:
+            is_shared = all(receive.consumer._shares_records for receive in receives)
+            if (live := self.reader.live_offers(want, wait, shared=is_shared)) is not None:
+                return live, None
+        _before_blocking(deal)
+        return self.reader.offers(want, min(MAX_INT, sum([receive.most_bytes for receive in receives])), wait)
+
+    def _request(self, deal: Deal, offers: list[Offer]) -> None:
+        now = self._clock()  # after the read, which must not use up the ack timeout
+        wanted = [receive.most for receive in deal.receives]
+        counts = shares(wanted, self.reader.count(offers)) if len(wanted) > 1 else wanted
+        for receive, count in zip(deal.receives, counts, strict=False):
+            consumer = receive.consumer
+            consumer._leased_at = monotonic()
+            # With object storage, due records are always read first, so that an outage costs no delivery attempt.
+            reads_first = (count > 1 and receive.most_bytes < MAX_INT) or self._context.cold.is_set()
+            deal.requests[receive] = LeaseRequest(
+                self._state,
+                now,
+                consumer._consumer_id or "",
+                count,
+                consumer.max_in_flight,
+                now + consumer.row.ack_timeout_us,
+                offers,
+                receive.most_bytes,
+                (receive.measured or ({}, {}))[0] if reads_first else None,
+                only_fresh=not deal.may_block,
+                suspect_beside=consumer._suspect_beside,
+            )
+        self._known, self._before_request = None, (self.listener.token, monotonic())
+
+    # After the transaction
+
+    def collect(self, deal: Deal) -> None:
+        """Sets the results of the receives that got records or an error. Raises WouldBlock if a blocking deal must follow."""
+        is_blocked = False
+        for receive, request in deal.requests.items():
+            measured, receive.measured = receive.measured, None
+            try:
+                try:
+                    if not request.check():
+                        raise WouldBlock
+                    self._collect(deal, receive, request, measured[1] if measured else {})
+                except SizesNeeded as needed:
+                    # They are read between two transactions, so the catalog is never locked during a read of the log.
+                    if not is_blocked:
+                        receive.measured = self.reader.measure(needed.addresses, receive.most_bytes)
+                    is_blocked = True
+            except WouldBlock:
+                is_blocked = True
+            except Exception as error:  # noqa: BLE001 - the receive raises it
+                deal.results[receive], deal.at_end = error, False
+        self.reader.end_deal()
+        if is_blocked:
+            raise WouldBlock
+
+    def _collect(self, deal: Deal, receive: Receive, request: LeaseRequest, measured: dict[Address, Record]) -> None:
+        consumer, grant, deal.at_end = receive.consumer, request.grant, False
+        state = grant.state
+        has_grown = self._learn(deal, state)
+        if not state.is_registered:  # another consumer declared this one dead, so it joins again
+            _before_blocking(deal)
+            if consumer._consumer_id == request.consumer:
+                consumer._leave()
+            return
+        if state.ready and not state.paused:
+            _before_blocking(deal)
+        if grant.dead:
+            consumer._bury(grant.dead, request.now)
+        if records := self.reader.records(grant, request.now, measured):
+            deal.results[receive] = [
+                Delivery(cast(Channel, consumer), record, lease, lease.attempts, lease.is_suspect)
+                for record, lease in records
+            ]
+            self.is_behind = len(records) == receive.most and (receive.most >= _BULK_RECORDS or not self.reader.is_live)
+            deal.at_end = self._known is not None and self.reader.is_at_end()
+            return
+        self.is_outdated = not deal.results
+        if state.in_flight >= consumer.max_in_flight or grant.must_drain:
+            deal.full.append(consumer)
+        elif not (has_grown or _has_changed(grant)):
+            self._reach_end(deal, state)
+        else:
+            deal.is_outrun = not (has_grown or grant.dead or grant.redelivered)
+
+    # Dead consumers
+
+    def _release_dead_holders(self) -> bool:
+        self._check_at = monotonic() + CHECK_S
+        return self._release(self._dead(self._state.holders()))
+
+    def _dead(self, consumers: Iterable[str]) -> list[str]:
+        others = (found := set(consumers)) and found - self.local_consumers()
+        return self._context.coordinator.dead_consumers(self._id, others) if others else []
+
+    def _release(self, dead: Iterable[str]) -> bool:
+        """Removes dead consumers. Returns whether they held any records."""
+        coordinator, released = self._context.coordinator, 0
+        for consumer in dead:
+            released += self._state.release(consumer, self._clock(), "its consumer died")
+            coordinator.forget_consumer(self._id, consumer)
+        if released:
+            self._known = None
+            coordinator.notify_channel(self._id)
+        return released > 0
+
+
+def _before_blocking(deal: Deal) -> None:
+    if not deal.may_block:
+        raise WouldBlock
+
+
+def _has_changed(grant: Grant) -> bool:
+    return bool(grant.again or grant.dead or grant.redelivered)

@@ -1,0 +1,51 @@
+"""Offers of records that a partition's follower has in memory."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from jjq.api.topic import Topic
+from jjq.catalog.leases import Lease, Offer
+from jjq.columns.deferral import deferred_until
+from jjq.columns.records import bytes_of
+from jjq.engine.channels.lookahead import key_hash
+from jjq.engine.consume.live import live_records
+from jjq.model import Record
+from jjq.storage.following.follower import Tail
+
+_SURPLUS_ROWS = 16  # decoding this many unwanted records costs no more than buffering them
+
+
+class LiveOffer(NamedTuple):
+    """An offer and its records. It serves one lease request."""
+
+    offer: Offer
+    offered: list[Record]
+
+    def records(self, lease: Lease) -> list[Record]:
+        return [self.offered[offset - self.offer.start] for offset in lease.offsets()]
+
+
+def live_offer(topic: Topic, tail: Tail, start: int, want: int, *, shared: bool) -> LiveOffer | None:
+    """About `want` records from `start` on, or None if they are in a much larger batch, which is better read ahead."""
+    partition, size = tail.offsets.partition, 0
+    records: list[Record] = []
+    for batch in tail.after(start) or ():
+        if len(records) >= want:
+            break
+        if batch.end - batch.base > want + _SURPLUS_ROWS:
+            return None
+        decoded = live_records(topic, partition, batch, None, shared=shared)
+        records += decoded[max(0, start - batch.base) :]
+        size += decoded.size
+    offer = Offer(
+        partition,
+        start,
+        start + len(records),
+        tail.offsets.lineage,
+        {record.offset: due for record in records if record.headers and (due := deferred_until(record.headers))},
+        lambda offset: key_hash(records[offset - start].key),
+        lambda offset: bytes_of(records[offset - start]),
+        size,
+    )
+    return LiveOffer(offer, records)

@@ -1,0 +1,75 @@
+"""What a process's channels share: their transactions, their dealer, and one periodic check of the catalog."""
+
+from __future__ import annotations
+
+import copy
+import math
+import os
+import threading
+import weakref
+from collections.abc import Hashable
+from typing import NamedTuple
+
+from jjq.base.clock import monotonic
+from jjq.catalog.channel_requests import ChannelRequests
+from jjq.catalog.leases import NEVER
+from jjq.catalog.rows import Driver
+from jjq.engine.channels.dealer import Dealer, Owner
+from jjq.errors import JjqError
+
+
+class Summary(NamedTuple):
+    """What can change in a channel without a notification, or if one is lost."""
+
+    paused: bool
+    partitions: int
+    next_due: int
+    holders: set[str]  # consumers with records in flight; emptied once they have been checked
+
+
+class Survey(NamedTuple):
+    began: float  # a `time.monotonic`
+    channels: dict[int, Summary]
+
+
+class OpenChannels:
+    """Thread-safe."""
+
+    def __init__(self, driver: Driver) -> None:
+        self._driver, self.requests = driver, ChannelRequests(driver)
+        self.dealer = Dealer(self.requests)
+        self.owners: weakref.WeakValueDictionary[Hashable, Owner] = weakref.WeakValueDictionary()
+        self.registry = threading.RLock()  # guards `owners` and their consumers
+        self._mutex = threading.RLock()
+        self._survey, self._ids = Survey(-math.inf, {}), range(0)
+        self._failure: JjqError | None = None
+
+    def survey(self, channel_id: int, max_age_s: float) -> Survey:
+        """The summaries of all the channels that have been asked for, except deleted ones."""
+        oldest, earlier_failure = monotonic() - max_age_s, self._failure
+        with self._mutex:
+            if self._survey.began > oldest and channel_id in self._ids:
+                return self._survey
+            if self._failure is not None and self._failure is not earlier_failure:
+                raise copy.copy(self._failure)  # or each caller would wait out an outage in turn
+            bounds, began = (channel_id, *self._ids[:1], *self._ids[-1:]), monotonic()
+            try:
+                rows = self._driver.rows("channel_summaries", first=min(bounds), last=max(bounds))
+            except JjqError as error:
+                self._failure = copy.copy(error)
+                raise
+            channels = {
+                number: Summary(bool(paused), partitions, NEVER if due is None else due, set((holders or "").split()))
+                for number, paused, partitions, due, holders in rows
+            }
+            self._survey, self._ids = Survey(began, channels), range(min(bounds), max(bounds) + 1)
+            return self._survey
+
+
+_instances: weakref.WeakValueDictionary[tuple[Driver, int], OpenChannels] = weakref.WeakValueDictionary()
+
+
+def open_channels(driver: Driver) -> OpenChannels:
+    """The instance for a catalog, which ends with its last consumer. A forked child gets a new one."""
+    key = driver, os.getpid()
+    return _instances.get(key) or _instances.setdefault(key, OpenChannels(driver))

@@ -1,0 +1,77 @@
+"""The entry beside the stored settings of a topic that is hidden or has changed its name."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any, NamedTuple
+
+from jjq.history.continuation import Continuation
+
+_ANY_SETTING = "*"
+
+
+class SwapRecord(NamedTuple):
+    """Times are in microseconds. Older releases leave some fields out, and so does a repair."""
+
+    at: int = 0  # when the topic got its current name
+    names: Mapping[str, str] = {}  # all names that were given out then, by topic ID
+    origin: str | None = None
+    history_from: int = 0  # when it first took the place of another topic
+    swapped_at: int = 0  # when it last became visible or hidden
+    written: int = 0  # the sum of its end offsets then
+    current_during: Sequence[Sequence[int]] = ()  # the start and end of finished periods in which it was visible
+    last_visible_as: str | None = None
+    first_epoch_s: int = 0  # see engine/succession.py
+    changed_settings: Mapping[str, int] = {}  # when a replacement or revert of the table last changed each setting
+    continues: Mapping[str, Any] | None = None  # a `Continuation`
+    pushed_before: Sequence[int] = ()  # the table's pushed records and bytes, less those that this topic counts itself
+    # Only a draft has the following.
+    mode: str | None = None
+    replaces: Sequence[Any] | None = None  # with `removed`, a `SwapState`
+    removed: int | None = None
+    pipes: Sequence[str] = ()
+    # Only the draft of a correction has the following.
+    keeps_offsets: bool = False
+    copied: Sequence[Sequence[int]] = ()  # a `Copied` for each partition
+    is_strict: bool = False  # appends and retention conflict too
+
+    @classmethod
+    def load(cls, stored: Mapping[str, Any]) -> SwapRecord:
+        return cls(**{name: value for name, value in stored.items() if name in cls._fields})
+
+    def stored(self) -> dict[str, Any]:
+        required = ("replaces", "removed", "pipes") if self.mode else ("written",) if self.swapped_at else ()
+        return {name: value for name, value in self._asdict().items() if value or name in required}
+
+    @property
+    def continuation(self) -> Continuation | None:
+        """Set if the topic was created by a correction of some rows."""
+        return Continuation.load(self.continues) if self.continues else None
+
+    @property
+    def last_replaced_at(self) -> int:
+        """When the topic last took the place of another, also by a revert, or 0."""
+        return (self.swapped_at or self.history_from) if self.history_from or len(self.names) > 1 else 0
+
+    @property
+    def _setting_changes(self) -> Mapping[str, int]:
+        """A replacement by an older release may have changed any setting."""
+        return self.changed_settings or {_ANY_SETTING: self.last_replaced_at}
+
+    def has_changed(self, setting: str, since: int) -> bool:
+        """Whether a replacement or revert changed a setting at that time or later."""
+        return any(self._setting_changes.get(name, 0) >= since for name in (setting, _ANY_SETTING))
+
+    def after_replacing(self, old: SwapRecord, changed: Iterable[str]) -> SwapRecord:
+        return self._replace(changed_settings={**old._setting_changes, **dict.fromkeys(changed, self.at)})
+
+    def was_current(self, time_us: int) -> bool:
+        """Whether the topic is known to have been visible at a time before `at`."""
+        return any(start <= time_us < end for start, end in self.current_during)
+
+    def may_have_been_current(self, time_us: int) -> bool:
+        """Also accepts a time before the first recorded period, unless another topic had the name then."""
+        first = self.current_during[0][0] if self.current_during else self.swapped_at or self.at
+        return self.was_current(time_us) or (
+            time_us < first and not (self.history_from and time_us < self.history_from)
+        )

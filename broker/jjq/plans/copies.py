@@ -1,0 +1,133 @@
+"""Reads records with their metadata, and stages them again unchanged."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from typing import NamedTuple
+
+import pyarrow as pa
+
+from jjq.access.read_point import ReadPoint
+from jjq.access.stage import Stage
+from jjq.access.topic_state import TopicState
+from jjq.api.topic import Topic
+from jjq.base.checks import counted
+from jjq.columns import compute as pc
+from jjq.columns.schema import METADATA_TYPES
+from jjq.errors import InvalidArgument
+from jjq.filters.predicates import Predicate, paths
+from jjq.filters.pruning import Filter
+from jjq.format.sealed import SEALED_BATCH_BYTES
+from jjq.model import DRAFT, Place, StagedFile
+from jjq.reports import Progress, no_progress
+from jjq.scans.dividing import Divided, plan_pieces
+from jjq.scans.reading import read_parts
+from jjq.scans.scan import Scan
+from jjq.scans.source import LogAccess
+
+CARRIED = ("_partition", "_timestamp", "_key", "_headers")
+_STAGE_BYTES = 64 << 20
+
+
+class Records(NamedTuple):
+    """A topic up to some ends: its `current` rows, or else the rows of its base and then its records."""
+
+    topic: Topic
+    ends: Mapping[int, Place]
+    current: bool = False
+    progress: Progress = no_progress
+    parts: Sequence[Divided] | None = None  # some pieces from `plan`, to which reads are limited
+
+    @classmethod
+    def at(cls, topic: Topic, point: ReadPoint, progress: Progress = no_progress) -> Records:
+        """The rows of the table at a point."""
+        return cls(topic, dict(enumerate(point.places)), bool(topic.key), progress)
+
+    def plan(self, where: Filter | None = None) -> list[Divided]:
+        """The partitions that have records, with at most one piece for each segment."""
+        parts = plan_pieces(self._scan(()), LogAccess(self.topic, False), where, math.inf)
+        return [part for part in parts if part.pieces]
+
+    def _scan(self, names: Iterable[str]) -> Scan:
+        wanted = dict.fromkeys((*names, "_partition"))
+        columns = [name for name in wanted if name not in METADATA_TYPES]
+        metadata = [name for name in wanted if name in METADATA_TYPES]
+        return Scan(
+            self.topic, columns=columns, metadata=metadata, current=self.current, with_base=True, ends=self.ends
+        )
+
+    def read(self, names: Iterable[str], where: Filter | None = None) -> Iterator[pa.RecordBatch]:
+        """At least these columns and metadata columns. `where` only skips the files that have no match."""
+        scan, log = self._scan(names), LogAccess(self.topic, False)
+        parts = self.plan(where) if self.parts is None else self.parts
+        done, total = 0, sum(part.rows_in(piece) for part in parts for piece in part.pieces)
+        for batch in read_parts(log, [part.only(part.pieces) for part in parts], *scan.selection(), SEALED_BATCH_BYTES):
+            yield batch
+            done += len(batch)
+            self.progress(done, total, counted(done, "row"))
+
+    def read_whole(self, also: Iterable[str] = ()) -> Iterator[pa.RecordBatch]:
+        """Everything that a copy needs."""
+        return self.read((*self.topic.select(None).names, *CARRIED, *also))
+
+    def matching(self, where: Filter, names: Sequence[str] = ()) -> Iterator[pa.RecordBatch]:
+        batches = self.read((*where.stored.values(), *names), where)
+        return filter(len, (batch.filter(matches(where, batch)) for batch in batches))
+
+    def has_match(self, where: Filter) -> bool:
+        return next(self.matching(where), None) is not None
+
+
+def filter_of(predicate: Predicate) -> Filter:
+    """The filter for a predicate that uses the topic's own column names."""
+    return Filter(predicate, {path[0]: path[0] for path in paths(predicate)})
+
+
+def matches(where: Filter, batch: pa.RecordBatch) -> pa.Array:
+    """Whether the condition is true for each row. `where.stored` must have all of its columns."""
+    named = batch.select(list(where.stored.values())).rename_columns(list(where.stored)) if where.stored else batch
+    return where.predicate.mask(named).fill_null(False)
+
+
+def stage_records(
+    new_stage: Callable[[], Stage],
+    topic: TopicState,
+    batches: Iterable[pa.RecordBatch],
+    files: list[StagedFile],
+    *,
+    merge_schema: bool = False,
+) -> None:
+    """Stages rows with those of the `CARRIED` columns that they have, and adds the result to `files`."""
+    keeps_times = topic.config.timestamps == "producer" or topic.name.startswith(DRAFT)
+    with contextlib.ExitStack() as stack:
+        stage, size, previous = stack.enter_context(new_stage()), 0, None
+        for partition, rows in (run for batch in batches for run in by_partition(batch)):
+            if partition != previous and size > _STAGE_BYTES:  # a stage buffers rows for each of its partitions
+                files += stage.finish()
+                stage, size = stack.enter_context(new_stage()), 0
+            given = {name: rows[name] for name in rows.schema.names if rows[name].null_count < len(rows)}
+            stage.write(
+                topic,
+                rows.select([name for name in rows.schema.names if name not in METADATA_TYPES]),
+                partition=None if topic.key else partition,
+                keys=None if topic.key else given.get("_key"),
+                headers=given.get("_headers"),
+                timestamps=given.get("_timestamp") if keeps_times else None,
+                merge_schema=merge_schema,
+            )
+            size, previous = size + rows.nbytes, partition
+        files += stage.finish()
+
+
+def by_partition(batch: pa.RecordBatch) -> Iterator[tuple[int | None, pa.RecordBatch]]:
+    if "_partition" not in batch.schema.names:
+        yield None, batch
+        return
+    column = batch["_partition"]
+    if column.null_count:
+        raise InvalidArgument("a _partition is null; give every row one, or leave the column out")
+    partitions = column.unique().to_pylist()
+    for partition in partitions:
+        yield partition, batch if len(partitions) == 1 else batch.filter(pc.equal(column, partition))

@@ -1,0 +1,169 @@
+"""Deletes and overwrites rows. A keyed topic gets changes, and any other is replaced by a corrected copy."""
+
+from __future__ import annotations
+
+import itertools
+import logging
+from collections.abc import Iterable, Iterator
+from dataclasses import replace
+
+import pyarrow as pa
+
+from jjq.access.partitioning import prepare
+from jjq.access.read_point import ReadPoint
+from jjq.api.topic import Topic
+from jjq.columns.frames import check_arrays
+from jjq.columns.schema import METADATA_TYPES, SYSTEM_FIELDS
+from jjq.errors import InvalidArgument
+from jjq.filters.language import parse_where
+from jjq.filters.pruning import Filter
+from jjq.format.projection import output_schema
+from jjq.history.versions import Change
+from jjq.model import StagedFile
+from jjq.plans.blanks import checking_nan
+from jjq.plans.copies import Records, filter_of
+from jjq.plans.losses import check_losses
+from jjq.plans.moved_offsets import check_offsets_unmoved
+from jjq.plans.new_rows import with_all_columns
+from jjq.plans.overwrites import check_may_overwrite, plan_overwrite
+from jjq.plans.partial_swap import copy_remaining
+from jjq.plans.plan import ALL_ROWS, Append, Swap, WriterBatch, correcting
+from jjq.plans.preconditions import check_same_table, warn_of_unknown_trim
+from jjq.plans.provenance import Provenance
+from jjq.plans.repeating import latest, losing_as_conflict
+from jjq.plans.target import WriteStore
+from jjq.reports import Progress, no_progress
+
+EVERY_ROW = Filter(ALL_ROWS, {})
+_log = logging.getLogger("jjq.topic")
+
+
+class Correction:
+    """One change to a topic as it is now, or was at `read_at`. It fails rather than undo a later write."""
+
+    def __init__(
+        self, store: WriteStore, topic: Topic, read_at: ReadPoint | None = None, *, is_strict: bool = False
+    ) -> None:
+        self.store = store
+        self.topic, self.point = latest(topic) if read_at is None else (topic._fixed(), read_at)
+        check_same_table(self.topic, self.point)
+        self._provenance = Provenance("elsewhere" if read_at is None else "itself", self.point, is_strict=is_strict)
+
+    def parse(self, where: object, *, for_new_rows: bool = False) -> Filter:
+        """Parses a condition. One that new rows must meet cannot use the metadata that their commit assigns."""
+        if not isinstance(where, str):
+            raise InvalidArgument(f"where must be SQL text, such as 'total > 100', not {type(where).__name__}")
+        given = () if self.topic.key else tuple(field.name for field in SYSTEM_FIELDS)
+        schema = output_schema(self.topic.select(None), given if for_new_rows else tuple(METADATA_TYPES))
+        predicate = parse_where(where, {field.name: field for field in schema}, strict=True, exact=True)
+        return filter_of(predicate)
+
+    def _rows(self, progress: Progress = no_progress) -> Records:
+        return Records.at(self.topic, self.point, progress)
+
+    def count(self, where: Filter, progress: Progress = no_progress) -> int:
+        with losing_as_conflict(self.topic.name):
+            return sum(map(len, self._rows(progress).matching(where)))
+
+    def delete(self, where: Filter, progress: Progress = no_progress, batch: WriterBatch | None = None) -> int:
+        """Returns the number of deleted rows."""
+        check_offsets_unmoved(self.topic.row, where)
+        with losing_as_conflict(self.topic.name):
+            return self._delete(where, progress, batch)
+
+    def _delete(self, where: Filter, progress: Progress, batch: WriterBatch | None) -> int:
+        if not self.topic.key and not self._rows().has_match(where):
+            if batch is not None:
+                Append().commit(self.store, [], batch)
+            return 0
+        copied = Provenance(read_at=replace(self.point, removed=None))  # the copy is read after any trim so far
+        if self.topic.key:
+            return self._delete_keys(where, copied, batch)
+        check_may_overwrite(self.topic, self.point, copied)
+        mode = "overwrite" if where.predicate == ALL_ROWS else correcting(self.store)
+
+        def copy_and_swap(plan: Swap) -> int:
+            with Append().aborting(self.store, files := list[StagedFile]()):
+                if where.predicate == ALL_ROWS:
+                    removed = self.count(where, progress)
+                else:
+                    removed = copy_remaining(
+                        self.store, plan.draft, self._rows(progress), where, files, plan.tally(self.store)
+                    )
+                replace(plan, change=Change("delete", removed)).commit(self.store, files, batch)
+                return removed
+
+        first = Swap.begin(self.store, self.topic.name, mode, copied.read_at)
+        with first.aborting(self.store):
+            return first.repeating(self.store, copy_and_swap)
+
+    def _delete_keys(self, where: Filter, rows: Provenance, batch: WriterBatch | None) -> int:
+        removed = plan_overwrite(self.store, self.topic, where.predicate, rows).commit(self.store, [], batch).rows
+        if removed and where.predicate == ALL_ROWS and self.topic.config.sequence_by:
+            _log.warning(
+                "the deletes in topic %r hide later rows of their keys with a lower %r; to accept any value "
+                "again, run TRUNCATE TABLE in Spark SQL",
+                self.topic.name,
+                self.topic.config.sequence_by,
+            )
+        return removed
+
+    def overwrite(
+        self,
+        tables: Iterable[pa.Table],
+        where: Filter,
+        key: str | None,
+        progress: Progress = no_progress,
+        *,
+        is_lazy: bool = False,
+    ) -> None:
+        """Writes rows in place of those that match. `key` names the column of their record keys.
+
+        With `is_lazy`, the rows are still being computed, perhaps from this topic.
+        """
+        with losing_as_conflict(self.topic.name):
+            self._overwrite(tables, where, key, progress, is_lazy)
+
+    def _overwrite(
+        self, tables: Iterable[pa.Table], where: Filter, key: str | None, progress: Progress, is_lazy: bool
+    ) -> None:
+        store, topic = self.store, self.topic.pinned()  # a load of other rows may replace it
+        may_read_later = is_lazy and self._provenance.source != "itself"  # otherwise their read point is known
+        check_may_overwrite(topic, self.point, self._provenance)
+        warn_of_unknown_trim(topic, self.point)
+        remaining = with_all_columns(topic, tables)
+        if self._provenance.source == "itself":
+            remaining = checking_nan(remaining, topic.select(None), lambda names: self._rows().matching(where, names))
+        first = list(itertools.islice(remaining, 1))
+        provenance = (
+            self._provenance_of(first[0], key)
+            if first
+            else Provenance(read_at=self.point, is_strict=self._provenance.is_strict)
+        )
+
+        def records() -> Iterator[pa.Table]:
+            checked = {provenance}
+            for table in itertools.chain(first, remaining):
+                if (own := self._provenance_of(table, key)) not in checked:  # files can differ in their columns
+                    check_losses(topic, where.predicate, own)
+                    checked.add(own)
+                yield self._as_records(table, key)
+
+        plan = plan_overwrite(store, self.topic, where.predicate, replace(provenance, may_read_later=may_read_later))
+        plan.write(store, topic, records(), progress)
+
+    def _provenance_of(self, table: pa.Table, key: str | None) -> Provenance:
+        names = {*table.schema.names, *(["_key"] if key else [])}
+        if self.topic.schema is None:
+            names |= {f"_{name}" for name in names}
+        return replace(self._provenance, metadata=frozenset(names & METADATA_TYPES.keys()))
+
+    def _as_records(self, table: pa.Table, key: str | None) -> pa.Table:
+        """Gives new rows the columns that `stage_records` takes."""
+        topic, names = self.topic, table.schema.names
+        check_arrays(names, table.columns)
+        given = {name: table[name] for name in names if name in METADATA_TYPES}
+        carried = {"keys": None if topic.key else given.get("_key"), "headers": given.get("_headers")}
+        user = table.drop_columns(list(given))
+        records = prepare(topic, user, key=key, timestamps=given.get("_timestamp"), is_copy=True, **carried)
+        return records.append_column("_partition", given["_partition"]) if "_partition" in given else records

@@ -1,0 +1,72 @@
+"""Finds the rows that an overwrite of a keyed topic deletes: those that it replaces and does not write again."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+
+import pyarrow as pa
+
+from jjq.access.read_point import ReadPoint, last_emptied
+from jjq.api.topic import Topic
+from jjq.columns import compute as pc
+from jjq.columns.declared_key import DELETED
+from jjq.columns.schema import METADATA_TYPES
+from jjq.filters.predicates import Predicate, paths
+from jjq.filters.pruning import Filter
+from jjq.format.projection import output_schema
+from jjq.format.sealed import BATCH_BYTES
+from jjq.model import PartitionOffsets
+from jjq.plans.preconditions import Precondition
+from jjq.scans import planning
+from jjq.scans.dividing import divide
+from jjq.scans.reading import read_parts
+from jjq.scans.scan import Scan
+from jjq.scans.source import LogAccess
+
+# By topic ID, the point that this process read before its last complete result. That commit rewrote or deleted every
+# key, so no earlier record is current, and the next commit need not read the whole history.
+_superseded: dict[str, ReadPoint] = {}
+
+
+def note_superseded(point: ReadPoint) -> None:
+    """Note that every row of the table at `point` has been rewritten or deleted."""
+    _superseded[point.topic_id] = point
+
+
+def find_deletes(topic: Topic, point: ReadPoint, where: Predicate, kept: Sequence[pa.Array]) -> pa.Table:
+    """Return a delete for each row at `point` that matches `where`, unless its record key is among `kept`."""
+    table = _matching_keys(topic, point, where)
+    wanted = pa.chunked_array(kept, pa.binary()).cast(pa.large_binary()).combine_chunks()
+    gone = table.filter(pc.invert(pc.is_in(table["_key"].cast(pa.large_binary()), wanted))).drop_columns("_key")
+    return gone.append_column(DELETED, pa.repeat(True, len(gone)))
+
+
+def _matching_keys(topic: Topic, point: ReadPoint, where: Predicate) -> pa.Table:
+    """A delete carries its row's sequence value, and wins the tie."""
+    names = list(filter(None, (*(topic.key or ()), topic.config.sequence_by)))
+    used = dict.fromkeys((*names, "_key", *sorted(path[0] for path in paths(where))))
+    columns = [name for name in used if name not in METADATA_TYPES]
+    metadata = [name for name in used if name in METADATA_TYPES]
+    offsets = topic.offsets()
+    if any(each.start > point.places[each.partition][0] for each in offsets):
+        was_emptied = last_emptied(topic.row) != point.emptied_at
+        raise (Precondition.NOT_EMPTIED if was_emptied else Precondition.HISTORY_KEPT).failed(topic.name)
+    snapshots = topic.table_snapshots() if any(each.start for each in offsets) else []
+    bases = {each.partition for each in snapshots if each.is_base}
+    starts = {each.partition: _first_current(point, each, each.partition in bases) for each in offsets}
+    scan, log = Scan(topic, starts, point.ends, columns, metadata, current=True), LogAccess(topic, False)
+    parts = planning.following_bases(topic, lambda: planning.plan(scan, log))
+    if stored := {path[0]: path[0] for path in paths(where)}:  # look up keys, and skip batches without a match
+        parts = [part.only(part.pieces) for part in divide(topic, parts, Filter(where, stored), math.inf)]
+    schema = pa.schema(map(output_schema(*scan.selection()).field, (*names, "_key")))
+    rows = read_parts(log, parts, *scan.selection(), BATCH_BYTES)
+    return pa.Table.from_batches([batch.select(schema.names).filter(where.mask(batch)) for batch in rows], schema)
+
+
+def _first_current(point: ReadPoint, now: PartitionOffsets, has_base: bool) -> int | str:
+    if (earlier := _superseded.get(point.topic_id)) is not None:
+        end, lineage = earlier.places[now.partition]
+        if lineage == now.lineage and now.start <= end <= point.places[now.partition][0]:
+            return end
+    return "earliest" if has_base else now.start  # expired rows need no deletes, so they are no data loss here

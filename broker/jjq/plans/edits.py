@@ -1,0 +1,237 @@
+"""Updates and deletes records of a topic without a key, which their partitions and offsets identify.
+
+The edits may be as large as the topic, and come from many processes. They are staged for a *scratch* topic, a draft that
+is never swapped in. The commit reads each of its partitions beside the topic's, and copies the result to another draft.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+
+import pyarrow as pa
+
+from jjq.access.read_point import ReadPoint
+from jjq.access.stage import Stage
+from jjq.api.features import require
+from jjq.api.topic import Topic
+from jjq.columns import compute as pc
+from jjq.columns.evolution import as_version
+from jjq.config import MAX_RECORD_BYTES
+from jjq.errors import Forbidden, InvalidArgument, JjqError, TopicInUse
+from jjq.format.projection import output_schema
+from jjq.history.continuation import CORRECT
+from jjq.history.versions import Change
+from jjq.model import Commit, StagedFile, is_hidden
+from jjq.plans.copies import Records, by_partition
+from jjq.plans.keeping import Offsets, copy_records
+from jjq.plans.losses import is_compacted
+from jjq.plans.moved_offsets import check_selected_unmoved
+from jjq.plans.overlaps import as_overwrite
+from jjq.plans.overwrites import Overwrite, check_may_overwrite
+from jjq.plans.partial_swap import KEPT, REMOVED, Marked, check_current, remaining
+from jjq.plans.plan import ALL_ROWS, Admitted, Append, Swap, WritePlan, WriterBatch, correcting, skip_if_repeated
+from jjq.plans.preconditions import Precondition
+from jjq.plans.provenance import Provenance
+from jjq.plans.repeating import losing_as_conflict
+from jjq.plans.target import WriteStore, topic_at
+from jjq.scans.latest import partition_runs
+
+_OFFSET, _IS_DELETE = "offset", "is_delete"  # the first columns of a scratch topic; the others have numbers
+_FIXED = ("_key", "_timestamp", "_partition", "_offset")
+
+
+@dataclass(frozen=True)
+class EditRecords(WritePlan):
+    """New rows are staged for the topic, and edits with `stage_edits`. Without edits, the commit only appends."""
+
+    read_at: ReadPoint
+    columns: pa.Schema  # those of an updated row
+    schema_version: int
+    scratch: str | None = None
+    refusal: JjqError | None = None  # why there is no scratch topic, which matters only if there are edits
+    selected_by: Sequence[str] = ()  # the columns that the caller tested to choose the edited records, if it knows them
+    operation: str = "update"  # of the version
+
+    @classmethod
+    def begin(cls, store: WriteStore, point: ReadPoint, metadata: Sequence[str] = ()) -> EditRecords:
+        """Updated rows have the topic's columns and then `metadata`, of which they may change only the headers."""
+        require(store.backend.features().loads, "change the rows of a topic without a key")
+        topic = topic_at(store, point)
+        with losing_as_conflict(topic.name):
+            check_may_overwrite(topic, point, Provenance("itself"))
+        columns = output_schema(topic.select(None), metadata)
+        numbered = (field.with_name(f"c{number}").with_nullable(True) for number, field in enumerate(columns))
+        try:
+            scratch = store.draft_topic(
+                topic.name,
+                mode=CORRECT if store.backend.features().continues else "replace",
+                partitions=topic.partitions,
+                schema=pa.schema([(_OFFSET, pa.int64()), (_IS_DELETE, pa.bool_()), *numbered]),
+                compression=topic.config.compression,
+                max_record_bytes=MAX_RECORD_BYTES,
+            )
+        except (TopicInUse, Forbidden) as error:
+            return cls(point, columns, topic.schema_version, refusal=error)
+        return cls(point, columns, topic.schema_version, scratch.name)
+
+    @property
+    def hidden_topic(self) -> str | None:
+        return self.scratch
+
+    def stage_edits(self, stage: Stage, find: Callable[[str], Topic], edits: Sequence[pa.Array]) -> Admitted:
+        """`edits` has the records' partitions and offsets, whether they are deleted, and their new `columns`.
+
+        The commit must get the edits of each partition in the order of their offsets. `find` opens a topic.
+        """
+        if self.scratch is not None:
+            scratch = find(self.scratch)
+            for partition, rows in by_partition(pa.record_batch(edits, ["_partition", *scratch.select(None).names])):
+                if partition is not None and "_offset" in self.selected_by:
+                    first = pc.min(rows[_OFFSET]).as_py()
+                    check_selected_unmoved(find(self.read_at.topic).row, self.selected_by, partition, first)
+                stage.write(scratch, rows.drop_columns("_partition"), partition=partition)
+        return Admitted(edit_counts=[len(edits[0])])
+
+    def commit(
+        self,
+        store: WriteStore,
+        files: Sequence[StagedFile],
+        batch: WriterBatch | None = None,
+        admitted: Sequence[Admitted] = (),
+    ) -> Commit:
+        point, topic = self.read_at, topic_at(store, self.read_at)
+        if edits := sum(Admitted.joined(admitted).edit_counts):
+            if self.refusal is not None:  # a repeat may update the rows that its first commit appended
+                return skip_if_repeated(store, files, batch, as_overwrite(point, point.ends), self.refusal)
+            done = self._swap(store, topic, files, batch, edits)
+        elif files or batch:
+            done = Overwrite(point, Provenance("itself"), ALL_ROWS, matches_nothing=True).commit(store, files, batch)
+        else:
+            done = Commit()
+        self.abort(store)  # deletes the scratch topic
+        return done
+
+    def _swap(
+        self, store: WriteStore, topic: Topic, files: Sequence[StagedFile], batch: WriterBatch | None, edits: int
+    ) -> Commit:
+        @functools.cache
+        def edited() -> list[int]:
+            return list(store.commit([file for file in files if is_hidden(file.topic)]).positions[str(self.scratch)])
+
+        def copy_and_swap(plan: Swap) -> Commit:
+            with Append().aborting(store, copies := list[StagedFile]()):
+                topic.refresh()  # the swap notices later changes
+                check_may_overwrite(topic, self.read_at, Provenance("itself"))
+                if topic.schema_version != self.schema_version:
+                    raise Precondition.SAME_DEFINITION.failed(topic.name)
+                self._copy(store, plan, Records.at(topic, self.read_at), edited(), copies)
+                return plan.commit(store, [*copies, *(file for file in files if not is_hidden(file.topic))], batch)
+
+        first = Swap.begin(store, topic.name, correcting(store), self.read_at)
+        with first.aborting(store):
+            return replace(first, change=Change(self.operation, edits)).repeating(store, copy_and_swap)
+
+    def _copy(
+        self, store: WriteStore, plan: Swap, records: Records, partitions: list[int], copies: list[StagedFile]
+    ) -> None:
+        topic, scratch, tally = records.topic, store.topic(str(self.scratch)), plan.tally(store)
+        pending: dict[int | None, _Edits] = {partition: _Edits(scratch, partition) for partition in partitions}
+
+        def changed() -> Iterator[Offsets]:
+            with scratch.read(columns=[_OFFSET, _IS_DELETE], metadata=["_partition"], partitions=partitions) as batches:
+                for partition, rows in (run for batch in filter(len, batches) for run in partition_runs(batch)):
+                    tally.note(partition, rows[_OFFSET], rows[_OFFSET].filter(rows[_IS_DELETE]))
+                    yield partition, rows[_OFFSET]
+
+        if is_compacted(topic):
+            _check_deletes(records, scratch)
+        rewrite, send = functools.partial(self._edited, pending), functools.partial(tally.send, records)
+        copy_records(store, plan.draft, records, copies, changed(), rewrite, before_fill=send)
+        if any(edits.peek() for edits in pending.values()):
+            raise Precondition.NOT_TRIMMED.failed(topic.name)
+
+    def _edited(self, pending: Mapping[int | None, _Edits], changed: Records) -> Iterator[pa.RecordBatch]:
+        """Yield the records with their updates, and without the deleted ones. One batch of each side is in memory."""
+        for batch in changed.read_whole(["_offset"]):
+            for partition, records in by_partition(batch):
+                left = records
+                while partition in pending and len(left) and (due := pending[partition].take(left["_offset"][-1])):
+                    count = pc.less_equal(left["_offset"], due[_OFFSET][-1]).true_count
+                    yield remaining(*self._apply(left[:count], due))
+                    left = left[count:]
+                if len(left):
+                    yield left
+
+    def _apply(self, records: pa.RecordBatch, edits: pa.RecordBatch) -> Marked:
+        found = pc.index_in(records["_offset"], edits[_OFFSET])
+        if len(found) - found.null_count < len(edits):  # compaction has removed an edited record
+            raise Precondition.NOT_TRIMMED.failed(self.read_at.topic)
+        is_delete = edits[_IS_DELETE].take(found)
+        if is_delete.false_count:
+            chosen = pc.if_else(is_delete.fill_null(True), pc.arange(0, len(records)), pc.add(found, len(records)))
+            for name, values in zip(self.columns.names, edits.columns[2:], strict=True):
+                index = records.schema.get_field_index(name)
+                field = records.schema.field(index)
+                column = pa.concat_arrays([records[name], as_version(values, field)]).take(chosen)
+                if name in _FIXED and not column.equals(records[name]):
+                    raise InvalidArgument(
+                        f"an update cannot change the {name[1:]} of a record of topic {self.read_at.topic!r}, so nothing "
+                        "was written; delete the record and insert another"
+                    )
+                records = records.set_column(index, field, column)
+        return records, pc.if_else(is_delete.fill_null(False), REMOVED, KEPT)
+
+
+def _check_deletes(records: Records, scratch: Topic) -> None:
+    """Refuse deletes that would make an older record of a key current. An update cannot change a record key."""
+    edits = scratch.read(columns=[_OFFSET, _IS_DELETE], metadata=["_partition"]).read_all()
+    if not len(deletes := edits.filter(edits[_IS_DELETE])):
+        return
+
+    @functools.cache
+    def deleted(partition: int) -> pa.ChunkedArray:
+        return deletes[_OFFSET].filter(pc.equal(deletes["_partition"], partition))
+
+    def marked() -> Iterator[Marked]:
+        for batch in records.read(["_key", "_offset"]):
+            for partition, rows in partition_runs(batch):
+                yield rows, pc.if_else(pc.is_in(rows["_offset"], deleted(partition)), REMOVED, KEPT)
+
+    keys = pa.chunked_array([rows["_key"].filter(pc.equal(marks, REMOVED)) for rows, marks in marked()], pa.binary())
+    check_current(records.topic, marked(), keys.drop_null().unique(), ())
+
+
+class _Edits:
+    """The edits of one partition that the copy has not reached."""
+
+    def __init__(self, scratch: Topic, partition: int) -> None:
+        self._batches = self._read(scratch, partition)
+        self._held: pa.RecordBatch | None = None
+
+    @staticmethod
+    def _read(scratch: Topic, partition: int) -> Iterator[pa.RecordBatch]:
+        last = pa.array([-1])
+        with scratch.read(partitions=[partition]) as batches:
+            for batch in filter(len, batches):
+                offsets = pa.concat_arrays([last, batch[_OFFSET]])
+                if pc.less(offsets[:-1], offsets[1:]).false_count:
+                    raise InvalidArgument(
+                        f"the statement changes a record of partition {partition} twice or out of order, so nothing "
+                        "was written; let each row match only once"
+                    )
+                last = offsets[-1:]
+                yield batch
+
+    def peek(self) -> pa.RecordBatch | None:
+        self._held = self._held or next(self._batches, None)
+        return self._held
+
+    def take(self, last_offset: pa.Scalar) -> pa.RecordBatch | None:
+        """Remove the next edits up to an offset, but at most one batch."""
+        if (held := self.peek()) is None:
+            return None
+        count = pc.less_equal(held[_OFFSET], last_offset).true_count
+        self._held = held[count:] or next(self._batches, None)  # the last edit of a partition ends its read
+        return held[:count]

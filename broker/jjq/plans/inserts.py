@@ -1,0 +1,71 @@
+"""Finds an insert that would replace a row. A keyed topic has one row for each key, so one of the two would be lost."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import Any
+
+import pyarrow as pa
+
+from jjq.access.read_point import ReadPoint
+from jjq.api.topic import Topic
+from jjq.columns import compute as pc
+from jjq.filters.predicates import NEVER, Predicate, paths
+from jjq.model import TableRead
+from jjq.scans.planning import lookup_parts
+
+_LOOKUP_KEYS = 10_000  # more keys are found by a scan
+_SCAN_ROWS = 1 << 22  # compared at once, because each comparison hashes all inserted keys
+_CHANGE = pa.struct({"key": pa.large_binary(), "deleted": pa.bool_()})
+
+
+def inserts_and_deletes(keys: pa.ChunkedArray, deleted: pa.ChunkedArray, inserted: pa.Array | None) -> pa.Array:
+    """What `new_keys` needs to know about some rows. Without `inserted`, none of them is an update."""
+    columns = [keys.cast(pa.large_binary()).combine_chunks(), deleted.combine_chunks()]
+    changes = pa.StructArray.from_arrays(columns, fields=list(_CHANGE))
+    return changes if inserted is None else changes.filter(pc.or_(inserted, columns[1]))
+
+
+def new_keys(changes: Sequence[pa.Array]) -> pa.ChunkedArray:
+    """The keys that a write inserts without also deleting their rows."""
+    keys, deleted = pa.chunked_array(changes, _CHANGE).flatten()
+    inserted = keys.filter(pc.invert(deleted))
+    return inserted.filter(pc.invert(pc.is_in(inserted, keys.filter(deleted))))
+
+
+def find_collision(
+    topic: Topic, point: ReadPoint, inserted: pa.ChunkedArray, replaced: Predicate = NEVER
+) -> str | None:
+    """Return an inserted key that had a row at `point`, other than a `replaced` one.
+
+    Only current rows are compared. If one has changed since `point`, the commit fails for that reason.
+    """
+    if not len(inserted):
+        return None
+    ends = pa.array(point.ends.values(), pa.int64())
+    current = _current_rows(topic, inserted, sorted({path[0] for path in paths(replaced)}))
+    for rows in _in_chunks(batch.filter(pc.invert(replaced.mask(batch).fill_null(False))) for batch in current):
+        old = rows["_key"].filter(pc.less(rows["_offset"], ends.take(rows["_partition"]))).cast(pa.large_binary())
+        if (i := pc.index(pc.is_in(old, inserted), True).as_py()) >= 0:
+            return str(old[i].as_py().decode(errors="backslashreplace"))
+    return None
+
+
+def _current_rows(topic: Topic, keys: pa.ChunkedArray, columns: list[str]) -> Any:
+    metadata = ("_partition", "_offset", "_key")
+    if len(keys) > _LOOKUP_KEYS:
+        return topic.read(columns=columns, metadata=metadata, on_data_loss="skip", latest_by_key=True)
+    return topic.read_table(
+        TableRead(lookup_parts(topic, keys.unique().to_pylist()), topic.select(columns), metadata, True)
+    )
+
+
+def _in_chunks(batches: Iterable[pa.RecordBatch]) -> Iterable[pa.Table]:
+    held, count = [], 0
+    for batch in batches:
+        held.append(batch)
+        if (count := count + len(batch)) >= _SCAN_ROWS:
+            yield pa.Table.from_batches(held)
+            held, count = [], 0
+    if held:
+        yield pa.Table.from_batches(held)

@@ -1,0 +1,124 @@
+"""Refuses an overwrite, or warns, if its new rows lack metadata that the replaced records have."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import logging
+from collections.abc import Iterator
+
+import pyarrow as pa
+
+from jjq.access.objects import digests_in
+from jjq.access.read_point import ReadPoint
+from jjq.api.topic import Topic
+from jjq.columns import compute as pc
+from jjq.columns.schema import METADATA_TYPES
+from jjq.errors import DamagedSegment, DataLoss, Forbidden, Hint, InvalidArgument
+from jjq.filters.predicates import Predicate
+from jjq.plans.copies import Records, filter_of
+from jjq.plans.provenance import Provenance
+
+_log = logging.getLogger("jjq.topic")
+
+
+def check_losses(topic: Topic, where: Predicate, rows: Provenance, *, keeps_key: bool = True) -> None:
+    """`where` selects the replaced rows. `keeps_key` says whether a keyed topic still declares a key afterwards."""
+    if is_compacted(topic) and "_key" not in rows.metadata:
+        raise missing_record_keys(topic.name)
+    if "_headers" not in rows.metadata and topic.describe().get("has_objects"):
+        _check_objects(topic, where, rows)
+    if rows.source == "unknown":
+        warn_of_unknown_read(topic.row.origin, topic.name)
+    if rows.source != "itself":
+        return
+    if topic.key and not keeps_key:
+        _log.warning(
+            "table %r loses its key; to keep it, add TBLPROPERTIES (key '%s') to the statement",
+            topic.name,
+            ",".join(topic.key),
+        )
+    if lost := _lost_metadata(topic, where, rows):
+        _log.warning(
+            "topic %r is rewritten from itself, so its rows lose their %s. store.overwrite_topic keeps them if the rows "
+            "have the columns %s. To only remove rows, use DELETE or store.delete_rows",
+            topic.name,
+            ", ".join(lost.values()),
+            ", ".join(lost),
+        )
+
+
+def is_compacted(topic: Topic) -> bool:
+    return not topic.key and topic.config.cleanup_policy == "compact"
+
+
+def missing_record_keys(name: str) -> InvalidArgument:
+    return InvalidArgument(
+        f"topic {name!r} is compacted, so every new row needs a record key",
+        hint=Hint(
+            "name their column with key=, or add the column _key",
+            cli="name their column with --key",
+            spark="name their column with the option keyColumn or, without a schema, select the column key",
+        ),
+    )
+
+
+@functools.cache
+def warn_of_unknown_read(origin: str, name: str) -> None:
+    """Warns once for each process and table."""
+    _log.warning(
+        "if the rows that overwrite topic %r were read from it, jjq cannot tell when, so the overwrite "
+        "undoes any change since then, and drops headers, record keys and times. To correct a topic, call "
+        'pyspark_jjq.register(spark), and both read and write it with format("jjq"), without liveRead or assign',
+        name,
+    )
+
+
+def _check_objects(topic: Topic, where: Predicate, rows: Provenance) -> None:
+    if any(any(digests_in(batch["_headers"])) for batch in _replaced(topic, where, rows, ["_headers"])):
+        problem = f"rows of topic {topic.name!r} have large objects, which this overwrite detaches"
+        if rows.source != "elsewhere":
+            hint = Hint(
+                "also read the metadata column _headers, or add that column with nulls to drop the objects",
+                spark="DELETE, UPDATE and MERGE in the SQL catalog keep them. To drop the objects, write to a new "
+                "table, or delete the rows first if the new ones come from elsewhere",
+            )
+            raise InvalidArgument(f"{problem}, so nothing was written", hint=hint, topic=topic.name)
+        _log.warning("%s; `jjq topic restore` undoes the overwrite", problem)
+    elif topic.key and rows.source == "itself":  # only the current rows have been checked
+        _log.warning(
+            "if this overwrite reads earlier rows of topic %r, as with TIMESTAMP AS OF, they return without their large "
+            "objects; store.restore_topic keeps them",
+            topic.name,
+        )
+
+
+def _lost_metadata(topic: Topic, where: Predicate, rows: Provenance) -> dict[str, str]:
+    """Describe each metadata column that has values in the replaced rows, but not in the new ones."""
+    words = {"_timestamp": "timestamps", "_key": "record keys", "_headers": "headers"}
+    derived = {"_key", *["_timestamp"] * (topic.config.timestamps == "broker")} if topic.key else set()
+    absent, lost = sorted(words.keys() - rows.metadata - derived), set[str]()
+    for batch in _replaced(topic, where, rows, absent) if absent else ():
+        lost.update(name for name in absent if _has_values(batch[name]))
+        if len(lost) == len(absent):
+            break
+    return {name: word for name, word in words.items() if name in lost}
+
+
+def _has_values(column: pa.Array) -> bool:
+    return bool(len(pc.list_flatten(column)) if pa.types.is_list(column.type) else column.null_count < len(column))
+
+
+def _replaced(topic: Topic, where: Predicate, rows: Provenance, names: list[str]) -> Iterator[pa.RecordBatch]:
+    """Read some metadata columns of the replaced rows. Unreadable rows are left out, so that they can be replaced."""
+    with contextlib.suppress(Forbidden):
+        try:
+            yield from Records.at(topic, rows.read_at or ReadPoint.of(topic)).matching(filter_of(where), names)
+        except (DataLoss, DamagedSegment):
+            used = {*names, *filter_of(where).stored}
+            columns, metadata = sorted(used - METADATA_TYPES.keys()), sorted(used & METADATA_TYPES.keys())
+            remaining = topic.read(
+                columns=columns, metadata=metadata, on_data_loss="skip", latest_by_key=bool(topic.key)
+            )
+            with remaining:
+                yield from (batch.filter(where.mask(batch)) for batch in remaining)

@@ -1,0 +1,102 @@
+"""Converts and checks the rows that an overwrite is given."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any
+
+import pyarrow as pa
+
+from jjq.api.topic import Topic
+from jjq.base.checks import short_repr
+from jjq.base.clock import iso
+from jjq.columns import compute as pc
+from jjq.columns.coercion import as_mapping
+from jjq.columns.declared_key import DELETED
+from jjq.columns.frames import is_pandas, to_table
+from jjq.columns.headers import check_headers, headers_array
+from jjq.columns.rows import rows_to_table
+from jjq.columns.schema import METADATA_TYPES, match_names
+from jjq.errors import InvalidArgument, SchemaMismatch
+from jjq.plans.copies import by_partition
+
+_CLOCK_SKEW_US = 60_000_000  # between the caller and the store
+_log = logging.getLogger("jjq.topic")
+
+
+def tables_of(topic: Topic, rows: Any) -> Iterator[pa.Table]:
+    """Converts whatever `push_table` takes, or a list of rows. A reader is read a part at a time."""
+    if isinstance(rows, list) and not (rows and isinstance(rows[0], pa.RecordBatch)):
+        if topic.schema is None:
+            yield pa.table(
+                {"value": pa.array([None if row is None else topic.plain(row) for row in rows], pa.binary())}
+            )
+        elif rows:
+            yield _from_list(rows, topic.schema)
+    elif isinstance(rows, pa.RecordBatchReader):
+        yield from map(to_table, rows)
+    else:
+        yield to_table(rows, topic.schema)
+
+
+def is_in_memory(rows: Any) -> bool:
+    """Whether the rows are complete, so that converting them cannot read a topic."""
+    is_polars = (type(rows).__module__.partition(".")[0], type(rows).__name__) == ("polars", "DataFrame")
+    return isinstance(rows, list | tuple | pa.Table | pa.RecordBatch) or is_polars or is_pandas(rows)
+
+
+def _from_list(rows: list[Any], schema: pa.Schema) -> pa.Table:
+    """The result has the columns and metadata columns that any row names."""
+    given = {name for row in rows for name in as_mapping(row) or ()}
+    metadata = [pa.field(name, kind) for name, kind in METADATA_TYPES.items() if name in given]
+    if "_headers" in given:
+        rows = list(map(_with_stored_headers, rows))
+    table = rows_to_table(rows, pa.schema([*schema, *metadata]))
+    named = match_names(list(given), table.schema.names)
+    return table.select([name for name in table.schema.names if name in named])
+
+
+def _with_stored_headers(row: Any) -> Any:
+    """Headers may be a mapping, as in `push`."""
+    if isinstance(row, Mapping) and isinstance(headers := row.get("_headers"), Mapping):
+        return {**row, "_headers": headers_array([check_headers(headers)])[0].as_py()}
+    return row
+
+
+def with_all_columns(topic: Topic, tables: Iterable[pa.Table]) -> Iterator[pa.Table]:
+    """Raises SchemaMismatch if a table lacks some column, as when it was added after the rows were read."""
+    own = [name for name in topic.select(None).names if not (topic.key and name == DELETED)]
+    for table in filter(len, tables):
+        given = match_names(table.schema.names, own)
+        if missing := [name for name in own if name not in given]:
+            raise SchemaMismatch(
+                f"the rows lack {', '.join(map(short_repr, missing))}, so overwriting topic {topic.name!r} would erase "
+                "those values; give every column, with nulls if that is intended"
+            )
+        yield table
+
+
+def checking_times(
+    topic: Topic, batches: Iterable[pa.RecordBatch], *, are_sorted_later: bool
+) -> Iterator[pa.RecordBatch]:
+    """Checks the timestamps that new records bring to a topic with broker timestamps."""
+    last: dict[int | None, int] = {}
+    is_ordered = True
+    for batch in filter(len, batches):
+        for partition, rows in by_partition(batch):
+            times = rows["_timestamp"].cast(pa.int64())
+            if (latest := pc.max(times).as_py()) > topic._source.now_us() + _CLOCK_SKEW_US:
+                raise InvalidArgument(
+                    f"the _timestamp {iso(latest)} is in the future, and later records of topic {topic.name!r} could "
+                    "have no earlier one; leave the column out"
+                )
+            is_ordered &= times[0].as_py() >= last.get(partition, 0) and pc.cumulative_max(times).equals(times)
+            last[partition] = latest
+        yield batch
+    if not (is_ordered or are_sorted_later):
+        _log.warning(
+            "the new rows' _timestamp may put topic %r out of time order, so that a start or end time selects other "
+            "records; sort the rows by _timestamp, or select records with a filter on it",
+            topic.name,
+        )

@@ -1,0 +1,197 @@
+"""Chooses the plan of an overwrite, after the checks that apply to every interface."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Any, TypeVar
+
+import pyarrow as pa
+
+from jjq.access.read_point import ReadPoint, last_redacted
+from jjq.api.features import require
+from jjq.api.topic import Topic
+from jjq.errors import Forbidden, TopicInUse
+from jjq.filters.predicates import Predicate
+from jjq.model import Commit, StagedFile, is_hidden
+from jjq.plans.copies import Records, filter_of
+from jjq.plans.losses import check_losses, is_compacted
+from jjq.plans.overlaps import as_overwrite, commit_overwrite, has_later_match
+from jjq.plans.partial_swap import required_keys
+from jjq.plans.partition_values import distinct_values, matching_values
+from jjq.plans.plan import (
+    ALL_ROWS,
+    Admitted,
+    ChangeRows,
+    Swap,
+    WritePlan,
+    WriterBatch,
+    check_within,
+    commit_files,
+    correcting,
+    skip_if_repeated,
+)
+from jjq.plans.preconditions import Precondition, check_may_change, check_same_table, may_expire, was_trimmed
+from jjq.plans.provenance import Provenance
+from jjq.plans.repeating import latest, losing_as_conflict, repeating
+from jjq.plans.target import WriteStore, topic_at
+
+Result = TypeVar("Result")
+_NO_ROWS = Provenance()
+_log = logging.getLogger("jjq.topic")
+
+
+def plan_overwrite(
+    store: WriteStore, topic: Topic, where: Predicate | None = None, rows: Provenance = _NO_ROWS, **definition: Any
+) -> WritePlan:
+    """Plan to replace all rows of a topic, or those that match `where`. `definition` is as in `Store.draft_topic`.
+
+    The files of a `Swap` are staged for its draft, and those of other plans for the topic.
+    """
+    chosen = where or ALL_ROWS
+    return _planning(
+        store,
+        topic,
+        rows,
+        None if definition else chosen,
+        lambda current, point: _plan(store, current, point, chosen, rows, definition),
+    )
+
+
+def _rebased(topic: Topic, rows: Provenance, where: Predicate | None) -> Predicate | None:
+    """`where`, if the overwrite may follow corrections of other rows. Its new rows must not depend on those."""
+    is_independent = rows.source != "itself" and not (rows.is_strict or topic.key or is_compacted(topic))
+    return where if is_independent and where != ALL_ROWS else None
+
+
+def _planning(
+    store: WriteStore,
+    topic: Topic,
+    rows: Provenance,
+    where: Predicate | None,
+    run: Callable[[Topic, ReadPoint], Result],
+) -> Result:
+    """Calls `run` with the topic and the read point, and again with a successor if the overwrite may follow that."""
+    topic, first = latest(topic) if rows.read_at is None else (topic, rows.read_at)
+
+    def attempt(point: ReadPoint) -> Result:
+        return run(topic if point is first and not is_hidden(topic.name) else topic_at(store, point), point)
+
+    return repeating(store, first, _rebased(topic, rows, where), attempt)
+
+
+def _plan(
+    store: WriteStore, topic: Topic, point: ReadPoint, where: Predicate, rows: Provenance, definition: Mapping[str, Any]
+) -> WritePlan:
+    check_may_overwrite(topic, point, rows)
+    check_losses(topic, where, replace(rows, read_at=point))
+    if topic.key and not definition:
+        return ChangeRows(point, where)
+    brings_times = topic.config.timestamps == "broker" and not topic.key and "_timestamp" in rows.metadata
+    may_append = where != ALL_ROWS and not brings_times and store.backend.features().loads
+    if may_append and not Records.at(topic, point).has_match(filter_of(where)):
+        if rows.source == "itself" and not store.backend.features().continues and was_trimmed(topic, point):
+            raise Precondition.NOT_TRIMMED.failed(topic.name)
+        return Overwrite(point, rows, where, is_compacted=is_compacted(topic), matches_nothing=True)
+    mode = "overwrite" if where == ALL_ROWS or definition else correcting(store)
+    plan = replace(Swap.begin(store, topic.name, mode, point, **definition), may_read_later=rows.may_read_later)
+    plan = replace(plan, may_rebase=_rebased(topic, rows, where) is not None)
+    return replace(
+        plan, replaces=where, is_compacted=is_compacted(topic), brings_times=brings_times, is_strict=rows.is_strict
+    )
+
+
+def check_may_overwrite(topic: Topic, point: ReadPoint, rows: Provenance) -> None:
+    """The checks that do not depend on the new rows, so that a writer can run them before it computes those."""
+    check_may_change(topic)
+    check_same_table(topic, point)
+    # A trim conflicts with an overwrite, but retention normally does not. `was_trimmed` cannot tell them apart,
+    # because both raise the start offsets. For a topic with retention, the commit therefore makes this check.
+    if rows.source == "itself" and (rows.is_strict or not may_expire(topic.row)) and was_trimmed(topic, point):
+        raise Precondition.NOT_TRIMMED.failed(topic.name)
+    _check_not_redacted(topic, point, rows)
+
+
+def _check_not_redacted(topic: Topic, point: ReadPoint, rows: Provenance) -> None:
+    if rows.source == "itself" and point.redacted_at is not None:
+        topic.refresh()  # once there is a draft, a redaction discards it
+        if point.redacted_at != last_redacted(topic.row):
+            raise Precondition.NOT_REDACTED.failed(topic.name)
+
+
+@dataclass(frozen=True)
+class Overwrite(WritePlan):
+    """An overwrite whose files are staged for the topic itself. If its commit needs a swap, that copies them.
+
+    With `columns`, it is a dynamic overwrite: it replaces the rows that equal some new row in those columns.
+    """
+
+    read_at: ReadPoint
+    rows: Provenance
+    replaces: Predicate
+    columns: tuple[str, ...] = ()
+    is_keyed: bool = False
+    is_compacted: bool = False
+    matches_nothing: bool = False  # it is known to replace no record at `read_at`, so it only appends
+
+    @classmethod
+    def of(cls, topic: Topic, rows: Provenance, where: Predicate = ALL_ROWS, columns: Sequence[str] = ()) -> Overwrite:
+        """Leave the choice between appending, changing rows and swapping to the commit."""
+        topic, point = latest(topic) if rows.read_at is None else (topic, rows.read_at)
+        with losing_as_conflict(topic.name):
+            check_may_overwrite(topic, point, rows)
+        return cls(point, replace(rows, read_at=point), where, tuple(columns), bool(topic.key), is_compacted(topic))
+
+    def admit(self, rows: pa.Table, key: Sequence[str], inserted: pa.Array | None = None) -> Admitted:
+        check_within(rows, self.replaces)
+        keys = ChangeRows(self.read_at, ALL_ROWS).admit(rows, key).keys if self.is_keyed else ()
+        if self.is_compacted:
+            keys = required_keys(self.read_at.topic, rows, key)
+        values = [distinct_values(rows, self.columns, self.is_keyed)] if self.columns else []
+        return Admitted(() if self.matches_nothing else keys, partition_values=values)
+
+    def commit(
+        self,
+        store: WriteStore,
+        files: Sequence[StagedFile],
+        batch: WriterBatch | None = None,
+        admitted: Sequence[Admitted] = (),
+    ) -> Commit:
+        where = matching_values(Admitted.joined(admitted).partition_values) if self.columns else self.replaces
+        with losing_as_conflict(self.read_at.topic):
+            topic = store.topic_by_id(self.read_at.topic_id)
+        if self.matches_nothing:
+            return repeating(
+                store,
+                self.read_at,
+                _rebased(topic, self.rows, where),
+                lambda point: replace(self, read_at=point)._append(store, topic_at(store, point), files, batch),
+            )
+        try:
+            plan = plan_overwrite(store, topic, where, self.rows)
+        except (TopicInUse, Forbidden) as error:
+            return skip_if_repeated(store, files, batch, as_overwrite(self.read_at, self.read_at.ends), error)
+        with plan.aborting(store):
+            return plan.commit(store, files, batch, admitted)
+
+    def _append(
+        self, store: WriteStore, topic: Topic, files: Sequence[StagedFile], batch: WriterBatch | None
+    ) -> Commit:
+        require(store.backend.features().loads, "commit an overwrite that only appends")
+        is_own = self.rows.source == "itself"
+        removed = self.read_at.removed if is_own and store.backend.features().continues else None
+
+        def commit(point: ReadPoint) -> Commit:
+            return commit_files(store, files, batch, replace(point, removed=removed))
+
+        _check_not_redacted(topic, self.read_at, self.rows)
+        may_repeat = files and self.rows.may_read_later and has_later_match(topic, self.read_at, self.replaces)
+        done = commit_overwrite(store, topic, self.read_at, self.replaces, commit)
+        if may_repeat and not done.duplicate:  # a conflict would fail every load from a reader beside a producer
+            _log.warning(
+                "topic %r gained matching records during an overwrite, and they stay; if the new rows were read from "
+                "that topic, they may repeat those records",
+                topic.name,
+            )
+        return done

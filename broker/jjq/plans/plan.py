@@ -1,0 +1,455 @@
+"""The three kinds of write: `Append`, `ChangeRows` and `Swap`. Other plans choose one of them in their commit.
+
+A writer gets a plan before it reads or computes its rows, stages files, and gives them to the plan's `commit` or `abort`.
+Plans can be pickled, so each of these steps can run in another process.
+"""
+
+from __future__ import annotations
+
+import abc
+import contextlib
+import functools
+import itertools
+import logging
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, replace
+from typing import Any, NamedTuple, TypeVar
+
+import pyarrow as pa
+
+from jjq.access.read_point import ReadPoint
+from jjq.api.topic import Topic
+from jjq.base.checks import counted, short_repr
+from jjq.columns import compute as pc
+from jjq.columns.declared_key import DELETED, KeyFormat
+from jjq.errors import CommitConflict, InvalidArgument, JjqError, TopicNotFound
+from jjq.filters.predicates import Junction, Predicate, paths
+from jjq.history.continuation import CORRECT
+from jjq.history.versions import Change
+from jjq.model import Commit, PartitionOffsets, StagedFile, TopicOffsets, is_hidden, visible_name
+from jjq.plans.copies import Records, filter_of, stage_records
+from jjq.plans.deletes import find_deletes, note_superseded
+from jjq.plans.inserts import find_collision, inserts_and_deletes, new_keys
+from jjq.plans.new_rows import checking_times
+from jjq.plans.overlaps import as_overwrite, commit_overwrite, has_later_match
+from jjq.plans.partial_swap import copy_remaining, required_keys
+from jjq.plans.preconditions import (
+    APPEND_ONLY,
+    Precondition,
+    check_may_change,
+    is_append_only,
+    may_expire,
+    was_trimmed,
+)
+from jjq.plans.repeating import losing_as_conflict, repeating
+from jjq.plans.tally import Tally
+from jjq.plans.target import DATABASE_BYTES, Owner, WriteStore, topic_at
+from jjq.reports import Progress, no_progress
+
+Result = TypeVar("Result")
+ALL_ROWS: Predicate = Junction(True)
+_log = logging.getLogger("jjq.topic")
+
+
+@dataclass(frozen=True)
+class WriterBatch:
+    """Identifies a write, so that a repeat is skipped; see `Store.commit`. That makes it safe to `retry` the commit."""
+
+    writer_id: str
+    batch_id: int
+    query_id: str | None = None
+    run_id: str | None = None
+    rows_may_differ: bool = False
+    retry: Callable[[Callable[[], Commit]], Commit] | None = None
+
+    @property
+    def owner(self) -> Owner:
+        return self.writer_id, self.batch_id
+
+    @property
+    def ids(self) -> dict[str, Any]:
+        return {name: getattr(self, name) for name in ("writer_id", "batch_id", "query_id", "run_id")}
+
+
+class Admitted(NamedTuple):
+    """What a commit needs to know about some staged rows."""
+
+    keys: Sequence[pa.Array] = ()  # their record keys
+    changes: Sequence[pa.Array] = ()  # from `inserts_and_deletes`
+    partition_values: Sequence[pa.Array] = ()  # from `distinct_values`
+    edit_counts: Sequence[int] = ()  # from `EditRecords.stage_edits`
+
+    @classmethod
+    def joined(cls, parts: Sequence[Admitted]) -> Admitted:
+        return cls(*([item for items in field for item in items] for field in zip(*parts, strict=True)))
+
+
+class WritePlan(abc.ABC):
+    def admit(self, rows: pa.Table, key: Sequence[str], inserted: pa.Array | None = None) -> Admitted:
+        """Call this for all staged rows, with the columns that give their record keys. Give the results to `commit`.
+
+        `inserted` tells the inserts of a merge from its updates. Raises InvalidArgument for a row that the plan forbids.
+        """
+        return Admitted()
+
+    @property
+    def hidden_topic(self) -> str | None:
+        """The topic that the plan has created, which `abort` deletes."""
+        return None
+
+    def write(
+        self, store: WriteStore, topic: Topic, records: Iterable[pa.Table], progress: Progress = no_progress
+    ) -> Commit:
+        """Admit, stage and commit records in this process. They have the columns that `stage_records` takes."""
+        files, admitted = list[StagedFile](), list[Admitted]()
+        with self.aborting(store, files):
+            stage_records(store.stage, topic, self._admitting(topic, records, admitted), files)
+            return self.commit(store, files, None, admitted)
+
+    def _admitting(
+        self, topic: Topic, records: Iterable[pa.Table], admitted: list[Admitted]
+    ) -> Iterator[pa.RecordBatch]:
+        for table in records:
+            admitted.append(self.admit(table, topic.key or ("_key",)))
+            yield from table.to_batches()
+
+    @abc.abstractmethod
+    def commit(
+        self,
+        store: WriteStore,
+        files: Sequence[StagedFile],
+        batch: WriterBatch | None = None,
+        admitted: Sequence[Admitted] = (),
+    ) -> Commit:
+        """Make the write visible in one transaction. Raises CommitConflict if a precondition fails."""
+
+    def abort(self, store: WriteStore, files: Sequence[StagedFile] = ()) -> None:
+        """Remove what a failed write has staged, without masking its error."""
+        try:
+            if files:
+                store.discard(files)
+        except JjqError as error:
+            _log.warning("%s of a failed write left for maintenance: %s", counted(len(files), "staged file"), error)
+        try:
+            if self.hidden_topic is not None:
+                with contextlib.suppress(TopicNotFound):
+                    store.delete_topic(self.hidden_topic)
+        except JjqError as error:
+            _log.warning("the draft of a write was left for maintenance: %s", error)
+
+    @contextlib.contextmanager
+    def aborting(self, store: WriteStore, files: Sequence[StagedFile] = ()) -> Iterator[None]:
+        """Abort if the block fails. It may add to `files`."""
+        try:
+            yield
+        except BaseException:
+            self.abort(store, files)
+            raise
+
+
+@dataclass(frozen=True)
+class Append(WritePlan):
+    """Adds records to any topics. It has no preconditions."""
+
+    def commit(
+        self,
+        store: WriteStore,
+        files: Sequence[StagedFile],
+        batch: WriterBatch | None = None,
+        admitted: Sequence[Admitted] = (),
+    ) -> Commit:
+        return commit_files(store, files, batch)
+
+
+@dataclass(frozen=True)
+class ChangeRows(WritePlan):
+    """Sets and deletes rows of a keyed topic, unless another writer has changed their keys since `read_at`.
+
+    Without `read_at`, the write applies to the table as the commit finds it, like the complete result of a stream.
+    """
+
+    read_at: ReadPoint | None
+    replaces: Predicate | None = None  # the rows to delete unless they are written again
+    topic: str = ""  # needed only without `read_at`
+    checks_inserts: bool = False  # an insert must not replace a row
+    may_delete: bool = True
+    change: Change | None = None  # the label of the version, unless the plan `replaces` rows
+
+    def admit(self, rows: pa.Table, key: Sequence[str], inserted: pa.Array | None = None) -> Admitted:
+        if self.replaces is None and not self.checks_inserts:
+            return Admitted()
+        keys, _ = KeyFormat(rows.schema, tuple(key)).apply(rows.columns)
+        if self.replaces is not None:
+            check_within(rows, self.replaces)
+            return Admitted(keys.chunks)
+        deleted = rows[DELETED].fill_null(False)
+        if not self.may_delete and pc.any(deleted).as_py():
+            raise InvalidArgument(f"a topic with the property {APPEND_ONLY} takes no deletes; set it to false first")
+        return Admitted(changes=[inserts_and_deletes(keys, deleted, inserted)])
+
+    def commit(
+        self,
+        store: WriteStore,
+        files: Sequence[StagedFile],
+        batch: WriterBatch | None = None,
+        admitted: Sequence[Admitted] = (),
+    ) -> Commit:
+        if self.replaces is None and not self.checks_inserts:
+            only_deletes = self.change == Change("delete")
+            label = Change("delete", sum(file.rows for file in files)) if only_deletes else self.change
+            return commit_files(store, files, batch, self.read_at, label)
+        topic = store.topic(self.topic) if self.read_at is None else store.topic_by_id(self.read_at.topic_id)
+        point, rows = self.read_at or ReadPoint.of(topic), Admitted.joined(admitted)
+        if (error := self._collision(topic, point, rows)) is not None:
+            return skip_if_repeated(store, files, batch, point, error)
+        if self.replaces is None:
+            return commit_files(store, files, batch, point, self.change)
+        deletes = _stage(store, topic, find_deletes(topic, point, self.replaces, rows.keys), batch)
+        change = Change("overwrite" if files else "delete", sum(file.rows for file in deletes))
+        commit = functools.partial(commit_files, store, [*files, *deletes], batch, change=change)
+        with self.aborting(store, deletes):
+            is_load = files and self.read_at is not None
+            done = commit_overwrite(store, topic, point, self.replaces, commit) if is_load else commit(self.read_at)
+        if self.read_at is None and self.replaces == ALL_ROWS and not done.duplicate:
+            note_superseded(point)
+        return done
+
+    def _collision(self, topic: Topic, point: ReadPoint, rows: Admitted) -> InvalidArgument | None:
+        if self.replaces == ALL_ROWS:
+            return None
+        if self.replaces is None:
+            key = find_collision(topic, point, new_keys(rows.changes))
+            advice = "match that row and update it" if self.may_delete else f"set the property {APPEND_ONLY} to false"
+        else:
+            written = pa.chunked_array(rows.keys, pa.binary()).cast(pa.large_binary())
+            key, advice = find_collision(topic, point, written, self.replaces), "include that row in the condition"
+        if key is None:
+            return None
+        return InvalidArgument(
+            f"a new row has the key {short_repr(key)} of a row that stays in topic {topic.name!r}, so nothing was "
+            f"written; give the new row another key, or {advice}",
+            topic=topic.name,
+        )
+
+
+@dataclass(frozen=True)
+class Swap(WritePlan):
+    """Fills the hidden topic `draft`, which replaces its topic unless that has changed since `begin` or `read_at`.
+
+    The commit copies the records at `read_at` that do not match `replaces`. A new topic has no `read_at`.
+    A draft that `continues` its topic also gets the records that are appended meanwhile, unless the plan `is_strict`.
+    """
+
+    draft: str
+    read_at: ReadPoint | None = None
+    replaces: Predicate = ALL_ROWS
+    is_compacted: bool = False
+    brings_times: bool = False  # the new records have timestamps, although the topic assigns its own
+    change: Change | None = None  # the label of the version, unless the commit copies records
+    continues: bool = False
+    is_strict: bool = False
+    may_read_later: bool = False  # see `Provenance`
+    may_rebase: bool = False  # changes to other rows than those that it `replaces` are no conflict
+
+    @classmethod
+    def begin(
+        cls, store: WriteStore, name: str, mode: str, read_at: ReadPoint | None = None, **definition: Any
+    ) -> Swap:
+        """Create the draft; see `Store.draft_topic`."""
+        old = None
+        if mode != "create":
+            with contextlib.suppress(TopicNotFound):
+                check_may_change(old := store.topic(name))
+        plan = cls(store.draft_topic(name, mode=mode, **definition).name, read_at, continues=mode == CORRECT)
+        with plan.aborting(store):
+            # The swap notices later trims. A correction's swap also tells earlier ones from retention.
+            if (
+                old is not None
+                and read_at is not None
+                and not (plan.continues and may_expire(old.row))
+                and old.id == read_at.topic_id  # otherwise the commit reports the replacement
+                and was_trimmed(old.pinned(), read_at)
+            ):
+                raise Precondition.NOT_TRIMMED.failed(name)
+        return plan
+
+    @property
+    def hidden_topic(self) -> str:
+        return self.draft
+
+    def tally(self, store: WriteStore) -> Tally:
+        assert self.read_at is not None
+        return Tally(store.topic(self.draft), self.read_at, self.is_strict)
+
+    def admit(self, rows: pa.Table, key: Sequence[str], inserted: pa.Array | None = None) -> Admitted:
+        check_within(rows, self.replaces)
+        keys = required_keys(visible_name(self.draft), rows, key) if self.is_compacted else []
+        return Admitted(() if self.replaces == ALL_ROWS else keys)
+
+    def write(
+        self, store: WriteStore, topic: Topic, records: Iterable[pa.Table], progress: Progress = no_progress
+    ) -> Commit:
+        files, admitted = list[StagedFile](), list[Admitted]()
+        with self.aborting(store, files):
+            rows, is_partial = self._admitting(topic, records, admitted), self.replaces != ALL_ROWS
+            if self.brings_times:
+                rows = checking_times(topic, rows, are_sorted_later=is_partial)
+            dated = list(rows) if self.brings_times and is_partial else []
+            stage_records(store.stage, store.topic(self.draft), rows, files)
+            return self._finish(store, files, None, () if dated else admitted, dated, progress)
+
+    def commit(
+        self,
+        store: WriteStore,
+        files: Sequence[StagedFile],
+        batch: WriterBatch | None = None,
+        admitted: Sequence[Admitted] = (),
+    ) -> Commit:
+        return self._finish(store, files, batch, admitted, (), no_progress)
+
+    def _finish(
+        self,
+        store: WriteStore,
+        files: Sequence[StagedFile],
+        batch: WriterBatch | None,
+        admitted: Sequence[Admitted],
+        dated: Sequence[pa.RecordBatch],
+        progress: Progress,
+    ) -> Commit:
+        def copy_and_swap(plan: Swap) -> Commit:
+            if (point := plan.read_at) is not None and (conflict := plan._later_match(store)):
+                done = skip_if_repeated(store, files, batch, as_overwrite(point, point.ends), conflict)
+                plan.abort(store)
+                return done
+            copies, change = plan._copy(store, admitted, dated, progress)
+            with Append().aborting(store, copies):
+                return plan._swap(store, [*copies, *files], change, batch)
+
+        if self.replaces == ALL_ROWS:  # the caller has made any copy
+            with losing_as_conflict(self.draft):
+                return copy_and_swap(self)
+        return self.repeating(store, copy_and_swap)
+
+    def repeating(self, store: WriteStore, run: Callable[[Swap], Result]) -> Result:
+        """Calls `run` with this plan and, if its copy must be repeated, with one that has a new draft."""
+        if self.read_at is None:
+            return run(self)
+        attempts, name = itertools.count(), visible_name(self.draft)
+
+        def attempt(point: ReadPoint) -> Result:
+            if not next(attempts):
+                return run(self)
+            plan = replace(self, draft=Swap.begin(store, name, CORRECT, point).draft, read_at=point)
+            with plan.aborting(store):
+                done = run(plan)
+            self.abort(store)
+            return done
+
+        where = self.replaces if self.continues and self.may_rebase else None
+        return repeating(store, self.read_at, where, attempt, self.draft)
+
+    def _later_match(self, store: WriteStore) -> CommitConflict | None:
+        """The conflict with a record that could be both among the finished new rows and carried over."""
+        if self.continues and self.may_read_later and (point := self.read_at) is not None:
+            topic = topic_at(store, point)
+            if has_later_match(topic, point, self.replaces):
+                return Precondition.NO_NEW_RECORDS.failed(topic.name)
+        return None
+
+    def _copy(
+        self, store: WriteStore, admitted: Sequence[Admitted], dated: Sequence[pa.RecordBatch], progress: Progress
+    ) -> tuple[list[StagedFile], Change | None]:
+        """`dated` holds new records that are not staged yet, because they are sorted among the copies by timestamp."""
+        copies: list[StagedFile] = []
+        with Append().aborting(store, copies):  # the draft may hold the new rows
+            if self.read_at is not None and self.replaces != ALL_ROWS:
+                records = Records.at(topic_at(store, self.read_at), self.read_at, progress)
+                keys = Admitted.joined(admitted).keys
+                removed = copy_remaining(
+                    store, self.draft, records, filter_of(self.replaces), copies, self.tally(store), keys, dated
+                )
+                return copies, Change("overwrite", removed)
+        return copies, self.change
+
+    def _swap(
+        self, store: WriteStore, files: Sequence[StagedFile], change: Change | None, batch: WriterBatch | None = None
+    ) -> Commit:
+        # A correction has committed its copies. Its new rows must follow the records that the swap carries over.
+        in_swap = [file for file in files if self.continues or not is_hidden(file.topic)]
+        filled = store.commit([] if self.continues else [file for file in files if is_hidden(file.topic)])
+        draft, expected = store.topic(self.draft), None
+        spans = filled.positions.get(self.draft, {})
+        if self.read_at is not None:
+            offsets = tuple(PartitionOffsets(p, 0, *place) for p, place in enumerate(self.read_at.places))
+            expected = TopicOffsets(self.read_at.topic_id, self.read_at.topic, offsets)
+        topic = store.swap_topic(
+            self.draft, expected=expected, staged=in_swap, change=change, **(batch.ids if batch else {})
+        )
+        if topic.id != draft.id:
+            return Commit(duplicate=True)
+        if self.read_at is not None:  # with the copies
+            with contextlib.suppress(JjqError):  # the swap has succeeded
+                spans = {at.partition: (at.start, at.end) for at in topic.offsets() if at.start < at.end}
+        return Commit({topic.name: spans}, transaction=filled.transaction)
+
+
+def correcting(store: WriteStore) -> str:
+    """The mode of a draft for a change of some rows. An older broker can only replace the topic."""
+    features = store.backend.features()  # with the last two, the whole copy is committed before the swap
+    return CORRECT if features.continues and features.keeps_segments and features.keeps_ages else "overwrite"
+
+
+def plan_append(topic: Topic) -> Append | ChangeRows:
+    """Plan to add rows. In a keyed topic they replace the rows of their keys, unless the topic is append-only."""
+    if topic.key and is_append_only(topic):
+        return ChangeRows(None, topic=topic.name, checks_inserts=True, may_delete=False, change=Change("append", 0))
+    return Append()
+
+
+def check_within(rows: pa.Table, where: Predicate) -> None:
+    """A new row outside the condition would replace a row that the write does not name, or be added by each repeat."""
+    for batch in rows.to_batches() if where != ALL_ROWS else ():
+        if (i := pc.index(where.mask(batch).fill_null(False), False).as_py()) >= 0:
+            names = sorted({path[0] for path in paths(where)})
+            values = ", ".join(f"{name} {short_repr(str(batch[name][i]))}" for name in names)
+            raise InvalidArgument(
+                f"a new row ({values}) does not match the condition of the overwrite, so nothing was written; filter "
+                "the new rows by that condition, or widen it"
+            )
+
+
+def skip_if_repeated(
+    store: WriteStore, files: Sequence[StagedFile], batch: WriterBatch | None, point: ReadPoint, error: JjqError
+) -> Commit:
+    """Raise `error` unless the batch is a repeat, which may collide with the rows of its own first commit."""
+    if batch is not None:
+        stale = replace(point, emptied_at=point.emptied_at + 1)
+        with contextlib.suppress(CommitConflict):  # the store recognises a repeat first, and this point never holds
+            return commit_files(store, files, batch, stale)
+    raise error
+
+
+def _stage(store: WriteStore, topic: Topic, rows: pa.Table, batch: WriterBatch | None) -> list[StagedFile]:
+    if not len(rows):
+        return []
+    with store.stage(owner=batch.owner if batch else None, inline_bytes=DATABASE_BYTES) as stage:
+        stage.write(topic, rows)
+        return stage.finish()
+
+
+def commit_files(
+    store: WriteStore,
+    files: Sequence[StagedFile],
+    batch: WriterBatch | None,
+    read_at: ReadPoint | None = None,
+    change: Change | None = None,
+) -> Commit:
+    points = [] if read_at is None else [read_at]
+    if batch is None:
+        return store.commit(files, read_at=points, change=change)
+
+    def attempt() -> Commit:
+        may_differ = batch.rows_may_differ or bool(points)  # the first commit changed the table that a repeat reads
+        return store.commit(files, **batch.ids, rows_may_differ=may_differ, read_at=points, change=change)
+
+    return attempt() if batch.retry is None else batch.retry(attempt)

@@ -1,0 +1,110 @@
+"""The conditions under which a write commits. `CommitConflict` names the failed one in its field `precondition`."""
+
+from __future__ import annotations
+
+import enum
+import logging
+from dataclasses import replace
+
+from jjq.access.read_point import ReadPoint
+from jjq.access.topic_state import TopicState
+from jjq.api.topic import Topic
+from jjq.config import has_bases
+from jjq.errors import CommitConflict, Hint, InvalidArgument
+from jjq.model import TopicRow, visible_name
+from jjq.scans.past import Gap, locate
+
+_log = logging.getLogger("jjq.topic")
+
+APPEND_ONLY = "delta.appendOnly"  # a topic property
+_LIMITS = ("retention_us", "retention_bytes", "retention_segments", "history_us")
+_READ_AGAIN = Hint(
+    "read the topic again, and repeat the write",
+    spark='run the statement again, with a new load() if it reads format("jjq")',
+)
+
+
+class Precondition(enum.Enum):
+    """Each value says what happened to the topic if the condition fails."""
+
+    # Swap
+    SAME_TOPIC = "was created, deleted or replaced"
+    NO_NEW_RECORDS = "gained records"
+    NOT_TRIMMED = "had records removed"
+    NOT_REDACTED = "had records redacted"
+    SAME_READERS = "got its first reader that holds its own offsets"
+    # ChangeRows
+    NO_OVERLAPPING_OVERWRITE = "had rows that this write replaces overwritten by another writer"
+    KEYS_UNCHANGED = "had its key {key} changed by another writer"
+    NOT_EMPTIED = "was emptied"
+    HISTORY_KEPT = "no longer has the history of the changes made"
+    # Both
+    SAME_DEFINITION = "had its columns or settings changed"
+    SAME_LINEAGE = "may have lost records in a failover, restore or power cut"
+
+    def failed(self, topic: str, hint: Hint = _READ_AGAIN, **values: str) -> CommitConflict:
+        topic = visible_name(topic)
+        return CommitConflict(
+            f"topic {topic!r} {self.value.format(**values)} after it was read, so nothing was written",
+            hint=hint,
+            topic=topic,
+            precondition=self.name.lower(),
+        )
+
+    def has_failed(self, error: BaseException) -> bool:
+        return isinstance(error, CommitConflict) and error.details.get("precondition") == self.name.lower()
+
+
+def discarded_draft(topic: str) -> CommitConflict:
+    hint = Hint("a redaction, erasure, rename or deletion has discarded the draft; write the replacement again")
+    return Precondition.SAME_TOPIC.failed(topic, hint)
+
+
+def may_copy_again(error: BaseException) -> bool:
+    """Whether a correction that failed like this may succeed with the same new rows; see `repeating.py`."""
+    repeatable = Precondition.SAME_TOPIC, Precondition.NO_NEW_RECORDS, Precondition.SAME_READERS
+    return any(precondition.has_failed(error) for precondition in repeatable)
+
+
+def check_same_table(topic: Topic, point: ReadPoint) -> None:
+    """Raises CommitConflict if the topic has been replaced or emptied, or has gained partitions, since the point."""
+    if (gap := locate(topic, point, (Gap.REPLACED, Gap.EMPTIED)).gap) is not None:
+        raise (Precondition.SAME_TOPIC if gap is Gap.REPLACED else Precondition.NOT_EMPTIED).failed(topic.name)
+    if len(point.places) != topic.partitions:
+        raise Precondition.SAME_DEFINITION.failed(topic.name)
+
+
+def was_trimmed(topic: Topic, point: ReadPoint) -> bool:
+    """Whether a topic without a key has lost records since a point. Those that moved to a base are not lost."""
+    if topic.key or point.removed is None or has_bases(topic.row.config):
+        return False
+    return locate(topic, point, (Gap.REPLACED, Gap.TRIMMED)).gap is Gap.TRIMMED
+
+
+def may_expire(topic: TopicRow) -> bool:
+    """Whether maintenance can move a topic's start offsets."""
+    return any(topic.config.get(name) is not None for name in _LIMITS) or has_bases(topic.config)
+
+
+def warn_of_unknown_trim(topic: Topic, point: ReadPoint) -> None:
+    """A point's JSON has no start offsets, so it cannot tell whether records were removed before or after it."""
+    if point.removed is None and was_trimmed(topic, replace(point, removed=0)):
+        _log.warning(
+            "topic %r has had records removed, and a read point from from_json cannot tell when; if that was after the "
+            "point, an overwrite brings them back and a restore lacks them. A point from ReadPoint.of detects this",
+            topic.name,
+        )
+
+
+def is_append_only(topic: TopicState) -> bool:
+    return any((name.lower(), text.lower()) == (APPEND_ONLY.lower(), "true") for name, text in topic.config.properties)
+
+
+def check_may_change(topic: TopicState) -> None:
+    """Raises InvalidArgument if the topic's rows must not be updated or deleted."""
+    if is_append_only(topic):
+        raise InvalidArgument(
+            f"topic {topic.name!r} has the property {APPEND_ONLY}, so its rows cannot be changed or deleted; set the "
+            "property to false first",
+            topic=topic.name,
+        )

@@ -1,0 +1,106 @@
+"""Repeats a correction that has lost to another, if the result is as though it had started later.
+
+Loads of different days each copy the topic, and only one copy can be swapped in. The others copy the successor, and keep
+the new rows that they have staged. Each repeat follows another writer's success, so some load always makes progress.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator
+from typing import TypeVar
+
+from jjq.access.read_point import ReadPoint
+from jjq.api.topic import Topic
+from jjq.errors import CommitConflict, TopicDeleted, TopicNotFound
+from jjq.filters.predicates import Predicate
+from jjq.model import visible_name
+from jjq.plans.preconditions import Precondition, discarded_draft, may_copy_again
+from jjq.plans.rebasing import rebase
+from jjq.plans.target import WriteStore
+
+Result = TypeVar("Result")
+_ATTEMPTS = 100
+
+
+@contextlib.contextmanager
+def losing_as_conflict(name: str) -> Iterator[None]:
+    """Raises CommitConflict if the topic is replaced or deleted while the block uses it.
+
+    If the name is that of a draft, it does so too if the draft is discarded.
+    """
+    topic = visible_name(name)
+    try:
+        yield
+    except TopicDeleted as error:
+        if error.outcome is not None or visible_name(error.details.get("topic", topic)) != topic:
+            raise
+        raise Precondition.SAME_TOPIC.failed(topic) from error
+    except TopicNotFound as error:
+        if name == topic:
+            raise
+        raise discarded_draft(topic) from error
+
+
+def latest(topic: Topic) -> tuple[Topic, ReadPoint]:
+    """A topic or its successor, with its current point. This suits a write that has read nothing yet."""
+    while True:
+        try:
+            topic = topic._fixed()
+            if topic.name == visible_name(topic.name):
+                return topic, ReadPoint.of(topic)
+        except TopicDeleted:
+            pass
+        if (row := topic.successor_row()) is None:
+            raise Precondition.SAME_TOPIC.failed(visible_name(topic.name))
+        topic = Topic(topic._log.for_topic(row), row)
+
+
+def repeating(
+    store: WriteStore,
+    point: ReadPoint,
+    where: Predicate | None,
+    attempt: Callable[[ReadPoint], Result],
+    draft: str | None = None,
+) -> Result:
+    """Calls `attempt` with a point, and again after a conflict that leaves the rows matching `where` as they were.
+
+    With None for `where`, only a first reader with its own offsets causes a repeat. `draft` holds the new rows.
+    """
+    for _ in range(_ATTEMPTS - 1):
+        try:
+            with losing_as_conflict(draft or point.topic):
+                return attempt(point)
+        except CommitConflict as error:
+            if (later := _next_point(store, point, where, error)) is None or not _exists(store, draft):
+                raise
+            point = later
+    with losing_as_conflict(draft or point.topic):
+        return attempt(point)
+
+
+def _next_point(
+    store: WriteStore, point: ReadPoint, where: Predicate | None, error: CommitConflict
+) -> ReadPoint | None:
+    if Precondition.SAME_READERS.has_failed(error):
+        return point
+    if where is None or not may_copy_again(error) or not store.backend.features().marks:
+        return None
+    with contextlib.suppress(TopicNotFound, TopicDeleted):
+        old = store.topic_by_id(point.topic_id)
+        topic, now = latest(old)
+        is_same = (old.partitions, old.schema_version, old.config) == (
+            topic.partitions,
+            topic.schema_version,
+            topic.config,
+        )
+        if is_same and now != point:
+            return rebase(topic.pinned(), [point], where, now)
+    return None
+
+
+def _exists(store: WriteStore, draft: str | None) -> bool:
+    """A redaction or erasure discards drafts."""
+    with contextlib.suppress(TopicNotFound):
+        return draft is None or bool(store.topic(draft))
+    return False

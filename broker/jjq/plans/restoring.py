@@ -1,0 +1,206 @@
+"""Gives a topic the rows that it had at an earlier time or version."""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
+from typing import Any
+
+import pyarrow as pa
+
+from jjq.access.read_point import ReadPoint
+from jjq.api.topic import Topic
+from jjq.base.checks import check_int, short_repr
+from jjq.base.clock import format_duration, iso
+from jjq.columns import compute as pc
+from jjq.columns.declared_key import DELETED, without_deleted
+from jjq.config import TopicConfig, written
+from jjq.errors import DataLoss, Hint, InvalidArgument
+from jjq.format.sealed import rebatch
+from jjq.history.versions import Change
+from jjq.model import StagedFile, TableRead
+from jjq.plans.copies import CARRIED, Records, stage_records
+from jjq.plans.corrections import Correction
+from jjq.plans.keeping import copy_records
+from jjq.plans.plan import ChangeRows, Swap
+from jjq.plans.preconditions import check_may_change, warn_of_unknown_trim
+from jjq.reports import Progress, no_progress
+from jjq.scans.past import Past, locate
+from jjq.scans.planning import lookup_parts
+from jjq.start import At, parse
+
+_CHUNK_BYTES = 64 << 20  # each comparison with the changed keys visits all of them
+_LOOKUP_KEYS = 1000  # more keys are found by a scan
+_STRUCTURE = ("key", "sequence_by", "cleanup_policy", "timestamps")
+LIMITS = ("retention_us", "retention_bytes", "retention_segments", "history_us")
+_log = logging.getLogger("jjq.topic")
+
+
+class Restore:
+    """The earlier state is that of `source`, the topic itself or one that it replaced, at the offsets `ends`."""
+
+    def __init__(self, correction: Correction, time: Any, version: Any = None, *, is_revert: bool = False) -> None:
+        """A revert undoes a load even if older records have expired since."""
+        self._store, self._topic, self._point = correction.store, correction.topic, correction.point
+        self._operation, self._when = "revert" if is_revert else "restore", _parse(self._topic, time, version)
+        self._removed: int | None = None  # the rows that `run` removes, unless it replaces all
+        past = self._locate()
+        self.source, self.ends, self._places = past.topic, past.ends, past.places
+        self._config = self._earlier_config()
+        if isinstance(self._when, At):
+            _check_time(self._topic, past, self._when.us)
+        elif isinstance(self._when, ReadPoint) and not is_revert:
+            warn_of_unknown_trim(self.source, self._when)
+
+    def _locate(self) -> Past[Topic]:
+        state = f"version {self._when}" if isinstance(self._when, int) else "that state"
+        return locate(self._topic, self._when).require(f"restored to {state}")
+
+    @property
+    def changes_nothing(self) -> bool:
+        return self.source is self._topic and all(self.ends[p] >= end for p, end in self._point.ends.items())
+
+    @property
+    def replaces_topic(self) -> bool:
+        """With `sequence_by`, appended older values would lose to the current ones."""
+        return self.source is not self._topic or not self._topic.key or bool(self._topic.config.sequence_by)
+
+    def run(self, progress: Progress = no_progress) -> None:
+        if self.changes_nothing:
+            return
+        check_may_change(self._topic)
+        store, files = self._store, list[StagedFile]()
+        plan = self._begin_swap() if self.replaces_topic else ChangeRows(self._point)
+        with plan.aborting(store, files):
+            if isinstance(plan, Swap):
+                if self.source is self._topic:
+                    self._removed = sum(self._point.ends.values()) - sum(self.ends.values())
+                records = Records(self.source, self._places, False, progress)
+                copy_records(store, plan.draft, records, files, keeps_age=self._operation == "revert")
+            else:
+                stage_records(store.stage, self._topic, self._reversed_changes(progress), files)
+            if isinstance(self._when, int):
+                self._locate()  # records may have expired before they were copied
+            replace(plan, change=Change(self._operation, self._removed)).commit(store, files)
+        if lowered := self.shortened_retention:
+            _log.warning(
+                "the restore of topic %r lowered %s; `jjq topic alter` changes that", self._topic.name, lowered
+            )
+
+    def _earlier_config(self) -> TopicConfig:
+        """The current settings, except for those that a replacement has changed since the source was current."""
+        topic, source = self._topic, self.source
+        if source is topic:
+            return topic.config
+        if (source.schema is None) != (topic.schema is None) or any(
+            getattr(source.config, name) != getattr(topic.config, name) for name in _STRUCTURE
+        ):
+            return source.config
+        since = source.row.swap.swapped_at
+        changed = {name for name in source.config.to_dict() if topic.row.swap.has_changed(name, since)}
+        if not changed.isdisjoint(LIMITS):  # some of them exclude each other
+            changed.update(LIMITS)
+        return replace(topic.config, **{name: getattr(source.config, name) for name in changed})
+
+    @property
+    def shortened_retention(self) -> str:
+        """Describes the limits that the restore lowers, if there are any."""
+        return lowered_limits(self._topic.config, self._config)
+
+    def _begin_swap(self) -> Swap:
+        """The draft has the earlier columns, partitions and settings."""
+        topic, source = self._topic, self.source
+        schema = without_deleted(source.schema) if source.key else source.schema
+        mode, settings = "overwrite", {}
+        if self._config != topic.config or (schema is None) != (topic.schema is None):
+            mode = "replace"
+            for name, value in self._config.to_dict().items():
+                settings[name.removesuffix("_us")] = format_duration(value) if value and name.endswith("_us") else value
+        return Swap.begin(
+            self._store, topic.name, mode, self._point, schema=schema, partitions=source.partitions, **settings
+        )
+
+    def _earlier_rows(self, keys: pa.Array, progress: Progress) -> Iterator[pa.RecordBatch]:
+        """Reads the earlier rows of these record keys. The result may include other keys."""
+        topic = self._topic
+        if len(keys) > _LOOKUP_KEYS or not topic.uses_snapshots():
+            return Records(topic, self._places, True, progress).read_whole()
+        parts = [
+            part._replace(end=self.ends[part.partition], lineage=self._places[part.partition][1])
+            for part in lookup_parts(topic, keys.to_pylist())
+        ]
+        return topic.read_table(TableRead(parts, topic.select(None), CARRIED))
+
+    def _reversed_changes(self, progress: Progress) -> Iterator[pa.RecordBatch]:
+        """For each key that has changed, its earlier row or else a delete."""
+        topic, now, restored = self._topic, self._point.ends, list[pa.Array]()
+        changed = topic.read(self.ends, now, [], ["_key"]).read_all()["_key"].unique()
+        earlier = rebatch(self._earlier_rows(changed, progress), _CHUNK_BYTES)
+        for batch in earlier:
+            wanted = batch.filter(pc.is_in(batch["_key"], changed))
+            restored.append(wanted["_key"])
+            yield wanted
+        rows = topic.read(self.ends, now, topic.key, ["_key"], latest_by_key=True).read_all()
+        added = rows.filter(pc.invert(pc.is_in(rows["_key"], pa.chunked_array(restored, pa.binary()))))
+        self._removed = len(added)
+        yield from added.append_column(DELETED, pa.repeat(True, len(added))).to_batches()
+
+
+def lowered_limits(before: TopicConfig, after: TopicConfig) -> str:
+    limits = ((name, getattr(before, name), getattr(after, name)) for name in LIMITS)
+    return ", ".join(
+        f"{name.removesuffix('_us')} from {written(name, old)} to {written(name, new)}"
+        for name, old, new in limits
+        if (new or math.inf) < (old or math.inf)
+    )
+
+
+def _parse(topic: Topic, time: Any, version: Any) -> At | ReadPoint | Mapping[Any, int] | int:
+    if (time is None) == (version is None):
+        raise InvalidArgument("a restore needs either a time or a version")
+    if version is not None:
+        return check_int(version, "version")
+    if isinstance(time, ReadPoint) or (isinstance(time, Mapping) and all(type(end) is int for end in time.values())):
+        return time
+    if not isinstance(at := parse(time, "time", now := topic._source.now_us()), At):
+        raise InvalidArgument(
+            f"restore to a time or to end offsets by partition, not to {short_repr(time)}",
+            hint=Hint("pass a version as version=N", cli="give a version with --version"),
+        )
+    if at.us > now:
+        raise InvalidArgument(f"{iso(at.us)} is in the future; the store's clock shows {iso(now)}")
+    return at
+
+
+def _has_later_records(topic: Topic, time_us: int) -> bool:
+    """Whether a record was written after a time, or has a timestamp that a read at that time leaves out."""
+    return any(base.max_ts >= time_us for base in topic._bases().values()) or any(
+        segment.appended_at > time_us or (segment.max_timestamp or 0) >= time_us for segment in topic.segments()
+    )
+
+
+def _check_time(current: Topic, past: Past[Topic], time_us: int) -> None:
+    """Refuses a time at which a read of the table would show other rows than the restore gives. Both are inclusive."""
+    topic = past.topic
+    reads_other_topic = current.config.timestamps == "producer" and topic is not current
+    if reads_other_topic or (topic.config.timestamps == "producer" and _has_later_records(topic, time_us)):
+        raise InvalidArgument(
+            f"topic {topic.name!r} has producer timestamps, which do not say when its records were written; restore it "
+            f"to a version from `jjq topic versions {topic.name}` or to a read point, or delete the wrong rows by a "
+            "condition"
+        )
+    if topic.key or topic.config.cleanup_policy == "compact":
+        before = locate(current, At(time_us - 1))
+        if before.gap is None and (before.topic.id, before.ends) != (topic.id, past.ends):
+            _log.warning(
+                "topic %r was written at exactly %s. The restore keeps that write, as TIMESTAMP AS OF does, although a "
+                "read that ends at that time lacks it; to undo it, restore to %s",
+                topic.name,
+                iso(time_us),
+                iso(time_us - 1),
+            )
+    if not any(past.ends.values()) and time_us < topic.created_at and not topic.row.swap.was_current(time_us):
+        message = f"topic {topic.name!r} cannot be restored to a state before its creation at {iso(topic.created_at)}"
+        raise DataLoss(message, topic=topic.name, partition=0, asked=0, earliest=0, lost=0)

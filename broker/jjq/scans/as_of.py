@@ -1,0 +1,56 @@
+"""The records that a topic had at a past time, for TIMESTAMP AS OF on a table whose rows are records."""
+
+from __future__ import annotations
+
+import logging
+
+from jjq.base.clock import MINUTE_US, iso
+from jjq.errors import DataLoss, Hint, InvalidArgument
+from jjq.scans import history
+from jjq.scans.source import TableSource
+from jjq.start import At
+
+_log = logging.getLogger("jjq.topic")
+
+
+def ends_as_of(topic: TableSource, time_us: int, *, with_base: bool = False, skip: bool = False) -> list[int]:
+    """The end of each partition at a time, inclusive. With producer timestamps, the caller must also filter on those.
+
+    Raises DataLoss if records have been removed since, or logs it with `skip`. Fetch the partitions' starts first, so
+    that a concurrent removal is noticed. `with_base` is for a read that includes the rows of the topic's bases.
+    """
+    state = topic.past_state(time_us + 1)
+    history.check_replaced(topic, [At(time_us + 1)])
+    bases = topic._bases() if with_base else {}
+    for base in bases.values():
+        if time_us < base.max_ts:
+            raise history.before_base(topic, base, base.start)
+    if not bases and state.removed_at is not None and time_us < state.removed_at:
+        loss = _removed_since(topic, time_us, state.removed_at)
+        if not skip:
+            raise loss
+        _log.warning("%s", loss.message)
+    if state.thinned_until is not None and time_us < state.thinned_until and time_us % MINUTE_US:
+        raise InvalidArgument(
+            f"topic {topic.name!r} has had many commits since {iso(time_us)}, and before {iso(state.thinned_until)} it "
+            f"can be read only as of a whole minute; use a time such as {iso(time_us - time_us % MINUTE_US)}"
+        )
+    return state.ends
+
+
+def _removed_since(topic: TableSource, time_us: int, removed_at: int) -> DataLoss:
+    first = max(topic.offsets(), key=lambda each: each.start)
+    return DataLoss(
+        f"topic {topic.name!r} cannot be read as it was at {iso(time_us)}, because its oldest records were removed at "
+        f"{iso(removed_at)}",
+        hint=Hint(
+            "use a later time",
+            http="use a later time, or add on_data_loss=skip to get only the rows that remain",
+            spark="use a later time, or set the option failOnDataLoss to false to get only the rows that remain",
+        ),
+        topic=topic.name,
+        partition=first.partition,
+        asked=0,
+        earliest=first.start,
+        lost=first.start,
+    )

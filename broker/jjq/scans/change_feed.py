@@ -1,0 +1,154 @@
+"""Reads a scan as a change feed. The store works out the images of a keyed topic's records; all other rows are inserts."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
+
+import pyarrow as pa
+
+from jjq.access.read_point import ReadPoint
+from jjq.columns.schema import METADATA_TYPES
+from jjq.errors import InvalidArgument
+from jjq.filters.language import parse_where
+from jjq.filters.predicates import paths
+from jjq.filters.pruning import Filter
+from jjq.format.projection import output_schema
+from jjq.format.sealed import BATCH_BYTES
+from jjq.model import TableRead
+from jjq.scans import history, planning
+from jjq.scans.dividing import divide
+from jjq.scans.feed_commits import (
+    COMMIT_SOURCES,
+    COMMIT_TYPES,
+    CommitColumns,
+    check_commit_columns,
+    check_version_order,
+    ending_offsets,
+    starting_offsets,
+    whole_version_ends,
+)
+from jjq.scans.past import Gap, locate
+from jjq.scans.reading import base_ends, check_base_stays, in_order_of, read_parts
+from jjq.scans.scan import Part, Scan
+from jjq.scans.source import LogAccess, TableSource
+
+CHANGE_TYPE, INSERT = "_change_type", "insert"
+
+
+def feed_schema(user: pa.Schema, metadata: Sequence[str]) -> pa.Schema:
+    return output_schema(user.append(pa.field(CHANGE_TYPE, pa.string())), metadata)
+
+
+def check_feed(topic: TableSource) -> None:
+    """Raises InvalidArgument if the topic's feed cannot be read."""
+    if any(each.name.lower() == CHANGE_TYPE for each in topic.schema or ()):
+        raise InvalidArgument(
+            f"topic {topic.name!r} has its own column {CHANGE_TYPE}, which a change feed adds; read its records "
+            "instead, or replace the topic with one in which that column has another name",
+            topic=topic.name,
+        )
+    if topic.key and not topic._log.reads_change_feeds():
+        raise InvalidArgument("this broker is too old for a change feed; upgrade it")
+
+
+def _offsets_at(topic: TableSource, point: ReadPoint, log: LogAccess) -> dict[int, int] | str:
+    """Converts a read point to a position. If `log` accepts a data loss, returns the first possibly unread position."""
+    if point.topic_id not in (topic.id, topic.row.origin) and point.topic != topic.name:
+        raise InvalidArgument(f"the read point is of topic {point.topic!r}, not {topic.name!r}", topic=topic.name)
+    past = locate(topic, point, (Gap.REPLACED, Gap.EMPTIED, Gap.LOST))
+    if past.gap is not None:
+        log.lost(history.feed_gap(topic, f"{past.gap.value} since the read point", past.partition))
+    return past.ends or "earliest"
+
+
+def _with_positions(scan: Scan, log: LogAccess, first: int | None, last: int | None) -> Scan:
+    """Converts read points and versions to offsets."""
+    topic = scan.topic
+    if (first is not None and scan.start != "earliest") or (last is not None and scan.end != "latest"):
+        raise InvalidArgument("starting_version replaces start, and ending_version replaces end; remove one of them")
+    check_version_order(first, last)
+    if first is not None:
+        scan = replace(scan, start=starting_offsets(log, first), from_point=True)
+    elif isinstance(scan.start, ReadPoint):
+        scan = replace(scan, start=_offsets_at(topic, scan.start, log), from_point=True)
+    if last is not None:
+        return replace(scan, end=ending_offsets(log, last))
+    return replace(scan, end=_offsets_at(topic, scan.end, log.strict())) if isinstance(scan.end, ReadPoint) else scan
+
+
+def open_feed(scan: Scan, first: int | None = None, last: int | None = None) -> pa.RecordBatchReader:
+    """Plans a scan that has `changes`, or the versions from `first` to `last` of it, and returns its rows."""
+    topic, log, asked = scan.topic, LogAccess(scan.topic, scan.skip), scan.metadata or ()
+    topic.refresh()
+    check_feed(topic)
+    check_commit_columns(topic, asked)
+    scan = _with_positions(scan, log, first, last)
+    if scan.columns is not None:
+        scan = replace(scan, columns=[name for name in scan.columns if name != CHANGE_TYPE])
+    if scan.metadata is not None:
+        scan = replace(scan, metadata=[name for name in asked if name not in COMMIT_TYPES])
+    schema = feed_schema(*scan.selection())  # reports unknown columns before any planning error
+    own = topic.select(None).names
+    commits = {name: pa.field(name, kind) for name, kind in COMMIT_TYPES.items() if name not in map(str.lower, own)}
+    fields = commits | {field.name: field for field in feed_schema(topic.select(None), tuple(METADATA_TYPES))}
+    predicate = None if scan.where is None else parse_where(scan.where, fields)
+    filtered = [] if predicate is None else [path[0] for path in paths(predicate)]
+    has_commits = not commits.keys().isdisjoint([*asked, *filtered])
+    if scan.end == "latest" and (has_commits or first is not None):  # the next read may start at the next version
+        scan = replace(scan, end=whole_version_ends(topic, {at.partition: at.end for at in topic.offsets()}))
+    parts = planning.following_bases(topic, lambda: planning.plan(replace(scan, where=None), log))
+    schema = feed_schema(*scan.selection())
+    if predicate is None and not has_commits:
+        return pa.RecordBatchReader.from_batches(schema, read_feed(log, parts, *scan.selection(), BATCH_BYTES))
+    fields |= {field.name: field for field in schema}  # planning may have found newer columns
+    used = [*schema.names, *filtered, *(COMMIT_SOURCES if has_commits else ())]
+    stored = {name: name for name in used if name != CHANGE_TYPE and name not in commits}
+    if predicate is not None:
+        parts = [part.only(part.pieces) for part in divide(topic, parts, Filter(predicate, stored), math.inf)]
+    user = pa.schema([fields[name] for name in stored if name not in METADATA_TYPES])
+    rows = read_feed(log, parts, user, [name for name in stored if name in METADATA_TYPES], BATCH_BYTES)
+    if has_commits:
+        spans = {part.rows.partition: (part.first, part.rows.spans[-1][1]) for part in parts if part.rows.spans}
+        rows = map(CommitColumns(log, spans).add_to, rows)
+    names = list(dict.fromkeys([*(name for name in schema.names if name not in asked), *asked]))
+    matching = (
+        batch.select(names).filter(predicate.mask(batch)) if predicate else batch.select(names) for batch in rows
+    )
+    return pa.RecordBatchReader.from_batches(pa.schema([fields[name] for name in names]), filter(len, matching))
+
+
+def read_feed(
+    log: LogAccess, parts: Sequence[Part], user: pa.Schema, metadata: Sequence[str], target_bytes: int
+) -> Iterator[pa.RecordBatch]:
+    """The rows of parts of distinct partitions, in `feed_schema`. Changes between a part's spans may be included."""
+    topic, schema = log.topic, feed_schema(user, metadata)
+    request = TableRead((), user, tuple(metadata) or ("_offset",), log.skip, target_bytes=target_bytes)
+    parts = [each for each in parts if each.rows.spans]
+    if not topic.key:
+        yield from _inserts(read_parts(log, parts, user, request.metadata, target_bytes), schema)
+        return
+    moved, bases, changes = base_ends(topic, parts), [], []
+    for part in parts:
+        rows, edge, last = part.rows, part.base_end or 0, part.rows.spans[-1][1]
+        if part.first == rows.start and moved.get(rows.partition, math.inf) <= last:
+            edge = moved[rows.partition]  # no other part has rows that the newer base replaces
+            check_base_stays(log, part, edge)
+        if part.first < edge:
+            bases.append(rows._replace(end=edge, spans=((part.first, min(edge, last)),)))
+        if (first := max(edge, part.first)) < last:
+            changes.append(rows._replace(end=last, spans=((first, last),)))
+    if bases and changes:
+        metadata = tuple(dict.fromkeys((*metadata, "_partition")))
+        request = request._replace(metadata=metadata)
+    reads = [_inserts(topic.read_table(request._replace(parts=bases)), feed_schema(user, metadata))] if bases else []
+    if changes:
+        reads.append(topic.read_table(request._replace(parts=changes, metadata=tuple(metadata), changes=True)))
+    yield from (rows.select(schema.names) for rows in in_order_of(parts, reads) if len(rows))
+
+
+def _inserts(batches: Iterable[pa.RecordBatch], schema: pa.Schema) -> Iterator[pa.RecordBatch]:
+    for rows in batches:
+        columns = [pa.repeat(INSERT, len(rows)) if name == CHANGE_TYPE else rows[name] for name in schema.names]
+        yield pa.RecordBatch.from_arrays(columns, schema=schema)

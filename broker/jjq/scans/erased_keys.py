@@ -1,0 +1,36 @@
+"""Lets reads by key pass over the records whose keys a redaction has erased."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Sequence
+
+import pyarrow as pa
+
+from jjq.access.topic_state import TopicState
+from jjq.columns import compute as pc
+from jjq.decoding.names import SOURCE
+from jjq.model import Slice
+from jjq.scans import latest
+
+
+def report_keyless(
+    topic: TopicState, slices: Sequence[Slice], read: latest.Read, offsets: pa.Array, *, skip: bool
+) -> None:
+    """Like `latest.report_keyless`, for records in one partition's slices.
+
+    A fully redacted record is not reported. One that has lost its key but kept values looks as if it never had a key, so
+    all such records up to the last redacted one are skipped with a warning.
+    """
+    partition = slices[0].partition
+    erased_end = topic.row.config.get("redacted", {}).get("keys_end", {}).get(str(partition), 0)
+    columns = pa.schema([field for field in topic.select(None) if field.name not in SOURCE.names])
+    skipped = []
+    for rows in latest.records_at(offsets, slices, read, columns, ["_offset"]):
+        valid = (rows[name].is_valid() for name in columns.names)
+        filled = rows["_offset"].filter(functools.reduce(pc.or_, valid, pa.repeat(False, len(rows))))
+        if not skip and len(later := filled.filter(pc.greater_equal(filled, erased_end))):
+            latest.report_keyless(topic, partition, later, skip=False)
+        skipped.append(filled)
+    if any(map(len, skipped)):
+        latest.report_keyless(topic, partition, pa.concat_arrays(skipped), skip=True)

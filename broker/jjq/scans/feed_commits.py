@@ -1,0 +1,252 @@
+"""The commits of a change feed: its ranges of versions and of time, and the version and time of each change.
+
+A change belongs to the first version that has its record. Pushes get a version before a feed names it, so a version
+never gains changes afterwards.
+"""
+
+from __future__ import annotations
+
+import bisect
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+import pyarrow as pa
+
+from jjq.access.read_point import last_emptied
+from jjq.base.checks import check_int
+from jjq.base.clock import iso
+from jjq.columns import compute as pc
+from jjq.columns.schema import TIMESTAMP
+from jjq.errors import DataLoss, Hint, InvalidArgument
+from jjq.history.versions import ANY_VERSION, FeedPage, FeedVersion
+from jjq.scans import history, latest
+from jjq.scans.source import LogAccess, TableSource
+from jjq.start import At, parse_for
+
+COMMIT_VERSION, COMMIT_TIMESTAMP = "_commit_version", "_commit_timestamp"
+COMMIT_TYPES = {COMMIT_VERSION: pa.int64(), COMMIT_TIMESTAMP: TIMESTAMP}
+COMMIT_SOURCES = ("_partition", "_offset", "_timestamp")  # the metadata from which those columns are computed
+MAX_PAGE = 1024
+_SKIP = Hint(
+    "to read the remaining changes, pass on_data_loss='skip'",
+    http="to read the remaining changes, add on_data_loss=skip",
+    spark="to read the remaining changes, set failOnDataLoss to false",
+)
+
+
+def _pages(topic: TableSource, after: Mapping[int, int], *, with_times: bool = False) -> Iterator[FeedPage]:
+    """The versions from these offsets on. Most callers need few, so the pages grow."""
+    count = 16
+    page = topic._log.feed_versions(dict(after), count, with_times=with_times)
+    yield page
+    while len(page.later) == count:
+        count = min(4 * count, MAX_PAGE)
+        yield (page := topic._log.feed_versions(page.later[-1].number, count, with_times=with_times))
+
+
+def versions_after(topic: TableSource, offsets: Mapping[int, int]) -> Iterator[FeedVersion]:
+    """The versions that have records from these offsets on, oldest first. An older broker gives none."""
+    if topic._log.has_feed_versions():
+        yield from (version for page in _pages(topic, offsets) for version in page.later)
+
+
+def whole_version_ends(topic: TableSource, ends: Mapping[int, int]) -> dict[int, int]:
+    """The ends of the first version that has all records before `ends`. It records one if necessary."""
+    before = topic._log.feed_versions(dict(ends), 0, record=True).before
+    if before is not None and before.includes(ends):
+        return dict(ends)
+    found = next((version for version in versions_after(topic, ends) if version.includes(ends)), None)
+    if found is None:
+        raise _without_version(topic)
+    return {at.partition: min(found.end(at.partition), at.end) for at in topic.offsets() if at.partition in ends}
+
+
+def _without_version(topic: TableSource) -> InvalidArgument:
+    return InvalidArgument(
+        f"the latest pushes to topic {topic.name!r} have no version yet, and this store cannot record one; open it for "
+        "writing, or end the feed at a version",
+        topic=topic.name,
+    )
+
+
+def resolve_times(topic: TableSource, position: Any, *, end: bool) -> Any:
+    """Replaces each time in a feed's start or end by the offset up to which changes had become visible before it."""
+    parsed = parse_for(position, topic.partitions, "end" if end else "start", topic._source.now_us())
+    if not (times := {at.us for at in parsed.values() if isinstance(at, At)}):
+        return position
+    if not topic._log.has_feed_versions():
+        if topic.config.timestamps == "producer" or not topic.key:
+            history.warn_of_late_changes(topic, "is on a broker that selects changes by their records' timestamps")
+        return position
+    found = {time: topic._log.visible_ends(time) for time in times}
+    if not end and (inexact := [time for time, (_, is_exact) in found.items() if not is_exact]):
+        history.warn_of_late_changes(
+            topic, f"has only its records' timestamps for the changes around {iso(inexact[0])}"
+        )
+    # As in a read by timestamps, a time before the remaining records of a log means its start.
+    starts = {
+        at.partition: history.emptied_at(topic.row, at.partition) if topic.key else at.start for at in topic.offsets()
+    }
+    offsets = {p: max(found[at.us][0][p], starts[p]) for p, at in parsed.items() if isinstance(at, At)}
+    return {**position, **offsets} if isinstance(position, Mapping) else offsets
+
+
+def check_version_order(first: int | None, last: int | None) -> None:
+    if (
+        first is not None
+        and last is not None
+        and check_int(last, "the ending version") < check_int(first, "the starting version")
+    ):
+        raise InvalidArgument(f"the ending version, {last}, is before the starting version, {first}")
+
+
+def starting_offsets(log: LogAccess, number: int) -> dict[int, int] | str:
+    """Return where a version's changes begin. This also works for the next version, before it exists."""
+    topic, number = log.topic, check_int(number, "the starting version")
+    newest = topic._log.feed_versions(ANY_VERSION, 0, record=True).before
+    if newest is None:
+        raise _without_version(topic)
+    if number > newest.number + 1:
+        raise InvalidArgument(
+            f"topic {topic.name!r} has no version {number} to start at; its latest is {newest.number}", topic=topic.name
+        )
+    before, later, _ = topic._log.feed_versions(number - 1, 1)
+    starts = {at.partition: at.start for at in topic.offsets()}
+    if not _continues(topic, before):
+        log.lost(
+            _not_kept(topic, f"version {number}", "was emptied, corrected or replaced since then, without deletes")
+        )
+        return "earliest"
+    offsets = {p: before.end(p) if before else 0 for p in starts}
+    is_known = (before and before.number == number - 1) or not later or later[0].is_exact
+    if not is_known or any(offsets[p] < start for p, start in starts.items()):
+        log.lost(_not_kept(topic, f"version {number}", "no longer has the changes of that version"))
+    return {p: max(offsets[p], start) for p, start in starts.items()}
+
+
+def _continues(topic: TableSource, version: FeedVersion | None) -> bool:
+    """Whether the records after a version are all the changes since."""
+    since = max(topic.row.swap.last_replaced_at, last_emptied(topic.row))
+    return not since or (version is not None and version.time >= since)
+
+
+def ending_offsets(log: LogAccess, number: int) -> dict[int, int]:
+    """Where the changes of a version end. A version that does not exist yet means the latest."""
+    topic, number = log.topic, check_int(number, "the ending version")
+    last, later, _ = topic._log.feed_versions(number, 1)
+    if not later and (last is None or last.number < number):
+        last, later, _ = topic._log.feed_versions(number, 1, record=True)
+    is_known = last is not None and (last.number == number or not later or later[0].is_exact)
+    if last is None or not is_known or not _continues(topic, last):
+        raise _not_kept(topic, f"version {number}", "no longer has the changes of that version", None)
+    return {at.partition: min(last.end(at.partition), at.end) for at in topic.offsets()}
+
+
+def _not_kept(topic: TableSource, what: str, reason: str, hint: Hint | None = _SKIP) -> DataLoss:
+    starts, earliest, previous = {at.partition: at.start for at in topic.offsets()}, None, None
+    for before, later, _ in _pages(topic, starts, with_times=True):
+        previous = before
+        for version in later:
+            is_intact = previous.includes(starts) if previous else not any(starts.values())
+            if not (is_intact and version.is_exact and _continues(topic, previous)):
+                earliest = None
+            elif earliest is None:
+                earliest = version.number
+            previous = version
+    if earliest is None:
+        earliest = previous.number + 1 if previous else 0
+    return DataLoss(
+        f"the change feed of topic {topic.name!r} cannot give {what}, because the topic {reason}; the earliest version "
+        f"from which it can be read is {earliest}",
+        hint=hint,
+        topic=topic.name,
+        partition=0,
+        asked=0,
+        earliest=starts[0],
+        lost=0,
+        earliest_version=earliest,
+    )
+
+
+class _Steps:
+    """A value for each offset of a partition, which never falls."""
+
+    def __init__(self) -> None:
+        self._offsets, self._values = [0], [0]
+
+    def add(self, offset: int, value: int) -> None:
+        """Sets the value from an offset on. Offsets must be added in order."""
+        self._offsets.append(offset)
+        self._values.append(max(value, self._values[-1]))
+
+    def at(self, offsets: pa.Array) -> pa.Array:
+        numbers = latest.numbers_of(offsets)
+        first, last = (bisect.bisect_right(self._offsets, numbers[index]) for index in (0, -1))
+        ends = [*(bisect.bisect_left(numbers, offset) for offset in self._offsets[first:last]), len(numbers)]
+        runs = {
+            end: value for end, value in reversed(list(zip(ends, self._values[first - 1 : last], strict=True))) if end
+        }
+        values = pa.array(reversed(runs.values()), pa.int64())
+        return pc.run_end_decode(pa.RunEndEncodedArray.from_arrays(pa.array(reversed(runs), pa.int64()), values))
+
+
+class CommitColumns:
+    """The version and time of the changes in some ranges of offsets. Raises DataLoss if a version was dropped."""
+
+    def __init__(self, log: LogAccess, ranges: Mapping[int, tuple[int, int]]) -> None:
+        self._log, self._ranges, topic = log, ranges, log.topic
+        self._versions, self._times = dict[int, _Steps](), dict[int, _Steps]()
+        self._is_stamped = topic.config.timestamps == "broker"
+        if ranges and not self._load():
+            topic._log.feed_versions(ANY_VERSION, 0, record=True)
+            if not self._load():
+                raise _without_version(topic)
+
+    def _load(self) -> bool:
+        """Returns whether the versions cover the ranges."""
+        topic, reached = self._log.topic, {p: start for p, (start, _) in self._ranges.items()}
+        self._versions, self._times = ({p: _Steps() for p in reached} for _ in range(2))
+        times, inexact = [(p, 0, history.visible_from(topic.row)) for p in reached], dict[int, int]()
+        for page in _pages(topic, reached, with_times=True):
+            times += page.commit_times
+            for version in page.later:
+                for p, (_, end) in self._ranges.items():
+                    if reached[p] < min(end, version.end(p)):
+                        self._versions[p].add(reached[p], version.number)
+                        times += [] if self._is_stamped else [(p, reached[p], version.time)]
+                        inexact |= {} if version.is_exact else {p: min(end, version.end(p))}
+                        reached[p] = version.end(p)
+            if all(reached[p] >= end for p, (_, end) in self._ranges.items()):
+                break
+        else:
+            return False
+        # The rows of a base are not the changes of their versions anyway.
+        if inexact and any(inexact.get(at.partition, 0) > at.start for at in topic.offsets()):
+            self._log.lost(_not_kept(topic, "the commits of its oldest changes", "has dropped their versions"))
+        for partition, offset, time in sorted(entry for entry in times if entry[0] in reached):
+            self._times[partition].add(offset, time)
+        return True
+
+    def add_to(self, rows: pa.RecordBatch) -> pa.RecordBatch:
+        """`rows` must have the `COMMIT_SOURCES`, and each partition's rows together and in order."""
+        runs, empty = list(latest.partition_runs(rows)), pa.array([], pa.int64())
+        versions, times = (
+            pa.concat_arrays([empty, *(steps[p].at(own["_offset"]) for p, own in runs)])
+            for steps in (self._versions, self._times)
+        )
+        if self._is_stamped:  # a push is stamped when it becomes visible, and a commit's rows earlier
+            times = pc.max_element_wise(times, rows["_timestamp"].cast(pa.int64()))
+        for name, column in ((COMMIT_VERSION, versions), (COMMIT_TIMESTAMP, times.cast(TIMESTAMP))):
+            rows = rows if name in rows.schema.names else rows.append_column(name, column)  # a topic may have its own
+        return rows
+
+
+def check_commit_columns(topic: TableSource, names: Sequence[str]) -> None:
+    """Raises InvalidArgument if the topic has its own column with the name of a requested commit column."""
+    for field in topic.schema or ():
+        if field.name.lower() in COMMIT_TYPES and field.name.lower() in names:
+            raise InvalidArgument(
+                f"topic {topic.name!r} has its own column {field.name}, so its change feed cannot add that; leave it "
+                "out of the metadata, or replace the topic with one in which that column has another name",
+                topic=topic.name,
+            )

@@ -1,0 +1,196 @@
+"""Where the history of a table begins, and the errors for a read that reaches further back."""
+
+from __future__ import annotations
+
+import functools
+import logging
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any
+
+from jjq.access.topic_state import TopicState
+from jjq.base.checks import counted
+from jjq.base.clock import iso
+from jjq.config import EMPTIED
+from jjq.errors import DataLoss, Hint
+from jjq.model import PartitionOffsets, TableSnapshot, TopicRow
+from jjq.start import At, Edge, parse_for
+
+_log = logging.getLogger("jjq.topic")
+_EVERY_CHANGE = "to get every change since an earlier run, start at a jjq.ReadPoint, or use a Spark stream's checkpoint"
+
+
+def emptied_at(row: TopicRow, partition: int) -> int:
+    """The offset at which a partition's table started anew, or 0."""
+    offsets = (row.config.get(EMPTIED) or {}).get("offsets", _first_starts(row))
+    return int(offsets[partition]) if partition < len(offsets) else 0
+
+
+def _first_starts(row: TopicRow) -> Sequence[int]:
+    """A corrected topic can begin above offset 0 without having lost any rows."""
+    return continuation.starts if (continuation := row.swap.continuation) else ()
+
+
+def visible_from(row: TopicRow) -> int:
+    """No record of a topic was visible before this time, even if it was written to a draft earlier."""
+    swap = row.swap
+    return swap.history_from or (swap.current_during[0][0] if swap.current_during else swap.swapped_at)
+
+
+def table_starts(offsets: Iterable[PartitionOffsets], snapshots: Iterable[TableSnapshot]) -> dict[int, int]:
+    """The first offset of each partition's table, which is below that of its log if it has a base."""
+    bases = {each.partition: each.start for each in snapshots if each.is_base}
+    return {each.partition: bases.get(each.partition, each.start) for each in offsets}
+
+
+def is_earliest(topic: TopicState, start: Any) -> Callable[[int], bool]:
+    """Whether `start` asks for all of a partition."""
+    parsed = parse_for(start, topic.partitions)
+    return lambda partition: parsed.get(partition, Edge.EARLIEST) is Edge.EARLIEST
+
+
+def check_bases(topic: TopicState, snapshots: Sequence[TableSnapshot], start: Any, end: Any) -> None:
+    """Raises DataLoss if a time lies within a base. Fetch the snapshots after resolving the times."""
+    if bases := [each for each in snapshots if each.is_base]:
+        now = topic._source.now_us()
+        for asked in (parse_for(start, topic.partitions, "start", now), parse_for(end, topic.partitions, "end", now)):
+            for base in bases:
+                if isinstance(time := asked.get(base.partition), At) and time.us <= base.max_ts:
+                    raise before_base(topic, base, base.start)
+
+
+def was_away(topic: TopicState, end_us: int) -> bool:
+    """Whether another topic had the name just before a time. Producer timestamps do not refer to the store's history."""
+    swap = topic.row.swap
+    is_earlier = topic.config.timestamps == "broker" and end_us <= swap.last_replaced_at
+    return is_earlier and not swap.may_have_been_current(end_us - 1)
+
+
+def check_replaced(topic: TopicState, ends: Iterable[object]) -> None:
+    """Raises DataLoss if a parsed end is a time at which another topic had the name."""
+    if any(isinstance(end, At) and was_away(topic, end.us) for end in ends):
+        raise DataLoss(
+            f"topic {topic.name!r} was replaced at {iso(topic.row.swap.last_replaced_at)}, and another topic had its name "
+            f"at the requested time; use a later time, or read a version that `jjq topic versions {topic.name}` lists",
+            topic=topic.name,
+            partition=0,
+            asked=0,
+            earliest=0,
+            lost=0,
+        )
+
+
+def feed_gap(topic: TopicState, event: str, partition: int = 0) -> DataLoss:
+    return DataLoss(
+        f"topic {topic.name!r} {event}, and its change feed has no deletes for the removed rows; discard what was "
+        "computed from the feed, and start at 'earliest'",
+        topic=topic.name,
+        partition=partition,
+        asked=0,
+        earliest=0,
+        lost=0,
+    )
+
+
+def warn_of_late_changes(topic: TopicState, reason: str) -> None:
+    _log.warning("topic %r %s, so its feed can miss changes that arrived late; %s", topic.name, reason, _EVERY_CHANGE)
+
+
+def warn_of_inexact_feed(topic: TopicState, start: Any) -> None:
+    """Warns of positions at which consecutive reads of a feed can miss changes."""
+    starts = parse_for(start, topic.partitions, "start", topic._source.now_us()).values()
+    replaced, named = topic.row.swap.last_replaced_at, topic.row.named_at
+    if replaced and any(isinstance(at, int) and at > 0 for at in starts):
+        _log.warning(
+            "topic %r was corrected or replaced at %s, so offsets from before then give the wrong changes; %s",
+            topic.name,
+            iso(replaced),
+            _EVERY_CHANGE,
+        )
+    # A deleted topic leaves no lasting trace. A time before a replacement is a loss, which `check_feed_start` reports.
+    if any(isinstance(at, At) and at.us < named and not (replaced and at.us <= replaced) for at in starts):
+        _log.warning(
+            "topic %r was created or got its name at %s, after the start of this feed. If another topic had that name, "
+            "the feed lacks the change from its rows to these: discard what was computed, and start at 'earliest'; %s",
+            topic.name,
+            iso(named),
+            _EVERY_CHANGE,
+        )
+
+
+def check_feed_start(topic: TopicState, start: Any, partitions: Iterable[int]) -> None:
+    """Raises DataLoss if `start` is a time, and rows were removed after it without delete records."""
+    starts, since = parse_for(start, topic.partitions, "start", topic._source.now_us()), topic.row.swap.last_replaced_at
+    if since and any(isinstance(at, At) and at.us <= since for at in starts.values()):
+        raise feed_gap(topic, f"was corrected or replaced at {iso(since)}")
+    emptied = {p: at for p in partitions if EMPTIED in topic.row.config and (at := emptied_at(topic.row, p))}
+    for p, offset in emptied.items():
+        if isinstance(asked := starts.get(p), At) and asked.us < (time := topic.row.config[EMPTIED]["at"]):
+            raise DataLoss(
+                f"topic {topic.name!r} was emptied at {iso(time)}, and its change feed lacks the removed rows; start "
+                "at a later time, or at 'earliest'",
+                topic=topic.name,
+                partition=p,
+                asked=0,
+                earliest=offset,
+                lost=offset,
+            )
+
+
+def check_history(
+    topic: TopicState,
+    offsets: Iterable[PartitionOffsets],
+    start: Any,
+    end: Any,
+    resolve_start: Callable[[], Mapping[int, int]],
+) -> None:
+    """Raises DataLoss if a read would miss keys whose records have expired.
+
+    That is so if it starts at the earliest record, or at a time that `resolve_start` maps to that record's offset. After
+    `Topic.empty`, the table starts anew. `topic` must have been refreshed.
+    """
+    resolved = functools.cache(resolve_start)
+    now = topic._source.now_us()
+    starts, ends = parse_for(start, topic.partitions, "start", now), parse_for(end, topic.partitions, "end", now)
+    emptied = topic.row.config.get(EMPTIED) or {"at": 0, "offsets": _first_starts(topic.row)}
+    for each in offsets:
+        asked = starts.get(each.partition, Edge.EARLIEST)
+        if not each.start or not (
+            asked is Edge.EARLIEST or (isinstance(asked, At) and resolved()[each.partition] <= each.start)
+        ):
+            continue
+        first, last = dict(enumerate(emptied["offsets"])).get(each.partition, 0), ends.get(each.partition)
+        if (isinstance(last, At) and last.us < emptied["at"]) or (isinstance(last, int) and last < first):
+            first = 0
+        if first < each.start and last != 0:
+            raise missing_keys(topic, each.partition, first, each.start)
+
+
+def missing_keys(topic: TopicState, partition: int, first: int, intact_from: int, *, exact: bool = True) -> DataLoss:
+    """The error for a table that lacks the records from `first` on or, unless `exact`, some of them."""
+    return DataLoss(
+        f"partition {partition} of topic {topic.name!r} has lost "
+        f"{counted(intact_from - first, 'record') if exact else 'records'} before offset {intact_from}, so keys may be missing",
+        hint=Hint(
+            "to read the remaining keys, pass on_data_loss='skip'",
+            cli="to read the remaining keys, add --on-data-loss skip",
+            http="to read the remaining keys, add on_data_loss=skip",
+            spark="to read the remaining keys, set failOnDataLoss to false",
+        ),
+        topic=topic.name,
+        partition=partition,
+        asked=first,
+        earliest=intact_from,
+        lost=intact_from - first,
+    )
+
+
+def before_base(topic: TopicState, base: TableSnapshot, asked: int) -> DataLoss:
+    return DataLoss(
+        f"the history of topic {topic.name!r} does not reach back that far: partition {base.partition} has no earlier "
+        f"state than that at offset {base.end}, after {iso(base.max_ts)}; use a later time or offset",
+        topic=topic.name,
+        partition=base.partition,
+        asked=asked,
+        earliest=base.end,
+        lost=max(0, base.end - asked),
+    )

@@ -1,0 +1,47 @@
+"""Lists a table's versions, and counts the records that are newer than all of them."""
+
+from __future__ import annotations
+
+import logging
+
+from jjq.base.checks import check_int, counted
+from jjq.errors import DamagedSegment, TopicDeleted
+from jjq.history.versions import ANY_VERSION, Version
+from jjq.scans.source import TableSource
+
+_log = logging.getLogger("jjq.topic")
+
+
+def list_versions(topic: TableSource, count: int | None, *, record: bool) -> tuple[list[Version], int]:
+    """The last versions, and how many of the records that existed before the call are in none of them."""
+    count = None if count is None else check_int(count, "limit", 1)
+    topic_id, ends = _current_ends(topic)
+    found = topic._log.versions(count, None if record else ANY_VERSION)
+    if found and found[0].topic_id == topic_id:
+        recorded = {partition: end for partition, (end, _) in enumerate(found[0].places)}
+        return found, sum(max(0, end - recorded.get(partition, 0)) for partition, end in enumerate(ends))
+    is_replaced_since = found and found[0].timestamp > topic.row.named_at
+    return found, 0 if is_replaced_since else sum(ends)
+
+
+def _current_ends(topic: TableSource) -> tuple[str, list[int]]:
+    try:
+        try:
+            topic.refresh()
+            offsets = topic.offsets()
+        except TopicDeleted:  # the handle of a replaced topic still lists its table
+            topic = topic.pinned(next((last.topic_id for last in topic._log.versions(1, ANY_VERSION)), None))
+            offsets = topic.offsets()
+    except DamagedSegment:
+        offsets = []
+    return topic.id, [bounds.end for bounds in offsets]
+
+
+def warn_of_newer(name: str, records: int) -> None:
+    if records:
+        _log.warning(
+            "topic %r has %s after its newest version, which a restore of that version would remove; to give them a "
+            "version, list the versions with permission to write to the topic",
+            name,
+            counted(records, "record"),
+        )

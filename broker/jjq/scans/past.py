@@ -1,0 +1,291 @@
+"""Turns a time, a read point, end offsets or a version into a topic and its ends, or into the reason why it cannot.
+
+Time travel, restores, reverts, change feeds and overwrites all call `locate`. They differ in the gaps that they refuse.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import enum
+import logging
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Any, Generic, TypeVar
+
+from jjq.access.read_point import ReadPoint, last_emptied
+from jjq.base.checks import check_int
+from jjq.base.clock import iso
+from jjq.config import has_bases
+from jjq.errors import DataLoss, InvalidArgument, TopicDeleted
+from jjq.history.versions import ANY_VERSION
+from jjq.model import PartitionOffsets, Place, TopicRow
+from jjq.scans import history
+from jjq.scans.as_of import ends_as_of
+from jjq.scans.scan import Scan
+from jjq.scans.source import TableSource
+from jjq.start import At, Last, parse_for
+
+Source = TypeVar("Source", bound=TableSource)
+Reused = Callable[[int, int, int], int | None]  # as `TopicReader.check_lineage`
+_log = logging.getLogger("jjq.topic")
+
+
+class Gap(enum.Enum):
+    """Each value says what has happened to a table since an earlier state."""
+
+    REPLACED = "was corrected or replaced"
+    NOT_KEPT = "was replaced, and no topic of that time is kept"
+    NOT_CREATED = "did not exist yet"
+    EMPTIED = "was emptied"
+    TRIMMED = "had records removed"
+    EXPIRED = "had records removed beyond the end of that state"
+    LOST = "lost records in a failover, restore or power cut"
+    UNREADABLE = "no longer has all records of that version"
+    FORGOTTEN = "has dropped that version from its list"
+
+
+INCOMPLETE = frozenset(Gap) - {Gap.REPLACED, Gap.NOT_CREATED}
+_OF_TOPIC = frozenset({Gap.NOT_KEPT, Gap.NOT_CREATED})
+_OF_OFFSETS = frozenset({Gap.TRIMMED, Gap.EXPIRED, Gap.LOST})
+
+
+@dataclass(frozen=True)
+class Past(Generic[Source]):
+    """A topic up to the ends in `offsets`, unless there is a gap. With `Gap.LOST`, those end where the loss begins."""
+
+    topic: Source
+    offsets: Sequence[PartitionOffsets] = ()
+    gap: Gap | None = None
+    partition: int = 0  # of the gap
+    loss: DataLoss | None = None  # a more exact explanation of it
+
+    @property
+    def ends(self) -> dict[int, int]:
+        return {bounds.partition: bounds.end for bounds in self.offsets}
+
+    @property
+    def places(self) -> dict[int, Place]:
+        return {bounds.partition: (bounds.end, bounds.lineage) for bounds in self.offsets}
+
+    def start_of(self, start: Any) -> Any:
+        """Makes a start such as -10 count back from these ends, rather than from the topic's current ones."""
+        parsed = parse_for(start, self.topic.partitions)
+        offsets = {
+            bounds.partition: max(bounds.start, bounds.end - last.count)
+            for bounds in self.offsets
+            if isinstance(last := parsed.get(bounds.partition), Last)
+        }
+        return {**start, **offsets} if isinstance(start, Mapping) else offsets or start
+
+    def require(self, action: str) -> Past[Source]:
+        """Raises DataLoss if there is a gap. `action` continues "the topic cannot be"."""
+        if self.gap is None:
+            return self
+        name, asked, earliest = self.topic.name, 0, 0
+        if self.gap is Gap.EXPIRED:
+            asked, earliest = self.offsets[self.partition].end, self.offsets[self.partition].start
+        raise self.loss or DataLoss(
+            f"topic {name!r} cannot be {action}, because it {self.gap.value}; `jjq topic versions {name}` shows the "
+            "versions that can be read",
+            topic=name,
+            partition=self.partition,
+            asked=asked,
+            earliest=earliest,
+            lost=earliest - asked,
+        )
+
+
+def locate(
+    topic: Source, when: At | ReadPoint | Mapping[Any, int] | int, gaps: Collection[Gap] = INCOMPLETE
+) -> Past[Source]:
+    """Finds an earlier state of a refreshed topic's table. An integer is a version, and a time is inclusive.
+
+    The result may have a replaced topic, unless `gaps` has `Gap.REPLACED`. For a read point or a time, it looks only
+    for the given gaps, and has offsets only if they are needed for that. Raises InvalidArgument for a state that never
+    existed.
+    """
+    if isinstance(when, At):
+        return _at_time(topic, when.us, gaps)
+    if isinstance(when, Mapping):
+        return _at_offsets(topic, when)
+    if isinstance(when, ReadPoint):
+        return _at_point(topic, when, gaps)
+    return _at_version(topic, when)
+
+
+def version_of(topic: Source, version: object) -> Past[Source]:
+    """A version for reading. Call it again after planning, in case records were removed in between. Raises DataLoss."""
+    return locate(topic.pinned(), check_int(version, "version")).require(f"read as of version {version}")
+
+
+def topic_to_read_at(topic: Source, time_us: int) -> Source:
+    """The topic that had a table's rows at a time. Raises DataLoss.
+
+    With producer timestamps, a time selects among the current records.
+    """
+    if topic.config.timestamps == "producer":
+        return topic
+    return locate(topic, At(time_us), _OF_TOPIC).require(f"read as it was at {iso(time_us)}").topic
+
+
+def resolve_scan(scan: Scan) -> Scan:
+    """Points a scan of an earlier table at the topic that had its rows. The scan's topic must have been refreshed."""
+    return scan if scan.is_resolved else replace(_resolved(scan), is_resolved=True)
+
+
+def _resolved(scan: Scan) -> Scan:
+    topic = scan.topic
+    if scan.version is not None:
+        if scan.end != "latest" or scan.skip:
+            raise InvalidArgument("version cannot be combined with end or on_data_loss='skip'; remove one of them")
+        past = version_of(topic, scan.version)
+        return replace(scan, topic=past.topic, start=past.start_of(scan.start), end=past.ends)
+    if scan.end == "latest" or scan.start != "earliest" or not (scan.current or scan.as_of):
+        return scan
+    ends = set(parse_for(scan.end, topic.partitions, "end", topic._log.now_us()).values())
+    if len(ends) != 1 or not isinstance(at := ends.pop(), At):
+        return scan
+    topic = topic_to_read_at(topic, at.us - 1)
+    if scan.current or not scan.exact:  # the planner checks the history of a read by key
+        return replace(scan, topic=topic)
+    starts = [bounds.start for bounds in topic.offsets()]
+    lasts = ends_as_of(topic, at.us - 1, with_base=scan.with_base, skip=scan.skip)
+    if topic.config.timestamps == "producer":
+        return replace(scan, topic=topic)
+    return replace(scan, topic=topic, end=dict(enumerate(map(max, starts, lasts))))
+
+
+def find_gap(
+    row: TopicRow,
+    now: Sequence[PartitionOffsets],
+    places: Sequence[Place],
+    removed: int | None,
+    reused: Reused,
+    gaps: Collection[Gap] = INCOMPLETE,
+) -> tuple[list[PartitionOffsets], Gap | None, int]:
+    """Compares an earlier state with a topic's offsets. `removed` was the sum of its first offsets, if that is known.
+
+    Returns the offsets of that state, and the first gap with its partition.
+    """
+    offsets, found = [], dict[Gap, int]()
+    # Records that moved to a base are not lost.
+    starts = (history.emptied_at(row, at.partition) if has_bases(row.config) else at.start for at in now)
+    if removed is not None and removed < sum(starts):
+        found[Gap.TRIMMED] = 0
+    for bounds in now:
+        end, lineage = places[bounds.partition] if bounds.partition < len(places) else (0, bounds.lineage)
+        first = None if lineage == bounds.lineage or Gap.LOST not in gaps else reused(bounds.partition, end, lineage)
+        intact = min(end, bounds.end) if first is None else first
+        if intact < end or end < bounds.start:
+            found.setdefault(Gap.LOST if intact < end else Gap.EXPIRED, bounds.partition)
+        offsets.append(PartitionOffsets(bounds.partition, bounds.start, intact, bounds.lineage))
+    if any(end for end, _ in places[len(now) :]):
+        found.setdefault(Gap.LOST, len(now))
+    return next(((offsets, gap, partition) for gap, partition in found.items() if gap in gaps), (offsets, None, 0))
+
+
+def _at_places(topic: Source, places: Sequence[Place], removed: int | None, gaps: Collection[Gap]) -> Past[Source]:
+    return Past(topic, *find_gap(topic.row, topic.offsets(), places, removed, topic.reader.check_lineage, gaps))
+
+
+def _at_ends(
+    topic: Source, now: Sequence[PartitionOffsets], ends: Mapping[int, int], gaps: Collection[Gap]
+) -> Past[Source]:
+    places = [(min(ends.get(at.partition, 0), at.end), at.lineage) for at in now]
+    return Past(topic, *find_gap(topic.row, now, places, None, topic.reader.check_lineage, gaps))
+
+
+def _at_point(topic: Source, point: ReadPoint, gaps: Collection[Gap]) -> Past[Source]:
+    if point.topic_id != topic.id:
+        if Gap.REPLACED in gaps:
+            return Past(topic, gap=Gap.REPLACED)
+        if point.topic_id not in replaced_ids(topic):
+            raise InvalidArgument(
+                f"the read point is neither of topic {topic.name!r} nor of a replaced one that is still kept"
+            )
+        topic = topic.pinned(point.topic_id)
+    if Gap.EMPTIED in gaps and point.emptied_at != last_emptied(topic.row):
+        return Past(topic, gap=Gap.EMPTIED)
+    if _OF_OFFSETS.isdisjoint(gaps):
+        return Past(topic)
+    return _at_places(topic, point.places, None if topic.key else point.removed, gaps)
+
+
+def _at_version(topic: Source, number: int) -> Past[Source]:
+    version = next((found for found in topic._log.versions(1, number) if found.version == number), None)
+    if version is None:
+        latest = [found.version for found in topic._log.versions(1, ANY_VERSION)]
+        if latest and number < latest[0]:
+            return Past(topic, gap=Gap.FORGOTTEN)
+        known = f"its latest is {latest[0]}" if latest else "listing its versions records the first"
+        raise InvalidArgument(f"topic {topic.name!r} has no version {number}; {known}", topic=topic.name)
+    if version.readable:
+        with contextlib.suppress(TopicDeleted):
+            source = topic if version.topic_id == topic.id else topic.pinned(version.topic_id)
+            return _at_places(source, version.places, None, INCOMPLETE)
+    return Past(topic, gap=Gap.UNREADABLE)
+
+
+def _at_time(topic: Source, time_us: int, gaps: Collection[Gap]) -> Past[Source]:
+    if (source := _topic_at(topic, time_us)) is None:
+        return Past(topic, gap=Gap.NOT_KEPT)
+    if Gap.NOT_CREATED in gaps and source is not topic:
+        swap = source.row.swap
+        if swap.current_during and not swap.was_current(time_us):  # an overwrite from an empty result would erase it
+            return Past(topic, gap=Gap.NOT_CREATED)
+    if _OF_OFFSETS.isdisjoint(gaps):
+        return Past(source)
+    try:
+        ends = ends_as_of(source, time_us, with_base=True, skip=Gap.TRIMMED not in gaps)
+    except DataLoss as loss:
+        return Past(source, gap=Gap.TRIMMED, loss=loss)
+    return _at_ends(source, source.offsets(), dict(enumerate(ends)), gaps)
+
+
+def _topic_at(topic: Source, time_us: int) -> Source | None:
+    """The topic that had the table's name at a time, or None if that is no longer kept."""
+    if time_us >= topic.row.swap.swapped_at or topic.row.swap.was_current(time_us):
+        return topic
+    candidates = [topic]
+    for topic_id in replaced_ids(topic):
+        with contextlib.suppress(TopicDeleted):
+            candidates.append(topic.pinned(topic_id))
+            if candidates[-1].row.swap.was_current(time_us):
+                return candidates[-1]
+    possible = [candidate for candidate in candidates if candidate.row.swap.may_have_been_current(time_us)]
+    return max(possible, key=lambda candidate: candidate.row.swap.history_from, default=None)
+
+
+def replaced_ids(topic: TableSource) -> list[str]:
+    described = topic._log.describe(topic)
+    return [kept["id"] for kept in (described.get("replaced"), *described.get("replaced_earlier", ())) if kept]
+
+
+def _at_offsets(topic: Source, given: Mapping[Any, int]) -> Past[Source]:
+    """Offsets whose earlier records are all gone count as a gap, since they may predate that removal."""
+    named = {int(partition): offset for partition, offset in given.items() if offset >= 0 and str(partition).isdigit()}
+    if any(named.values()) and topic.row.swap.last_replaced_at:
+        _check_offsets_are_own(topic, named)
+    ends, now = topic.resolve(given, end=True), topic.offsets()
+    starts = [history.emptied_at(topic.row, at.partition) if has_bases(topic.row.config) else at.start for at in now]
+    if any(named.values()) and all(offset <= starts[partition] for partition, offset in named.items()):
+        return Past(topic, gap=Gap.TRIMMED)
+    return _at_ends(topic, now, ends | named, INCOMPLETE)
+
+
+def _check_offsets_are_own(topic: TableSource, ends: Mapping[int, int]) -> None:
+    """Offsets do not name their topic. Refuses those at which only a replaced one is known to have ended."""
+    matching = [
+        version
+        for version in (topic._log.versions(None, ANY_VERSION) if topic._log.has_versions() else ())
+        if ends.items() <= {partition: end for partition, (end, _) in enumerate(version.places)}.items()
+    ]
+    event = f"topic {topic.name!r} was corrected or replaced at {iso(topic.row.swap.last_replaced_at)}"
+    if matching and all(version.topic_id != topic.id for version in matching):
+        raise InvalidArgument(
+            f"{event}, and these are the end offsets of its earlier version {matching[0].version}; they now mean other "
+            "rows, so restore to that version, or to a time or read point",
+            topic=topic.name,
+            version=matching[0].version,
+        )
+    _log.warning("%s, so offsets from before then give other rows; a version or a read point names its topic", event)

@@ -1,0 +1,293 @@
+"""The planner, which turns a scan into one part for each partition.
+
+It decides where a table begins and ends, whether its history reaches that far, and whether the store merges it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import logging
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import replace
+from typing import Any, TypeVar
+
+import pyarrow as pa
+
+from jjq.access.data_loss import resolve_skipping_loss
+from jjq.access.topic_state import TopicState, partition_of
+from jjq.base.checks import counted
+from jjq.columns import compute as pc
+from jjq.config import has_bases
+from jjq.errors import DamagedSegment, DataLoss, InvalidArgument
+from jjq.filters.predicates import Column, IsNull, OneOf
+from jjq.filters.pruning import Filter
+from jjq.model import NOW, PartitionOffsets, Slice, TablePart, TableRead, TableSnapshot
+from jjq.scans import feed_commits, history, latest
+from jjq.scans.scan import Part, Scan
+from jjq.scans.source import LogAccess, TableSource
+from jjq.start import At, Edge, check_order, parse_for
+
+_KEY_BYTES = 64  # an estimate, for deciding how many partitions' keys to fetch together
+# Only the first slices of each partition are searched for deletes, because a base passes the oldest ones first.
+_CHECKED_SLICES = 8
+_CHECKED_BYTES = 16 << 20  # the most that this search reads in total, where statistics do not rule deletes out
+_log = logging.getLogger("jjq.topic")
+
+Result = TypeVar("Result")
+
+
+def plan(scan: Scan, log: LogAccess, *, use_caches: bool = True) -> list[Part]:
+    """The parts of the chosen partitions, in their order. The topic must have been refreshed. Raises DataLoss and KeyMoved.
+
+    Without `use_caches`, the store merges only a table that may have a base. It reads every part that has `where`.
+    """
+    topic = scan.topic
+    chosen = range(topic.partitions) if scan.partitions is None else topic.check_partitions(scan.partitions)
+    if scan.where is not None and not topic._log.extends_tables():
+        raise InvalidArgument(
+            "this broker is too old for where; upgrade it, or read without where and filter the result"
+        )
+    check_order(scan.start, scan.end, topic.partitions, chosen)
+    ranges, bases = _ranges(scan, log, chosen)
+    if scan.where is not None and not scan.current:
+        return [Part(topic.id, each, False) for each in ranges.values()]
+    if not scan.current:
+        records = _of_records(log, list(ranges.values()), bases if scan.with_base else None)
+        return [replace(each, changes=True) for each in records] if scan.changes and topic.key else records
+    latest.warn_of_ordinary_marker(topic)
+    is_useful = has_bases(topic.row.config) or (use_caches and not scan.deletes)
+    in_store = is_useful and topic.uses_snapshots(skip=scan.skip) and (not scan.deletes or topic._log.extends_tables())
+    in_store |= scan.where is not None
+    logs = [None] * len(ranges) if in_store else log.slices([(each, each.start, each.end) for each in ranges.values()])
+    parts = {p: Part(topic.id, ranges[p], True, scan.deletes, own) for p, own in zip(ranges, logs, strict=True)}
+    check_keys_stay(log, list(parts.values()))
+    return [parts[each] for each in chosen]
+
+
+def _ranges(scan: Scan, log: LogAccess, chosen: Sequence[int]) -> tuple[dict[int, TablePart], dict[int, TableSnapshot]]:
+    """Resolves the positions, and checks that the history reaches them. Also returns the bases that the scan includes."""
+    topic, own = scan.topic, set(chosen)
+    # An undeclared key may also be in a partition that was not chosen.
+    needed = range(topic.partitions) if scan.current and not topic.key else chosen
+    resolve = functools.partial(resolve_skipping_loss, topic) if scan.skip else topic.resolve
+    times = latest.end_times(topic, scan.end) if scan.current else {}
+    is_earliest, asked = history.is_earliest(topic, scan.start), parse_for(scan.end, topic.partitions, "end")
+    late = [p for p in needed if not is_earliest(p)]
+    bounded = [p for p in needed if p not in times and asked.get(p, Edge.LATEST) is not Edge.LATEST]
+    start_at, end_at = scan.start, scan.end
+    if scan.changes:
+        with contextlib.suppress(*[DamagedSegment] * scan.skip):  # then the timestamps of the intact records decide
+            end_at = feed_commits.resolve_times(topic, end_at, end=True)
+            start_at = feed_commits.resolve_times(topic, start_at, end=False)
+    firsts = resolve(start_at, partitions=late) if late else {}
+    lasts = resolve(end_at, end=True, partitions=bounded) if bounded else {}
+    try:  # after resolving, so that expiry in between is noticed
+        offsets = topic.offsets()
+        lineages = {each.partition: each.lineage for each in offsets}
+    except DamagedSegment:  # without `skip`, resolving raises this again if the partition is needed
+        lows, highs = resolve("earliest", partitions=needed), resolve("latest", end=True, partitions=needed)
+        offsets, lineages = [PartitionOffsets(p, lows[p], highs[p], 0) for p in needed], {}
+    topic.refresh()  # its columns now hold every record before the ends
+    bases = topic._bases() if (scan.current or scan.with_base) and any(each.start for each in offsets) else {}
+    starts, ends = history.table_starts(offsets, bases.values()), {each.partition: each.end for each in offsets}
+    if scan.current:
+        history.check_replaced(topic, asked.values())
+        history.check_bases(topic, [each for p, each in bases.items() if p in own], scan.start, scan.end)
+        try:
+            tables = (replace(each, start=starts[each.partition]) for each in offsets if each.partition in own)
+            history.check_history(topic, tables, scan.start, scan.end, lambda: firsts)
+        except DataLoss as error:
+            log.lost(error)
+    if scan.changes:
+        history.warn_of_inexact_feed(topic, "earliest" if scan.from_point else scan.start)
+        try:
+            history.check_bases(topic, [each for p, each in bases.items() if p in own], scan.start, scan.end)
+            _check_feed(
+                scan, [replace(each, start=starts[each.partition]) for each in offsets if each.partition in own]
+            )
+        except DataLoss as error:
+            log.lost(error)
+    ranges = {}
+    for p in needed:
+        end, lineage = scan.ends.get(p) or (lasts.get(p, ends[p]), lineages.get(p))
+        first, end = firsts.get(p, starts[p]), min(end, lasts.get(p, end))
+        # With `sequence_by`, a record before the start can still beat a later one.
+        start = min(first, starts[p]) if scan.current and topic.config.sequence_by else first
+        ranges[p] = TablePart(p, start, end, lineage, ((first, end),) if first < end else (), times.get(p))
+    return ranges, bases
+
+
+def _check_feed(scan: Scan, tables: Sequence[PartitionOffsets]) -> None:
+    """Raises DataLoss if earlier values have expired, or rows were removed without deletes since a time in the scan."""
+    history.check_feed_start(scan.topic, scan.start, [each.partition for each in tables])
+    topic, now = scan.topic, scan.topic._source.now_us()
+    history.check_replaced(topic, parse_for(scan.end, topic.partitions, "end", now).values())
+    if not topic.key:
+        return
+    starts = parse_for(scan.start, topic.partitions, "start", now)
+    history.check_history(topic, tables, "earliest", scan.end, dict)
+    emptied = {each.partition: at for each in tables if (at := history.emptied_at(topic.row, each.partition))}
+    # The caller may have noted these offsets before or after the emptying.
+    if emptied and emptied.items() <= starts.items() and not scan.from_point:
+        _log.warning("topic %r was emptied where this change feed starts; the removed rows have no deletes", topic.name)
+
+
+def _of_records(log: LogAccess, ranges: Sequence[TablePart], bases: Mapping[int, TableSnapshot] | None) -> list[Part]:
+    ends = [None if bases is None else _base_end(log.topic, each, bases) for each in ranges]
+    logs = log.slices([(each, at or each.start, each.end) for each, at in zip(ranges, ends, strict=True)])
+    return [
+        Part(log.topic.id, each, False, log=own, base_end=at) for each, own, at in zip(ranges, logs, ends, strict=True)
+    ]
+
+
+def _base_end(topic: TableSource, rows: TablePart, bases: Mapping[int, TableSnapshot]) -> int | None:
+    """The offset at which a range passes from the base to the log, or 0 if the table has no base yet.
+
+    Returns None if the range does not cover the whole base, or the topic cannot have one.
+    """
+    if (base := bases.get(rows.partition)) is None:
+        return 0 if rows.start == 0 and has_bases(topic.row.config) else None
+    return base.end if rows.start == base.start and base.end <= rows.end else None
+
+
+def omitted_base_rows(topic: TableSource, start: Any, partitions: Iterable[int] | None = None) -> int:
+    """Counts the rows of the base that a plain read omits, if it starts at the beginning or at a time in the base."""
+    starts = [start.get(p) for p in range(topic.partitions)] if isinstance(start, Mapping) else [start]
+    if all(isinstance(each, int) or str(each) == "latest" for each in starts) or not topic._log.reads_tables(
+        skip=False
+    ):
+        return 0
+    # The handle's settings are not consulted, because they may be from before the topic got a history.
+    if not (bases := {each.partition: each for each in topic._log.snapshots() if each.is_base}):
+        return 0
+    topic.catch_up()
+    asked, rows = parse_for(start, topic.partitions, "start", topic._source.now_us()), 0
+    for p in bases.keys() if partitions is None else bases.keys() & set(partitions):
+        at = asked.get(p, Edge.EARLIEST)
+        if at is Edge.EARLIEST or (isinstance(at, At) and at.us <= bases[p].max_ts):
+            rows += bases[p].rows
+    return rows
+
+
+def warn_of_omitted_base(topic: TableSource, start: Any, partitions: Iterable[int] | None) -> None:
+    if rows := omitted_base_rows(topic, start, partitions):
+        _log.warning(
+            "this read of topic %r leaves out its base, %s from before its history; to get all current rows, read by "
+            "key (latest_by_key=True, jjq export --latest-by-key, or latestByKey in Spark)",
+            topic.name,
+            counted(rows, "row"),
+        )
+
+
+def refuse_omitted_base(topic: TableSource, start: Any, partitions: Iterable[int] | None) -> None:
+    """`warn_of_omitted_base` for a version, which is never read in part."""
+    if rows := omitted_base_rows(topic, start, partitions):
+        raise DataLoss(
+            f"this version of topic {topic.name!r} includes {counted(rows, 'row')} from before its history, so read it "
+            "by key (latest_by_key=True, or latestByKey in Spark)",
+            topic=topic.name,
+            partition=0,
+            asked=0,
+            earliest=0,
+            lost=rows,
+        )
+
+
+def stream_starts(log: LogAccess, start: Any, partitions: Iterable[int]) -> dict[int, int]:
+    """The first offset of the table, in the partitions where a stream begins with the rows of a base."""
+    found, is_earliest = log.topic._bases(), history.is_earliest(log.topic, start)
+    bases = [found[p] for p in partitions if p in found]
+    try:
+        history.check_bases(log.topic, bases, start, "latest")
+    except DataLoss as error:
+        log.lost(error)
+    return {each.partition: each.start for each in bases if is_earliest(each.partition)}
+
+
+def plan_first_batch(log: LogAccess, ranges: Sequence[TablePart], *, current: bool) -> list[Part]:
+    """The parts for those ranges of a stream's micro-batch that include a base, or may by the time they are read.
+
+    A stream that is further on would miss the deletes in a base, so planning its log reports the loss.
+    """
+    topic, bases = log.topic, log.topic._bases()
+    ranges = [each for each in ranges if _base_end(topic, each, bases) is not None]
+    if not current:
+        return _with_first_deletes(log, _of_records(log, ranges, bases))
+    parts = [Part(topic.id, each, True, deletes=each.partition not in bases) for each in ranges]
+    return [each for each in parts if not each.deletes or topic._log.extends_tables()]
+
+
+def _with_first_deletes(log: LogAccess, parts: list[Part]) -> list[Part]:
+    """Sets `deletes_from`, which tells a task how far a base may move while it reads."""
+    topic, marker = log.topic, latest.with_marker(log.topic, pa.schema([]))
+    if not marker.names:
+        return [replace(each, deletes_from=each.rows.end) for each in parts]
+    name, found, unsure, room = marker.names[0], {}, [], _CHECKED_BYTES
+    column = Column((name,), marker.types[0])
+    is_delete = Filter(OneOf(column, (True,)) if topic.key else IsNull(column), {name: name})
+    try:
+        for oldest in (each.log[:_CHECKED_SLICES] for each in parts if each.log):
+            found[oldest[0].partition] = oldest[-1].end
+            for piece in is_delete.prune(oldest, topic.reader):
+                if piece.bytes > room:
+                    found[piece.partition] = piece.start
+                    break
+                unsure.append(piece)
+                room -= piece.bytes
+        for batch in log.strict().read(unsure, marker, ("_partition", "_offset")):
+            deletes = batch.filter(is_delete.predicate.mask(batch))
+            for p in deletes["_partition"].unique().to_pylist():
+                found[p] = min(found[p], deletes["_offset"][pc.index(deletes["_partition"], p).as_py()].as_py())
+    except (DamagedSegment, DataLoss):  # the tasks apply the policy
+        return parts
+    return [replace(each, deletes_from=found.get(each.rows.partition, 0)) for each in parts]
+
+
+def following_bases(topic: TableSource, call: Callable[[], Result]) -> Result:
+    """Repeats a call that lost records to a base that was added meanwhile."""
+    seen: dict[int, TableSnapshot] = {}
+    while True:
+        try:
+            return call()
+        except DataLoss:
+            if (bases := topic._bases()) == seen:
+                raise
+            seen = bases
+
+
+def check_keys_stay(log: LogAccess, parts: Sequence[Part]) -> None:
+    """Raises KeyMoved if an undeclared key has records in two of the parts."""
+    if any(each.log is None for each in parts):
+        check_parts(log.topic, [each.rows for each in parts], log.topic.read_table, log.skip)
+    else:
+        read = latest.read_before(latest.times_of(each.rows for each in parts), log.read)
+        latest.check_placement(log.topic, [piece for each in parts for piece in each.log or ()], read)
+
+
+def lookup_parts(topic: TopicState, keys: Iterable[bytes]) -> list[TablePart]:
+    """The parts of a keyed topic's current table that have these record keys."""
+    by_partition: dict[int, list[bytes]] = {}
+    for key in keys:
+        by_partition.setdefault(partition_of(key, topic.partitions), []).append(key)
+    return [
+        TablePart(partition, history.emptied_at(topic.row, partition), NOW, None, (), None, tuple(own))
+        for partition, own in sorted(by_partition.items())
+    ]
+
+
+def check_parts(
+    topic: TopicState, parts: Sequence[TablePart], read: Callable[[TableRead], Iterator[pa.RecordBatch]], skip: bool
+) -> None:
+    """`latest.check_placement` for the parts of all partitions."""
+    if topic.key:
+        return
+    by_partition: Mapping[int, TablePart] = {each.partition: each for each in parts}
+
+    def read_keys(slices: Sequence[Slice], user: pa.Schema, metadata: Sequence[str]) -> Iterator[pa.RecordBatch]:
+        chosen = [by_partition[each.partition] for each in slices]
+        return read(TableRead(chosen, user, tuple(metadata), skip, unfiltered=True))
+
+    ranges = [(each.partition, each.start, each.end) for each in parts if each.start < each.end]
+    slices = [Slice(topic.id, topic.name, p, start, end, 0, (end - start) * _KEY_BYTES) for p, start, end in ranges]
+    latest.check_placement(topic, slices, read_keys)

@@ -1,0 +1,224 @@
+"""What a scan needs of a topic, and its access to the log under a policy for data loss."""
+
+from __future__ import annotations
+
+import copy
+import logging
+from abc import abstractmethod
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import replace
+from typing import Any, Self, TypeVar
+
+import pyarrow as pa
+
+from jjq.access.data_loss import plan_or_raise, plan_skipping_loss, read_skipping_loss
+from jjq.access.kept_offsets import resume_at
+from jjq.access.topic_log import TopicLog, TopicReader
+from jjq.access.topic_state import TopicState
+from jjq.config import has_bases, has_snapshots
+from jjq.errors import DamagedSegment, DataLoss, JjqError, TopicDeleted
+from jjq.format.sealed import SEALED_BATCH_BYTES
+from jjq.format.statistics import Outline
+from jjq.history.versions import FeedPage
+from jjq.model import PartitionOffsets, PastState, Slice, TablePart, TableRead, TableSnapshot, TopicRow, visible_name
+
+Result = TypeVar("Result")
+_logger = logging.getLogger("jjq.topic")
+_RAW_METADATA = ("_partition", "_offset", "_timestamp", "_key")
+
+
+class TableSource(TopicState):
+    """`Topic` implements the abstract members."""
+
+    _log: TopicLog
+    _first_row: TopicRow | None = None  # the topic that it was opened on, once it has moved
+
+    @property
+    @abstractmethod
+    def reader(self) -> TopicReader: ...
+
+    @abstractmethod
+    def offsets(self) -> list[PartitionOffsets]: ...
+
+    @abstractmethod
+    def resolve(
+        self, position: Any, *, end: bool = False, partitions: Sequence[int] | None = None, closed: bool = False
+    ) -> dict[int, int]: ...
+
+    def _plan(
+        self, partition: int, start: int, end: int, lineage: int | None = None, *, skip_lost: bool = False
+    ) -> list[Slice]:
+        """`Topic.plan` for offsets that are known to be those of the handle's current topic."""
+        return self.reader.plan(self.check_partition(partition), start, end, lineage=lineage, skip_lost=skip_lost)
+
+    def pinned(self, topic_id: str | None = None) -> Self:
+        """A handle that can still read after the topic is replaced or renamed. Raises TopicDeleted.
+
+        With `topic_id`, it is for another topic of the same table.
+        """
+        handle, row = copy.copy(self), replace(self.row, id=topic_id or self.id, name=visible_name(self.name))
+        handle._is_pinned, handle._first_row = True, None
+        if row.id == self.id:
+            handle._row = row
+        else:
+            handle._log = self._log.for_topic(row)
+            TopicState.__init__(handle, handle._log, replace(handle._log.row(), name=row.name))
+        return handle
+
+    def successor_row(self) -> TopicRow | None:
+        """The current topic of this name, if only corrections lie between the two."""
+        row = self._log.current_row()
+        return row if row and row.continues(self._row) else None
+
+    def _channels_log(self) -> TopicLog:
+        """A correction moves the channels and their pause to the successor. The handle keeps its offsets."""
+        return self._log.for_topic(row) if (row := self.successor_row()) else self._log
+
+    def _move_to_successor(self) -> None:
+        log, old = self._log, self._row
+        if (row := self.successor_row()) is None:
+            return
+        if self._follows == "to consume" and row.numbered_by != old.numbered_by:
+            return
+        moved = copy.copy(self)
+        moved._log = log.for_topic(row)
+        TopicState.__init__(moved, moved._log, row)
+        if self._follows == "to write":
+            moved._first_row = self._first_row or old
+        if self._log is log:
+            vars(self).update(vars(moved))  # in one step, for other threads
+        if self._follows == "to consume":
+            log.wake_readers()
+
+    def _check_offsets(self, *positions: Any, partitions: Sequence[int] | None = None) -> None:
+        """Raises TopicDeleted for an offset that meant another record before this handle followed a correction."""
+        if (first := self._first_row) is None or (found := self._row.swap.continuation) is None:
+            return
+        for position in positions:
+            for partition in range(len(found.floors)):
+                offset = position.get(partition, 0) if isinstance(position, Mapping) else position
+                is_used = isinstance(offset, int) and offset > 0 and (partitions is None or partition in partitions)
+                if is_used and found.translate_from(first.swap.continuation, partition, offset) != offset:
+                    raise TopicDeleted(
+                        f"topic {self.name!r} was corrected after this handle was opened, which changed the record at "
+                        f"offset {offset}; to use the new offsets, get a handle with store.topic({self.name!r})",
+                        topic_id=first.id,
+                        topic=self.name,
+                    )
+
+    def _check_start(self, start: Any, partitions: Sequence[int] | None = None) -> None:
+        """Like `_check_offsets`, but a topic that has kept its offsets only warns that records may repeat."""
+        if self._first_row is not None and not self._row.keeps_offsets_of(self._first_row.id):
+            self._check_offsets(start, partitions=partitions)
+        elif (found := self._row.swap.continuation) and (found.kept or found.lowest):
+            for partition in range(len(found.floors)) if partitions is None else partitions:
+                offset = start.get(partition) if isinstance(start, Mapping) else start
+                if isinstance(offset, int) and offset > 0:
+                    resume_at(self._row, None, partition, offset)
+
+    def _fixed(self) -> Self:
+        """A handle for a lazy read, which a push through this one cannot move to a successor."""
+        return copy.copy(self).stay()
+
+    def stay(self) -> Self:
+        """Keeps this handle from following corrections. Its offsets are then those of its current topic."""
+        self._follows, self._first_row = "never", None
+        return self
+
+    def _on_one_topic(
+        self, call: Callable[[], Result], *, may_follow: bool = False, or_with_offsets: bool = False
+    ) -> Result:
+        """Repeats a read if the handle moves to a successor meanwhile. `or_with_offsets` allows one that keeps those."""
+        while True:
+            log = self._log
+            try:
+                result = call()
+            except JjqError as error:
+                if isinstance(error, TopicDeleted) and (
+                    may_follow or self._follows == "to consume" or (or_with_offsets and self._has_kept_offsets())
+                ):
+                    self.follow(log)
+                if self._log is log:
+                    raise
+            else:
+                if self._log is log:
+                    return result
+
+    def _has_kept_offsets(self) -> bool:
+        return (row := self.successor_row()) is not None and row.keeps_offsets_of(self.id)
+
+    def _metadata_of(self, metadata: Sequence[str] | None) -> tuple[str, ...]:
+        return self.check_metadata(_RAW_METADATA if metadata is None and self.schema is None else metadata or ())
+
+    def uses_snapshots(self, *, skip: bool = False) -> bool:
+        """Whether the store merges the table, in `read_table`. Only the store can read a base."""
+        return has_snapshots(self.row.config) and self._log.reads_tables(skip=skip and not has_bases(self.row.config))
+
+    def table_snapshots(self) -> list[TableSnapshot]:
+        return self._log.snapshots() if self.uses_snapshots() else []
+
+    def read_table(self, request: TableRead) -> Iterator[pa.RecordBatch]:
+        return self._log.read_table(self, request)
+
+    def snapshot_outlines(self, snapshots: Sequence[str], columns: Sequence[str]) -> dict[str, Outline]:
+        return self._log.outlines(self, snapshots, columns)
+
+    def past_state(self, ts_us: int) -> PastState:
+        return self._log.past_state(self, ts_us)
+
+    def feed_versions(self, after: int | Mapping[int, int], count: int, record: bool, with_times: bool) -> FeedPage:
+        return self._log.feed_versions(after, count, record=record, with_times=with_times)
+
+    def visible_ends(self, ts_us: int) -> tuple[list[int], bool]:
+        return self._log.visible_ends(ts_us)
+
+    def _bases(self) -> dict[int, TableSnapshot]:
+        found = self.table_snapshots() if has_bases(self.row.config) else []
+        return {each.partition: each for each in found if each.is_base}
+
+
+class LogAccess:
+    """Plans and reads a topic's records. With `skip`, it logs lost and damaged ones instead of raising an error."""
+
+    def __init__(self, topic: TableSource, skip: bool) -> None:
+        self.topic, self.skip = topic, skip
+
+    def strict(self) -> LogAccess:
+        """The same access without `skip`."""
+        return LogAccess(self.topic, False)
+
+    def lost(self, error: DataLoss) -> None:
+        if not self.skip:
+            raise error
+        _logger.warning("%s", error.message)
+
+    def slices(self, ranges: Sequence[tuple[TablePart, int, int]], /) -> list[list[Slice]]:
+        """Plans the offsets `[start, end)` of each part's partition, together."""
+        intact = self.topic._log.plan_intact({p.partition: (start, end) for p, start, end in ranges if start < end})
+        found = []
+        for part, start, end in ranges:
+            own = (
+                (intact.get(part.partition) or self._plan_with_loss(part.partition, start, end)) if start < end else []
+            )
+            if own and part.lineage is not None and own[0].lineage > part.lineage:
+                self.topic._plan(part.partition, own[0].start, end, part.lineage, skip_lost=True)  # checks the lineage
+            found.append(own)
+        return found
+
+    def _plan_with_loss(self, partition: int, start: int, end: int) -> list[Slice]:
+        try:
+            return plan_or_raise(self.topic, partition, start, end)
+        except (DataLoss, DamagedSegment) as error:
+            if not self.skip or (isinstance(error, DataLoss) and self._can_recover()):
+                raise
+        return plan_skipping_loss(self.topic, partition, start, end)
+
+    def _can_recover(self) -> bool:
+        """Whether planning again may find the rows of missing records, which must then not be skipped."""
+        return False
+
+    def read(self, slices: Sequence[Slice], user: pa.Schema, metadata: Sequence[str]) -> Iterator[pa.RecordBatch]:
+        def plain(slices: Sequence[Slice]) -> Iterator[pa.RecordBatch]:
+            return self.topic.reader.read(slices, user, metadata, SEALED_BATCH_BYTES)
+
+        return read_skipping_loss(self.topic, slices, plain, self._can_recover) if self.skip else plain(slices)

@@ -1,0 +1,118 @@
+"""A topic as a pyarrow Dataset, to which DuckDB passes the columns and filters of each scan."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import importlib
+from collections.abc import Iterator, Sequence
+from types import SimpleNamespace
+from typing import Any
+
+import pyarrow as pa
+from pyarrow import dataset
+
+from jjq.access.read_point import ReadPoint
+from jjq.api.topic import Topic
+from jjq.columns.schema import METADATA_TYPES
+from jjq.errors import InvalidArgument, SchemaMismatch, TopicDeleted
+from jjq.filters.from_arrow import analyse
+from jjq.format.projection import output_schema
+from jjq.scans.planning import warn_of_omitted_base
+from jjq.scans.scan import Scan
+
+_BATCH_ROWS = 1 << 18
+
+
+class TopicDataset(dataset.Dataset):  # type: ignore[misc]
+    """The rows up to a point, with all metadata columns. Only the members that DuckDB uses are implemented."""
+
+    def __init__(self, topic: Topic, point: ReadPoint, *, current: bool, on_data_loss: str) -> None:
+        self._name, self._topic, self._point, self._current = topic.name, topic.pinned(), point, current
+        self._by_name = topic
+        self._is_counted = not current and on_data_loss == "error"  # then offsets alone give the row count
+        self._read = functools.partial(
+            self._read_even_if_replaced,
+            end=point.ends,
+            partitions=list(point.ends),
+            latest_by_key=current,
+            on_data_loss=on_data_loss,
+        )
+        schema = output_schema(*Scan(self._topic, metadata=list(METADATA_TYPES), current=current).selection())
+        self.names: list[str] = schema.names
+        # DuckDB asks for the first column if it needs none, as for count(*). This one is not stored in files.
+        self._schema = pa.schema(sorted(schema, key=lambda field: field.name != "_partition"))
+
+    def register(self, connection: Any, name: str) -> None:
+        """Adds the table with its size, by which DuckDB orders joins. Only DuckDB's private interface takes a size."""
+        try:
+            source = importlib.import_module("duckdb._sources").adapt(self)
+            source.rows = functools.partial(int, self._estimated_rows())
+            connection._register_arrow_source(name, source)
+        except (ImportError, AttributeError, TypeError):
+            connection.execute("SET disabled_optimizers = 'build_side_probe_side'")  # DuckDB would guess the sizes
+            connection.register(name, self)
+
+    def _estimated_rows(self) -> int:
+        """An upper bound: each record after a snapshot counts as a new key."""
+        ends = self._point.ends
+        if not self._current:
+            return sum(ends.values()) - (self._point.removed or 0)
+        counts = dict(ends)
+        for snapshot in self._topic.table_snapshots() if self._topic.uses_snapshots(skip=False) else ():
+            if (later := ends.get(snapshot.partition, -1) - snapshot.end) >= 0:
+                counts[snapshot.partition] = min(counts[snapshot.partition], snapshot.rows + later)
+        return sum(counts.values())
+
+    @property
+    def schema(self) -> pa.Schema:
+        return self._schema
+
+    def scanner(self, columns: Sequence[str] | None = None, filter: Any = None) -> Any:  # noqa: A002 - pyarrow's name
+        names = self._schema.names if columns is None else columns
+        schema = pa.schema([self._schema.field(name) for name in names])
+        return SimpleNamespace(
+            to_reader=lambda: pa.RecordBatchReader.from_batches(schema, self._batches(names, filter))
+        )
+
+    def _batches(self, names: Sequence[str], condition: Any) -> Iterator[pa.RecordBatch]:
+        tested, where = ([], None) if condition is None else analyse(condition, self._schema)
+        needed = list(dict.fromkeys([*names, *tested])) or ["_partition"]
+        with self._open(needed, where) as reader:
+            for name in needed:
+                if (now := reader.schema.field(name).type) != self._schema.field(name).type:
+                    raise SchemaMismatch(
+                        f"column {name!r} of topic {self._name!r} has been widened to {now}; call sql again"
+                    )
+            for batch in reader:
+                kept = [batch] if condition is None else pa.Table.from_batches([batch]).filter(condition).to_batches()
+                yield from (rows.select(names) for rows in kept)
+
+    def _open(self, names: Sequence[str], where: str | None) -> pa.RecordBatchReader:
+        if self._is_counted and list(names) == ["_partition"]:
+            return pa.RecordBatchReader.from_batches(pa.schema([self._schema.field(0)]), self._partition_numbers())
+        metadata = [name for name in names if name in METADATA_TYPES]
+        read = functools.partial(
+            self._read, columns=[name for name in names if name not in metadata], metadata=metadata
+        )
+        if where is not None:
+            with contextlib.suppress(InvalidArgument):  # the store cannot apply this filter, so only Arrow does
+                return read(where=where)
+        return read()
+
+    def _read_even_if_replaced(self, **options: Any) -> pa.RecordBatchReader:
+        try:
+            return self._by_name.read(**options)  # a broker answers this in one round trip
+        except TopicDeleted:
+            return self._topic.read(**options)
+
+    def _partition_numbers(self) -> Iterator[pa.RecordBatch]:
+        """The column `_partition`, from the plan alone. Planning reports lost records, as it does for a read."""
+        ends = self._point.ends
+        warn_of_omitted_base(self._topic, "earliest", list(ends))
+        _, _, slices, _ = self._topic._plan_read("earliest", ends, [], ["_partition"], list(ends), "error")
+        field = self._schema.field(0)
+        for piece in slices:
+            for start in range(piece.start, piece.end, _BATCH_ROWS):
+                numbers = pa.repeat(pa.scalar(piece.partition, field.type), min(_BATCH_ROWS, piece.end - start))
+                yield pa.record_batch([numbers], schema=pa.schema([field]))

@@ -1,0 +1,133 @@
+"""Binds a query in a DuckDB database of its own, which has a view for each table that the query names."""
+
+from __future__ import annotations
+
+import contextlib
+import glob
+import os
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+from jjq.access.read_point import ReadPoint
+from jjq.api import table_names
+from jjq.api.topic import Topic
+from jjq.api.views import Views, find_view
+from jjq.columns.schema import METADATA_TYPES
+from jjq.errors import Forbidden, InvalidArgument, InvalidName, TopicDeleted, TopicNotFound
+from jjq.model import TopicOffsets
+from jjq.plans.provenance import note_reads
+from jjq.store.sql.dataset import TopicDataset
+from jjq.store.sql.statement import Names
+
+_SETTINGS: dict[str, Any] = {
+    "python_enable_replacements": False,  # names would resolve to this module's variables
+    "autoinstall_known_extensions": False,
+}
+_ATTEMPTS = 10
+_KAFKA_COLUMNS = (
+    '_key AS "key", "value", _topic AS topic, _partition AS "partition", _offset AS "offset", _timestamp AS "timestamp", '
+    "{:d} AS timestampType, _headers AS headers"
+)
+
+
+def require_duckdb() -> Any:
+    problem = "sql needs DuckDB 2 from the `sql` extra: in a jjq checkout, run pip install '.[sql]'"
+    try:
+        import duckdb
+    except ModuleNotFoundError as error:
+        raise InvalidArgument(problem) from error
+    if int(duckdb.__version__.partition(".")[0]) < 2:
+        raise InvalidArgument(problem)
+    return duckdb
+
+
+class Query:
+    """`topic` and `offsets` are the store's methods."""
+
+    def __init__(
+        self,
+        topic: Callable[[str], Topic],
+        offsets: Callable[..., Mapping[str, TopicOffsets]],
+        stored_views: Callable[[], Views],
+        on_data_loss: str,
+    ) -> None:
+        self._topic, self._offsets, self._on_data_loss = topic, offsets, on_data_loss
+        self._stored_views = stored_views
+        self._duckdb = require_duckdb()
+        self._connection = self._duckdb.connect(config=_SETTINGS)
+        self._points: dict[str, tuple[Topic, ReadPoint]] = {}
+        self._views: dict[str, str] = {}  # the topic of each view; DuckDB's names ignore case
+
+    def bind(self, text: str, params: Any) -> Any:
+        if not isinstance(text, str):
+            raise InvalidArgument(f"query must be SQL text, not {type(text).__name__}")
+        try:
+            names = Names.of(self._connection, text)
+            for path, name in self._resolve(sorted(names.tables)).items():
+                self._add_view(path, *self._points[name], names.columns)
+            note_reads(self._connection, self._points.values())
+            return self._connection.sql(text, params=params)
+        except self._duckdb.Error as error:
+            raise InvalidArgument(str(error)) from error
+
+    def _resolve(self, paths: Sequence[tuple[str, ...]]) -> dict[tuple[str, ...], str]:
+        """Returns each table's topic name. Takes all ends at one moment, so that no commit is seen in part."""
+        for _ in range(_ATTEMPTS):
+            with contextlib.suppress(TopicDeleted):
+                found = {path: topic for path in paths if (topic := self._find(path)) is not None}
+                topics = {topic.name: topic for topic in found.values()}
+                rows = {name: topic.row for name, topic in topics.items()}
+                ends = self._offsets(list(topics))
+                if all(name in ends and ends[name].id == topic.id for name, topic in topics.items()):
+                    for name, topic in topics.items():
+                        self._points[name] = topic, ReadPoint._at(rows[name], ends[name].partitions)
+                        topic.refresh()  # its columns now hold every record before the ends
+                    return {path: topic.name for path, topic in found.items()}
+        raise TopicNotFound("the query's topics were replaced or renamed while it started; run it again")
+
+    def _find(self, path: Sequence[str]) -> Topic | None:
+        """The table's topic, or None for a file."""
+        name = table_names.prefix_of(path[:-1]) + path[-1]
+        try:
+            topic = self._topic(name)
+        except (TopicNotFound, InvalidName, Forbidden):
+            if len(path) == 1 and "." in name and glob.glob(os.path.expanduser(name), recursive=True):
+                return None
+            other, view = table_names.in_other_case(self._offsets, name), find_view(self._stored_views(), name)
+            if view is not None and (view == name or other is None):
+                raise InvalidArgument(
+                    f"{view!r} is a view in Spark's SQL, which DuckDB cannot run; query its tables, or use Spark"
+                ) from None
+            if other is None:
+                raise
+            topic = self._topic(other)
+        topic.refresh()
+        return topic
+
+    def _add_view(self, path: Sequence[str], topic: Topic, point: ReadPoint, mentioned: set[str]) -> None:
+        if len(path) > 1 and path[0].lower() in ("memory", "system", "temp"):
+            raise InvalidArgument(f"DuckDB reserves the prefix {path[0]!r}; write the name as {quoted(topic.name)}")
+        view = quoted("memory", *(path[:-1] or ["main"]), path[-1])
+        if (other := self._views.get(view.lower())) == topic.name:
+            return
+        if other is not None:
+            raise InvalidArgument(
+                f'DuckDB cannot tell the topics {other!r} and {topic.name!r} apart; write one as topics."{topic.name}"'
+            )
+        self._views[view.lower()] = topic.name
+        current = bool(topic.key) and not table_names.is_changes(path[:-1])
+        rows = TopicDataset(topic, point, current=current, on_data_loss=self._on_data_loss)
+        if topic.schema is None:
+            columns = _KAFKA_COLUMNS.format(topic.config.timestamps != "producer")
+        else:
+            hidden = METADATA_TYPES.keys() - mentioned
+            columns = ", ".join(quoted(name) for name in rows.names if name not in hidden)
+        source = f"scan {len(self._views)}"
+        rows.register(self._connection, source)
+        for depth in range(1, len(path)):
+            self._connection.execute(f"CREATE SCHEMA IF NOT EXISTS {quoted('memory', *path[:depth])}")
+        self._connection.execute(f"CREATE VIEW {view} AS SELECT {columns} FROM {quoted(source)}")  # noqa: S608 - quoted names
+
+
+def quoted(*path: str) -> str:
+    return ".".join('"' + part.replace('"', '""') + '"' for part in path)

@@ -4,6 +4,7 @@ import gc
 import os
 import shutil
 import signal
+import sys
 import tempfile
 import threading
 from multiprocessing import util
@@ -14,6 +15,9 @@ from hypothesis import HealthCheck, settings
 
 from tests.support.tiers import by_tier
 
+# Failed assertions in helpers show their values too. The plugins among them are already rewritten.
+_HELPERS = {f"tests.support.{path.stem}" for path in Path(__file__).with_name("support").glob("*.py")}
+pytest.register_assert_rewrite(*_HELPERS - sys.modules.keys())
 pytest_plugins = ["tests.support.cli", "tests.support.service_fixtures", "tests.support.shared"]
 
 TESTS = Path(__file__).parent

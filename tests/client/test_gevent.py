@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from tests.client.test_stopped_broker import start  # noqa: F401 - a fixture
+from tests.support.flight import start  # noqa: F401 - a fixture
 from tests.support.programs import cached
 from tests.support.proxy import proxy
 from tests.support.service_fixtures import required

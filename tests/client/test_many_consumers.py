@@ -10,9 +10,9 @@ import pytest
 import jjq
 from jjq.client import brokers, connection
 from jjq.server.settings import ServerSettings
-from tests.client.test_stopped_broker import start  # noqa: F401 - a fixture
 from tests.support import services
 from tests.support.cluster import running_cluster
+from tests.support.flight import start  # noqa: F401 - a fixture
 from tests.support.proxy import proxy
 from tests.support.service_fixtures import required
 from tests.support.shared import wait_until

@@ -11,27 +11,11 @@ import time
 import pytest
 
 import jjq
-from jjq.server.auth.guard import Guard
-from jjq.server.flight.server import FlightServer
-from jjq.server.settings import ServerSettings
 from tests.support.brokers import serving
+from tests.support.flight import start
 from tests.support.nsq import until
-from tests.support.ports import free_port
 
-
-@pytest.fixture
-def start(tmp_path):
-    servers = []
-
-    def begin(port=None):
-        settings = ServerSettings(store=tmp_path, flight_port=port or free_port())
-        servers.append(FlightServer(embedded, settings, Guard(settings)))
-        return servers[-1], servers[-1].start()
-
-    with jjq.open(tmp_path, maintenance=False) as embedded:
-        yield begin
-        for server in servers:
-            server.stop(30)
+__all__ = ["start"]
 
 
 def stop(server, store):

@@ -12,8 +12,8 @@ from jjq.directory.archive import archiver
 from jjq.storage.bucket.object_client import Client
 from jjq.storage.bucket.object_store import ObjectStore
 from jjq.system import files
-from tests.contract.test_kept_segments import contents, load
 from tests.support.cold import data_keys, maintain
+from tests.support.kept_segments import contents, load
 from tests.support.stores import assert_intact
 
 pytestmark = pytest.mark.slow

@@ -7,7 +7,7 @@ import pyarrow as pa
 import pytest
 
 from jjq.columns.json_bulk import parse_objects
-from tests.columns.test_json_rows import LEAVES, SHAPES, VALUES, one_by_one
+from tests.support.json_values import LEAVES, SHAPES, VALUES, one_by_one
 
 DOUBTFUL = [r'"\udc00"', r'"\u0000"', "Infinity", "-Inf", "01", "1.", "0.30000000000000004", '"a\nb"', "[null]"]
 

@@ -6,7 +6,7 @@ import pytest
 
 from tests.columns import reference
 from tests.columns.reference import WRITERS, stored
-from tests.columns.test_json_rows import VALUES
+from tests.support.json_values import VALUES
 
 NUMBERS = ["0.00000012", "1.50", "1e3", "1E+03", "-2.5e-7", "0.0000000", "1e999", "1" + "0" * 30]
 writers = pytest.mark.parametrize("write", WRITERS.values())

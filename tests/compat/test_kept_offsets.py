@@ -4,8 +4,8 @@ import pytest
 
 import jjq
 from tests.compat.harness import V0_10, broker
-from tests.contract.test_continued_topics import create, numbers, rows, stored
 from tests.support.brokers import serving
+from tests.support.continued_topics import create, numbers, rows, stored
 
 pytestmark = pytest.mark.slow
 

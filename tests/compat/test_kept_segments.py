@@ -4,7 +4,7 @@ import pytest
 
 import jjq
 from tests.compat.harness import V0_8, broker
-from tests.contract.test_kept_segments import contents, load
+from tests.support.kept_segments import contents, load
 from tests.support.stores import assert_intact
 
 pytestmark = pytest.mark.slow

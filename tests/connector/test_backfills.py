@@ -10,7 +10,7 @@ from pyspark.sql.pandas.types import from_arrow_schema
 from jjq import CommitConflict
 from pyspark_jjq.adapter.writes import batch_writer
 from pyspark_jjq.write.partition_columns import PARTITIONED_BY
-from tests.connector.test_format_reads import Frame
+from tests.support.adapter_requests import Frame
 from tests.support.writers import run_task
 
 in_both_modes = pytest.mark.parametrize("dynamic", [False, True])

@@ -15,7 +15,6 @@ from pyspark.sql.datasource import EqualTo, GreaterThanOrEqual, LessThan
 import jjq
 from jjq.base.clock import from_us
 from jjq.server.auth.guard import Guard
-from jjq.server.auth.tokens import TokenFile
 from jjq.server.flight.server import FlightServer
 from jjq.server.settings import ServerSettings
 from pyspark_jjq import DefaultSource
@@ -26,7 +25,10 @@ from pyspark_jjq.read.pushdown import FilteringReader
 from pyspark_jjq.read.reader import BatchReader
 from tests.support import predicates
 from tests.support.certificates import create_certificates
+from tests.support.connector_broker import batch, broker
 from tests.support.readers import ALL, close_stores, json_round_trip, number, rows, values
+
+__all__ = ["broker"]
 
 pytestmark = pytest.mark.slow
 
@@ -35,24 +37,6 @@ pytestmark = pytest.mark.slow
 def store(tmp_path: Path) -> Iterator[jjq.Store]:
     with jjq.open(tmp_path / "store") as opened:
         yield opened
-
-
-@pytest.fixture
-def broker(store: jjq.Store) -> Iterator[dict[str, str]]:
-    """Options that name the store by its broker, with a token."""
-    secret, _ = TokenFile(store.path / "tokens.json").create("spark", read=("*",), write=("*",))
-    settings = ServerSettings(store=store.path, flight_port=0)
-    front = FlightServer(store, settings, Guard(settings))
-    yield {"broker": f"jjq://127.0.0.1:{front.start()}", "token": secret}
-    close_stores()
-    front.stop(30)
-
-
-def batch(broker: dict[str, str], **options: Any) -> BatchReader:
-    made = DefaultSource(broker | {"topic": "t"} | {k: str(v) for k, v in options.items()})
-    reader = made.reader(made.schema())
-    assert isinstance(reader, BatchReader)
-    return reader
 
 
 def test_batch_reads_all_records_in_the_requested_number_of_tasks(store: jjq.Store, broker: dict[str, str]) -> None:

@@ -1,8 +1,5 @@
 """The rules of the SQL catalog, through the requests that its Java adapter sends."""
 
-import base64
-import json
-import pickle
 from datetime import UTC, datetime
 
 import pyarrow as pa
@@ -12,48 +9,12 @@ from pyspark.sql import types as t
 import jjq
 from jjq.integration import OneOf, to_us
 from pyspark_jjq import versions
-from pyspark_jjq.adapter import filters, requests
+from pyspark_jjq.adapter import filters
 from tests.support import predicates
+from tests.support.adapter_requests import ID, NAME, USERS, Adapter, call, literal
 from tests.support.cold import maintain
-from tests.support.readers import drain, location_option, rows
+from tests.support.readers import drain
 from tests.support.tables import eager_snapshots, pass_history  # noqa: F401
-
-USERS = pa.schema([("id", pa.int64()), ("name", pa.string())])
-ID, NAME = t.StructField("id", t.LongType()), t.StructField("name", t.StringType())
-
-
-class Adapter:
-    def __init__(self, store):
-        self.store = location_option(store)
-
-    def request(self, operation, **arguments):
-        request = {"operation": operation, "catalog": "jjq", "store": self.store, "namespace": [], "options": {}}
-        return request | arguments
-
-    def call(self, operation, **arguments):
-        """Returns the reply, and the reader or stream."""
-        answer = requests.answer(json.dumps(self.request(operation, **arguments)))
-        attachment = answer.attachment if operation == "stream" else pickle.loads(pickle.dumps(answer.attachment))
-        return json.loads(json.dumps(answer.reply)), attachment
-
-    def writer(self, schema, *, streaming=False, **arguments):
-        return requests.writer(self.request("writer", columns=schema.json(), streaming=streaming, **arguments))
-
-    def ask(self, operation, **arguments):
-        return self.call(operation, **arguments)[0]
-
-    def table(self, name, **arguments):
-        *namespace, name = name.split("/")
-        return self.ask("load", namespace=namespace, name=name, **arguments)["table"]
-
-    def scan(self, table, **arguments):
-        _, reader = self.call("scan", table=table, **{"moment": {}} | arguments)
-        return [tuple(row.values()) for row in rows(reader, reader.partitions())]
-
-    def create(self, name, *fields, **arguments):
-        *namespace, name = name.split("/")
-        defaults = {"schema": t.StructType(list(fields)).json(), "properties": {}, "partitioned": False}
-        return self.ask("create", namespace=namespace, name=name, **defaults | arguments)
 
 
 @pytest.fixture
@@ -67,17 +28,6 @@ def users(store):
     topic.push_many([{"id": 1, "name": "Ann"}, {"id": 2, "name": "Bob"}, {"id": 1, "name": "Anna"}])
     topic.delete({"id": 2})
     return topic
-
-
-def call(name, *children):
-    return {
-        "name": name,
-        "children": [{"column": each.split(".")} if isinstance(each, str) else each for each in children],
-    }
-
-
-def literal(kind, value):
-    return {"type": json.dumps(kind), "value": base64.b64encode(value).decode() if isinstance(value, bytes) else value}
 
 
 def test_a_keyed_topic_is_its_rows_and_its_changes(adapter, users):

@@ -11,12 +11,11 @@ import jjq
 from jjq.integration import to_us
 from pyspark_jjq.adapter.writes import batch_writer
 from pyspark_jjq.read.legacy_stream import LegacyStreamReader
-from tests.connector.test_catalog import Adapter
-from tests.connector.test_format_reads import Frame
-from tests.connector.test_replacements import drain, ids, load_with_time, push, skipping
-from tests.contract.test_continued_topics import before_swap  # noqa: F401
 from tests.readers.model import moment
 from tests.support import readers
+from tests.support.adapter_requests import Adapter, Frame
+from tests.support.continued_topics import before_swap  # noqa: F401
+from tests.support.skipping_streams import drain, ids, load_with_time, push, skipping
 from tests.support.writers import run_task
 
 # ruff: noqa: F811

@@ -8,7 +8,7 @@ import pytest
 
 from jjq.storage.reader import LogReader
 from pyspark_jjq.read import planning
-from tests.connector.test_catalog import Adapter
+from tests.support.adapter_requests import Adapter
 from tests.support.cold import maintain
 from tests.support.readers import rows
 from tests.support.tables import eager_snapshots  # noqa: F401

@@ -5,7 +5,7 @@ from pyspark.sql.types import CharType, LongType, StructField, StructType
 
 import jjq
 from jjq.integration import stored_views
-from tests.connector.test_catalog import ID, Adapter
+from tests.support.adapter_requests import ID, Adapter
 
 pytestmark = pytest.mark.embedded
 

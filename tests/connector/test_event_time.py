@@ -11,13 +11,9 @@ from jjq.storage.reader import LogReader
 from pyspark_jjq import DefaultSource
 from pyspark_jjq.read.event_time.blocks import TopicTimes
 from pyspark_jjq.read.offsets import Offsets
-from tests.connector.test_broker import broker  # noqa: F401 - a fixture
+from tests.support.connector_broker import broker  # noqa: F401 - a fixture
 from tests.support.readers import ALL, adapter_stream, advance, drain, rows, stream
-
-TIME = pa.timestamp("us", "UTC")
-START, MINUTE = 1_767_225_600 * 10**6, 60 * 10**6
-COUNT, LIMIT = 6000, 600
-SORTED = [START + n * MINUTE for n in range(COUNT)]
+from tests.support.replays import COUNT, LIMIT, MINUTE, SORTED, START, TIME, ids, replay
 
 
 def shuffled(times):
@@ -53,14 +49,6 @@ def load(store, times, name="t", *, first=0, sealed=0.8, file_rows=250):
 def ordered(store, create=stream, **options):
     usual = {"startingOffsets": "earliest", "eventTimeOrder": "at", "maxOffsetsPerTrigger": LIMIT, "columns": "id"}
     return create(store, **{name: value for name, value in (usual | options).items() if value is not None})
-
-
-def replay(reader):
-    return drain(reader, reader.initialOffset())[1]
-
-
-def ids(batches):
-    return sorted(row["id"] for batch in batches for row in batch)
 
 
 def assert_in_order(batches, times, expected=None):

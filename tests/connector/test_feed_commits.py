@@ -10,8 +10,8 @@ from pyspark.sql.types import StructField, StructType
 import jjq
 from pyspark_jjq import versions
 from pyspark_jjq.adapter.definition import topic_arguments
-from tests.connector.test_catalog import Adapter
 from tests.readers.model import moment
+from tests.support.adapter_requests import Adapter
 from tests.support.readers import advance, batch, rows, stream
 
 COLUMNS = ["id", "n", "_change_type", "_commit_version", "_commit_timestamp"]

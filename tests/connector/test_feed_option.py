@@ -6,8 +6,8 @@ from pyspark.sql.types import StructType
 import jjq
 from pyspark_jjq import versions
 from pyspark_jjq.read.legacy_stream import LegacyStreamReader
-from tests.connector.test_catalog import Adapter
 from tests.readers.model import moment
+from tests.support.adapter_requests import Adapter
 from tests.support.readers import advance, batch, drain, rows, source, stream
 from tests.support.tables import pass_history
 

@@ -14,7 +14,7 @@ from jjq.directory import layout
 from jjq.format import fields
 from jjq.format.sealed import SealedReader
 from jjq.storage.file_statistics import MAX_COLUMNS
-from tests.connector.test_broker import batch, broker  # noqa: F401 - a fixture
+from tests.support.connector_broker import batch, broker  # noqa: F401 - a fixture
 from tests.support.costs import counting
 from tests.support.readers import advance, drain, rows, stream
 

@@ -8,42 +8,10 @@ import pyarrow as pa
 import pytest
 
 from jjq import CommitConflict, DataLoss, ReadPoint
-from pyspark_jjq import DefaultSource
 from pyspark_jjq.adapter.format_reads import points_of
-from pyspark_jjq.adapter.requests import answer
 from pyspark_jjq.adapter.writes import batch_writer
 from tests.readers.model import Model, moment
-
-
-class Frame:
-    """Keeps the moment between queries, as the adapter does."""
-
-    def __init__(self, store, **options):
-        where = "url" if "://" in store.location else "path"
-        self.options = {name.lower(): str(value) for name, value in {where: store.location, **options}.items()}
-        self.schema, self.moment = DefaultSource(self.options).schema(), {}
-
-    def ask(self, operation, **arguments):
-        described = {"schema": self.schema.json(), "inferred": True}
-        request = {"operation": operation, "options": self.options, "format": described, "moment": self.moment}
-        given = answer(json.dumps(request | arguments))
-        self.moment = json.loads(json.dumps(given.reply["moment"]))
-        return given
-
-    def rows(self, **arguments):
-        return rows_of(self.ask("scan", cores=1, **arguments).attachment)
-
-    def plain_rows(self):
-        return rows_of(DefaultSource(self.options).reader(self.schema))
-
-
-def rows_of(reader):
-    batches = (batch for task in reader.partitions() for batch in reader.read(task))
-    return sorted((row for batch in batches for row in batch.to_pylist()), key=repr)
-
-
-def at_least(number):
-    return [{"name": ">=", "children": [{"column": ["n"]}, {"type": '"long"', "value": str(number)}]}]
+from tests.support.adapter_requests import Frame, at_least, reused, rows_of
 
 
 @pytest.mark.parametrize(
@@ -184,14 +152,6 @@ def test_the_conflict_of_an_overwrite_advises_a_new_load(store):
     assert "load()" in caught.value.message_for("spark")
     overwrite(Frame(store, topic="t"))
     assert Frame(store, topic="t").rows() == []
-
-
-def reused(store, adapter, **options):
-    """Returns a function that runs the tasks of one plan. The adapter, too, keeps the plan of a repeated query."""
-    frame = Frame(store, topic="t", **options)
-    reader = frame.ask("scan").attachment if adapter else DefaultSource(frame.options).reader(frame.schema)
-    tasks = reader.partitions()
-    return lambda: sorted((row for task in tasks for each in reader.read(task) for row in each.to_pylist()), key=repr)
 
 
 @pytest.mark.parametrize("adapter", [False, True])

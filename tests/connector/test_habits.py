@@ -16,7 +16,7 @@ from pyspark_jjq import DefaultSource
 from pyspark_jjq.adapter import requests
 from pyspark_jjq.options.parse import parse_sink, parse_source
 from pyspark_jjq.stores import open_store
-from tests.connector.test_format_reads import Frame
+from tests.support.adapter_requests import Frame
 from tests.support.readers import close_stores
 from tests.support.writers import run_task, sink
 

@@ -7,8 +7,8 @@ import pytest
 
 import jjq
 from pyspark_jjq.read.legacy_stream import LegacyStreamReader
-from tests.connector.test_replacements import drain, ids, push, skipping, topic  # noqa: F401
 from tests.support import readers
+from tests.support.skipping_streams import drain, ids, push, skipping, topic  # noqa: F401
 
 pytestmark = pytest.mark.usefixtures("topic")
 

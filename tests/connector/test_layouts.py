@@ -8,9 +8,8 @@ import pytest
 from jjq import DataLoss
 from pyspark_jjq import DefaultSource
 from pyspark_jjq.read import planning
-from tests.connector.test_catalog import Adapter
-from tests.connector.test_format_reads import Frame, at_least, reused
 from tests.readers.model import KEYS, Model
+from tests.support.adapter_requests import Adapter, Frame, at_least, reused
 from tests.support.cold import maintain
 from tests.support.tables import eager_snapshots  # noqa: F401
 

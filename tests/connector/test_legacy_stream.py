@@ -7,7 +7,7 @@ import pytest
 
 import jjq
 from pyspark_jjq import versions
-from tests.connector.test_catalog import Adapter
+from tests.support.adapter_requests import Adapter
 from tests.support.readers import advance, batch, source, stream, values
 
 

@@ -4,7 +4,7 @@ import pyarrow as pa
 import pytest
 
 import jjq
-from tests.connector.test_catalog import Adapter
+from tests.support.adapter_requests import Adapter
 from tests.support.writers import sink, start_save
 
 

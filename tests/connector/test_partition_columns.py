@@ -10,8 +10,8 @@ from pyspark.sql import types as t
 import jjq
 from jjq.plans.partition_values import distinct_values, matching_values
 from pyspark_jjq.write.partition_columns import PARTITIONED_BY, SESSION_MODE
-from tests.connector.test_catalog import ID, NAME, Adapter
-from tests.connector.test_rewrites import ROW, SCHEMA, rows
+from tests.support.adapter_requests import ID, NAME, Adapter
+from tests.support.rewrites import ROW, SCHEMA, rows
 from tests.support.writers import LATE_TASK, save, sink
 
 

@@ -6,10 +6,10 @@ import pytest
 import jjq
 from jjq.engine.redaction.run import Redaction
 from pyspark_jjq import DefaultSource
-from tests.connector.test_broker import broker  # noqa: F401 - a fixture
-from tests.connector.test_event_time import SORTED, TIME, ids, replay
+from tests.support.connector_broker import broker  # noqa: F401 - a fixture
 from tests.support.readers import advance, drain, location_option, rows
 from tests.support.redaction import short_recheck  # noqa: F401 - a fixture
+from tests.support.replays import SORTED, TIME, ids, replay
 
 EVERY_ID = list(range(60))
 

@@ -2,47 +2,24 @@
 
 import random
 
-import pyarrow as pa
 import pytest
 
 import jjq
 from jjq.integration import to_us
 from pyspark_jjq.read.legacy_stream import LegacyStreamReader
-from tests.connector.test_catalog import Adapter
 from tests.readers.model import moment
 from tests.support import readers
+from tests.support.adapter_requests import Adapter
+from tests.support.skipping_streams import drain, ids, load_with_time, push, skipping, topic
 from tests.support.tables import pass_history
 
-
-@pytest.fixture
-def topic(store):
-    created = store.create_topic("t", schema={"id": int}, partitions=2, sync="none")
-    push(store, 1, 2)
-    return created
-
-
-def push(store, *numbers):
-    for n in numbers:
-        store.topic("t").push({"id": n}, partition=n % 2)
+__all__ = ["topic"]
 
 
 def replace(store, *numbers):
     draft = store.draft_topic("t", mode="overwrite")
     draft.push_many([{"id": n} for n in numbers])
     return store.swap_topic(draft)
-
-
-def ids(rows):
-    return sorted(row["id"] for row in rows)
-
-
-def skipping(store, **options):
-    return readers.stream(store, **{"skipChangeCommits": True, "startingOffsets": "earliest"} | options)
-
-
-def drain(reader, start=None):
-    end, batches = readers.drain(reader, start or reader.initialOffset())
-    return end, ids(row for batch in batches for row in batch)
 
 
 def test_version_and_time_are_read_with_the_columns_of_their_topic(store, topic):
@@ -181,10 +158,6 @@ def test_overwrite_of_an_empty_table_counts_as_an_append(store):
     replace(store, 1)
     replace(store, 2)
     assert drain(reader, at)[1] == [1]
-
-
-def load_with_time(store, n, time):
-    store.overwrite_topic("t", pa.table({"id": [n], "_timestamp": [time]}), f"id = {n}")
 
 
 def test_stream_gets_a_new_day_that_is_loaded_with_timestamps(store, topic):

@@ -5,16 +5,9 @@ import pytest
 from pyspark.sql.pandas.types import from_arrow_schema
 
 import jjq
+from tests.support.rewrites import ROW, SCHEMA, rows
 from tests.support.tables import eager_snapshots, pass_history  # noqa: F401
 from tests.support.writers import LATE_TASK, save, sink
-
-SCHEMA = {"id": int, "n": int}
-ROW = pa.record_batch({"id": [1], "n": [1]})
-
-
-def rows(store):
-    topic = store.topic("t")
-    return sorted(tuple(row.values()) for row in topic.read(latest_by_key=bool(topic.key)).read_all().to_pylist())
 
 
 @pytest.mark.usefixtures("eager_snapshots")

@@ -7,7 +7,7 @@ import pytest
 from jjq import DataLoss
 from jjq.integration import LogAccess
 from pyspark_jjq.adapter import size
-from tests.connector.test_catalog import USERS, Adapter, call, literal
+from tests.support.adapter_requests import USERS, Adapter, call, literal
 from tests.support.cold import maintain
 from tests.support.costs import WIDTHS, counting
 from tests.support.tables import eager_snapshots, pass_history  # noqa: F401

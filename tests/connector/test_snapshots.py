@@ -7,7 +7,7 @@ import pytest
 
 import jjq
 from pyspark_jjq.read import planning, table_tasks
-from tests.connector.test_format_reads import Frame
+from tests.support.adapter_requests import Frame
 from tests.support.cold import maintain
 from tests.support.readers import advance, batch, drain, rows, stream
 from tests.support.tables import eager_snapshots, pass_history, scanned  # noqa: F401

@@ -13,8 +13,8 @@ from jjq.catalog import commit_times
 from jjq.integration import to_us
 from jjq.server.run import Broker
 from jjq.server.settings import ServerSettings
-from tests.connector.test_catalog import Adapter
 from tests.readers.model import moment
+from tests.support.adapter_requests import Adapter
 from tests.support.cold import maintain
 from tests.support.readers import close_stores
 from tests.support.tables import pass_history

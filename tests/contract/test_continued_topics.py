@@ -16,59 +16,10 @@ from jjq.filters.predicates import Junction
 from jjq.plans.overwrites import plan_overwrite
 from jjq.plans.plan import Swap
 from jjq.plans.provenance import Provenance
-from tests.contract.test_edits import start as start_edits
+from tests.support.continued_topics import after, before_swap, create, no_wait, numbers, rows, stored, taken
+from tests.support.kept_segments import start as start_edits
 
-
-@pytest.fixture(autouse=True)
-def no_wait(monkeypatch):
-    monkeypatch.setattr(continuation, "WAIT_S", 0)
-
-
-@pytest.fixture
-def before_swap(monkeypatch):
-    """Takes a function to run once, after the next correction has made its copy and before it locks the topic."""
-    pending, prepare = [], continuation.Handover.prepare
-
-    def prepare_then_run(self):
-        prepare(self)
-        while pending:
-            pending.pop()()
-
-    monkeypatch.setattr(continuation.Handover, "prepare", prepare_then_run)
-    return pending.append
-
-
-def rows(*numbers):
-    return [{"n": n} for n in numbers]
-
-
-def create(store, **settings):
-    topic = store.create_topic("t", schema={"n": int}, sync="none", **settings)
-    topic.push_many(rows(0, 1, 2, 3), partition=0)
-    return topic
-
-
-def stored(store, name="t"):
-    table = store.topic(name).read(metadata=["_offset"]).read_all()
-    return list(zip(table["_offset"].to_pylist(), table["n"].to_pylist(), strict=True))
-
-
-def numbers(store, name="t"):
-    return [n for _, n in stored(store, name)]
-
-
-def taken(records):
-    return [(record.offset, record.value["n"]) for record in records]
-
-
-def after(action, *new):
-    """New rows that are computed only after the correction has taken its read point."""
-
-    def batches():
-        action()
-        yield pa.record_batch({"n": new})
-
-    return pa.RecordBatchReader.from_batches(pa.schema({"n": pa.int64()}), batches())
+__all__ = ["before_swap", "no_wait"]
 
 
 @pytest.mark.parametrize("locked_bytes", [0, 1 << 20])

@@ -8,8 +8,8 @@ import jjq
 from jjq.base.clock import now_us
 from jjq.config import DAY_US
 from jjq.plans import keeping
-from tests.contract.test_kept_segments import ROWS, add_segment, contents, day, load
 from tests.support.cold import maintain_at
+from tests.support.kept_segments import ROWS, add_segment, contents, day, load
 
 
 def ages(store):

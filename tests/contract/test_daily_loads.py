@@ -11,8 +11,8 @@ import pytest
 import jjq
 from jjq.integration import Overwrite, Provenance, WriterBatch
 from jjq.plans.partition_values import distinct_values, matching_values
-from tests.contract.test_write_plans import create, failed_precondition, start, table
-from tests.contract.test_write_plans import load as static
+from tests.support.write_plans import create, failed_precondition, start, table
+from tests.support.write_plans import load as static
 
 
 def dynamic(store, day, *pairs, batch=None):

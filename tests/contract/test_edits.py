@@ -1,36 +1,16 @@
 """The plan behind UPDATE, MERGE and DELETE on a topic without a key."""
 
-import pickle
 import random
 
 import pyarrow as pa
 import pytest
 
 import jjq
-from jjq.integration import EditRecords, WriterBatch
+from jjq.integration import WriterBatch
+from tests.support.kept_segments import start
 from tests.support.tables import eager_snapshots, pass_history  # noqa: F401
 
 METADATA = ["_partition", "_key", "_headers", "_timestamp"]
-
-
-def start(store, edits, inserts=(), batch=None):
-    """Stages edits of (partition, offset, new value or None to delete), and returns their commit."""
-    topic = store.topic("t")
-    plan, files, admitted = pickle.loads(pickle.dumps(EditRecords.begin(store, jjq.ReadPoint.of(topic)))), [], []
-    for first in range(0, len(edits), 7):
-        partitions, offsets, values = map(pa.array, zip(*edits[first : first + 7], strict=True))
-        with store.stage() as stage:
-            admitted.append(plan.stage_edits(stage, store.topic, [partitions, offsets, values.is_null(), values]))
-            files += stage.finish()
-    with store.stage() as stage:
-        stage.write(topic, pa.table({"n": inserts}))
-        files += stage.finish()
-
-    def commit():
-        with plan.aborting(store, files):
-            return plan.commit(store, files, batch, admitted)
-
-    return commit
 
 
 def numbers(store):

@@ -4,7 +4,7 @@ import pyarrow as pa
 import pytest
 
 import jjq
-from tests.contract.test_continued_topics import create, numbers, rows
+from tests.support.continued_topics import create, numbers, rows
 
 
 def correct(store, erases):

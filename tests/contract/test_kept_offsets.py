@@ -10,7 +10,7 @@ from jjq.catalog.continuations import mark_key
 from jjq.engine import continuation
 from jjq.history.continuation import Continuation
 from jjq.plans import corrections
-from tests.contract.test_continued_topics import (  # noqa: F401
+from tests.support.continued_topics import (  # noqa: F401
     after,
     before_swap,
     create,
@@ -20,7 +20,7 @@ from tests.contract.test_continued_topics import (  # noqa: F401
     stored,
     taken,
 )
-from tests.contract.test_edits import start as start_edits
+from tests.support.kept_segments import start as start_edits
 
 # ruff: noqa: F811
 

@@ -10,36 +10,8 @@ import jjq
 from jjq.api.features import Features
 from jjq.plans import keeping
 from jjq.plans.copies import Records
-from tests.contract.test_edits import start as start_edits
-
-METADATA = ["_partition", "_offset", "_timestamp", "_key", "_headers"]
-ROWS = 300  # of a day, which fill more than half a segment, so that maintenance merges none
-
-
-def day(number, first=0):
-    return pa.table({"day": [number] * ROWS, "n": range(first, first + ROWS)})
-
-
-def add_segment(store, rows, **options):
-    with store.stage() as stage:
-        stage.write("t", rows, **options)
-        store.commit(stage.finish())
-
-
-def load(store, days=6, **settings):
-    topic = store.create_topic("t", schema=day(0).schema, segment_bytes=16384, compression=None, **settings)
-    for number in range(days):
-        add_segment(store, day(number))
-    store.maintain()
-    return topic
-
-
-def contents(store, name="t"):
-    return store.topic(name).read(metadata=METADATA).read_all()
-
-
-def checksums(store):
-    return [segment.checksum for segment in store.topic("t").segments() if segment.rows]
+from tests.support.kept_segments import METADATA, ROWS, add_segment, checksums, contents, day, load
+from tests.support.kept_segments import start as start_edits
 
 
 @pytest.fixture

@@ -6,30 +6,9 @@ import pyarrow as pa
 import pytest
 
 import jjq
-from tests.contract.test_write_plans import load
 from tests.readers.model import moment
-
-
-def create(store, **settings):
-    return store.create_topic("t", schema={"id": int, "day": int}, partitions=2, sync="none", **settings)
-
-
-def rows(*numbers):
-    return [{"id": n, "day": n} for n in numbers]
-
-
-def staged(store, *numbers, partition=None):
-    with store.stage() as stage:
-        stage.write("t", pa.Table.from_pylist(rows(*numbers)), partition=partition)
-        return stage.finish()
-
-
-def ids(topic, **options):
-    return sorted(topic.read(latest_by_key=bool(topic.key), **options).read_all()["id"].to_pylist())
-
-
-def history(topic):
-    return [(v.operation, v.rows_added, v.rows_removed, ids(topic, version=v.version)) for v in topic.versions()[::-1]]
+from tests.support.versions import create, history, ids, rows, staged
+from tests.support.write_plans import load
 
 
 def test_versions_continue_across_corrections_and_renames(store):

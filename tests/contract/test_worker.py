@@ -8,35 +8,10 @@ import time
 import pytest
 
 import jjq
+from tests.support.consumer_loops import When, jobs, reasons, run
 from tests.support.shared import wait_until
 
-
-@pytest.fixture(params=["threads", "tasks"])
-def run(request):
-    """Runs a blocking handler through either method."""
-
-    def in_tasks(channel, handler, **settings):
-        asyncio.run(channel.arun(lambda delivery: asyncio.to_thread(handler, delivery), **settings))
-
-    return jjq.Channel.run if request.param == "threads" else in_tasks
-
-
-def jobs(store, count, **settings):
-    store.create_topic("jobs", sync="none").push_many([b"%d" % n for n in range(count)])
-    return store.channel("jobs", "work", create=True, **settings)
-
-
-class When:
-    """A stop event that is set once a condition holds."""
-
-    def __init__(self, condition):
-        deadline = time.monotonic() + 30
-        self.is_set = lambda: condition() or time.monotonic() > deadline
-
-
-def reasons(store, channel):
-    letters = store.create_subscriber(channel.dead_letter).poll(10)
-    return {each.value: dict(each.headers)["jjq-dead-reason"] for each in letters}
+__all__ = ["run"]
 
 
 def test_backlog_is_handled_once_with_few_requests(store, run, monkeypatch):

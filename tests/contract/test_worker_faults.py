@@ -15,7 +15,7 @@ import anyio
 import pytest
 
 from jjq.api.consume import runners
-from tests.contract.test_worker import When, jobs, reasons, run  # noqa: F401
+from tests.support.consumer_loops import When, jobs, reasons, run  # noqa: F401
 from tests.support.shared import wait_until
 
 

@@ -9,13 +9,13 @@ import pytest
 
 import jjq
 from jjq.engine.continuation import Handover
-from tests.crash.test_swap_killed import rebuild
 from tests.support.brokers import serving
 from tests.support.cluster import QUICK_EXPIRY, wait_until
 from tests.support.ledgers import SCHEMA, Consumers, Ledger, Writers
 from tests.support.nsq import port_of
 from tests.support.ports import free_port
 from tests.support.stores import assert_intact
+from tests.support.versions import rebuild
 
 pytestmark = [pytest.mark.exhaustive, pytest.mark.timeout(900)]
 

@@ -6,7 +6,7 @@ import pytest
 
 import jjq
 from jjq import recovery
-from tests.contract.test_continued_topics import create, rows, stored, taken
+from tests.support.continued_topics import create, rows, stored, taken
 
 
 def repair(path, pattern="catalog.db*"):

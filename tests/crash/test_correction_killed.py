@@ -10,13 +10,13 @@ from jjq.engine.maintenance.run import Maintenance
 from jjq.plans.corrections import Correction
 from jjq.storage.upkeep import STAGED_US
 from jjq.system import files
-from tests.contract.test_kept_segments import contents, load
 from tests.crash.powercut import Chance, Recorder, after_power_cut, make
-from tests.crash.test_swap_killed import rebuild
 from tests.support.cold import maintain
 from tests.support.crashes import copy_store, dies
+from tests.support.kept_segments import contents, load
 from tests.support.stores import assert_intact
 from tests.support.tiers import by_tier
+from tests.support.versions import rebuild
 
 
 def test_a_killed_correction_changes_all_or_nothing_and_leaves_no_link(tmp_path):

@@ -6,8 +6,7 @@ import itertools
 import os
 import resource
 import shutil
-import subprocess
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 
 import pyarrow as pa
@@ -21,8 +20,11 @@ from tests.crash.scenarios import SCENARIOS, Scenario, make
 from tests.support.crashes import copy_store, elsewhere
 from tests.support.disk_faults import Failing, Filling, Operation
 from tests.support.messages import mentioning
+from tests.support.small_disks import small_disk
 from tests.support.stores import assert_intact
 from tests.support.tiers import sample
+
+__all__ = ["small_disk"]
 
 ROOMS = 12  # number of free-space levels to try
 
@@ -76,34 +78,6 @@ def attempt(scenario: Scenario, store: jjq.Store) -> JjqError | None:
     except JjqError as error:
         return error
     return None
-
-
-def _tmpfs(_: Path, mounted: Path) -> list[str]:
-    return ["mount", "-t", "tmpfs", "-o", "size=3m", "jjq-test", str(mounted)]
-
-
-def _ext4(place: Path, mounted: Path) -> list[str]:
-    image = place / "image"
-    with image.open("wb") as file:
-        file.truncate(8 << 20)
-    subprocess.run(["mkfs.ext4", "-q", "-m", "0", str(image)], check=True)
-    return ["mount", "-o", "loop", str(image), str(mounted)]
-
-
-@pytest.fixture(params=[_tmpfs, _ext4], ids=["tmpfs", "ext4"])
-def small_disk(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Path]:
-    """An empty mounted file system of a few megabytes."""
-    mount: Callable[[Path, Path], list[str]] = request.param
-    mounted = tmp_path / "mounted"
-    mounted.mkdir()
-    try:
-        subprocess.run(mount(tmp_path, mounted), check=True, capture_output=True)
-    except (OSError, subprocess.CalledProcessError) as error:
-        pytest.skip(f"a file system cannot be mounted here: {error}")
-    try:
-        yield mounted
-    finally:
-        subprocess.run(["umount", str(mounted)], check=True)
 
 
 @pytest.mark.slow

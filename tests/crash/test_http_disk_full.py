@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.crash.test_disk_full import small_disk as small_disk
 from tests.support.http import http_serving
+from tests.support.small_disks import small_disk as small_disk
 from tests.support.stores import assert_intact
 
 

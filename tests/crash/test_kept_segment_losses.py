@@ -11,8 +11,8 @@ from jjq.config import DAY_US
 from jjq.storage.bucket.object_client import Client
 from jjq.storage.bucket.object_store import ObjectStore
 from jjq.system import files
-from tests.contract.test_kept_segments import ROWS, add_segment, contents, day, load
 from tests.support.cold import maintain_at
+from tests.support.kept_segments import ROWS, add_segment, contents, day, load
 from tests.support.stores import assert_intact
 
 

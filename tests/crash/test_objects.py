@@ -11,44 +11,8 @@ from jjq.engine.write import objects
 from tests.crash.checks import open_alone
 from tests.support.crashes import copy_store, dies
 from tests.support.disk_faults import CHANGES, Failing
+from tests.support.large_objects import DAY_US, check_objects, kept, make, push, push_alone
 from tests.support.stores import assert_intact
-
-CONTENT = b"an object"
-DAY_US = 86_400_000_000
-
-
-def make(path: Path) -> None:
-    with open_alone(path) as store:
-        store.create_topic("t").push(b"before")
-
-
-def push(store: jjq.Store) -> None:
-    store.topic("t").push_file(CONTENT, "name")
-
-
-def push_alone(path: Path) -> None:
-    with open_alone(path) as store:
-        push(store)
-
-
-def kept(store: jjq.Store) -> list[Path]:
-    return [path for path in (store.path / "objects").rglob("*") if path.is_file()]
-
-
-def check_objects(store: jjq.Store) -> int:
-    """Check that every record has its object, including after a sweep, and return their number."""
-    topic = store.topic("t")
-    for _ in range(2):
-        found = 0
-        for record in topic.records(
-            [each for p in topic.offsets() for each in topic.plan(p.partition, p.start, p.end)]
-        ):
-            if record.headers:
-                with store.open_object(record) as stream:
-                    assert stream.read() == CONTENT
-                found += 1
-        objects.sweep(store.context)
-    return found
 
 
 def check_goes_on(store: jjq.Store, monkeypatch: pytest.MonkeyPatch) -> None:

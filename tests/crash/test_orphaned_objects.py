@@ -10,8 +10,8 @@ import jjq
 from jjq.base.clock import now_us
 from jjq.engine.write import objects
 from tests.crash.checks import open_alone
-from tests.crash.test_objects import DAY_US, check_objects, kept, make, push, push_alone
 from tests.support.crashes import copy_store, dies
+from tests.support.large_objects import DAY_US, check_objects, kept, make, push, push_alone
 from tests.support.stores import assert_intact, paths, roll
 
 

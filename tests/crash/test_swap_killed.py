@@ -13,6 +13,7 @@ from tests.support.cold import maintain, values
 from tests.support.crashes import copy_store, dies
 from tests.support.stores import assert_intact
 from tests.support.tiers import by_tier
+from tests.support.versions import rebuild
 
 
 def replace(store, value=b"third"):
@@ -23,14 +24,6 @@ def replace(store, value=b"third"):
 
 def contents(store):
     return {each.name: values(each) for each in store.topics()}
-
-
-def rebuild(path):
-    for file in path.glob("catalog*.db*"):
-        file.unlink()
-    report = recovery.repair(path)
-    assert (report.lost, report.gone) == ([], [])
-    return jjq.open(path, maintenance=False)
 
 
 CHANGES = {  # with the contents afterwards, and those after a revert

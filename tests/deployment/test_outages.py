@@ -4,8 +4,8 @@ import contextlib
 
 import pytest
 
-from tests.deployment.test_prometheus import Prometheus, eventually
 from tests.support.brokers import serving
+from tests.support.prometheus import Prometheus, eventually
 from tests.support.proxy import proxy
 from tests.support.service_fixtures import required
 from tests.support.services import DUMMY_CREDENTIALS

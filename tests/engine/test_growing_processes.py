@@ -10,7 +10,7 @@ import pytest
 
 import jjq
 from jjq.access.topic_state import partition_of
-from tests.engine.consume.test_subscriber_processes import pop_until
+from tests.support.consumer_loops import pop_until
 from tests.support.stores import assert_intact
 
 pytestmark = pytest.mark.slow

@@ -10,9 +10,7 @@ import pytest
 
 import jjq
 from jjq import migration, recovery
-from jjq.config import DAY_US
 from jjq.engine import swap
-from jjq.engine.maintenance.run import Maintenance
 from jjq.server.auth.tokens import TokenFile
 from jjq.server.run import Broker
 from jjq.server.settings import ServerSettings, tokens_in
@@ -25,19 +23,7 @@ from tests.support.kafka import batch, kafka_serving, until
 from tests.support.locations import location as location
 from tests.support.locations import store as store
 from tests.support.stores import assert_intact
-
-
-def replace(store, value):
-    draft = store.draft_topic("t")
-    draft.push(value)
-    return store.swap_topic(draft)
-
-
-def ids_after(store, days):
-    with Maintenance(store.context, now=store.backend.now_us() + int(days * DAY_US), grace_us=0) as work:
-        work.run()
-    assert work.report.errors == []
-    return {row.id for row in store.context.catalog.topics()}
+from tests.support.versions import ids_after, replace
 
 
 def test_maintenance_removes_replaced_topics_and_abandoned_drafts(store):

@@ -12,8 +12,8 @@ import jjq
 from jjq import recovery
 from jjq.directory import sink
 from tests.compat.harness import run_cli
-from tests.contract.test_kept_segments import ROWS, add_segment, contents, day, load
 from tests.support.cold import maintain
+from tests.support.kept_segments import ROWS, add_segment, contents, day, load
 from tests.support.stores import assert_intact, flip
 from tests.support.tables import eager_snapshots, files_with, pass_history  # noqa: F401
 

@@ -10,11 +10,10 @@ from jjq.catalog import versions
 from jjq.catalog.channels import set_append_only
 from jjq.engine import hidden_topics
 from tests.compat.harness import V0_7, run_cli
-from tests.contract.test_versions import create, history, ids, rows, staged
-from tests.engine.test_hidden_topics import ids_after, replace
 from tests.support.locations import location as location
 from tests.support.locations import store as store
 from tests.support.tables import pass_history
+from tests.support.versions import create, history, ids, ids_after, replace, rows, staged
 
 
 def test_appends_are_forgotten_before_corrections(store):

@@ -4,7 +4,7 @@ import contextlib
 import itertools
 import sys
 import threading
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from pathlib import Path
 from types import FrameType
 from typing import Any
@@ -15,46 +15,10 @@ import pytest
 import jjq
 from jjq.columns import records
 from jjq.directory.log import partition
-from jjq.engine.consume import feed, windows
 from jjq.storage import group_commit
 from jjq.system import files
+from tests.support.signals import FILES, Interrupting, TooLong
 from tests.support.stores import assert_intact
-from tests.support.tracing import is_signal_point
-
-
-class TooLong(Exception):
-    pass
-
-
-FILES = {feed.__file__, windows.__file__, records.__file__}
-
-
-class Interrupting:
-    """A profiler that raises once, at the nth function entry or call return in a feed, where a signal handler could
-    run.
-    """
-
-    def __init__(self, left: int, files: Collection[str] = FILES) -> None:
-        self._left, self._files = left, files
-
-    def __call__(self, frame: FrameType, event: str, function: Any) -> None:
-        if frame.f_code.co_filename in self._files and is_signal_point(frame, event, function):
-            self._left -= 1
-            if not self._left:
-                sys.setprofile(None)
-                raise TooLong
-
-    def is_met(self, act: Callable[[], object]) -> bool:
-        """Run the action and return whether the exception was raised. It must not be swallowed."""
-        sys.setprofile(self)
-        try:
-            act()
-        except TooLong:
-            return True
-        finally:
-            sys.setprofile(None)
-        assert self._left > 0
-        return False
 
 
 def wanted(store: jjq.Store) -> list[bytes]:

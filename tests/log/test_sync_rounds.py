@@ -4,7 +4,6 @@ import contextlib
 import errno
 import itertools
 import os
-import resource
 import subprocess
 import sys
 import threading
@@ -17,55 +16,19 @@ import pytest
 
 import jjq
 from jjq.directory.log import partition, rolling, rounds, together
-from jjq.directory.sqlite import SqliteDriver
 from jjq.format.requests import Append
 from jjq.format.sequences import Sequenced
-from jjq.server.auth.guard import Guard
-from jjq.server.flight.server import FlightServer
-from jjq.server.settings import ServerSettings
 from jjq.system import descriptors, files, platform, syncs
 from tests.compat.harness import V0_8
-from tests.log.test_interrupted_by_exceptions import Interrupting
-from tests.support.stores import assert_intact, open_files_under
+from tests.support.signals import Interrupting
+from tests.support.stores import open_files_under
+from tests.support.sync_rounds import connected, failing_sync, linux, open_file_limit, store, waits
+
+__all__ = ["store", "waits"]
 
 KEYS = [b"%d" % number for number in range(1000)]
 TABLE = pa.table({"key": KEYS, "value": KEYS})
 BATCHES = itertools.count()
-
-
-@pytest.fixture
-def store(tmp_path):
-    with jjq.open(tmp_path / "store", maintenance=False) as opened:
-        yield opened
-        assert_intact(opened)
-
-
-@contextlib.contextmanager
-def open_file_limit(limit):
-    before = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (limit, before[1]))
-    try:
-        yield
-    finally:
-        resource.setrlimit(resource.RLIMIT_NOFILE, before)
-
-
-@pytest.fixture
-def waits(monkeypatch):
-    """Records each round, each sync outside a round and each durable transaction. It syncs no file."""
-    seen = []
-    lock_for_write = SqliteDriver._lock_for_write
-
-    def begin(driver, connection, durable):
-        seen.extend(["catalog"] * durable)
-        lock_for_write(driver, connection, durable)
-
-    monkeypatch.setattr(syncs, "run_round", lambda given: seen.extend(["round"] * bool(given)))
-    monkeypatch.setattr(files, "datasync", lambda _: seen.append("round"))
-    monkeypatch.setattr(files, "sync_dir", lambda _: seen.append("round"))
-    monkeypatch.setattr(SqliteDriver, "_lock_for_write", begin)
-    with open_file_limit(4096):
-        yield seen
 
 
 def counted(waits, action, *arguments, **options):
@@ -137,17 +100,6 @@ def test_rounds_of_an_interval_topic(tmp_path, waits, partitions):
         assert counted(waits, store.context.storage.appender._syncer.stop) == 1
 
 
-@contextlib.contextmanager
-def connected(store, **options):
-    settings = ServerSettings(store=store.context.location, flight_port=0)
-    server = FlightServer(store, settings, Guard(settings))
-    try:
-        with jjq.connect(f"jjq://127.0.0.1:{server.start()}", **options) as client:
-            yield client
-    finally:
-        server.stop(30)
-
-
 def test_a_push_through_a_broker_takes_one_round(store, waits):
     push(store.create_topic("t", partitions=100))
     with connected(store) as client:
@@ -164,27 +116,6 @@ def test_syncs_overlap_and_nothing_is_visible_before_them(store, monkeypatch):
             patch.setattr(files, "datasync", lambda _: all_syncing.wait())
             push(topic)
     assert (seen, sum(ends(topic))) == ([1000], 2000)
-
-
-@contextlib.contextmanager
-def failing_sync(topic, number, suffix):
-    """Fails the first sync of such a file in a partition. Yields the files of that partition that were synced."""
-    real, synced = files.datasync, []
-
-    def datasync(fd):
-        path = Path(os.readlink(f"/proc/self/fd/{fd}"))
-        if (path.parts[-3:-1], path.suffix) == ((topic.id, str(number)), suffix):
-            synced.append(path)
-            if len(synced) == 1:
-                raise OSError(errno.EIO, "failed")
-        real(fd)
-
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(files, "datasync", datasync)
-        yield synced
-
-
-linux = pytest.mark.skipif(not platform.LINUX, reason="needs /proc")
 
 
 @linux

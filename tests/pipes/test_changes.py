@@ -12,21 +12,8 @@ from jjq.engine import swap
 from jjq.engine.pipes.runner import running
 from jjq.recovery import repair
 from tests.crash.losing import lose_catalog
-from tests.pipes.test_pipes import TIME, column, headers, progress, push, records, source_of
 from tests.support.cluster import wait_until
-
-AT = {"at": "timestamp"}
-
-
-def piped(store, *values, **settings):
-    source = source_of(store, *values, segment_rows=2)
-    store.create_pipe("orders", "table", **settings)
-    store.run_pipes()
-    return source
-
-
-def drafts(store):
-    return [each.name for each in store.context.catalog.topics() if each.name.startswith("#new")]
+from tests.support.pipes import AT, TIME, column, drafts, headers, piped, progress, push, records, source_of
 
 
 @pytest.mark.slow

@@ -13,10 +13,9 @@ from jjq.engine.pipes import comparison
 from jjq.engine.pipes.runner import Runner
 from jjq.format import spill
 from tests.pipes.decoding import encoded
-from tests.pipes.test_changes import AT, drafts, piped
-from tests.pipes.test_pipes import column, push, records, source_of
 from tests.support.cluster import wait_until
 from tests.support.debezium import UNCHANGED, table_of
+from tests.support.pipes import AT, column, drafts, piped, push, records, source_of
 
 
 def needs_consent(store, **settings):

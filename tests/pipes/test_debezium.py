@@ -11,32 +11,14 @@ import pytest
 
 import jjq
 from jjq.engine.pipes import runner
-from tests.jobs.test_cdc import NOON, NOON_US, TYPES, VARIABLE
 from tests.pipes.decoding import decode
-from tests.pipes.test_pipes import headers, records
 from tests.support.debezium import COLUMNS, INT, TEXT, UNCHANGED, Query, Table, logical, table_of, unscaled
+from tests.support.debezium_types import NOON, NOON_US, TYPES, VARIABLE
+from tests.support.pipes import follow, headers, mirror, records, rows
 from tests.support.registry import record, serialized
 
 DECLARED = {"id": int, "n": int, "note": str}
 NUMERIC = record("VariableScaleDecimal", scale="int", value="bytes") | {"connect.name": VARIABLE["name"]}
-
-
-def mirror(store, **settings):
-    store.create_pipe("events", "orders", format="debezium", **settings)
-
-
-def rows(store):
-    assert [pipe.problem for pipe in store.run_pipes() if pipe.problem] == []
-    table = store.topic("orders").table()
-    names = [name for name in table.column_names if not name.startswith(("_source", "__lsn"))]
-    return sorted(tuple(row.values()) for row in table.select(names).to_pylist())
-
-
-def follow(store, advice, **settings):
-    [pipe] = store.run_pipes()
-    assert (pipe.state, advice in pipe.problem) == ("stopped", True), pipe.problem
-    store.alter_pipe("orders", **settings)
-    store.resume_pipe("orders", skip=not settings)
 
 
 @pytest.mark.slow

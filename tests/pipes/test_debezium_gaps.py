@@ -5,8 +5,8 @@ import shutil
 import pytest
 
 import jjq
-from tests.pipes.test_debezium import follow, mirror, rows
 from tests.support.debezium import UNCHANGED, table_of
+from tests.support.pipes import follow, mirror, rows
 from tests.support.registry import record, serialized
 
 

@@ -10,11 +10,11 @@ import pytest
 import jjq
 from pyspark_jjq.debezium.saved_types import SavedTypes
 from tests.compat.harness import V0_6
-from tests.jobs.test_cdc import VARIABLE
 from tests.pipes.decoding import decode
-from tests.pipes.test_debezium import follow, mirror, rows
 from tests.support.brokers import create_token_secret, serving
 from tests.support.debezium import INT, TEXT, Query, Table, current, decimal, logical, table_of, unscaled
+from tests.support.debezium_types import VARIABLE
+from tests.support.pipes import follow, mirror, rows
 
 pytestmark = pytest.mark.embedded
 

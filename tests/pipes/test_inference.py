@@ -17,8 +17,8 @@ from jjq.engine.write import staging
 from jjq.pipe_settings import Decoding
 from jjq.recovery import repair
 from tests.pipes.decoding import decode, encoded
-from tests.pipes.test_pipes import column, progress, push, source_of
 from tests.support.cluster import wait_until
+from tests.support.pipes import column, progress, push, source_of
 from tests.support.registry import record, serialized
 
 LEAVES = [(0, 1, -7, 2.0, 0.5, 1 / 30000), (0, 2**62), (True, False), ("", "900", "a"), ("2026-01-01T00:00:00Z",)]

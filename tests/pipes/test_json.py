@@ -13,8 +13,8 @@ from jjq.columns.schema import TIMESTAMP
 from jjq.decoding import json_format
 from jjq.decoding.decoder import Decoder
 from jjq.pipe_settings import Decoding
-from tests.columns.test_json_rows import LEAVES, SHAPES, VALUES
 from tests.pipes.decoding import decode
+from tests.support.json_values import LEAVES, SHAPES, VALUES
 
 NEW_YEAR = datetime(2024, 1, 1, 0, 0, 0, 123456, UTC)
 TIMES = {

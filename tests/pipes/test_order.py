@@ -7,7 +7,7 @@ import pytest
 from jjq.engine import read
 from jjq.engine.pipes import runner
 from tests.pipes.decoding import encoded
-from tests.pipes.test_pipes import TIME, column, progress, push, source_of
+from tests.support.pipes import TIME, column, progress, push, source_of
 
 
 def versions(store):

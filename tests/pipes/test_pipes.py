@@ -15,40 +15,9 @@ from jjq.engine.write import staging
 from jjq.migration import migrate
 from jjq.recovery import repair
 from tests.crash.losing import lose_catalog
-from tests.pipes.decoding import encoded
 from tests.support.cluster import wait_until
+from tests.support.pipes import TIME, column, headers, progress, push, records, source_of
 from tests.support.registry import record, serialized
-
-TIME = 1_700_000_000_000_000
-
-
-def source_of(store, *values, **settings):
-    topic = store.create_topic("orders", sync="none", timestamps="producer", **settings)
-    push(topic, *values)
-    return topic
-
-
-def push(topic, *values, **options):
-    for each in values:
-        topic.push(encoded(each), **{"partition": 0} | options)
-
-
-def column(store, name="id", topic="table"):
-    found = store.topic(topic)
-    return found.read(latest_by_key=bool(found.key)).read_all()[name].to_pylist()
-
-
-def records(store, topic):
-    return store.topic(topic).read(metadata=["_partition", "_timestamp", "_key", "_headers"]).read_all().to_pylist()
-
-
-def headers(row):
-    return {each["key"]: each["value"] for each in row["_headers"]}
-
-
-def progress(store, name="table"):
-    [found] = store.run_pipes([name])
-    return found.state, found.lag, found.rows, found.dead
 
 
 def test_rows_keep_their_metadata_and_name_their_source(store, through_broker):

@@ -8,10 +8,10 @@ import pytest
 from psycopg.rows import dict_row
 
 import jjq
-from tests.server.kafka.test_debezium import WAIT_S, WORKER, Shop, end_of, register
 from tests.support import services
 from tests.support.apicurio import apicurio
 from tests.support.brokers import serving
+from tests.support.kafka_connect import WAIT_S, WORKER, Shop, end_of, register
 from tests.support.kafka_tools import AVRO_CONVERTER, CONNECT, DEBEZIUM, QUICK_START, java_command, running
 from tests.support.ports import free_port
 from tests.support.service_fixtures import required

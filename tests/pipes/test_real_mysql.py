@@ -11,9 +11,9 @@ import httpx
 import pytest
 
 import jjq
-from tests.server.kafka.test_debezium import WAIT_S, WORKER, configure, end_of
 from tests.support import services
 from tests.support.brokers import serving
+from tests.support.kafka_connect import WAIT_S, WORKER, configure, end_of
 from tests.support.kafka_tools import CONNECT, DEBEZIUM_MYSQL, QUICK_START, java_command, running
 from tests.support.mysql import MySql
 from tests.support.ports import free_port

@@ -15,7 +15,7 @@ import jjq
 from jjq.decoding.decoder import Decoder
 from jjq.pipe_settings import Decoding
 from tests.pipes.decoding import decode
-from tests.pipes.test_pipes import column, progress, push, source_of
+from tests.support.pipes import column, progress, push, source_of
 from tests.support.registry import Registry, record, serialized
 
 pytestmark = pytest.mark.embedded

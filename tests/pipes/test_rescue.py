@@ -7,7 +7,7 @@ import pytest
 
 import jjq
 from tests.pipes.decoding import decode
-from tests.pipes.test_pipes import column, headers, progress, push, records, source_of
+from tests.support.pipes import column, headers, progress, push, records, source_of
 
 DEEP = json.loads("[" * 70 + "1" + "]" * 70)
 SCHEMA = {

@@ -50,6 +50,14 @@ def test_no_python_file_is_too_long_to_read(files: list[Path]) -> None:
     assert not {name: count for name, count in lines.items() if count > MAX_PYTHON_LINES}
 
 
+def test_no_file_imports_a_test_file(files: list[Path]) -> None:
+    """What tests share belongs in tests/support."""
+    pattern = re.compile(
+        rb"^ *((from|import) tests[\w.]*\.test_|from tests(?!\.support)[\w.]* import test_)", re.MULTILINE
+    )
+    assert not [str(path) for path in files if path.suffix == ".py" and pattern.search(path.read_bytes())]
+
+
 def test_every_locked_requirement_is_pinned_and_hashed() -> None:
     requirements = locked_requirements()
     assert requirements

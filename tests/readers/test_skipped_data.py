@@ -18,9 +18,9 @@ from jjq.server.auth.guard import Guard
 from jjq.server.flight.server import FlightServer
 from jjq.server.settings import ServerSettings
 from jjq.storage import batch_size, probing
-from tests.connector.test_broker import batch, broker  # noqa: F401 - a fixture
 from tests.support import readers
 from tests.support.cold import evict_everything
+from tests.support.connector_broker import batch, broker  # noqa: F401 - a fixture
 from tests.support.layouts import new_files
 from tests.support.tables import pass_history, scanned, small_snapshots, snapshot_paths
 

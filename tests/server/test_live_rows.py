@@ -14,11 +14,11 @@ from jjq.columns.rows import rows_to_table
 from jjq.directory.sqlite import SqliteDriver
 from jjq.server.operations.json_rows import encode_json
 from jjq.storage.following.recent import RecentBatch
-from tests.server.kafka.test_live_consumers import LONG_MS, Consumer
 from tests.support import nsq
 from tests.support.generated_rows import MOMENT, random_headers, random_key, random_row, random_schema
 from tests.support.http import Events
 from tests.support.kafka import Broker, KafkaBroker, batch, load
+from tests.support.kafka_requests import LONG_MS, Consumer
 from tests.support.stores import assert_intact
 
 

@@ -10,8 +10,8 @@ from pyarrow import flight
 
 import jjq
 from jjq.server.settings import ServerSettings
-from tests.client.test_stopped_broker import start  # noqa: F401 - a fixture
 from tests.support.brokers import serving
+from tests.support.flight import start  # noqa: F401 - a fixture
 from tests.support.proxy import proxy
 from tests.support.shared import wait_until
 

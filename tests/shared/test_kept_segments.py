@@ -11,8 +11,8 @@ from jjq.engine.continuation import Handover
 from jjq.plans import keeping
 from jjq.storage.bucket.object_client import Client
 from jjq.storage.bucket.object_store import ObjectStore
-from tests.contract.test_kept_segments import add_segment, checksums, contents, day, load
 from tests.support.cold import maintain
+from tests.support.kept_segments import add_segment, checksums, contents, day, load
 from tests.support.stores import assert_intact
 
 pytestmark = pytest.mark.slow

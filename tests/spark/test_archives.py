@@ -10,7 +10,7 @@ from pyspark.find_spark_home import _find_spark_home
 
 import jjq
 from pyspark_jjq.versions import SPARK
-from tests.spark.test_deploy import PROGRAMS, last_line, run
+from tests.support.spark_programs import PROGRAMS, last_line, run
 
 pytestmark = [pytest.mark.exhaustive, pytest.mark.spark, pytest.mark.timeout(900)]
 JVM = "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC"

@@ -11,7 +11,7 @@ import pytest
 import jjq
 from pyspark_jjq.adapter.jar import write_jar
 from pyspark_jjq.versions import SPARK
-from tests.spark.test_deploy import PROGRAMS, run, with_connect, with_pipelines
+from tests.support.spark_programs import PROGRAMS, run, with_connect, with_pipelines
 from tests.support.stores import assert_intact
 
 pytestmark = [

@@ -19,6 +19,7 @@ from jjq.server.auth.tokens import TokenFile
 from pyspark_jjq import register_catalog
 from pyspark_jjq.versions import SPARK
 from tests.support.brokers import serving
+from tests.support.spark_catalog import plan, rows
 from tests.support.stores import assert_intact
 
 pytestmark = pytest.mark.spark
@@ -38,14 +39,6 @@ def store(spark: SparkSession, tmp_path: Path) -> Iterator[jjq.Store]:
         register_catalog(spark, path=tmp_path / "store")
         yield opened
         assert_intact(opened)
-
-
-def rows(spark: SparkSession, query: str) -> list[tuple]:
-    return sorted(map(tuple, spark.sql(query).collect()), key=repr)
-
-
-def plan(frame) -> str:
-    return frame._jdf.queryExecution().executedPlan().toString()
 
 
 def run(writer: DataStreamWriter, table: str, tmp_path: Path) -> None:

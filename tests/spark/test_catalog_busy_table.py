@@ -6,7 +6,7 @@ import threading
 
 import pytest
 
-from tests.spark.test_catalog_changes import store  # noqa: F401
+from tests.support.spark_catalog import store  # noqa: F401
 
 # ruff: noqa: F811
 pytestmark = [pytest.mark.spark, pytest.mark.exhaustive, pytest.mark.timeout(900)]

@@ -1,39 +1,16 @@
 """Statements that change or replace a table. tests/compat/test_spark_versions.py repeats these on older versions."""
 
-from collections.abc import Iterator
-from pathlib import Path
-
 import pyarrow as pa
 import pytest
-from pyspark.sql import SparkSession
 from pyspark.sql.functions import col
 
 import jjq
-from pyspark_jjq import register_catalog
 from pyspark_jjq.versions import SPARK
-from tests.support.stores import assert_intact
+from tests.support.spark_catalog import ANN, BOB, CY, PEOPLE, store, stored
+
+__all__ = ["store"]
 
 pytestmark = pytest.mark.spark
-
-PEOPLE = pa.table({"id": [1, 2, 3], "name": ["Ann", "Bob", "Cy"]})
-ANN, BOB, CY = (1, "Ann"), (2, "Bob"), (3, "Cy")
-
-
-@pytest.fixture
-def store(spark: SparkSession, tmp_path: Path) -> Iterator[jjq.Store]:
-    """The store of the catalog `jjq`, with the same rows in the keyed `users` and in `log`."""
-    with jjq.open(tmp_path / "store") as opened:
-        opened.create_topic("users", schema=PEOPLE.schema, key="id", partitions=2).push_table(PEOPLE)
-        opened.create_topic("log", schema=PEOPLE.schema, compression="lz4").push_table(PEOPLE)
-        register_catalog(spark, path=tmp_path / "store")
-        yield opened
-        spark.catalog.clearCache()
-        assert_intact(opened)
-
-
-def stored(store: jjq.Store, name: str = "users") -> list[tuple]:
-    topic = store.topic(name)
-    return sorted(tuple(row.values()) for row in topic.read(latest_by_key=bool(topic.key)).read_all().to_pylist())
 
 
 def test_delete_update_and_merge(spark, store):

@@ -4,7 +4,6 @@ import contextlib
 import random
 import time
 from concurrent.futures import ThreadPoolExecutor
-from decimal import Decimal
 
 import pyarrow as pa
 import pytest
@@ -13,41 +12,11 @@ from pyspark.errors import PySparkException
 
 import jjq
 from pyspark_jjq import register_catalog
+from tests.support.spark_types import NESTED, VALUES, draw
 
 pytestmark = pytest.mark.spark
 
 SETTING = "spark.jjq.columnarReads"
-VALUES = {
-    pa.bool_(): [True, False],
-    **{
-        kind: [-(2 ** (kind.bit_width - 1)), 2 ** (kind.bit_width - 1) - 1, 1]
-        for kind in (pa.int8(), pa.int16(), pa.int32(), pa.int64())
-    },
-    pa.uint32(): [0, 2**32 - 1],
-    **{kind: [-0.0, 1.5, float("nan"), float("-inf")] for kind in (pa.float32(), pa.float64())},
-    **{
-        pa.decimal128(digits, 2): [Decimal(f"{sign}{'9' * (digits - 2)}.99") for sign in "+-"] + [Decimal("-0.01")]
-        for digits in (5, 18, 19, 38)
-    },
-    pa.string(): ["", "é東京", "x" * 100],
-    pa.binary(): [b"", b"\0\xff"],
-    pa.date32(): [-700_000, 20_000],
-    **{pa.timestamp("us", zone): [-1, 1_700_000_000_123_456] for zone in (None, "UTC")},
-}
-RECORD = pa.struct({f"f{number}": kind for number, kind in enumerate(VALUES)})
-NESTED = [RECORD, pa.list_(RECORD), pa.list_(pa.list_(pa.int32())), pa.map_(pa.string(), pa.list_(pa.float64()))]
-
-
-def draw(kind, rng):
-    if rng.random() < 0.2:
-        return None
-    if pa.types.is_struct(kind):
-        return {each.name: draw(each.type, rng) for each in kind}
-    if pa.types.is_map(kind):
-        return [(str(number), draw(kind.item_type, rng)) for number in range(rng.randrange(3))]
-    if pa.types.is_list(kind):
-        return [draw(kind.value_type, rng) for _ in range(rng.randrange(3))]
-    return rng.choice(VALUES[kind])
 
 
 @pytest.fixture

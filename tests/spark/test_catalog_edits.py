@@ -8,8 +8,7 @@ import pyarrow.compute as pc
 import pytest
 
 from pyspark_jjq.versions import SPARK
-from tests.spark.test_catalog_changes import ANN, BOB, CY, store, stored  # noqa: F401
-from tests.spark.test_catalog_writes import UPSERT, refused
+from tests.support.spark_catalog import ANN, BOB, CY, UPSERT, refused, store, stored  # noqa: F401
 
 # ruff: noqa: F811
 pytestmark = [pytest.mark.spark, pytest.mark.exhaustive]

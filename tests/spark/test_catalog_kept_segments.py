@@ -2,8 +2,8 @@
 
 import pytest
 
-from tests.contract.test_kept_segments import ROWS, checksums, contents, load
-from tests.spark.test_catalog_changes import store  # noqa: F401
+from tests.support.kept_segments import ROWS, checksums, contents, load
+from tests.support.spark_catalog import store  # noqa: F401
 
 # ruff: noqa: F811
 pytestmark = [pytest.mark.spark, pytest.mark.exhaustive]

@@ -8,7 +8,7 @@ import pytest
 import jjq
 from pyspark_jjq import register_catalog
 from pyspark_jjq.versions import SPARK
-from tests.spark.test_catalog import plan, rows
+from tests.support.spark_catalog import plan, rows
 
 pytestmark = pytest.mark.spark
 

@@ -8,9 +8,9 @@ from pyspark.errors import PySparkException
 
 import jjq
 from pyspark_jjq import register_catalog
-from tests.spark.test_random_predicates import ROWS, predicate
 from tests.support import predicates
 from tests.support.cold import maintain
+from tests.support.random_predicates import ROWS, predicate
 from tests.support.tables import eager_snapshots  # noqa: F401
 from tests.support.tiers import by_tier
 

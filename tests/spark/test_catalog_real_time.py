@@ -16,10 +16,11 @@ import jjq
 from pyspark_jjq import register_catalog
 from pyspark_jjq.versions import SPARK
 from tests.spark.programs.real_time_job import SETTINGS, writer_of
-from tests.spark.test_catalog_columnar import NESTED, VALUES, draw
 from tests.support.brokers import create_token_secret, serving
 from tests.support.cluster import wait_until
 from tests.support.host_processes import TASK, descendants, is_running
+from tests.support.spark_catalog import await_rows
+from tests.support.spark_types import NESTED, VALUES, draw
 
 pytestmark = pytest.mark.skipif(SPARK < (4, 2), reason="real-time mode needs Spark 4.2")
 
@@ -52,10 +53,6 @@ def push(topic, numbers):
 
 def ids(store):
     return sorted(store.topic("out").read().read_all()["id"].to_pylist())
-
-
-def await_rows(query, store, count):
-    wait_until(lambda: query.awaitTermination(0.1) or sum(each.end for each in store.topic("out").offsets()) >= count)
 
 
 def await_checkpoint(query):

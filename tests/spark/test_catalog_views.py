@@ -7,9 +7,8 @@ from jjq.server.auth.tokens import TokenFile
 from jjq.server.settings import tokens_in
 from pyspark_jjq import register_catalog
 from pyspark_jjq.versions import SPARK
-from tests.spark.test_catalog_changes import ANN, BOB, CY, store, stored  # noqa: F401
-from tests.spark.test_catalog_writes import refused
 from tests.support.brokers import serving
+from tests.support.spark_catalog import ANN, BOB, CY, refused, store, stored  # noqa: F401
 
 # ruff: noqa: F811
 pytestmark = [pytest.mark.spark, pytest.mark.exhaustive]

@@ -9,12 +9,10 @@ from pyspark_jjq.versions import SPARK
 from pyspark_jjq.write.partition_columns import PARTITIONED_BY, SESSION_MODE
 from pyspark_jjq.write.transactions import APP_ID, VERSION
 from tests.compat.daily_loads import check_loads
-from tests.spark.test_catalog_changes import ANN, BOB, CY, store, stored  # noqa: F401
+from tests.support.spark_catalog import ANN, BOB, CY, UPSERT, refused, store, stored  # noqa: F401
 
 # ruff: noqa: F811
 pytestmark = pytest.mark.spark
-
-UPSERT = "WHEN MATCHED THEN UPDATE SET * WHEN NOT MATCHED THEN INSERT *"
 
 
 @pytest.fixture
@@ -23,11 +21,6 @@ def setting(spark):
     yield lambda name, value: (names.append(name), spark.conf.set(name, value))
     for name in names:
         spark.conf.unset(name)
-
-
-def refused(spark, statement, error="InvalidArgument"):
-    with pytest.raises(Exception, match=error):
-        spark.sql(statement)
 
 
 def test_updates_keep_headers_and_objects(spark, store):

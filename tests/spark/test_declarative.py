@@ -9,8 +9,8 @@ import pytest
 
 import jjq
 from pyspark_jjq.versions import SPARK
-from tests.spark.test_deploy import rows, run, with_connect, with_pipelines
 from tests.support.examples import blocks
+from tests.support.spark_programs import rows, run, with_connect, with_pipelines
 from tests.support.stores import assert_intact
 
 ROOT = Path(__file__).resolve().parents[2]

@@ -14,16 +14,9 @@ from tests.spark.programs.real_time_job import SETTINGS
 from tests.support.adapter import ADAPTER_SETTING
 from tests.support.brokers import serving
 from tests.support.cluster import wait_until
+from tests.support.spark_format import finish, read, session_of, stored, stream
 
 pytestmark = pytest.mark.spark
-
-
-def session_of(spark, adapter, **settings):
-    session = spark.newSession()
-    for name, value in {ADAPTER_SETTING: adapter, "spark.sql.shuffle.partitions": 1, **settings}.items():
-        session.conf.set(name, value)
-    pyspark_jjq.register(session)
-    return session
 
 
 @pytest.fixture
@@ -42,27 +35,8 @@ def store(tmp_path):
         yield opened
 
 
-def read(session, store, **options):
-    return session.read.format("jjq").load(store.location, **{"topic": "t"} | options)
-
-
-def stream(session, store, **options):
-    return session.readStream.format("jjq").load(store.location, startingOffsets="earliest", **options)
-
-
-def finish(frame, store, checkpoint, mode="append", **options):
-    writer = frame.writeStream.format("jjq").outputMode(mode).trigger(availableNow=True)
-    query = writer.start(store.location, checkpointLocation=str(checkpoint), **{"topic": "out"} | options)
-    query.awaitTermination()
-    return query
-
-
 def rows(frame):
     return sorted(map(tuple, frame.collect()))
-
-
-def stored(store, name="out", **options):
-    return [tuple(row.values()) for row in store.topic(name).read(**{"metadata": []} | options).read_all().to_pylist()]
 
 
 def test_update_mode_appends_or_upserts(own, store, tmp_path):

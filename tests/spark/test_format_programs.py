@@ -14,8 +14,8 @@ import jjq
 import pyspark_jjq
 from jjq.engine.maintenance.run import Maintenance
 from pyspark_jjq.versions import SPARK
-from tests.spark.test_format_adapter import finish, read, session_of, stored, stream
 from tests.support.brokers import serving
+from tests.support.spark_format import finish, read, session_of, stored, stream
 
 pytestmark = pytest.mark.spark
 

@@ -1,8 +1,6 @@
 """Runs the commands of docs/guides/jobs.md on a few hundred flights, and tests each job's other behaviour."""
 
 import argparse
-import importlib
-import json
 import os
 import re
 import shlex
@@ -15,7 +13,6 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-import pandas as pd
 import pyarrow as pa
 import pytest
 from chispa import assert_df_equality
@@ -25,15 +22,33 @@ from pyspark.sql import SparkSession
 import jjq
 from jjq.errors import JjqError, TopicNotFound
 from pyspark_jjq import jobs
-from spark_jobs import archive, cdc, ingest, mirror, nyc2013, replay, route, sessionize
+from spark_jobs import archive, cdc, ingest, mirror, replay, route, sessionize
 from spark_jobs.submit import spark_environment, spark_submit
+from tests.support.example_jobs import (
+    PAGE,
+    ROOT,
+    commands,
+    job_of,
+    read,
+    test_archive_holds_every_record_once_under_its_date,
+    test_ingest_keeps_the_order_of_files_and_lines,
+    test_replay_of_a_typed_topic_takes_keys_from_a_column,
+    test_route_writes_joined_records_to_every_matching_topic,
+    test_sessions_match_pandas,
+    write_months,
+)
 from tests.support.examples import blocks
 from tests.support.stores import assert_intact
 from tests.support.tables import pass_history
 
-ROOT = Path(__file__).resolve().parents[2]
-PAGE = ROOT / "docs" / "guides" / "jobs.md"
-LINES = 900  # per month; this covers the first day, with cancelled flights and returning planes
+__all__ = [
+    "test_archive_holds_every_record_once_under_its_date",
+    "test_ingest_keeps_the_order_of_files_and_lines",
+    "test_replay_of_a_typed_topic_takes_keys_from_a_column",
+    "test_route_writes_joined_records_to_every_matching_topic",
+    "test_sessions_match_pandas",
+]
+
 JOBS = [archive, cdc, ingest, mirror, replay, route, sessionize]
 pytestmark = pytest.mark.timeout(600)  # the first test waits for all commands of the page
 
@@ -41,41 +56,10 @@ TEN = datetime(2013, 1, 1, 10, tzinfo=UTC)
 SUBMIT_SECONDS = 480
 
 
-def commands() -> list[list[str]]:
-    """Return each command of the guide as a list of words."""
-    text = "\n".join(block.code for block in blocks(PAGE, "sh")).replace("\\\n", " ")
-    return [shlex.split(line) for line in text.splitlines()]
-
-
 def change_capture_commands() -> list[list[str]]:
     """Return the job's command from the change capture guide. It needs a database, so no test runs it to its end."""
     [job] = [each for each in blocks(PAGE.with_name("change-capture.md"), "text") if each.code.startswith("jjq job")]
     return [shlex.split(job.code.replace("--store data/jjq", ""))]  # like the others, it then uses JJQ_STORE
-
-
-def job_of(command: list[str]) -> tuple[ModuleType, list[str]]:
-    if command[:2] == ["jjq", "job"]:
-        return importlib.import_module(f"spark_jobs.{command[2]}"), command[3:]
-    script = next(i for i, word in enumerate(command) if word.startswith("spark_jobs/"))
-    return importlib.import_module(f"spark_jobs.{Path(command[script]).stem}"), command[script + 1 :]
-
-
-def write_months(directory: Path) -> None:
-    """Export the data, and keep only the first flights of January and February."""
-    nyc2013.write_csv(directory)
-    for number, path in enumerate(sorted((directory / "flights").iterdir())):
-        if number < 2:
-            path.write_text("".join(path.read_text().splitlines(keepends=True)[: LINES + 1]))
-        else:
-            path.unlink()
-
-
-def flights_of(directory: Path) -> pd.DataFrame:
-    frames = [
-        pd.read_csv(path, na_values=["NA"], keep_default_na=False, parse_dates=["time_hour"])
-        for path in sorted((directory / "flights").iterdir())
-    ]
-    return pd.concat(frames, ignore_index=True)
 
 
 @pytest.fixture(scope="module")
@@ -98,13 +82,6 @@ def store(tmp_path: Path) -> Iterator[jjq.Store]:
     with jjq.open(tmp_path / "store") as opened:
         yield opened
     assert_intact(tmp_path / "store")
-
-
-def read(store: Path | jjq.Store, topic: str, **options: Any) -> pa.Table:
-    if isinstance(store, Path):
-        with jjq.open(store, read_only=True) as opened:
-            return opened.topic(topic).read(**options).read_all()
-    return store.topic(topic).read(**options).read_all()
 
 
 def refused(main: Callable[..., None], words: list[str], *arguments: Any) -> str:
@@ -139,16 +116,6 @@ def test_help_shows_the_docstring_with_a_valid_example(job: ModuleType) -> None:
 
 
 # --- ingest -----------------------------------------------------------------------------------------------------------
-
-
-def test_ingest_keeps_the_order_of_files_and_lines(data: Path) -> None:
-    table = read(data / "jjq", "departures", metadata=["_key"])
-    wanted = flights_of(data / "nyc2013")
-    assert table.num_rows == 2 * LINES
-    for column in ("month", "flight", "carrier", "dest", "time_hour"):
-        assert table[column].to_pylist() == wanted[column].tolist(), column
-    assert table["dep_delay"].to_pandas().tolist() == pytest.approx(wanted["dep_delay"].tolist(), nan_ok=True)
-    assert table["_key"].to_pylist() == [None if pd.isna(tail) else tail.encode() for tail in wanted["tailnum"]]
 
 
 @pytest.mark.exhaustive
@@ -226,21 +193,6 @@ def test_ingest_rejects_missing_input_and_columns(spark: SparkSession, store: jj
 
 
 # --- route ------------------------------------------------------------------------------------------------------------
-
-
-def test_route_writes_joined_records_to_every_matching_topic(data: Path) -> None:
-    flights = flights_of(data / "nyc2013")
-    names = pd.read_csv(data / "nyc2013" / "airlines.csv", keep_default_na=False).set_index("carrier")["name"]
-    late, cancelled = flights["dep_delay"] > 15, flights["dep_time"].isna()
-    assert late.any()
-    assert cancelled.any()
-    for topic, which in (("late", late), ("cancelled", cancelled), ("punctual", ~late & ~cancelled)):
-        table = read(data / "jjq", topic, metadata=["_key"])
-        values = pd.DataFrame([json.loads(value) for value in table["value"].to_pylist()])
-        wanted = flights[which]
-        assert values["flight"].tolist() == wanted["flight"].tolist(), topic
-        assert values["name"].tolist() == wanted["carrier"].map(names).tolist(), topic
-        assert table["_key"].to_pylist() == [None if pd.isna(tail) else tail.encode() for tail in wanted["tailnum"]]
 
 
 @pytest.mark.exhaustive
@@ -328,21 +280,6 @@ def test_route_rejects_bad_flags(
 # --- sessionize -------------------------------------------------------------------------------------------------------
 
 
-def test_sessions_match_pandas(data: Path) -> None:
-    flights = flights_of(data / "nyc2013").dropna(subset=["tailnum"]).sort_values(["tailnum", "time_hour"])
-    pause = flights.groupby("tailnum")["time_hour"].diff() > timedelta(hours=12)
-    flights["session"] = pause.groupby(flights["tailnum"]).cumsum()
-    found = flights.groupby(["tailnum", "session"])
-    wanted = found.agg(first=("time_hour", "min"), last=("time_hour", "max"), records=("flight", "size"))
-    wanted["sum_distance"] = found["distance"].sum()
-    wanted["until"] = wanted.pop("last") + timedelta(hours=12)
-    wanted = wanted[wanted["until"] <= flights_of(data / "nyc2013")["time_hour"].max() - timedelta(days=2)]
-    assert (wanted["records"] > 1).any()
-    columns = ["tailnum", "first", "until", "records", "sum_distance"]
-    rows = read(data / "jjq", "duties").to_pandas()[columns].sort_values(["tailnum", "first"])
-    assert rows.values.tolist() == wanted.reset_index()[columns].values.tolist()
-
-
 @pytest.mark.exhaustive
 def test_record_without_a_key_only_advances_the_watermark(
     spark: SparkSession, store: jjq.Store, tmp_path: Path
@@ -359,16 +296,6 @@ def test_record_without_a_key_only_advances_the_watermark(
 
 
 # --- archive ----------------------------------------------------------------------------------------------------------
-
-
-def test_archive_holds_every_record_once_under_its_date(spark: SparkSession, data: Path) -> None:
-    rows = spark.read.parquet(str(data / "archive" / "departures")).orderBy("_offset").toPandas()
-    table = read(data / "jjq", "departures", metadata=["_offset"]).to_pandas()
-    assert rows["_offset"].tolist() == table["_offset"].tolist()
-    assert rows["flight"].tolist() == table["flight"].tolist()
-    assert rows["date"].tolist() == table["time_hour"].dt.date.tolist()
-    directories = {path.name for path in (data / "archive" / "departures").glob("date=*")}
-    assert directories == {f"date={day}" for day in table["time_hour"].dt.date}
 
 
 @pytest.mark.exhaustive
@@ -407,15 +334,6 @@ def test_named_replay_copies_records_with_their_metadata_once(spark: SparkSessio
     wanted = [row for row in read(store, "t", metadata=names).to_pylist() if row["value"] not in (b"0", b"5")]
     assert len(wanted) == 4
     assert read(store, "again", metadata=names).to_pylist() == wanted
-
-
-def test_replay_of_a_typed_topic_takes_keys_from_a_column(data: Path) -> None:
-    flights = flights_of(data / "nyc2013")
-    wanted = flights[flights["origin"] == "JFK"]
-    table = read(data / "jjq", "departures-jfk", metadata=["_key"])
-    assert table["flight"].to_pylist() == wanted["flight"].tolist()
-    assert table["_key"].to_pylist() == [None if pd.isna(tail) else tail.encode() for tail in wanted["tailnum"]]
-    assert read(data / "jjq", "late-again")["value"].equals(read(data / "jjq", "late")["value"])
 
 
 @pytest.mark.exhaustive

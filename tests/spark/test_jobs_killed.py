@@ -1,6 +1,6 @@
 """Runs the commands of docs/guides/jobs.md under spark-submit, killing and restarting each at several moments.
 
-The tests imported from test_jobs then check that the results are those of undisturbed runs.
+The tests imported from `example_jobs` then check that the results are those of undisturbed runs.
 """
 
 import contextlib
@@ -11,7 +11,7 @@ import pytest
 
 import jjq
 from spark_jobs.submit import JobError, Submitted
-from tests.spark.test_jobs import (  # noqa: F401 - collected here, too
+from tests.support.example_jobs import (  # noqa: F401 - collected here, too
     commands,
     test_archive_holds_every_record_once_under_its_date,
     test_ingest_keeps_the_order_of_files_and_lines,

@@ -8,7 +8,7 @@ import pytest
 import pyspark_jjq
 from jjq import JjqError
 from pyspark_jjq.adapter import jar
-from tests.spark.test_deploy import PROGRAMS, catalog_jar, rows, run, store, with_connect  # noqa: F401
+from tests.support.spark_programs import PROGRAMS, catalog_jar, rows, run, store, with_connect  # noqa: F401
 
 # ruff: noqa: F811
 

@@ -8,9 +8,9 @@ import pytest
 
 import jjq
 from spark_jobs import demo
-from tests.spark.test_deploy import last_line, run
-from tests.spark.test_jobs import commands, flights_of, job_of, write_months
+from tests.support.example_jobs import commands, flights_of, job_of, write_months
 from tests.support.shared import Shared, values, wait_until
+from tests.support.spark_programs import last_line, run
 
 pytestmark = pytest.mark.timeout(900)
 

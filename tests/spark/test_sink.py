@@ -12,8 +12,8 @@ from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as f
 
 import jjq
-from tests.spark.test_source import FULL, TYPES, read
 from tests.support.adapter import needs_full_available_now, needs_limits
+from tests.support.spark_types import FULL, TYPES, read
 
 
 @pytest.fixture

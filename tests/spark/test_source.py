@@ -3,7 +3,6 @@
 import datetime as dt
 import json
 from collections.abc import Iterator
-from decimal import Decimal
 from pathlib import Path
 from typing import Any
 
@@ -11,21 +10,18 @@ import pyarrow as pa
 import pytest
 from chispa import assert_df_equality
 from pyspark.errors import AnalysisException, StreamingQueryException
-from pyspark.sql import DataFrame, Row, SparkSession
+from pyspark.sql import Row, SparkSession
 from pyspark.sql.streaming import StreamingQuery
 
 import jjq
 from tests.support.adapter import needs_full_available_now, needs_limits
+from tests.support.spark_types import FULL, TYPES, read, values
 
 
 @pytest.fixture
 def store(tmp_path: Path) -> Iterator[jjq.Store]:
     with jjq.open(tmp_path / "store") as opened:
         yield opened
-
-
-def read(spark: SparkSession, store: jjq.Store, topic: str = "t", **options: Any) -> DataFrame:
-    return spark.read.format("jjq").options(subscribe=topic, **options).load(str(store.path))
 
 
 class Stream:
@@ -50,10 +46,6 @@ class Stream:
         self.batches.clear()
         self.start(**options).awaitTermination()
         return [batch for batch in self.batches if batch]
-
-
-def values(batches: list[list[Row]]) -> list[list[bytes]]:
-    return [[bytes(row.value) for row in batch] for batch in batches]
 
 
 # --- rows
@@ -108,46 +100,6 @@ def test_rows_of_several_partitions_and_topics_keep_their_order(spark: SparkSess
         assert [(row.offset, bytes(row.value)) for row in rows] == [(i, b"%d" % i) for i in range(5)]
         assert {row.timestampType for row in rows} == {1}
     assert len(found) == 15
-
-
-TYPES = pa.schema(
-    [
-        ("flag", pa.bool_()),
-        ("tiny", pa.int8()),
-        ("short", pa.int16()),
-        ("int", pa.int32()),
-        ("long", pa.int64()),
-        ("float", pa.float32()),
-        ("double", pa.float64()),
-        ("price", pa.decimal128(10, 2)),
-        ("text", pa.string()),
-        ("raw", pa.binary()),
-        ("day", pa.date32()),
-        ("at", pa.timestamp("us", "UTC")),
-        ("wall", pa.timestamp("us")),
-        ("list", pa.list_(pa.int32())),
-        ("struct", pa.struct([("x", pa.int64()), ("y", pa.string())])),
-        ("map", pa.map_(pa.string(), pa.int64())),
-    ]
-)
-FULL = {
-    "flag": True,
-    "tiny": -128,
-    "short": 32767,
-    "int": -(2**31),
-    "long": 2**63 - 1,
-    "float": 1.5,
-    "double": -2.25,
-    "price": Decimal("12345678.90"),
-    "text": "żółw",
-    "raw": b"\x00\xff",
-    "day": dt.date(2013, 1, 1),
-    "at": dt.datetime(2013, 1, 1, 10, 0, 0, 5, tzinfo=dt.UTC),
-    "wall": dt.datetime.fromisoformat("2013-01-01T10:00:00.000005"),
-    "list": [1, None, 3],
-    "struct": {"x": 1, "y": None},
-    "map": {"a": 1, "b": None},
-}
 
 
 def test_a_topic_with_a_schema_reads_as_its_columns_with_their_types(spark: SparkSession, store: jjq.Store) -> None:

@@ -11,8 +11,8 @@ from pyspark.sql import SparkSession
 
 import jjq
 from pyspark_jjq.versions import SPARK
-from tests.spark.test_source import values
 from tests.support.adapter import needs_limits
+from tests.support.spark_types import values
 from tests.support.stores import assert_intact
 
 FLIGHTS = pa.schema([("carrier", pa.string()), ("delay", pa.int32())])

@@ -9,12 +9,10 @@ import pyspark_jjq
 from pyspark_jjq.testing import topics
 from pyspark_jjq.versions import SPARK
 from tests.spark.programs.real_time_job import SETTINGS, writer_of
-from tests.spark.test_catalog_changes import ANN, BOB, CY, store, stored  # noqa: F401
-from tests.spark.test_catalog_real_time import await_rows
-from tests.spark.test_catalog_writes import UPSERT, refused
 from tests.support.adapter import ADAPTER_SETTING
 from tests.support.brokers import serving
 from tests.support.host_processes import DRIVER, descendants
+from tests.support.spark_catalog import ANN, BOB, CY, UPSERT, await_rows, refused, store, stored  # noqa: F401
 
 # ruff: noqa: F811
 

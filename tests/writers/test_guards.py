@@ -8,7 +8,7 @@ import pytest
 
 import jjq
 from pyspark_jjq.write.partition_columns import PARTITIONED_BY
-from tests.connector.test_catalog import Adapter, call, literal
+from tests.support.adapter_requests import Adapter, call, literal
 from tests.support.readers import close_stores
 from tests.support.writers import micro_batch, save, sink
 from tests.writers.writers import real_time_write, run_statement

@@ -13,8 +13,8 @@ import jjq
 from jjq.base.clock import to_us
 from jjq.columns.schema import METADATA_TYPES
 from pyspark_jjq.write.partition_columns import PARTITIONED_BY
-from tests.connector.test_catalog import Adapter, call, literal
 from tests.readers.model import moment
+from tests.support.adapter_requests import Adapter, call, literal
 from tests.support.writers import LATE_TASK, run_task, run_tasks, sink, start_save
 from tests.writers.model import KINDS, METADATA, Model, Row
 

@@ -2,13 +2,13 @@
 
 import multiprocessing
 from multiprocessing.connection import Connection
-from multiprocessing.synchronize import Event
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 import jjq
+from tests.support.consumer_loops import pop_until
 
 pytestmark = pytest.mark.slow
 
@@ -21,21 +21,6 @@ def produce(path: Path, producer: int, count: int) -> None:
         topic = store.topic("t")
         for i in range(count):
             topic.push(b"%d:%d" % (producer, i), partition=(producer + i) % PARTITIONS)
-
-
-def pop_until(path: Path, done: Event, results: Connection) -> None:
-    """Pops until the producers are done and nothing is left."""
-    taken = []
-    with jjq.open(path) as store:
-        subscriber = store.subscriber("s")
-        while True:
-            over = done.is_set()
-            record = subscriber.pop(timeout=0.01)
-            if record is not None:
-                taken.append((record.partition, record.offset, record.value))
-            elif over:
-                break
-    results.send(taken)
 
 
 @pytest.mark.parametrize("method", METHODS)

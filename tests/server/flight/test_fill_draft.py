@@ -7,8 +7,8 @@ import pytest
 import jjq
 from jjq.server.auth.tokens import TokenFile
 from jjq.server.settings import tokens_in
-from tests.contract.test_kept_segments import ROWS, contents, day, load
 from tests.support.brokers import serving
+from tests.support.kept_segments import ROWS, contents, day, load
 
 
 @pytest.mark.slow

@@ -24,7 +24,7 @@ from jjq.storage.cluster import Cluster
 from jjq.storage.following.recent import RecentBatch
 from jjq.system import notification
 from tests.compat.harness import V0_9, broker, run_python
-from tests.server.flight.test_live_subscribers import WAIT_S, until
+from tests.support.flight import WAIT_S, until
 from tests.support.generated_rows import random_headers, random_key, random_row, random_schema
 from tests.support.proxy import proxy
 

@@ -1,6 +1,5 @@
 """Subscribers that wait at the same positions share their partitions' followers, and still behave as if each read alone."""
 
-import time
 from concurrent.futures import ThreadPoolExecutor
 from unittest import mock
 
@@ -16,16 +15,9 @@ from jjq.server.auth.guard import Guard
 from jjq.server.flight.server import FlightServer
 from jjq.server.settings import ServerSettings
 from jjq.system.notification import Listener
+from tests.support.flight import WAIT_S, until
 
 COUNT = 6
-WAIT_S = 20  # shorter than a request, so that a missed wake-up fails
-
-
-def until(condition):
-    deadline = time.monotonic() + WAIT_S
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.005)
 
 
 class Crowd:

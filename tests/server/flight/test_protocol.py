@@ -7,7 +7,7 @@ import inspect
 import json
 import os
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -19,41 +19,12 @@ from pyarrow import flight
 
 import jjq
 from jjq import wire
-from jjq.server.auth.guard import Guard
 from jjq.server.flight.actions import ACTIONS
-from jjq.server.flight.server import FlightServer
-from jjq.server.settings import ServerSettings
+from tests.support.flight import RunningServer, code_of, failure
 from tests.support.stores import assert_intact, without_active_file
 from tests.support.tiers import by_tier
 
 SECRET_PLACES = ("Traceback", 'File "', ".py", "site-packages")
-
-
-class RunningServer:
-    """An in-process Flight server and its clients."""
-
-    def __init__(self, directory: Path, **more: Any) -> None:
-        self.directory = directory
-        self.store = jjq.open(directory)
-        settings = ServerSettings(store=directory, flight_port=0, **more)
-        self.front = FlightServer(self.store, settings, Guard(settings))
-        self.port = self.front.start()
-        self.client = flight.FlightClient(f"grpc://127.0.0.1:{self.port}")
-
-    def options(self, token: str | None) -> flight.FlightCallOptions:
-        return flight.FlightCallOptions(
-            headers=[] if token is None else [(b"authorization", f"Bearer {token}".encode())]
-        )
-
-    def act(self, name: str, body: Any = None, token: str | None = None) -> Any:
-        data = body if isinstance(body, bytes) else json.dumps({} if body is None else body).encode()
-        (result,) = self.client.do_action(flight.Action(name, data), self.options(token))
-        return wire.decode(result.body)
-
-    def close(self) -> None:
-        self.client.close()
-        self.front.stop(30)
-        self.store.close()
 
 
 @pytest.fixture
@@ -62,18 +33,6 @@ def front(tmp_path: Path) -> Iterator[RunningServer]:
     yield made
     made.close()
     assert_intact(tmp_path / "store")
-
-
-def failure(ask: Callable[[], object]) -> flight.FlightError | None:
-    try:
-        ask()
-    except flight.FlightError as error:
-        return error
-    return None
-
-
-def code_of(error: flight.FlightError) -> str:
-    return str(json.loads(bytes(error.extra_info))["code"])
 
 
 # --- pyarrow.flight by itself ----------------------------------------------------------------------------------------

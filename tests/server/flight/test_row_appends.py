@@ -12,9 +12,9 @@ from jjq.api.features import Features
 from jjq.client.log import Streams
 from jjq.server.flight.sessions import Sessions
 from tests.compat.harness import V0_1, V0_9, broker, run_python
-from tests.log.test_sync_rounds import connected, failing_sync, linux, store, waits  # noqa: F401
 from tests.support.brokers import create_token_secret
 from tests.support.kafka import until
+from tests.support.sync_rounds import connected, failing_sync, linux, store, waits  # noqa: F401
 
 # ruff: noqa: F811
 NAMES = ("a", "b", "c")

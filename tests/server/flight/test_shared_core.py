@@ -10,7 +10,7 @@ import pytest
 
 from jjq.server.flight import shared_core
 from jjq.system import syncs
-from tests.server.flight.test_live_subscribers import until
+from tests.support.flight import until
 
 pytestmark = pytest.mark.skipif(
     sys.platform != "linux" or os.sched_getscheduler(0) != os.SCHED_OTHER, reason="needs Linux's default scheduling"

@@ -24,8 +24,8 @@ from jjq.errors import TooManyRequests
 from jjq.server.flight import sessions as flight_sessions
 from jjq.server.flight import streams
 from jjq.server.flight.actions import report
-from tests.server.flight.test_protocol import RunningServer, code_of, failure
 from tests.support.brokers import serving
+from tests.support.flight import RunningServer, code_of, failure
 
 SESSION, PRODUCER = "a session of ours", b"abcdef"
 VALUES = pa.schema([("value", pa.binary())])

@@ -11,7 +11,7 @@ from pyarrow import flight
 
 import jjq
 from jjq.server.auth.tokens import TokenFile
-from tests.server.flight.test_protocol import RunningServer
+from tests.support.flight import RunningServer
 
 # The permission that each operation needs on topic `mine`. `operation` is rebuilt for each token, so all start from the
 # same store.

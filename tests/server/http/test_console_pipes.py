@@ -4,8 +4,8 @@ import json
 
 import pytest
 
-from tests.server.http.test_console import MARKUP, browser, chromium  # noqa: F401
 from tests.support.console import Console
+from tests.support.console_fixtures import MARKUP, browser, chromium  # noqa: F401
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 

@@ -5,8 +5,8 @@ import time
 import pytest
 
 import jjq
-from tests.server.http.test_console import browser, chromium, console, store  # noqa: F401
 from tests.support.console import Console
+from tests.support.console_fixtures import browser, chromium, console, store  # noqa: F401
 
 # ruff: noqa: F811
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]

@@ -7,9 +7,9 @@ import pytest
 import jjq
 from tests.compat.harness import run_cli
 from tests.readers.model import moment
-from tests.server.http.test_console import browser, chromium, console, store  # noqa: F401
 from tests.support.cluster import wait_until
 from tests.support.console import Console
+from tests.support.console_fixtures import browser, chromium, console, store  # noqa: F401
 
 # ruff: noqa: F811
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]

@@ -2,8 +2,8 @@
 
 import pytest
 
-from tests.contract.test_versions import staged
 from tests.readers.model import moment
+from tests.support.versions import staged
 
 
 def pages(front, **query):

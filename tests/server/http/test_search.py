@@ -6,7 +6,7 @@ from decimal import Decimal
 import pytest
 
 from jjq.server.operations import search
-from tests.server.http.test_console import browser, chromium, console  # noqa: F401
+from tests.support.console_fixtures import browser, chromium, console  # noqa: F401
 from tests.support.registry import record, serialized, serving
 
 PRICE = {"type": "bytes", "logicalType": "decimal", "precision": 5, "scale": 2}

@@ -2,8 +2,8 @@
 
 import uuid
 
-from tests.server.kafka.test_groups import Member
 from tests.support.kafka import BY_NAME, batch, fetch_fields, produce_fields, until
+from tests.support.kafka_classic_groups import Member
 from tests.support.kafka_transactions import Transactor
 
 TOPIC, BROKER = 2, 4

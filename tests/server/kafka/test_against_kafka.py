@@ -2,10 +2,8 @@
 
 import contextlib
 import json
-import shutil
 import sys
 from fnmatch import fnmatch
-from pathlib import Path
 
 import pytest
 from confluent_kafka import KafkaException, TopicPartition
@@ -15,55 +13,25 @@ import jjq
 from jjq.server.kafka.codes import Code
 from jjq.server.kafka.configs import APPEND, SUBTRACT
 from tests.bench import kafka as bench
-from tests.bench.kafka.artifacts import SERVER, Missing, fetch
-from tests.bench.kafka.broker import broker as kafka_broker
+from tests.bench.kafka.artifacts import Missing, fetch
 from tests.bench.run import CACHE
 from tests.server.kafka.responses import HARMLESS, Responses
-from tests.server.kafka.test_consumer_groups import INVALID_JOINS
-from tests.server.kafka.test_consumer_groups import Member as ConsumerMember
-from tests.server.kafka.test_groups import Member
 from tests.support.kafka import BY_NAME, WAIT_S, Clients, batch, consume, deliver, records_in, until
 from tests.support.kafka_admin import EVERY_SETTING, Admin
-from tests.support.kafka_tools import QUICK_START, TOOLS, create_topic, downloaded, java_command, output_of
+from tests.support.kafka_classic_groups import Member
+from tests.support.kafka_consumer_groups import INVALID_JOINS
+from tests.support.kafka_consumer_groups import Member as ConsumerMember
+from tests.support.kafka_tools import QUICK_START, TOOLS, create_topic, java_command, output_of
 from tests.support.programs import MissingProgram, cached
+from tests.support.real_kafka import FOREVER, PROGRAMS, build_franz, committed, kafka_address, on_both
 from tests.support.service_fixtures import required
 from tests.support.tables import pass_history
 
+__all__ = ["kafka_address", "on_both"]
+
 pytestmark = pytest.mark.exhaustive
 
-HERE = Path(__file__).parent
 START_MS = 1_700_000_000_000
-FOREVER = {"retention.ms": "-1"}  # Kafka would delete records with old timestamps
-
-
-@pytest.fixture(scope="module")
-def kafka_address(tmp_path_factory):
-    with kafka_broker(tmp_path_factory.mktemp("kafka"), required(downloaded, SERVER)) as address:
-        yield address
-
-
-@pytest.fixture
-def on_both(broker, kafka_address, request):
-    """Run `scenario(clients, topic)` with a new topic of three partitions, and return the common result."""
-
-    def run(scenario):
-        results, topic = [], request.node.name
-        for address in (broker.address, kafka_address):
-            with contextlib.ExitStack() as opened:
-                clients = Clients(address, opened)
-                create_topic(address, topic, 3, **FOREVER)
-                wire = clients.wire()
-                until(lambda wire=wire: not any(wire.fetch(topic, 0, each).error_code for each in range(3)))
-                results.append(scenario(clients, topic))
-        assert results[0] == results[1]
-        return results[0]
-
-    return run
-
-
-def committed(clients, group, topic):
-    asked = [TopicPartition(topic, each) for each in range(3)]
-    return [each.offset for each in clients.consumer(group).committed(asked, WAIT_S)]
 
 
 def test_verifiable_producer_and_consumer(on_both):
@@ -87,13 +55,6 @@ def test_verifiable_producer_and_consumer(on_both):
     assert sum(offsets) == 3000
 
 
-def build_franz(program, package="."):
-    if shutil.which("go") is None:
-        raise MissingProgram("go is not on PATH; run: micromamba install -c conda-forge go")
-    output_of(["go", "build", "-buildvcs=false", "-o", program, package], cwd=HERE / "franz")
-    return program
-
-
 def test_franz_go(on_both, tmp_path):
     program = required(build_franz, tmp_path / "franz")
 
@@ -109,7 +70,7 @@ def test_franz_go(on_both, tmp_path):
 
 
 def test_node_consumer_of_two_topics_reads_each_record_once(on_both, request):
-    command = [required(cached, "node"), HERE / "node_client.cjs", required(cached, "@platformatic/kafka")]
+    command = [required(cached, "node"), PROGRAMS / "node_client.cjs", required(cached, "@platformatic/kafka")]
     names = [request.node.name, "second-of-node"]
 
     def scenario(clients, topic):
@@ -149,7 +110,7 @@ def test_spark_connector(broker, kafka_address, tmp_path):
     addresses = (broker.address, kafka_address)
     for address in addresses:
         create_topic(address, "spark", 3, **FOREVER)
-    command = [sys.executable, HERE / "spark_connector_job.py", tmp_path, "spark", *addresses]
+    command = [sys.executable, PROGRAMS / "spark_connector_job.py", tmp_path, "spark", *addresses]
     output = output_of(command, env=required(spark_environment), cwd=tmp_path)
     ours, kafkas = json.loads(output.splitlines()[-1])
     assert ours == kafkas
@@ -291,7 +252,7 @@ def test_administration(on_both):
 @pytest.mark.timeout(900)
 def test_the_mirror_job_copies_records_from_kafka_and_back(kafka_address, tmp_path):
     def mirror(direction, topic, output):
-        command = [sys.executable, HERE.parents[2] / "spark_jobs" / "mirror.py", direction]
+        command = [sys.executable, PROGRAMS.parents[2] / "spark_jobs" / "mirror.py", direction]
         command += ["--bootstrap-servers", kafka_address, "--store", tmp_path / "store", "--topic", topic]
         command += ["--output", output, "--checkpoint", tmp_path / direction]
         output_of(command, env=required(spark_environment), cwd=tmp_path)

@@ -22,6 +22,7 @@ from tests.support.kafka_tools import (
     java_command,
     running,
 )
+from tests.support.real_kafka import wait_for
 from tests.support.service_fixtures import required
 
 pytestmark = [pytest.mark.exhaustive, pytest.mark.timeout(900)]
@@ -42,14 +43,6 @@ SETTINGS = {
         "min.cleanable.dirty.ratio": "0.01",
     },
 }
-
-
-def wait_for(condition, process, log):
-    """Like `until`, for a slow program, whose output explains a failure."""
-    deadline = time.monotonic() + 3 * WAIT_S
-    while not condition():
-        assert process.poll() is None and time.monotonic() < deadline, log.read_text()[-6000:]  # noqa: PT018
-        time.sleep(0.2)
 
 
 def contents(wire, topic, partition):

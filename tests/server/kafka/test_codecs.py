@@ -7,41 +7,16 @@ import tracemalloc
 
 import pyarrow as pa
 import pytest
-from crc32c import crc32c
-from kafka.record.default_records import DefaultRecordBatchBuilder
 from kafka.record.util import decode_varint
 
 from jjq.server.kafka import messages
 from jjq.server.kafka.codes import Code, KafkaError, ProtocolError
 from jjq.server.kafka.fields import MAX_ELEMENTS
 from jjq.server.kafka.records import Budget, encode_batches
-from tests.support.kafka import BY_NAME, batch, frame, read_batch, records_in
+from tests.support.kafka import batch, read_batch, records_in
+from tests.support.kafka_frames import built, example_frames, mutated, random_records, sealed
 
 CODECS = {"gzip": 1, "snappy": 2, "lz4": 3, "zstd": 4, "xerial": 2}
-
-
-def random_records(chance, count):
-    def data():
-        return chance.choice([None, chance.randbytes(chance.choice([0, 1, 63, 64, 200, 8191, 8192]))])
-
-    def headers():
-        return [(chance.choice(["", "a", "é"]), data()) for _ in range(chance.choice([0, 0, 1, 3]))] or None
-
-    return [
-        (chance.choice([0, 1 << 40, 1 << 41]) + chance.randrange(99), data(), data(), headers()) for _ in range(count)
-    ]
-
-
-def built(records):
-    builder = DefaultRecordBatchBuilder(2, 0, False, -1, -1, -1, 1 << 30)
-    for i, (timestamp, key, value, headers) in enumerate(records):
-        builder.append(i, timestamp, key, value, headers or [])
-    return bytes(builder.build())
-
-
-def sealed(data):
-    """Correct a batch's length and checksum."""
-    return data[:8] + struct.pack(">i", len(data) - 12) + data[12:17] + struct.pack(">I", crc32c(data[21:])) + data[21:]
 
 
 def compressed(data, codec):
@@ -57,15 +32,6 @@ def compressed(data, codec):
 def decoded(data, limit=1 << 30):
     found = read_batch(data, Budget(limit)).listed()
     return list(zip(found.timestamps, found.keys, found.values, found.headers or [None] * len(found.keys), strict=True))
-
-
-def mutated(chance, data):
-    data = bytearray(data)
-    for _ in range(chance.randint(1, 3)):
-        at = chance.randrange(len(data) + 1)
-        new = chance.choice([chance.randbytes(1), b"", b"\xff" * 4, b"\x7f\xff\xff\xff", b"\xff" * 12, b"\0", b"\1"])
-        data[at : at + chance.choice([0, len(new), 1, 10_000])] = new
-    return bytes(data)
 
 
 @pytest.mark.parametrize("count", [1, 2, 70, 200])
@@ -157,21 +123,6 @@ def test_fuzzed_batches_are_refused_or_read_as_kafka_python_does(seed):
                 assert [each[1:] for each in found] == [(r.key, r.value, r.headers or None) for r in expected]
                 accepted += 1
     assert accepted > 50
-
-
-def example(field):
-    """A value for a field in which every array has elements."""
-    if field.is_struct_array():
-        return [{name: example(each) for name, each in field.fields.items() if not each.is_struct()}] * 2
-    if field.is_array():
-        return [example(field.array_of)] * 2
-    return {"string": "t", "bytes": b"xy", "records": batch([b"v"]), "uuid": None}.get(field.type_str, 1)
-
-
-def example_frames():
-    for name, api in BY_NAME.items():
-        fields = {field: example(each) for field, each in api.request.fields.items() if not each.is_struct()}
-        yield from (frame(name, version, **fields)[4:] for version in range(api.min_version, api.max_version + 1))
 
 
 @pytest.mark.slow

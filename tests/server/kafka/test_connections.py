@@ -12,11 +12,11 @@ from jjq.server.auth.tokens import TokenFile
 from jjq.server.kafka import connection
 from jjq.server.kafka.codes import Code
 from jjq.server.settings import tokens_in
-from tests.server.kafka.test_codecs import example_frames, mutated
-from tests.server.kafka.test_groups import Member
 from tests.support.brokers import create_token_secret
 from tests.support.certificates import create_certificates
 from tests.support.kafka import WAIT_S, batch, consume, deliver, fetch_fields, frame, produce_fields
+from tests.support.kafka_classic_groups import Member
+from tests.support.kafka_frames import example_frames, mutated
 
 
 def test_newer_client_is_told_the_versions(broker):

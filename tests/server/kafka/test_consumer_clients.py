@@ -10,10 +10,10 @@ from confluent_kafka.admin import NewPartitions
 
 from tests.bench.kafka.artifacts import SERVER
 from tests.bench.kafka.broker import formatted, listens
-from tests.server.kafka.test_against_kafka import HERE, build_franz, committed
 from tests.support.kafka import Clients, consume, deliver, until
 from tests.support.kafka_tools import QUICK_START, TOOLS, create_topic, downloaded, java_command, output_of, running
 from tests.support.ports import free_port
+from tests.support.real_kafka import PROGRAMS, build_franz, committed
 from tests.support.service_fixtures import required
 
 pytestmark = [pytest.mark.exhaustive, pytest.mark.timeout(900)]
@@ -69,9 +69,9 @@ def test_three_clients_share_a_group_through_joins_growth_a_crash_and_leaves(ser
     log, members, sent = tmp_path / "events", [], []
     java = [*required(java_command, TOOLS), *QUICK_START]
     programs = [
-        [*java, HERE / "GroupMember.java"],
+        [*java, PROGRAMS / "GroupMember.java"],
         [required(build_franz, tmp_path / "franz", "./member")],
-        [sys.executable, HERE / "group_member.py"],
+        [sys.executable, PROGRAMS / "group_member.py"],
     ]
 
     def expect(shares):
@@ -125,7 +125,14 @@ def test_librdkafka_member_follows_a_swap_and_a_new_subscription(serve, monkeypa
 def java_member(broker, log, **properties):
     """Yield a function that lists the values that it has read."""
     options = [f"-D{name}={value}" for name, value in properties.items()]
-    command = [*required(java_command, SERVER), *QUICK_START, *options, HERE / "GroupMember.java", broker.address, "t"]
+    command = [
+        *required(java_command, SERVER),
+        *QUICK_START,
+        *options,
+        PROGRAMS / "GroupMember.java",
+        broker.address,
+        "t",
+    ]
     with log.open("wb") as output, subprocess.Popen(command, stdin=subprocess.PIPE, stdout=output) as process:
         try:
             yield lambda: [line.split()[2] for line in log.read_text().split("\n")[:-1] if " read " in line]

@@ -7,10 +7,10 @@ import pytest
 
 from jjq.server.kafka.codes import Code
 from jjq.server.workers import Workers
-from tests.server.kafka.test_consumer_groups import Member, revoking
-from tests.server.kafka.test_groups import Member as ClassicMember
 from tests.support.brokers import create_token_secret
 from tests.support.kafka import until
+from tests.support.kafka_classic_groups import Member as ClassicMember
+from tests.support.kafka_consumer_groups import Member, revoking
 
 DENIED, WAIT = Code.GROUP_AUTHORIZATION_FAILED, Code.COORDINATOR_LOAD_IN_PROGRESS
 NO_PARTITIONS = b"\0\0" + b"\0\0\0\0" + b"\xff\xff\xff\xff"  # version 0, no topics, no user data

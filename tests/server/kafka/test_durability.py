@@ -13,10 +13,10 @@ from jjq.migration import migrate
 from jjq.recovery import repair
 from jjq.server.operations.internals import internals
 from tests.compat.harness import RELEASES, V0_2
-from tests.server.kafka.test_records import send
 from tests.support.crashes import copy_store, dies
 from tests.support.disk_faults import Failing
 from tests.support.kafka import kafka_serving
+from tests.support.kafka_requests import send
 from tests.support.stores import assert_intact
 
 VALUES = [b"%d" % i for i in range(5)]

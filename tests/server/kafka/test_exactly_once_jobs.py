@@ -10,13 +10,13 @@ import pytest
 
 import jjq
 from jjq.server.kafka import offsets
-from tests.server.kafka.test_applications import wait_for
-from tests.server.kafka.test_debezium import WORKER, configure
 from tests.support.brokers import serving
 from tests.support.kafka import until
+from tests.support.kafka_connect import WORKER, configure
 from tests.support.kafka_tools import CONNECT, FILE_CONNECTORS, FLINK, QUICK_START, STREAMS, java_command, running
 from tests.support.kafka_transactions import Transactor
 from tests.support.ports import free_port
+from tests.support.real_kafka import wait_for
 from tests.support.service_fixtures import required
 from tests.support.stores import assert_intact
 

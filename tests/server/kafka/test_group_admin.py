@@ -8,9 +8,9 @@ import pytest
 
 import jjq
 from jjq.cli import main
-from tests.server.kafka.test_groups import Member
 from tests.support.brokers import create_token_secret
 from tests.support.kafka import until
+from tests.support.kafka_classic_groups import Member
 
 
 def assignment(*partitions):

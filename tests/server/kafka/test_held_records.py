@@ -1,7 +1,6 @@
 """Held records stay committable through changes of their topic, failures, maintenance and moves of the store."""
 
 import itertools
-import json
 import re
 import shlex
 import subprocess
@@ -10,7 +9,6 @@ import tracemalloc
 from concurrent.futures import ThreadPoolExecutor
 
 import httpx
-import pyarrow as pa
 import pytest
 
 import jjq
@@ -28,33 +26,13 @@ from tests.support import services
 from tests.support.brokers import create_token_secret
 from tests.support.crashes import copy_store, dies
 from tests.support.kafka import kafka_serving, until
+from tests.support.kafka_requests import SCHEMA, column, holding, rows
 from tests.support.kafka_transactions import Transactor, listed, stable_offset
 from tests.support.ports import free_port
 from tests.support.proxy import proxy
 from tests.support.service_fixtures import required
 from tests.support.shared import Shared
 from tests.support.stores import assert_intact
-
-SCHEMA = pa.schema([("id", pa.int32()), ("name", pa.string())])
-
-
-def rows(*ids):
-    return [json.dumps({"id": number, "name": f"n{number}"}).encode() for number in ids]
-
-
-def column(store, name="id"):
-    return store.topic("t").read().read_all()[name].to_pylist()
-
-
-def holding(broker):
-    """A transaction with the rows 3 and 4 for a topic that has 1 and 2, and an offset in another topic."""
-    broker.store.create_topic("in")
-    broker.store.create_topic("t", schema=SCHEMA, partitions=2).push_many([{"id": 1}, {"id": 2}], partition=0)
-    job = Transactor.started(broker.wire())
-    job.write("t", rows(3))
-    job.write("t", rows(4), 1)
-    assert job.hold_offset("g", "in", 7) == 0
-    return job
 
 
 def replace_topic(store, **definition):

@@ -16,8 +16,8 @@ from jjq.server.kafka.session import Session
 from jjq.server.kafka.state import Client
 from jjq.server.memory import RequestMemory
 from jjq.system import files
-from tests.server.kafka.test_codecs import sealed
 from tests.support.kafka import batch, frame, produce_fields, records_in, until
+from tests.support.kafka_frames import sealed
 
 ROWS = 120
 HEADER_BYTES = 61

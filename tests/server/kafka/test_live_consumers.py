@@ -22,11 +22,10 @@ from jjq.server.kafka.codes import Code
 from jjq.storage.following import followers
 from jjq.system import files, notification
 from tests.compat.harness import V0_7, environment
-from tests.server.kafka.test_swaps import begin_lineage
 from tests.support.costs import counting
-from tests.support.kafka import batch, produce_fields, records_in, until
+from tests.support.kafka import batch, produce_fields, until
+from tests.support.kafka_requests import LONG_MS, Consumer, begin_lineage
 
-LONG_MS = 60_000
 PROGRAM = """
 import sys, time, jjq, pyarrow as pa
 for line in sys.stdin:
@@ -67,36 +66,6 @@ def own(each_broker):
 def _without_notify(monkeypatch):
     """PostgreSQL's notifications are lost, and no periodic check makes up for it."""
     monkeypatch.setattr(Notifications, "add", lambda self, _: setattr(self, "poll_s", 3600))
-
-
-class Consumer:
-    """A Kafka connection at the end of the topic `t`, whose next fetch takes the live path."""
-
-    def __init__(self, broker, wire=None):
-        self.wire = wire or broker.wire()
-        self.offsets = {each.partition: each.end for each in broker.store.topic("t").offsets()}
-        assert self.fetch() + self.fetch() == []
-
-    def send(self, wait_ms):
-        asked = [{"partition": p, "fetch_offset": at, "partition_max_bytes": 1 << 20} for p, at in self.offsets.items()]
-        self.wire.send("Fetch", max_wait_ms=wait_ms, min_bytes=1, topics=[{"topic": "t", "partitions": asked}])
-
-    def records(self):
-        found = []
-        for reply in self.wire.receive().responses[0].partitions:
-            found += [Code(reply.error_code)] if reply.error_code else []
-            for each in records_in(reply.records or b""):
-                assert each.offset == self.offsets[reply.partition_index]
-                self.offsets[reply.partition_index] += 1
-                found.append((each.timestamp, each.timestamp_type, each.key, each.headers, each.value))
-        return found
-
-    def values(self):
-        return [each if isinstance(each, Code) else each[-1] for each in self.records()]
-
-    def fetch(self, wait_ms=5):
-        self.send(wait_ms)
-        return self.values()
 
 
 def create(store, partitions=1, first=b"first", **settings):

@@ -12,8 +12,8 @@ import pytest
 from jjq.columns.headers import headers_array
 from jjq.server.kafka import record_arrays, records
 from jjq.server.kafka.codes import Code, KafkaError
-from tests.server.kafka.test_codecs import built, mutated, random_records, sealed
 from tests.support.kafka import batch, read_batch, records_in
+from tests.support.kafka_frames import built, mutated, random_records, sealed
 from tests.support.tiers import by_tier
 
 LARGE = 2 * records.ARRAY_ROWS

@@ -7,16 +7,10 @@ import pytest
 
 from jjq.server.kafka.codes import Code
 from jjq.server.kafka.epochs import MAX_HOLD_S
-from tests.server.kafka.test_groups import Member
 from tests.support.kafka import batch, fetch_fields, produce_fields, records_in, until
+from tests.support.kafka_classic_groups import Member
+from tests.support.kafka_requests import end_of_epoch, send
 from tests.support.shared import LARGE
-
-PRODUCER = (1 << 62) - (1 << 23)  # its encoded ID ends in a zero byte
-
-
-def send(wire, sequence, values, epoch=0, producer=PRODUCER, topic="t"):
-    reply = wire.produce(topic, batch(values, producer=(producer, epoch, sequence)))
-    return reply.error_code or ("at", reply.base_offset)
 
 
 @pytest.mark.parametrize("value", [b"v", LARGE], ids=["small", "large"])
@@ -219,11 +213,6 @@ def test_removed_records_are_out_of_range(broker):
     topic.empty()
     reply = broker.wire().fetch("t", 1)
     assert (reply.error_code, reply.log_start_offset) == (Code.OFFSET_OUT_OF_RANGE, 2)
-
-
-def end_of_epoch(wire, epoch):
-    asked = [{"topic": "t", "partitions": [{"partition": 0, "leader_epoch": epoch}]}]
-    return wire.call("OffsetForLeaderEpoch", topics=asked).topics[0].partitions[0].end_offset
 
 
 def test_recreated_topic_is_noticed_with_and_without_epochs(cluster):

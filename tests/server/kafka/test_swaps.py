@@ -1,25 +1,14 @@
 """Kafka's producers and consumers across overwrites, reverts, renames and restores."""
 
 import time
-from dataclasses import replace
 
 import kafka
 import pytest
 
-from jjq.catalog.rows import start_lineage, update_partition
 from jjq.model import GroupOffset
 from jjq.server.kafka.codes import Code
-from tests.server.kafka.test_records import end_of_epoch, send
-from tests.server.kafka.test_topic_ids import ids
 from tests.support.kafka import deliver, fetch_fields, poll, records_in, until
-
-
-def begin_lineage(store, number, offset):
-    """Does what a reboot, repair or restore does to the catalog."""
-    topic, catalog = store.alter_topic("t", comment="closes the active file"), store.context.catalog
-    row = replace(catalog.partition(topic.id, 0), lineage=number - 1)
-    with catalog.driver.write(durable=False) as tx:
-        update_partition(tx, start_lineage(tx, row, offset))
+from tests.support.kafka_requests import begin_lineage, end_of_epoch, ids, send
 
 
 def test_idempotent_producer_continues_after_a_revert(cluster):

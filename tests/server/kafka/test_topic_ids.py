@@ -15,13 +15,10 @@ from tests.bench.kafka.artifacts import SERVER
 from tests.compat import harness
 from tests.support.brokers import create_token_secret
 from tests.support.kafka import Clients, consume, deliver, until
+from tests.support.kafka_requests import ids
 from tests.support.kafka_tools import QUICK_START, java_command
 from tests.support.ports import free_port
 from tests.support.service_fixtures import required
-
-
-def ids(wire, version=None):
-    return {each.name: each.topic_id for each in wire.call("Metadata", version, topics=None).topics}
 
 
 def by_id(wire, topic_id, name=None):

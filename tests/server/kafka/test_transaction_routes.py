@@ -2,8 +2,8 @@
 
 import httpx
 
-from tests.server.kafka.test_held_records import column, holding
 from tests.support.brokers import create_token_secret
+from tests.support.kafka_requests import column, holding
 
 
 def test_abort_over_http_needs_admin_permission_on_the_held_topics(serve, tmp_path):

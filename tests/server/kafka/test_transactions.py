@@ -12,11 +12,11 @@ from confluent_kafka import KafkaError, KafkaException
 from jjq.engine.transactions.held import HeldTransactions
 from jjq.server.kafka.codes import Code
 from jjq.server.kafka.transactions import coordinator, retries
-from tests.server.kafka.test_consumer_groups import revoking
-from tests.server.kafka.test_groups import Member
 from tests.support.brokers import create_token_secret
 from tests.support.costs import WIDTHS, counting
 from tests.support.kafka import WAIT_S, batch, consume, deliver, until
+from tests.support.kafka_classic_groups import Member
+from tests.support.kafka_consumer_groups import revoking
 from tests.support.kafka_transactions import Transactor, latest_offset, listed, producers_of, settled, stable_offset
 
 UNSTABLE = Code.UNSTABLE_OFFSET_COMMIT, -1

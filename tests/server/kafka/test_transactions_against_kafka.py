@@ -3,10 +3,10 @@
 import pytest
 
 from jjq.server.kafka.codes import Code
-from tests.server.kafka.test_against_kafka import kafka_address, on_both  # noqa: F401 - fixtures
-from tests.server.kafka.test_groups import Member
 from tests.support.kafka import consume, until
+from tests.support.kafka_classic_groups import Member
 from tests.support.kafka_transactions import Transactor, latest_offset, listed, producers_of, settled, stable_offset
+from tests.support.real_kafka import kafka_address, on_both  # noqa: F401 - fixtures
 
 pytestmark = pytest.mark.exhaustive
 

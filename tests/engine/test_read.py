@@ -81,11 +81,12 @@ def test_batches_of_several_parts_come_in_order(store):
 def test_a_wait_ends_early(store, how, event):
     wanted = [Wanted(store.create_topic(name, partitions=2), 1, 0, 0) for name in "ab"]
 
+    def attempt(wait):
+        parts = reading.poll(wanted, 1 << 20, wait)
+        return parts if wait.is_last or any(each.has_news() for each in parts) else []
+
     async def wait_async():
-        while True:
-            parts = reading.poll(wanted, 1 << 20)
-            if any(each.has_news() for each in parts) or not await reading.wait_async():
-                return parts
+        return attempt(reading.next_attempt()) or await reading.until_in_thread(attempt)
 
     with WaitingRead(store.context, 3600) as reading:
         act = {

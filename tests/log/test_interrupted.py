@@ -26,9 +26,10 @@ from jjq.directory.log.active import ActiveFile
 from jjq.directory.log.partition import PartitionLog
 from jjq.format.sealed import SealedWriter
 from jjq.format.stream import StreamReader
+from jjq.storage.following.waiting import wait_for_records
 from jjq.storage.stage_writer import PartitionWriter
 from jjq.system import files, notification
-from jjq.system.notification import Listener, wait_for
+from jjq.system.notification import Listener
 from tests.support.stores import roll
 from tests.support.tracing import raise_at_line, traced
 
@@ -340,14 +341,14 @@ def test_kernel_notifications_are_still_read_after_an_interrupt(
     bell = tmp_path / "bell"
     bell.touch()
     listener = Listener(lambda: [bell])
-    assert wait_for(lambda: None, 0.001, listener) is None
+    assert wait_for_records(lambda _: None, 0.001, listener) is None
     watcher = notification._get_watcher()
     assert watcher is not None
     interrupted = 0
     for code, line in places(notification._Watcher._leave):
         other = None if led else object()
         watcher._reader_token = other
-        interrupted += is_interrupted(lambda: wait_for(lambda: None, 0.001, listener), code, line)
+        interrupted += is_interrupted(lambda: wait_for_records(lambda _: None, 0.001, listener), code, line)
         assert watcher._reader_token is other
         assert not watcher._waiters
         watcher._reader_token = None

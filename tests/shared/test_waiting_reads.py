@@ -47,7 +47,7 @@ def test_idle_reads_share_one_statement(shared, monkeypatch):
     readings = [WaitingRead(store.context, 3600) for _ in wanted]
     with counting() as costs:
         for reading, each in zip(readings, wanted, strict=True):
-            assert not reading.poll([each], 1 << 20)[0].has_news()
+            assert not reading.poll([each], 1 << 20, reading.next_attempt())[0].has_news()
         assert costs.round_trips == 0
         for reading, each in zip(readings, wanted, strict=True):
             reading.stop()

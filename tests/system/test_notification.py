@@ -15,8 +15,9 @@ from pathlib import Path
 
 import pytest
 
+from jjq.storage.following.waiting import wait_for_records
 from jjq.system import notification
-from jjq.system.notification import Listener, wait_for
+from jjq.system.notification import Listener
 
 
 @pytest.fixture
@@ -35,12 +36,12 @@ def test_wait_checks_again_when_woken_and_returns_the_result(bell: Path) -> None
         listener.wake()  # simulates a write just after this check
         return "found" if len(looks) == 4 else None
 
-    assert wait_for(look, None, listener) == "found"
+    assert wait_for_records(lambda _: look(), None, listener) == "found"
 
 
 def test_zero_timeout_checks_once() -> None:
     looks: list[int] = []
-    assert wait_for(lambda: looks.append(1), 0, Listener(lambda: None)) is None
+    assert wait_for_records(lambda _: looks.append(1), 0, Listener(lambda: None)) is None
     assert len(looks) == 1
 
 
@@ -59,7 +60,7 @@ def alone(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 def test_wait_is_not_a_busy_loop(bell: Path, watched: bool, most: int) -> None:
     # Without a watch: 14 pauses that grow to 20 ms, then 0.3 s of 20 ms pauses.
     looks: list[int] = []
-    assert wait_for(lambda: looks.append(1), 0.3, Listener(lambda: [bell] if watched else None)) is None
+    assert wait_for_records(lambda _: looks.append(1), 0.3, Listener(lambda: [bell] if watched else None)) is None
     assert len(looks) <= most
 
 
@@ -141,7 +142,7 @@ def test_remaining_waiters_are_woken_after_the_reading_thread_leaves(
 
     def wait(number: int, seconds: float) -> None:
         """Wait for this listener's own notification. Notifications for others may also wake it."""
-        found = wait_for(lambda: bells[number].stat().st_size, seconds, listeners[number])
+        found = wait_for_records(lambda _: bells[number].stat().st_size, seconds, listeners[number])
         ended.put((number, bool(found)))
 
     watcher, pause = notification._get_watcher(), threading.Event()

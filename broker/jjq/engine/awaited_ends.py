@@ -33,7 +33,11 @@ class _Followed:
             row = self._context.topic_row(topic_id)
             check_named(topic_id, row.name)
             self.topics[topic_id] = open_topic(self._context, row)
-        return any(part.offsets.end != part.wanted.offset for part in parts)
+        return _have_moved(parts)
+
+
+def _have_moved(parts: Sequence[Part]) -> bool:
+    return any(part.offsets.end != part.wanted.offset for part in parts)
 
 
 class AwaitedEnds:
@@ -52,10 +56,7 @@ class AwaitedEnds:
         followed.listener.arm()
         wanted = [Wanted(followed.topics[topic_id], partition, end, rows=0) for topic_id, partition, end in ends]
         with WaitingRead(self._context, seconds) as waiting:
-            while not followed.has_moved(waiting.poll(wanted, 1)):
-                if not waiting.wait():
-                    return False
-        return True
+            return _have_moved(waiting.parts(wanted, 1, followed.has_moved))
 
     def release_unused(self) -> None:
         for partitions, followed in self._followed.copy().items():

@@ -8,14 +8,13 @@ A shared store answers for all positions in two statements. A directory does not
 waits gets the ends of followed partitions, and their newest records, from memory.
 
 Reads of ranges and tables are scans, in `scans/`. Consumers that have caught up may also bypass this module: they
-take batches from `storage/following/` if `is_readable` allows it, and return here after anything unusual.
+take batches from `Followers.unread`, and return here after anything unusual.
 """
 
 from __future__ import annotations
 
 import contextlib
 import itertools
-import time
 from collections.abc import Callable, Iterator, Sequence
 from typing import Literal, NamedTuple, Self, TypeVar
 
@@ -33,14 +32,13 @@ from jjq.model import PartitionOffsets, Slice, TableSnapshot, is_replaced
 from jjq.storage.cache import SegmentPins
 from jjq.storage.context import Context
 from jjq.storage.contracts import OffsetRange
-from jjq.storage.following.follower import Tail, Wait
+from jjq.storage.following.follower import Unread, Wait
+from jjq.storage.following.waiting import Waiting
 from jjq.storage.many_topics import fetch_streams, pin_readers
 from jjq.storage.reader import LogReader
-from jjq.system.notification import Listener
 
 MAX_ROWS = 64 << 10
-_LONGEST_SLEEP_S = 5.0  # with notifications
-_POLL_S = 0.05  # without them
+_POLL_S = 0.05  # without notifications
 
 Result = TypeVar("Result")
 
@@ -267,9 +265,9 @@ class LivePart(Part):
     __slots__ = ("recent",)
     is_live = True
 
-    def __init__(self, wanted: Wanted, tail: Tail) -> None:
+    def __init__(self, wanted: Wanted, unread: Unread) -> None:
         super().__init__(wanted)
-        self._offsets, self._name, self.recent = tail.offsets, tail.name, tail.after(wanted.offset) or ()
+        self._offsets, self._name, self.recent = unread.offsets, wanted.topic.name, unread.batches
 
     def batches(
         self,
@@ -287,13 +285,6 @@ class LivePart(Part):
             if batch.base < stop and rows
         )
         return self._taken(None, rebatch(pieces, self.max_bytes), None)
-
-
-def is_readable(tail: Tail, topic: Topic, lineage: int | None) -> bool:
-    """Whether a handle may read a follower's records. A planned read deals with a new name, lineage or schema."""
-    row = topic.row
-    is_known = not tail.batches or tail.batches[-1].version <= row.schema_version
-    return is_known and tail.name == row.name and lineage in (None, tail.offsets.lineage)
 
 
 def rewound(topic: Topic, partition: int, offset: int, resume: int) -> Loss:
@@ -341,13 +332,9 @@ def read(
 
 
 def _live_parts(wanted: Sequence[Wanted], wait: Wait) -> dict[int, Part]:
-    positions = [(each.topic.id, each.partition, each.offset) for each in wanted]
-    tails = context_of(wanted[0].topic).followers.poll(positions, wait) if wanted else ()
-    return {
-        number: LivePart(each, tail)
-        for number, (each, tail) in enumerate(zip(wanted, tails, strict=True))
-        if tail is not None and is_readable(tail, each.topic, each.lineage)
-    }
+    positions = [(each.topic.row, each.partition, each.offset, each.lineage) for each in wanted]
+    found = context_of(wanted[0].topic).followers.unread(positions, wait) if wanted else ()
+    return {number: LivePart(wanted[number], unread) for number, unread in enumerate(found) if unread is not None}
 
 
 def _range(wanted: Wanted) -> OffsetRange:
@@ -371,70 +358,40 @@ def batches_of(parts: Sequence[Part], metadata: Sequence[str]) -> Iterator[Itera
     return overlapped(start, parts) if archived > 1 else map(start, parts)
 
 
-class WaitingRead:
-    """Repeats `read` for up to `seconds`, whenever one of its partitions may have changed. Close it afterwards.
+def _have_news(parts: Sequence[Part]) -> bool:
+    return any(part.has_news() for part in parts)
 
-    Use `parts`, or call `poll` until it has enough or `wait` returns False. The last poll sees every write that was
-    acknowledged before the wait began. The partitions are followed from the first `wait` on. To keep them followed
-    between reads, hold an armed listener for them.
+
+class WaitingRead(Waiting):
+    """A wait whose attempts call `poll`. It listens to the partitions of the latest poll. Close it afterwards.
+
+    The partitions are followed once a poll has found nothing. To keep them followed between reads, hold an armed
+    listener for them.
     """
 
     def __init__(self, context: Context, seconds: float) -> None:
-        self._context, self._began = context, time.monotonic()
-        self._deadline = self._began + seconds
-        self._waits, self._is_over = seconds > 0, False
-        self._wanted: Sequence[Wanted] = ()
-        self._listener: Listener | None = None
-        self._armed = 0
+        wanted = self._wanted = list[Wanted]()
+        listener = context.listen_to(lambda: [(each.topic.id, each.partition) for each in wanted])
+        super().__init__(listener, seconds, _POLL_S)
+        self._waits = seconds > 0
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *_: object) -> None:
-        if self._listener is not None:
-            self._listener.close()
+        self._listener.close()
 
-    def parts(self, wanted: Sequence[Wanted], max_bytes: int) -> list[Part]:
-        """Returns as soon as any part has news, and otherwise at the end of the wait."""
-        while True:
-            parts = self.poll(wanted, max_bytes)
-            if any(each.has_news() for each in parts) or not self.wait():
-                return parts
+    def parts(
+        self, wanted: Sequence[Wanted], max_bytes: int, suffice: Callable[[list[Part]], bool] = _have_news
+    ) -> list[Part]:
+        """Returns as soon as the parts `suffice`, and otherwise at the end of the wait."""
 
-    def poll(self, wanted: Sequence[Wanted], max_bytes: int) -> list[Part]:
-        self._wanted = wanted
-        if self._listener is not None:
-            self._armed = self._listener.arm()
-        self._is_over = time.monotonic() >= self._deadline
-        return read(wanted, max_bytes, wait=Wait(self._began, self._is_over) if self._waits else None)
+        def attempt(wait: Wait) -> list[Part]:
+            parts = self.poll(wanted, max_bytes, wait)
+            return parts if suffice(parts) or wait.is_last else []
 
-    def wait(self) -> bool:
-        """Sleeps until the next poll is due. Returns False if the last one has been made."""
-        if sleep := self._next_sleep():
-            sleep[0].sleep(self._armed, sleep[1])
-        return not self._is_over
+        return self.until(attempt) if self.left_s else attempt(self.next_attempt())
 
-    async def wait_async(self, longest_s: float = _LONGEST_SLEEP_S) -> bool:
-        """The form of `wait` that occupies no thread. It sleeps for at most `longest_s`."""
-        if sleep := self._next_sleep():
-            await sleep[0].sleep_async(self._armed, min(longest_s, sleep[1]))
-        return not self._is_over
-
-    def _next_sleep(self) -> tuple[Listener, float] | None:
-        if self._is_over:
-            return None
-        if self._listener is None:  # only now, because most reads never wait; it must be armed before a sleep
-            self._listener = self._context.listen_to(lambda: [(each.topic.id, each.partition) for each in self._wanted])
-            return None
-        longest = _LONGEST_SLEEP_S if self._listener.is_notified else _POLL_S
-        return self._listener, min(longest, self.left_s)
-
-    @property
-    def left_s(self) -> float:
-        return max(0.0, self._deadline - time.monotonic())
-
-    def stop(self) -> None:
-        """Makes the next poll the last. Any thread may call it."""
-        self._deadline = self._began
-        if self._listener is not None:
-            self._listener.wake()
+    def poll(self, wanted: Sequence[Wanted], max_bytes: int, wait: Wait) -> list[Part]:
+        self._wanted[:] = wanted
+        return read(wanted, max_bytes, wait=wait if self._waits else None)

@@ -14,9 +14,8 @@ import time
 import weakref
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
-from jjq.base.backoff import Backoff
 from jjq.base.clock import monotonic
 from jjq.base.forks import register_at_fork
 from jjq.base.interrupts import despite_interrupts
@@ -25,15 +24,10 @@ from jjq.system.platform import Inotify
 if TYPE_CHECKING:
     import asyncio
 
-Found = TypeVar("Found")
 
 # Poll occasionally even with inotify, in case an event is lost. Each poll costs about 0.15 ms of CPU.
 _SAFETY_S = 5.0
-_FIRST_PAUSE_S = 0.0005
-_LONGEST_PAUSE_S = 0.02
-_GROWTH = 1.3
 _DAY_S = 86_400.0
-_SHARE = 20  # a pause is at least this many times as long as the poll before it
 
 
 class _Watcher:
@@ -393,60 +387,6 @@ class Listener:
             self._watches.clear()
         self.wake()
         self.on_close(self)
-
-
-def wait_for(
-    check: Callable[[], Found | None],
-    timeout: float | None,
-    listener: Listener,
-    longest: Callable[[], float] = lambda: _SAFETY_S,
-) -> Found | None:
-    """Call `check` until it returns a true value or `timeout` seconds pass. A timeout of None waits forever.
-
-    `check` runs between arming and sleeping, so no wake-up is lost. `longest` limits each sleep, for conditions that no
-    file write signals, such as a deadline.
-    """
-    found = check()
-    if found or timeout == 0:
-        return found or None
-    deadline = None if timeout is None else time.monotonic() + timeout
-    backoff = Backoff(_FIRST_PAUSE_S, _LONGEST_PAUSE_S, _GROWTH)
-    armed = listener.arm()
-    while True:
-        began = time.monotonic()
-        found = check()
-        if found:
-            return found
-        now = time.monotonic()
-        left = None if deadline is None else deadline - now
-        if left is not None and left <= 0:
-            return None
-        is_notified = listener.is_notified
-        rest = min(longest(), _SAFETY_S if is_notified else max(backoff.next(), _SHARE * (now - began)))
-        woken = listener.sleep(armed, rest if left is None else min(rest, left))
-        # Poll before rearming, which costs as much and is usually unnecessary.
-        if woken and (found := check()):
-            return found
-        armed = listener.arm()
-
-
-async def until_found(
-    check: Callable[[], object], listener: Listener, longest: Callable[[], float] = lambda: _SAFETY_S
-) -> None:
-    """The asynchronous form of `wait_for`, without a timeout. `check` runs in the loop's executor.
-
-    Cancellation does not stop a running `check`, so it must keep its result available for the next call.
-    """
-    import asyncio
-
-    backoff = Backoff(_FIRST_PAUSE_S, _LONGEST_PAUSE_S, _GROWTH)
-
-    def arm_and_check() -> int | None:
-        armed = listener.arm()
-        return None if check() else armed
-
-    while (armed := await asyncio.to_thread(arm_and_check)) is not None:
-        await listener.sleep_async(armed, min(longest(), _SAFETY_S if listener.is_notified else backoff.next()))
 
 
 def _after_fork_in_child() -> None:

@@ -45,11 +45,14 @@ def test_disconnected_client_consumes_nothing_more(store: jjq.Store) -> None:
             store.topic("t").push(b"x")  # no watched file signals this push
             asked.left.set()
 
-        def longest() -> float:  # called just before the poll sleeps
-            loop.call_soon(leave)
-            return 60.0
+        listener = store.engine.listen(list)
 
-        return await poll_listener(asked, store.engine.listen(list), subscriber.pop, 60.0, longest)  # type: ignore[arg-type]
+        async def leave_and_sleep(armed, _, sleep=listener.sleep_async):
+            loop.call_soon(leave)
+            await sleep(armed, 60.0)
+
+        listener.sleep_async = leave_and_sleep
+        return await poll_listener(asked, listener, subscriber.pop, 60.0)  # type: ignore[arg-type]
 
     assert asyncio.run(ask()) is None
     with contextlib.closing(subscriber):

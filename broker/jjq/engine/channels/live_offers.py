@@ -11,7 +11,7 @@ from jjq.columns.records import bytes_of
 from jjq.engine.channels.lookahead import key_hash
 from jjq.engine.consume.live import live_records
 from jjq.model import Record
-from jjq.storage.following.follower import Tail
+from jjq.storage.following.follower import Unread
 
 _SURPLUS_ROWS = 16  # decoding this many unwanted records costs no more than buffering them
 
@@ -26,11 +26,11 @@ class LiveOffer(NamedTuple):
         return [self.offered[offset - self.offer.start] for offset in lease.offsets()]
 
 
-def live_offer(topic: Topic, tail: Tail, start: int, want: int, *, shared: bool) -> LiveOffer | None:
+def live_offer(topic: Topic, unread: Unread, start: int, want: int, *, shared: bool) -> LiveOffer | None:
     """About `want` records from `start` on, or None if they are in a much larger batch, which is better read ahead."""
-    partition, size = tail.offsets.partition, 0
+    partition, size = unread.offsets.partition, 0
     records: list[Record] = []
-    for batch in tail.after(start) or ():
+    for batch in unread.batches:
         if len(records) >= want:
             break
         if batch.end - batch.base > want + _SURPLUS_ROWS:
@@ -42,7 +42,7 @@ def live_offer(topic: Topic, tail: Tail, start: int, want: int, *, shared: bool)
         partition,
         start,
         start + len(records),
-        tail.offsets.lineage,
+        unread.offsets.lineage,
         {record.offset: due for record in records if record.headers and (due := deferred_until(record.headers))},
         lambda offset: key_hash(records[offset - start].key),
         lambda offset: bytes_of(records[offset - start]),

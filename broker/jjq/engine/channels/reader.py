@@ -15,7 +15,7 @@ from jjq.catalog.leases import Address, Grant, Lease, Mark, Offer, Place
 from jjq.columns.records import bytes_of, to_records
 from jjq.engine.channels.live_offers import LiveOffer, live_offer
 from jjq.engine.channels.lookahead import Lookahead, rows_at
-from jjq.engine.read import Loss, Part, is_readable, read
+from jjq.engine.read import Loss, Part, read
 from jjq.engine.redaction_state import RedactionWatch
 from jjq.engine.topic_log import context_of, log_reader
 from jjq.errors import ChannelNotFound, JjqError, ObjectStoreUnavailable, StoreClosed, StoreError, TopicDeleted
@@ -85,18 +85,18 @@ class ChannelReader:
         self._live, self._ends = {}, None
         if self._is_ahead():
             return None
-        topic, topic_id, places = self._topic, self._topic.id, self._places
+        topic, row, places = self._topic, self._topic.row, self._places
         order = [*range(self._first, len(places)), *range(self._first)]
-        tails = self._followers.poll([(topic_id, partition, places[partition][0]) for partition in order], wait)
+        followed = self._followers.unread([(row, partition, *places[partition]) for partition in order], wait)
         want = max(want, _ORDERED_ROWS) if self._channel.ordered else want
         found, ends = {}, {}
-        for partition, tail in zip(order, tails, strict=True):
+        for partition, unread in zip(order, followed, strict=True):
             offset, lineage = places[partition]
-            if tail is None or not is_readable(tail, topic, lineage):
+            if unread is None:
                 return None
-            ends[partition] = tail.offsets.end, lineage
-            if offset < tail.offsets.end and want > 0:
-                if (live := live_offer(topic, tail, offset, want, shared=shared)) is None:
+            ends[partition] = unread.offsets.end, lineage
+            if unread.batches and want > 0:
+                if (live := live_offer(topic, unread, offset, want, shared=shared)) is None:
                     return None
                 found[partition], want = live, want - len(live.offered)
         if self._has_buffers:

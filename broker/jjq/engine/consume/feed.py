@@ -16,9 +16,8 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from jjq.api.topic import Topic
 from jjq.base.checks import MAX_INT
 from jjq.columns.records import bytes_of
-from jjq.engine.consume.live import LiveRecords, live_records, wait_for_records
+from jjq.engine.consume.live import LiveRecords, live_records
 from jjq.engine.consume.windows import DECODE_ROWS, Window, WindowReader
-from jjq.engine.read import is_readable
 from jjq.engine.redaction_state import RedactionWatch
 from jjq.engine.topic_log import context_of, log_reader
 from jjq.errors import DamagedSegment, DataLoss, JjqError, StoreError
@@ -27,6 +26,7 @@ from jjq.storage.cache import SegmentPins
 from jjq.storage.context import Context
 from jjq.storage.contracts import OffsetRange
 from jjq.storage.following.follower import Wait
+from jjq.storage.following.waiting import wait_for_records
 from jjq.system.notification import dispatch_all
 
 _LARGE_BYTES = 32 << 20  # the most to keep of decoded records that did not fit in a take
@@ -188,16 +188,18 @@ class Feed:
             if self.recheck_s:  # a refresh costs no more
                 return False
             dispatch_all()  # a busy consumer never sleeps, which is when notifications are read
-        tails = self._context.followers.poll([(row.id, window.partition, window.offset) for window in empty], wait)
-        for window, tail in zip(empty, tails, strict=True):
-            if tail is None or tail.partitions != row.partitions or not is_readable(tail, topic, window.lineage):
+        positions = [(row, window.partition, window.offset, window.lineage) for window in empty]
+        for window, unread in zip(
+            empty, self._context.followers.unread(positions, wait, whole_topic=True), strict=True
+        ):
+            if unread is None:
                 is_quiet = False
                 continue
             self._live.add(window.partition)
-            if window.offset != tail.offsets.end:
+            if unread.batches:
                 found = [
                     live_records(topic, window.partition, batch, self._columns, shared=self._shared)
-                    for batch in tail.after(window.offset) or ()
+                    for batch in unread.batches
                 ]
                 self._reader.fill_with(window, found)
                 self._newest, is_quiet = found[-1], False

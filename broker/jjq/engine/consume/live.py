@@ -1,21 +1,15 @@
-"""For consumers that take `Record` objects: waiting at the end of a log, and decoding a follower's batches."""
+"""Decodes a follower's batches for consumers that take `Record` objects."""
 
 from __future__ import annotations
 
 import threading
-import time
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Hashable, Sequence
 from itertools import repeat
-from typing import TypeVar
 
 from jjq.api.topic import Topic
 from jjq.columns.records import METADATA, bytes_of, plain_records, to_records
 from jjq.model import Record
-from jjq.storage.following.follower import Wait
 from jjq.storage.following.recent import RecentBatch
-from jjq.system.notification import Listener, safety_s, until_found, wait_for
-
-Found = TypeVar("Found")
 
 
 class LiveRecords(list[Record]):
@@ -45,24 +39,3 @@ def live_records(
         return decode()
     with batch.forms.setdefault("decoding", threading.Lock()):
         return batch.form(("records", topic.schema_version), decode)
-
-
-def wait_for_records(
-    attempt: Callable[[Wait | None], Found | None],
-    timeout: float | None,
-    listener: Listener,
-    longest: Callable[[], float] = safety_s,
-) -> Found | None:
-    """`wait_for`, for an attempt that can use the listener's followers. With a timeout of 0, it gets no `Wait`."""
-    if timeout == 0:
-        return attempt(None) or None
-    wait = Wait(time.monotonic())
-    return wait_for(lambda: attempt(wait), timeout, listener, longest) or attempt(Wait(wait.began, True)) or None
-
-
-async def until_records(
-    attempt: Callable[[Wait], object], listener: Listener, longest: Callable[[], float] = safety_s
-) -> None:
-    """`until_found`, for an attempt that can use the listener's followers."""
-    wait = Wait(time.monotonic())
-    await until_found(lambda: attempt(wait), listener, longest)

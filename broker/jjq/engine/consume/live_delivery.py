@@ -6,16 +6,17 @@ reply may be lost. Anything unusual ends live delivery, and the consumer continu
 
 from __future__ import annotations
 
-import functools
-import time
-
 from jjq.api.consume.subscriber import Credit
 from jjq.api.topic import Topic
 from jjq.engine.consume.live import LiveRecords, live_records
-from jjq.engine.read import is_readable
 from jjq.storage.following.follower import Wait
 from jjq.storage.following.followers import Followers
+from jjq.storage.following.waiting import Waiting
 from jjq.system.notification import Listener
+
+
+class _Ended(Exception):
+    """The consumer needs an ordinary read."""
 
 
 def take_live(followers: Followers, topic: Topic, listener: Listener, credit: Credit) -> list[LiveRecords] | None:
@@ -24,29 +25,28 @@ def take_live(followers: Followers, topic: Topic, listener: Listener, credit: Cr
     The caller has armed the listener and called `read_in_background`.
     An empty list means that nothing was pushed before the call. Raises StoreError.
     """
-    topic_id, wait = topic.id, Wait(time.monotonic())
-    positions = [(topic_id, partition, place[0]) for partition, place in enumerate(credit.places)]
-    while True:
-        token, found, most, most_bytes = listener.token, [], credit.most, credit.most_bytes
-        tails = followers.poll(positions, wait)
+    row = topic.row
+    positions = [(row, partition, offset, lineage) for partition, (offset, lineage) in enumerate(credit.places)]
+    if len(positions) != row.partitions:
+        return None
+
+    def attempt(wait: Wait) -> list[LiveRecords]:
+        found, most, most_bytes = [], credit.most, credit.most_bytes
+        followed = followers.unread(positions, wait, whole_topic=True)
         if listener.changes != credit.epoch or listener.is_closed or not listener.is_notified:
-            return None
-        for tail, (offset, lineage) in zip(tails, credit.places, strict=True):
-            if tail is None or tail.partitions != len(tails) or tail.offsets.lineage != lineage:
-                return None
-            if offset == tail.offsets.end:
-                continue
+            raise _Ended
+        for unread, (_, partition, offset, _) in zip(followed, positions, strict=True):
             # An ordinary read shares the limits fairly among the partitions.
-            if (most := most - (tail.offsets.end - offset)) < 0 or not is_readable(tail, topic, lineage):
-                return None
-            for batch in tail.after(offset) or ():
-                records = live_records(topic, tail.offsets.partition, batch, None, shared=True)
+            if unread is None or (most := most - (unread.offsets.end - offset)) < 0:
+                raise _Ended
+            for batch in unread.batches:
+                records = live_records(topic, partition, batch, None, shared=True)
                 found.append(records if offset <= batch.base else LiveRecords(records[offset - batch.base :]))
                 if (most_bytes := most_bytes - found[-1].size) < 0:
-                    return None
-        if found or wait.is_last:
-            return found
-        if (left := wait.began + credit.seconds - time.monotonic()) > 0:
-            listener.wait(functools.partial(listener.woken, token), min(left, followers.watch.poll_s))
-        if time.monotonic() >= wait.began + credit.seconds:
-            wait = Wait(wait.began, True)
+                    raise _Ended
+        return found
+
+    try:
+        return Waiting(listener, credit.seconds).until(attempt, lambda: followers.watch.poll_s, is_armed=True)
+    except _Ended:
+        return None

@@ -15,13 +15,13 @@ from jjq.api.topic import Topic
 from jjq.base.forks import register_at_fork
 from jjq.base.patterns import glob
 from jjq.engine.consume.feed import Feed
-from jjq.engine.consume.live import until_records, wait_for_records
 from jjq.engine.topic_log import all_topics
 from jjq.engine.write import ephemeral
 from jjq.errors import DataLoss, JjqError, TopicDeleted
 from jjq.model import Place, TopicRow
 from jjq.storage.context import Context
 from jjq.storage.following.follower import Wait
+from jjq.storage.following.waiting import Waiting, wait_for_records
 
 _subscriptions: weakref.WeakSet[EnginePubSub] = weakref.WeakSet()
 
@@ -87,7 +87,7 @@ class EnginePubSub(PubSub):
         return wait_for_records(self._next, seconds, self._listener)
 
     async def _prefetch(self) -> None:
-        await until_records(lambda wait: self._has_message(wait) or not self.subscribed, self._listener)
+        await Waiting(self._listener).until_in_thread(lambda wait: self._has_message(wait) or not self.subscribed)
 
     def _begin(self) -> None:
         """Takes positions before announcing, so that every message that `publish` counts is delivered."""

@@ -18,13 +18,14 @@ from jjq.columns.records import bytes_of
 from jjq.engine.consume import warming
 from jjq.engine.consume.cursors import lags_of, resolve_positions
 from jjq.engine.consume.feed import Feed
-from jjq.engine.consume.live import LiveRecords, until_records, wait_for_records
+from jjq.engine.consume.live import LiveRecords
 from jjq.engine.consume.live_delivery import take_live
 from jjq.errors import DataLoss, Hint, JjqError, StoreError, SubscriberBusy, SubscriberNotFound, TopicDeleted
 from jjq.model import TAKE_BYTES, PartitionLag, Place, Record, SubscriberRow
 from jjq.storage.context import Context
 from jjq.storage.coordinator import Lock
 from jjq.storage.following.follower import Wait
+from jjq.storage.following.waiting import Waiting, wait_for_records
 from jjq.system.notification import read_in_background, safety_s
 
 Result = TypeVar("Result")
@@ -162,7 +163,7 @@ class EngineSubscriber(Subscriber):
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(seconds):
                 while seconds != 0:
-                    await until_records(read_ahead, self._listener)
+                    await Waiting(self._listener).until_in_thread(read_ahead)
                     if found := await take():
                         return found
         while await in_thread(lambda: read_ahead(None)):

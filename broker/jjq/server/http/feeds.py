@@ -26,15 +26,14 @@ from jjq.server.operations.internals import (
     Part,
     RedactionWatch,
     Wait,
+    Waiting,
     Wanted,
     internals,
     read,
     read_matching,
-    until_records,
 )
 from jjq.server.operations.limits import bytes_of
 from jjq.store import Store
-from jjq.system.notification import until_found
 
 _ROWS = 1024  # per chunk
 _BYTES = 1 << 20
@@ -229,7 +228,7 @@ class TopicFeed:
         listener = internals(self._store).listen(lambda: [self.topic])
         try:
             while True:
-                await until_records(self._poll, listener)
+                await Waiting(listener).until_in_thread(self._poll)
                 found, self._found = self._found, []
                 for chunk in found:
                     self._publish(chunk)
@@ -375,7 +374,7 @@ class TopicWatcher:
         listener = internals(self._store).listen(list, topic_list=True)
         try:
             while True:
-                await until_found(self._poll, listener)
+                await Waiting(listener).until_in_thread(lambda _: self._poll())
                 before, now = self._names, self._seen
                 self._names = now
                 created = {name for topic_id, name in now.items() if before.get(topic_id) != name}

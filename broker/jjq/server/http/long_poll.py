@@ -4,20 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import time
 from collections.abc import Callable
 from typing import TypeVar
 
 from jjq.api.topic import Topic
 from jjq.server.auth.guard import NEEDS
 from jjq.server.http.requests import Request
-from jjq.server.operations.internals import internals
+from jjq.server.operations.internals import Wait, Waiting, internals
 from jjq.system.notification import Listener
 
 Found = TypeVar("Found")
 
-_LONGEST_S = 5.0  # poll interval with notifications
-_FALLBACK_POLL_S = 0.1  # poll interval without them
+_POLL_S = 0.1  # without notifications
 
 
 async def long_poll(request: Request, topic: Topic, poll: Callable[[], Found], timeout: float) -> Found:
@@ -38,28 +36,19 @@ async def long_poll(request: Request, topic: Topic, poll: Callable[[], Found], t
     return await poll_listener(request, internals(request.store).listen(lambda: [topic]), authorized_poll, timeout)
 
 
-async def poll_listener(
-    request: Request,
-    listener: Listener,
-    poll: Callable[[], Found],
-    timeout: float,
-    longest: Callable[[], float] = lambda: _LONGEST_S,
-) -> Found:
+async def poll_listener(request: Request, listener: Listener, poll: Callable[[], Found], timeout: float) -> Found:
     """Like `long_poll` for any listener, which is closed afterwards. The last poll begins after the timeout."""
-    until = time.monotonic() + timeout
+    waiting, latest = Waiting(listener, timeout, _POLL_S), list[Found]()
     over = asyncio.ensure_future(request.gone())
-    over.add_done_callback(lambda _: None if over.cancelled() else listener.wake())
+    over.add_done_callback(lambda _: None if over.cancelled() else waiting.stop())
+
+    def attempt(_: Wait) -> Found:
+        if not (latest and over.done()):  # a poll could take records for a client that has left
+            latest[:] = [poll()]
+        return latest[0]
+
     try:
-        while True:
-            is_last = time.monotonic() >= until
-            armed, found = await request.run(lambda: (listener.arm(), poll()))
-            left = max(0.0, until - time.monotonic())
-            if found or is_last or over.done():
-                return found
-            pause = min(longest(), _LONGEST_S if listener.is_notified else _FALLBACK_POLL_S, left)
-            await listener.sleep_async(armed, pause)
-            if over.done():
-                return found
+        return await waiting.until_in_thread(attempt, run=request.run)
     finally:
         over.cancel()
         with contextlib.suppress(asyncio.CancelledError):

@@ -27,6 +27,7 @@ from jjq.server.memory import SMALL_BYTES
 from jjq.server.operations.internals import (
     Loss,
     Part,
+    Wait,
     WaitingRead,
     Wanted,
     batches_of,
@@ -95,12 +96,12 @@ class _Fetch:
         served = self._client.served.get((cursor.name, cursor.partition))
         return 0 if served is None else served.turn
 
-    def poll(self) -> bool:
+    def poll(self, wait: Wait) -> bool:
         """Read what has arrived, and return whether the response is due."""
         now, due = store_time_us(self._client.state.store), []  # before the offsets are read
         self.hold_s, self._is_full = 0.0, False
         self._limit_room()
-        for cursor, part in self._parts():
+        for cursor, part in self._parts(wait):
             with self._reporting(cursor):
                 self._check(cursor, part)
                 topic = part.wanted.topic
@@ -143,7 +144,7 @@ class _Fetch:
         self._client.responses.grow(self._size - before - reserved)
         self._has_more = self._size > 0 and any(c.offset < part.offsets.end and not c.failed for c, part in due)
 
-    def _parts(self, *, retry: bool = True) -> list[tuple[_Cursor, Part]]:
+    def _parts(self, wait: Wait, *, retry: bool = True) -> list[tuple[_Cursor, Part]]:
         """Read at every cursor that has not failed."""
         state, wanted, parts = self._client.state, [], []
         for cursor in self._open_cursors():
@@ -156,11 +157,13 @@ class _Fetch:
             for cursor in self._open_cursors():
                 with self._reporting(cursor):
                     wanted.append(self._wanted(cursor, topics))
-            parts = self._reading.poll(wanted, self._room)
+            parts = self._reading.poll(wanted, self._room, wait)
         deleted = [each.wanted.topic.name for each in parts if _is_deleted(each)]
         for name in deleted:  # its name may belong to a new topic
             state.forget_topic(name)
-        return self._parts(retry=False) if deleted and retry else list(zip(self._open_cursors(), parts, strict=True))
+        return (
+            self._parts(wait, retry=False) if deleted and retry else list(zip(self._open_cursors(), parts, strict=True))
+        )
 
     def _open_cursors(self) -> list[_Cursor]:
         return [each for each in self._cursors if not each.failed]
@@ -314,14 +317,12 @@ async def fetch(client: Client, request: Request) -> Reply:
             return reply
         wait_s = deadline - time.monotonic()
     with internals(client.state.store).waiting_read(wait_s) as reading, contextlib.ExitStack() as waiting:
-        fetching = _Fetch(client, request, reading)
-        if await asyncio.to_thread(fetching.poll):
+        fetching, first = _Fetch(client, request, reading), reading.next_attempt()
+        if await asyncio.to_thread(fetching.poll, first) or first.is_last:
             return fetching.reply()
         try:
             waiting.enter_context(client.state.guard.subscription(client.caller))
         except TooManyRequests:  # this client polls instead of being notified
             await asyncio.sleep(reading.left_s)
-        while await reading.wait_async(fetching.hold_s or _MAX_WAIT_S):
-            if await asyncio.to_thread(fetching.poll):
-                break
+        await reading.until_in_thread(fetching.poll, lambda: fetching.hold_s or _MAX_WAIT_S)
         return fetching.reply()

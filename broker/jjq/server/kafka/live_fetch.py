@@ -20,7 +20,7 @@ from jjq.server.kafka.fetch_encoding import encode_recent
 from jjq.server.kafka.messages import Reply, Request, encode_partition
 from jjq.server.kafka.state import Client, Quiet, Served
 from jjq.server.memory import SMALL_BYTES
-from jjq.server.operations.internals import Tail, Wait, followers_of, is_readable, listen_to
+from jjq.server.operations.internals import ReaderPosition, Unread, Wait, Waiting, followers_of, listen_to
 from jjq.system.notification import Listener
 
 _LOOP_BYTES = 32 << 10  # more than this is encoded in a thread
@@ -46,30 +46,23 @@ class _LiveFetch:
         self._client, self._request, self._followers = client, request, followers_of(client.state.store)
         self._has_waited = False
         self._room = 0  # the bytes that the running attempt may still encode
-        self._positions: list[tuple[str, int, int]] = []
+        self._keys: set[tuple[str, int]] = set()
+        self._stale: list[ReaderPosition] = []  # the last attempt's positions, if their followers need a check
         for topic in request.body.topics:
             for asked in topic.partitions:
                 served = client.served.get((topic.topic, partition := asked.partition))
                 if served is None or served.offset != asked.fetch_offset:
                     raise _NotLive
-                self._positions.append((served.topic_id, partition, served.offset))
+                self._keys.add((served.topic_id, partition))
 
-    async def answer(self, deadline: float) -> Reply:
+    async def answer(self, deadline: float) -> Reply | None:
         began, client = time.monotonic(), self._client
-        keys, listener = {position[:2] for position in self._positions}, client.listener
+        keys, listener = self._keys, client.listener
         if listener is None or (keys != client.followed and (began > client.followed_until or keys - client.followed)):
             listener = await self._follow(keys, began)
-        while listener.is_notified:
-            armed, left = listener.token, deadline - time.monotonic()
-            wait = Wait(began, left < 0.002)  # the loop's timers count milliseconds
-            try:
-                reply = self._attempt(wait, may_block=False)
-            except WouldBlock:
-                reply = await self._attempt_in_thread(wait)
-            if reply is not None:
-                return reply
-            await listener.sleep_async(armed, min(deadline - time.monotonic(), self._followers.watch.poll_s))
-        raise _NotLive
+        if not listener.is_notified:
+            raise _NotLive
+        return await Waiting(listener, deadline - time.monotonic()).until_async(self._attempt_anywhere)
 
     async def _follow(self, keys: set[tuple[str, int]], now: float) -> Listener:
         client = self._client
@@ -83,9 +76,14 @@ class _LiveFetch:
         client.listener, client.followed, client.followed_until = listener, wanted, now + _FOLLOW_S
         return listener
 
-    async def _attempt_in_thread(self, wait: Wait) -> Reply | None:
-        if self._followers.peek(self._positions, wait) is None:
-            await self._client.state.polls.update(self._positions, wait)
+    async def _attempt_anywhere(self, wait: Wait) -> Reply | None:
+        """Attempts on the event loop if that need not block, and otherwise in a thread."""
+        try:
+            return self._attempt(wait, may_block=False)
+        except WouldBlock:
+            stale, self._stale = self._stale, []
+        if stale:
+            await self._client.state.polls.update(stale, wait)
             with contextlib.suppress(WouldBlock):
                 return self._attempt(wait, may_block=False)
         return await asyncio.to_thread(self._attempt, wait, may_block=True)
@@ -93,27 +91,25 @@ class _LiveFetch:
     def _attempt(self, wait: Wait, *, may_block: bool) -> Reply | None:
         """The response, if it is due."""
         client, body, topics = self._client, self._request.body, self._topics(may_block)
-        tails = (self._followers.poll if may_block else self._followers.peek)(self._positions, wait)
-        if tails is None:
-            raise WouldBlock
-        self._room, remaining = _RESPONSE_BYTES if may_block else _LOOP_BYTES, iter(tails)
+        remaining = iter(self._unread(topics, wait, may_block))
+        self._room = _RESPONSE_BYTES if may_block else _LOOP_BYTES
         responses, reached, size, version = [], dict[tuple[str, int], Served](), 0, self._request.version
         for requested, topic in zip(body.topics, topics, strict=True):
             name, replies = requested.topic, []
-            for asked, tail in zip(requested.partitions, remaining, strict=False):
-                if tail is None or tail.name != name:
+            for asked, unread in zip(requested.partitions, remaining, strict=False):
+                if unread is None:
                     raise _NotLive
-                key, inputs = (name, asked.partition), (version, asked, topic, tail.offsets)
+                key, inputs = (name, asked.partition), (version, asked, topic, unread.offsets)
                 if (quiet := client.quiet.get(key)) is not None and quiet[:-1] == inputs:
                     replies.append(quiet.reply)
                     continue
-                records, end = self._records(topic, asked, tail, may_block), tail.offsets.end
+                records, end = self._records(topic, asked, unread, may_block), unread.offsets.end
                 if (size := size + len(records)) > _RESPONSE_BYTES or len(records) > asked.partition_max_bytes:
                     raise _NotLive
-                replies.append(self._reply(topic, asked, tail, records))
+                replies.append(self._reply(topic, asked, unread, records))
                 if records:
                     record_bytes = len(records) // (end - asked.fetch_offset)
-                    reached[key] = Served(topic.id, tail.offsets.lineage, end, record_bytes, client.fetches + 1)
+                    reached[key] = Served(topic.id, unread.offsets.lineage, end, record_bytes, client.fetches + 1)
                 else:
                     client.quiet[key] = Quiet(*inputs, replies[-1])
             responses.append({"topic": name, "partitions": replies})
@@ -137,14 +133,29 @@ class _LiveFetch:
             topics.append(topic)
         return topics
 
-    def _records(self, topic: Topic, asked: Any, tail: Tail, may_block: bool) -> bytes:
+    def _unread(self, topics: list[Topic], wait: Wait, may_block: bool) -> list[Unread | None]:
+        positions: list[ReaderPosition] = []
+        for requested, topic in zip(self._request.body.topics, topics, strict=True):
+            row, name = topic.row, requested.topic
+            for asked in requested.partitions:
+                served = self._client.served[name, asked.partition]
+                if served.topic_id != row.id or name != row.name:
+                    raise _NotLive
+                positions.append((row, asked.partition, served.offset, served.lineage))
+        try:
+            return self._followers.unread(positions, wait, may_block=may_block)
+        except WouldBlock:
+            self._stale = positions
+            raise
+
+    def _records(self, topic: Topic, asked: Any, unread: Unread, may_block: bool) -> bytes:
         served, claimed = self._client.served[topic.name, asked.partition], asked.current_leader_epoch
-        if topic.id != served.topic_id or not is_readable(tail, topic, served.lineage):
+        if topic.id != served.topic_id:
             raise _NotLive
         if claimed != (epoch := epoch_of(topic.created_at, served.lineage)) and is_own(claimed):
             raise _NotLive
         chunks = []
-        for batch in tail.after(served.offset) or ():
+        for batch in unread.batches:
             if batch.base < served.offset:
                 raise _NotLive
             form = "kafka", epoch, topic.schema_version, topic.config.timestamps
@@ -156,8 +167,8 @@ class _LiveFetch:
             chunks.append(data)
         return b"".join(chunks)
 
-    def _reply(self, topic: Topic, asked: Any, tail: Tail, records: bytes) -> bytes:
-        offsets = tail.offsets
+    def _reply(self, topic: Topic, asked: Any, unread: Unread, records: bytes) -> bytes:
+        offsets = unread.offsets
         reply = {
             "partition_index": offsets.partition,
             "high_watermark": offsets.end,

@@ -26,12 +26,12 @@ from jjq.engine.channels.channel import EngineChannel
 from jjq.engine.channels.dead_letter_topics import AppendOnly
 from jjq.engine.channels.leaser import Receive
 from jjq.engine.consume.feed import Feed
-from jjq.engine.consume.live import LiveRecords, until_records, wait_for_records
+from jjq.engine.consume.live import LiveRecords
 from jjq.engine.consume.subscriber import EngineSubscriber
 from jjq.engine.event_search import read_matching
 from jjq.engine.maintenance.scheduler import MaintenanceScheduler
 from jjq.engine.pipes.admin import EnginePipes
-from jjq.engine.read import Loss, Part, WaitingRead, Wanted, batches_of, is_readable, read, rewound
+from jjq.engine.read import Loss, Part, WaitingRead, Wanted, batches_of, read, rewound
 from jjq.engine.redaction_state import RedactionWatch
 from jjq.engine.topic_log import context_of, log_reader
 from jjq.engine.transactions.chunks import Spill
@@ -47,9 +47,10 @@ from jjq.storage.bucket.range_cache import CACHE
 from jjq.storage.cluster import Cluster, owner_of
 from jjq.storage.contracts import InconclusiveSearch
 from jjq.storage.coordinator import Lock, Registration
-from jjq.storage.following.follower import Key, Tail, Wait
+from jjq.storage.following.follower import Key, ReaderPosition, Unread, Wait
 from jjq.storage.following.followers import Followers
 from jjq.storage.following.recent import RecentBatch
+from jjq.storage.following.waiting import Waiting, wait_for_records
 from jjq.storage.objects import Upload
 from jjq.store import Store
 from jjq.system.notification import Listener
@@ -73,6 +74,7 @@ __all__ = [
     "Overtaken",
     "Part",
     "Phase",
+    "ReaderPosition",
     "Receive",
     "RecentBatch",
     "RedactionWatch",
@@ -81,9 +83,10 @@ __all__ = [
     "StaleGeneration",
     "StaleSpill",
     "StoredText",
-    "Tail",
     "TransactionRow",
+    "Unread",
     "Wait",
+    "Waiting",
     "WaitingRead",
     "Wanted",
     "bases_of",
@@ -96,7 +99,6 @@ __all__ = [
     "followers_of",
     "highest_times",
     "internals",
-    "is_readable",
     "keep_offsets",
     "listen_to",
     "lock_address",
@@ -106,7 +108,6 @@ __all__ = [
     "read_matching",
     "rewound",
     "store_time_us",
-    "until_records",
     "wait_for_records",
 ]
 

@@ -7,7 +7,7 @@ import contextlib
 from collections.abc import Iterable
 
 from jjq.errors import JjqError
-from jjq.server.operations.internals import Wait, followers_of
+from jjq.server.operations.internals import ReaderPosition, Wait, followers_of
 from jjq.store import Store
 
 _PATIENCE_S = 1.0  # after this, consumers stop waiting for an update that hangs
@@ -18,14 +18,14 @@ class SharedPolls:
 
     def __init__(self, store: Store) -> None:
         self._followers = followers_of(store)
-        self._positions: set[tuple[str, int, int]] = set()
+        self._positions: list[ReaderPosition] = []
         self._waits: list[Wait] = []
         self._done = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
 
-    async def update(self, positions: Iterable[tuple[str, int, int]], wait: Wait) -> None:
-        """Afterwards, `Followers.peek` usually has an answer. If not, the caller's own poll finds the reason."""
-        self._positions.update(positions)
+    async def update(self, positions: Iterable[ReaderPosition], wait: Wait) -> None:
+        """Afterwards, `Followers.unread` usually need not block. If it must, the caller's own call finds the reason."""
+        self._positions.extend(positions)
         self._waits.append(wait)
         if self._task is None or self._task.done():
             self._task = asyncio.create_task(self._run())
@@ -33,12 +33,12 @@ class SharedPolls:
 
     async def _run(self) -> None:
         while self._waits:
-            positions, waits, done = list(self._positions), self._waits, self._done
-            self._positions, self._waits, self._done = set(), [], asyncio.Event()
+            positions, waits, done = self._positions, self._waits, self._done
+            self._positions, self._waits, self._done = [], [], asyncio.Event()
             strictest = Wait(max(wait.began for wait in waits), any(wait.is_last for wait in waits))
             try:
                 with contextlib.suppress(JjqError, TimeoutError):
                     async with asyncio.timeout(_PATIENCE_S):
-                        await asyncio.to_thread(self._followers.poll, positions, strictest)
+                        await asyncio.to_thread(self._followers.unread, positions, strictest)
             finally:
                 done.set()

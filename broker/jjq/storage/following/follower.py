@@ -7,12 +7,13 @@ import weakref
 from collections.abc import Hashable, Sequence
 from typing import NamedTuple, Protocol
 
-from jjq.model import PartitionOffsets, Segment
+from jjq.model import PartitionOffsets, Segment, TopicRow
 from jjq.storage.batch_size import estimate_bytes
 from jjq.storage.following.recent import MAX_BYTES, RecentBatch
 from jjq.system.notification import Listener
 
 Key = tuple[str, int]  # topic ID and partition
+ReaderPosition = tuple[TopicRow, int, int, int | None]  # the topic as a reader knows it, partition, offset and lineage
 
 _LIVE_ROWS = 1024  # a consumer that lags by more catches up from storage
 _VALID_S = 0.1  # a waiting read returns cached records only if they were known to be valid this recently
@@ -32,6 +33,13 @@ class Wait(NamedTuple):
     def oldest_check(self, now: float, poll_s: float) -> float:
         """Return the earliest time at which the offsets may have been checked for this attempt to use them."""
         return max(now - poll_s, self.began) if self.is_last else now - poll_s
+
+
+class Unread(NamedTuple):
+    """A partition's offsets, and the batches with all its records from a position on. The first may begin earlier."""
+
+    offsets: PartitionOffsets
+    batches: tuple[RecentBatch, ...]
 
 
 class Tail(NamedTuple):

@@ -8,8 +8,9 @@ import weakref
 from collections import OrderedDict, deque
 from collections.abc import Callable, Collection, Hashable, Iterable, Sequence
 
+from jjq.base.blocking import WouldBlock
 from jjq.model import PartitionOffsets
-from jjq.storage.following.follower import Follower, Key, LogWatch, Tail, Wait
+from jjq.storage.following.follower import Follower, Key, LogWatch, ReaderPosition, Tail, Unread, Wait
 from jjq.storage.following.recent import RecentBatch
 from jjq.system.notification import Listener, dispatch_unread
 
@@ -19,7 +20,6 @@ _PATIENCE_S = 1.0  # a reader waits this long for another reader's check, and th
 _SWEEP_SHARE = 20  # checks of all partitions use at most 1/20 (5%) of a core
 _NO_PARTITIONS: dict[int, Follower] = {}
 
-Position = tuple[str, int, int]  # topic ID, partition and offset
 _Reading = list[tuple[Follower, int]]
 _Reader = tuple[Collection[Key], set[Follower], weakref.ref[Listener]]
 
@@ -116,12 +116,41 @@ class Followers:
 
     # Reading
 
-    def peek(self, positions: Sequence[Position], wait: Wait, *, has_received: bool = False) -> list[Tail] | None:
-        """A form of `poll` for event loops, which never blocks. Returns None unless all positions are cached."""
+    def unread(
+        self, positions: Sequence[ReaderPosition], wait: Wait, *, whole_topic: bool = False, may_block: bool = True
+    ) -> list[Unread | None]:
+        """For each position, the batches after it, or None if the reader must plan a read from the store.
+
+        That is so if it lags, or does not know the topic's name, the lineage or the schema of the batches. With
+        `whole_topic`, it must know the number of partitions too.
+
+        Raises StoreError. Without `may_block`, it raises WouldBlock instead of checking the store.
+        """
+        if (tails := self._poll(positions, wait) if may_block else self._peek(positions, wait)) is None:
+            raise WouldBlock
+        found: list[Unread | None] = []
+        for (row, _, offset, lineage), tail in zip(positions, tails, strict=True):
+            if (
+                tail is None
+                or tail.name != row.name
+                or lineage not in (None, tail.offsets.lineage)
+                or (whole_topic and tail.partitions != row.partitions)
+                or (batches := tail.after(offset)) is None
+                or (batches and batches[-1].version > row.schema_version)
+            ):
+                found.append(None)
+            else:
+                found.append(Unread(tail.offsets, batches))
+        return found
+
+    def _peek(
+        self, positions: Sequence[ReaderPosition], wait: Wait, *, has_received: bool = False
+    ) -> list[Tail] | None:
+        """The form of `_poll` that never blocks. Returns None unless all positions are cached."""
         now, tails, topics = time.monotonic(), [], self._topics
         oldest = wait.oldest_check(now, self.watch.poll_s)
-        for topic_id, partition, offset in positions:
-            follower = topics.get(topic_id, _NO_PARTITIONS).get(partition)
+        for row, partition, offset, _ in positions:
+            follower = topics.get(row.id, _NO_PARTITIONS).get(partition)
             if follower is None or follower.is_stale(oldest) or (tail := follower.tail) is None:
                 return None
             if offset != tail.offsets.end:
@@ -133,30 +162,24 @@ class Followers:
                     # A local store sends its notification before a change to these records returns, so pending
                     # notifications reveal every such change.
                     self.watch.receive()
-                    return self.peek(positions, wait, has_received=True)
+                    return self._peek(positions, wait, has_received=True)
                 if follower.tail is not tail:  # the tail was replaced, so `may_have_lost` may have checked the new one
                     return None
             tails.append(tail)
         return tails
 
-    def poll(self, positions: Sequence[Position], wait: Wait) -> Sequence[Tail | None]:
-        """For each position, a tail with all the records after it, or None if the reader must ask the store.
-
-        Raises StoreError.
-        """
+    def _poll(self, positions: Sequence[ReaderPosition], wait: Wait) -> Sequence[Tail | None]:
+        """For each position, its partition's current tail, or None if the reader must ask the store."""
         dispatch_unread()
-        if (tails := self.peek(positions, wait)) is not None:
+        if (tails := self._peek(positions, wait)) is not None:
             return tails
-        found = [(self.get(topic_id, partition), offset) for topic_id, partition, offset in positions]
+        found = [(self.get(row.id, partition), offset) for row, partition, offset, _ in positions]
         reading = [(follower, offset) for follower, offset in found if follower and not _lags(follower.tail, offset)]
         # If any position lags in a remote store, the reader must query the store anyway, and that query covers all.
         if not reading or (self.watch.is_remote and len(reading) < len(found)) or not self._update(reading, wait):
             return [None] * len(found)
         current = {follower: follower.tail for follower, _ in reading}
-        return [
-            tail if follower and (tail := current.get(follower)) and tail.after(offset) is not None else None
-            for follower, offset in found
-        ]
+        return [current.get(follower) if follower else None for follower, _ in found]
 
     def _update(self, reading: _Reading, wait: Wait) -> bool:
         """Check the store and load new records, unless another reader has just done so.

@@ -1,0 +1,115 @@
+"""The loop in which readers wait for new records, in a blocking and an awaitable form.
+
+The loop calls an *attempt* until that returns a true value, and sleeps on a listener in between. It has two rules:
+
+- The listener is armed before the attempt that precedes a sleep, so no wake-up is lost.
+- After the deadline there is one last attempt, which sees every write from before the wait began. See `Wait`.
+"""
+
+from __future__ import annotations
+
+import functools
+import math
+import time
+from collections.abc import Awaitable, Callable
+from typing import TypeVar
+
+from jjq.base.backoff import Backoff
+from jjq.storage.following.follower import Wait
+from jjq.system.notification import Listener, safety_s
+
+Found = TypeVar("Found")
+
+# Without notifications, the pauses between attempts grow from the first to the longest.
+_FIRST_PAUSE_S, _LONGEST_PAUSE_S, _GROWTH = 0.0005, 0.02, 1.3
+_SHARE = 20  # a thread that polls spends at most 1/20 (5%) of its time on attempts
+_TIMER_S = 0.002  # an event loop's timers count milliseconds, so they can fire this early
+
+
+class Waiting:
+    """One wait of `seconds`, or without a limit. `poll_s` is the interval of attempts if there are no notifications.
+
+    Each form returns the result of its final attempt. Its `longest` limits each sleep, for conditions that no
+    notification announces.
+    """
+
+    def __init__(self, listener: Listener, seconds: float | None = None, poll_s: float = _LONGEST_PAUSE_S) -> None:
+        self._listener, self._began, self._poll_s = listener, time.monotonic(), poll_s
+        self._deadline = math.inf if seconds is None else self._began + seconds
+        self._token = 0
+        self._backoff: Backoff | None = None
+
+    @property
+    def left_s(self) -> float:
+        return max(0.0, self._deadline - time.monotonic())
+
+    def next_attempt(self) -> Wait:
+        return Wait(self._began, time.monotonic() >= self._deadline)
+
+    def stop(self) -> None:
+        """Makes the next attempt the last. Any thread may call it."""
+        self._deadline = self._began
+        self._listener.wake()
+
+    def until(
+        self, attempt: Callable[[Wait], Found], longest: Callable[[], float] = safety_s, *, is_armed: bool = False
+    ) -> Found:
+        """The blocking form. With `is_armed`, the caller has armed the listener and called `read_in_background`."""
+        listener, wait = self._listener, Wait(self._began)
+        arms = False  # an attempt that is likely to succeed comes before arming, which costs as much
+        while True:
+            token, began = listener.arm() if arms else listener.token, time.monotonic()
+            if (found := attempt(wait)) or wait.is_last:
+                return found
+            if not (arms or is_armed):
+                arms = True
+                continue
+            pause = min(self._pause_s(time.monotonic() - began), longest(), self.left_s)
+            if is_armed:
+                listener.wait(functools.partial(listener.woken, token), pause)
+            else:
+                arms = pause > 0 and not listener.sleep(token, pause)
+            wait = self.next_attempt()
+
+    async def until_async(
+        self, attempt: Callable[[Wait], Awaitable[Found]], longest: Callable[[], float] = safety_s
+    ) -> Found:
+        """The awaitable form, which occupies no thread while it sleeps. The listener must be armed."""
+        while True:
+            self._token, wait = self._listener.token, self.next_attempt()
+            if (found := await attempt(wait)) or wait.is_last:
+                return found
+            if left := self.left_s:
+                await self._listener.sleep_async(self._token, min(self._pause_s(), longest(), left + _TIMER_S))
+
+    async def until_in_thread(
+        self,
+        attempt: Callable[[Wait], Found],
+        longest: Callable[[], float] = safety_s,
+        *,
+        run: Callable[..., Awaitable[Found]] | None = None,
+    ) -> Found:
+        """`until_async` for a blocking attempt. It arms the listener too. `run` replaces `asyncio.to_thread`.
+
+        Cancellation does not stop a running attempt, so the attempt must keep its records for the next call.
+        """
+        import asyncio  # imported lazily, because most programs never need it
+
+        def arm_and_attempt(wait: Wait) -> Found:
+            self._token = self._listener.arm()
+            return attempt(wait)
+
+        return await self.until_async(lambda wait: (run or asyncio.to_thread)(arm_and_attempt, wait), longest)
+
+    def _pause_s(self, attempt_s: float = 0.0) -> float:
+        if self._listener.is_notified:
+            return safety_s()
+        self._backoff = self._backoff or Backoff(_FIRST_PAUSE_S, self._poll_s, _GROWTH)
+        return max(self._backoff.next(), _SHARE * attempt_s)
+
+
+def wait_for_records(
+    attempt: Callable[[Wait | None], Found | None], timeout: float | None, listener: Listener
+) -> Found | None:
+    """Waits as a consumer's call does. With a timeout of 0, its only attempt gets no `Wait`, and so asks the store."""
+    return (attempt(None) if timeout == 0 else Waiting(listener, timeout).until(attempt)) or None

@@ -88,10 +88,10 @@ from jjq.scans.past import topic_to_read_at, version_of
 from jjq.scans.planning import (
     check_keys_stay,
     check_parts,
-    following_bases,
     lookup_parts,
     plan_first_batch,
     refuse_omitted_base,
+    retry_for_new_bases,
     stream_starts,
     warn_of_omitted_base,
 )
@@ -192,7 +192,6 @@ __all__ = [
     "file_identity",
     "filter_columns",
     "find_view",
-    "following_bases",
     "format_duration",
     "has_bases",
     "holds",
@@ -232,6 +231,7 @@ __all__ = [
     "reject_tilde",
     "resolve_times",
     "resume_at",
+    "retry_for_new_bases",
     "run_with_call",
     "short_repr",
     "starting_offsets",

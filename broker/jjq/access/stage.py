@@ -82,11 +82,11 @@ class Stage(metaclass=_BackendDispatch):
                 raise InvalidArgument(
                     f"{name} must be a pyarrow array, not {type(column).__name__}; convert it with pa.array"
                 )
-        follow = None
+        switch = None
         if isinstance(topic, TopicState):
             if is_pandas(data):
                 topic.refresh_before_rounding()
-            follow, topic_id, schema = functools.partial(topic.follow, topic._source), topic.id, topic.schema
+            switch, topic_id, schema = functools.partial(topic._switch, topic._source), topic.id, topic.schema
         else:
             topic_id, schema = self._find_topic(check_topic(topic))
         default = self._default if default_partition is None else check_int(default_partition, "default_partition")
@@ -95,7 +95,7 @@ class Stage(metaclass=_BackendDispatch):
         try:
             self._write(topic_id, table, partition, default, key, extra, merge)
         except TopicDeleted:
-            if not isinstance(topic, TopicState) or not (follow and follow()) or self._broken:
+            if not isinstance(topic, TopicState) or not (switch and switch()) or self._broken:
                 raise
             self._write(topic.id, table, partition, default, key, extra, merge)
 

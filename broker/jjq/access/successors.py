@@ -15,7 +15,7 @@ def _resume(
     topic: TopicState, log: TopicLog, requests: Sequence[tuple[int, Append]], partition_count: int, error: TopicDeleted
 ) -> None:
     """Appends the requests that `log` has refused with `error`, or raises that. A successor has the same schemas."""
-    if error.outcome is not None or not topic.follow(log):
+    if error.outcome is not None or not topic._switch(log):
         raise error
     unwritten = [(partition, request) for partition, request in requests if request.offset < 0]
     for _, request in unwritten:

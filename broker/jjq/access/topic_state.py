@@ -46,7 +46,7 @@ class TopicState:
     """The part of `Topic` that neither reads nor writes records."""
 
     _is_pinned = False  # see `TableSource.pinned`
-    _follows: Literal["never", "to write", "to consume"] = "to write"  # see `follow`
+    _switches: Literal["never", "to write", "to consume"] = "to write"  # see `_switch`
 
     def __init__(self, source: TopicSource, row: TopicRow) -> None:
         self._source, self._row = source, row
@@ -78,7 +78,7 @@ class TopicState:
             if current.name != row.name and not self._is_pinned:
                 check_named(current.id, current.name, row.name)
         except TopicDeleted:
-            if self._follows != "to consume" or not self.follow(source):
+            if self._switches != "to consume" or not self._switch(source):
                 raise
         else:
             self._set_row(current if current.name == row.name else replace(current, name=row.name))
@@ -88,32 +88,34 @@ class TopicState:
         try:
             is_stale = self._is_pinned or self._source.is_stale(self._row)
         except TopicDeleted:
-            if self._follows != "to consume":
+            if self._switches != "to consume":
                 raise
             is_stale = True
         if is_stale:
             self.refresh()
 
-    def follow(self, source: TopicSource) -> bool:
+    def _switch(self, source: TopicSource) -> bool:
         """Moves the handle from `source` to the topic that continues it after corrections. Returns False if none does.
 
         Writes do this. A reader's offsets may mean other records there, so it happens for all operations only in the
         handle of a subscriber or channel, whose positions the correction has checked.
         """
-        if self._source is source and self._follows != "never" and not self._is_pinned:
+        if self._source is source and self._switches != "never" and not self._is_pinned:
             self._move_to_successor()
         return self._source is not source
+
+    follow = _switch  # its released name
 
     def _move_to_successor(self) -> None:
         """Only a handle with a log can find it."""
 
     def refresh_for_write(self, *, if_stale: bool = False) -> None:
-        """`refresh`, or `catch_up` with `if_stale`, that follows corrections."""
+        """`refresh`, or `catch_up` with `if_stale`, that switches to the successor of a corrected topic."""
         source = self._source
         try:
             self.catch_up() if if_stale else self.refresh()
         except TopicDeleted:
-            if not self.follow(source):
+            if not self._switch(source):
                 raise
 
     def refresh_before_rounding(self) -> None:

@@ -17,7 +17,7 @@ class Features(NamedTuple):
     swaps: bool = True
     change_feeds: bool = True
     table_writers: bool = True
-    versions: bool = True  # also reads of replaced topics, and subscribers that follow a replacement
+    versions: bool = True  # also reads of replaced topics, and subscribers that switch to a replacement
     redacts: bool = True
     views: bool = True
     loads: bool = True  # an overwrite of a topic without a key can be committed as an append

@@ -153,7 +153,7 @@ class Topic(HidesInternals, TableSource):
                 )
             except MorePartitions:
                 self.refresh_for_write()
-            except TopicDeleted as error:  # the general path follows a correction
+            except TopicDeleted as error:  # the general path switches to the corrected topic
                 if error.outcome is not None:
                     raise
             else:
@@ -373,7 +373,7 @@ class Topic(HidesInternals, TableSource):
         current, skip = flag(latest_by_key, "latest_by_key"), skips_loss(on_data_loss)
         scan = Scan(self, start, end, columns, metadata, partitions, where, current, skip=skip, version=version)
         is_whole = isinstance(start, str) and isinstance(end, str) and (start, end) == ("earliest", "latest")
-        return self._on_one_topic(lambda: self._read(scan, on_data_loss), may_follow=is_whole, or_with_offsets=True)
+        return self._on_one_topic(lambda: self._read(scan, on_data_loss), may_switch=is_whole, or_with_offsets=True)
 
     def _read(self, scan: Scan, on_data_loss: str) -> pa.RecordBatchReader:
         start, end, columns, metadata, partitions = scan.start, scan.end, scan.columns, scan.metadata, scan.partitions

@@ -53,7 +53,7 @@ def numbered_by(topic_id: str, config: str) -> str:
 def new_consumer_id(*, needs_handover: bool = False) -> str:
     """The ID of a channel's consumer, in the form of a UUID whose version digit tells its kind.
 
-    The digit is 8, or 9 if the consumer needs a handover. Releases that cannot follow a correction use 4.
+    The digit is 8, or 9 if the consumer needs a handover. Releases that cannot switch to a successor use 4.
     """
     random = uuid.uuid4().hex
     return f"{random[:12]}{9 if needs_handover else 8}{random[13:]}"
@@ -64,7 +64,7 @@ def needs_handover(consumer_id: str) -> bool:
     return consumer_id[12:13] == "9"
 
 
-def can_follow(consumer_id: str) -> bool:
+def can_switch(consumer_id: str) -> bool:
     return consumer_id[12:13] != "4"
 
 
@@ -77,12 +77,12 @@ class ConsumerPosition(NamedTuple):
 def consumer_positions(reads: Statements | Driver, topic: TopicRow) -> list[ConsumerPosition]:
     """Leaves out the subscribers of streams, which never block a swap."""
     users = reads.rows("topic_users", topic_id=topic.id, name=topic.name)
-    followers = {("subscriber", name) for kind, name in users if kind == "follower"}
+    switching = {("subscriber", name) for kind, name in users if kind == "switching"}
     return [
         ConsumerPosition(f"{kind} {name!r}", partition, offset if leased is None else min(offset, leased))
         for statement in ("first_unread", "first_unpiped", "offsets_in_topic", "held_offsets_in_topic")
         for _, partition, kind, name, offset, leased in reads.rows(statement, topic_id=topic.id)
-        if (kind, name) not in followers
+        if (kind, name) not in switching
     ]
 
 

@@ -150,7 +150,7 @@ def copy_references(
     A hash counts only if the source topic has a reference to it, because any writer can forge the header.
     """
     tx.run_many("lock_object", [{"hash": each} for each in sorted(set(filter(None, digests)))])
-    if any(digests) and (current := successor(tx, topic_id)) is not None:  # the commit has followed a correction
+    if any(digests) and (current := successor(tx, topic_id)) is not None:  # the commit has switched to a successor
         topic_id = current.id
     common = {"source_id": source_id, "topic_id": topic_id, "partition": partition, "created_at": now}
     tx.run_many(

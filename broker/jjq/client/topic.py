@@ -261,7 +261,7 @@ class RemoteTopicLog(TopicLog):
             self._ask("keep_offsets")
 
     def set_following(self, subscriber: str, follows: bool) -> None:
-        require(self.has_versions(), "let a subscriber follow a replacement")
+        require(self.has_versions(), "let a subscriber switch to a replacement")
         self._session.connection.act("set_following", topic_id=self._id, subscriber=subscriber, follows=follows)
 
     def read_range(self, start: Any, end: Any, **selection: Any) -> tuple[dict[int, int], pa.RecordBatchReader]:

@@ -87,7 +87,7 @@ class Handover:
         for channel in context.catalog.channels() if self._keeps_offsets else ():
             if channel.topic_id == self._expected.id:
                 listed = context.catalog.channel_state(channel).consumers(context.now_us())
-                older = {consumer for consumer, *_ in listed if not continuations.can_follow(consumer)}
+                older = {consumer for consumer, *_ in listed if not continuations.can_switch(consumer)}
                 if older.difference(context.coordinator.dead_consumers(channel.id, older)):
                     raise TopicInUse(
                         f"topic {self._name!r} was not corrected, because channel {channel.name!r} has a consumer in a "

@@ -90,7 +90,7 @@ class Part:
             try:
                 self._offsets = self.reader.offsets(self.wanted.partition)
             except TopicDeleted:
-                if not self._follow():
+                if not self._switch():
                     raise
                 return self.offsets
         return self._offsets
@@ -127,14 +127,14 @@ class Part:
             try:  # only after the offsets have been read
                 context_of(topic).catalog.check_current(self.reader.topic_id, topic.name)
             except TopicDeleted:
-                if not self._follow():
+                if not self._switch():
                     raise
             self._name = topic.name
 
-    def _follow(self) -> bool:
+    def _switch(self) -> bool:
         """Moves a subscriber's or channel's part to the successor of a corrected topic. Returns whether it has moved."""
         topic = self.wanted.topic
-        if topic._follows != "to consume":
+        if topic._switches != "to consume":
             return False
         topic.catch_up()
         if has_moved := topic.id != self.reader.topic_id:
@@ -146,7 +146,7 @@ class Part:
         """The loss, if the position has expired or its offset was reused. Only `read` finds missing records."""
         topic, partition, offset, lineage, *_ = self.wanted
         if not self.offsets.start <= offset <= self.offsets.end:  # another consumer may have gone on in a successor
-            self._follow()
+            self._switch()
         bounds, resume = self.offsets, None
         if lineage is not None and (bounds.lineage > lineage or offset > bounds.end):
             resume = self.reader.check_lineage(partition, offset, lineage)
@@ -315,7 +315,7 @@ def read(
         if part._name != topic.name and (id(topic) not in checked or topic.id != part.reader.topic_id):
             checked.add(id(topic))
             with contextlib.suppress(TopicDeleted):  # the part reports it
-                part._follow()  # even without news, which a corrected topic never has again
+                part._switch()  # even without news, which a corrected topic never has again
         part._bases = parts[0]._bases
         if part.known_rows and max_rows > 0:
             due.append(part)

@@ -68,7 +68,7 @@ class RedactionWatch:
         if has_buffers:
             with contextlib.suppress(StoreError, TopicDeleted):  # buffered records are still delivered
                 row = context_of(self._topic).catalog.topic_by_id(self._topic.id)
-                if (row is None or row.name != self._topic.name) and self._topic._follows == "to consume":
+                if (row is None or row.name != self._topic.name) and self._topic._switches == "to consume":
                     self._topic.refresh()  # a correction may have updated buffered rows
                     row = self._topic.row
                 if row is not None:

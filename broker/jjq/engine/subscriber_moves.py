@@ -1,4 +1,4 @@
-"""Subscribers that follow a table across replacements, as those of streams with skipChangeCommits do."""
+"""Subscribers that switch to their topic's replacement, as those of streams with skipChangeCommits do."""
 
 from __future__ import annotations
 

@@ -365,7 +365,7 @@ def _move(
                 moves = {old: new for old, new in plan(tx, found, offsets).items() if old in found}
                 for name in moves.values() - found.keys():
                     check_no_view(tx, name)
-                followers = {
+                switching = {
                     name: _check_unused(tx, found[name], pipes, is_rename=label is None, continues=handover is not None)
                     for name in moves
                 }
@@ -380,7 +380,7 @@ def _move(
                         renamed[i], ends = _take_name(
                             tx, found[source], renamed[i], found.get(name), offsets, label, handover
                         )
-                        for subscriber in followers.get(name, ()):
+                        for subscriber in switching.get(name, ()):
                             moved_subscribers.append(
                                 subscriber_moves.move(tx, subscriber, found[name], renamed[i], ends)
                             )
@@ -506,15 +506,15 @@ def _check_unused(
     is_rename: bool = False,
     continues: bool = False,
 ) -> list[str]:
-    """Returns the names of the subscribers that follow a replacement instead of blocking it."""
+    """Returns the names of the subscribers that switch to a replacement instead of blocking it."""
     if is_hidden(row.name):
         return []
     found = reads.rows("topic_users", topic_id=row.id, name=row.name)
-    followers = [name for kind, name in found if kind == "follower"]
+    switching = [name for kind, name in found if kind == "switching"]
     if continues:
-        return followers
-    users = [f"{kind} {name!r}" for kind, name in found if kind != "follower"]
-    users += [f"subscriber {name!r}" for name in followers if is_rename]
+        return switching
+    users = [f"{kind} {name!r}" for kind, name in found if kind != "switching"]
+    users += [f"subscriber {name!r}" for name in switching if is_rename]
     for pipe in (PipeRow(*each) for each in reads.rows("pipes")):
         settings = pipe.settings
         if pipe.id not in pipes and row.name in (settings.source, settings.target, settings.dead_letter):
@@ -527,7 +527,7 @@ def _check_unused(
             topic=row.name,
             users=users,
         )
-    return followers
+    return switching
 
 
 def _check_lasting(name: str, *settings: Mapping[str, Any]) -> None:

@@ -98,7 +98,7 @@ def open_feed(scan: Scan, first: int | None = None, last: int | None = None) -> 
     has_commits = not commits.keys().isdisjoint([*asked, *filtered])
     if scan.end == "latest" and (has_commits or first is not None):  # the next read may start at the next version
         scan = replace(scan, end=whole_version_ends(topic, {at.partition: at.end for at in topic.offsets()}))
-    parts = planning.following_bases(topic, lambda: planning.plan(replace(scan, where=None), log))
+    parts = planning.retry_for_new_bases(topic, lambda: planning.plan(replace(scan, where=None), log))
     schema = feed_schema(*scan.selection())
     if predicate is None and not has_commits:
         return pa.RecordBatchReader.from_batches(schema, read_feed(log, parts, *scan.selection(), BATCH_BYTES))

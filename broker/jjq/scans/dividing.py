@@ -58,7 +58,7 @@ def plan_pieces(scan: Scan, log: LogAccess, where: Filter | None, split_bytes: f
     """Plans and divides a scan for tasks, which need no connection unless a snapshot or a lookup saves them work."""
     topic = scan.topic
     use_caches = bool(topic.table_snapshots()) or _wanted_keys(topic, where) is not None
-    parts = planning.following_bases(topic, lambda: planning.plan(scan, log, use_caches=use_caches))
+    parts = planning.retry_for_new_bases(topic, lambda: planning.plan(scan, log, use_caches=use_caches))
     return divide(topic, parts, where, split_bytes)
 
 

@@ -244,7 +244,7 @@ def _with_first_deletes(log: LogAccess, parts: list[Part]) -> list[Part]:
     return [replace(each, deletes_from=found.get(each.rows.partition, 0)) for each in parts]
 
 
-def following_bases(topic: TableSource, call: Callable[[], Result]) -> Result:
+def retry_for_new_bases(topic: TableSource, call: Callable[[], Result]) -> Result:
     """Repeats a call that lost records to a base that was added meanwhile."""
     seen: dict[int, TableSnapshot] = {}
     while True:

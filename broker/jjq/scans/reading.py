@@ -47,7 +47,7 @@ def open_scan(given: Scan) -> tuple[list[Part], pa.RecordBatchReader]:
         return parts, pa.RecordBatchReader.from_batches(output_schema(user, metadata), rows)
 
     try:
-        return planning.following_bases(scan.topic, attempt)
+        return planning.retry_for_new_bases(scan.topic, attempt)
     except TopicDeleted:  # a swap may have come after the refresh
         if scan.topic._is_pinned:
             raise

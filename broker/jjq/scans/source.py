@@ -78,20 +78,20 @@ class TableSource(TopicState):
         log, old = self._log, self._row
         if (row := self.successor_row()) is None:
             return
-        if self._follows == "to consume" and row.numbered_by != old.numbered_by:
+        if self._switches == "to consume" and row.numbered_by != old.numbered_by:
             return
         moved = copy.copy(self)
         moved._log = log.for_topic(row)
         TopicState.__init__(moved, moved._log, row)
-        if self._follows == "to write":
+        if self._switches == "to write":
             moved._first_row = self._first_row or old
         if self._log is log:
             vars(self).update(vars(moved))  # in one step, for other threads
-        if self._follows == "to consume":
+        if self._switches == "to consume":
             log.wake_readers()
 
     def _check_offsets(self, *positions: Any, partitions: Sequence[int] | None = None) -> None:
-        """Raises TopicDeleted for an offset that meant another record before this handle followed a correction."""
+        """Raises TopicDeleted for an offset that meant another record before this handle switched to a successor."""
         if (first := self._first_row) is None or (found := self._row.swap.continuation) is None:
             return
         for position in positions:
@@ -121,12 +121,12 @@ class TableSource(TopicState):
         return copy.copy(self).stay()
 
     def stay(self) -> Self:
-        """Keeps this handle from following corrections. Its offsets are then those of its current topic."""
-        self._follows, self._first_row = "never", None
+        """Keeps this handle from switching to a successor. Its offsets are then those of its current topic."""
+        self._switches, self._first_row = "never", None
         return self
 
     def _on_one_topic(
-        self, call: Callable[[], Result], *, may_follow: bool = False, or_with_offsets: bool = False
+        self, call: Callable[[], Result], *, may_switch: bool = False, or_with_offsets: bool = False
     ) -> Result:
         """Repeats a read if the handle moves to a successor meanwhile. `or_with_offsets` allows one that keeps those."""
         while True:
@@ -135,9 +135,9 @@ class TableSource(TopicState):
                 result = call()
             except JjqError as error:
                 if isinstance(error, TopicDeleted) and (
-                    may_follow or self._follows == "to consume" or (or_with_offsets and self._has_kept_offsets())
+                    may_switch or self._switches == "to consume" or (or_with_offsets and self._has_kept_offsets())
                 ):
-                    self.follow(log)
+                    self._switch(log)
                 if self._log is log:
                     raise
             else:

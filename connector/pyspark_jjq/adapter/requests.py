@@ -97,7 +97,7 @@ def _reader(request: Request) -> tuple[QueryReader, dict[str, Any], Topic | None
     version = {} if table.version is None else {"versionasof": str(table.version)}
     options = parse_source(Connection(request["store"]).batch(table.topic, request["options"]) | version)
     topic, columns = topic_in(request, table, options), request.get("columns", table.schema.names)
-    table = table.following(topic, columns)
+    table = table.switched_to(topic, columns)
     if "structs" in request:  # the columns of which the query uses only some fields
         narrowed = {field.name: field for field in StructType.fromJson(json.loads(request["structs"]))}
         table = replace(table, schema=StructType([narrowed.get(field.name, field) for field in table.schema]))

@@ -90,7 +90,7 @@ class Table:
         fields = {each.name: each for each in (*ROW_ID, *self.schema, *self.metadata)}
         return StructType([fields[name] for name in dict.fromkeys(names)])
 
-    def following(self, topic: Topic, columns: Sequence[str]) -> Table:
+    def switched_to(self, topic: Topic, columns: Sequence[str]) -> Table:
         """This table's columns, read from the topic that now has its name. Raises SchemaMismatch if that lacks one."""
         if topic.id == self.id:
             return self

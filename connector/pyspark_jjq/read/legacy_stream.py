@@ -77,5 +77,5 @@ class LegacyStreamReader(BaseStreamReader):
         planned = super().partitions(start, end)
         if planned and INITIAL in end:  # the first trigger of a run bypasses the limits
             self._limits.restart_delay()
-        self._follow()
+        self._report_progress()
         return planned

@@ -13,10 +13,10 @@ from jjq.integration import (
     TablePart,
     check_keys_stay,
     divide,
-    following_bases,
     intersect,
     last_redacted,
     plan_first_batch,
+    retry_for_new_bases,
 )
 from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.read import layouts, ranges, scans, table_tasks
@@ -176,7 +176,7 @@ class MicroBatches:
         if not (early or current or self.options.change_feed):
             return list(ranges.plan_all(view, wanted, self.policy).values()), []
         log = scans.SparkLog.of(self.options, view, self.policy)
-        parts = following_bases(log.topic, lambda: plan_first_batch(log, early, current=current)) if early else []
+        parts = retry_for_new_bases(log.topic, lambda: plan_first_batch(log, early, current=current)) if early else []
         rest = {p: wanted[p] for p in sorted(wanted.keys() - {each.rows.partition for each in parts})}
         records = list(ranges.plan_all(view, rest, self.policy).values())
         if current:

@@ -74,7 +74,7 @@ class CheckpointTracker:
         self.offsets = Offsets({**(self.offsets or end).topics, **end.topics})
 
 
-class Follower:
+class ProgressReporter:
     """Moves the subscribers of one query. The query itself always resumes from its checkpoint.
 
     A query on a single named topic uses the subscriber `name`. Other queries use `name:topic` for each topic.
@@ -89,7 +89,7 @@ class Follower:
         self._last_seek: dict[str, dict[int, int]] = {}  # the last seek, by topic name
         self._warned: set[tuple[str, str]] = set()
 
-    def follow(self, at: Offsets) -> None:
+    def report(self, at: Offsets) -> None:
         """Move the subscribers to `at`, forwards or backwards, creating any that are missing.
 
         Raises StoreReadOnly, or InvalidArgument if a subscriber belongs to another topic.
@@ -104,11 +104,11 @@ class Follower:
                 continue  # the read path applies the data loss policy
             except SubscriberBusy:
                 self._warn_once(
-                    "subscriber %r is polled by a consumer and cannot follow the query; use a dedicated subscriber",
+                    "subscriber %r is polled by a consumer and cannot show the query's progress; use a dedicated subscriber",
                     self.name_for(topic),
                 )
             except InvalidName as error:
-                self._warn_once("no subscriber follows the query in topic %r: %s", topic, error)
+                self._warn_once("no subscriber shows the query's progress in topic %r: %s", topic, error)
 
     def name_for(self, topic: str) -> str:
         """Return the name of a topic's subscriber. Only topic names may contain `#`."""

@@ -26,7 +26,7 @@ from pyspark_jjq.read.hidden_deletes import hides_deletes, warn_of_hidden_delete
 from pyspark_jjq.read.idle_wait import IdleWait
 from pyspark_jjq.read.micro_batches import MicroBatches
 from pyspark_jjq.read.offsets import INITIAL, Backlog, Offsets, Position, TopicPositions
-from pyspark_jjq.read.progress import CheckpointTracker, Follower
+from pyspark_jjq.read.progress import CheckpointTracker, ProgressReporter
 from pyspark_jjq.read.reader import (
     read_slices,
 )
@@ -65,7 +65,7 @@ class BaseStreamReader(DataSourceStreamReader):
         self._emptied = EmptiedFeeds(options, self.policy)
         self._disorder = Disorder(options)
         self._to_warn_of = [topic.name for topic in topics if hides_deletes(rows, topic)]
-        self._follower: Follower | None = None
+        self._reporter: ProgressReporter | None = None
         self._checkpoint = CheckpointTracker(asynchronous=options.async_progress)
         self._initial: Offsets | None = None
         self._initial_error: JjqError | None = None  # why there is no initial offset
@@ -137,7 +137,7 @@ class BaseStreamReader(DataSourceStreamReader):
             self._begin_query(at)
         self._check_selection(at)
         self._checkpoint.started(at)
-        self._follow()
+        self._report_progress()
         end = with_retries(lambda: self._advance(at, limited))
         self._checkpoint.planned(at, end, new_query=at == self._initial)
         if end == at:
@@ -191,7 +191,7 @@ class BaseStreamReader(DataSourceStreamReader):
                 )
 
     def _renamed(self, start: Offsets, current: Offsets) -> Offsets:
-        """Follow topics by their IDs, and report those whose names another topic of the checkpoint has taken."""
+        """Identify topics by their IDs, and report those whose names another topic of the checkpoint has taken."""
         renamed = start.renamed({topic.id: name for name, topic in current.topics.items()})
         kept = {topic.id for topic in renamed.topics.values()}
         for name, topic in start.topics.items():
@@ -376,18 +376,18 @@ class BaseStreamReader(DataSourceStreamReader):
     def commit(self, end: dict[str, object]) -> None:
         self._idle.batch_started()  # Spark commits a micro-batch to every source when it starts the next
         self._checkpoint.committed(Offsets.from_json(end))
-        self._follow()
+        self._report_progress()
 
-    def _follow(self) -> None:
+    def _report_progress(self) -> None:
         at = self._checkpoint.offsets
         if self.options.subscriber is None or at is None:
             return
-        if self._follower is None:
-            self._follower = Follower(
+        if self._reporter is None:
+            self._reporter = ProgressReporter(
                 self.options.path, self.options.subscriber, self.options.selection, self.options.skip_change_commits
             )
-        follower = self._follower
-        with_retries(lambda: follower.follow(at))
+        reporter = self._reporter
+        with_retries(lambda: reporter.report(at))
 
     @message_first()
     def partitions(self, start: dict[str, object], end: dict[str, object]) -> Sequence[InputPartition]:

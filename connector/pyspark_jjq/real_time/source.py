@@ -17,7 +17,7 @@ from typing import Any
 import pyarrow as pa
 
 from jjq import InvalidArgument, Topic, TopicDeleted
-from jjq.integration import SEALED_BATCH_BYTES, TablePart, following_bases, plan_first_batch, read_parts, tail
+from jjq.integration import SEALED_BATCH_BYTES, TablePart, plan_first_batch, read_parts, retry_for_new_bases, tail
 from pyspark_jjq.options.parse import BrokerUrl, SourceOptions
 from pyspark_jjq.read import ranges
 from pyspark_jjq.read.conversion import Converter
@@ -198,7 +198,9 @@ class Source(BaseStreamReader):
             for p, (start, end) in due.items()
             if start.offset < (view.offsets[p].start or 1)
         ]
-        parts = following_bases(source.topic, lambda: plan_first_batch(source, early, current=False)) if early else []
+        parts = (
+            retry_for_new_bases(source.topic, lambda: plan_first_batch(source, early, current=False)) if early else []
+        )
         self._ends = {part.rows.partition: due[part.rows.partition][1] for part in parts}
         self._base_ends = {part.rows.partition: part.base_end or 0 for part in parts}
         rest = {p: between for p, between in due.items() if p not in self._ends}

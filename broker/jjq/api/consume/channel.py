@@ -138,7 +138,7 @@ class Channel(HidesInternals, Handle):
     def __init__(self, store: StoreState, topic: Topic, row: ChannelRow, max_in_flight: int) -> None:
         super().__init__(store)
         self._topic, self.row, self._max_in_flight = topic, row, max_in_flight
-        topic._follows = "to consume"
+        topic._switches = "to consume"
         self._consumer_id: str | None = None  # set by the first receive
         self._suspect_beside: int | None = None  # set by a worker; see `LeaseRequest`
         self._process: tuple[str, int] | None = None

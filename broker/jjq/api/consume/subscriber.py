@@ -56,7 +56,7 @@ class Subscriber(HidesInternals, Handle):
     def __init__(self, store: StoreState, topic: Topic, row: SubscriberRow) -> None:
         super().__init__(store)
         self._topic, self.row = topic, row
-        topic._follows = "to consume"
+        topic._switches = "to consume"
         self.skipped = 0  # lost records that this handle has skipped
         self._polls = False
         self._iterating: int | None = None  # the thread that has an open iterator

@@ -550,7 +550,7 @@ class Producer:
                 return None
             except TopicDeleted as error:
                 try:
-                    if error.outcome or not self._follow_swap(batch):
+                    if error.outcome or not self._switch_after_swap(batch):
                         return error
                 except Exception as refusal:  # noqa: BLE001 - handled like the error of a write
                     failure = refusal
@@ -568,7 +568,7 @@ class Producer:
                 return error
             time.sleep(backoff.next())
 
-    def _follow_swap(self, batch: Batch) -> bool:
+    def _switch_after_swap(self, batch: Batch) -> bool:
         """Moves an unwritten batch to the topic that has replaced its own, if any. Raises MorePartitions to route it."""
         try:
             current = self._store.topic(batch.topic.name)

@@ -4,7 +4,7 @@
 UPDATE topics SET name = :name, created_at = :created_at WHERE id = :id
 
 -- name: topic_users
-SELECT COALESCE((SELECT 'follower' FROM meta WHERE key = 'follows ' || s.id), 'subscriber'), name
+SELECT COALESCE((SELECT 'switching' FROM meta WHERE key = 'follows ' || s.id), 'subscriber'), name
 FROM subscribers s WHERE topic_id = :topic_id
 UNION SELECT 'channel', name FROM channels WHERE topic_id = :topic_id OR dead_letter = :name
 UNION SELECT 'group', group_name FROM held_offsets WHERE topic_id = :topic_id

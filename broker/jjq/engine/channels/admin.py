@@ -25,7 +25,7 @@ def get(context: Context, topic: Topic, name: str, create: bool, settings: Mappi
     try:
         return _get(context, topic, name, create, settings)
     except (ChannelNotFound, TopicDeleted):
-        if not topic.follow(topic._log):  # a correction may just have moved the channel
+        if not topic._switch(topic._log):  # a correction may just have moved the channel
             raise
     return get(context, topic, name, create, settings)
 

@@ -53,7 +53,7 @@ def lags_of(topic: Topic, positions: Mapping[int, Place]) -> list[PartitionLag]:
     reader = log_reader(topic)
     pinned = pin_readers([(reader, OffsetRange(partition, at[0], MAX_OFFSET)) for partition, at in ordered])
     reader = next(filter(None, pinned), reader)
-    if topic._follows == "to consume" and reader.pinned_name != topic.name:
+    if topic._switches == "to consume" and reader.pinned_name != topic.name:
         topic.catch_up()  # a subscriber asks again if this moves it to a successor
     unread = [_unread(reader, partition, at) for partition, at in ordered]
     fetch_streams((reader, _oldest(each.slices)) for each in unread)

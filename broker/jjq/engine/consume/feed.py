@@ -120,7 +120,7 @@ class Feed:
         return f"<Feed of {self._topic.name!r} at {self.places()}>"
 
     def _grow(self) -> bool:
-        """Adds the topic's new partitions. Returns whether there were any, or the handle has followed a correction."""
+        """Adds the topic's new partitions. Returns whether there were any, or the handle has switched to a successor."""
         if self._live:  # their followers have shown the topic's name and partitions
             return False
         topic_id = self._topic.id

@@ -84,14 +84,14 @@ class EngineSubscriber(Subscriber):
                         self._polling.skip_to(partition, (offset + 1, lineage))
                     return feed.take(partition)
                 # Another consumer moved the cursor, or the lineage changed.
-                if not self._follow_cursor(feed):
+                if not self._align_with_cursor(feed):
                     feed.forget(partition)
             return None
 
     def _peek_once(self, wait: Wait | None = None) -> Record | None:
         with self._mutex:
             feed = self._at_cursor()
-            self._follow_cursor(feed)
+            self._align_with_cursor(feed)
             self._pinned = self._next_of(feed, wait)
             return None if self._pinned is None else feed.head(self._pinned)
 
@@ -110,13 +110,13 @@ class EngineSubscriber(Subscriber):
                 partition = feed.waiting(wait)
                 # Before giving up, check whether the cursor has moved back.
                 if partition is not None or not (
-                    self._must_check_cursor(wait, pops=True) and self._follow_cursor(feed)
+                    self._must_check_cursor(wait, pops=True) and self._align_with_cursor(feed)
                 ):
                     return partition
             except DataLoss as loss:
                 self._skip_loss(feed, loss, durable=True)
 
-    def _follow_cursor(self, feed: Feed) -> bool:
+    def _align_with_cursor(self, feed: Feed) -> bool:
         """Moves the feed to the cursor. Returns whether they differed.
 
         A feed that has checked the cursor's offset against a later lineage, as after a restore, stays in that lineage.
@@ -360,7 +360,7 @@ class EngineSubscriber(Subscriber):
                 self._context.coordinator.notify_topic(self._topic.id)
                 self._pinned = None
                 if self._popping is not None:
-                    self._follow_cursor(self._popping)
+                    self._align_with_cursor(self._popping)
             finally:
                 if held is not self._lock:
                     held.close()
@@ -376,7 +376,7 @@ class EngineSubscriber(Subscriber):
     def _skip_loss(self, feed: Feed, loss: DataLoss, *, durable: bool) -> None:
         """Applies `on_data_loss`, unless the cursor has moved, as after `Topic.empty` or a seek.
 
-        In that case the feed follows the cursor. A polling feed follows it only forwards.
+        In that case the feed moves to the cursor. A polling feed moves only forwards.
         """
         partition = loss.partition
         cursor, place = self.cursors()[partition], feed.place(partition)
@@ -398,7 +398,7 @@ class EngineSubscriber(Subscriber):
             and not self._context.read_only
             and not self._context.catalog.move_cursor(self.id, partition, place[0], *target)
         ):
-            self._follow_cursor(feed)  # another consumer moved it first
+            self._align_with_cursor(feed)  # another consumer moved it first
             return
         feed.move(partition, target)
         self.skipped += loss.lost

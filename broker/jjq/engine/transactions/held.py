@@ -129,7 +129,7 @@ class HeldTransactions:
             return False
         try:
             while True:
-                with contextlib.suppress(TopicDeleted):  # a whole replacement, which a commit does not follow
+                with contextlib.suppress(TopicDeleted):  # a whole replacement, to which a commit does not switch
                     if not append_held(self._context, row):
                         self.save(row._replace(phase=Phase.COMMITTED))
                     return True

@@ -60,7 +60,9 @@ def needs_offsets(context: Context, topic: TopicRow) -> bool:
     return (
         is_marked(catalog.driver, topic)
         or any(pipe.source_id == topic.id or pipe.settings.dead_letter == topic.name for pipe in pipes)
-        or any(kind != "follower" for kind, _ in catalog.driver.rows("topic_users", topic_id=topic.id, name=topic.name))
+        or any(
+            kind != "switching" for kind, _ in catalog.driver.rows("topic_users", topic_id=topic.id, name=topic.name)
+        )
         or any(topic.name in state.topics for state in catalog.groups.states().values())  # before their first commit
     )
 

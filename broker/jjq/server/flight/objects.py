@@ -52,7 +52,7 @@ def push(call: Call, about: Mapping[str, Any], messages: Iterator[pa.Buffer]) ->
                 incoming.add(message.slice(1).to_pybytes())
         else:
             raise flight.FlightUnavailableError("the upload ended without a final message giving sha256 and bytes")
-        topic = call.store.topic_by_id(topic.id)  # unlike a cached handle, it follows corrections
+        topic = call.store.topic_by_id(topic.id)  # unlike a cached handle, it switches to a successor
         topic.refresh_for_write(if_stale=True)
         call.pushed_to(topic.id, 1, 0, about.get("name"))
 

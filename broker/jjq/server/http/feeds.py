@@ -60,7 +60,7 @@ class Encoding(Protocol):
         """Return the values that a filter tests."""
 
 
-class Follower(Protocol):
+class Recipient(Protocol):
     """The receiving end of a feed."""
 
     positions: dict[int, int]
@@ -175,8 +175,8 @@ class TopicFeed:
 
     def __init__(self, store: Store, topic: Topic, encoding: Encoding, forget: Callable[[], object]) -> None:
         self._store, self.topic, self.encoding, self._forget = store, topic, encoding, forget
-        self._users: set[Follower] = set()
-        self._live: dict[Follower, None] = {}
+        self._users: set[Recipient] = set()
+        self._live: dict[Recipient, None] = {}
         self._starting = asyncio.Lock()
         self._task: asyncio.Task[None] | None = None
         self._feed: Feed | None = None
@@ -186,7 +186,7 @@ class TopicFeed:
         self.positions: dict[int, int] = {}
         self.ended = False
 
-    async def start(self, source: Follower) -> None:
+    async def start(self, source: Recipient) -> None:
         """Keep the feed running until this source leaves."""
         self._users.add(source)
         async with self._starting:
@@ -197,22 +197,22 @@ class TopicFeed:
                 self._feed = Feed(self.topic, places, shared=True)
                 self._task = asyncio.ensure_future(self._follow())
 
-    def reached(self, source: Follower) -> bool:
+    def reached(self, source: Recipient) -> bool:
         """Whether a source has caught up with the feed."""
         return all(source.positions.get(partition, 0) >= end for partition, end in self.positions.items())
 
-    def join(self, source: Follower) -> bool:
+    def join(self, source: Recipient) -> bool:
         """Start live delivery if the source has caught up, and return whether it has."""
         if not self.reached(source):
             return False
         self._live[source] = None
         return True
 
-    def part(self, source: Follower) -> None:
+    def part(self, source: Recipient) -> None:
         """Suspend live delivery until the source joins again."""
         self._live.pop(source, None)
 
-    def leave(self, source: Follower) -> None:
+    def leave(self, source: Recipient) -> None:
         self.part(source)
         self._users.discard(source)
         if not self._users:
@@ -290,7 +290,7 @@ class TopicFeed:
             if source.positions.get(chunk.partition, 0) < chunk.end:
                 source.put(chunk)
 
-    async def history(self, source: Follower, record_filter: RecordFilter | None) -> Chunk | None:
+    async def history(self, source: Recipient, record_filter: RecordFilter | None) -> Chunk | None:
         """Return the next chunk for a lagging stream, or None if it has caught up.
 
         The lagging partitions take turns, so that one that grows faster than the client reads cannot starve the others.

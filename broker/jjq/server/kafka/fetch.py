@@ -175,14 +175,14 @@ class _Fetch:
             self._client.state.forget_topic(cursor.name)
             (topic := _unmoving(self._client.state.topic(cursor.name))).keep_offsets()
         check_partition(cursor.partition, range(topic.partitions))
-        self._follow_corrections(cursor, topic)
+        self._switch_to_successor(cursor, topic)
         served, room = self._served(cursor), max(min(cursor.room, self._room), 1)
         lineage = None if served is None or served.topic_id != topic.id else served.lineage
         # Records that turn out not to fit have been read and encoded for nothing, so expect the size of the last ones.
         rows = min((room - room // 16) // max(_MIN_RECORD_BYTES, served.record_bytes if served else 0) + 1, _MAX_ROWS)
         return Wanted(topic, cursor.partition, cursor.offset, lineage, rows, room, with_base=True)
 
-    def _follow_corrections(self, cursor: _Cursor, topic: Topic) -> None:
+    def _switch_to_successor(self, cursor: _Cursor, topic: Topic) -> None:
         served = self._served(cursor)
         if served is not None and (served.topic_id == topic.id or not topic.row.keeps_offsets_of(served.topic_id)):
             return

@@ -32,7 +32,7 @@ class RecentHandles:
             for other in self._topics.copy():
                 if self.get(other) is None:
                     self.forget(other)
-        if key == topic.id:  # the client that names the ID follows a correction, so a resent push stays in one topic
+        if key == topic.id:  # the client that names the ID switches to a successor, so a resent push stays in one topic
             topic.stay()
         self._topics[key] = topic, now
 

@@ -270,7 +270,7 @@ final class Plans {
     int count = 0;
     for (Object node : nodes(plan)) {
       Table table = node instanceof DataSourceV2Relation ? ((DataSourceV2Relation) node).table() : null;
-      if (table instanceof TopicTable && ((TopicTable) table).follows(topic)) {
+      if (table instanceof TopicTable && ((TopicTable) table).changesWith(topic)) {
         count++;
       }
     }

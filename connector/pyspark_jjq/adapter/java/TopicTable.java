@@ -204,7 +204,7 @@ final class TopicTable extends BaseTable implements SupportsMetadataColumns, Sup
   }
 
   /** Whether a write to a topic can change this table. Stores are not compared, because one has several addresses. */
-  boolean follows(String topic) {
+  boolean changesWith(String topic) {
     JsonNode table = description.get("table");
     return topic().equals(topic) && table.get("as_of_us").isNull() && table.get("version").isNull();
   }

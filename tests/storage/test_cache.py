@@ -3,6 +3,7 @@
 import gc
 import multiprocessing
 import os
+import queue
 import random
 import threading
 from collections.abc import Iterator
@@ -419,12 +420,20 @@ def test_load_that_completes_after_the_store_is_closed_is_discarded(
 @pytest.mark.slow
 def test_idle_thread_exits_and_restarts_on_demand(store: jjq.Store, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(cache, "_IDLE_S", 0.001)
+    threads, run = queue.SimpleQueue(), store.hot._run
+    monkeypatch.setattr(store.hot, "_run", lambda: (threads.put(threading.current_thread()), run()))
     fill(store)
     subscriber = store.create_subscriber("t")
-    subscriber.pop()
-    for thread in [thread for thread in threading.enumerate() if thread.name == "jjq-hot"]:
-        thread.join(60)
+    pop_to(subscriber, ROWS)
+    while True:
+        (thread := threads.get(timeout=60)).join(60)
+        assert not thread.is_alive()
+        if threads.empty():
+            break
+    prefetches = store.hot.prefetches
     pop_to(subscriber, SEGMENTS * ROWS, settled=store)
+    assert threads.get(timeout=60) is not thread
+    assert store.hot.prefetches > prefetches
 
 
 def test_records_are_read_when_no_thread_can_start(store: jjq.Store, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -75,7 +75,8 @@ def test_reloaded_segments_still_expire(store):
 
 
 @pytest.mark.parametrize("operation", ["delete", "restore"])
-def test_segments_that_were_closed_early_still_count_as_one(store, operation):
+def test_segments_that_were_closed_early_still_count_as_one(store, operation, monkeypatch):
+    monkeypatch.setattr("jjq.engine.redaction_state.RECHECK_S", 0)  # there is no consumer to wait for
     topic = store.create_topic("t", schema=day(0).schema, retention_segments=2)
     for number in range(4):
         topic.push_table(day(number))

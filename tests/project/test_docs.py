@@ -93,7 +93,7 @@ _VALUES = {
     for name, kind in vars(module).items()
     if dataclasses.is_dataclass(kind) or hasattr(kind, "_fields")
 }
-_INSIDE = {"Segment"}  # internal location hint of a slice
+_INSIDE = {"Segment", "TablePart"}  # the location hint of a slice, and the result of a hidden method
 
 
 def returned() -> list[str]:

@@ -17,6 +17,7 @@ ROOT = Path(__file__).resolve().parents[2]
 PIP = """#!/usr/bin/env bash
 case "$*" in
     *"-m pip"*) ;;
+    "-m tests"*) [ "$FAILS" != tests ]; exit ;;
     *) exec "$REAL" "$@" ;;
 esac
 printf '%s\\n' "$*" >>"$ASKED"
@@ -48,10 +49,12 @@ def setup(tmp_path: Path) -> Callable[..., "subprocess.Popen[bytes]"]:
         "REAL": sys.executable, "ASKED": str(tmp_path / "asked"), "JAVA_HOME": str(tmp_path / "java"),
     }  # fmt: skip
 
-    def start(*lines: str, stderr: int = subprocess.PIPE, **more: str) -> "subprocess.Popen[bytes]":
+    def start(
+        *lines: str, command: str = "setup", stderr: int = subprocess.PIPE, **more: str
+    ) -> "subprocess.Popen[bytes]":
         (tmp_path / "requirements.lock").write_text("".join(f"{each} \\\n    --hash=sha256:0\n" for each in lines))
         return subprocess.Popen(
-            ["bash", str(tmp_path / "run"), "setup"],
+            ["bash", str(tmp_path / "run"), *command.split()],
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=stderr,
@@ -128,3 +131,14 @@ def test_pip_failure_ends_setup_with_its_output(
     assert process.returncode == 1
     assert b"ERROR: no space left" in said
     assert not (tmp_path / ".venv" / ".installed").exists()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("failing", ["nothing", "ruff", "lint-imports", "mypy", "tests"])
+def test_the_test_command_fails_if_any_of_its_checks_fails(setup, tmp_path, failing):
+    for name in ("ruff", "lint-imports", "mypy"):
+        (program := tmp_path / ".venv" / "bin" / name).write_text(f'#!/bin/sh\n[ "$FAILS" != {name} ]\n')
+        program.chmod(0o755)
+    process = setup(HERE, command="test --fast", FAILS=failing)
+    process.communicate()
+    assert process.returncode == (failing != "nothing")

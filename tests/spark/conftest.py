@@ -20,6 +20,7 @@ import pyspark_jjq
 from spark_jobs import submit
 from tests.support.adapter import ADAPTER_SETTING, SHARED_SETTINGS, USES_ADAPTER
 from tests.support.connector_stores import close_stores
+from tests.support.tiers import is_quick
 
 # In a JVM that lives for minutes on two cores, the second compiler and a parallel collector cost more than they save.
 # The first compiler's frames are large, so Spark's own recursion over a long filter needs more than the default stack.
@@ -54,6 +55,8 @@ def _classes(spark_home: Path) -> Path:
     made_of += f"{pyspark.__version__} {Path(pyspark.__file__).stat().st_mtime_ns}".encode()
     archive = spark_home / f"classes-{zlib.crc32(made_of):08x}.jsa"
     if sys.prefix == sys.base_prefix:  # never add files to the installed Spark
+        return archive
+    if is_quick():  # it starts Spark once, so building the archive would cost more than it saves
         return archive
     with (spark_home / "classes.lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)  # another test run may be building it

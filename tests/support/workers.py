@@ -1,7 +1,10 @@
 """A pytest plugin that adapts pytest-xdist to these tests."""
 
+import contextlib
+import fcntl
 import os
-from collections.abc import Generator
+from collections.abc import Generator, Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -10,12 +13,37 @@ PROCESS_BYTES = 4 << 30  # with its Spark, servers and stores
 REASON_CHARACTERS = 1000
 
 
-@pytest.hookimpl(optionalhook=True)
-def pytest_xdist_auto_num_workers() -> int:
-    """One process for each core, as far as the memory allows, and at least two."""
+@pytest.hookimpl(optionalhook=True, tryfirst=True)
+def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
+    """One process for each core, as far as the memory allows, and at least two.
+
+    The quick tiers get half as many again. Their tests often wait, and only one of them runs Spark.
+    """
     cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
     memory = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
-    return max(2, min(cores, memory // PROCESS_BYTES))
+    extra = cores // 2 if config.getoption("fast", False) or config.getoption("core", False) else 0
+    return max(2, min(cores + extra, memory // PROCESS_BYTES))
+
+
+@contextlib.contextmanager
+def _in_turn(path: Path) -> Iterator[None]:
+    with path.open("rb") as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        yield
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(collector: pytest.Collector) -> Generator[None, Any, Any]:
+    """Every process collects every file. They take turns, so that only the first compiles it."""
+    with _in_turn(collector.path) if isinstance(collector, pytest.Module) else contextlib.nullcontext():
+        return (yield)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection_modifyitems() -> Generator[None, Any, Any]:
+    """Hypothesis parses every module for constants here. Only the first process needs to, because it saves them."""
+    with _in_turn(Path(__file__)):
+        return (yield)
 
 
 class _FailurePrinter:

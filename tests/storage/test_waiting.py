@@ -8,6 +8,7 @@ import pytest
 
 import jjq
 from jjq.base.blocking import WouldBlock
+from jjq.engine.read import WaitingRead, Wanted
 from jjq.storage.following.follower import Wait
 from jjq.storage.following.waiting import Waiting
 from jjq.system import notification
@@ -56,6 +57,30 @@ def test_exactly_one_last_attempt_follows_the_deadline(listener, until):
 def test_a_stopped_wait_returns_the_result_of_a_last_attempt(listener, until):
     waiting = Waiting(listener)
     assert until(waiting, lambda wait: [] if wait.is_last else waiting.stop()) == []
+
+
+def test_a_read_listens_to_the_partitions_of_its_latest_poll(store):
+    """Kafka's fetch changes them when it switches to a corrected topic."""
+    old, new = store.create_topic("old"), store.create_topic("new")
+
+    def attempt(wait):
+        reading.poll([Wanted(new, 0, 0)], 1, wait)
+        return [follower.key for follower in store.context.followers.all()]
+
+    with WaitingRead(store.context, 3600) as reading:
+        reading.poll([Wanted(old, 0, 0)], 1, reading.next_attempt())
+        assert asyncio.run(reading.until_in_thread(attempt)) == [(new.id, 0)]
+
+
+def test_without_notifications_a_wait_keeps_its_interval():
+    listener, pauses = notification.Listener(lambda: None), []
+
+    async def sleep(_, seconds):
+        pauses.append(seconds)
+
+    listener.sleep_async = sleep
+    asyncio.run(Waiting(listener, poll_s=0.05).until_in_thread(lambda _: len(pauses) == 3))
+    assert pauses == [0.05] * 3
 
 
 def test_followers_give_batches_only_to_a_reader_that_knows_the_topic(store, listener):

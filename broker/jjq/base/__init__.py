@@ -1,1 +1,1 @@
-"""Small helpers with no dependencies: argument checks, time and suggestions."""
+"""Small helpers with no dependencies: argument checks, names, time, threads, forks and imports."""

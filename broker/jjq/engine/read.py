@@ -373,7 +373,7 @@ class WaitingRead(Waiting):
         wanted = self._wanted = list[Wanted]()
         listener = context.listen_to(lambda: [(each.topic.id, each.partition) for each in wanted])
         super().__init__(listener, seconds, _POLL_S)
-        self._waits = seconds > 0
+        self._waits, self._arms = seconds > 0, False
 
     def __enter__(self) -> Self:
         return self
@@ -394,4 +394,10 @@ class WaitingRead(Waiting):
 
     def poll(self, wanted: Sequence[Wanted], max_bytes: int, wait: Wait) -> list[Part]:
         self._wanted[:] = wanted
+        if self._arms:
+            super()._arm()
         return read(wanted, max_bytes, wait=wait if self._waits else None)
+
+    def _arm(self) -> None:
+        """Leaves the arming to `poll`, because an attempt may switch to other partitions."""
+        self._arms = True

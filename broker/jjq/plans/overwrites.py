@@ -60,7 +60,7 @@ def plan_overwrite(
 
 
 def _rebased(topic: Topic, rows: Provenance, where: Predicate | None) -> Predicate | None:
-    """`where`, if the overwrite may follow corrections of other rows. Its new rows must not depend on those."""
+    """`where`, if the overwrite may be repeated after corrections of other rows. Its new rows must not depend on those."""
     is_independent = rows.source != "itself" and not (rows.is_strict or topic.key or is_compacted(topic))
     return where if is_independent and where != ALL_ROWS else None
 
@@ -72,7 +72,7 @@ def _planning(
     where: Predicate | None,
     run: Callable[[Topic, ReadPoint], Result],
 ) -> Result:
-    """Calls `run` with the topic and the read point, and again with a successor if the overwrite may follow that."""
+    """Calls `run` with the topic and the read point, and again with a successor if the overwrite may switch to it."""
     topic, first = latest(topic) if rows.read_at is None else (topic, rows.read_at)
 
     def attempt(point: ReadPoint) -> Result:

@@ -11,14 +11,14 @@ from collections.abc import Collection, Hashable, Sequence
 from typing import Generic, NamedTuple, Protocol, TypeVar
 
 
-class Waiting(Protocol):
+class Queued(Protocol):
     """A receive. One consumer can have several."""
 
     @property
     def consumer(self) -> Hashable: ...
 
 
-Receive = TypeVar("Receive", bound=Waiting)
+Receive = TypeVar("Receive", bound=Queued)
 
 
 class Dealing(NamedTuple, Generic[Receive]):

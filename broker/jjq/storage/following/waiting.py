@@ -20,20 +20,19 @@ from jjq.system.notification import Listener, safety_s
 
 Found = TypeVar("Found")
 
-# Without notifications, the pauses between attempts grow from the first to the longest.
 _FIRST_PAUSE_S, _LONGEST_PAUSE_S, _GROWTH = 0.0005, 0.02, 1.3
 _SHARE = 20  # a thread that polls spends at most 1/20 (5%) of its time on attempts
 _TIMER_S = 0.002  # an event loop's timers count milliseconds, so they can fire this early
 
 
 class Waiting:
-    """One wait of `seconds`, or without a limit. `poll_s` is the interval of attempts if there are no notifications.
+    """One wait of `seconds`, or without a limit. Without notifications, it pauses for `poll_s`, or else backs off.
 
     Each form returns the result of its final attempt. Its `longest` limits each sleep, for conditions that no
     notification announces.
     """
 
-    def __init__(self, listener: Listener, seconds: float | None = None, poll_s: float = _LONGEST_PAUSE_S) -> None:
+    def __init__(self, listener: Listener, seconds: float | None = None, poll_s: float | None = None) -> None:
         self._listener, self._began, self._poll_s = listener, time.monotonic(), poll_s
         self._deadline = math.inf if seconds is None else self._began + seconds
         self._token = 0
@@ -96,15 +95,20 @@ class Waiting:
         import asyncio  # imported lazily, because most programs never need it
 
         def arm_and_attempt(wait: Wait) -> Found:
-            self._token = self._listener.arm()
+            self._arm()
             return attempt(wait)
 
         return await self.until_async(lambda wait: (run or asyncio.to_thread)(arm_and_attempt, wait), longest)
 
+    def _arm(self) -> None:
+        self._token = self._listener.arm()
+
     def _pause_s(self, attempt_s: float = 0.0) -> float:
         if self._listener.is_notified:
             return safety_s()
-        self._backoff = self._backoff or Backoff(_FIRST_PAUSE_S, self._poll_s, _GROWTH)
+        if self._poll_s is not None:
+            return self._poll_s
+        self._backoff = self._backoff or Backoff(_FIRST_PAUSE_S, _LONGEST_PAUSE_S, _GROWTH)
         return max(self._backoff.next(), _SHARE * attempt_s)
 
 

@@ -93,7 +93,6 @@ def pytest_collection_finish() -> None:
     # The collected tests live until the run ends. Without this, every full garbage collection scans them again.
     gc.collect()
     gc.freeze()
-    gc.set_threshold(10_000)  # most objects then end with their test, before a collection has scanned them
     gc.enable()
 
 

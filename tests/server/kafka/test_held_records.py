@@ -9,6 +9,7 @@ import tracemalloc
 from concurrent.futures import ThreadPoolExecutor
 
 import httpx
+import pyarrow as pa
 import pytest
 
 import jjq
@@ -286,6 +287,7 @@ def test_concurrent_connections_keep_each_partition_in_order(each_broker, monkey
 def test_large_transaction_stays_out_of_memory_and_the_catalog(each_broker):
     topic = each_broker.store.create_topic("t")
     job, held = Transactor.started(each_broker.wire()), transactions_of(each_broker.store)
+    pa.array([0])  # the first conversion imports pandas, which takes 20 MB
     tracemalloc.start()
     try:
         for _ in range(160):

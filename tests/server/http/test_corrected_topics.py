@@ -4,6 +4,8 @@ import json
 
 import pytest
 
+from jjq.system.notification import Listener
+
 
 @pytest.mark.parametrize("path", ["/api/topics/t/records", "/api/records", "/api/subscribers/s/poll"])
 def test_a_cursor_past_the_removed_row_stays_valid(front, path):
@@ -42,6 +44,28 @@ def test_a_cursor_outlasts_any_number_of_corrections(front, monkeypatch, path):
         front.store.delete_rows("t", f"value = '{value}'")
     front.store.erase_replaced("t")
     assert [[record["value"] for record in page(cursor)["records"]] for cursor in cursors] == [["b", "c"]] * 3
+
+
+@pytest.mark.parametrize("keeps_offsets", [True, False])
+def test_a_waiting_read_outlasts_a_correction_only_if_that_keeps_the_offsets(front, monkeypatch, keeps_offsets):
+    (topic := front.store.create_topic("t")).push_many(list("abc"))
+    if keeps_offsets:
+        topic.keep_offsets()
+
+    async def correct_and_sleep(*arguments, sleep=Listener.sleep_async):
+        monkeypatch.setattr(Listener, "sleep_async", sleep)
+        front.store.delete_rows("t", "value = 'b'")
+        front.store.topic("t").push("d")
+        await sleep(*arguments)
+
+    monkeypatch.setattr(Listener, "sleep_async", correct_and_sleep)
+    path, query = "/api/topics/t/records", {"start": "latest", "timeout": 60}
+    if keeps_offsets:
+        page = front.json("GET", path, params=query)
+        assert [(record["offset"], record["value"]) for record in page["records"]] == [(3, "d")]
+        assert front.json("GET", path, params={"start": page["next"]})["records"] == []
+    else:
+        assert front.code("GET", path, params=query) == (410, "topic_deleted")
 
 
 def test_the_cursor_of_another_corrected_topic_is_refused(front, monkeypatch):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import time
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Literal
 
@@ -11,6 +12,7 @@ from starlette.responses import Response, StreamingResponse
 
 from jjq.access.data_loss import ON_DATA_LOSS
 from jjq.api.topic import Topic
+from jjq.errors import TopicDeleted
 from jjq.format.codec import tight
 from jjq.model import Record
 from jjq.scans.past import resolve_scan
@@ -80,11 +82,25 @@ async def read_records(request: Request) -> Any:
         raise RequestError(f"{only_arrow[0]} applies only to Arrow streams; send Accept: {ARROW}")
     if given["latest_by_key"]:
         raise RequestError("latest_by_key applies only to Arrow streams; for JSON, get /api/topics/TOPIC/table")
-    feed = await request.run(_feed, request, topic, given["start"] or "earliest", given["partition"])
-    poll = functools.partial(feed.take_many, given["max"] or 100, RESPONSE_BYTES)
-    records = await long_poll(request, topic, poll, given["timeout"] or 0.0)
-    following = format_cursor({topic.id: feed.places()})
+    records, following = await _next_page(request, topic)
     return await request.answer({"records": await _shown(request, records), "next": following})
+
+
+async def _next_page(request: Request, topic: Topic) -> tuple[list[Record], str]:
+    """The records and the cursor after them. The wait goes on after a correction that keeps the offsets."""
+    given = request.arguments
+    start, deadline = given["start"] or "earliest", time.monotonic() + (given["timeout"] or 0.0)
+    while True:
+        feed = await request.run(_feed, request, topic, start, given["partition"])
+        poll = functools.partial(feed.take_many, given["max"] or 100, RESPONSE_BYTES)
+        try:
+            records = await long_poll(request, topic, poll, deadline - time.monotonic())
+            return records, format_cursor({topic.id: feed.places()})
+        except TopicDeleted:
+            successor = await request.run(topic.successor_row)
+            if successor is None or not successor.keeps_offsets_of(topic.id):
+                raise
+            start, topic = format_cursor({topic.id: feed.places()}), await request.run(request.topic)
 
 
 async def _shown(request: Request, records: Sequence[Record]) -> list[dict[str, Any]]:

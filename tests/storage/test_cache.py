@@ -422,18 +422,18 @@ def test_idle_thread_exits_and_restarts_on_demand(store: jjq.Store, monkeypatch:
     monkeypatch.setattr(cache, "_IDLE_S", 0.001)
     threads, run = queue.SimpleQueue(), store.hot._run
     monkeypatch.setattr(store.hot, "_run", lambda: (threads.put(threading.current_thread()), run()))
-    fill(store)
-    subscriber = store.create_subscriber("t")
-    pop_to(subscriber, ROWS)
-    while True:
+    for _ in range(2):
+        fill(store)
+        prefetches = store.hot.prefetches
+        subscriber = store.create_subscriber("t")
+        pop_to(subscriber, SEGMENTS * ROWS, settled=store)
         (thread := threads.get(timeout=60)).join(60)
+        while not threads.empty():
+            (thread := threads.get()).join(60)
         assert not thread.is_alive()
-        if threads.empty():
-            break
-    prefetches = store.hot.prefetches
-    pop_to(subscriber, SEGMENTS * ROWS, settled=store)
-    assert threads.get(timeout=60) is not thread
-    assert store.hot.prefetches > prefetches
+        assert store.hot.prefetches > prefetches
+        store.delete_topic("t")
+        store.reset_writer("w")
 
 
 def test_records_are_read_when_no_thread_can_start(store: jjq.Store, monkeypatch: pytest.MonkeyPatch) -> None:

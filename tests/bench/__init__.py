@@ -15,19 +15,11 @@ if TYPE_CHECKING:
 
 Benchmark = Callable[["Run"], list["Row"]]
 
-# These run by default, in 30 to 40 minutes on two cores.
+# These are on the manual's page, and run by default.
 HEADLINE = (
-    *("push-always", "push-table", "poll", "channel", "shared-push", "flight-get", "pipe-json"),
-    *(
-        "spark-start",
-        "kafka-schema",
-        "kafka-sink",
-        "kafka-port-rates",
-        "kafka-port-keys",
-        "delta-tpch",
-        "delta-queries",
-        "delta-keyed",
-    ),
+    *("spark-start", "spark-unused-columns", "kafka-source", "kafka-sink", "kafka-latency"),
+    *("delta-queries", "delta-keyed", "delta-update", "delete-rows", "reload-day", "sql-queries"),
+    *("delivery", "workers", "import", "push-always", "push-table", "poll", "channel", "shared-push"),
 )
 MODULES = (
     "push",
@@ -72,5 +64,6 @@ MODULES = (
     "kafka.port",
     "kafka.transactions",
     "services",
+    "services.delivery",
     "delta",
 )

@@ -18,7 +18,7 @@ class Headline(NamedTuple):
 
 
 def _single_records(label: str, side: str) -> Headline:
-    return Headline(label, "services", f"{side}, synced, 500 records/s: median", "Kafka$")
+    return Headline(label, "delivery", f"{side}, 100 records/s: median", "Kafka$")
 
 
 HEADLINES = {
@@ -33,15 +33,13 @@ HEADLINES = {
         Headline("GROUP BY on 4 million rows", "delta-queries", "group by"),
         Headline("UPDATE of all 10 million rows", "delta-update", "UPDATE"),
     ),
-    "Median delivery of 500 single records a second, against Kafka": (
+    "Median delivery of 100 single records a second, against Kafka": (
         _single_records("Subscribers", "subscribers"),
         _single_records("Channels", "channels"),
         _single_records("Kafka's clients", "Kafka's clients"),
     ),
     "CPU time for a job, against Redis Streams": (
-        Headline(
-            "32 workers on PostgreSQL, without a broker, in 0.10.0", "workers", ".*on a shared store, 32 workers$"
-        ),
+        Headline("32 workers on PostgreSQL, without a broker", "workers", ".*on a shared store, 32 workers$"),
     ),
 }
 Ratios = dict[str, dict[str, float]]

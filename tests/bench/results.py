@@ -1,9 +1,13 @@
-"""The saved benchmark results, and the manual's tables and chart that are generated from them."""
+"""The saved benchmark results, and the manual's tables and chart that are generated from them.
+
+`python -m tests.bench.results` updates the manual. With names of benchmarks, it prints their tables instead.
+"""
 
 import itertools
 import json
 import re
 import subprocess
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -71,9 +75,9 @@ class Results:
         """Return the page with current tables."""
         summary = _markdown(headlines.table(headlines.time_ratios(self.entries)))
         page = HEADLINE_TABLE.sub(lambda found: found[1] + summary, page)
-        return TABLE.sub(lambda found: found[1] + self._table(found[2].split(), found[3] or ""), page)
+        return TABLE.sub(lambda found: found[1] + self.table(found[2].split(), found[3] or ""), page)
 
-    def _table(self, names: list[str], matching: str) -> str:
+    def table(self, names: list[str], matching: str = "") -> str:
         rows, sources = [], []
         for name in filter(self.entries.__contains__, names):
             entry = self.entries[name]
@@ -99,4 +103,8 @@ class Results:
 
 
 if __name__ == "__main__":
-    Results().publish()
+    results = Results()
+    for name in sys.argv[1:]:
+        print(results.table([name]) or sys.exit(f"{name!r} has no result; choose from {', '.join(results.entries)}"))
+    if not sys.argv[1:]:
+        results.publish()

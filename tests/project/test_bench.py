@@ -17,7 +17,9 @@ from tests.bench.kafka.artifacts import Artifacts, Missing, jars
 from tests.bench.layouts import LAYOUTS, comparisons
 from tests.bench.results import PAGE, TABLE, Results
 from tests.bench.run import Run, machine
+from tests.bench.services.delivery import saturation_rate
 from tests.bench.table import Row, at_least, at_most_more, plain
+from tests.compat.harness import run_python
 
 # Spark benchmarks take at least Spark's startup time, and Kafka comparisons download Kafka.
 BENCHMARKS: dict[str, Benchmark] = {}
@@ -88,7 +90,20 @@ def test_the_published_tables_match_the_saved_results():
         assert path.read_text(encoding="utf-8") == text, "run: python -m tests.bench.results"
     page = PAGE.read_text(encoding="utf-8")
     published = {name.partition("@")[0] for _, names, _ in TABLE.findall(page) for name in names.split()}
-    assert set(HEADLINE) <= published <= command.benchmarks().keys()
+    assert set(HEADLINE) == published <= command.benchmarks().keys()
+
+
+@pytest.mark.slow
+def test_a_saved_result_is_printed_by_name():
+    assert "Source: `delta-history`" in run_python("-m", "tests.bench.results", "delta-history")
+
+
+def test_saturation_ends_before_the_first_rate_whose_typical_run_is_twice_as_slow():
+    def runs(*medians):
+        return [{"median_s": median} for median in medians]
+
+    assert saturation_rate(runs(5, 50, 5), iter(runs(6, 99, 6, 9, 9, 10, 11, 5, 11, 5, 5, 5))) == 200
+    assert saturation_rate(runs(5), iter(runs(11, 11, 11))) == 100
 
 
 def test_each_quantity_has_a_column():

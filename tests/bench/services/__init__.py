@@ -46,7 +46,11 @@ def measure(run: Run, side: Side, loads: Sequence[Load], seconds: float, profile
         plan = {"endpoint": endpoint, "warm_up": warm_up, "loads": loads, "seconds": seconds, "profiler": profiler}
         command = [sys.executable, "-m", "tests.bench.services.clients", json.dumps(plan)]
         with subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE) as clients:
-            yield from map(json.loads, clients.stdout)
+            try:
+                yield from map(json.loads, clients.stdout)
+            except GeneratorExit:  # the caller needs no further loads
+                clients.kill()
+                raise
         assert clients.returncode == 0, f"the clients of {side.label} failed"
 
 

@@ -68,7 +68,7 @@ class Side:
 SIDES = {
     # Java's compiler must have finished before the low rates, where it would be most of the CPU time.
     "kafka": Side(
-        "Kafka", broker="kafka", loads=loads(5000, 2000, 500, 100, 0) + OTHER_MODES, peers=(), warm_up=(1500, 50)
+        "Kafka", broker="kafka", loads=loads(5000, 2000, 500, 100, 0) + OTHER_MODES, peers=(), warm_up=(1500, 180)
     ),
     "jjq-kafka": Side("Kafka's clients"),
     "jjq-synced": Side("Kafka's clients, synced", loads=loads(500), sync="always"),

@@ -14,15 +14,11 @@ REASON_CHARACTERS = 1000
 
 
 @pytest.hookimpl(optionalhook=True, tryfirst=True)
-def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
-    """One process for each core, as far as the memory allows, and at least two.
-
-    The quick tiers get half as many again. Their tests often wait, and only one of them runs Spark.
-    """
+def pytest_xdist_auto_num_workers() -> int:
+    """One process for each core, as far as the memory allows, and at least two."""
     cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
     memory = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
-    extra = cores // 2 if config.getoption("fast", False) or config.getoption("core", False) else 0
-    return max(2, min(cores + extra, memory // PROCESS_BYTES))
+    return max(2, min(cores, memory // PROCESS_BYTES))
 
 
 @contextlib.contextmanager

@@ -192,6 +192,7 @@ __all__ = [
     "file_identity",
     "filter_columns",
     "find_view",
+    "following_bases",
     "format_duration",
     "has_bases",
     "holds",
@@ -254,6 +255,8 @@ __all__ = [
     "whole_version_ends",
     "without_password",
 ]
+
+following_bases = retry_for_new_bases  # its name up to release 0.10.0
 
 
 def decoder(settings: Decoding, **options: Any) -> Decoder:

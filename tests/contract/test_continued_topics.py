@@ -11,7 +11,7 @@ import pyarrow as pa
 import pytest
 
 import jjq
-from jjq.engine import continuation
+from jjq.engine.swaps import continuation
 from jjq.filters.predicates import Junction
 from jjq.plans.overwrites import plan_overwrite
 from jjq.plans.plan import Swap

@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from jjq.catalog.objects import ObjectCatalog
-from jjq.engine.continuation import Handover
+from jjq.engine.swaps.continuation import Handover
 from jjq.engine.write import objects
 
 

@@ -43,7 +43,7 @@ def test_edited_records_keep_their_order_metadata_and_objects(store):
 
 
 def test_without_edits_rows_are_appended_once_even_beside_a_consumer(store, monkeypatch):
-    monkeypatch.setattr("jjq.engine.continuation.WAIT_S", 0)
+    monkeypatch.setattr("jjq.engine.swaps.continuation.WAIT_S", 0)
     topic, batch = create(store), WriterBatch("w", 1)
     first, concurrent = start(store, [], [3]), start(store, [], [3])
     first()

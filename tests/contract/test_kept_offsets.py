@@ -7,7 +7,7 @@ import pytest
 
 import jjq
 from jjq.catalog.continuations import mark_key
-from jjq.engine import continuation
+from jjq.engine.swaps import continuation
 from jjq.history.continuation import Continuation
 from jjq.plans import corrections
 from tests.support.continued_topics import (  # noqa: F401

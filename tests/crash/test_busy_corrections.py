@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 import jjq
-from jjq.engine.continuation import Handover
+from jjq.engine.swaps.continuation import Handover
 from tests.support.brokers import serving
 from tests.support.cluster import QUICK_EXPIRY, wait_until
 from tests.support.ledgers import SCHEMA, Consumers, Ledger, Writers
@@ -23,7 +23,7 @@ pytestmark = [pytest.mark.exhaustive, pytest.mark.timeout(900)]
 STEPS = {"complete": False, "commit": False, "report": True}
 DIES_ON_REQUEST = f"""
 import os, pathlib, runpy, signal, sys, time
-from jjq.engine.continuation import Handover
+from jjq.engine.swaps.continuation import Handover
 
 def dying(step, run):
     def run_and_die(*arguments):

@@ -10,7 +10,7 @@ import pytest
 
 import jjq
 from jjq import migration, recovery
-from jjq.engine import swap
+from jjq.engine.swaps import swap
 from jjq.server.auth.tokens import TokenFile
 from jjq.server.run import Broker
 from jjq.server.settings import ServerSettings, tokens_in

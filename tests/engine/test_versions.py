@@ -8,7 +8,7 @@ import jjq
 from jjq import migration, recovery
 from jjq.catalog import versions
 from jjq.catalog.channels import set_append_only
-from jjq.engine import hidden_topics
+from jjq.engine.swaps import hidden_topics
 from tests.compat.harness import V0_7, run_cli
 from tests.support.locations import location as location
 from tests.support.locations import store as store

@@ -8,8 +8,8 @@ import pytest
 
 import jjq
 from jjq.decoding.names import SOURCE
-from jjq.engine import swap
 from jjq.engine.pipes.runner import running
+from jjq.engine.swaps import swap
 from jjq.recovery import repair
 from tests.crash.losing import lose_catalog
 from tests.support.cluster import wait_until

@@ -8,9 +8,9 @@ import pyarrow as pa
 import pytest
 
 import jjq
-from jjq.engine import swap
 from jjq.engine.pipes import comparison
 from jjq.engine.pipes.runner import Runner
+from jjq.engine.swaps import swap
 from jjq.format import spill
 from tests.pipes.decoding import encoded
 from tests.support.cluster import wait_until

@@ -13,7 +13,7 @@ from unittest import mock
 import pyarrow as pa
 
 from jjq.access.stage import CommitRequest
-from jjq.engine.continuation import Handover
+from jjq.engine.swaps.continuation import Handover
 from jjq.engine.write import staging
 from jjq.history.versions import Change as ChangeLabel
 from tests.support.cold import evict_everything, maintain

@@ -6,8 +6,8 @@ import pyarrow as pa
 import pytest
 
 import jjq
-from jjq.engine import drafts
-from jjq.engine.continuation import Handover
+from jjq.engine.swaps import drafts
+from jjq.engine.swaps.continuation import Handover
 from jjq.plans import keeping
 from jjq.storage.bucket.object_client import Client
 from jjq.storage.bucket.object_store import ObjectStore

@@ -3,7 +3,7 @@
 import pyarrow as pa
 import pytest
 
-from jjq.engine import continuation
+from jjq.engine.swaps import continuation
 
 
 @pytest.fixture(autouse=True)

@@ -24,7 +24,7 @@ from jjq.api.topic import Topic
 from jjq.base.patterns import glob
 from jjq.catalog.groups import GroupCatalog
 from jjq.catalog.views import ViewCatalog
-from jjq.engine import conditions, drafts, hidden_topics, swap, topics
+from jjq.engine import conditions, topics
 from jjq.engine.awaited_ends import AwaitedEnds
 from jjq.engine.channels import admin as channel_admin
 from jjq.engine.channels.channel import EngineChannel, all_channels
@@ -33,6 +33,7 @@ from jjq.engine.consume.pubsub import EnginePubSub
 from jjq.engine.maintenance.scheduler import MaintenanceScheduler, is_attended, reduce_backlog, release_files_while_open
 from jjq.engine.pipes.admin import EnginePipes
 from jjq.engine.read import WaitingRead
+from jjq.engine.swaps import drafts, hidden_topics, swap
 from jjq.engine.topic_log import all_topics, find_topic, log_reader, open_topic
 from jjq.engine.transactions.held import HeldTransactions
 from jjq.engine.write import ephemeral, objects, staging, table_writers
@@ -132,7 +133,7 @@ class Engine(Backend):
 
     def swap_topic(self, name: str, expected: TopicOffsets | None, batch: CommitRequest) -> Topic:
         batch = table_writers.resolve(self.context, batch, name)
-        return open_topic(self.context, swap.swap_once(self.context, name, expected, batch))
+        return open_topic(self.context, swap.swap_once(self.context, open_topic, name, expected, batch))
 
     def fill_draft(
         self,
@@ -141,10 +142,10 @@ class Engine(Backend):
         parts: Sequence[StagedFile | Slice],
         origins: Mapping[str, int] | None = None,
     ) -> None:
-        drafts.fill(self.context, draft_id, source_id, parts, origins)
+        drafts.fill(self.context, open_topic, draft_id, source_id, parts, origins)
 
     def revert_topic(self, store: Any, name: str, force: bool, authorize: Callable[[TopicRow], object] = bool) -> Topic:
-        return open_topic(self.context, swap.revert(self.context, store, name, force, authorize))
+        return open_topic(self.context, swap.revert(self.context, open_topic, store, name, force, authorize))
 
     def erase_replaced(self, name: str) -> bool:
         if not (erased := hidden_topics.erase(self.context, name)):

@@ -23,8 +23,9 @@ from jjq.catalog.objects import copy_references
 from jjq.catalog.rows import MAX_OFFSET, Positions, Statements, committed_before
 from jjq.columns import compute as pc
 from jjq.columns.declared_key import DELETED
+from jjq.engine.swaps import overwrites
 from jjq.engine.topic_log import log_reader, open_topic
-from jjq.engine.write import overwrites, repeats, staging
+from jjq.engine.write import repeats, staging
 from jjq.errors import CommitConflict, DataLoss, InvalidArgument, StagedFileMissing, StaleChange, TopicDeleted
 from jjq.format.sealed import SEALED_BATCH_BYTES
 from jjq.format.snapshots import erased

@@ -3,21 +3,19 @@
 from __future__ import annotations
 
 import collections
-import json
 from collections.abc import Callable
 from dataclasses import replace
-from typing import NamedTuple
 
-from jjq.access.read_point import ReadPoint, last_emptied
+from jjq.access.read_point import last_emptied
 from jjq.access.topic_state import TopicState
 from jjq.catalog import versions
 from jjq.catalog.commit_times import has_commit_times, seeks_by_commit, thinned_until
 from jjq.catalog.removal_times import last_removal
-from jjq.engine import hidden_topics
+from jjq.engine.swaps import hidden_topics
 from jjq.errors import DamagedSegment, StoreError, StoreReadOnly, TopicDeleted
 from jjq.history.versions import Version
 from jjq.model import PastState, TopicRow, visible_name
-from jjq.scans.history import check_replaced, emptied_at, was_away
+from jjq.scans.history import check_replaced, was_away
 from jjq.scans.past import find_gap
 from jjq.start import At
 from jjq.storage.context import Context
@@ -126,26 +124,3 @@ def _completeness(context: Context, topic: TopicRow) -> Callable[[versions.State
         return find_gap(topic, intact, state.places, state.starts, reused)[1] is None
 
     return is_complete
-
-
-class LastLoad(NamedTuple):
-    """An overwrite of a topic without a key that only appended."""
-
-    before: ReadPoint
-    rows: int
-
-
-def last_load(context: Context, topic: TopicRow, since: int) -> LastLoad | None:
-    """Returns None if the topic has had no load since that time, or since it was last swapped in."""
-    driver, found, since = context.catalog.driver, None, max(since, topic.swap.swapped_at)
-    if text := context.catalog.meta(f"last load {topic.id}"):  # as version 0.7.0 recorded it
-        point, rows, at, swapped_at = json.loads(text)
-        if at >= since and swapped_at == topic.swap.swapped_at:
-            found, since = LastLoad(ReadPoint.from_json(point), rows), at
-    [(number,)] = driver.rows("last_load", origin=topic.origin, topic_id=topic.id, since=since)
-    if number is None:
-        return found
-    load, before = versions.find(driver, topic.origin, 2, number)
-    is_gone = before.state.starts < sum(emptied_at(topic, partition) for partition in range(topic.partitions))
-    point = ReadPoint(topic.id, topic.name, before.state.places, -1 if is_gone else last_emptied(topic))
-    return LastLoad(point, load.summary.added)

@@ -11,11 +11,11 @@ from jjq.api.consume.subscriber import Subscriber
 from jjq.api.damage import Damaged, describe_existing
 from jjq.api.topic import Topic
 from jjq.catalog.uploads import Tiers
-from jjq.engine import hidden_topics
 from jjq.engine.channels.channel import all_channels
 from jjq.engine.consume import groups, subscriber_admin
 from jjq.engine.maintenance.scheduler import last_run
 from jjq.engine.pipes.admin import EnginePipes
+from jjq.engine.swaps import hidden_topics
 from jjq.engine.topic_log import all_topics, log_reader
 from jjq.engine.transactions.held import HeldTransactions
 from jjq.errors import (

@@ -17,11 +17,12 @@ from jjq.access.topic_state import TopicState
 from jjq.api.topic import Topic
 from jjq.catalog.commit_times import seeks_by_commit
 from jjq.config import has_snapshots
-from jjq.engine import hidden_topics, past, subscriber_moves, topics
+from jjq.engine import past, topics
 from jjq.engine.change_feed.steps import FeedRead
 from jjq.engine.feed_commits import FeedCommits
 from jjq.engine.snapshots import reading
-from jjq.engine.write import correction_drafts, ephemeral, objects, staging, trimming
+from jjq.engine.swaps import correction_drafts, hidden_topics, subscriber_moves
+from jjq.engine.write import ephemeral, objects, staging, trimming
 from jjq.errors import JjqError
 from jjq.format.requests import Append, TopicAppend
 from jjq.format.statistics import Outline

@@ -21,7 +21,7 @@ class SwapRecord(NamedTuple):
     written: int = 0  # the sum of its end offsets then
     current_during: Sequence[Sequence[int]] = ()  # the start and end of finished periods in which it was visible
     last_visible_as: str | None = None
-    first_epoch_s: int = 0  # see engine/succession.py
+    first_epoch_s: int = 0  # see engine/swaps/succession.py
     changed_settings: Mapping[str, int] = {}  # when a replacement or revert of the table last changed each setting
     continues: Mapping[str, Any] | None = None  # a `Continuation`
     pushed_before: Sequence[int] = ()  # the table's pushed records and bytes, less those that this topic counts itself

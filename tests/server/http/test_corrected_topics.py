@@ -35,7 +35,7 @@ def test_a_cursor_outlasts_any_number_of_corrections(front, monkeypatch, path):
     def page(start, **query):
         return front.json("GET", path, params=query | {"start": start} | ({} if "/t/" in path else {"topics": "t"}))
 
-    monkeypatch.setattr("jjq.engine.continuation._EARLIER_IDS", 1)
+    monkeypatch.setattr("jjq.engine.swaps.continuation._EARLIER_IDS", 1)
     (topic := front.store.create_topic("t", sync="none")).push_many(list("abxyzc"))
     topic.keep_offsets()
     cursors = []
@@ -69,7 +69,7 @@ def test_a_waiting_read_outlasts_a_correction_only_if_that_keeps_the_offsets(fro
 
 
 def test_the_cursor_of_another_corrected_topic_is_refused(front, monkeypatch):
-    monkeypatch.setattr("jjq.engine.continuation._EARLIER_IDS", 1)
+    monkeypatch.setattr("jjq.engine.swaps.continuation._EARLIER_IDS", 1)
     for name, values in (("t", "abc"), ("u", "a")):
         (topic := front.store.create_topic(name, sync="none")).push_many(list("abcd"))
         topic.keep_offsets()

@@ -105,7 +105,7 @@ def test_held_records_follow_a_change_of_their_topic(each_broker, job, name, mom
 
 
 def test_held_offsets_follow_a_correction_of_their_topic(each_broker, job, monkeypatch):
-    monkeypatch.setattr("jjq.engine.continuation.WAIT_S", 0)
+    monkeypatch.setattr("jjq.engine.swaps.continuation.WAIT_S", 0)
     assert job.hold_offset("g", "t", 1) == 0
     with pytest.raises(jjq.TopicInUse):  # an abort would leave the group before the removed row
         each_broker.store.delete_rows("t", "id = 1")

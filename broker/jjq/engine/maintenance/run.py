@@ -15,7 +15,7 @@ from jjq.base.activity import SNAPSHOTS
 from jjq.base.checks import check_int
 from jjq.catalog.rows import PartitionRow
 from jjq.config import GRACE_US, TopicConfig
-from jjq.engine import early_closes, hidden_topics, inherited_retention
+from jjq.engine import early_closes
 from jjq.engine.channels import ephemeral as ephemeral_channels
 from jjq.engine.maintenance import retention, time_travel
 from jjq.engine.maintenance.compactor import STEP_ERRORS, Compactor
@@ -23,9 +23,10 @@ from jjq.engine.maintenance.failed_builds import FailedBuilds
 from jjq.engine.maintenance.history import History
 from jjq.engine.maintenance.snapshots import Snapshots
 from jjq.engine.maintenance.statistics import copy_statistics
+from jjq.engine.swaps import hidden_topics, inherited_retention
+from jjq.engine.swaps.correction_drafts import being_corrected
 from jjq.engine.transactions.held import HeldTransactions
 from jjq.engine.write import ephemeral, objects
-from jjq.engine.write.correction_drafts import being_corrected
 from jjq.errors import JjqError, StoreClosed, StoreError, TopicDeleted
 from jjq.model import TableSnapshot, TopicRow, is_hidden
 from jjq.reports import MaintenanceReport, Progress

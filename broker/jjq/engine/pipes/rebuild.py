@@ -21,13 +21,14 @@ from jjq.catalog.rows import PartitionRow, Statements, topic_row
 from jjq.columns import compute as pc
 from jjq.columns.evolution import schema_to_text
 from jjq.decoding.names import SOURCE
-from jjq.engine import swap, topics
+from jjq.engine import topics
 from jjq.engine.pipes import target as targets
 from jjq.engine.pipes.comparison import Comparison, Output
 from jjq.engine.pipes.gaps import LOST
 from jjq.engine.pipes.source import start_positions
 from jjq.engine.pipes.stored import has_origins, stored_rows, updated_rows
 from jjq.engine.redaction_state import REDACTED
+from jjq.engine.swaps import swap
 from jjq.engine.topic_log import open_topic
 from jjq.errors import DataLoss, Hint, InvalidArgument, TopicDeleted
 from jjq.model import TopicRow, is_hidden

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from jjq.catalog.pipes import PipeCatalog
-from jjq.engine import hidden_topics
+from jjq.engine.swaps import hidden_topics
 from jjq.model import TopicRow, visible_name
 from jjq.storage.context import Context
 

@@ -21,12 +21,13 @@ from jjq.catalog.pipes import PipeCatalog
 from jjq.catalog.rows import Statements
 from jjq.columns import compute as pc
 from jjq.config import GRACE_US
-from jjq.engine import hidden_topics, redaction_state
+from jjq.engine import redaction_state
 from jjq.engine.early_closes import close_early
 from jjq.engine.maintenance import claims
 from jjq.engine.redaction import effects
 from jjq.engine.redaction.copies import find_copies
 from jjq.engine.redaction.selection import Selection, check_topic
+from jjq.engine.swaps import hidden_topics
 from jjq.engine.transactions.held import HeldTransactions
 from jjq.errors import DamagedSegment, DataLoss, JjqError, StoreError
 from jjq.filters.pruning import intersect

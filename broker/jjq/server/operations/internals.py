@@ -33,10 +33,10 @@ from jjq.engine.maintenance.scheduler import MaintenanceScheduler
 from jjq.engine.pipes.admin import EnginePipes
 from jjq.engine.read import Loss, Part, WaitingRead, Wanted, batches_of, read, rewound
 from jjq.engine.redaction_state import RedactionWatch
+from jjq.engine.swaps.correction_drafts import mark
 from jjq.engine.topic_log import context_of, log_reader
 from jjq.engine.transactions.chunks import Spill
 from jjq.engine.transactions.held import HeldTransactions, StaleGeneration, StaleSpill
-from jjq.engine.write.correction_drafts import mark
 from jjq.engine.write.ephemeral import Holder
 from jjq.format.requests import Append
 from jjq.format.statistics import Bounds

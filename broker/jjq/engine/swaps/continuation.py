@@ -22,10 +22,10 @@ from jjq.catalog.removal_times import record_removal
 from jjq.catalog.rows import Driver, Statements
 from jjq.columns import compute as pc
 from jjq.config import has_bases
-from jjq.engine.drafts import fill
-from jjq.engine.topic_log import open_topic
-from jjq.engine.write import objects, overwrites, staging
-from jjq.engine.write.swap_state import SwapState, check_state
+from jjq.engine.swaps import overwrites
+from jjq.engine.swaps.drafts import OpenTopic, fill
+from jjq.engine.swaps.swap_state import SwapState, check_state
+from jjq.engine.write import objects, staging
 from jjq.errors import CommitConflict, Hint, InvalidArgument, TopicInUse
 from jjq.history.continuation import Continuation, Copied, first_of_series
 from jjq.model import SWAP, PartitionOffsets, Slice, StagedFile, TopicOffsets, TopicRow, visible_name
@@ -53,9 +53,14 @@ class Handover:
     """One swap of a draft in mode `CORRECT`. Call `prepare`, `complete` under the old topic's lock, and `commit`."""
 
     def __init__(
-        self, context: Context, draft: TopicRow, expected: TopicOffsets | None, new_rows: Sequence[StagedFile]
+        self,
+        context: Context,
+        open_topic: OpenTopic,
+        draft: TopicRow,
+        expected: TopicOffsets | None,
+        new_rows: Sequence[StagedFile],
     ) -> None:
-        self._context, self.draft, self._new_rows = context, draft, new_rows
+        self._context, self._open, self.draft, self._new_rows = context, open_topic, draft, new_rows
         self._name, self._keeps_offsets = visible_name(draft.name), draft.swap.keeps_offsets
         self._copied = [Copied(*entry) for entry in draft.swap.copied]
         if expected is None or len(expected.partitions) != len(self._copied):
@@ -137,7 +142,7 @@ class Handover:
         if any(start < part.end for start, part in zip(starts, self._copied, strict=True)):
             raise InvalidArgument(f"the draft of topic {self._name!r} lacks a part of its corrected copy")
         ranges = {at.partition: (start, at.end) for start, at in zip(starts, offsets, strict=True) if start < at.end}
-        topic = open_topic(self._context, old)
+        topic = self._open(self._context, old)
         intact = topic._log.plan_intact(ranges)
         tail = [piece for p, span in ranges.items() for piece in intact.get(p) or topic.plan(p, *span)]
         if tail and self._new_rows and is_compacted(topic):
@@ -157,7 +162,7 @@ class Handover:
         context, old_id = self._context, self._expected.id
         starts = [bounds.end for bounds in self._offsets(self.draft)] if context.catalog.objects.has_any(old_id) else []
         if tail:
-            fill(context, self.draft.id, old_id, tail, inline_bytes=inline_bytes, is_tail=True)
+            fill(context, self._open, self.draft.id, old_id, tail, inline_bytes=inline_bytes, is_tail=True)
         if files:
             context.sink.commit(CommitBatch(files, None, None, None, None, is_checked=True))
         if starts:

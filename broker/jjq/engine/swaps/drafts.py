@@ -6,15 +6,14 @@ import bisect
 import contextlib
 import functools
 import itertools
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import cast
 
 from jjq.access.stage import CommitRequest
 from jjq.api.topic import Topic
-from jjq.engine.topic_log import open_topic
+from jjq.engine.swaps.swap_state import SwapState, check_state
 from jjq.engine.write import staging
-from jjq.engine.write.swap_state import SwapState, check_state
 from jjq.errors import DataLoss, InvalidArgument, JjqError, SchemaMismatch
 from jjq.filters.pruning import intersect, spans_of
 from jjq.model import DRAFT, Slice, StagedFile, TablePart, TopicRow, visible_name
@@ -25,6 +24,7 @@ from jjq.scans.source import LogAccess
 from jjq.storage.context import Context
 from jjq.storage.kept_files import KeptFile, aged
 
+OpenTopic = Callable[[Context, TopicRow], Topic]  # an argument, because topic handles depend on this package
 _Part = StagedFile | Slice
 _SMALL_BYTES = 256 << 10
 _LAYOUT_SETTINGS = ("key", "sequence_by", "cleanup_policy")
@@ -49,6 +49,7 @@ def staged_for(context: Context, draft: TopicRow, files: Sequence[StagedFile]) -
 
 def fill(
     context: Context,
+    open_topic: OpenTopic,
     draft_id: str,
     source_id: str,
     parts: Sequence[_Part],

@@ -4,10 +4,15 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
+from typing import NamedTuple
 
-from jjq.access.read_point import OverwritePoint
+from jjq.access.read_point import OverwritePoint, ReadPoint, last_emptied
+from jjq.catalog import versions
 from jjq.catalog.rows import Driver, Statements
+from jjq.model import TopicRow
 from jjq.plans.preconditions import Precondition
+from jjq.scans.history import emptied_at
+from jjq.storage.context import Context
 
 _KEPT = 16  # earlier overwrites are joined into one, which includes the appends between them
 _REPORTED = 100  # partitions in one error, whose size gRPC limits
@@ -53,3 +58,26 @@ def record(tx: Statements, point: OverwritePoint, written: Mapping[int, tuple[in
     if len(overwrites) > _KEPT:
         overwrites[:2] = [{p: [0, *span[1:]] for p, span in (overwrites[0] | overwrites[1]).items()}]
     tx.run("set_meta", key=key_of(point), value=json.dumps(overwrites))
+
+
+class LastLoad(NamedTuple):
+    """An overwrite of a topic without a key that only appended."""
+
+    before: ReadPoint
+    rows: int
+
+
+def last_load(context: Context, topic: TopicRow, since: int) -> LastLoad | None:
+    """Returns None if the topic has had no load since that time, or since it was last swapped in."""
+    driver, found, since = context.catalog.driver, None, max(since, topic.swap.swapped_at)
+    if text := context.catalog.meta(f"last load {topic.id}"):  # as version 0.7.0 recorded it
+        point, rows, at, swapped_at = json.loads(text)
+        if at >= since and swapped_at == topic.swap.swapped_at:
+            found, since = LastLoad(ReadPoint.from_json(point), rows), at
+    [(number,)] = driver.rows("last_load", origin=topic.origin, topic_id=topic.id, since=since)
+    if number is None:
+        return found
+    load, before = versions.find(driver, topic.origin, 2, number)
+    is_gone = before.state.starts < sum(emptied_at(topic, partition) for partition in range(topic.partitions))
+    point = ReadPoint(topic.id, topic.name, before.state.places, -1 if is_gone else last_emptied(topic))
+    return LastLoad(point, load.summary.added)

@@ -26,17 +26,17 @@ from jjq.catalog.views import check_no_view
 from jjq.catalog.writers import add_batch, known_batch
 from jjq.columns.declared_key import without_deleted
 from jjq.config import TopicConfig
-from jjq.engine import hidden_topics, inherited_retention, subscriber_moves, succession, topics
-from jjq.engine.continuation import Handover
-from jjq.engine.drafts import staged_for
+from jjq.engine import topics
 from jjq.engine.early_closes import close_early
-from jjq.engine.hidden_topics import KEPT_US, draft_to_swap, earlier_name, erase_after_rename
-from jjq.engine.past import last_load
-from jjq.engine.topic_log import open_topic
+from jjq.engine.swaps import hidden_topics, inherited_retention, subscriber_moves, succession
+from jjq.engine.swaps.continuation import Handover
+from jjq.engine.swaps.correction_drafts import needs_offsets
+from jjq.engine.swaps.drafts import OpenTopic, staged_for
+from jjq.engine.swaps.hidden_topics import KEPT_US, draft_to_swap, earlier_name, erase_after_rename
+from jjq.engine.swaps.overwrites import last_load
+from jjq.engine.swaps.swap_state import SwapState, check_state
 from jjq.engine.write import objects, staging
-from jjq.engine.write.correction_drafts import needs_offsets
 from jjq.engine.write.repeats import check_swap_in_effect, find_repeat
-from jjq.engine.write.swap_state import SwapState, check_state
 from jjq.errors import (
     CommitConflict,
     Hint,
@@ -195,7 +195,9 @@ class _Repeated(Exception):
     """Rolls back a swap whose writer has committed that batch before."""
 
 
-def swap_once(context: Context, name: str, expected: TopicOffsets | None, batch: CommitRequest) -> TopicRow:
+def swap_once(
+    context: Context, open_topic: OpenTopic, name: str, expected: TopicOffsets | None, batch: CommitRequest
+) -> TopicRow:
     """See `Store.swap_topic`."""
     new = draft_to_swap(context, name)
     if not (batch.staged or new.swap.copied):
@@ -209,7 +211,7 @@ def swap_once(context: Context, name: str, expected: TopicOffsets | None, batch:
             return _swap_once(context, new, expected, batch)
         unused = [*files, *(file for file in given if file not in files)]
         try:
-            return _swap_once(context, new, expected, batch, Handover(context, new, expected, files))
+            return _swap_once(context, new, expected, batch, Handover(context, open_topic, new, expected, files))
         except CommitConflict as error:
             if may_copy_again(error):
                 unused = [file for file in files if file not in given]
@@ -268,7 +270,12 @@ def _discarding_on_error(context: Context, new: TopicRow) -> Iterator[None]:
 
 
 def revert(
-    context: Context, store: WriteStore, name: str, force: bool, authorize: Callable[[TopicRow], object] = bool
+    context: Context,
+    open_topic: OpenTopic,
+    store: WriteStore,
+    name: str,
+    force: bool,
+    authorize: Callable[[TopicRow], object] = bool,
 ) -> TopicRow:
     """See `Store.revert_topic`. `authorize` gets the replaced topic while it is locked, and may raise."""
     kept, row = replaced_name(name), context.catalog.topic(name)

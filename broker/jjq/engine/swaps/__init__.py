@@ -1,0 +1,1 @@
+"""Drafts, and the swaps that replace, correct, revert and rename topics."""

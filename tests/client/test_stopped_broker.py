@@ -102,7 +102,7 @@ def test_producer_close_stops_retrying_at_the_delivery_timeout(start):
 
 @pytest.mark.slow
 def test_producer_close_gives_up_on_a_frozen_broker(tmp_path):
-    with serving(tmp_path) as broker, jjq.connect(broker.flight) as store:
+    with serving(tmp_path, fresh=True) as broker, jjq.connect(broker.flight) as store:
         failed = []
         producer = store.producer(delivery_timeout_s=0.2, linger_ms=0, on_error=failed.append)
         for name in "ab":

@@ -49,7 +49,7 @@ def store(tmp_path: Path) -> Path:
 
 
 def test_addresses_are_printed_once_both_ports_are_open(store: Path) -> None:
-    with serving(store, "--config", CONFIG) as broker:
+    with serving(store, "--config", CONFIG, fresh=True) as broker:
         assert broker.ready["store"] == str(store)
         assert broker.ready["pid"] == broker.process.pid
         for url in (broker.flight, broker.http):
@@ -67,7 +67,7 @@ def test_open_file_limit_is_raised_to_the_maximum(store: Path) -> None:
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (min(hard, 1000), hard))
     try:
-        with serving(store, "--no-http", "--max-connections", str(1 << 17)) as broker:
+        with serving(store, "--no-http", "--max-connections", str(1 << 17), fresh=True) as broker:
             assert resource.prlimit(broker.process.pid, resource.RLIMIT_NOFILE)[0] == min(hard, 65536)
             assert any("ulimit -n" in said["message"] for said in broker.log())
     finally:
@@ -76,7 +76,7 @@ def test_open_file_limit_is_raised_to_the_maximum(store: Path) -> None:
 
 @pytest.mark.slow
 def test_running_out_of_descriptors_is_logged(store: Path) -> None:
-    with serving(store, "--no-http", "--kafka-port=0") as broker:
+    with serving(store, "--no-http", "--kafka-port=0", fresh=True) as broker:
         address = "127.0.0.1", int(broker.ready["kafka"].rpartition(":")[2])
         limit = len(os.listdir(f"/proc/{broker.process.pid}/fd")) + 40
         resource.prlimit(broker.process.pid, resource.RLIMIT_NOFILE, (limit, limit))
@@ -220,7 +220,7 @@ def test_systemd_is_told_when_it_is_ready_and_when_it_stops(store: Path, tmp_pat
 
 @pytest.mark.parametrize("by", [signal.SIGTERM, signal.SIGINT])
 def test_signal_stops_the_broker_with_nothing_left_behind(store: Path, by: signal.Signals) -> None:
-    with serving(store) as broker:
+    with serving(store, fresh=True) as broker:
         with jjq.connect(broker.flight) as remote:
             topic = remote.create_topic("t", sync="interval", sync_interval_ms=3_600_000)
             topic.push_many([b"x"] * 100)

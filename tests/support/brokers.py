@@ -1,7 +1,8 @@
-"""Run `jjq serve` as a child process on free ports, and kill it when the test ends."""
+"""Run `jjq serve` in another process on free ports, and kill it when the test ends."""
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import json
 import os
@@ -18,19 +19,26 @@ from typing import Any
 
 import jjq
 from jjq.server.auth.tokens import TokenFile
+from jjq.server.protocols import PROTOCOLS
 from jjq.server.settings import tokens_in
+from tests.support.forks import Forked, Forks
 from tests.support.ports import free_port
 from tests.support.services import DUMMY_CREDENTIALS
 
 COMMAND = Path(sys.executable).with_name("jjq")
 INHERITED_VARIABLES = ("PATH", "PYTHONPATH", "HOME", "LANG", "TMPDIR", "COVERAGE_PROCESS_CONFIG")
+PRELOADED = ("jjq.server.run", *(protocol.server.partition(":")[0] for protocol in PROTOCOLS))
+
+_forked_environment: dict[str, str] = {}  # brokers with exactly these variables are forked
+_idle_forks: list[Forks] = []
+os.register_at_fork(after_in_child=_forked_environment.clear)
 
 
 @dataclass
 class Served:
     """A running broker process, with its addresses and log."""
 
-    process: subprocess.Popen[bytes]
+    process: subprocess.Popen[bytes] | Forked
     log_path: Path
     store: Path
     flight: str
@@ -66,30 +74,54 @@ def environment(**more: str) -> dict[str, str]:
     )
 
 
+def fork_brokers() -> None:
+    """Let `serving` fork its brokers, which saves their imports. Benchmarks do not, because they measure the process."""
+    _forked_environment.update(environment())
+
+
 @contextlib.contextmanager
-def serving(store: Path, *options: str | Path, through: Sequence[str] = (), **variables: str) -> Iterator[Served]:
-    """Start a broker and wait until it is ready. `options` override the defaults; `through` is a launcher command."""
+def _forked(command: Sequence[str], variables: dict[str, str], log_path: Path) -> Iterator[Forked]:
+    try:
+        forks = _idle_forks.pop()
+    except IndexError:
+        forks = Forks(variables, *PRELOADED)
+        atexit.register(forks.end)
+    try:
+        with forks.running(command, Path.cwd(), variables, log_path) as process:
+            yield process
+    finally:
+        _idle_forks.append(forks)
+
+
+@contextlib.contextmanager
+def _spawned(command: Sequence[str], variables: dict[str, str], log_path: Path) -> Iterator[subprocess.Popen[bytes]]:
+    with log_path.open("wb") as log:
+        process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=log, env=variables)
+    with process:
+        try:
+            yield process
+        finally:
+            process.kill()
+
+
+@contextlib.contextmanager
+def serving(
+    store: Path, *options: str | Path, through: Sequence[str] = (), fresh: bool = False, **variables: str
+) -> Iterator[Served]:
+    """Start a broker and wait until it is ready. `options` override the defaults; `through` is a launcher command.
+
+    With `fresh`, `through` or `variables`, the broker is a new interpreter and a child of this process.
+    """
     log_path = store.with_name(f"{store.name}-broker-{os.urandom(4).hex()}.log")
     log_path.parent.mkdir(parents=True, exist_ok=True)
     given = ["--store", store, "--flight-port", free_port(), "--http-port", free_port(), "--json", *options]
-    with log_path.open("wb") as log:
-        process = subprocess.Popen(
-            [*through, COMMAND, "serve", *map(str, given)],
-            stdin=subprocess.DEVNULL,
-            stdout=subprocess.PIPE,
-            stderr=log,
-            env=environment(**variables),
-        )
-    assert process.stdout is not None
-    try:
+    variables = environment(**variables)
+    start = _spawned if fresh or through or variables != _forked_environment else _forked
+    with start([*through, str(COMMAND), "serve", *map(str, given)], variables, log_path) as process:
         line = process.stdout.readline()
         assert line, f"the broker ended with {process.wait()}: {log_path.read_text()}"
         ready = json.loads(line)
         yield Served(process, log_path, store, ready["flight"] or "", ready["http"] or "", ready)
-    finally:
-        process.kill()
-        process.wait()
-        process.stdout.close()
 
 
 def start_incomplete_request(broker: Served) -> socket.socket:

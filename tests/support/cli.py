@@ -13,6 +13,7 @@ import pytest
 
 import jjq
 from jjq.engine.maintenance import scheduler
+from tests.support.brokers import fork_brokers, serving
 from tests.support.certificates import Certificates, create_certificates
 from tests.support.forks import Forks
 from tests.support.services import DUMMY_CREDENTIALS
@@ -110,23 +111,16 @@ def forks() -> Iterator[Forks]:
     forks.end()
 
 
-@pytest.fixture(scope="session")
-def broker_forks() -> Iterator[Forks]:
-    """A second fork server, so that one broker can run alongside other commands."""
-    forks = Forks(environment(), "jjq.server.run", "jjq.server.flight")
-    yield forks
-    forks.end()
+@pytest.fixture(scope="session", autouse=True)
+def _forked_brokers() -> None:
+    fork_brokers()
 
 
 @pytest.fixture
-def broker(tmp_path: Path, broker_forks: Forks) -> Iterator[str]:
+def broker(tmp_path: Path) -> Iterator[str]:
     """The URL of a Flight-only broker for the test's store."""
-    command = [str(COMMAND), "serve", "--store", str(tmp_path / "store"), "--no-http", "--flight-port", "0", "--json"]
-    log = tmp_path / "broker.log"
-    with broker_forks.running(command, tmp_path, environment(), log) as said:
-        line = said.readline()
-        assert line, log.read_text()
-        yield json.loads(line)["flight"]
+    with serving(tmp_path / "store", "--no-http") as served:
+        yield served.flight
 
 
 @pytest.fixture

@@ -7,10 +7,12 @@ that need a fresh interpreter run the installed command instead.
 import contextlib
 import json
 import os
+import selectors
 import signal
 import socket
 import subprocess
 import sys
+import threading
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -18,6 +20,44 @@ from typing import IO
 
 PROGRAM = Path(__file__).with_name("forking.py")
 STARTUP_PREFIXES = ("PYTHON", "LANG", "LC_")  # variables that Python reads at start-up
+
+
+class Forked:
+    """A running command, with the parts of `subprocess.Popen` that tests use. It is not a child of this process."""
+
+    def __init__(self, pid: int, stdout: IO[bytes], replies: IO[bytes]) -> None:
+        self.pid = pid
+        self.stdout = stdout
+        self.returncode: int | None = None
+        self._replies = replies
+        self._reading = threading.Lock()
+
+    def poll(self) -> int | None:
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            self.wait(0)
+        return self.returncode
+
+    def wait(self, timeout: float | None = None) -> int:
+        if self._reading.acquire(timeout=-1 if timeout is None else timeout):
+            try:
+                if self.returncode is None and _is_readable(self._replies, timeout):
+                    self.returncode = int(self._replies.readline())
+            finally:
+                self._reading.release()
+        if self.returncode is None:
+            raise subprocess.TimeoutExpired(f"process {self.pid}", timeout)
+        return self.returncode
+
+    def send_signal(self, number: int) -> None:
+        if self.poll() is None:
+            with contextlib.suppress(ProcessLookupError):  # it has just exited
+                os.kill(self.pid, number)
+
+    def terminate(self) -> None:
+        self.send_signal(signal.SIGTERM)
+
+    def kill(self) -> None:
+        self.send_signal(signal.SIGKILL)
 
 
 class Forks:
@@ -57,17 +97,19 @@ class Forks:
     @contextlib.contextmanager
     def running(
         self, command: Sequence[str], directory: Path, environment: Mapping[str, str], log: Path
-    ) -> Iterator[IO[bytes]]:
-        """Yield the stdout of a long-running command and kill it afterwards. Its stderr goes to `log`."""
+    ) -> Iterator[Forked]:
+        """Yield a long-running command and kill it afterwards. Its stderr goes to `log`."""
         out, stdout = os.pipe()
         stdin, stderr = os.open(os.devnull, os.O_RDONLY), os.open(log, os.O_WRONLY | os.O_CREAT, 0o644)
         with open(out, "rb") as output:
             try:
                 self._begin(command, directory, environment, (stdin, stdout, stderr))
-                yield output
-                with contextlib.suppress(ProcessLookupError):  # already exited
-                    os.kill(self.command, signal.SIGKILL)
-                self._read_reply()
+                process = Forked(self.command, output, self._replies)
+                try:
+                    yield process
+                finally:
+                    process.kill()
+                    process.wait()
             except BaseException:
                 self.end()
                 raise
@@ -94,7 +136,7 @@ class Forks:
     def _started(self) -> socket.socket:
         if self._socket is None:
             self._socket, theirs = socket.socketpair()
-            self._replies = self._socket.makefile("rb")
+            self._replies = self._socket.makefile("rb", buffering=0)  # a buffer would hide a reply from select
             with theirs:
                 self._process = subprocess.Popen(
                     [sys.executable, "-P", PROGRAM, *self._modules],
@@ -114,6 +156,12 @@ class Forks:
             os.killpg(self._process.pid, signal.SIGKILL)
         with self._process:  # closes stdout (a pipe, so that children buffer as for one) and waits
             self._socket = self._process = self._replies = None
+
+
+def _is_readable(stream: IO[bytes], timeout: float | None) -> bool:
+    with selectors.PollSelector() as selector:
+        selector.register(stream, selectors.EVENT_READ)
+        return bool(selector.select(timeout))
 
 
 def _startup_variables(environment: Mapping[str, str]) -> dict[str, str]:

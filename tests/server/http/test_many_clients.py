@@ -84,7 +84,7 @@ def test_stalled_clients_cost_nothing_and_block_nobody(tmp_path: Path) -> None:
     with jjq.open(path) as store:
         topic = store.create_topic("events", schema=SCHEMA, sync="none")
         with (
-            serving(path, "--no-flight", "--buffer-bytes", "64KB", "--heartbeat-s", "300") as broker,
+            serving(path, "--no-flight", "--buffer-bytes", "64KB", "--heartbeat-s", "300", fresh=True) as broker,
             httpx.Client(base_url=broker.http, timeout=60) as http,
             contextlib.ExitStack() as deaf,
         ):

@@ -19,6 +19,7 @@ from jjq.catalog.continuations import numbered_by
 from jjq.catalog.groups import GroupCatalog
 from jjq.catalog.history import HistoryCatalog
 from jjq.catalog.leases import Place, inserted_id
+from jjq.catalog.meta_keys import Key, Meta, Owner, owned_by
 from jjq.catalog.objects import ObjectCatalog
 from jjq.catalog.rows import (
     MAX_OFFSET,
@@ -41,7 +42,7 @@ from jjq.catalog.snapshots import SnapshotCatalog
 from jjq.catalog.transactions import check_committable
 from jjq.catalog.uploads import UploadCatalog
 from jjq.catalog.views import is_view
-from jjq.catalog.writers import FIRST_TABLE, LAST_RESET, known_batch
+from jjq.catalog.writers import known_batch
 from jjq.errors import SubscriberBusy, TopicDeleted
 from jjq.history.epochs import TopicLineages
 from jjq.history.run_ids import PER_TABLE
@@ -84,17 +85,17 @@ class Catalog:
         """Writes a consistent copy to a new file. Other processes may keep writing."""
         self.driver.backup(target)
 
-    def meta(self, key: str) -> str | None:
+    def meta(self, key: Key) -> str | None:
         row = self.driver.row("meta", key=key)
         return None if row is None else str(row[0])
 
     @transaction
-    def set_meta(self, key: str, value: str, *, durable: bool = True) -> None:
+    def set_meta(self, key: Key, value: str, *, durable: bool = True) -> None:
         with self.driver.scoped(f"meta {key}").write(durable=durable) as tx:
             tx.run("set_meta", key=key, value=value)
 
     @transaction
-    def claim_meta(self, key: str, value: str) -> bool:
+    def claim_meta(self, key: Key, value: str) -> bool:
         """Sets a key unless it exists. Returns whether it now has this value."""
         with self.driver.scoped(f"meta {key}").write(durable=True) as tx:
             tx.run("add_meta", key=key, value=value)
@@ -329,8 +330,8 @@ class Catalog:
     def drop_writer(self, writer_id: str) -> bool:
         with self.driver.write(durable=True) as tx:
             tx.run("drop_writer_batches", writer_id=writer_id)
-            tx.run("drop_meta", key=FIRST_TABLE + writer_id)
-            tx.run("set_meta", key=LAST_RESET, value=str(self.driver.now_us()))
+            tx.run_many("drop_meta", owned_by(Owner.WRITER, writer_id))
+            tx.run("set_meta", key=Meta.WRITER_RESET.key(), value=str(self.driver.now_us()))
             return tx.run("drop_writer", id=writer_id) > 0
 
     # Changes and deletion
@@ -466,7 +467,7 @@ class Catalog:
             if seeks not in (None, count):
                 raise fenced()
             if not only_forward:
-                tx.run("set_meta", key=f"seeks {subscriber_id}", value=str(count + 1))
+                tx.run("set_meta", key=Meta.SEEKS.key(subscriber_id), value=str(count + 1))
             tx.run_many("advance_cursor" if only_forward else "set_cursor", _cursor_values(subscriber_id, cursors))
             return True
 
@@ -511,7 +512,7 @@ class Catalog:
 
 def drop_subscriber(tx: Statements, subscriber_id: str) -> bool:
     tx.run("drop_cursors", subscriber_id=subscriber_id)
-    tx.run_many("drop_meta", [{"key": f"{kind} {subscriber_id}"} for kind in ("seeks", "follows")])
+    tx.run_many("drop_meta", owned_by(Owner.SUBSCRIBER, subscriber_id))
     return tx.run("drop_subscriber", id=subscriber_id) > 0
 
 
@@ -525,7 +526,7 @@ def fenced() -> SubscriberBusy:
 
 def _seeks(reads: Statements | Driver, subscriber_id: str) -> int | None:
     """None if the subscriber was deleted."""
-    row = reads.row("subscriber_seeks", id=subscriber_id, key=f"seeks {subscriber_id}")
+    row = reads.row("subscriber_seeks", id=subscriber_id, key=Meta.SEEKS.key(subscriber_id))
     return None if row is None else int(row[0] or 0)
 
 

@@ -29,6 +29,7 @@ from jjq.catalog.leases import (
     runs,
     waiting_lease,
 )
+from jjq.catalog.meta_keys import Meta, Owner, owned_by
 from jjq.catalog.rows import Driver, Statements, transaction
 from jjq.errors import ChannelNotFound, TopicDeleted
 from jjq.model import ChannelRow
@@ -85,7 +86,7 @@ class ChannelState:
 
     def is_append_only(self) -> bool:
         """Whether the dead-letter topic was chosen by a caller who may not alter it."""
-        return self._driver.row("meta", key=f"append only {self.id}") is not None
+        return self._driver.row("meta", key=Meta.APPEND_ONLY.key(self.id)) is not None
 
     @transaction
     def pause(self, paused: bool) -> None:
@@ -101,7 +102,7 @@ class ChannelState:
                 return False
             for name in ("drop_channel_leases", "drop_channel_consumers", "drop_channel_partitions"):
                 tx.run(name, channel_id=self.id)
-            set_append_only(tx, self.id, False)
+            tx.run_many("drop_meta", owned_by(Owner.CHANNEL, self.id))
             if not tx.run("drop_channel", channel_id=self.id):
                 raise self.gone(tx)
         return True
@@ -386,9 +387,9 @@ def find_leases(tx: Statements, marks: Sequence[tuple[int, Mark]]) -> list[Lease
 
 def set_append_only(tx: Statements, channel_id: int, append_only: bool) -> None:
     if append_only:
-        tx.run("set_meta", key=f"append only {channel_id}", value="")
+        tx.run("set_meta", key=Meta.APPEND_ONLY.key(channel_id), value="")
     else:
-        tx.run("drop_meta", key=f"append only {channel_id}")
+        tx.run("drop_meta", key=Meta.APPEND_ONLY.key(channel_id))
 
 
 def channel_row(row: tuple[Any, ...]) -> ChannelRow:

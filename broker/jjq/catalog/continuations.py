@@ -7,6 +7,7 @@ import uuid
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from jjq.catalog.meta_keys import Key, Meta
 from jjq.catalog.pipes import PipeRow, Progress
 from jjq.catalog.rows import Driver, Statements, topic_row
 from jjq.errors import TopicInUse
@@ -14,7 +15,7 @@ from jjq.history.continuation import Copied
 from jjq.history.swap_record import SwapRecord
 from jjq.model import DRAFT, SWAP, PartitionOffsets, TopicRow, visible_name
 
-_MOVES = ("copy_pause", "copy_letter_entries", "copy_unplaced_references", "move_pipes", "copy_routes_to_target")
+_MOVES = ("copy_pause", "copy_topic_meta", "copy_unplaced_references", "move_pipes", "copy_routes_to_target")
 _CONSUMER_MOVES = ("move_subscribers", "move_channels", "move_group_offsets", "move_held_offsets")
 # Set in a channel's `dead_next` from a correction until its dead letters are revived. Release 0.9.0 would not recognise
 # them, and would mark them as revived. With this bit, it finds the position past the end and changes nothing.
@@ -29,9 +30,9 @@ def successor(reads: Statements | Driver, topic_id: str, name: str | None = None
     return row if found and (row := topic_row(found)).continues(topic_id) else None
 
 
-def mark_key(topic: TopicRow) -> str:
+def mark_key(topic: TopicRow) -> Key:
     """The key in `meta` of a table that keeps its offsets, because it has had a reader that holds its own positions."""
-    return f"keeps offsets {topic.origin}"
+    return Meta.KEEPS_OFFSETS.key(topic.origin)
 
 
 def is_marked(reads: Statements | Driver, topic: TopicRow) -> bool:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import re
 from importlib import resources
 
+from jjq.catalog import meta_keys
+
 
 def load_scripts(package: str, folder: str) -> dict[str, str]:
     """Loads a folder's SQL files, by name without the suffix and in name order."""
@@ -21,7 +23,7 @@ def load_queries(package: str) -> dict[str, str]:
     return found
 
 
-QUERIES = load_queries("jjq.catalog")
+QUERIES = load_queries("jjq.catalog") | meta_keys.statements()
 
 
 def migrations() -> list[tuple[int, str]]:

@@ -6,17 +6,18 @@ import json
 from typing import Any
 
 from jjq.base.checks import short_repr
+from jjq.catalog.meta_keys import Meta
 from jjq.catalog.rows import Driver, Statements, transaction
 from jjq.errors import InvalidArgument, InvalidName, TopicNotFound
 from jjq.model import check_name, is_hidden
 
 
 def _key(name: str) -> str:
-    return f"view {check_name(name, 'topic')}"
+    return Meta.VIEW.key(check_name(name, "topic"))
 
 
 def is_view(reads: Statements | Driver, name: str) -> bool:
-    return not is_hidden(name) and reads.row("meta", key=f"view {name}") is not None
+    return not is_hidden(name) and reads.row("meta", key=Meta.VIEW.key(name)) is not None
 
 
 def check_no_view(reads: Statements | Driver, name: str) -> None:

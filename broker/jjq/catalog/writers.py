@@ -11,8 +11,6 @@ from jjq.errors import Hint, WriterConflict
 from jjq.history.run_ids import RunId
 
 KEPT_BATCHES = 100  # batches remembered per writer
-FIRST_TABLE = "first table "  # prefix of a key in the meta table; see `engine.write.table_writers`
-LAST_RESET = "writer_reset"  # key in the meta table: when a writer was last reset
 
 
 class BatchRecord(NamedTuple):

@@ -13,7 +13,8 @@ from pathlib import Path
 
 from jjq.base.clock import now_us
 from jjq.catalog.base import Catalog
-from jjq.catalog.writers import KEPT_BATCHES, LAST_RESET, last_batch
+from jjq.catalog.meta_keys import Meta
+from jjq.catalog.writers import KEPT_BATCHES, last_batch
 from jjq.config import GRACE_US
 from jjq.directory import layout, sidecars
 from jjq.directory.partitions import Logs
@@ -22,7 +23,7 @@ from jjq.reports import MaintenanceReport
 from jjq.system import files
 
 SWEEP_AFTER = 500  # new manifests that do not wait for the hourly pass
-_SWEPT_RESET, _KEPT = "swept_writer_reset", "kept_manifests"  # keys in the catalog's meta table
+_SWEPT_RESET, _KEPT = Meta.SWEPT_WRITER_RESET.key(), Meta.KEPT_MANIFESTS.key()
 
 
 class ManifestSweep:
@@ -43,7 +44,7 @@ class ManifestSweep:
         return len(layout.entries(self._root / layout.MANIFESTS))
 
     def run(self) -> None:
-        reset, folders = self._catalog.meta(LAST_RESET), set[Path]()
+        reset, folders = self._catalog.meta(Meta.WRITER_RESET.key()), set[Path]()
         remembered: dict[Path, Path] = {}  # with their writers' folders
         for path, manifest in sidecars.manifests_in(self._root / layout.MANIFESTS):
             if not is_id(path.stem):

@@ -10,11 +10,12 @@ from typing import NamedTuple
 
 from jjq.base.names import is_hidden
 from jjq.catalog.base import Catalog
+from jjq.catalog.meta_keys import Meta
 from jjq.directory import layout
 from jjq.directory.outdated import end_of
 
-ENDS = "backup"  # the key in a copy's `meta` of the end offsets that were copied
-_EVENTS = "provenance"
+ENDS = Meta.BACKUP.key()  # the key in a copy's `meta` of the end offsets that were copied
+_EVENTS = Meta.PROVENANCE.key()
 COPIED, REBUILT, LOST, RESUMED = "copied", "rebuilt", "lost", "resumed"
 LOST_TIMES = "lost times"
 
@@ -59,8 +60,6 @@ def record_rebuild(root: Path, catalog: Catalog, older: Catalog | None, *, is_cu
     if older is not None:
         added = events(older)
         starts = {(row.topic_id, row.partition): row.start_offset for _, row in older.partitions_by_topic()}
-        if ends := older.meta(ENDS):
-            catalog.set_meta(ENDS, ends)
     topic_ids = {topic.id for topic in catalog.topics()}
     if not is_current or any(topic_id not in topic_ids for topic_id, _ in starts):
         added.add(Event(REBUILT, now, " ".join(sorted(topic_ids))))

@@ -7,6 +7,7 @@ import sqlite3
 import uuid
 
 from jjq.catalog.base import Catalog
+from jjq.catalog.meta_keys import Meta
 from jjq.catalog.statements import QUERIES
 from jjq.errors import InvalidArgument
 from jjq.postgres import sql
@@ -15,15 +16,10 @@ from jjq.postgres.driver import BULK_REPLY_S, PostgresDriver, Transaction
 from jjq.postgres.ownership import CloneDetector
 from jjq.postgres.storage import IMPORTING
 from jjq.postgres.url import DatabaseUrl
-from jjq.storage.bucket.cold import GRACE, ColdStore
+from jjq.storage.bucket.cold import ColdStore
 
-_RECEIPT = "migration"  # a key in the meta table
+_RECEIPT = Meta.MIGRATION.key()
 _NOT_COPIED = ("meta", "garbage", "uploads")  # they describe the directory and its cold store
-# The prefixes of the keys in the meta table that describe topics, views, consumers and writers.
-_COPIED_KEYS = (
-    "view ", "retired ", "follows ", "last load ", "overwrites ", "first table ", "dead letters ", "channel letters ",
-    "letters ", "append only ",
-)  # fmt: skip
 _ADJUSTMENTS = """
 UPDATE partitions SET active = NULL, boot_id = 'shared';
 UPDATE topics SET config = regexp_replace(config, '"boot_id": "[^"]+"', '"boot_id": "shared"');
@@ -98,18 +94,11 @@ class Import:
                 table = f'"{self._driver.schema}".{name}'
                 self._execute(tx, "SELECT setval(pg_get_serial_sequence(%s, 'id'), %s)", table, last)
             self._execute(tx, _ADJUSTMENTS)
-            for (namespace,) in source.execute(QUERIES["namespaces"]):
-                self._catalog.set_namespace(namespace, True)
-            for prefix in _COPIED_KEYS:  # an interrupted migration may have left some
-                self._execute(tx, "DELETE FROM meta WHERE starts_with(key, %s)", prefix)
-            entries = source.execute("SELECT key, value FROM meta")
-            tx.run_many(
-                "set_meta", [{"key": key, "value": value} for key, value in entries if key.startswith(_COPIED_KEYS)]
-            )
-            for (grace_us,) in source.execute(QUERIES["meta"], {"key": GRACE}):
-                self._catalog.set_meta(GRACE, grace_us)
+            tx.run("drop_migrated_meta")  # an interrupted migration may have left some
+            entries = source.execute(QUERIES["migrated_meta"])
+            tx.run_many("set_meta", [{"key": key, "value": value} for key, value in entries])
             if tokens is not None:
-                self._catalog.set_meta("tokens", tokens)
+                self._catalog.set_meta(Meta.TOKENS.key(), tokens)
             self._catalog.set_meta(_RECEIPT, receipt)
         return receipt
 

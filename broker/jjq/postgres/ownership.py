@@ -21,6 +21,7 @@ from typing import NamedTuple
 
 import psycopg
 
+from jjq.catalog.meta_keys import Meta
 from jjq.postgres import sql
 from jjq.postgres.connection import Connection
 from jjq.postgres.driver import PostgresDriver
@@ -28,7 +29,7 @@ from jjq.storage.bucket.object_store import ObjectStore
 
 NONCE = "nonce"  # key in the bucket
 RENEW_US = 600_000_000  # far below the time for which objects outlive their records
-_RECORD = "ownership"  # key in the catalog's meta table
+_RECORD = Meta.OWNERSHIP.key()
 _KEPT_NONCES, _KEPT_ADDRESSES = 16, 64
 _STATE = f"SELECT (SELECT value FROM meta WHERE key = '{_RECORD}'), now_us(), "  # noqa: S608 - a constant
 _STARTED = "extract(epoch FROM pg_postmaster_start_time())::text"

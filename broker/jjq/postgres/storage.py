@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import IO
 
 from jjq.catalog.base import Catalog
+from jjq.catalog.meta_keys import Meta
 from jjq.errors import Hint, InvalidArgument, StoreError, StoreNotFound, StoreReadOnly
 from jjq.model import TopicRow
 from jjq.postgres.appender import PostgresAppender
@@ -47,7 +48,7 @@ _CREATE_HINT = Hint(
     cli="check the URL, or create one with `JJQ_DATA=s3://bucket/prefix jjq topic create NAME`",
     spark='check the URL, or create one by writing with .option("data", "s3://bucket/prefix")',
 )
-IMPORTING = "importing"  # a key in the meta table, set while a migration is unfinished
+IMPORTING = Meta.IMPORTING.key()  # a key in the meta table, set while a migration is unfinished
 
 
 class PostgresStorage:

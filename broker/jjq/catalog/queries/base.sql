@@ -63,23 +63,6 @@ DELETE FROM segments WHERE topic_id = :topic_id
 -- name: drop_meta
 DELETE FROM meta WHERE key = :key
 
--- name: meta_entries
-SELECT key, value FROM meta
-
--- name: possible_meta_keys
--- The entries of existing topics, consumers and writers that a repair keeps. Those with offsets may be out of date.
-SELECT 'dead letters ' || id FROM topics UNION ALL SELECT 'channel letters ' || id FROM topics
-UNION ALL SELECT 'append only ' || id FROM channels UNION ALL SELECT 'follows ' || id FROM subscribers
-UNION ALL SELECT 'first table ' || id FROM writers
-
--- name: drop_topic_meta
-DELETE FROM meta WHERE key IN ('dead letters ' || :topic_id, 'channel letters ' || :topic_id, 'overwrites ' || :topic_id,
-    'last load ' || :topic_id, 'retired ' || :topic_id, 'trimmed ' || :topic_id)
-OR key LIKE 'letters % ' || :topic_id
-OR key IN (SELECT 'follows ' || id FROM subscribers WHERE topic_id = :topic_id)
-OR key IN (SELECT 'seeks ' || id FROM subscribers WHERE topic_id = :topic_id)
-OR key IN (SELECT 'append only ' || id FROM channels WHERE topic_id = :topic_id)
-
 -- name: drop_topic_cursors
 DELETE FROM cursors WHERE subscriber_id IN (SELECT id FROM subscribers WHERE topic_id = :topic_id)
 

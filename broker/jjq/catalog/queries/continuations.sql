@@ -18,11 +18,6 @@ SELECT p.lineage FROM partitions p WHERE p.topic_id = :old AND p.partition = par
 -- name: copy_pause
 UPDATE topics SET paused = (SELECT t.paused FROM topics t WHERE t.id = :old) WHERE id = :new
 
--- name: copy_letter_entries
-INSERT INTO meta (key, value) SELECT replace(key, :old, :new), value FROM meta
-WHERE key IN ('dead letters ' || :old, 'channel letters ' || :old) OR key LIKE 'letters %' || :old || '%'
-ON CONFLICT DO NOTHING
-
 -- name: copy_unplaced_references
 -- Their records may end up in either topic, so the successor gets them as orphans, for which maintenance searches.
 INSERT INTO object_references (id, hash, topic_id, partition, record_offset, created_at)

@@ -11,6 +11,7 @@ from collections.abc import Collection
 from pathlib import Path
 
 from jjq.catalog.base import Catalog
+from jjq.catalog.meta_keys import Meta
 from jjq.directory import topic_file
 from jjq.directory.archive import safeguards
 from jjq.format.codec import crc32c
@@ -18,7 +19,7 @@ from jjq.model import DRAFT, TopicRow, is_hidden
 from jjq.storage.bucket import cold
 
 # Keys in the catalog's meta table. By topic ID, they have the checksum of each uploaded file, and the name in it.
-SAVED_TOPICS, _SAVED_NAMES = "cold_topics", "cold_names"
+SAVED_TOPICS, _SAVED_NAMES = Meta.COLD_TOPICS.key(), Meta.COLD_NAMES.key()
 
 
 class TopicFiles:

@@ -130,6 +130,7 @@ def carry_over(older: Catalog, catalog: Catalog, move: Callable[[Statements], No
     for name in _CARRIED:
         cast(SqliteDriver, catalog.driver).fill_table(name, *cast(SqliteDriver, older.driver).table(name))
     with catalog.driver.write(durable=True) as tx:
+        tx.run_many("set_meta", [{"key": key, "value": value} for key, value in older.driver.rows("repaired_meta")])
         move(tx)
         for statement in (
             "drop_lost_channels",
@@ -138,13 +139,9 @@ def carry_over(older: Catalog, catalog: Catalog, move: Callable[[Statements], No
             "free_channel_leases",
             "drop_lost_object_references",
             "drop_lost_pushed",
+            "drop_lost_meta",
         ):
             tx.run(statement)
-        entries = dict(older.driver.rows("meta_entries"))
-        kept = {key for (key,) in tx.rows("possible_meta_keys")}
-        # A redaction also looks for the dead letters of a source that is gone.
-        kept |= {key for key in entries if key.startswith("letters ") and f"dead letters {key.split()[-1]}" in kept}
-        tx.run_many("set_meta", [{"key": key, "value": value} for key, value in entries.items() if key in kept])
         tx.run("stop_pipes", problem=_STALE_PIPE)
         # Records pushed since the backup may also refer to these objects.
         tx.run("doubt_object_references", now=now_us())

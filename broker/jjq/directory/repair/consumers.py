@@ -41,7 +41,7 @@ def restore_consumers(older: Catalog, catalog: Catalog) -> list[str]:
 
     def move(tx: Statements) -> None:
         for old_id, topic in topics.successors.items():
-            _move_to_successor(tx, older, old_id, topic, pipes)
+            _move_to_successor(tx, old_id, topic, pipes)
 
     carry_over(older, catalog, move)
     return [
@@ -75,11 +75,10 @@ def _resume(topic: TopicRow, old_id: str, partition: int, offset: int) -> int:
     )
 
 
-def _move_to_successor(tx: Statements, older: Catalog, old_id: str, topic: TopicRow, pipes: Sequence[PipeRow]) -> None:
+def _move_to_successor(tx: Statements, old_id: str, topic: TopicRow, pipes: Sequence[PipeRow]) -> None:
     """Moves the carried rows. The backup may have positions before removed rows, which a correction would not."""
     ids = {"old": old_id, "new": topic.id}
-    entries = [entry for entry in older.driver.rows("meta_entries") if _is_about_letters(entry[0], old_id)]
-    tx.run_many("set_meta", [{"key": key.replace(old_id, topic.id), "value": value} for key, value in entries])
+    tx.run("copy_topic_meta", **ids)
     tx.run("refer_from_successor", **ids)
     if not topic.keeps_offsets_of(old_id):
         tx.run("move_pipe_targets", **ids)
@@ -98,7 +97,3 @@ def _move_to_successor(tx: Statements, older: Catalog, old_id: str, topic: Topic
         for partition, offset in tx.rows("pipe_offsets", id=pipe.id):
             tx.run("set_pipe_offset", id=pipe.id, partition=partition, offset=_resume(topic, old_id, partition, offset))
     tx.run("move_pipes", **ids)
-
-
-def _is_about_letters(key: str, topic_id: str) -> bool:
-    return topic_id in key and key.startswith(("dead letters ", "channel letters ", "letters "))

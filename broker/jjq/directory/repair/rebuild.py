@@ -457,8 +457,6 @@ class Rebuild:
     def _restore_consumers(self, catalog: Catalog) -> None:
         """Copies consumer state, which exists only in the catalog and its backup."""
         for older in self._older[:1]:
-            for name in older.namespaces():
-                catalog.set_namespace(name, True)
             for key, definition in older.driver.rows("view_entries"):
                 if catalog.topic(key.partition(" ")[2]) is None:  # a topic may have taken the name since
                     catalog.set_meta(key, definition)

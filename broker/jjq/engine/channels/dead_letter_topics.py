@@ -16,6 +16,7 @@ import pyarrow as pa
 
 from jjq.api.consume.channel import dead_letter_name
 from jjq.api.topic import Topic
+from jjq.catalog.meta_keys import Meta
 from jjq.catalog.pipes import PipeCatalog
 from jjq.columns.casting import conform
 from jjq.columns.evolution import merge_schemas
@@ -43,7 +44,7 @@ def origin_of(record: Record) -> dict[str, bytes]:
 
 def created_for(context: Context, dead: TopicRow) -> tuple[str, str] | None:
     """The names of the topic and channel for whose dead letters a topic was created."""
-    owner = context.catalog.driver.row("meta", key=f"dead letters {dead.id}")
+    owner = context.catalog.driver.row("meta", key=Meta.DEAD_LETTERS.key(dead.id))
     if owner is not None:
         topic, channel = owner[0].split()
         return topic, channel
@@ -138,12 +139,12 @@ def find_or_create(context: Context, topic: Topic, channel: ChannelRow) -> Topic
         )
     except TopicExists:
         dead = find_topic(context, channel.dead_letter)
-        if context.catalog.meta(key := f"channel letters {dead.id}") is None:
+        if context.catalog.meta(key := Meta.CHANNEL_LETTERS.key(dead.id)) is None:
             context.catalog.set_meta(key, "")
         record_source(context, topic.row, dead.row)
         return dead
     context.catalog.driver.run(
-        "set_meta", durable=True, key=f"dead letters {row.id}", value=f"{topic.name} {channel.name}"
+        "set_meta", durable=True, key=Meta.DEAD_LETTERS.key(row.id), value=f"{topic.name} {channel.name}"
     )
     record_source(context, topic.row, row)
     return open_topic(context, row)
@@ -151,5 +152,5 @@ def find_or_create(context: Context, topic: Topic, channel: ChannelRow) -> Topic
 
 def record_source(context: Context, source: TopicRow, dead: TopicRow) -> None:
     """Lets a redaction find a topic's dead letters after their channel or pipe has been deleted."""
-    if context.catalog.meta(key := f"letters {source.id} {dead.id}") is None:
+    if context.catalog.meta(key := Meta.LETTERS.key(source.id, dead.id)) is None:
         context.catalog.set_meta(key, source.name)

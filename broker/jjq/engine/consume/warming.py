@@ -9,21 +9,18 @@ from __future__ import annotations
 import contextlib
 import json
 
+from jjq.catalog.meta_keys import Meta
 from jjq.errors import JjqError
 from jjq.storage.context import Context
-
-
-def _key(subscriber_id: str) -> str:
-    return f"asleep:{subscriber_id}"
 
 
 def set_asleep(context: Context, subscriber_id: str, asleep: bool) -> None:
     if context.read_only or context.cold.settings() is None:
         return
     if asleep and (cursors := context.catalog.cursors(subscriber_id)):
-        context.catalog.set_meta(_key(subscriber_id), json.dumps(cursors), durable=False)
-    elif context.catalog.meta(_key(subscriber_id)):
-        context.catalog.set_meta(_key(subscriber_id), "", durable=False)
+        context.catalog.set_meta(Meta.ASLEEP.key(subscriber_id), json.dumps(cursors), durable=False)
+    elif context.catalog.meta(Meta.ASLEEP.key(subscriber_id)):
+        context.catalog.set_meta(Meta.ASLEEP.key(subscriber_id), "", durable=False)
 
 
 def warm(context: Context) -> None:
@@ -31,7 +28,7 @@ def warm(context: Context) -> None:
     catalog = context.catalog
     for subscriber in catalog.subscribers() if context.cold.settings() else ():
         cursors = catalog.cursors(subscriber.id)
-        if catalog.meta(_key(subscriber.id)) == json.dumps(cursors):
+        if catalog.meta(Meta.ASLEEP.key(subscriber.id)) == json.dumps(cursors):
             continue
         with contextlib.suppress(JjqError):  # the subscriber's next read reports it
             reader = context.reader(subscriber.topic_id, subscriber.topic)

@@ -13,6 +13,7 @@ from typing import Any
 
 from jjq.base.activity import MAINTENANCE
 from jjq.base.clock import host
+from jjq.catalog.meta_keys import Meta
 from jjq.engine.maintenance.failed_builds import FailedBuilds
 from jjq.engine.maintenance.run import Maintenance, maintain
 from jjq.errors import JjqError
@@ -20,7 +21,7 @@ from jjq.storage.context import Context
 
 log = logging.getLogger("jjq.maintenance")
 
-LAST_RUN = "maintenance"  # key in the catalog's meta table
+LAST_RUN = Meta.MAINTENANCE.key()
 INTERVAL_S = 10.0
 _QUIET_S = 300.0  # between the log lines of one outage
 _THOROUGH_US = 3_600_000_000  # interval between runs that scan every file

@@ -15,13 +15,14 @@ import pyarrow as pa
 
 from jjq.api.topic import Topic
 from jjq.base.properties import cached_property
+from jjq.catalog.meta_keys import Meta
 from jjq.config import TopicConfig, has_bases
 from jjq.engine.bases import rows_of
 from jjq.model import TableSnapshot, TopicRow
 from jjq.scans import latest
 from jjq.storage.context import Context
 
-_KEY = "tombstones"
+_KEY = Meta.TOMBSTONES.key()
 
 
 class _Ages(NamedTuple):

@@ -10,7 +10,7 @@ import contextlib
 from collections.abc import Callable
 from typing import Any
 
-from jjq.catalog.continuations import mark_key
+from jjq.catalog.meta_keys import Meta, Owner, owned_by
 from jjq.catalog.pipes import PipeCatalog
 from jjq.catalog.rows import MAX_OFFSET, topic_row
 from jjq.catalog.transactions import check_committable
@@ -24,7 +24,7 @@ from jjq.storage.upkeep import STAGED_US
 
 KEPT_US = DAY_US  # how long a replaced topic is kept
 _EARLIER_KEPT = 2  # replaced topics of a name, besides the latest
-_DISCARDED, _MAX_DISCARDED = "discarded drafts", 200  # a key in the catalog's meta table, and the IDs that it holds
+_DISCARDED, _MAX_DISCARDED = Meta.DISCARDED_DRAFTS.key(), 200
 
 
 def earlier_name(row: TopicRow) -> str:
@@ -118,7 +118,7 @@ def delete_retired(context: Context, topic_id: str) -> None:
         if is_replaced((row := context.topic_row(topic_id)).name):
             topics.delete(context, row)
             return
-    context.catalog.driver.run("drop_meta", durable=False, key=f"retired {topic_id}")  # an older version left it
+    context.catalog.driver.run("drop_meta", durable=False, key=Meta.RETIRED.key(topic_id))  # left by an older version
 
 
 def _surplus(context: Context, name: str, now: int) -> list[TopicRow]:
@@ -182,7 +182,8 @@ def delete_with_topic(context: Context, name: str) -> None:
     erase(context, row.name)
     if not is_hidden(row.name):
         context.catalog.driver.run("drop_versions", durable=False, origin=row.origin)
-        context.catalog.driver.run("drop_meta", durable=False, key=mark_key(row))
+        for entry in owned_by(Owner.TABLE, row.origin):
+            context.catalog.driver.run("drop_meta", durable=False, **entry)
 
 
 def erase_after_rename(context: Context, old_name: str, renamed: TopicRow) -> None:

@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from jjq.access.read_point import OverwritePoint, ReadPoint, last_emptied
 from jjq.catalog import versions
+from jjq.catalog.meta_keys import Meta
 from jjq.catalog.rows import Driver, Statements
 from jjq.model import TopicRow
 from jjq.plans.preconditions import Precondition
@@ -22,12 +23,12 @@ Spans = dict[str, list[int]]  # the start, end and lineage, by partition
 
 def key_of(point: OverwritePoint) -> str:
     """The key in the table `meta`, which is also the scope of its changes."""
-    return f"overwrites {point.topic_id}"
+    return Meta.OVERWRITES.key(point.topic_id)
 
 
 def was_trimmed(reads: Statements | Driver, topic_id: str, removed: int) -> bool:
     """Whether a trim, as opposed to retention, has raised the sum of the start offsets above `removed`."""
-    (trimmed_to,) = reads.row("meta", key=f"trimmed {topic_id}") or (0,)
+    (trimmed_to,) = reads.row("meta", key=Meta.TRIMMED.key(topic_id)) or (0,)
     return int(trimmed_to) > removed
 
 
@@ -70,7 +71,7 @@ class LastLoad(NamedTuple):
 def last_load(context: Context, topic: TopicRow, since: int) -> LastLoad | None:
     """Returns None if the topic has had no load since that time, or since it was last swapped in."""
     driver, found, since = context.catalog.driver, None, max(since, topic.swap.swapped_at)
-    if text := context.catalog.meta(f"last load {topic.id}"):  # as version 0.7.0 recorded it
+    if text := context.catalog.meta(Meta.LAST_LOAD.key(topic.id)):  # as version 0.7.0 recorded it
         point, rows, at, swapped_at = json.loads(text)
         if at >= since and swapped_at == topic.swap.swapped_at:
             found, since = LastLoad(ReadPoint.from_json(point), rows), at

@@ -7,6 +7,7 @@ import uuid
 from collections.abc import Sequence
 
 from jjq.catalog.base import Catalog, drop_subscriber
+from jjq.catalog.meta_keys import Meta
 from jjq.catalog.rows import Statements
 from jjq.errors import SubscriberNotFound
 from jjq.model import PartitionOffsets, SubscriberRow, TopicRow
@@ -16,7 +17,7 @@ def set_following(catalog: Catalog, topic_id: str, name: str, follows: bool) -> 
     row = catalog.subscriber(name)
     if row is None or row.topic_id != topic_id:
         raise SubscriberNotFound(f"the topic has no subscriber {name!r}")
-    if follows != bool(catalog.meta(key := f"follows {row.id}")):
+    if follows != bool(catalog.meta(key := Meta.FOLLOWS.key(row.id))):
         catalog.driver.run("set_meta" if follows else "drop_meta", durable=True, key=key, value="1")
 
 
@@ -33,7 +34,7 @@ def move(tx: Statements, name: str, before: TopicRow, topic: TopicRow, offsets: 
             places[partition] = found.resume(before.id, partition, offset).offset, lineage
     drop_subscriber(tx, old.id)
     tx.run("add_subscriber", **dataclasses.asdict(new))
-    tx.run("set_meta", key=f"follows {new.id}", value="1")
+    tx.run("set_meta", key=Meta.FOLLOWS.key(new.id), value="1")
     cursors = ({"partition": p, "next_offset": offset, "lineage": lineage} for p, (offset, lineage) in places.items())
     tx.run_many("set_cursor", [{"subscriber_id": new.id, **cursor} for cursor in cursors])
     return old.id

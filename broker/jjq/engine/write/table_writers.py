@@ -10,7 +10,8 @@ from __future__ import annotations
 import json
 
 from jjq.access.stage import CommitRequest
-from jjq.catalog.writers import FIRST_TABLE, KEPT_BATCHES, topic_ids_in
+from jjq.catalog.meta_keys import Meta
+from jjq.catalog.writers import KEPT_BATCHES, topic_ids_in
 from jjq.history.run_ids import PER_TABLE
 from jjq.storage.context import Context
 
@@ -29,12 +30,12 @@ def resolve(context: Context, request: CommitRequest, draft: str | None = None) 
     batches = dict(catalog.driver.rows("writer_batches", writer_id=app))
     filled = {number: names for number, positions in batches.items() if (names := json.loads(positions))}
     here = [n for n in filled if name in filled[n] or {topic.id, topic.origin} & {*topic_ids_in(batches[n]).values()}]
-    if (first := catalog.meta(FIRST_TABLE + app)) == topic.origin:
+    if (first := catalog.meta(Meta.FIRST_TABLE.key(app))) == topic.origin:
         here = list(filled)
     elif first is not None:  # a name in the batches may be that of a dropped table
         here = [n for n in here if {topic.id, topic.origin} & {*topic_ids_in(batches[n]).values()}]
     if not batches:  # only a batch with rows shows whose table it is
-        is_apps = has_rows and not _exists(context, own) and catalog.claim_meta(FIRST_TABLE + app, topic.origin)
+        is_apps = has_rows and not _exists(context, own) and catalog.claim_meta(Meta.FIRST_TABLE.key(app), topic.origin)
     elif not here:
         is_apps = not filled and batch <= max(batches) - KEPT_BATCHES  # its table is unknown, so it is refused
     elif len(here) < len(filled):  # an older version has written several tables

@@ -18,6 +18,7 @@ from jjq.api.topic import Topic
 from jjq.api.views import Views
 from jjq.catalog.continuations import successor
 from jjq.catalog.groups import GroupCatalog, GroupState, Membership, SavedMember
+from jjq.catalog.meta_keys import Meta
 from jjq.catalog.transactions import Overtaken, Phase, TransactionRow
 from jjq.engine.bases import bases_of, first_records, highest_times, may_have_bases
 from jjq.engine.channels import dead_letter_topics
@@ -82,7 +83,7 @@ __all__ = [
     "Spill",
     "StaleGeneration",
     "StaleSpill",
-    "StoredText",
+    "StoredTokens",
     "TransactionRow",
     "Unread",
     "Wait",
@@ -315,11 +316,11 @@ def dead_letter_use(
     return DeadLetterUse(dead, dead_letter_topics.is_default(dead, topic, channel), is_own)
 
 
-class StoredText:
-    """A text in the catalog, which all brokers of a shared store see."""
+class StoredTokens:
+    """The text of a token file in the catalog, which all brokers of a shared store see."""
 
-    def __init__(self, store: Store, key: str) -> None:
-        self._context, self._key = store.context, key
+    def __init__(self, store: Store) -> None:
+        self._context, self._key = store.context, Meta.TOKENS.key()
 
     @property
     def closed(self) -> bool:

@@ -9,10 +9,9 @@ from collections.abc import Iterator
 
 from jjq.errors import JjqError
 from jjq.server.auth.tokens import Token, TokenFile
-from jjq.server.operations.internals import StoredText, store_time_us
+from jjq.server.operations.internals import StoredTokens, store_time_us
 from jjq.store import Store
 
-KEY = "tokens"  # in the catalog's meta table; the value has the format of a token file
 _REFRESH_S = 0.5
 
 
@@ -23,7 +22,7 @@ class SharedTokens(TokenFile):
         super().__init__(store.path, clock=lambda: self._offset_us + time.monotonic_ns() // 1000)
         self._store = store
         self._read_clock()
-        self._name, self._stored = store.location, StoredText(store, KEY)
+        self._name, self._stored = store.location, StoredTokens(store)
         self._text = self._stored.read()
         self._thread: threading.Thread | None = None
 

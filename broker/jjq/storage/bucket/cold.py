@@ -13,6 +13,7 @@ from typing import NamedTuple, Protocol
 
 from jjq.base.clock import MINUTE_US, parse_duration
 from jjq.catalog.base import Catalog
+from jjq.catalog.meta_keys import Meta
 from jjq.config import Duration
 from jjq.errors import Hint, InvalidArgument, ObjectStoreUnavailable, StoreFormat
 from jjq.format.metadata_json import to_json
@@ -21,12 +22,12 @@ from jjq.storage.bucket import object_url, packs
 from jjq.storage.bucket.object_store import OWNER, ObjectStore
 
 GRACE_US = 86_400_000_000  # the default of `ColdStore.grace_us`
-GRACE = "cold_grace_us"  # key in the catalog's meta table, in jjq.json and in archived topic files
+GRACE = Meta.COLD_GRACE.key()  # key in the catalog's meta table, in jjq.json and in archived topic files
 DATA, OBJECTS, TOPICS = "data", "objects", "topics"
 SIDECAR = ".json"  # appended to an object's key
 ABANDONED = "abandoned.json"  # lists the segments that the owner did not know when it took over
-SETTINGS = "cold_store"  # key in the catalog's meta table and in jjq.json
-_WARNING = "cold_warning"  # key in the catalog's meta table
+SETTINGS = Meta.COLD_STORE.key()  # key in the catalog's meta table and in jjq.json
+_WARNING = Meta.COLD_WARNING.key()
 COLLECTED_AT_ONCE = 512
 _NO_OWNER = "the bucket, the prefix or this object does not exist"
 

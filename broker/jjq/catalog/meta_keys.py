@@ -1,0 +1,111 @@
+"""Declares each kind of key in the table `meta`, and what a deletion, migration, repair or correction does to it."""
+
+from __future__ import annotations
+
+import enum
+from typing import NewType
+
+Key = NewType("Key", str)
+
+
+class Owner(enum.Enum):
+    """The thing whose deletion removes an entry. Its ID ends the key, and that of a table is its origin."""
+
+    STORE = "store"
+    TABLE = "table"
+    TOPIC = "topic"
+    SUBSCRIBER = "subscriber"
+    CHANNEL = "channel"
+    WRITER = "writer"
+
+
+class Fate(enum.Enum):
+    KEEP = enum.auto()  # the new catalog, or the corrected topic's successor, has the entry too
+    DROP = enum.auto()
+    DERIVE = enum.auto()  # the operation computes the entry, from more than its old value
+
+
+STORE, TABLE, TOPIC, SUBSCRIBER, CHANNEL, WRITER = Owner
+KEEP, DROP, DERIVE = Fate
+
+
+class Meta(enum.Enum):
+    """Each kind has its stored form, its owner, and its fates in a migration, a repair and a correction."""
+
+    NAMESPACE = "namespace {}", STORE, KEEP, KEEP, KEEP
+    VIEW = "view {}", STORE, KEEP, DERIVE, KEEP
+    DISCARDED_DRAFTS = "discarded drafts", STORE, KEEP, KEEP, KEEP
+    KEEPS_OFFSETS = "keeps offsets {}", TABLE, KEEP, DERIVE, KEEP
+    FIRST_TABLE = "first table {}", WRITER, KEEP, KEEP, KEEP
+    RETIRED = "retired {}", TOPIC, KEEP, DROP, DROP  # maintenance retires the surplus again
+    DEAD_LETTERS = "dead letters {}", TOPIC, KEEP, KEEP, KEEP
+    CHANNEL_LETTERS = "channel letters {}", TOPIC, KEEP, KEEP, KEEP
+    LETTERS = "letters {} {}", TOPIC, KEEP, KEEP, KEEP  # a redaction needs it even after the source is gone
+    APPEND_ONLY = "append only {}", CHANNEL, KEEP, KEEP, KEEP
+    FOLLOWS = "follows {}", SUBSCRIBER, KEEP, KEEP, KEEP
+    SEEKS = "seeks {}", SUBSCRIBER, DROP, DROP, KEEP  # it fences only open handles
+    # These hold offsets, which a repair may reuse.
+    ASLEEP = "asleep:{}", SUBSCRIBER, KEEP, DROP, KEEP
+    OVERWRITES = "overwrites {}", TOPIC, KEEP, DROP, DROP
+    TRIMMED = "trimmed {}", TOPIC, KEEP, DROP, DROP
+    LAST_LOAD = "last load {}", TOPIC, KEEP, DROP, DROP
+    TOMBSTONES = "tombstones", STORE, KEEP, DROP, KEEP
+    # These describe one store's files and bucket.
+    COLD_STORE = "cold_store", STORE, DERIVE, DERIVE, KEEP
+    COLD_GRACE = "cold_grace_us", STORE, KEEP, DERIVE, KEEP
+    COLD_WARNING = "cold_warning", STORE, DROP, DROP, KEEP
+    COLD_TOPICS = "cold_topics", STORE, DROP, DROP, KEEP
+    COLD_NAMES = "cold_names", STORE, DROP, DROP, KEEP
+    BACKUP = "backup", STORE, DROP, KEEP, KEEP
+    PROVENANCE = "provenance", STORE, DROP, DERIVE, KEEP
+    MAINTENANCE = "maintenance", STORE, DROP, DROP, KEEP
+    KEPT_MANIFESTS = "kept_manifests", STORE, DROP, DROP, KEEP
+    WRITER_RESET = "writer_reset", STORE, DROP, DROP, KEEP
+    SWEPT_WRITER_RESET = "swept_writer_reset", STORE, DROP, DROP, KEEP
+    # Only a shared store has these, and its catalog is never rebuilt.
+    ADDITION = "addition {}", STORE, DERIVE, DROP, KEEP
+    TOKENS = "tokens", STORE, DERIVE, DROP, KEEP
+    IMPORTING = "importing", STORE, DERIVE, DROP, KEEP
+    MIGRATION = "migration", STORE, DERIVE, DROP, KEEP
+    OWNERSHIP = "ownership", STORE, DERIVE, DROP, KEEP
+
+    def __init__(self, form: str, owner: Owner, migration: Fate, repair: Fate, correction: Fate) -> None:
+        self.form, self.owner, self.migration, self.repair, self.correction = form, owner, migration, repair, correction
+
+    def key(self, *ids: object) -> Key:
+        return Key(self.form.format(*ids))
+
+
+def _owned(kind: Meta, ids: str) -> str:
+    """The SQL condition for the entries whose owners are the column `id` of a query."""
+    if "%" in (prefix := kind.form.removesuffix("{}").format("%")):
+        return f"(key LIKE '{prefix}%' AND EXISTS (SELECT 1 FROM ({ids}) o WHERE key LIKE '{prefix}' || o.id))"  # noqa: S608
+    return f"key IN (SELECT '{prefix}' || o.id FROM ({ids}) o)"  # noqa: S608
+
+
+def statements() -> dict[str, str]:
+    """The named statements that carry out the fates."""
+    is_kind = {kind: f"key LIKE '{kind.key('%', '%')}'" for kind in Meta}
+    ids = {owner: f"SELECT id FROM {owner.value}s" for owner in (TOPIC, SUBSCRIBER, CHANNEL, WRITER)}  # noqa: S608
+    in_topic = {owner: f"{ids[owner]} WHERE topic_id = :topic_id" for owner in (SUBSCRIBER, CHANNEL)}
+    in_topic[TOPIC] = "SELECT CAST(:topic_id AS TEXT) AS id"
+    migrated = " OR ".join(is_kind[kind] for kind in Meta if kind.migration is KEEP)
+    repaired = " OR ".join(is_kind[kind] for kind in Meta if kind.repair is KEEP)
+    copied = " OR ".join(is_kind[kind] for kind in Meta if kind.correction is KEEP and kind.owner is TOPIC)
+    of_topic = " OR ".join(_owned(kind, in_topic[kind.owner]) for kind in Meta if kind.owner in in_topic)
+    lost = " OR ".join(f"{is_kind[kind]} AND NOT {_owned(kind, ids[kind.owner])}" for kind in Meta if kind.owner in ids)
+    select, delete = "SELECT key, value FROM meta WHERE ", "DELETE FROM meta WHERE "
+    copy = "INSERT INTO meta (key, value) SELECT replace(key, :old, :new), value FROM meta WHERE "
+    return {
+        "migrated_meta": select + migrated,
+        "drop_migrated_meta": delete + migrated,
+        "repaired_meta": select + repaired,
+        "drop_lost_meta": delete + lost,
+        "drop_topic_meta": delete + of_topic,
+        "copy_topic_meta": f"{copy}({copied}) AND key LIKE '%' || :old || '%' ON CONFLICT DO NOTHING",
+    }
+
+
+def owned_by(owner: Owner, owner_id: object) -> list[dict[str, Key]]:
+    """The values for `drop_meta` when an owner is deleted. A topic needs `drop_topic_meta` instead."""
+    return [{"key": kind.key(owner_id)} for kind in Meta if kind.owner is owner]

@@ -7,10 +7,13 @@ import confluent_kafka
 import pytest
 
 from jjq.engine.read import WaitingRead
+from jjq.server.kafka import state
 from jjq.server.kafka.codes import Code
 from tests.support import readers
 from tests.support.costs import counting
 from tests.support.kafka import batch, fetch_fields, produce_fields, records_in, until
+from tests.support.kafka_requests import end_of_epoch
+from tests.support.kafka_transactions import Transactor, latest_offset, producers_of
 
 
 def values(reply):
@@ -154,3 +157,69 @@ def test_no_reader_skips_a_record_in_random_corrections(cluster, request, seed):
     for kind, reader in kinds.items():
         until(lambda kind=kind, reader=reader: seen[kind].extend(next(reader)) or last in seen[kind])
     assert {kind: model - set(found) for kind, found in seen.items()} == {kind: set() for kind in kinds}
+
+
+def trim_nothing(wire):
+    asked = [{"name": "t", "partitions": [{"partition_index": 0, "offset": 0}]}]
+    return wire.call("DeleteRecords", topics=asked)
+
+
+def fetch_from_deleted_group(wire):
+    assert (wire.commit("g", "t", 3), wire.committed("g", "t")) == (0, 3)
+    assert wire.call("DeleteGroups", groups_names=["g"]).results[0].error_code == 0
+
+
+def produce_and_abort(wire):
+    job = Transactor.started(wire)
+    assert (job.write("t", [b"d"]), job.abort()) == (3, 0)
+
+
+GIVING_OFFSETS = {
+    "ListOffsets": lambda wire: latest_offset(wire, "t"),
+    "OffsetForLeaderEpoch": lambda wire: end_of_epoch(wire, wire.epoch("t")),
+    "OffsetFetch": fetch_from_deleted_group,
+    "Produce": lambda wire: wire.produce("t", batch([b"d"])),
+    "Produce in a transaction": produce_and_abort,
+    "DeleteRecords": trim_nothing,
+    "DescribeProducers": lambda wire: producers_of(wire, "t"),
+}
+
+
+@pytest.mark.parametrize("api", [*GIVING_OFFSETS, "Metadata"])
+def test_only_a_reply_with_an_offset_marks_its_topic(broker, api):
+    create(broker.store)
+    GIVING_OFFSETS.get(api, lambda wire: wire.epoch("t"))(broker.wire())
+    broker.store.delete_rows("t", "value = 'a'")
+    assert broker.store.topic("t").offsets()[0].start == (api in GIVING_OFFSETS)
+
+
+@pytest.mark.parametrize("is_recreated", [False, True])
+def test_an_end_is_taken_after_the_mark(each_broker, monkeypatch, is_recreated):
+    store = each_broker.store
+    create(store)
+
+    def change_and_mark(*arguments, mark=state.keep_offsets):
+        monkeypatch.setattr(state, "keep_offsets", mark)
+        if is_recreated:
+            store.delete_topic("t")
+            create(store)
+        store.delete_rows("t", "value = 'a'")
+        mark(*arguments)
+
+    monkeypatch.setattr(state, "keep_offsets", change_and_mark)
+    assert latest_offset(each_broker.wire(), "t") == (0, 2)
+    store.topic("t").push("d")
+    store.delete_rows("t", "value = 'b'")
+    assert values(each_broker.wire().fetch("t", 2)) == b"d"
+
+
+def test_listed_topics_are_marked_together_and_once(shared, serve, monkeypatch):
+    monkeypatch.setattr("jjq.server.operations.topics._FRESH_S", 600)
+    broker, trips, end = serve(shared.url), [], [{"partition_index": 0, "timestamp": -1}]
+    asked = [{"name": broker.store.create_topic(f"t{number}").name, "partitions": end} for number in range(20)]
+    (wire := broker.wire()).call("ApiVersions")
+    for _ in range(2):
+        with counting() as costs:
+            wire.call("ListOffsets", topics=asked)
+        trips.append(costs.round_trips)
+    assert trips == [6, 1]

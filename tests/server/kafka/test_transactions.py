@@ -17,7 +17,7 @@ from tests.support.costs import WIDTHS, counting
 from tests.support.kafka import WAIT_S, batch, consume, deliver, until
 from tests.support.kafka_classic_groups import Member
 from tests.support.kafka_consumer_groups import revoking
-from tests.support.kafka_transactions import Transactor, latest_offset, listed, producers_of, settled, stable_offset
+from tests.support.kafka_transactions import Transactor, listed, producers_of, settled, stable_offset
 
 UNSTABLE = Code.UNSTABLE_OFFSET_COMMIT, -1
 
@@ -232,29 +232,6 @@ def test_unused_id_has_epoch_0_and_any_broker_repeats_its_commit(each_broker, jo
     restarted = serve(location)
     assert [job.but(wire=restarted.wire()).commit() for _ in range(2)] == [0, 0]
     assert (restarted.values("t"), Transactor.started(restarted.wire()).epoch) == ([b"a"], 1)
-
-
-def test_only_streams_waits_for_a_transaction_with_offsets_and_records(each_broker, job, monkeypatch):
-    monkeypatch.setattr("jjq.server.kafka.transactions.inspection.ENDING_WAIT_S", 0.01)
-    wire, log = each_broker.wire(), each_broker.store.create_topic("g-counts-changelog", partitions=2).name
-    job.write("t", [b"a"])
-    job.write(log, [b"a"])
-    assert job.hold_offset("g", "t", 1) == 0
-    assert latest_offset(wire, "t") == latest_offset(wire, log) == (0, 0)
-    wire.client_id = "g-1234-admin"
-    assert latest_offset(wire, log) == (Code.LEADER_NOT_AVAILABLE, -1)
-    assert latest_offset(wire, "t") == latest_offset(wire, log, 1) == latest_offset(wire, log, isolation=1) == (0, 0)
-    assert job.abort() == 0
-    job.write(log, [b"a"])
-    assert latest_offset(wire, log) == (0, 0)
-    assert job.hold_offset("g", "t", 1) == 0
-    monkeypatch.setattr("jjq.server.kafka.transactions.inspection.ENDING_WAIT_S", WAIT_S)
-    polls, ending = [], HeldTransactions.ending
-    monkeypatch.setattr(HeldTransactions, "ending", lambda self: polls.append(1) or ending(self))
-    with ThreadPoolExecutor() as pool:
-        waiting = pool.submit(latest_offset, wire, log)
-        until(lambda: len(polls) > 1)
-        assert (job.commit(), waiting.result()) == (0, (0, 1))
 
 
 def test_id_needs_write_permission_on_its_topics(broker):

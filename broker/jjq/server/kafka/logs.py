@@ -50,6 +50,7 @@ def delete_records(client: Client, request: Request) -> Reply:
 
 
 def _trim(topic: Topic, asked: Sequence[Any], replies: Sequence[Reply]) -> None:
+    topic.keep_offsets()
     ends, offsets = {each.partition: each.end for each in topic.offsets()}, {}
     for each, reply in zip(asked, replies, strict=True):
         if (end := ends.get(each.partition_index)) is None:

@@ -16,7 +16,6 @@ from jjq.server.kafka.epochs import check_epoch, end_of_lineage, epoch_of, hold_
 from jjq.server.kafka.messages import Reply, Request
 from jjq.server.kafka.records import NO_TIMESTAMP
 from jjq.server.kafka.state import Client, check_partition
-from jjq.server.kafka.transactions.inspection import await_ending, is_restoring
 from jjq.server.operations.internals import (
     bases_of,
     first_records,
@@ -49,7 +48,7 @@ class Partitions:
 
     def _load(self, names: list[str]) -> None:
         if names:
-            self._offsets |= self._client.state.store.offsets(names)
+            self._offsets |= self._client.state.kept_offsets(names)
 
     def _attempt(self, name: str, call: Callable[..., object], *arguments: object) -> bool:
         try:
@@ -78,17 +77,14 @@ class Partitions:
 
 
 async def list_offsets(client: Client, request: Request) -> Reply:
-    asked = [topic for topic in request.body.topics if is_restoring(request, topic.name)]
-    ends = {(topic.name, at.partition_index) for topic in asked for at in topic.partitions if at.timestamp == _LATEST}
-    undecided = await await_ending(client, ends)
-    reply, held_s = await asyncio.to_thread(_list_offsets, client, request, undecided)
+    reply, held_s = await asyncio.to_thread(_list_offsets, client, request)
     if held_s:
         await asyncio.sleep(held_s)
-        reply, _ = await asyncio.to_thread(_list_offsets, client, request, undecided)
+        reply, _ = await asyncio.to_thread(_list_offsets, client, request)
     return reply
 
 
-def _list_offsets(client: Client, request: Request, undecided: set[tuple[str, int]]) -> tuple[Reply, float]:
+def _list_offsets(client: Client, request: Request) -> tuple[Reply, float]:
     """The reply, and the seconds to wait before computing it again because a topic is too new, or 0."""
     client.check_token()
     partitions, holds = Partitions(client, (each.name for each in request.body.topics)), [0.0]
@@ -127,8 +123,6 @@ def _list_offsets(client: Client, request: Request, undecided: set[tuple[str, in
         try:
             with client.translated():
                 topic, offsets = partitions.find(name, asked.partition_index, asked.current_leader_epoch)
-                if (name, asked.partition_index) in undecided:
-                    raise KafkaError(Code.LEADER_NOT_AVAILABLE)
                 reply["offset"], reply["timestamp"] = offset_at(topic, offsets, asked.timestamp)
                 served = client.served.get(key := (name, asked.partition_index))
                 if (

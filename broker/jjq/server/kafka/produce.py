@@ -42,7 +42,7 @@ from jjq.server.kafka.records import (
 from jjq.server.kafka.state import Client, Failed, check_partition
 from jjq.server.kafka.transactions import coordinator, holding
 from jjq.server.memory import Hold
-from jjq.server.operations.internals import internals, store_time_us
+from jjq.server.operations.internals import internals, keep_offsets, store_time_us
 from jjq.server.operations.limits import check_limit
 from jjq.server.workers import LARGE_WRITE_BYTES
 
@@ -277,6 +277,12 @@ class ProduceGroup:
     def write(self, *, may_block: bool = True) -> None:
         """Raises TooManyRequests, without writing, while the token is over its rate. It continues after WouldBlock."""
         if self._writes and not self._has_begun:
+            try:
+                with self._client.translated():
+                    self._mark() if may_block else without_blocking(self._mark)
+            except KafkaError as error:
+                self.refuse(error)
+                return
             self._client.caller.spend(self._records, self._bytes)
             self._has_begun = True
         if self._transaction is not None and self._writes:
@@ -288,6 +294,11 @@ class ProduceGroup:
         # A shared store sends the first topic at once, and the concurrent others in one more round trip.
         is_concurrent = len(by_topic) > 2 and not self._client.state.is_local
         list((overlapped if is_concurrent else map)(lambda writes: self._append(writes, may_block), by_topic.values()))
+
+    def _mark(self) -> None:
+        """An acknowledgement has an offset, from which a reader may start later."""
+        if self.hold_s < math.inf:
+            keep_offsets(self._client.state.store, {write.topic for write in self._writes})
 
     def refuse(self, error: KafkaError) -> None:
         """Answer the requests without writing."""

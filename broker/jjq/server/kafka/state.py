@@ -16,13 +16,21 @@ from jjq.api.topic import Topic
 from jjq.base.urls import is_loopback
 from jjq.errors import Forbidden, JjqError, Unauthorized
 from jjq.format.sequences import Sequenced
-from jjq.model import PartitionOffsets
+from jjq.model import PartitionOffsets, TopicOffsets
 from jjq.server.auth.guard import ANY, Caller, Guard
 from jjq.server.counters import Requests
 from jjq.server.kafka.codes import Code, KafkaError, code_of
 from jjq.server.kafka.refusals import Refusals
 from jjq.server.memory import Hold, RequestMemory
-from jjq.server.operations.internals import Lock, cluster_of, internals, lock_address, owner_of, transactions_of
+from jjq.server.operations.internals import (
+    Lock,
+    cluster_of,
+    internals,
+    keep_offsets,
+    lock_address,
+    owner_of,
+    transactions_of,
+)
 from jjq.server.operations.redaction import without_paths
 from jjq.server.operations.shared_polls import SharedPolls
 from jjq.server.operations.topics import TopicHandles
@@ -122,6 +130,19 @@ class State:
     def topics(self, names: Iterable[str]) -> dict[str, Topic]:
         """Recent handles for those of the topics that exist."""
         return self._topics.get_all(names, internals(self.store).topics_named)
+
+    def kept_offsets(self, names: list[str]) -> dict[str, TopicOffsets]:
+        """Offsets that a client may hold on to. Their topics are marked first, so that no correction renumbers them."""
+        marked = set[str]()
+        while True:
+            keep_offsets(self.store, topics := self.topics(names).values())
+            marked.update(topic.id for topic in topics)
+            found = self.store.offsets(names)
+            if not (replaced := [offsets for offsets in found.values() if offsets.id not in marked]):
+                return found
+            for offsets in replaced:
+                self.forget_topic(offsets.name)
+                marked.add(offsets.id)  # by the next pass
 
     def note_topic(self, name: str, topic_id: str, created_at: int) -> None:
         """Drop the handle of an earlier topic with this name, which can still be read if it was replaced."""

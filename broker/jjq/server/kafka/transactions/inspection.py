@@ -2,49 +2,17 @@
 
 from __future__ import annotations
 
-import asyncio
-import time
-from collections.abc import Collection, Iterable
+from collections.abc import Iterable
 
-from jjq.server.auth.guard import ANY
 from jjq.server.kafka.codes import Code, KafkaError
 from jjq.server.kafka.messages import Reply, Request
-from jjq.server.kafka.state import Client, check_partition
+from jjq.server.kafka.offsets import Partitions
+from jjq.server.kafka.state import Client
 from jjq.server.kafka.transactions.coordinator import answering, load, may_use
-from jjq.server.kafka.transactions.transaction import Partition, Serial, Transaction
+from jjq.server.kafka.transactions.transaction import Partition, Transaction
 from jjq.server.operations.internals import Phase, TransactionRow, store_time_us
 
-ENDING_WAIT_S = 1.0
 _KAFKA_STATES = {*Phase, "PrepareAbort", "Dead"}
-
-
-def is_restoring(list_offsets: Request, topic: str) -> bool:
-    """Whether Kafka Streams asks for the end of a changelog. It gives both names these suffixes, whatever its settings."""
-    is_streams = list_offsets.client_id.endswith("-admin") and not list_offsets.body.isolation_level
-    return is_streams and topic.endswith("-changelog")
-
-
-async def await_ending(client: Client, partitions: Collection[Partition]) -> set[Partition]:
-    """Wait briefly for the transactions that hold offsets and records of these partitions. Returns those still held.
-
-    Kafka Streams restores a task up to the end of its changelog, and then continues from the committed offsets. In
-    Kafka, that end includes the open transaction of the task's former owner. Streams retries if the wait is too short.
-    """
-
-    def ending() -> set[tuple[Serial, Partition]]:
-        found = set()
-        for row in client.state.transactions.ending():
-            transaction = Transaction.from_row(row, row.due_at)  # only a saved timeout rules out a commit
-            if own := {(transaction.serial, key) for key in partitions if transaction.held.get(key)}:
-                client.state.transactions.end_if_due(row)
-                found |= own
-        return found
-
-    waiting, deadline = await asyncio.to_thread(ending) if partitions else set(), time.monotonic() + ENDING_WAIT_S
-    while waiting and time.monotonic() < deadline:
-        await asyncio.sleep(0.02)
-        waiting &= await asyncio.to_thread(ending)
-    return {partition for _, partition in waiting}
 
 
 def list_transactions(client: Client, request: Request) -> Reply:
@@ -100,21 +68,19 @@ def describe_producers(client: Client, request: Request) -> Reply:
             active.setdefault(key, []).append(producer | {"last_sequence": (found.sequences[key] - 1) % (1 << 31)})
 
     def answer(name: str, partitions: list[int]) -> Iterable[Reply]:
-        ends = None
         for partition in partitions:
             try:
                 with client.translated():
-                    client.caller.may(ANY, name)
-                    ends = ends or store.topic(name).offsets()
-                check_partition(partition, ends)
+                    _, offsets = current.find(name, partition)
             except KafkaError as error:
                 yield {"partition_index": partition, "error_code": error.code, "error_message": error.message}
             else:
-                start = {"current_txn_start_offset": ends[partition].end, "coordinator_epoch": -1}
+                start = {"current_txn_start_offset": offsets.end, "coordinator_epoch": -1}
                 producers = [producer | start for producer in active.get((name, partition), ())]
                 yield {"partition_index": partition, "active_producers": producers}
 
     asked = request.body.topics
+    current = Partitions(client, (topic.name for topic in asked), "topic.list")
     return {"topics": [{"name": t.name, "partitions": list(answer(t.name, t.partition_indexes))} for t in asked]}
 
 

@@ -21,10 +21,6 @@ SELECT * FROM transactional_ids WHERE due_at < :now ORDER BY phase NOT IN ('Ongo
 -- name: transactions_in_topic
 SELECT * FROM transactional_ids WHERE id IN (SELECT id FROM held_topics WHERE topic = :topic) ORDER BY id
 
--- name: ending_transactions
-SELECT * FROM transactional_ids t WHERE phase IN ('Ongoing', 'PrepareCommit')
-AND (phase = 'PrepareCommit' OR EXISTS (SELECT 1 FROM held_offsets o WHERE o.id = t.id))
-
 -- name: transaction_sizes
 SELECT t.id, t.phase, t.began_at, h.topic, h.records, h.bytes FROM transactional_ids t
 LEFT JOIN held_topics h ON h.id = t.id WHERE t.phase IN ('Ongoing', 'PrepareCommit') ORDER BY t.id, h.topic

@@ -56,10 +56,6 @@ class HeldTransactions:
     def count_open(self) -> int:
         return int(self._driver.rows("count_open_transactions")[0][0])
 
-    def ending(self) -> list[TransactionRow]:
-        """The transactions that hold offsets, or whose commit is decided."""
-        return self._rows("ending_transactions")
-
     def _rows(self, query: str, /, **values: Any) -> list[TransactionRow]:
         return [TransactionRow(*row) for row in self._driver.rows(query, **values)]
 
@@ -116,12 +112,12 @@ class HeldTransactions:
 
         self.save(row, hold, f"group {group}")
 
-    def unstable_offsets(self, group: str) -> set[tuple[str, int]]:
-        """The topics and partitions in which a transaction holds an offset of this group."""
+    def unstable_offsets(self, group: str) -> dict[tuple[str, int], str]:
+        """The topics and partitions in which transactions hold an offset of this group, and the ID of one of them."""
         found, now = self._driver.rows("held_offsets", name=group), self._context.now_us()
         for name in {name for _, _, name, due_at in found if due_at < now}:
             self.end_if_due(self.find(name))
-        return {(topic, partition) for topic, partition, _, _ in found}
+        return {(topic, partition): name for topic, partition, name, _ in found}
 
     def commit(self, row: TransactionRow) -> bool:
         """Completes a decided commit. Returns False if another thread is doing that."""

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
@@ -44,6 +44,9 @@ class Heartbeat(NamedTuple):
     epoch: int
     profile: Profile
     owned: frozenset[tuple[bytes, int]] | None  # topic IDs and partition numbers, if the member reports them
+    unstable: Callable[[], Collection[tuple[str, int]]] = (
+        tuple  # finds the partitions with offsets in open transactions
+    )
 
 
 @dataclass(frozen=True, slots=True)
@@ -205,7 +208,9 @@ def _step(group: ConsumerGroup, member: Member, beat: Heartbeat, now: float) -> 
     stepped = replace(member, epoch=group.epoch + 1, previous_epoch=member.epoch)
     if surplus := frozenset(member.held.keys() - member.target):
         return replace(stepped, revoking=surplus, revocation_ends=now + member.profile.rebalance_s)
-    granted = dict.fromkeys(_free(group, member.target.difference(member.held)), stepped.epoch)
+    free = _free(group, member.target.difference(member.held))
+    unstable = beat.unstable() if free else ()  # see `handover.py`
+    granted = {partition: stepped.epoch for partition in free if (partition.topic, partition.number) not in unstable}
     return replace(stepped, held={**member.held, **granted}) if granted or member.epoch == JOIN else member
 
 

@@ -6,6 +6,7 @@ from an earlier generation.
 
 from __future__ import annotations
 
+import asyncio
 import functools
 import time
 import uuid
@@ -15,14 +16,14 @@ from typing import Any
 from jjq.errors import Unauthorized
 from jjq.server.kafka import permissions
 from jjq.server.kafka.codes import Code, KafkaError, ProtocolError
-from jjq.server.kafka.groups import commits, consumer_messages
+from jjq.server.kafka.groups import commits, consumer_messages, handover
 from jjq.server.kafka.groups.assignors import Subscriptions
 from jjq.server.kafka.groups.commits import USE
 from jjq.server.kafka.groups.consumer_group import JOIN, ConsumerGroup
 from jjq.server.kafka.groups.group import EMPTY, STABLE, Application
 from jjq.server.kafka.groups.saved_groups import AnyGroup, SavedConsumerGroup, SavedGroup, SavedGroups
 from jjq.server.kafka.groups.subscriptions import TopicList, check_size
-from jjq.server.kafka.messages import Reply, Request, subscribed_topics
+from jjq.server.kafka.messages import Reply, Request, assigned_partitions, subscribed_topics
 from jjq.server.kafka.state import Client, Nodes, State
 from jjq.server.operations.internals import GroupState
 
@@ -123,9 +124,24 @@ class Coordinator:
             group = _classic(await self._admit(client, body.group_id, [body.member_id]))
             assignment = await group.sync(body.member_id, body.group_instance_id, body.generation_id, assignments)
             await group.save()  # before the member gets partitions, so that the next coordinator knows their owner
+            if group.protocol_type == "consumer":
+                await self._hand_over(group, body, assignment)
         except KafkaError as error:
             return {"error_code": error.code}
         return {"assignment": assignment, "protocol_type": group.protocol_type, "protocol_name": group.protocol}
+
+    async def _hand_over(self, group: SavedGroup, body: Any, assignment: bytes) -> None:
+        """See `handover`. The generation is saved, so the former owners can add no further offsets."""
+        assigned = ((topic, number) for topic, numbers in assigned_partitions(assignment).items() for number in numbers)
+        gained = {partition: body.member_id for partition in assigned if group.owners.get(partition) != body.member_id}
+        began, is_overdue = time.monotonic(), False
+        while gained and await self._call(handover.is_held, self._state, group.name, gained, is_overdue):
+            await asyncio.sleep(handover.POLL_S)
+            group.heartbeat(body.member_id, body.group_instance_id, body.generation_id)
+            session_s = group.members[body.member_id].application.session_s
+            is_overdue = time.monotonic() - began > min(handover.WAIT_S, session_s / 2)
+        if group.generation == body.generation_id:
+            group.owners = {key: owner for key, owner in group.owners.items() if owner in group.members} | gained
 
     async def heartbeat(self, client: Client, request: Request) -> Reply:
         body = request.body
@@ -144,7 +160,8 @@ class Coordinator:
         def transition(value: ConsumerGroup) -> ConsumerGroup:
             topics = self._topics.get(fresh=joins)
             beat = consumer_messages.read_heartbeat(client, request, value, topics)
-            return value.heartbeat(beat, topics, time.monotonic())
+            unstable = functools.partial(self._state.transactions.unstable_offsets, body.group_id)
+            return value.heartbeat(beat._replace(unstable=unstable), topics, time.monotonic())
 
         try:
             consumer_messages.check_heartbeat(body)
@@ -222,6 +239,8 @@ class Coordinator:
             if group.generation == generation and group.state == STABLE:  # another broker has taken over
                 group.close(Code.NOT_COORDINATOR)
             raise KafkaError(Code.ILLEGAL_GENERATION)
+        if commits.is_transactional(body) and body.group_instance_id and body.member_id not in group.members:
+            raise KafkaError(Code.ILLEGAL_GENERATION)  # its successor has the same generation, and may not have waited
         return codes
 
     async def fetch_offsets(self, client: Client, request: Request) -> Reply:

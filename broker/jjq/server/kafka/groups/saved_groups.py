@@ -73,6 +73,7 @@ class SavedGroup(Group, _Saved):
         Group.__init__(self, self._start_generation, self._save_soon)
         _Saved.__init__(self, owner, name, saved)
         self._unsaved, self.loaded_kind = False, saved.kind
+        self.owners: dict[tuple[str, int], str] = {}  # the member to which this broker last handed each partition
         if (found := saved.membership) is not None:
             self.protocol_type, self.protocol, self.leader = found.protocol_type, found.protocol, found.leader
             members = [_loaded(each, found.protocol_type) for each in found.members]

@@ -13,7 +13,7 @@ import pyarrow.compute as pc
 import pytest
 
 import jjq
-from jjq.directory.source import DirectorySource
+from jjq.directory.topics import DirectoryTopics
 from jjq.filters.from_arrow import analyse
 from jjq.recovery import repair
 
@@ -250,7 +250,7 @@ def test_commit_to_two_topics_is_seen_completely_or_not_at_all(store, monkeypatc
 
         return call
 
-    for owner, name in ((DirectorySource, "offsets_from"), (jjq.Topic, "refresh")):
+    for owner, name in ((DirectoryTopics, "_last_entry"), (jjq.Topic, "refresh")):
         with monkeypatch.context() as patch:
             patch.setattr(owner, name, after_a_commit(getattr(owner, name)))
             relation = store.sql("SELECT (SELECT count(n) - 2 FROM debits), (SELECT count(n) FROM credits)")

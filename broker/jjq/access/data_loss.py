@@ -47,11 +47,22 @@ def resolve_skipping_loss(
     except DamagedSegment as error:
         if len(partitions) > 1:
             each = (resolve_skipping_loss(topic, position, end=end, partitions=[one]) for one in partitions)
-            return {partition: offset for found in each for partition, offset in found.items()}
+            alone = {partition: offset for found in each for partition, offset in found.items()}
+            intact = [partition for partition in partitions if end and _is_intact(topic, position, partition)]
+            # Together again, so that they have whole commits.
+            return alone | (topic.resolve(position, end=True, partitions=intact) if intact[1:] else {})
         found = topic.resolve(position, end=end, partitions=partitions, closed=True)
         if end:
             _log_skipped_tail(topic, partitions[0], found[partitions[0]], error)
         return found
+
+
+def _is_intact(topic: Plannable, end: Any, partition: int) -> bool:
+    try:
+        topic.resolve(end, end=True, partitions=[partition])
+    except DamagedSegment:
+        return False
+    return True
 
 
 def plan_or_raise(topic: Plannable, partition: int, start: int, end: int) -> list[Slice]:

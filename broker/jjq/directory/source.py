@@ -15,9 +15,11 @@ from pathlib import Path
 from jjq.base.clock import await_instant, host, now_us
 from jjq.catalog.base import Catalog
 from jjq.catalog.rows import MAX_OFFSET, PartitionRow
+from jjq.directory.ends import consistent_ends
 from jjq.directory.log.live import LiveFiles
 from jjq.directory.log.recovery import fields_of, survey
 from jjq.errors import DamagedSegment, StoreError
+from jjq.format.codec import CLOSE, Entry
 from jjq.format.contracts import TopicMetadataSource
 from jjq.format.flatbuffers import NotAMessage
 from jjq.format.sealed import SealedReader
@@ -67,20 +69,25 @@ class DirectorySource:
     # Offsets
 
     def offsets(self, partitions: Sequence[int]) -> list[PartitionOffsets]:
-        ends = map(self._ends, partitions)
-        return [PartitionOffsets(row.partition, row.start_offset, end, row.lineage) for row, end, _ in ends]
+        def read_rows() -> list[PartitionRow]:
+            listed = self._catalog.partitions(self.topic_id) if len(partitions) > 1 else []
+            return [
+                listed[p] if 0 <= p < len(listed) else self._catalog.partition(self.topic_id, p) for p in partitions
+            ]
 
-    def offsets_from(self, row: PartitionRow) -> PartitionOffsets:
-        """Like `offsets`, for many topics: leaves no file open, and leaves out the commits after the catalog's row."""
-        end = row.end_offset
-        if row.active is not None:
-            # Building the path with pathlib would cost more than reading the index.
-            index = f"{self.directory}/{row.partition}/{row.active}.index"
-            last = last_entry(index) if row.boot_id == self._boot_id else None
-            if last is None:  # the file was removed, or needs recovery after a reboot
-                return self.offsets((row.partition,))[0]
-            end = last.end
-        return PartitionOffsets(row.partition, row.start_offset, end, row.lineage)
+        return [offsets for _, offsets in consistent_ends(read_rows, self.last_entry)]
+
+    def last_entry(self, row: PartitionRow, until_us: int | None = None) -> Entry | None:
+        """Implements `ends.LastEntry`."""
+        if row.boot_id != self._boot_id and self._recover is not None:
+            self._recover(row.partition)
+            return None
+        try:
+            with self.live.reader(row) as reader:
+                return reader.last() if until_us is None else reader.last_until(until_us)
+        except FileNotFoundError:
+            self._check_moved_on(row)
+            return None
 
     def lineage(self, partition: int, offset: int) -> int:
         return self._catalog.partition(self.topic_id, partition).lineage
@@ -89,24 +96,16 @@ class DirectorySource:
         """The catalog's row, the partition's visible end, and whether the active file is closed."""
         while True:
             row = self._catalog.partition(self.topic_id, partition)
-            if row.boot_id != self._boot_id and row.active is not None and self._recover is not None:
-                self._recover(partition)
-                continue
             if row.active is None:
                 return row, row.end_offset, False
-            try:
-                with self.live.reader(row) as reader:
-                    end, closed = reader.end()
-            except FileNotFoundError:
-                end, closed = -1, False
-            if not closed and end >= 0:
-                return row, end, False
+            if (last := self.last_entry(row)) is None:
+                continue
+            if last.kind != CLOSE:
+                return row, last.end, False
             # The file was just closed. Unless the catalog has moved on, its end is the partition's end.
             again = self._catalog.partition(self.topic_id, partition)
             if again.active == row.active and again.end_offset == row.end_offset:
-                if end < 0:
-                    raise self._missing(row)
-                return row, end, True
+                return row, last.end, True
 
     def _check_moved_on(self, row: PartitionRow) -> None:
         """Raise DamagedSegment if the catalog still lists a missing file as active."""

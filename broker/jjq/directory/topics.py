@@ -11,13 +11,15 @@ from pathlib import Path
 
 from jjq.base.clock import now_us
 from jjq.catalog.base import Catalog
+from jjq.catalog.rows import PartitionRow
 from jjq.directory import layout, topic_file
+from jjq.directory.ends import consistent_ends
 from jjq.directory.log import linking
 from jjq.directory.partitions import LockedPartitions, Logs
 from jjq.directory.source import DirectorySource
 from jjq.errors import DamagedSegment, JjqError, TopicDeleted
-from jjq.format.codec import NO_TS
-from jjq.format.stream import stream_paths
+from jjq.format.codec import NO_TS, Entry
+from jjq.format.stream import last_entry, stream_paths
 from jjq.model import TopicOffsets, TopicRow, is_hidden
 from jjq.storage.topic_cache import TopicCache
 from jjq.system import files
@@ -92,23 +94,36 @@ class DirectoryTopics:
             _log.warning("could not update the metadata file of topic %s: %s", topic_id, error)
 
     def offsets(self, names: Sequence[str] | None, matching: Callable[[str], bool] | None) -> dict[str, TopicOffsets]:
-        wanted = None if names is None else frozenset(names)
-        if names is not None and len(names) <= _NAMES_ONE_BY_ONE:
-            rows = self._catalog.partitions_by_topic(dict.fromkeys(names))
-        else:
-            rows = self._catalog.partitions_by_topic()
-        found: dict[str, TopicOffsets] = {}
-        for name, group in itertools.groupby(rows, key=lambda each: each[0]):
-            if (wanted is None or name in wanted) and (matching is None or matching(name)):
-                partitions = [row for _, row in group]
-                try:
-                    with contextlib.closing(self._source(partitions[0].topic_id, name)) as source:
-                        found[name] = TopicOffsets(source.topic_id, name, tuple(map(source.offsets_from, partitions)))
-                except TopicDeleted:
-                    continue
-                except DamagedSegment as error:  # omitting it would look like a deletion
-                    raise DamagedSegment(f"topic {name!r} is damaged: {error.message}", **error.details) from error
-        return found
+        wanted, name_of = None if names is None else frozenset(names), dict[str, str]()
+
+        def read_rows() -> list[PartitionRow]:
+            few = dict.fromkeys(names) if names is not None and len(names) <= _NAMES_ONE_BY_ONE else None
+            rows: list[PartitionRow] = []
+            for name, group in itertools.groupby(self._catalog.partitions_by_topic(few), key=lambda pair: pair[0]):
+                if (wanted is None or name in wanted) and (matching is None or matching(name)):
+                    rows += (row for _, row in group)
+                    name_of[rows[-1].topic_id] = name
+            return rows
+
+        ends = consistent_ends(read_rows, lambda row, until_us: self._last_entry(name_of[row.topic_id], row, until_us))
+        return {
+            name_of[topic_id]: TopicOffsets(topic_id, name_of[topic_id], tuple(offsets for _, offsets in group))
+            for topic_id, group in itertools.groupby(ends, key=lambda pair: pair[0])
+        }
+
+    def _last_entry(self, name: str, row: PartitionRow, until_us: int | None) -> Entry | None:
+        """Like `DirectorySource.last_entry`, but leaves no file open."""
+        # Building the path with pathlib would cost more than reading the index.
+        index = f"{self._topics}/{row.topic_id}/{row.partition}/{row.active}.index"
+        if until_us is None and row.boot_id == self._boot_id and (last := last_entry(index)):
+            return last
+        try:
+            with contextlib.closing(self._source(row.topic_id, name)) as source:
+                return source.last_entry(row, until_us)
+        except TopicDeleted:
+            return None
+        except DamagedSegment as error:  # omitting it would look like a deletion
+            raise DamagedSegment(f"topic {name!r} is damaged: {error.message}", **error.details) from error
 
     def used_bytes(self, topic_ids: Sequence[str]) -> dict[str, int]:
         used = dict.fromkeys(topic_ids, 0)

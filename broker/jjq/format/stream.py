@@ -216,6 +216,11 @@ class StreamReader:
             raise empty_index(self.index_path)
         return self.entries(count - 1, count)[0]
 
+    def last_until(self, time_us: int) -> Entry:
+        """The last entry that was appended up to a time, or else the first entry."""
+        later = self._find(time_us + 1, self.count(), lambda entry: entry.appended_at)
+        return self.entries(later - 1, later)[0]
+
     def lowest_ts(self) -> int:
         """Scan the index for the lowest timestamp. Returns NO_TS if there is none or the index is damaged."""
         lowest, count = [], self.count()

@@ -1,0 +1,46 @@
+"""Takes the ends of several partitions as one state of the store, without locks.
+
+One read of the catalog gives whole commits. Pushes are only in the indexes, which are read one after another, so that
+pass could see a push and miss an earlier write. If it finds a push that began during the pass, a second pass leaves out
+the pushes that begin during that one. It keeps whatever the first pass saw, so a wrong clock cannot hide a record.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+from jjq.base.clock import now_us
+from jjq.catalog.rows import PartitionRow
+from jjq.format.codec import Entry
+from jjq.model import PartitionOffsets
+
+# The last index entry of a row's active file, or the last up to a time. None means that the row is out of date.
+LastEntry = Callable[[PartitionRow, int | None], Entry | None]
+
+
+def consistent_ends(
+    read_rows: Callable[[], Sequence[PartitionRow]], last_entry: LastEntry
+) -> list[tuple[str, PartitionOffsets]]:
+    """Returns the topic ID and offsets of each row. `read_rows` must take one snapshot of the catalog."""
+    seen: dict[str | None, int] = {}  # the ends of the active files in the first pass
+    while True:
+        began, rows, ends = now_us(), read_rows(), dict[str | None, int]()
+        is_settled, is_stale = True, False
+        for row in (row for row in rows if row.active is not None):
+            if (last := last_entry(row, None)) is None:
+                is_stale = True
+            elif last.appended_at <= began or len(rows) == 1:
+                ends[row.active] = last.end
+            elif not seen:
+                ends[row.active], is_settled = last.end, False
+            elif earlier := last_entry(row, began):
+                ends[row.active] = min(last.end, max(earlier.end, seen.get(row.active, 0)))
+            else:
+                is_stale = True
+        if is_settled and not is_stale:
+            return [(row.topic_id, _offsets(row, ends.get(row.active, row.end_offset))) for row in rows]
+        seen = {} if is_stale else ends
+
+
+def _offsets(row: PartitionRow, end: int) -> PartitionOffsets:
+    return PartitionOffsets(row.partition, row.start_offset, end, row.lineage)

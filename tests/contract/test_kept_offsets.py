@@ -155,7 +155,7 @@ def test_a_continuation_loads_without_later_fields_and_with_unknown_ones():
     released = {"since": 1, "earlier": ["a"], "numbered_by": "a", "kept": 1, "starts": [2], "floors": [5]}
     released |= {"shifts": [0], "highest_floors": [5], "first_removed": [2], "early_shifts": [-2], "later": 1}
     found = Continuation.load(released)
-    assert [tuple(found.resume("a", 0, offset)) for offset in (0, 2, 3, 5)] == [(2, 1), (4, 1), (3, 0), (5, 1)]
+    assert [found.translate("a", 0, offset)[:2] for offset in (0, 2, 3, 5)] == [(2, 1), (4, 1), (3, 0), (5, 1)]
 
 
 @pytest.mark.parametrize("moment", ["before the copy", "during the copy"])

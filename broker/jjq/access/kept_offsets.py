@@ -10,14 +10,9 @@ from jjq.model import TopicRow
 _log = logging.getLogger("jjq.topic")
 
 
-def resume_at(row: TopicRow, topic_id: str | None, partition: int, offset: int) -> int:
-    """Returns the offset for a position in a topic whose offsets `row` keeps, and warns if records may repeat.
-
-    `topic_id` is None if the reader does not say in which topic it got the position.
-    """
-    if topic_id == row.id or (found := row.swap.continuation) is None:
-        return offset
-    moved, is_exact = found.resume(topic_id, partition, offset)
+def resume_at(row: TopicRow, topic_id: TopicRow | str | None, partition: int, offset: int) -> int:
+    """Returns the offset of `TopicRow.translate`, and warns if records may repeat."""
+    moved, is_exact, *_ = row.translate(topic_id, partition, offset)
     if not is_exact and topic_id is None:
         _warn_once(row.id, row.name, partition)
     elif not is_exact:

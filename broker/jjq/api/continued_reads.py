@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import logging
 from collections.abc import Iterator, Mapping, Sequence
 
 from jjq.access.kept_offsets import resume_at
@@ -11,8 +10,6 @@ from jjq.api.backend import Backend
 from jjq.api.topic import Topic
 from jjq.errors import TopicDeleted
 from jjq.model import PartitionOffsets, Place, Record, TopicRow
-
-_log = logging.getLogger("jjq.topic")
 
 
 def resumed(
@@ -23,25 +20,10 @@ def resumed(
     `old` is the topic before the correction, or its ID, and `row` is the topic after it. `reached` has the
     subscription's positions in `old`.
     """
-    found, places = row.swap.continuation, {at.partition: (at.start, at.lineage) for at in offsets}
-    assert found is not None
-    old_id = old if isinstance(old, str) else old.id
-    is_previous = old_id == found.earlier[-1]
-    for partition in reached.keys() & range(len(found.floors)):
-        offset = reached[partition][0]
+    places = {at.partition: (at.start, at.lineage) for at in offsets}
+    for partition in reached.keys() & places.keys():
         start, lineage = places[partition]
-        if found.keeps_offsets_of(old_id):
-            places[partition] = max(start, resume_at(row, old_id, partition, offset)), lineage
-            continue
-        if isinstance(old, TopicRow):
-            moved = found.lowest_from(old.swap.continuation, partition, offset)
-        else:
-            moved = found.translate(old_id, partition, offset) or 0
-        if is_previous and offset <= found.first_removed[partition] < found.floors[partition]:
-            moved = offset - found.early_shifts[partition]
-        elif moved < found.series_floors[partition] and found.translate(old_id, partition, offset) is None:
-            _log.warning("a subscription was behind rows that left topic %r, so it may get records again", row.name)
-        places[partition] = max(start, moved), lineage
+        places[partition] = max(start, resume_at(row, old, partition, reached[partition][0])), lineage
     return places
 
 
@@ -56,12 +38,9 @@ def in_successor(
         moved = {}
         for partition in range(len(found.floors)) if new_partitions else offsets:
             offset = offsets.get(partition, 0)
-            if found.keeps_offsets_of(topic.id):
-                moved[partition] = resume_at(row, topic.id, partition, offset)
-            elif (same := found.translate_from(topic.row.swap.continuation, partition, offset)) is not None:
-                moved[partition] = same
-            else:
+            if not (row.keeps_offsets_of(topic.id) or row.translate(topic.row, partition, offset).is_past_removals):
                 return None
+            moved[partition] = resume_at(row, topic.row, partition, offset)
         successor = Topic(topic._log.for_topic(row), row).stay()
         with contextlib.suppress(TopicDeleted):  # it was corrected again
             bounds = successor.offsets()

@@ -178,10 +178,13 @@ class EngineTopicLog(TopicLog):
         for ts, group in by_time.items():
             sought.update(zip(group, reader.seek_times(group, ts, closed=closed, by_commit=by_commit), strict=True))
 
+        if end:  # the search may have seen a part of a later commit
+            sought |= {at.partition: at.end for at in offsets if (sought.get(at.partition) or 0) > at.end}
+
         def offset_in(bounds: PartitionOffsets) -> int:
             one = parsed.get(bounds.partition, Edge.LATEST if end else Edge.EARLIEST)
-            if isinstance(one, int) and one < bounds.start and not end and (found := topic.row.swap.continuation):
-                one = found.resume(None, bounds.partition, one).offset
+            if isinstance(one, int) and one < bounds.start and not end:
+                one = topic.row.translate(None, bounds.partition, one).offset
             return offset_of(one, bounds, topic.name, lambda _: sought[bounds.partition], closed)
 
         return {bounds.partition: offset_in(bounds) for bounds in offsets}

@@ -26,7 +26,7 @@ import contextlib
 import uuid
 from collections.abc import Mapping, Sequence
 from itertools import zip_longest
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 CORRECT = "correct"  # the mode of a draft that continues its topic
 RETENTION_WAITS_US = 3600 * 10**6  # for such a draft; an older one may have been abandoned
@@ -39,9 +39,13 @@ _NUMBERS = 1 << 32
 Removal = Sequence[int]  # a partition, its first removed offset, its floor and its number of removed records
 
 
-class Resumed(NamedTuple):
+class Moved(NamedTuple):
+    """A position after corrections. Reading on from `offset` skips nothing."""
+
     offset: int
     is_exact: bool  # otherwise, reading from there may repeat records
+    is_past_removals: bool  # it follows every removed record
+    end: int  # the position as the end of a range, which is high enough to leave nothing out
 
 
 class Continuation(NamedTuple):
@@ -104,16 +108,39 @@ class Continuation(NamedTuple):
         steps = self.distance(topic_id)
         return topic_id == self.numbered_by or (steps is not None and steps <= self.kept)
 
-    def resume(self, topic_id: str | None, partition: int, offset: int) -> Resumed:
-        """Where to go on from a position in a topic whose offsets this one keeps. None stands for any of those topics.
+    def translate(
+        self,
+        topic_id: str | None,
+        partition: int,
+        offset: int,
+        old: Continuation | Literal["unknown"] | None = "unknown",
+    ) -> Moved:
+        """Implements `TopicRow.translate`. `old` is the earlier topic's own continuation."""
+        is_previous, floor = topic_id in self.earlier[-1:], _entry(self.floors, partition)
+        if topic_id is None or self.keeps_offsets_of(topic_id) or partition >= len(self.floors):
+            moved, is_exact = self._with_kept_offsets(topic_id, partition, offset)
+            highest = _entry(self.highest_floors, partition)
+            is_past = offset >= (floor if is_previous else highest)
+            return Moved(moved, is_exact, is_past, moved if is_exact else max(moved, highest))
+        if is_previous and not self.first_removed[partition] < offset < floor:
+            moved = offset - (self.shifts if offset >= floor else self.early_shifts)[partition]
+            return Moved(moved, True, offset >= floor, moved)
+        floor = self.series_floors[partition]
+        if isinstance(old, str):
+            return Moved(0, False, False, max(offset + _entry(self.inserted, partition), floor))
+        moved = offset + _entry(old.total_shifts if old else (), partition) - self.total_shifts[partition]
+        if moved >= floor:
+            return Moved(moved, True, True, moved)
+        inserted = _entry(self.inserted, partition) - _entry(old.inserted if old else (), partition)
+        return Moved(moved - inserted, False, False, floor)
 
-        The result is below the start only if retention or a trim has passed the position.
-        """
+    def _with_kept_offsets(self, topic_id: str | None, partition: int, offset: int) -> tuple[int, bool]:
+        """The new position, and whether it is exact. It is below the start only if retention or a trim has passed it."""
         if not self.kept or offset >= _entry(self.highest_floors, partition):
             # A rename or revert forgets the corrections, but a move to the start can skip nothing.
             if partition < len(self.lowest) and self.lowest[partition] <= offset < self.starts[partition]:
-                return Resumed(self.starts[partition], offset == self.lowest[partition])
-            return Resumed(offset, True)
+                return self.starts[partition], offset == self.lowest[partition]
+            return offset, True
         start, lowest, moved = self.starts[partition], self.lowest_of(partition), offset
         steps, history = self.distance(topic_id) if topic_id else None, self._removals()
         is_exact = False
@@ -123,13 +150,8 @@ class Continuation(NamedTuple):
                 is_exact &= not first < moved < floor
                 moved += count if moved <= first else 0
         if offset < lowest:
-            return Resumed(moved, is_exact or moved < start)
-        return Resumed(max(moved, start), is_exact or offset == lowest or (topic_id is None and offset == start))
-
-    def end_of(self, topic_id: str, partition: int, offset: int) -> int:
-        """Like `resume`, for the end of a range. If that is not exact, the result is high enough to leave nothing out."""
-        moved, is_exact = self.resume(topic_id, partition, offset)
-        return moved if is_exact else max(moved, _entry(self.highest_floors, partition))
+            return moved, is_exact or moved < start
+        return max(moved, start), is_exact or offset == lowest or (topic_id is None and offset == start)
 
     def lowest_of(self, partition: int) -> int:
         """See `lowest`. Without that field, it is the previous topic's start."""
@@ -156,25 +178,6 @@ class Continuation(NamedTuple):
             total_shifts=[own + before for own, before in totals],
             series_floors=[max(own, before) - shift for own, before, shift in floors],
         )
-
-    def translate_from(self, old: Continuation | None, partition: int, offset: int) -> int | None:
-        """Like `translate`, for any earlier topic of the series. `old` is that topic's continuation."""
-        offset = self.lowest_from(old, partition, offset)
-        return offset if offset >= self.series_floors[partition] else None
-
-    def lowest_from(self, old: Continuation | None, partition: int, offset: int) -> int:
-        """Like `translate_from`, but returns a lower bound in place of None."""
-        offset += _entry(old.total_shifts if old else (), partition) - self.total_shifts[partition]
-        inserted = _entry(self.inserted, partition) - _entry(old.inserted if old else (), partition)
-        return offset if offset >= self.series_floors[partition] else offset - inserted
-
-    def translate(self, topic_id: str, partition: int, offset: int) -> int | None:
-        """This topic's offset for a position in an earlier one, or None if that is not known."""
-        if partition >= len(self.floors):
-            return None
-        if topic_id in self.earlier[-1:]:
-            return offset - self.shifts[partition] if offset >= self.floors[partition] else None
-        return offset if self.keeps_offsets_of(topic_id) and offset >= self.highest_floors[partition] else None
 
 
 def successor_id(last: Continuation | None) -> str:

@@ -98,7 +98,8 @@ class TableSource(TopicState):
             for partition in range(len(found.floors)):
                 offset = position.get(partition, 0) if isinstance(position, Mapping) else position
                 is_used = isinstance(offset, int) and offset > 0 and (partitions is None or partition in partitions)
-                if is_used and found.translate_from(first.swap.continuation, partition, offset) != offset:
+                moved = self._row.translate(first, partition, offset) if is_used else None
+                if moved and not (moved.is_past_removals and moved.offset == offset):
                     raise TopicDeleted(
                         f"topic {self.name!r} was corrected after this handle was opened, which changed the record at "
                         f"offset {offset}; to use the new offsets, get a handle with store.topic({self.name!r})",

@@ -30,18 +30,18 @@ def first_holder(path: str, current: Topic, old_id: str) -> Topic:
 
 def moved(at: TopicPositions, topic: Topic) -> tuple[TopicPositions, bool]:
     """Return positions in a topic that keeps their offsets, and whether they are exact. If not, records may repeat."""
-    if at.id == topic.id or (found := topic.row.swap.continuation) is None:
+    if at.id == topic.id or topic.row.swap.continuation is None:
         return at, True
-    resumed = {p: found.resume(at.id, p, place.offset) for p, place in at.partitions.items()}
-    places = {p: replace(at.partitions[p], offset=offset) for p, (offset, _) in resumed.items()}
-    return replace(at, id=topic.id, partitions=places), all(is_exact for _, is_exact in resumed.values())
+    resumed = {p: topic.row.translate(at.id, p, place.offset) for p, place in at.partitions.items()}
+    places = {p: replace(at.partitions[p], offset=found.offset) for p, found in resumed.items()}
+    return replace(at, id=topic.id, partitions=places), all(found.is_exact for found in resumed.values())
 
 
 def moved_end(at: TopicPositions, topic: Topic) -> TopicPositions:
     """Like `moved`, for the end of a planned micro-batch. The next one may start at the exact positions."""
-    found = topic.row.swap.continuation
-    assert found is not None
-    places = {p: replace(place, offset=found.end_of(at.id, p, place.offset)) for p, place in at.partitions.items()}
+    places = {
+        p: replace(place, offset=topic.row.translate(at.id, p, place.offset).end) for p, place in at.partitions.items()
+    }
     return replace(at, id=topic.id, partitions=places)
 
 

@@ -69,10 +69,7 @@ class _Topics:
 
 
 def _resume(topic: TopicRow, old_id: str, partition: int, offset: int) -> int:
-    found = topic.swap.continuation
-    return (
-        offset if found is None or old_id == topic.id or offset < 0 else found.resume(old_id, partition, offset).offset
-    )
+    return offset if offset < 0 else topic.translate(old_id, partition, offset).offset
 
 
 def _move_to_successor(tx: Statements, old_id: str, topic: TopicRow, pipes: Sequence[PipeRow]) -> None:
@@ -85,7 +82,7 @@ def _move_to_successor(tx: Statements, old_id: str, topic: TopicRow, pipes: Sequ
         return
     for channel_id, partition, fetched, leased in tx.rows("channel_positions_in_topic", topic_id=old_id):
         first = fetched if leased is None else min(fetched, leased)
-        if topic.swap.continuation and topic.swap.continuation.resume(old_id, partition, first) != (first, True):
+        if (position := topic.translate(old_id, partition, first)).offset != first or not position.is_exact:
             place = {"channel_id": channel_id, "partition": partition}
             tx.run("drop_partition_leases", **place)
             tx.run("rewind_channel", **place, offset=_resume(topic, old_id, partition, first))

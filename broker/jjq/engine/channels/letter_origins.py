@@ -43,11 +43,11 @@ def remaining(topic: Topic, given: Sequence[Origin]) -> list[Origin]:
 
     A record before a removed one has a higher offset now, and is found by its timestamp, key and value.
     """
-    bounds, continuation = {at.partition: at for at in topic.offsets()}, topic.row.swap.continuation
+    bounds = {at.partition: at for at in topic.offsets()}
     found, moved = list[Origin](), dict[tuple[int, int], list[Origin]]()
     for origin in (origin for origin in given if origin.partition in bounds):
         _, topic_id, partition, offset, timestamp = origin
-        if continuation and topic_id != topic.id and continuation.translate(topic_id, partition, offset) is None:
+        if not topic.row.translate(topic_id, partition, offset).is_past_removals:
             moved.setdefault((partition, timestamp), []).append(origin)
         elif offset >= bounds[partition].start:
             found.append(origin)

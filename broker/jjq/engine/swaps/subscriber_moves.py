@@ -29,9 +29,9 @@ def move(tx: Statements, name: str, before: TopicRow, topic: TopicRow, offsets: 
     old = SubscriberRow(*tx.rows("subscriber", name=name)[0])
     new = dataclasses.replace(old, id=uuid.uuid4().hex, topic_id=topic.id)
     places = {at.partition: (at.end, at.lineage) for at in offsets}
-    if (found := topic.swap.continuation) and found.keeps_offsets_of(before.id):
+    if topic.keeps_offsets_of(before.id):
         for partition, offset, lineage in tx.rows("cursors", subscriber_id=old.id):
-            places[partition] = found.resume(before.id, partition, offset).offset, lineage
+            places[partition] = topic.translate(before.id, partition, offset).offset, lineage
     drop_subscriber(tx, old.id)
     tx.run("add_subscriber", **dataclasses.asdict(new))
     tx.run("set_meta", key=Meta.FOLLOWS.key(new.id), value="1")

@@ -76,11 +76,13 @@ from jjq.scans.feed_commits import (
     CommitColumns,
     check_commit_columns,
     check_version_order,
+    end_version_at,
     ending_offsets,
     resolve_times,
     starting_offsets,
     versions_after,
     whole_version_ends,
+    with_closed_end,
 )
 from jjq.scans.history import check_feed_start, check_history, emptied_at, warn_of_inexact_feed
 from jjq.scans.latest import check_placement, read_before, warn_of_ordinary_marker
@@ -186,6 +188,7 @@ __all__ = [
     "did_you_mean",
     "divide",
     "emptied_at",
+    "end_version_at",
     "ending_offsets",
     "ends_as_of",
     "erased_times",
@@ -253,6 +256,7 @@ __all__ = [
     "warn_of_ordinary_marker",
     "warn_of_unknown_read",
     "whole_version_ends",
+    "with_closed_end",
     "without_password",
 ]
 

@@ -184,3 +184,44 @@ def test_auto_cdc_s_own_column_may_be_not_null_but_type_2_has_no_key():
     assert topic_arguments(columns, {"key": "id"}, {}, changes=False)["schema"].field(own.name).nullable
     with pytest.raises(jjq.InvalidArgument):
         topic_arguments(columns.add("__START_AT", "long").add("__END_AT", "long"), {"key": "id"}, {}, changes=False)
+
+
+@pytest.mark.parametrize("reader_of", [batch, stream])
+def test_read_that_ends_at_a_time_ends_a_version(store, reader_of):
+    (topic := create(store)).push({"id": 1, "n": 1})
+    time = moment().isoformat()
+    topic.push({"id": 2, "n": 2})
+    reader = reader_of(store, readChangeFeed=True, startingVersion=0, endingTimestamp=time)
+    if reader_of is stream:
+        reader.prepareForTriggerAvailableNow()
+    found = rows(reader, reader.partitions()) if reader_of is batch else advance(reader, reader.initialOffset())[1]
+    assert [(row["n"], row["_commit_version"]) for row in found] == [(1, 1)]
+    assert [row["n"] for row in read(store, batch, startingVersion=2)] == [2]
+
+
+def test_batch_from_a_version_cannot_end_inside_a_recorded_one(store):
+    (topic := create(store)).push({"id": 1, "n": 1})
+    time = moment().isoformat()
+    topic.push({"id": 2, "n": 2})
+    topic.versions()
+    with pytest.raises(jjq.InvalidArgument):
+        read(store, batch, startingVersion=0, endingTimestamp=time)
+
+
+@pytest.mark.parametrize("timestamps", ["broker", "producer"])
+def test_ending_timestamp_of_a_commit_leaves_it_out_with_a_warning(store, caplog, timestamps):
+    create(store, timestamps=timestamps)
+    for n in (1, 2, 3):
+        commit(store, [n], n)
+    time = read(store, batch, startingVersion=2)[0]["_commit_timestamp"]
+    assert [row["n"] for row in read(store, batch, endingTimestamp=time.isoformat())] == [1]
+    (warning,) = caplog.records
+    assert [row["n"] for row in read(store, batch, endingTimestamp=warning.args[-1])] == [1, 2]
+    assert caplog.records == [warning]
+
+
+@pytest.mark.parametrize("reader_of", [batch, stream])
+def test_feed_from_version_zero_has_a_first_overwrite(store, reader_of):
+    create(store, key=None)
+    store.overwrite_topic("t", [{"id": 1, "n": 1}])
+    assert [(row["n"], row["_commit_version"]) for row in read(store, reader_of, startingVersion=0)] == [(1, 1)]

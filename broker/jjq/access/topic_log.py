@@ -160,6 +160,7 @@ class TopicLog(TopicSource, Protocol):
         """This topic's last version up to a number or to offsets, and `count` later ones, even if they are not listed.
 
         With `record`, it first records a version for any pushes since the last one, unless the store is read-only.
+        If `after` has all partitions and lies among those pushes, that version ends there.
         """
 
     def visible_ends(self, ts_us: int) -> tuple[list[int], bool]:

@@ -26,7 +26,7 @@ from jjq.access.topic_state import Headers, Timestamp
 from jjq.api import notebook, polars_scan
 from jjq.api.handle import HidesInternals
 from jjq.base.awaiting import in_thread
-from jjq.base.checks import check_int, flag
+from jjq.base.checks import check_int, check_version, flag
 from jjq.base.clock import iso, seek_time_us
 from jjq.base.suggestions import suggest_keywords
 from jjq.columns import compute as pc
@@ -408,7 +408,7 @@ class Topic(HidesInternals, TableSource):
         """
         if up_to is not None:
             count = None if limit is None else check_int(limit, "limit", 1)
-            return self._log.versions(count, check_int(up_to, "up_to"))
+            return self._log.versions(count, check_version(up_to, "up_to"))
         found, newer = list_versions(self, limit, record=True)
         warn_of_newer(self.name, newer)
         return found

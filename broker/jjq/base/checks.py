@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import math
+import operator
 import re
 from collections.abc import Iterable, Mapping
 from typing import Any, TypeVar
@@ -50,6 +52,13 @@ def check_int(value: object, what: str, low: int = 0, high: int = MAX_INT) -> in
         most = f"{what} can be at most {MAX_INT}" if isinstance(value, int) and value > high == MAX_INT else None
         raise InvalidArgument(most or f"{what} must be a whole number from {low}{upper}, not {short_repr(value)}")
     return value
+
+
+def check_version(value: Any, what: str = "version") -> int:
+    """Validate a table's version. It often comes from a column, so it may be an integer of NumPy or Arrow."""
+    with contextlib.suppress(TypeError):
+        value = value if isinstance(value, bool) else operator.index(value)
+    return check_int(value, what)
 
 
 def flag(value: object, what: str) -> bool:

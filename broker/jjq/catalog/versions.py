@@ -127,16 +127,26 @@ def record_rename(tx: Statements, topic: TopicRow, before: State, after: State) 
 
 
 def record_found(
-    tx: Statements, topic: TopicRow, last: VersionRow | None, found: State, now: int, *, for_feed: bool = False
+    tx: Statements,
+    topic: TopicRow,
+    last: VersionRow | None,
+    found: State,
+    now: int,
+    *,
+    for_feed: bool = False,
+    time: int | None = None,
 ) -> bool:
     """Records a state that was read after the version `last`. Returns False, without that, if there is a later version.
 
-    A feed's versions leave the list early, or a polling reader would soon displace all others.
+    A feed's versions leave the list early, or a polling reader would soon displace all others. `time` is for a
+    state that is no longer the current one.
     """
     newest = latest(tx, topic.origin)
     if (newest and newest.number) != (last and last.number):
         return False
     row = _found_row(topic, last, found, now)
+    if last and time:
+        row = row._replace(recorded_at=max(last.recorded_at, min(time, now)))
     if for_feed and row.summary.operation in ("push", "trim"):
         row = row._replace(summary=row.summary._replace(writer=_FOR_FEED))
         tx.run("unlist_feed_versions", origin=topic.origin, writer=_FOR_FEED, kept=_LISTED_FOR_FEEDS - 1)

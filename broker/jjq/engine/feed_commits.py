@@ -49,7 +49,7 @@ class FeedCommits:
         """See `TopicLog.feed_versions`."""
         driver, topic = self._driver, self._topic
         if record:
-            record_current(self._context, topic, for_feed=True)
+            record_current(self._context, topic, for_feed=True, ends=None if isinstance(after, int) else after)
         if isinstance(after, int):
             first = next(iter(feed_versions.up_to(driver, topic, after)), None)
         else:

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import collections
-from collections.abc import Callable
+import contextlib
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 
 from jjq.access.read_point import last_emptied
@@ -12,7 +13,7 @@ from jjq.catalog import versions
 from jjq.catalog.commit_times import has_commit_times, seeks_by_commit, thinned_until
 from jjq.catalog.removal_times import last_removal
 from jjq.engine.swaps import hidden_topics
-from jjq.errors import DamagedSegment, StoreError, StoreReadOnly, TopicDeleted
+from jjq.errors import DamagedSegment, DataLoss, StoreError, StoreReadOnly, TopicDeleted
 from jjq.history.versions import Version
 from jjq.model import PastState, TopicRow, visible_name
 from jjq.scans.history import check_replaced, was_away
@@ -70,25 +71,36 @@ def list_versions(context: Context, topic: TopicRow, count: int | None, newest: 
     ]
 
 
-def record_current(context: Context, topic: TopicRow, *, for_feed: bool = False) -> bool:
-    """Gives a version to the latest pushes, if there are any. Returns False if it cannot."""
+def record_current(
+    context: Context, topic: TopicRow, *, for_feed: bool = False, ends: Mapping[int, int] | None = None
+) -> bool:
+    """Gives a version to any latest pushes, or to those before `ends`. Returns False if it cannot."""
     try:
         # A concurrent listing can win with an earlier state. A second winner has read the table after this call began.
-        if not _record_current(context, topic, for_feed):
-            _record_current(context, topic, for_feed)
+        if not _record_current(context, topic, for_feed, ends or {}):
+            _record_current(context, topic, for_feed, ends or {})
     except (StoreReadOnly, StoreError, TopicDeleted, DamagedSegment):
         return False
     return True
 
 
-def _record_current(context: Context, topic: TopicRow, for_feed: bool) -> bool:
+def _record_current(context: Context, topic: TopicRow, for_feed: bool, ends: Mapping[int, int]) -> bool:
     """Gives a version to the pushes and trims since the last one. Returns False if another version came first."""
     context.check_open(write=True)
     catalog = context.catalog
     last, row = versions.latest(catalog.driver, topic.origin), catalog.topic(visible_name(topic.name))
     if row is None or row.origin != topic.origin:
         return True
-    found = versions.State.of(row, context.reader(row.id, row.name).source.offsets(range(row.partitions)))
+    offsets = context.reader(row.id, row.name).source.offsets(range(row.partitions))
+    found, time = versions.State.of(row, offsets), None
+    if (
+        last is not None
+        and last.state.topic_id == row.id == topic.id
+        and len(ends) == len(last.state.ends) == len(offsets)
+        and all(max(at.start, last.state.ends[p]) <= ends[p] <= at.end for p, at in enumerate(offsets))
+    ):
+        found = found._replace(ends=[ends[at.partition] for at in offsets])
+        time = _time_before(context, row, {p: ends[p] for p, at in enumerate(offsets) if ends[p] < at.end})
     if last is not None and last.state.includes(found):
         if last.is_for_feed and not for_feed:  # the caller may restore it later
             values = {"origin": topic.origin, "number": last.number}
@@ -97,9 +109,17 @@ def _record_current(context: Context, topic: TopicRow, for_feed: bool) -> bool:
 
     def record() -> bool:
         with context.storage.topics.lock_versions(row.id), catalog.driver.write(durable=True) as tx:
-            return versions.record_found(tx, row, last, found, context.now_us(), for_feed=for_feed)
+            return versions.record_found(tx, row, last, found, context.now_us(), for_feed=for_feed, time=time)
 
     return catalog.retry(record)
+
+
+def _time_before(context: Context, topic: TopicRow, offsets: dict[int, int]) -> int | None:
+    """The last time at which none of these records had been pushed, if that is known."""
+    if offsets and has_commit_times(topic.config):
+        with contextlib.suppress(DataLoss):
+            return min(time for _, time in context.reader(topic.id, topic.name).with_timestamps(offsets).values()) - 1
+    return None
 
 
 def _completeness(context: Context, topic: TopicRow) -> Callable[[versions.State, int], bool]:

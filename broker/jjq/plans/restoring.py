@@ -12,7 +12,7 @@ import pyarrow as pa
 
 from jjq.access.read_point import ReadPoint
 from jjq.api.topic import Topic
-from jjq.base.checks import check_int, short_repr
+from jjq.base.checks import check_version, short_repr
 from jjq.base.clock import format_duration, iso
 from jjq.columns import compute as pc
 from jjq.columns.declared_key import DELETED, without_deleted
@@ -27,6 +27,7 @@ from jjq.plans.keeping import copy_records
 from jjq.plans.plan import ChangeRows, Swap
 from jjq.plans.preconditions import check_may_change, warn_of_unknown_trim
 from jjq.reports import Progress, no_progress
+from jjq.scans.feed_commits import versions_after
 from jjq.scans.past import Past, locate
 from jjq.scans.planning import lookup_parts
 from jjq.start import At, parse
@@ -161,7 +162,7 @@ def _parse(topic: Topic, time: Any, version: Any) -> At | ReadPoint | Mapping[An
     if (time is None) == (version is None):
         raise InvalidArgument("a restore needs either a time or a version")
     if version is not None:
-        return check_int(version, "version")
+        return check_version(version)
     if isinstance(time, ReadPoint) or (isinstance(time, Mapping) and all(type(end) is int for end in time.values())):
         return time
     if not isinstance(at := parse(time, "time", now := topic._source.now_us()), At):
@@ -191,16 +192,33 @@ def _check_time(current: Topic, past: Past[Topic], time_us: int) -> None:
             f"to a version from `jjq topic versions {topic.name}` or to a read point, or delete the wrong rows by a "
             "condition"
         )
-    if topic.key or topic.config.cleanup_policy == "compact":
-        before = locate(current, At(time_us - 1))
-        if before.gap is None and (before.topic.id, before.ends) != (topic.id, past.ends):
-            _log.warning(
-                "topic %r was written at exactly %s. The restore keeps that write, as TIMESTAMP AS OF does, although a "
-                "read that ends at that time lacks it; to undo it, restore to %s",
-                topic.name,
-                iso(time_us),
-                iso(time_us - 1),
-            )
+    _check_write_at(past, time_us)
     if not any(past.ends.values()) and time_us < topic.created_at and not topic.row.swap.was_current(time_us):
         message = f"topic {topic.name!r} cannot be restored to a state before its creation at {iso(topic.created_at)}"
         raise DataLoss(message, topic=topic.name, partition=0, asked=0, earliest=0, lost=0)
+
+
+def _check_write_at(past: Past[Topic], time_us: int) -> None:
+    """A version's or commit's time names the state after it. A push's may mean the last good or the first bad record."""
+    topic = past.topic
+    if topic.row.swap.swapped_at != time_us and not any(start == time_us for start, _ in topic.row.swap.current_during):
+        before = dict(enumerate(topic.past_state(time_us).ends))
+        if all(end <= before[partition] for partition, end in past.ends.items()):
+            return
+        version = next((found for found in versions_after(topic, before) if found.includes(past.ends)), None)
+        if topic._log.has_feed_versions() and (version is None or (version.is_push and version.time != time_us)):
+            raise InvalidArgument(
+                f"records were pushed to topic {topic.name!r} at exactly {iso(time_us)}; restore to {iso(time_us - 1)} "
+                f"to undo that push, or to {iso(time_us + 1)} to keep it",
+                topic=topic.name,
+                before=iso(time_us - 1),
+                after=iso(time_us + 1),
+            )
+    if topic.key or topic.config.cleanup_policy == "compact":
+        _log.warning(
+            "topic %r was written at exactly %s. The restore keeps that write, as TIMESTAMP AS OF does, although a "
+            "read that ends at that time lacks it; to undo it, restore to %s",
+            topic.name,
+            iso(time_us),
+            iso(time_us - 1),
+        )

@@ -22,12 +22,14 @@ from jjq.scans.dividing import divide
 from jjq.scans.feed_commits import (
     COMMIT_SOURCES,
     COMMIT_TYPES,
+    COMMIT_VERSION,
     CommitColumns,
     check_commit_columns,
     check_version_order,
     ending_offsets,
     starting_offsets,
     whole_version_ends,
+    with_closed_end,
 )
 from jjq.scans.past import Gap, locate
 from jjq.scans.reading import base_ends, check_base_stays, in_order_of, read_parts
@@ -58,6 +60,8 @@ def _offsets_at(topic: TableSource, point: ReadPoint, log: LogAccess) -> dict[in
     if point.topic_id not in (topic.id, topic.row.origin) and point.topic != topic.name:
         raise InvalidArgument(f"the read point is of topic {point.topic!r}, not {topic.name!r}", topic=topic.name)
     past = locate(topic, point, (Gap.REPLACED, Gap.EMPTIED, Gap.LOST))
+    if past.gap is Gap.REPLACED and not any(point.ends.values()) and history.is_first_load(topic):
+        return dict.fromkeys(range(topic.partitions), 0)
     if past.gap is not None:
         log.lost(history.feed_gap(topic, f"{past.gap.value} since the read point", past.partition))
     return past.ends or "earliest"
@@ -84,7 +88,7 @@ def open_feed(scan: Scan, first: int | None = None, last: int | None = None) -> 
     topic.refresh()
     check_feed(topic)
     check_commit_columns(topic, asked)
-    scan = _with_positions(scan, log, first, last)
+    is_point, scan = isinstance(scan.end, ReadPoint), _with_positions(scan, log, first, last)
     if scan.columns is not None:
         scan = replace(scan, columns=[name for name in scan.columns if name != CHANGE_TYPE])
     if scan.metadata is not None:
@@ -98,6 +102,10 @@ def open_feed(scan: Scan, first: int | None = None, last: int | None = None) -> 
     has_commits = not commits.keys().isdisjoint([*asked, *filtered])
     if scan.end == "latest" and (has_commits or first is not None):  # the next read may start at the next version
         scan = replace(scan, end=whole_version_ends(topic, {at.partition: at.end for at in topic.offsets()}))
+    elif has_commits and last is None:
+        scan = with_closed_end(
+            scan, is_point=is_point, shows_versions=COMMIT_VERSION in asked, by_version=first is not None
+        )
     parts = planning.retry_for_new_bases(topic, lambda: planning.plan(replace(scan, where=None), log))
     schema = feed_schema(*scan.selection())
     if predicate is None and not has_commits:

@@ -7,19 +7,25 @@ never gains changes afterwards.
 from __future__ import annotations
 
 import bisect
+import contextlib
+import functools
+import logging
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
 import pyarrow as pa
 
+from jjq.access.data_loss import resolve_skipping_loss
 from jjq.access.read_point import last_emptied
-from jjq.base.checks import check_int
+from jjq.base.checks import check_version
 from jjq.base.clock import iso
 from jjq.columns import compute as pc
 from jjq.columns.schema import TIMESTAMP
-from jjq.errors import DataLoss, Hint, InvalidArgument
+from jjq.errors import DamagedSegment, DataLoss, Hint, InvalidArgument
 from jjq.history.versions import ANY_VERSION, FeedPage, FeedVersion
 from jjq.scans import history, latest
+from jjq.scans.scan import Scan
 from jjq.scans.source import LogAccess, TableSource
 from jjq.start import At, parse_for
 
@@ -27,6 +33,7 @@ COMMIT_VERSION, COMMIT_TIMESTAMP = "_commit_version", "_commit_timestamp"
 COMMIT_TYPES = {COMMIT_VERSION: pa.int64(), COMMIT_TIMESTAMP: TIMESTAMP}
 COMMIT_SOURCES = ("_partition", "_offset", "_timestamp")  # the metadata from which those columns are computed
 MAX_PAGE = 1024
+_log = logging.getLogger("jjq.topic")
 _SKIP = Hint(
     "to read the remaining changes, pass on_data_loss='skip'",
     http="to read the remaining changes, add on_data_loss=skip",
@@ -52,13 +59,61 @@ def versions_after(topic: TableSource, offsets: Mapping[int, int]) -> Iterator[F
 
 def whole_version_ends(topic: TableSource, ends: Mapping[int, int]) -> dict[int, int]:
     """The ends of the first version that has all records before `ends`. It records one if necessary."""
-    before = topic._log.feed_versions(dict(ends), 0, record=True).before
+    before = topic._log.feed_versions(ANY_VERSION, 0, record=True).before
+    if before is not None and any(end < before.end(p) for p, end in ends.items()):
+        before = topic._log.feed_versions(dict(ends), 0).before
     if before is not None and before.includes(ends):
         return dict(ends)
     found = next((version for version in versions_after(topic, ends) if version.includes(ends)), None)
     if found is None:
         raise _without_version(topic)
     return {at.partition: min(found.end(at.partition), at.end) for at in topic.offsets() if at.partition in ends}
+
+
+def end_version_at(topic: TableSource, ends: Mapping[int, int]) -> None:
+    """Gives the pushes before the ends of a past state a version of their own, unless they already have one."""
+    topic._log.feed_versions(dict(ends), 0, record=True)
+
+
+def with_closed_end(scan: Scan, *, is_point: bool, shows_versions: bool, by_version: bool) -> Scan:
+    """Fixes the end of a feed with commit columns, and ends a version there, so that a job can continue at the next.
+
+    If the end is inside a recorded version, it refuses a read that started at a version, and warns of any other.
+    """
+    topic = scan.topic
+    asked = set(parse_for(scan.end, topic.partitions, "end", now := topic._source.now_us()).values())
+    position, resolve = scan.end, functools.partial(resolve_skipping_loss, topic) if scan.skip else topic.resolve
+    with contextlib.suppress(*[DamagedSegment] * scan.skip):
+        position = resolve_times(topic, position, end=True)
+    ends = resolve(position, end=True)
+    ends = {p: min(end, scan.ends[p][0]) if p in scan.ends else end for p, end in ends.items()}
+    time = next((at.us for at in asked if isinstance(at, At) and not isinstance(scan.end, Mapping)), None)
+    if time is not None and time > now and time > topic._source.now_us():  # resolving waits for a near time
+        ends = whole_version_ends(topic, ends)
+    elif is_point or time is not None:  # other offsets need not be a state that the table has had
+        end_version_at(topic, ends)
+    offsets = [at for at in topic.offsets() if at.partition in (scan.partitions or ends)]
+    own = {at.partition: ends[at.partition] for at in offsets if not 0 < at.start >= ends[at.partition]}
+    if shows_versions and any(own.values()):
+        _check_undivided(topic, own, by_version)
+    lineages = {at.partition: at.lineage for at in offsets} | {p: lineage for p, (_, lineage) in scan.ends.items()}
+    return replace(scan, ends={p: (ends[p], lineage) for p, lineage in lineages.items()})
+
+
+def _check_undivided(topic: TableSource, ends: Mapping[int, int], by_version: bool) -> None:
+    before, later, _ = topic._log.feed_versions(ends, 1)
+    if before is not None and before.includes(ends):
+        return
+    if not later and whole_version_ends(topic, ends) == ends:
+        return
+    number = (later or topic._log.feed_versions(ends, 1).later)[0].number
+    problem = (
+        f"the feed of topic {topic.name!r} ends inside version {number}, so a read from the next version would miss "
+        "changes; end at a version instead, or start each read at the time or position where the last one ended"
+    )
+    if by_version:
+        raise InvalidArgument(problem, topic=topic.name, version=number)
+    _log.warning("%s", problem)
 
 
 def _without_version(topic: TableSource) -> InvalidArgument:
@@ -95,15 +150,17 @@ def check_version_order(first: int | None, last: int | None) -> None:
     if (
         first is not None
         and last is not None
-        and check_int(last, "the ending version") < check_int(first, "the starting version")
+        and check_version(last, "the ending version") < check_version(first, "the starting version")
     ):
         raise InvalidArgument(f"the ending version, {last}, is before the starting version, {first}")
 
 
 def starting_offsets(log: LogAccess, number: int) -> dict[int, int] | str:
     """Return where a version's changes begin. This also works for the next version, before it exists."""
-    topic, number = log.topic, check_int(number, "the starting version")
-    newest = topic._log.feed_versions(ANY_VERSION, 0, record=True).before
+    topic, number = log.topic, check_version(number, "the starting version")
+    newest = topic._log.feed_versions(ANY_VERSION, 0).before
+    if newest is None or number > newest.number + 1:  # otherwise the end of the read decides where a version ends
+        newest = topic._log.feed_versions(ANY_VERSION, 0, record=True).before
     if newest is None:
         raise _without_version(topic)
     if number > newest.number + 1:
@@ -127,15 +184,17 @@ def starting_offsets(log: LogAccess, number: int) -> dict[int, int] | str:
 def _continues(topic: TableSource, version: FeedVersion | None) -> bool:
     """Whether the records after a version are all the changes since."""
     since = max(topic.row.swap.last_replaced_at, last_emptied(topic.row))
-    return not since or (version is not None and version.time >= since)
+    return not since or (history.is_first_load(topic) if version is None else version.time >= since)
 
 
 def ending_offsets(log: LogAccess, number: int) -> dict[int, int]:
     """Where the changes of a version end. A version that does not exist yet means the latest."""
-    topic, number = log.topic, check_int(number, "the ending version")
+    topic, number = log.topic, check_version(number, "the ending version")
     last, later, _ = topic._log.feed_versions(number, 1)
     if not later and (last is None or last.number < number):
         last, later, _ = topic._log.feed_versions(number, 1, record=True)
+    if last is None and history.is_first_load(topic):
+        return dict.fromkeys(range(topic.partitions), 0)
     is_known = last is not None and (last.number == number or not later or later[0].is_exact)
     if last is None or not is_known or not _continues(topic, last):
         raise _not_kept(topic, f"version {number}", "no longer has the changes of that version", None)
@@ -156,8 +215,9 @@ def _not_kept(topic: TableSource, what: str, reason: str, hint: Hint | None = _S
     if earliest is None:
         earliest = previous.number + 1 if previous else 0
     return DataLoss(
-        f"the change feed of topic {topic.name!r} cannot give {what}, because the topic {reason}; the earliest version "
-        f"from which it can be read is {earliest}",
+        f"the change feed of topic {topic.name!r} cannot give {what}, because the topic {reason}; for all remaining "
+        f"rows, discard what was computed and start at 'earliest'. Version {earliest} is the first that it can give, "
+        "without the rows from before it",
         hint=hint,
         topic=topic.name,
         partition=0,

@@ -7,12 +7,15 @@ import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
+from jjq.access.read_point import last_emptied
 from jjq.access.topic_state import TopicState
 from jjq.base.checks import counted
 from jjq.base.clock import iso
 from jjq.config import EMPTIED
 from jjq.errors import DataLoss, Hint
+from jjq.history.versions import UNKNOWN
 from jjq.model import PartitionOffsets, TableSnapshot, TopicRow
+from jjq.scans.source import TableSource
 from jjq.start import At, Edge, parse_for
 
 _log = logging.getLogger("jjq.topic")
@@ -117,10 +120,29 @@ def warn_of_inexact_feed(topic: TopicState, start: Any) -> None:
         )
 
 
-def check_feed_start(topic: TopicState, start: Any, partitions: Iterable[int]) -> None:
+def is_first_load(topic: TableSource, since: int | None = None) -> bool:
+    """Whether the topic has only replaced ones that never had a row, so that its feed has all of the table's changes.
+
+    The table must have had its name at the time `since`.
+    """
+    replaced = topic.row.swap.last_replaced_at
+    if not replaced or last_emptied(topic.row) or not topic._log.has_feed_versions():
+        return False
+    own = topic._log.feed_versions(-1, 1).later
+    if not own or not own[0].number or own[0].time < replaced:
+        return False
+    earlier = topic._log.versions(None, own[0].number)
+    if since is not None and any(v.timestamp > since for v in earlier if not v.version or v.operation == "rename"):
+        return False
+    is_complete = len(earlier) == own[0].number + 1 and all(version.operation != UNKNOWN for version in earlier)
+    return is_complete and not any(end for version in earlier[1:] for end, _ in version.places)
+
+
+def check_feed_start(topic: TableSource, start: Any, partitions: Iterable[int]) -> None:
     """Raises DataLoss if `start` is a time, and rows were removed after it without delete records."""
     starts, since = parse_for(start, topic.partitions, "start", topic._source.now_us()), topic.row.swap.last_replaced_at
-    if since and any(isinstance(at, At) and at.us <= since for at in starts.values()):
+    early = [at.us for at in starts.values() if isinstance(at, At) and at.us <= since]
+    if since and early and not is_first_load(topic, min(early)):
         raise feed_gap(topic, f"was corrected or replaced at {iso(since)}")
     emptied = {p: at for p in partitions if EMPTIED in topic.row.config and (at := emptied_at(topic.row, p))}
     for p, offset in emptied.items():

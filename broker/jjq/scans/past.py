@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 from typing import Any, Generic, TypeVar
 
 from jjq.access.read_point import ReadPoint, last_emptied
-from jjq.base.checks import check_int
+from jjq.base.checks import check_version
 from jjq.base.clock import iso
 from jjq.config import has_bases
 from jjq.errors import DataLoss, InvalidArgument, TopicDeleted
@@ -115,7 +115,7 @@ def locate(
 
 def version_of(topic: Source, version: object) -> Past[Source]:
     """A version for reading. Call it again after planning, in case records were removed in between. Raises DataLoss."""
-    return locate(topic.pinned(), check_int(version, "version")).require(f"read as of version {version}")
+    return locate(topic.pinned(), check_version(version)).require(f"read as of version {version}")
 
 
 def topic_to_read_at(topic: Source, time_us: int) -> Source:

@@ -181,7 +181,11 @@ class LogReader:
     def first_records(self, partitions: Sequence[int], ts: int) -> dict[int, tuple[int, int]]:
         """The first offset with a timestamp of at least `ts`, and that timestamp, in each partition that has one."""
         offsets = zip(partitions, self._seek_stamps(partitions, ts, False), strict=True)
-        ranges = [OffsetRange(partition, at, at + 1) for partition, at in offsets if at is not None]
+        return self.with_timestamps({partition: at for partition, at in offsets if at is not None})
+
+    def with_timestamps(self, offsets: dict[int, int]) -> dict[int, tuple[int, int]]:
+        """Pairs one offset of each given partition with its record's timestamp."""
+        ranges = [OffsetRange(partition, at, at + 1) for partition, at in offsets.items()]
         reader = self.pinned(ranges)
         slices = [part for each in ranges for part in reader.plan(*each)]
         batches = reader.read(slices, pa.schema([]), ("_timestamp",), 1)

@@ -2,16 +2,26 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 
 from jjq import Slice
-from jjq.integration import LogAccess, Scan, ending_offsets, resolve_times, starting_offsets, whole_version_ends
+from jjq.integration import (
+    LogAccess,
+    Scan,
+    ending_offsets,
+    resolve_times,
+    starting_offsets,
+    whole_version_ends,
+    with_closed_end,
+)
 from pyspark_jjq.options.boundaries import LATEST, Version
 from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.stores import TopicView, pinned_topic
 
+_log = logging.getLogger("jjq.spark")
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _FIRST_US, LAST_US = -62_135_596_800_000_000, 253_402_300_799_999_999  # of a datetime
 
@@ -31,8 +41,20 @@ def at_version(options: SourceOptions, version: Version, view: TopicView) -> dic
 def at_times(options: SourceOptions, times: Mapping[int, int], view: TopicView, *, end: bool) -> dict[int, int]:
     """Return the offsets up to which changes had become visible. They may be newer than the view."""
     topic = pinned_topic(options.path, view.id)
-    position = resolve_times(topic, {p: time_of(us) for p, us in times.items()}, end=end)
-    return topic.resolve(position, end=end, partitions=list(times))
+
+    def resolve(added_us: int) -> dict[int, int]:
+        position = resolve_times(topic, {p: time_of(us + added_us) for p, us in times.items()}, end=end)
+        return topic.resolve(position, end=end, partitions=list(times))
+
+    offsets, last = resolve(0), max(times.values(), default=0)
+    if end and any(offset < view.offsets[p].end for p, offset in offsets.items()) and resolve(1) != offsets:
+        _log.warning(
+            "topic %r has a commit at exactly the feed's ending time. That end is exclusive, unlike Delta Lake's "
+            "endingTimestamp; to include the commit, end at %s",
+            view.name,
+            time_of(last + 1).isoformat(),
+        )
+    return offsets
 
 
 def ends_with_version(options: SourceOptions, has_commit_columns: bool) -> bool:
@@ -46,7 +68,10 @@ def with_whole_versions(scan: Scan, options: SourceOptions, has_commit_columns: 
     if isinstance(options.starting, Version):  # its offsets are known to be those of this topic
         scan = replace(scan, from_point=True)
     if not ends_with_version(options, has_commit_columns):
-        return scan
+        if not (has_commit_columns or options.asks_for_commits):
+            return scan
+        by_version = isinstance(options.starting, Version)
+        return with_closed_end(scan, is_point=False, shows_versions=has_commit_columns, by_version=by_version)
     ends = whole_version_ends(scan.topic, {p: scan.ends[p][0] for p in scan.partitions or ()})
     return replace(scan, ends={**scan.ends, **{p: (end, scan.ends[p][1]) for p, end in ends.items()}})
 

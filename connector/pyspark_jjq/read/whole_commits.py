@@ -10,7 +10,8 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from jjq import DamagedSegment, DataLoss, Topic, TopicDeleted
-from jjq.integration import versions_after, whole_version_ends
+from jjq.integration import end_version_at, versions_after, whole_version_ends
+from pyspark_jjq.options.boundaries import Instant
 from pyspark_jjq.options.parse import SourceOptions
 from pyspark_jjq.read.feed_ranges import ends_with_version
 from pyspark_jjq.read.limits import Rows, TopicPartition
@@ -28,14 +29,19 @@ class WholeCommits:
         self._path, self._rotation = options.path, 0
         self._is_active = options.change_feed and options.event_time_order is None
         self._needs_versions = self._is_active and ends_with_version(options, has_commit_columns)
+        self._ends_version = self._is_active and has_commit_columns and isinstance(options.ending, Instant)
 
     def backlog(self, views: Mapping[str, TopicView], starts: Starts, backlog: Rows) -> dict[TopicPartition, int]:
-        """If the feed shows versions, extend a backlog to the end of the version that its last pushes get."""
+        """If the feed shows versions, extend a backlog to the end of its last version, or end one at the ending time."""
         found = dict(backlog)
-        for name in _with_rows(backlog) if self._needs_versions else ():
+        for name in _with_rows(backlog) if self._needs_versions or self._ends_version else ():
             ends = {p: starts[name, p].offset + backlog[name, p] for p in views[name].offsets}
             with contextlib.suppress(TopicDeleted):  # planning reports it
-                for p, end in whole_version_ends(pinned_topic(self._path, views[name].id), ends).items():
+                topic = pinned_topic(self._path, views[name].id)
+                if self._ends_version:
+                    end_version_at(topic, ends)
+                    continue
+                for p, end in whole_version_ends(topic, ends).items():
                     found[name, p] = max(0, end - starts[name, p].offset)
         return found
 

@@ -86,7 +86,7 @@ if _typing.TYPE_CHECKING:
         WriterInfo,
     )
     from jjq.pipe_settings import PipeInfo
-    from jjq.reports import BrokerInfo, LostRange, MaintenanceReport, Problem, RepairReport, VerifyReport
+    from jjq.reports import BrokerInfo, DeltaExport, LostRange, MaintenanceReport, Problem, RepairReport, VerifyReport
     from jjq.store import Store, connect
     from jjq.store import open_store as open  # noqa: A004 - used as jjq.open
 
@@ -111,6 +111,7 @@ __all__ = [
     "DataLoss",
     "Delivery",
     "DeliveryExpired",
+    "DeltaExport",
     "Forbidden",
     "GroupBusy",
     "GroupInfo",

@@ -306,3 +306,21 @@ class BrokerInfo:
     def urls(self) -> dict[str, str]:
         """The URL of every protocol that the broker serves, by name."""
         return {name: url for name in _URL_FIELDS if (url := getattr(self, name))} | (self.other_urls or {})
+
+
+@dataclass(frozen=True, slots=True)
+class DeltaExport:
+    """One run of `Store.export_delta`. `version` is the Delta table's, and `records` counts the rows that it wrote.
+
+    `action` is `none`, `append`, or `rewrite` if rows were replaced or removed, as in the first run. At the end of the run,
+    the copy lacked `lag_records` records and was `lag_seconds` old. Both are 0 if the topic had not changed.
+    """
+
+    topic: str
+    location: str
+    version: int
+    action: str
+    records: int
+    seconds: float
+    lag_records: int
+    lag_seconds: float

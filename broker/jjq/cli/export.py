@@ -1,4 +1,4 @@
-"""`jjq export`: writes a range of a topic as Parquet, JSON Lines or CSV."""
+"""`jjq export`: writes a range of a topic as Parquet, JSON Lines or CSV, or its table as a Delta table."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ import pyarrow as pa
 
 from jjq.access.data_loss import ON_DATA_LOSS
 from jjq.cli import arguments, output
+from jjq.cli.delta_export import export_delta
 from jjq.cli.exits import interrupt_on_sigterm
 from jjq.cli.file_options import notifier, warnings_to
 from jjq.cli.invocation import Invocation
@@ -27,6 +28,7 @@ from jjq.loading.csv_syntax import FORMULA_START
 from jjq.loading.sources import FORMAT_BY_SUFFIX, Input
 
 FORMATS = ("parquet", "json", "csv")
+_FILE_OPTIONS = ("start", "end", "columns", "metadata", "where", "latest_by_key", "partition", "raw")
 _CODECS = {".gz": "gzip", ".gzip": "gzip", ".zst": "zstd", ".zstd": "zstd", ".bz2": "bz2"}
 _ROW_GROUP_BYTES = 32 << 20
 _TEXT_ROWS = 10_000  # converted to Python objects at a time
@@ -48,11 +50,16 @@ def _metadata(text: str) -> list[str]:
         "jjq export flights late.parquet --where 'delay BETWEEN 15 AND 60'",
         "jjq export flights --metadata offset,timestamp | jq .",
         "jjq export users users.csv --latest-by-key --end 2026-01-01T00:00:00Z",
+        "jjq export orders s3://lake/orders --format delta --follow",
     ],
 )
 @click.argument("topic")
-@click.argument("file", required=False, type=arguments.FILE)
-@option("--format file_format", "Output format.  [default: by file extension, or json for standard output]", FORMATS)
+@click.argument("file", required=False, type=click.Path(readable=False))  # as text, because a Path would mangle a URL
+@option(
+    "--format file_format",
+    "Output format.  [default: by file extension, or json for standard output]",
+    (*FORMATS, "delta"),
+)
 @arguments.start_option
 @option("--end END", "Where to stop (exclusive), in the same forms.", arguments.position, default="latest")
 @option("--columns NAMES", "Comma-separated columns to write.", _names)
@@ -67,22 +74,43 @@ def _metadata(text: str) -> list[str]:
 @arguments.partition_filter
 @option("--on-data-loss", "What to do at expired or damaged records.", tuple(ON_DATA_LOSS), default="error")
 @option("--raw", "Write CSV text unchanged, even if a spreadsheet would run it as a formula.")
-@option("--overwrite", "Replace FILE if it exists.")
+@option("--overwrite", "Replace FILE if it exists, or all rows of an exported Delta table.")
+@option("--follow", "Delta: keep the table up to date until interrupted.")
+@option("--interval SECONDS", "Delta: the time between the updates of --follow.  [default: 5]", arguments.seconds)
+@option("--partition-by COLUMN", "Delta: partition the table by this date, integer or text column.")
+@option("--grace-hours N", "Delta: keep replaced files this long.  [default: as before, or 1]", arguments.non_negative)
 def export(
     cli: Invocation,
     topic: str,
-    file: Path | None,
+    file: str | None,
     file_format: str | None,
     partition: int | None,
     raw: bool,
     overwrite: bool,
+    follow: bool,
+    interval: float | None,
+    partition_by: str | None,
+    grace_hours: int | None,
     **selection: Any,
 ) -> None:
-    """Write a range of records as Parquet, JSON Lines or CSV.
+    """Write a range of records as Parquet, JSON Lines or CSV, or update a Delta table.
 
     Partitions are written one after another. Standard output is used if FILE is omitted or is a dash.
+
+    With --format delta, FILE is a folder or a bucket's URL, and each run brings it up to the topic's current rows.
     """
-    target = Export(file, file_format, raw=raw, overwrite=overwrite)
+    if file_format == "delta":
+        _refuse("does not apply to --format delta, which copies all the topic's current rows", *_FILE_OPTIONS)
+        if file is None or file == "-":
+            raise UsageError("--format delta needs a folder or a bucket's URL after the topic")
+        if not follow:
+            _refuse("needs --follow", "interval")
+        options: dict[str, Any] = {"partition_by": partition_by, "overwrite": overwrite, "grace_hours": grace_hours}
+        options |= {} if interval is None else {"interval_s": interval}
+        export_delta(cli, topic, file, follow=follow, on_data_loss=selection["on_data_loss"], **options)
+        return
+    _refuse("needs --format delta", "follow", "interval", "partition_by", "grace_hours")
+    target = Export(None if file is None else Path(file), file_format, raw=raw, overwrite=overwrite)
     with interrupt_on_sigterm(), warnings_to(notifier(as_json=cli.json)), cli.open() as store:
         source = store.topic(topic)
         reader = source.read(partitions=None if partition is None else [partition], **selection)
@@ -92,6 +120,13 @@ def export(
                 f"topic {topic!r} is keyed, so the export includes old versions and deletes; for its current rows, "
                 "add --latest-by-key"
             )
+
+
+def _refuse(why: str, *names: str) -> None:
+    """Raise UsageError if one of these options was given."""
+    for name in names:
+        if click.get_current_context().get_parameter_source(name) is click.core.ParameterSource.COMMANDLINE:
+            raise UsageError(f"--{name.replace('_', '-')} {why}")
 
 
 class Export:

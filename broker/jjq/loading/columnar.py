@@ -1,4 +1,4 @@
-"""Reads Parquet files and Arrow IPC files and streams."""
+"""Reads Parquet files, Arrow IPC files and streams, and Delta tables."""
 
 from __future__ import annotations
 
@@ -14,7 +14,8 @@ import pyarrow as pa
 
 from jjq.columns import compute as pc
 from jjq.columns.frames import check_arrays, decoded_size
-from jjq.columns.schema import FROM_INDEX
+from jjq.columns.schema import FROM_INDEX, METADATA_TYPES
+from jjq.loading.delta import DeltaInput
 from jjq.loading.names import target_names
 from jjq.loading.options import InputError
 from jjq.loading.sources import Source
@@ -29,20 +30,37 @@ def columnar_tables(
     source: Source, known: Collection[str], *, inferring: bool = False
 ) -> Generator[pa.Table, None, None]:
     """Yield an empty table with the file's columns, and then the rows. An unnamed pandas index is omitted."""
-    with source.seekable() as file:
-        is_parquet = source.file_format == "parquet"
-        for table in _parquet(source, file) if is_parquet else _arrow(source, file):
-            names = target_names(source, table.column_names, known)
-            kept = {index: name for index, name in names.items() if name in known or not _PANDAS_INDEX.fullmatch(name)}
-            for index in sorted(names.keys() - kept.keys()):
-                if not pa.types.is_integer(table.field(index).type):  # integers are usually row numbers
-                    source.note(f"the unnamed pandas index is not loaded; --rename {names[index]}=NAME loads it")
-            last = table.num_columns - 1
-            if not inferring and last in kept and kept[last] not in known and table.field(last).metadata == FROM_INDEX:
-                source.note(f"the pandas index {kept.pop(last)!r} is not loaded, because the topic has no such column")
-            source.consumed = min(file.tell(), source.size or 0)
-            yield table.select(list(kept)).rename_columns(list(kept.values()))
+    for table in _file(source) if source.origin.delta is None else _delta(source, source.origin.delta):
+        names = target_names(source, table.column_names, known)
+        kept = {index: name for index, name in names.items() if name in known or not _PANDAS_INDEX.fullmatch(name)}
+        for index in sorted(names.keys() - kept.keys()):
+            if not pa.types.is_integer(table.field(index).type):  # integers are usually row numbers
+                source.note(f"the unnamed pandas index is not loaded; --rename {names[index]}=NAME loads it")
+        last = table.num_columns - 1
+        if not inferring and last in kept and kept[last] not in known and table.field(last).metadata == FROM_INDEX:
+            source.note(f"the pandas index {kept.pop(last)!r} is not loaded, because the topic has no such column")
+        yield table.select(list(kept)).rename_columns(list(kept.values()))
     source.consumed = source.size or 0
+
+
+def _file(source: Source) -> Iterator[pa.Table]:
+    with source.seekable() as file:
+        for table in _parquet(source, file) if source.file_format == "parquet" else _arrow(source, file):
+            source.consumed = min(file.tell(), source.size or 0)
+            yield table
+
+
+def _delta(source: Source, delta: DeltaInput) -> Iterator[pa.Table]:
+    """The export of a topic with a schema loads without the metadata columns, unless they are renamed."""
+    rows, named = 0, {*source.options.rename, *source.options.drop}
+    for table in delta.tables():
+        rows += len(table)
+        source.consumed = delta.size * rows // max(rows, delta.rows, 1)
+        if delta.is_export and "_headers" not in table.column_names:
+            if added := [name for name in table.column_names if name in METADATA_TYPES and name not in named]:
+                source.note(f"not loaded: {', '.join(added)}; to load such a column, use --rename {added[-1]}=NAME")
+            table = table.drop_columns(added)
+        yield table
 
 
 def _with_range_index(

@@ -18,6 +18,7 @@ from urllib.parse import unquote
 
 import pyarrow as pa
 
+from jjq.loading.delta import DeltaInput
 from jjq.loading.options import InputError, ReadOptions
 
 Notify = Callable[[str], None]
@@ -44,6 +45,7 @@ class Input:
 
     path: Path | None
     partitions: dict[str, str | None] = field(default_factory=dict)
+    delta: DeltaInput | None = None  # if `path` is the folder of a Delta table
 
     @classmethod
     def below(cls, directory: Path, path: Path) -> Input:
@@ -67,6 +69,10 @@ def find_inputs(paths: Sequence[Path], file_format: str | None, notify: Notify) 
         try:
             if str(path) == "-":
                 inputs.append(Input(None))
+            elif (path / "_delta_log").is_dir():
+                if file_format not in (None, "parquet"):
+                    raise InputError(f"{path} is a Delta table; omit --format")
+                inputs.append(Input(path, delta=DeltaInput(path)))
             elif stat.S_ISDIR(path.stat().st_mode):
                 inputs += _data_files(path, file_format, notify)
             else:
@@ -128,6 +134,8 @@ class Source:
             info = os.stat(origin.path or sys.stdin.fileno())
         self.size = info.st_size if stat.S_ISREG(info.st_mode) else None
         self._start = os.lseek(sys.stdin.fileno(), 0, os.SEEK_CUR) if origin.path is None and self.size else 0
+        if origin.delta is not None:
+            self.file_format, self.size = "parquet", origin.delta.size
 
     def close(self) -> None:
         if self._spool is not None:

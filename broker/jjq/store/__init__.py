@@ -34,8 +34,9 @@ from jjq.api.redaction import check_request, describe_copies, run_steps
 from jjq.api.topic import Topic
 from jjq.backends import connect_client, open_engine
 from jjq.base.awaiting import in_thread
-from jjq.base.checks import check_int, flag, list_of, short_repr
+from jjq.base.checks import between, check_int, flag, list_of, short_repr
 from jjq.base.clock import now_us
+from jjq.base.imports import late_import
 from jjq.base.patterns import check_pattern
 from jjq.base.suggestions import keywords, suggest_keywords
 from jjq.columns.definitions import to_schema
@@ -65,12 +66,13 @@ from jjq.plans.provenance import read_point_of
 from jjq.plans.repeating import losing_as_conflict
 from jjq.plans.restoring import Restore, lowered_limits
 from jjq.plans.target import WriteStore
-from jjq.reports import BrokerInfo, MaintenanceReport, Progress, VerifyReport
+from jjq.reports import BrokerInfo, DeltaExport, MaintenanceReport, Progress, VerifyReport
 
 if TYPE_CHECKING:  # each backend loads on first use
     from jjq.engine.backend import Engine
     from jjq.storage.cache import HotStore
     from jjq.storage.context import Context
+    from jjq.store.delta.export import Exporter
 
 _log = logging.getLogger("jjq.topic")
 
@@ -142,7 +144,7 @@ def connect(
     return store
 
 
-@suggest_keywords("create_subscriber", "channel", "stage", "commit", "verify")
+@suggest_keywords("create_subscriber", "channel", "stage", "commit", "verify", "export_delta", "follow_delta")
 class Store(AsyncClosing, HidesInternals):
     """An open store. Close it, or use a `with` block.
 
@@ -763,6 +765,55 @@ class Store(AsyncClosing, HidesInternals):
         from jjq.store.sql.query import Query
 
         return Query(self.topic, self.offsets, self._open().views, check_on_data_loss(on_data_loss)).bind(query, params)
+
+    def export_delta(
+        self,
+        name: str,
+        location: str | os.PathLike[str],
+        *,
+        partition_by: str | None = None,
+        overwrite: bool = False,
+        grace_hours: int | None = None,
+        on_data_loss: str = "error",
+        progress: Progress | None = None,
+    ) -> DeltaExport:
+        """Brings the Delta table in a folder or bucket up to the topic's current rows. It needs the `delta` extra.
+
+        `partition_by` names a date, integer or text column. Replaced files are deleted after `grace_hours`, by default 1.
+        The table remembers both. `progress` gets the rows done, an estimate of their total and the step.
+
+        Raises InvalidArgument if the location holds anything but an export. Without `overwrite`, it also does so if that
+        export is of another topic, has another partition column, or was changed by another program.
+        """
+        return self._delta_exporter(name, location, partition_by, overwrite, grace_hours, on_data_loss, progress).run()
+
+    def follow_delta(
+        self,
+        name: str,
+        location: str | os.PathLike[str],
+        *,
+        interval_s: float = 5.0,
+        partition_by: str | None = None,
+        overwrite: bool = False,
+        grace_hours: int | None = None,
+        on_data_loss: str = "error",
+        progress: Progress | None = None,
+    ) -> Iterator[DeltaExport]:
+        """Repeats `export_delta` every `interval_s` seconds for as long as you iterate, and yields each result.
+
+        It waits longer after a costly rewrite. After the first run, it outlasts outages and ignores `overwrite`.
+        """
+        exporter = self._delta_exporter(name, location, partition_by, overwrite, grace_hours, on_data_loss, progress)
+        return exporter.follow(between(interval_s, "interval_s", 0, 86_400))
+
+    def _delta_exporter(self, name: str, *arguments: Any) -> Exporter:
+        with late_import():
+            from jjq.loading.delta import require_deltalake
+
+            require_deltalake()
+            from jjq.store.delta.export import Exporter
+
+        return Exporter(lambda: self.topic(name), *arguments)
 
     def read_slices(
         self,

@@ -1,0 +1,75 @@
+"""`jjq export --format delta`: updates a Delta table, once or continuously."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import sys
+import time
+from typing import Any
+
+from jjq.cli import output
+from jjq.cli.exits import Terminated, interrupt_on_sigterm
+from jjq.cli.file_options import notifier, warnings_to
+from jjq.cli.invocation import Invocation
+from jjq.cli.progress import Report, progress_bar
+from jjq.reports import DeltaExport
+
+_NOTE_EVERY_S = 30.0
+
+
+class _Progress:
+    """Shows a bar on a terminal, and otherwise prints notes during a long run. The first rows of a run start it."""
+
+    def __init__(self, title: str, as_json: bool) -> None:
+        self._title, self._as_json, self._stack = title, as_json, contextlib.ExitStack()
+        self._bar: Report | None = None
+        self._noted_at = 0.0
+
+    def __call__(self, done: int, total: int, step: str) -> None:
+        now, detail = time.monotonic(), f"{step}, {output.count(done, 'row')}"
+        if self._bar is None:
+            self._bar = self._stack.enter_context(progress_bar(self._title, quiet=self._as_json, in_bytes=False))
+            self._noted_at = now
+        self._bar(done, total, detail)
+        if now - self._noted_at >= _NOTE_EVERY_S and (self._as_json or not sys.stderr.isatty()):
+            notifier(as_json=self._as_json)(f"{self._title}: {detail}")
+            self._noted_at = now
+
+    def close(self) -> None:
+        self._stack.close()
+        self._bar = None
+
+
+def export_delta(cli: Invocation, topic: str, location: str, *, follow: bool, **options: Any) -> None:
+    """`options` are those of `Store.follow_delta`. SIGTERM is the normal end of a follower."""
+    with (
+        contextlib.suppress(*[Terminated] * follow),
+        interrupt_on_sigterm(),
+        warnings_to(notifier(as_json=cli.json)),
+        cli.open(wait_s=None if follow else 0) as store,
+        contextlib.closing(_Progress(f"export {topic}", cli.json)) as progress,
+    ):
+        options["progress"] = progress
+        runs = (
+            store.follow_delta(topic, location, **options)
+            if follow
+            else [store.export_delta(topic, location, **options)]
+        )
+        is_behind = True
+        for result in runs:
+            progress.close()
+            if is_behind or result.action != "none":
+                cli.show({"format": "delta", **dataclasses.asdict(result)}, _summary(result, with_lag=follow))
+                sys.stdout.flush()
+            is_behind = result.lag_seconds > 0
+
+
+def _summary(result: DeltaExport, *, with_lag: bool) -> str:
+    text = f"{result.location} is up to date at version {result.version}"
+    if result.action != "none":
+        text = (
+            f"{output.count(result.records, 'row')} {'appended' if result.action == 'append' else 'written'} to "
+            f"{result.location} in {output.span(result.seconds)} (version {result.version})"
+        )
+    return f"{text}; lag {output.count(result.lag_records, 'record')}, {result.lag_seconds:.1f} s" if with_lag else text

@@ -1,0 +1,120 @@
+"""Where a Delta table is: jjq's URLs as the options of `deltalake`, and the files that it does not manage."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from urllib.parse import parse_qsl, unquote, urlsplit
+
+from deltalake.exceptions import CommitFailedError, DeltaError
+
+from jjq.base.checks import reject_tilde, short_repr
+from jjq.errors import CommitConflict, InvalidArgument, ObjectStoreUnavailable, StoreError
+from jjq.loading.delta import check_path
+from jjq.storage.bucket import aws, object_url
+from jjq.storage.bucket.object_client import Client
+
+_DELETERS = 16
+
+
+class Location:
+    """A folder or a bucket's prefix. `uri` and `options` are for `deltalake`."""
+
+    def __init__(self, given: object) -> None:
+        text = os.fspath(given) if isinstance(given, (str, os.PathLike)) else None
+        if not text or not isinstance(text, str):
+            raise InvalidArgument(f"a Delta table needs a folder or a URL, not {short_repr(given)}")
+        url = object_url.check_url(text if ":/" in text else os.path.abspath(reject_tilde(text)))
+        self.folder, self._client = object_url.local_path(url), Client(url)
+        self.uri = url.partition("?")[0]
+        self.name = str(self.folder or self.uri)
+        self.options: dict[str, str] = {}
+        check_path(self.folder.resolve().as_posix() if self.folder else unquote(self.uri))
+        if self.folder is None:
+            with self.errors():
+                self._translate(url)
+        elif self.folder.is_file():
+            raise InvalidArgument(f"{self.name} is a file, and a Delta table needs a folder; choose another location")
+
+    def _translate(self, url: str) -> None:
+        parts = urlsplit(url)
+        given = dict(parse_qsl(parts.query))
+        if parts.scheme == "s3":
+            self.options = _s3_options(parts.netloc, given)
+        elif parts.scheme in ("gs", "gcs"):
+            self.uri = f"gs://{parts.netloc}{parts.path}"
+        elif parts.scheme in ("abfs", "abfss"):
+            names = {"AZURE_STORAGE_KEY": "account_key", "AZURE_STORAGE_SAS_TOKEN": "sas_token"}
+            self.options = {
+                name: os.environ[variable].strip() for variable, name in names.items() if os.getenv(variable)
+            }
+            if parts.port:  # an emulator, as account@host:port/container/path
+                scheme = "http" if given.pop("enable_tls", "") in ("false", "0") else "https"
+                account, _, host = parts.netloc.rpartition("@")
+                self.uri = f"az:/{parts.path}"
+                self.options |= {
+                    "account_name": account,
+                    "endpoint": f"{scheme}://{host}/{account}",
+                    "allow_http": "true",
+                }
+            elif not parts.username:  # account.dfs.core.windows.net/container/path
+                container, _, path = parts.path[1:].partition("/")
+                self.uri = f"abfss://{container}@{parts.netloc}/{path}"
+        if given:
+            raise InvalidArgument(f"a Delta export cannot use the URL option {min(given)}; remove it")
+        if parts.scheme == "s3" and "aws_region" not in self.options:
+            self.options["aws_region"] = object_url.connect(url)[0].region
+
+    @contextlib.contextmanager
+    def errors(self) -> Iterator[None]:
+        """Turns the failures of `deltalake` and of the file system into jjq's errors."""
+        try:
+            yield
+        except Exception as error:
+            if not isinstance(error, (OSError, DeltaError)) and type(error) is not Exception:
+                raise
+            cause = object_url.without_secrets(" ".join(str(error).split()))
+            if isinstance(error, CommitFailedError) or "already exists" in cause:
+                raise CommitConflict(f"another writer committed to {self.name} first ({cause}); run again") from error
+            kind = StoreError if self.folder else ObjectStoreUnavailable
+            details = {"operation": "export", "path": self.name, "errno": getattr(error, "errno", None)}
+            raise kind(f"cannot update the Delta table {self.name}: {cause}", **details) from error
+
+    def entries(self) -> set[str]:
+        """The names at the top level."""
+        return set(self._client.list(self._client.connect()))
+
+    def delete(self, paths: Sequence[str]) -> None:
+        root = self._client.connect()
+        with ThreadPoolExecutor(1 if self.folder else _DELETERS) as pool:
+            list(pool.map(self._client.delete, [f"{root}/{path}" for path in paths]))
+        if self.folder:
+            for parent in {(self.folder / path).parent for path in paths} - {self.folder}:
+                with contextlib.suppress(OSError):  # it has other files
+                    parent.rmdir()
+
+    def unfinished(self, before: float) -> Iterator[str]:
+        """Temporary files on a disk from before a time. `deltalake` never lists them, so its vacuum would leave them."""
+        if self.folder:
+            for path in self.folder.rglob("*#[0-9]*"):
+                with contextlib.suppress(FileNotFoundError):
+                    if path.stat().st_mtime < before:
+                        yield path.relative_to(self.folder).as_posix()
+
+
+def _s3_options(bucket: str, given: dict[str, str]) -> dict[str, str]:
+    """Removes the options that it translates from `given`."""
+    names = {"connect_timeout": "connect_timeout", "request_timeout": "timeout"}
+    options = {name: f"{float(given.pop(own)) * 1000:.0f}ms" for own, name in names.items() if own in given}
+    scheme, endpoint = given.pop("scheme", "https"), given.pop("endpoint_override", "") or aws.configured_endpoint()
+    is_virtual = given.pop("force_virtual_addressing", "").lower() in ("true", "1")
+    options["aws_virtual_hosted_style_request"] = str(is_virtual).lower()
+    if endpoint:
+        own_scheme, _, host = endpoint.rpartition("://")
+        address = f"{own_scheme or scheme}://{f'{bucket}.' if is_virtual else ''}{host}"
+        options |= {"aws_endpoint_url": address, "aws_allow_http": "true", "aws_region": aws.configured_region()}
+    if "region" in given:
+        options["aws_region"] = given.pop("region")
+    return options

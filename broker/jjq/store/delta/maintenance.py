@@ -1,0 +1,85 @@
+"""Compacts an export's small files, and removes its obsolete files and log entries."""
+
+from __future__ import annotations
+
+import contextlib
+import re
+import time
+from collections import Counter
+from urllib.parse import unquote
+
+from deltalake.exceptions import CommitFailedError
+
+from jjq.store.delta.table import KEEP_LOG, PARQUET, Table, settings
+
+# A target size, and how many files below half of it a Delta partition may have. Files grow in steps, because a compaction
+# rewrites every file below its target.
+_TIERS = ((1 << 20, 10), (16 << 20, 20), (128 << 20, 30))
+_ORPHAN_HOURS = 1  # a younger file that the log does not name may belong to a write in progress
+_DATA_FILE = re.compile(r"(_change_data/)?([^/]+=[^/]*/)?part-\d+-[-0-9a-f]{36}[^/]*\.parquet(#\d+)?")
+
+
+def compact(table: Table) -> None:
+    column = table.partition_by
+    files = table.delta.get_add_actions(flatten=True)
+    if not files.num_rows:
+        return
+    sizes = files["size_bytes"].to_pylist()
+    values = files[f"partition.{column}"].to_pylist() if column else [None] * len(sizes)
+    done: set[object] = set()
+    for target, limit in reversed(_TIERS):
+        small = Counter(value for value, size in zip(values, sizes, strict=True) if size < target // 2)
+        crowded = {value for value, count in small.items() if count >= limit} - done
+        done |= crowded
+        if not crowded:
+            continue
+        # A list of values cannot select the null partition.
+        chosen = [(column, "in", list(map(str, crowded)))] if column and None not in crowded else None
+        with contextlib.suppress(CommitFailedError):  # another run has replaced these files
+            table.delta.optimize.compact(
+                chosen, target, 2, writer_properties=PARQUET, post_commithook_properties=KEEP_LOG
+            )
+
+
+def vacuum(table: Table) -> None:
+    """`deltalake` only lists the files. Its own vacuum would add two versions, and delete files that are not the table's."""
+    delta, grace = table.delta, table.grace_hours
+
+    def listed(hours: int, *, full: bool) -> set[str]:
+        return set(delta.vacuum(hours, dry_run=True, enforce_retention_duration=False, full=full))
+
+    unused = listed(grace, full=True)
+    replaced = unused and unused & listed(grace, full=False)
+    orphans = unused - replaced
+    if orphans and grace < _ORPHAN_HOURS:
+        orphans &= listed(_ORPHAN_HOURS, full=True)
+    orphans.update(table.location.unfinished(time.time() - 3600 * max(grace, _ORPHAN_HOURS)))
+    orphans = set(filter(_DATA_FILE.fullmatch, orphans))
+    obsolete = sorted(replaced | orphans)
+    if _ends_a_partition(table, obsolete):
+        _erase_log(table)
+    elif orphans:
+        table.configure(settings(grace), always=True)  # a slow run can then no longer commit these files
+    table.location.delete(obsolete)
+    if table.saved_at == delta.version():  # otherwise the commit with the position could go
+        delta.cleanup_metadata()
+
+
+def _ends_a_partition(table: Table, obsolete: list[str]) -> bool:
+    folders = {path.partition("/")[0] for path in obsolete if "=" in path.partition("/")[0]}
+    if folders and (files := table.delta.get_add_actions()).num_rows:
+        folders -= {unquote(path).partition("/")[0] for path in files["path"].to_pylist()}
+    return bool(folders)
+
+
+def _erase_log(table: Table) -> None:
+    """Replaces the log with a checkpoint, because its entries name a partition value that may have been erased."""
+    usual = settings(table.grace_hours)
+    shortest = {
+        "delta.logRetentionDuration": "interval 0 hours",
+        "delta.deletedFileRetentionDuration": f"interval {table.grace_hours} hours",
+    }
+    table.configure(usual | shortest, always=True)
+    table.delta.create_checkpoint()
+    table.delta.cleanup_metadata()
+    table.configure(usual)

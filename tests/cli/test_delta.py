@@ -1,0 +1,108 @@
+"""`jjq export --format delta`, and `jjq push` of a Delta table."""
+
+import contextlib
+import json
+import random
+import signal
+import time
+
+import pyarrow as pa
+import pytest
+from deltalake import write_deltalake
+
+import jjq
+from tests.support.brokers import serving
+from tests.support.delta import assert_equal, copied, opened
+
+pytestmark = pytest.mark.embedded
+EXPORT = ("export", "t", "lake", "--format", "delta")
+
+
+@contextlib.contextmanager
+def following(cli, *arguments):
+    with cli.start(*arguments, "--follow", "--interval", "0.05", "--json") as process:
+        try:
+            yield process
+        finally:
+            process.kill()
+
+
+def test_export_loads_back_without_its_deleted_rows(cli):
+    with cli.open() as store:
+        store.create_topic("t", schema={"id": int, "city": str}).push_many([{"id": n, "city": "Oslo"} for n in (1, 2)])
+        store.export_delta("t", cli.directory / "lake", partition_by="city")
+        store.delete_rows("t", "id = 1")
+        result = cli.json(*EXPORT, "--partition-by", "city")
+        assert (result["action"], result["records"], result["version"]) == ("rewrite", 1, 2)
+        cli.run("push", "back", "lake", "--create", said=True)
+        assert store.topic("back").read().read_all().to_pylist() == [{"id": 2, "city": "Oslo"}]
+
+
+@pytest.mark.slow
+def test_export_without_a_schema_loads_back(cli):
+    with cli.open() as store:
+        store.create_topic("t").push(b"\xff", key="k", headers={"h": "1"})
+        cli.run(*EXPORT)
+        cli.run("push", "back", "lake", "--create", "--from-export")
+        old, new = (store.topic(name).read(metadata=["_key", "_headers"]).read_all() for name in ("t", "back"))
+        assert new == old
+
+
+def test_options_of_other_formats_are_refused(cli):
+    assert "--where" in cli.error(*EXPORT, "--where", "id = 1", code=2)
+    assert "--follow" in cli.error(*EXPORT, "--interval", "1", code=2)
+    assert "--follow" in cli.error("export", "t", "t.csv", "--follow", code=2)
+
+
+@pytest.mark.slow
+def test_push_refuses_an_unknown_table_feature(cli):
+    write_deltalake(cli.directory / "lake", pa.table({"id": [1]}))
+    protocol = {"minReaderVersion": 3, "minWriterVersion": 7}
+    protocol |= {"readerFeatures": ["variantType"], "writerFeatures": ["variantType"]}
+    (cli.directory / f"lake/_delta_log/{1:020}.json").write_text(json.dumps({"protocol": protocol}))
+    assert "variantType" in cli.error("push", "t", "lake", "--create", code=2)
+
+
+@pytest.mark.slow
+def test_follower_outlasts_a_broker_restart_and_stops_on_sigterm(cli):
+    with cli.open() as store, serving(cli.store) as broker:
+        topic = store.create_topic("t", schema={"id": int})
+        with following(cli, *EXPORT, "--broker", broker.flight) as follower:
+            assert json.loads(follower.stdout.readline())["records"] == 0
+            broker.kill()
+            topic.push({"id": 1})
+            with serving(cli.store, "--flight-port", str(broker.port)):
+                result = json.loads(follower.stdout.readline())
+                assert (result["records"], result["lag_records"], result["lag_seconds"]) == (1, 0, 0)
+                follower.terminate()
+                assert follower.wait() == 0
+        assert_equal(store, cli.directory / "lake")
+
+
+@pytest.mark.exhaustive
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("in_bucket", [False, True])
+def test_killed_and_competing_followers_write_each_row_once(cli, request, in_bucket):
+    lake = request.getfixturevalue("bucket").url if in_bucket else cli.directory / "lake"
+    chance, pushed, command = random.Random(1), 0, ("export", "t", lake, "--format", "delta")
+    with jjq.open(cli.store) as store:
+        topic = store.create_topic("t", schema={"id": int})
+        for _ in range(6):
+            with following(cli, *command) as first, following(cli, *command) as second:
+                for follower in (first, second):
+                    assert follower.stdout.readline(), follower.stderr.read()
+                for follower, by in (
+                    (first, signal.SIGKILL),
+                    (second, chance.choice([signal.SIGKILL, signal.SIGTERM])),
+                ):
+                    for _ in range(chance.randrange(20, 60)):
+                        topic.push({"id": pushed})
+                        pushed += 1
+                        time.sleep(0.02)
+                    follower.send_signal(by)
+                    assert follower.wait() == (0 if by == signal.SIGTERM else -by), follower.stderr.read()
+        store.export_delta("t", lake)
+        assert_equal(store, lake)
+    for version in range(opened(lake).version()):
+        ids = sorted(copied(lake, version)["id"].to_pylist())
+        assert ids == list(range(len(ids)))

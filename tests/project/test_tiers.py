@@ -1,5 +1,6 @@
 """Each tier selects the tests that its markers promise."""
 
+import json
 import os
 import subprocess
 import sys
@@ -7,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support import durations
 from tests.support.tiers import commit_seed
 
 pytestmark = pytest.mark.slow
@@ -78,6 +80,31 @@ def test_core_and_rest_together_cover_the_extended_tier(tmp_path: Path) -> None:
     assert set(core) == {"plain", "grid", "range", "quick", "tour"}
     extended["grid"] = [case for case in extended["grid"] if case not in core["grid"]]
     assert rest == {name: cases for name, cases in extended.items() if name not in ("plain", "quick", "tour")}
+
+
+def test_recorded_durations_move_costly_cases_from_core_to_rest(tmp_path: Path) -> None:
+    (tmp_path / "tests").mkdir()
+    (tmp_path / "test_pinned.py").write_text(
+        "import pytest\ndef test_a(): ...\n@pytest.mark.core\ndef test_tour(): ..."
+    )
+    run(tmp_path, "--core", "--record-durations", "-p", "xdist.plugin", "-n2")
+    record = json.loads((tmp_path / durations.RECORD).read_bytes())
+    costs = {case: 1 if "range" in case or case.endswith("_a") else 60 for case in record["costs"]}
+    (tmp_path / durations.RECORD).write_text(json.dumps(record | {"costs": costs, "seconds": 120}))
+    with pytest.raises(SystemExit):
+        durations.move(tmp_path, minutes=0.75)
+    durations.move(tmp_path, minutes=1)
+    before, rest = collect(tmp_path, "--core", "--record-durations"), collect(tmp_path, "--rest", "--sample-seed=1")
+    assert set(collect(tmp_path, "--core")) == set(before) - {"plain", "grid"} == {"a", "tour", "range"}
+    assert rest["plain"] == [""]
+    assert before["grid"][0] in rest["grid"]
+
+
+def test_repetitions_move_first_and_each_file_keeps_its_median_case() -> None:
+    costs = {"a::quick": 1, "a::usual": 2, "a::grid[1]": 3, "a::grid[2]": 6, "a::long": 9, "b::only": 99}
+    assert durations.choose(costs, set(), 0) == []
+    assert durations.choose(costs, set(), 5) == ["a::grid[2]"]
+    assert costs.keys() - durations.choose(costs, {"a::long"}, 999) == {"a::grid[1]", "a::long", "b::only"}
 
 
 def test_rest_repeats_a_test_whose_helper_or_fixture_depends_on_the_tier(tmp_path: Path) -> None:

@@ -9,7 +9,7 @@
 | `sampled(n, fast=m)` | m cases  | m cases  | n cases      | every case |
 
 `./run test` selects `--core`, and pytest's own default is `--extended`. `--rest` is `--extended` without the tests that
-`--core` runs in the same way. `--part` selects one of `PARTS`.
+`--core` runs in the same way. `--part` selects one of `PARTS`. The cases in `tests/costly.txt` run from `--extended` on.
 
 Samples depend only on `--sample-seed`. It is 0 in the first two tiers, and otherwise comes from the commit.
 A test selected by its node ID runs in any tier, as do tests selected with `-m exhaustive` or `-m soak`, and the failures
@@ -29,6 +29,7 @@ from typing import Any, TypeVar
 
 import pytest
 
+from tests.support.durations import PINNED, Recorder, costly_cases, is_pinned
 from tests.support.scaling import SCALING, scaled_names
 
 T = TypeVar("T")
@@ -120,6 +121,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     group.addoption("--extended", action="store_true", help="also run the slow tests; this is the default")
     group.addoption("--rest", action="store_true", help="run what --extended adds to --core")
     group.addoption("--all", action="store_true", help="run every test and every case of each sweep")
+    group.addoption("--record-durations", action="store_true", help="time --core, including its costly cases")
     group.addoption("--long-soak", action="store_true", help="run the selected soak tests for hours")
     group.addoption("--sample-seed", type=int, help="seed for the samples of the sweeps (default: from the commit)")
     group.addoption("--part", action="append", choices=PARTS, help="run only this part of the tier; can be repeated")
@@ -141,6 +143,10 @@ def pytest_configure(config: pytest.Config) -> None:
         config.option.sample_seed = seed
     _seed = config.option.sample_seed
     _long_soak = config.option.long_soak
+    if config.option.record_durations and not hasattr(config, "workerinput"):
+        if _tier != "core":
+            raise pytest.UsageError("--record-durations applies only to the core tier")
+        config.pluginmanager.register(Recorder())
 
 
 def pytest_sessionfinish(session: pytest.Session) -> None:
@@ -163,7 +169,11 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     repeated: set[pytest.Item] = set()  # those that `--core` runs in the same way
     sweeps: dict[str, list[pytest.Item]] = defaultdict(list)
     failed = config.cache.get("cache/lastfailed", {}) if config.getoption("lf", False) else {}
+    listed = set() if config.option.record_durations else costly_cases(config.rootpath)
+    costly: set[pytest.Item] = set()
     for item in items:
+        if config.option.record_durations and is_pinned(item):
+            item.user_properties.append(PINNED)
         if item.path in named_files or item.nodeid in failed:
             continue
         markers = {marker.name for marker in item.iter_markers()}
@@ -179,7 +189,10 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             or part_of(item.nodeid) not in (config.option.part or PARTS)
         ):
             dropped.add(item)
-        elif "sampled" in markers and not markers & requested and hasattr(item, "callspec"):
+            continue
+        if item.nodeid in listed and not is_pinned(item):
+            costly.add(item)
+        if "sampled" in markers and not markers & requested and hasattr(item, "callspec"):
             sweeps[item.nodeid.partition("[")[0]].append(item)
     for cases in sweeps.values():
         marker = cases[0].get_closest_marker("sampled")
@@ -187,6 +200,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         if in_core := [case for case in cases if case in repeated]:
             repeated -= set(in_core) - _sample_cases(in_core, "core", 0, *marker.args, **marker.kwargs)
     dropped |= repeated
+    # After sampling, so that no other case replaces a costly one, and the longer tiers always run it.
+    dropped = dropped | costly if is_quick() else dropped - costly
     config.hook.pytest_deselected(items=[item for item in items if item in dropped])
     items[:] = [item for item in items if item not in dropped]
 

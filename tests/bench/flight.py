@@ -18,6 +18,7 @@ from tests.bench.consume import xadd_all
 from tests.bench.run import Run, rate
 from tests.bench.table import Row
 from tests.support.brokers import serving
+from tests.support.stores import roll_log
 
 VALUE = os.urandom(100)
 BATCH_ROWS = 64 << 10
@@ -99,8 +100,7 @@ def flight_get(run: Run) -> list[Row]:
         store.maintain()
         with jjq.open(place / "store", maintenance=False) as files:
             log = files.context.logs[topic.id, 0]
-            with log.exclusive():
-                log.roll_locked()
+            roll_log(log)
             files.maintain(grace_us=0)
         with pa.OSFile(str(place / "peer.arrow"), "wb") as sink, pa.ipc.new_file(sink, SCHEMA) as writer:
             for each in topic.read(metadata=[]):

@@ -11,7 +11,7 @@ import jjq
 from jjq.cli import crash_check
 from jjq.cli.crash_check import CheckReport, OffsetTracker, check, mismatches, value
 from jjq.model import Record
-from tests.support.stores import assert_intact
+from tests.support.stores import assert_intact, roll_log
 
 
 def record(offset: int, data: bytes) -> Record:
@@ -69,8 +69,7 @@ def test_lost_records_fail_the_check(tmp_path: Path, monkeypatch: pytest.MonkeyP
     look = crash_check._verify_log
 
     def lose(store: jjq.Store, topic: jjq.Topic, report: CheckReport) -> None:
-        with store.context.logs[topic.id, 0].exclusive():
-            store.context.logs[topic.id, 0].roll_locked()
+        roll_log(store.context.logs[topic.id, 0])
         (first, *_) = topic.segments(0)
         store.context.catalog.advance_start(topic.id, 0, first.end, [], 0)
         look(store, topic, report)

@@ -17,7 +17,7 @@ from jjq.format import flatbuffers
 from jjq.format.codec import ENTRY_SIZE
 from jjq.recovery import repair
 from tests.crash.checks import Rows, open_alone
-from tests.support.stores import end_of, flip, roll
+from tests.support.stores import end_of, flip, roll, roll_log
 from tests.support.tiers import sample
 
 Read = Callable[[jjq.Store], Rows]
@@ -125,7 +125,7 @@ def fill_sealed(store: jjq.Store, compression: str | None = None) -> None:
 def fill_rolled(store: jjq.Store) -> None:
     topic = store.create_topic("t", segment_rows=1)
     topic.push(b"rolled", key=b"k")
-    store.context.logs[topic.id, 0].roll_locked()
+    roll_log(store.context.logs[topic.id, 0])
 
 
 KINDS: dict[str, tuple[Callable[[jjq.Store], None], str]] = {

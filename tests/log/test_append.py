@@ -15,7 +15,7 @@ from jjq.errors import DamagedSegment, StoreError, TopicDeleted
 from jjq.format.codec import ENTRY_SIZE
 from jjq.format.requests import TEMPLATE_ROWS, Append, MorePartitions, OneValue, Request
 from tests.support.disk_faults import Disk, Operation
-from tests.support.stores import open_files_under
+from tests.support.stores import open_files_under, roll_log
 
 US = 1_700_000_000_000_000
 
@@ -179,8 +179,7 @@ def test_the_lowest_time_of_a_segment_is_known_whichever_process_has_appended_it
             theirs.push(b"b", timestamp=US + each)
         topic.push(b"c", timestamp=US + 7)
         log = store.context.logs[topic.id, 0]
-        with log.exclusive():
-            assert log.roll_locked()
+        assert roll_log(log)
     (segment,) = [each for each in topic.segments() if each.state != "active"]
     assert (segment.start, segment.end, segment.min_timestamp, segment.max_timestamp) == (0, 6, US + 1, US + 9)
 

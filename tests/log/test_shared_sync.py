@@ -17,7 +17,7 @@ from jjq.directory.log import peer_sync
 from jjq.directory.log.partition import PartitionLog
 from jjq.system import files, platform
 from tests.support.pushers import Pusher, groups, partition_lock_held, values
-from tests.support.stores import paths
+from tests.support.stores import paths, roll_log
 
 pytestmark = pytest.mark.skipif(not platform.BYTE_LOCKS, reason="the system has no locks of the open file")
 
@@ -186,8 +186,7 @@ def test_an_answer_whose_file_was_rolled_meanwhile_is_found(path: Path, pushers:
     assert waits is not None
     assert waits.ask(b"other", 0)
     one.topic.push(b"one")
-    with one.log.exclusive():
-        assert one.log.roll_locked()
+    assert roll_log(one.log)
     one.topic.push(b"after")
     answer = waits.answer()
     assert answer is not None

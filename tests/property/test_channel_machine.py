@@ -12,7 +12,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 import jjq
 from jjq.base.clock import now_us
 from tests.support.channels import SECOND, Clock, die, not_before
-from tests.support.stores import assert_intact
+from tests.support.stores import assert_intact, roll_log
 
 PARTITIONS, MOST = 2, 5  # initial and maximum partition counts
 CONSUMERS = 3
@@ -129,8 +129,7 @@ class ChannelMachine(RuleBasedStateMachine):
         """Expire the first segments. The handles drop prefetched records, which they could otherwise still return."""
         partition %= len(self.start)
         log = self.stores[0].context.logs[self.topic.id, partition]
-        with log.exclusive():
-            log.roll_locked()
+        roll_log(log)
         gone = [each for each in self.topic.segments(partition) if each.rows][:count]
         start = gone[-1].end if gone else self.start[partition]
         self.stores[0].context.catalog.advance_start(self.topic.id, partition, start, [], now_us())

@@ -10,6 +10,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 
 import jjq
 from jjq.base.clock import now_us
+from tests.support.stores import roll_log
 
 PARTITIONS, MOST = 2, 6  # initial and maximum partition counts
 LONGEST = 6  # maximum bytes per value
@@ -78,8 +79,7 @@ class SubscriberMachine(RuleBasedStateMachine):
         partition = self.there_is(partition)
         start = self.start[partition] + int(part * (len(self.log[partition]) - self.start[partition]))
         log = self.store.context.logs[self.topic.id, partition]
-        with log.exclusive():
-            log.roll_locked()
+        roll_log(log)
         self.store.context.catalog.advance_start(self.topic.id, partition, start, [], now_us())
         self.start[partition] = start
         self.forget()

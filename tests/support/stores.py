@@ -7,6 +7,9 @@ from pathlib import Path
 
 import pyarrow as pa
 
+from jjq.base.clock import now_us
+from jjq.directory.log.partition import PartitionLog
+from jjq.directory.log.rounds import run
 from jjq.format.codec import unpack_entries
 from jjq.recovery import verify
 from jjq.reports import VerifyReport
@@ -34,9 +37,17 @@ def roll(store: Store, name: str, partition: int = 0) -> None:
         with driver.write() as tx:
             tx.connection.execute(f'SELECT "{driver.schema}".close_tail(%s, %s)', [store.topic(name).id, partition])
         return
-    log = store.context.logs[store.topic(name).id, partition]
+    roll_log(store.context.logs[store.topic(name).id, partition])
+
+
+def roll_log(log: PartitionLog) -> bool:
+    """Roll a directory's active file if it has records, and return whether it had any."""
     with log.exclusive():
-        log.roll_locked()
+        if log._row().active is None or not (active := run(log.ready_steps(now_us()))).rows:
+            return False
+        active.close_locked("rolled")
+        run(log.ready_steps(now_us()))  # completes the roll, as the next push would
+        return True
 
 
 def paths(store: Path, pattern: str) -> list[Path]:

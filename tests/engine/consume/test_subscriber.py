@@ -15,7 +15,7 @@ from jjq.directory.log import linking
 from jjq.engine.consume import windows
 from tests.support.disk_faults import Disk, Operation
 from tests.support.messages import mentioning, mentions
-from tests.support.stores import flip
+from tests.support.stores import flip, roll_log
 
 
 @pytest.fixture
@@ -35,8 +35,7 @@ def topic(store: jjq.Store) -> jjq.Topic:
 def expire(store: jjq.Store, topic: jjq.Topic, offset: int, partition: int = 0) -> None:
     """Remove the records before `offset`, as retention does."""
     log = store.context.logs[topic.id, partition]
-    with log.exclusive():
-        log.roll_locked()
+    roll_log(log)
     store.context.catalog.advance_start(topic.id, partition, offset, [], now_us())
 
 

@@ -431,20 +431,6 @@ class Partition:
         active.refresh_locked()
         return active
 
-    def roll_locked(self, reason: str = "rolled") -> bool:
-        """Rolls the active file if it has records; True if it did."""
-        row = self._row()
-        if row.active is None:
-            return False
-        now = now_us()
-        self._path_checked_at = self._unchecked_until = 0
-        active = self._ready_locked(now)
-        if not active.rows:
-            return False
-        active.close_locked(reason)
-        run(self._finish_steps(active, now))
-        return True
-
     def write_back(self) -> None:
         """Do most of a large sync without blocking appends."""
         active = self._active

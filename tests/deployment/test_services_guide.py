@@ -2,7 +2,9 @@
 
 import contextlib
 import itertools
+import os
 import re
+import signal
 import socket
 import subprocess
 import sys
@@ -15,7 +17,9 @@ import pytest
 
 import jjq
 from tests.support.brokers import environment, serving
-from tests.support.examples import python_blocks
+from tests.support.examples import blocks, python_blocks
+from tests.support.newcomers import Newcomer
+from tests.support.ports import free_port
 from tests.support.shared import wait_until
 
 GUIDE = Path(__file__).resolve().parents[2] / "docs/guides/services.md"
@@ -41,10 +45,51 @@ async def charge_async(order, idempotency_key):
 """
 
 
+def save_programs(folder):
+    for block in python_blocks(GUIDE):
+        (folder / block.code.splitlines()[0].removeprefix("# ")).write_text(block.code)
+
+
+def is_listening(port):
+    with socket.socket() as probe:
+        return probe.connect_ex(("127.0.0.1", port)) == 0
+
+
+@pytest.mark.slow
+def test_the_guides_commands_bill_an_order_with_only_its_installs(tmp_path):
+    user, log = Newcomer(tmp_path), tmp_path / "log"
+    user.install_for(GUIDE.parents[1] / "quickstart.md")
+    user.install_for(GUIDE)
+    save_programs(user.folder)
+    flight, web = free_port(), free_port()
+    variables = user.variables | {
+        "JJQ_FLIGHT_PORT": str(flight),
+        "JJQ_HTTP_PORT": "0",
+        "GUNICORN_CMD_ARGS": f"--bind 127.0.0.1:{web}",
+        "HOME": str(tmp_path),
+    }
+    settings = user.folder / "orders.py"
+    settings.write_text(settings.read_text().replace(":4750", f":{flight}"))
+    _, broker, app, worker, order = (line for block in blocks(GUIDE, "text") for line in block.code.splitlines())
+    with log.open("w") as output, contextlib.ExitStack() as stack:
+
+        def start(command, is_ready):
+            process = subprocess.Popen(command.split(), cwd=user.folder, env=variables, stdout=output, process_group=0)
+            stack.enter_context(process)
+            stack.callback(os.killpg, process.pid, signal.SIGKILL)
+            wait_until(lambda: process.poll() is not None or is_ready())
+            assert process.poll() is None
+
+        start(broker, log.read_text)
+        start(app, lambda: is_listening(web))
+        user.run("sh", "-c", order.replace(":8000", f":{web}"))
+        start(worker, lambda: "charged" in log.read_text())
+        wait_until(lambda: log.read_text().splitlines()[1:] == ["charged order 1"])
+
+
 @pytest.mark.slow
 def test_no_order_is_lost_in_a_deployment_or_a_restart(tmp_path):
-    for block in python_blocks(GUIDE):
-        (tmp_path / block.code.splitlines()[0].removeprefix("# ")).write_text(block.code)
+    save_programs(tmp_path)
     (tmp_path / "payments.py").write_text(PAYMENTS)
     (tmp_path / "charges").touch()
     accepted, done = [], threading.Event()
@@ -63,7 +108,7 @@ def test_no_order_is_lost_in_a_deployment_or_a_restart(tmp_path):
         listener = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
 
         def start(*arguments):
-            variables = environment(JJQ_URL=broker.flight, HOME=str(tmp_path), PYTHONWARNINGS="ignore")
+            variables = environment(JJQ_BROKER=broker.flight, HOME=str(tmp_path), PYTHONWARNINGS="ignore")
             command = [sys.executable, *arguments]
             process = subprocess.Popen(command, cwd=tmp_path, env=variables, pass_fds=[listener.fileno()])
             stack.callback(lambda: (process.terminate(), process.wait()))

@@ -31,6 +31,7 @@ from jjq.history import versions
 from jjq.server.settings import ServerSettings
 from tests.api import reference
 from tests.support.examples import blocks, python_blocks, run_block, statements
+from tests.support.newcomers import FIRST_PATH, Newcomer
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGES = sorted([*ROOT.glob("*.md"), ROOT / "tests" / "README.md", *(ROOT / "docs").rglob("*.md")])
@@ -231,6 +232,26 @@ def test_example_results_are_checked_and_fit_in_80_columns(path: Path) -> None:
         results = [line for line in block.code.splitlines() if "# ->" in line]
         assert [line for line in results if len(line) > 80] == []
         assert len(results) == sum(wanted is not None for _, wanted in statements(block)), f"line {block.line}"
+
+
+@pytest.mark.slow
+def test_first_path_runs_in_one_folder_with_only_its_installs(tmp_path: Path) -> None:
+    user = Newcomer(tmp_path)
+    for path in FIRST_PATH:
+        user.follow(path, with_spark=False)
+    assert user.run("jjq", "tail", "flights", "-n", "1", "--columns", "delay").replace(" ", "") == '{"delay":7}\n'
+    assert user.run("python", "-c", "import importlib.util; print(importlib.util.find_spec('pytest'))") == "None\n"
+
+
+def test_no_other_page_creates_a_topic_of_the_first_path() -> None:
+    def created(path: Path) -> set[tuple[str, str]]:
+        code = "\n".join(block.code for block in python_blocks(path))
+        topics = re.findall(r'(?:create_topic\("|CREATE TABLE jjq\.)([\w.-]+)', code)
+        return {(store, topic) for store in re.findall(r'jjq\.open\("(.*?)"', code) for topic in topics}
+
+    topics = {path: created(path) for path in PAGES}
+    assert ("data/jjq", "flights") in topics[FIRST_PATH[0]]
+    assert [(a.name, b.name) for a in FIRST_PATH for b in PAGES if a != b and topics[a] & topics[b]] == []
 
 
 def test_no_example_creates_the_events_topic() -> None:

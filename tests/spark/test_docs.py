@@ -10,6 +10,7 @@ from pyspark.sql import SparkSession
 import jjq
 from pyspark_jjq.versions import SPARK
 from tests.support.examples import python_blocks, run_block
+from tests.support.newcomers import FIRST_PATH, Newcomer
 
 ROOT = Path(__file__).resolve().parents[2]
 SEQUELS = {"docs/guides/spark.md": ["docs/guides/spark-updates.md"]}  # pages that continue another's examples
@@ -48,3 +49,13 @@ def test_examples_run_in_order(name: str, spark: SparkSession, tmp_path: Path) -
                 for value in names.values():
                     if isinstance(value, jjq.Store):
                         opened.callback(value.close)
+
+
+@pytest.mark.exhaustive
+@pytest.mark.timeout(1200)
+def test_first_path_runs_in_one_folder_with_a_new_session_for_each_page(tmp_path: Path) -> None:
+    user = Newcomer(tmp_path)
+    for path in FIRST_PATH:
+        user.follow(path, with_spark=True)
+    with jjq.open(user.folder / "data/spark") as store:
+        assert store.topic("late").read().read_all()["delay"].to_pylist() == [31, 20]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import re
+import sys
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -60,3 +61,18 @@ def run_block(path: Path, block: Block, names: dict[str, Any]) -> None:
             assert re.fullmatch(re.escape(wanted).replace(r"\.\.\.", ".*"), repr(value)), where
         else:
             assert value == ast.literal_eval(wanted), where
+
+
+def run_page(path: Path, *, with_spark: bool) -> None:
+    """Run a page's Python in order. Without Spark, stop at the first statement that needs a session."""
+    names = {"__name__": "__main__"}
+    for block in python_blocks(path):
+        before, session, _ = block.code.partition("spark = SparkSession")
+        if session and not with_spark:
+            run_block(path, block._replace(code=before), names)
+            return
+        run_block(path, block, names)
+
+
+if __name__ == "__main__":
+    run_page(Path(sys.argv[1]), with_spark="--spark" in sys.argv)

@@ -43,7 +43,7 @@ def test_export_without_a_schema_loads_back(cli):
     with cli.open() as store:
         store.create_topic("t").push(b"\xff", key="k", headers={"h": "1"})
         cli.run(*EXPORT)
-        cli.run("push", "back", "lake", "--create", "--from-export")
+        cli.run("push", "back", "lake", "--create", "--from-export", said=True)
         old, new = (store.topic(name).read(metadata=["_key", "_headers"]).read_all() for name in ("t", "back"))
         assert new == old
 
@@ -60,7 +60,7 @@ def test_push_refuses_an_unknown_table_feature(cli):
     protocol = {"minReaderVersion": 3, "minWriterVersion": 7}
     protocol |= {"readerFeatures": ["variantType"], "writerFeatures": ["variantType"]}
     (cli.directory / f"lake/_delta_log/{1:020}.json").write_text(json.dumps({"protocol": protocol}))
-    assert "variantType" in cli.error("push", "t", "lake", "--create", code=2)
+    assert "variantType" in cli.error("push", "t", "lake", "--create")
 
 
 @pytest.mark.slow

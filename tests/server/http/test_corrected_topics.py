@@ -4,6 +4,7 @@ import json
 
 import pytest
 
+from jjq.server.http.requests import Request
 from jjq.system.notification import Listener
 
 
@@ -119,3 +120,21 @@ def test_a_stream_of_one_topic_continues_until_the_topic_is_deleted(front, keeps
             assert front.json("GET", "/api/topics/t/records", params={"start": event.id})["records"] == []
         front.store.delete_topic("t")
         assert json.loads(events.next().data)["code"] == "topic_deleted"
+
+
+@pytest.mark.parametrize("route", ["records", "browse", "search", "table"])
+def test_a_request_outlasts_a_correction_just_after_it_has_opened_the_topic(front, monkeypatch, route):
+    (topic := front.store.create_topic("t")).push_many(["xa", "xb", "xc"], keys=list("abc"))
+    topic.keep_offsets()
+    cursor = front.json("GET", "/api/topics/t/records", params={"max": 1})["next"]
+
+    def open_and_correct(request, open_topic=Request.topic):
+        opened = open_topic(request)
+        front.store.delete_rows("t", "value = 'xb'")
+        return opened
+
+    monkeypatch.setattr(Request, "topic", open_and_correct)
+    query = {"browse": {"order": "oldest"}, "search": {"contains": "x"}}.get(route, {}) | {"start": cursor}
+    assert [record["value"] for record in front.json("GET", f"/api/topics/t/{route}", params=query)["records"]] == [
+        "xc"
+    ]

@@ -17,6 +17,7 @@ from starlette.responses import Response
 
 from jjq.api.topic import Topic
 from jjq.base.checks import unique
+from jjq.errors import TopicDeleted
 from jjq.server.auth.guard import Caller
 from jjq.server.http import tickets
 from jjq.server.http.bodies import Body, check, parse_json
@@ -154,6 +155,20 @@ class Request:
     def topic(self) -> Topic:
         """Open the topic named by the `topic` parameter. Blocks."""
         return self.store.topic(self.arguments["topic"])
+
+    async def read_topic(self, read: Callable[[Topic], Result]) -> Result:
+        """Call `read` with that topic in a thread, and again if a correction replaces it meanwhile."""
+
+        def until_current() -> Result:
+            while True:
+                topic = self.topic().stay()
+                try:
+                    return read(topic)
+                except TopicDeleted:
+                    if topic.successor_row() is None:
+                        raise
+
+        return await self.run(until_current)
 
     def visible_damage(self, damaged: Damaged) -> Damaged:
         return [each | {"error": without_paths(each["error"], self.store.location)} for each in damaged]

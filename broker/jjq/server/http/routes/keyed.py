@@ -77,8 +77,8 @@ async def read_table(request: Request) -> Any:
         return await request.answer(await request.run(_row, topic, request.arguments))
     async with request.state.searches:  # reads every key
         if request.arguments["key"] is not None:
-            return await request.answer(await request.run(_row, topic, request.arguments))
-        return await request.answer(await request.run(_page, request, topic))
+            return await request.answer(await request.read_topic(lambda current: _row(current, request.arguments)))
+        return await request.answer(await request.read_topic(lambda current: _page(request, current)))
 
 
 def _row(topic: Topic, given: dict[str, Any]) -> dict[str, Any]:

@@ -70,9 +70,8 @@ DECODE = query("decode", "JSON only: add `decoded` to Avro records, if a pipe on
 )
 async def read_records(request: Request) -> Any:
     given = request.arguments
-    topic = await request.run(request.topic)
     if request.accepts(ARROW):
-        return await _read_arrow(request, topic)
+        return await _read_arrow(request)
     only_arrow = [
         name
         for name in ("end", "columns", "metadata", "on_data_loss", "where", "change_feed")
@@ -82,25 +81,26 @@ async def read_records(request: Request) -> Any:
         raise RequestError(f"{only_arrow[0]} applies only to Arrow streams; send Accept: {ARROW}")
     if given["latest_by_key"]:
         raise RequestError("latest_by_key applies only to Arrow streams; for JSON, get /api/topics/TOPIC/table")
-    records, following = await _next_page(request, topic)
+    records, following = await _next_page(request)
     return await request.answer({"records": await _shown(request, records), "next": following})
 
 
-async def _next_page(request: Request, topic: Topic) -> tuple[list[Record], str]:
+async def _next_page(request: Request) -> tuple[list[Record], str]:
     """The records and the cursor after them. The wait goes on after a correction that keeps the offsets."""
     given = request.arguments
     start, deadline = given["start"] or "earliest", time.monotonic() + (given["timeout"] or 0.0)
     while True:
-        feed = await request.run(_feed, request, topic, start, given["partition"])
+        topic, feed = await request.read_topic(functools.partial(_feed, request, start))
         poll = functools.partial(feed.take_many, given["max"] or 100, RESPONSE_BYTES)
         try:
             records = await long_poll(request, topic, poll, deadline - time.monotonic())
             return records, format_cursor({topic.id: feed.places()})
         except TopicDeleted:
             successor = await request.run(topic.successor_row)
-            if successor is None or not successor.keeps_offsets_of(topic.id):
+            if successor is not None and successor.keeps_offsets_of(topic.id):
+                start = format_cursor({topic.id: feed.places()})
+            elif successor is None or start != "earliest":
                 raise
-            start, topic = format_cursor({topic.id: feed.places()}), await request.run(request.topic)
 
 
 async def _shown(request: Request, records: Sequence[Record]) -> list[dict[str, Any]]:
@@ -125,8 +125,9 @@ def _note_omitted_base(request: Request, topic: Topic, start: str, partition: in
         )
 
 
-def _feed(request: Request, topic: Topic, start: str, partition: int | None) -> Feed:
-    return Feed(topic, _places(request, topic, start, partition), new_partitions=partition is None)
+def _feed(request: Request, start: str, topic: Topic) -> tuple[Topic, Feed]:
+    partition = request.arguments["partition"]
+    return topic, Feed(topic, _places(request, topic, start, partition), new_partitions=partition is None)
 
 
 @table.operation(
@@ -139,8 +140,7 @@ def _feed(request: Request, topic: Topic, start: str, partition: int | None) -> 
 )
 async def read_record(request: Request) -> Any:
     given = request.arguments
-    topic = await request.run(request.topic)
-    record = await request.run(one_record, topic, given["partition"], given["offset"])
+    record = await request.read_topic(lambda topic: one_record(topic, given["partition"], given["offset"]))
     if not request.accepts(BYTES):
         return await request.answer(record_json(record))
     if isinstance(record.value, dict):
@@ -178,12 +178,7 @@ def one_record(topic: Topic, partition: int, offset: int) -> Record:
 )
 async def browse_records(request: Request) -> Any:
     given = request.arguments
-    topic = await request.run(request.topic)
-    backwards = given["order"] != "oldest"
-    start = given["start"] or ("latest" if backwards else "earliest")
-    places = await request.run(_places, request, topic, start, given["partition"])
-    page = await request.run(browse, topic, offsets_of(places), given["max"], backwards=backwards)
-    return await _answer_page(request, topic, places, page)
+    return await _answer_page(request, browse, given["max"], backwards=given["order"] != "oldest")
 
 
 @table.operation(
@@ -207,37 +202,30 @@ async def browse_records(request: Request) -> Any:
 )
 async def search_records(request: Request) -> Any:
     given = request.arguments
-    topic = await request.run(request.topic)
-    backwards = given["order"] == "newest"
-    start = given["start"] or ("latest" if backwards else "earliest")
+    find = functools.partial(search, ignore_case=bool(given["ignore_case"]))
     async with request.state.searches:
-        places = await request.run(_places, request, topic, start, given["partition"])
-        page = await request.run(
-            search,
-            topic,
-            offsets_of(places),
-            given["contains"],
-            given["max"],
-            ignore_case=bool(given["ignore_case"]),
-            backwards=backwards,
-        )
-    return await _answer_page(request, topic, places, page)
+        return await _answer_page(request, find, given["contains"], given["max"], backwards=given["order"] == "newest")
 
 
-async def _answer_page(request: Request, topic: Topic, start: Places, page: Page) -> Any:
-    following = format_cursor({topic.id: moved(start, page.next)})
+async def _answer_page(request: Request, find: Callable[..., Page], *arguments: object, backwards: bool) -> Any:
+    start = request.arguments["start"] or ("latest" if backwards else "earliest")
+
+    def read(topic: Topic) -> tuple[Page, str]:
+        places = _places(request, topic, start, request.arguments["partition"])
+        page = find(topic, offsets_of(places), *arguments, backwards=backwards)
+        return page, format_cursor({topic.id: moved(places, page.next)})
+
+    page, following = await request.read_topic(read)
     return await request.answer({"records": await _shown(request, page.records), "next": following, "end": page.end})
 
 
-async def _read_arrow(request: Request, topic: Topic) -> StreamingResponse:
+async def _read_arrow(request: Request) -> StreamingResponse:
     given = request.arguments
     if given["max"] is not None or given["timeout"] is not None:
         raise RequestError("max and timeout do not apply to Arrow streams; use `start` and `end`")
     if given["change_feed"] and given["latest_by_key"]:
         raise RequestError("change_feed cannot be combined with latest_by_key; remove one of them")
-    reader = await request.run(_open_rows, request, topic)
-    if not (given["latest_by_key"] or given["change_feed"]):
-        await request.run(_note_omitted_base, request, topic, given["start"] or "earliest", given["partition"])
+    topic, reader = await request.read_topic(lambda topic: (topic, _open_rows(request, topic)))
     # Permission can be revoked during a long read.
     check = functools.partial(request.allow, "read", topic.name)
     chunks: Iterator[bytes] = iter(()) if request.scope["method"] == "HEAD" else _arrow_pieces(reader, check)
@@ -250,6 +238,8 @@ def _open_rows(request: Request, topic: Topic) -> pa.RecordBatchReader:
     end = checked_start(given["end"] or "latest", lambda: topic)
     columns, metadata, where = names_in(given["columns"]), names_in(given["metadata"]), given["where"]
     partitions, policy = None if given["partition"] is None else [given["partition"]], given["on_data_loss"] or "error"
+    if not (given["latest_by_key"] or given["change_feed"]):
+        _note_omitted_base(request, topic, given["start"] or "earliest", given["partition"])
     if not given["latest_by_key"]:
         read: Callable[..., pa.RecordBatchReader] = topic.change_feed if given["change_feed"] else topic.read
         return read(
@@ -292,8 +282,7 @@ def _arrow_pieces(reader: pa.RecordBatchReader, check: Callable[[], object]) -> 
 )
 async def follow_records(request: Request) -> Stream:
     given = request.arguments
-    topic = await request.run(request.topic)
     start = given["last_event_id"] or given["start"] or "latest"
-    places = await request.run(_places, request, topic, start)
+    topic, places = await request.read_topic(lambda topic: (topic, _places(request, topic, start)))
     check = functools.partial(request.allow, "read", topic.name)
     return Stream(request, TopicSource(topic, RecordEncoding(), places), check, format_cursor({topic.id: places}))

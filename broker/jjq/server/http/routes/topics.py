@@ -132,15 +132,14 @@ async def describe_topic(request: Request) -> dict[str, Any]:
 async def read_offsets(request: Request) -> dict[str, Any]:
     given = request.arguments
 
-    def offsets() -> dict[str, Any]:
-        topic = request.topic()
+    def offsets(topic: Topic) -> dict[str, Any]:
         found: dict[str, Any] = {"partitions": [asdict(each) for each in topic.offsets()]}
         if given["at"] is not None:
             offsets_at = topic.resolve(checked_start(given["at"], lambda: topic), end=bool(given["as_end"]))
             found["at"] = {str(partition): offset for partition, offset in sorted(offsets_at.items())}
         return found
 
-    return await request.run(offsets)
+    return await request.read_topic(offsets)
 
 
 @table.operation(

@@ -112,7 +112,7 @@ def test_other_changes_conflict(store, before_swap, precondition):
     create(store, retention="1 day")
     before_swap(lambda: CONFLICTS[precondition](store))
     with pytest.raises(jjq.CommitConflict) as raised:
-        store.delete_rows("t", "n = 1")
+        store.delete_rows("t", "n IN (1, 3, 9)")
     assert raised.value.details["precondition"] == precondition
     assert 1 in numbers(store)
     assert "drafts" not in store.topic("t").describe()

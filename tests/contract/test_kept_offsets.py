@@ -34,7 +34,7 @@ def test_a_marked_topic_keeps_its_offsets_and_blocks_nothing(store):
     store.overwrite_topic("t", rows(0, 1, 2))
     store.rename_topic("t", "u")
     store.delete_rows("u", "n = 1")
-    assert stored(store, "u") == [(1, 0), (2, 2)]
+    assert stored(store, "u") == [(5, 0), (6, 2)]
     store.delete_topic("u")
     create(store)
     store.delete_rows("t", "n = 0")
@@ -95,13 +95,15 @@ def test_a_position_that_a_trim_has_passed_is_still_a_loss(store):
 
 @pytest.mark.parametrize("change", ["rename", "revert"])
 def test_a_position_below_the_start_outlasts_a_rename_or_revert(store, change):
-    (topic := create(store)).keep_offsets()
-    topic.trim(1)
+    (topic := create(store)).trim(1)
     topic.push_many(rows(4, 5))
+    store.create_subscriber("t", "s", start="latest").close()  # with a mark, the revert would be a copy
     store.delete_rows("t", "n IN (2, 3)")
     if change == "revert":
         store.delete_rows("t", "n = 4")
+    store.delete_subscriber("s")
     topic = store.revert_topic("t") if change == "revert" else store.rename_topic("t", "u")
+    topic.keep_offsets()
     assert [read(topic, offset) for offset in (1, 2, 4)] == [[1, 4, 5], [1, 4, 5], [4, 5]]
     store.delete_rows(topic.name, "n = 5")
     topic = store.topic(topic.name)

@@ -79,6 +79,15 @@ class Continuation(NamedTuple):
     def load(cls, stored: Mapping[str, Any]) -> Continuation:
         return cls(**{name: value for name, value in stored.items() if name in cls._fields})
 
+    @classmethod
+    def starting_at(cls, starts: Sequence[int]) -> Continuation:
+        """For a topic that replaces all rows of a marked one. Every earlier position goes on at its start.
+
+        It begins a new series, so its swap sets `since` and `numbered_by`.
+        """
+        zeros = [0] * len(starts)
+        return cls(0, [], "", 0, starts, zeros, zeros, zeros, lowest=zeros).after(None)
+
     def distance(self, topic_id: str) -> int | None:
         """The number of corrections from a topic to this one, or None unless this one continues it.
 

@@ -45,7 +45,7 @@ class SwapRecord(NamedTuple):
 
     @property
     def continuation(self) -> Continuation | None:
-        """Set if the topic was created by a correction of some rows."""
+        """Set if the topic was created by a correction of some rows, or replaced a marked topic."""
         return Continuation.load(self.continues) if self.continues else None
 
     @property

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import logging
 from collections.abc import Iterable, Iterator
@@ -22,6 +23,7 @@ from jjq.history.versions import Change
 from jjq.model import StagedFile
 from jjq.plans.blanks import checking_nan
 from jjq.plans.copies import Records, filter_of
+from jjq.plans.holds import holding
 from jjq.plans.losses import check_losses
 from jjq.plans.moved_offsets import check_offsets_unmoved
 from jjq.plans.new_rows import with_all_columns
@@ -30,8 +32,8 @@ from jjq.plans.partial_swap import copy_remaining
 from jjq.plans.plan import ALL_ROWS, Append, Swap, WriterBatch, correcting
 from jjq.plans.preconditions import check_same_table, warn_of_unknown_trim
 from jjq.plans.provenance import Provenance
-from jjq.plans.repeating import latest, losing_as_conflict
-from jjq.plans.target import WriteStore
+from jjq.plans.repeating import latest, losing_as_conflict, repeating
+from jjq.plans.target import WriteStore, topic_at
 from jjq.reports import Progress, no_progress
 
 EVERY_ROW = Filter(ALL_ROWS, {})
@@ -68,8 +70,14 @@ class Correction:
     def delete(self, where: Filter, progress: Progress = no_progress, batch: WriterBatch | None = None) -> int:
         """Returns the number of deleted rows."""
         check_offsets_unmoved(self.topic.row, where)
-        with losing_as_conflict(self.topic.name):
-            return self._delete(where, progress, batch)
+
+        def attempt(point: ReadPoint) -> int:
+            current = self if point is self.point else Correction(self.store, topic_at(self.store, point), point)
+            return current._delete(where, progress, batch)
+
+        # After another correction, the same offsets may belong to other rows.
+        may_repeat = not (self.topic.key or self._provenance.is_strict or "_offset" in where.stored.values())
+        return repeating(self.store, self.point, where.predicate if may_repeat else None, attempt)
 
     def _delete(self, where: Filter, progress: Progress, batch: WriterBatch | None) -> int:
         if not self.topic.key and not self._rows().has_match(where):
@@ -82,20 +90,16 @@ class Correction:
         check_may_overwrite(self.topic, self.point, copied)
         mode = "overwrite" if where.predicate == ALL_ROWS else correcting(self.store)
 
-        def copy_and_swap(plan: Swap) -> int:
-            with Append().aborting(self.store, files := list[StagedFile]()):
-                if where.predicate == ALL_ROWS:
-                    removed = self.count(where, progress)
-                else:
-                    removed = copy_remaining(
-                        self.store, plan.draft, self._rows(progress), where, files, plan.tally(self.store)
-                    )
-                replace(plan, change=Change("delete", removed)).commit(self.store, files, batch)
-                return removed
-
-        first = Swap.begin(self.store, self.topic.name, mode, copied.read_at)
-        with first.aborting(self.store):
-            return first.repeating(self.store, copy_and_swap)
+        plan = Swap.begin(self.store, self.topic.name, mode, copied.read_at)
+        with plan.aborting(self.store, files := list[StagedFile]()):
+            if where.predicate == ALL_ROWS:
+                removed = self.count(where, progress)
+            else:
+                removed = copy_remaining(
+                    self.store, plan.draft, self._rows(progress), where, files, plan.tally(self.store)
+                )
+            replace(plan, change=Change("delete", removed)).commit(self.store, files, batch)
+        return removed
 
     def _delete_keys(self, where: Filter, rows: Provenance, batch: WriterBatch | None) -> int:
         removed = plan_overwrite(self.store, self.topic, where.predicate, rows).commit(self.store, [], batch).rows
@@ -121,7 +125,8 @@ class Correction:
 
         With `is_lazy`, the rows are still being computed, perhaps from this topic.
         """
-        with losing_as_conflict(self.topic.name):
+        name, may_be_overtaken = self.topic.name, is_lazy and not self.topic.key and where.predicate != ALL_ROWS
+        with losing_as_conflict(name), holding(self.store, name) if may_be_overtaken else contextlib.nullcontext():
             self._overwrite(tables, where, key, progress, is_lazy)
 
     def _overwrite(

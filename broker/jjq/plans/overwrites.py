@@ -16,6 +16,7 @@ from jjq.errors import Forbidden, TopicInUse
 from jjq.filters.predicates import Predicate
 from jjq.model import Commit, StagedFile, is_hidden
 from jjq.plans.copies import Records, filter_of
+from jjq.plans.holds import hold
 from jjq.plans.losses import check_losses, is_compacted
 from jjq.plans.overlaps import as_overwrite, commit_overwrite, has_later_match
 from jjq.plans.partial_swap import required_keys
@@ -134,6 +135,7 @@ class Overwrite(WritePlan):
     is_keyed: bool = False
     is_compacted: bool = False
     matches_nothing: bool = False  # it is known to replace no record at `read_at`, so it only appends
+    held_by: str | None = None  # see `holds.py`
 
     @classmethod
     def of(cls, topic: Topic, rows: Provenance, where: Predicate = ALL_ROWS, columns: Sequence[str] = ()) -> Overwrite:
@@ -142,6 +144,14 @@ class Overwrite(WritePlan):
         with losing_as_conflict(topic.name):
             check_may_overwrite(topic, point, rows)
         return cls(point, replace(rows, read_at=point), where, tuple(columns), bool(topic.key), is_compacted(topic))
+
+    def holding(self, store: WriteStore) -> Overwrite:
+        """The plan for a job that may take long."""
+        return self if self.is_keyed else replace(self, held_by=hold(store, self.read_at.topic))
+
+    @property
+    def hidden_topic(self) -> str | None:
+        return self.held_by
 
     def admit(self, rows: pa.Table, key: Sequence[str], inserted: pa.Array | None = None) -> Admitted:
         check_within(rows, self.replaces)
@@ -157,6 +167,13 @@ class Overwrite(WritePlan):
         files: Sequence[StagedFile],
         batch: WriterBatch | None = None,
         admitted: Sequence[Admitted] = (),
+    ) -> Commit:
+        done = self._commit(store, files, batch, admitted)
+        self.abort(store)  # ends the hold
+        return done
+
+    def _commit(
+        self, store: WriteStore, files: Sequence[StagedFile], batch: WriterBatch | None, admitted: Sequence[Admitted]
     ) -> Commit:
         where = matching_values(Admitted.joined(admitted).partition_values) if self.columns else self.replaces
         with losing_as_conflict(self.read_at.topic):

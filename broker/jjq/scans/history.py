@@ -24,13 +24,18 @@ _EVERY_CHANGE = "to get every change since an earlier run, start at a jjq.ReadPo
 
 def emptied_at(row: TopicRow, partition: int) -> int:
     """The offset at which a partition's table started anew, or 0."""
-    offsets = (row.config.get(EMPTIED) or {}).get("offsets", _first_starts(row))
+    offsets = (row.config.get(EMPTIED) or {}).get("offsets", first_starts(row))
     return int(offsets[partition]) if partition < len(offsets) else 0
 
 
-def _first_starts(row: TopicRow) -> Sequence[int]:
-    """A corrected topic can begin above offset 0 without having lost any rows."""
+def first_starts(row: TopicRow) -> Sequence[int]:
+    """A corrected or replaced topic can begin above offset 0 without having lost any rows."""
     return continuation.starts if (continuation := row.swap.continuation) else ()
+
+
+def numbered_from(row: TopicRow) -> Sequence[int]:
+    """The first offsets of a topic that replaced all rows of a marked one. Any other topic gives none."""
+    return found.starts if (found := row.swap.continuation) and not found.first_removed else ()
 
 
 def visible_from(row: TopicRow) -> int:
@@ -173,7 +178,7 @@ def check_history(
     resolved = functools.cache(resolve_start)
     now = topic._source.now_us()
     starts, ends = parse_for(start, topic.partitions, "start", now), parse_for(end, topic.partitions, "end", now)
-    emptied = topic.row.config.get(EMPTIED) or {"at": 0, "offsets": _first_starts(topic.row)}
+    emptied = topic.row.config.get(EMPTIED) or {"at": 0, "offsets": first_starts(topic.row)}
     for each in offsets:
         asked = starts.get(each.partition, Edge.EARLIEST)
         if not each.start or not (

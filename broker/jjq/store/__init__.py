@@ -375,6 +375,7 @@ class Store(AsyncClosing, HidesInternals):
         """Swaps a topic with the one that it replaced. A second call undoes that.
 
         If the last overwrite of a topic without a key only appended, it is replaced by a copy of its earlier records.
+        So is a marked topic, whose offsets never go back.
         Raises TopicNotFound if none is kept, TopicInUse, or, without `force`, CommitConflict if the topic has gained
         records since it was swapped in.
         """

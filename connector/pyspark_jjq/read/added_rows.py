@@ -18,7 +18,8 @@ def first_added_offsets(table: Topic, before: Version, swap: Version) -> list[in
     with contextlib.suppress(TopicDeleted, DataLoss, OffsetOutOfRange):
         new = table.pinned(swap.topic_id)
         if (continued := new.row.swap.continuation) and (continued.kept or any(continued.starts)):
-            return [end for end, _ in before.places]  # it has kept the offsets, and put the new rows last
+            added = [0] * (len(swap.places) - len(before.places))
+            return [end for end, _ in before.places] + added  # it has kept the offsets, and put the new rows last
         old = table.pinned(before.topic_id)
         copied = [range(at.start, end) for at, (end, _) in zip(old.offsets(), before.places, strict=False)]
         counts, ends = list(map(len, copied)), [end for end, _ in swap.places]

@@ -298,7 +298,7 @@ class SkippedCorrections:
             return ends
         if swap.rows_added == sum(end for end, _ in swap.places):
             offsets = [0] * len(swap.places)
-        elif swap.operation != "overwrite":
+        elif swap.operation not in ("overwrite", "replace"):
             return ends
         elif not (offsets := first_added_offsets(table, before, swap)):
             self._policy.lost(

@@ -155,9 +155,10 @@ def _overwrite(options: SinkOptions, schema: StructType, statement: Statement) -
             plan = _DynamicBackfill(now, rows, ALL_ROWS, first_uses=statement.first_uses)
             checked = Overwrite.of(old, replace(rows, read_at=now), columns=columns)
             return with_plan(target, replace(plan, columns=checked.columns, is_compacted=checked.is_compacted))
-        return with_plan(target, Overwrite.of(old, rows, columns=columns))
+        return with_plan(target, Overwrite.of(old, rows, columns=columns).holding(store))
     try:
-        return with_plan(target, plan_overwrite(store, old, where, rows))
+        chosen = plan_overwrite(store, old, where, rows)
+        return with_plan(target, chosen.holding(store) if isinstance(chosen, Overwrite) else chosen)
     except (TopicInUse, Forbidden):
         if where is None or old.key:
             raise

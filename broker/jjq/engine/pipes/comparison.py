@@ -30,6 +30,7 @@ from jjq.engine.pipes.stored import has_origins, stored_rows
 from jjq.engine.pipes.target import declared_columns, with_origins
 from jjq.format.spill import Spill, group_by_hash
 from jjq.pipe_settings import PipeSettings
+from jjq.scans.history import numbered_from
 from jjq.storage.context import Context
 
 _PARTITION, _OFFSET = _POSITION = SOURCE.names[1:]
@@ -130,10 +131,10 @@ class Comparison:
 
     def _may_have_removed_rows(self, old: Topic) -> bool:
         """If not, further rows are from before the pipe's `start`. Expired rows would get a new lifetime."""
-        offsets = old.offsets()
-        is_trimmed = EMPTIED in old.row.config or (not old.key and any(each.start for each in offsets))
+        offsets, first = old.offsets(), sum(numbered_from(old.row))
+        is_trimmed = EMPTIED in old.row.config or (not old.key and sum(each.start for each in offsets) > first)
         written = sum(at.rows for at in self.progress.values())
-        return self.was_replaced or is_trimmed or sum(each.end for each in offsets) != written
+        return self.was_replaced or is_trimmed or sum(each.end for each in offsets) - first != written
 
     def _lost_rows(self, old: Topic, new: Topic, missing: pa.Table, letters: pa.Array) -> int:
         """A row is not lost if a new record, or a new `sequence_by`, has replaced it under the same key."""

@@ -33,6 +33,7 @@ from jjq.engine.topic_log import open_topic
 from jjq.errors import DataLoss, Hint, InvalidArgument, TopicDeleted
 from jjq.model import TopicRow, is_hidden
 from jjq.pipe_settings import PipeSettings, describe_rebuild
+from jjq.scans.history import numbered_from
 from jjq.storage.context import Context
 
 _log = logging.getLogger("jjq.pipes")
@@ -91,6 +92,8 @@ def _new_settings(context: Context, pipe: PipeRow, changes: dict[str, Any]) -> P
 
 
 def _check_source(context: Context, pipe: PipeRow, source: Topic, starts: dict[int, int]) -> None:
+    first = dict(enumerate(numbered_from(source.row)))
+    starts = {p: 0 if start == first.get(p) else start for p, start in starts.items()}
     if source.id != pipe.source_id:
         problem = "was deleted and created again, so it lacks the earlier records"
     elif any(starts.values()) and source.row.earlier_ids:

@@ -1,4 +1,4 @@
-"""Decides whether a correction keeps the offsets, and prepares its draft before that has any records."""
+"""Decides whether a correction or replacement keeps the offsets, and prepares its draft before that has any records."""
 
 from __future__ import annotations
 
@@ -8,9 +8,10 @@ from dataclasses import replace
 
 from jjq.catalog.continuations import is_marked, mark_key
 from jjq.catalog.pipes import PipeCatalog
+from jjq.catalog.rows import Driver, Statements
 from jjq.errors import InvalidArgument, StoreError, TopicInUse
-from jjq.history.continuation import CORRECT, RETENTION_WAITS_US, Copied
-from jjq.model import DRAFT, SWAP, TopicRow, visible_name
+from jjq.history.continuation import CORRECT, RETENTION_WAITS_US, Continuation, Copied
+from jjq.model import DRAFT, SWAP, PartitionOffsets, TopicRow, visible_name
 from jjq.plans.preconditions import Precondition
 from jjq.storage.context import Context
 
@@ -19,7 +20,7 @@ _log = logging.getLogger("jjq.topic")
 
 def mark(context: Context, topics: Iterable[TopicRow]) -> None:
     """See `Topic.keep_offsets`. Only a process's first call for a topic uses the catalog, once for all of them."""
-    unknown = [row for row in topics if not context.metadata(row.id).is_marked and _can_be_renumbered(row)]
+    unknown = [row for row in topics if not context.metadata(row.id).is_marked and not row.config.get("ephemeral")]
     if context.read_only or not unknown:
         return
     driver = context.catalog.driver
@@ -42,10 +43,6 @@ def mark(context: Context, topics: Iterable[TopicRow]) -> None:
         context.storage.topics.save_copy(row.id)
     for row in unknown:
         context.metadata(row.id).is_marked = True
-
-
-def _can_be_renumbered(topic: TopicRow) -> bool:
-    return not (topic.config.get("key") or topic.config.get("ephemeral"))
 
 
 def needs_offsets(context: Context, topic: TopicRow) -> bool:
@@ -82,15 +79,39 @@ def begin_copy(context: Context, draft_id: str, copied: Sequence[Copied], remove
             if state.keeps_offsets:
                 if any(part.rows > part.end for part in copied):
                     raise InvalidArgument("a corrected copy that keeps the offsets cannot have additional rows")
-                starts = [{"partition": p, "start_offset": part.end - part.rows} for p, part in enumerate(copied)]
-                with context.catalog.driver.write(durable=True) as tx:
-                    tx.run_many("start_draft_at", [start | {"topic_id": draft_id} for start in starts])
+                _set_starts(context, draft_id, [part.end - part.rows for part in copied])
             state = state._replace(
                 copied=copied, is_strict=is_strict, removed=state.removed if removed is None else removed
             )
             lock.save(replace(draft, config=draft.config | {SWAP: state.stored()}))
 
     context.catalog.retry(attempt)
+
+
+def start_after(context: Context, draft: TopicRow, replaced: Sequence[PartitionOffsets]) -> TopicRow:
+    """Makes the new draft of a replacement start at the ends of the topic that it replaces."""
+    starts = [replaced[p].end if p < len(replaced) else 0 for p in range(draft.partitions)]
+    state = draft.swap._replace(continues=Continuation.starting_at(starts)._asdict())
+    row = replace(draft, config=draft.config | {SWAP: state.stored()})
+
+    def attempt() -> None:
+        with context.storage.topics.lock(draft.id) as lock:
+            _set_starts(context, draft.id, starts)
+            lock.save(row)
+
+    context.catalog.retry(attempt)
+    return row
+
+
+def must_start_after(reads: Statements | Driver, old: TopicRow, offsets: Sequence[PartitionOffsets]) -> bool:
+    """Whether readers may hold positions in a topic, so that its replacement must not use the same offsets."""
+    return any(bounds.end for bounds in offsets) and is_marked(reads, old)
+
+
+def _set_starts(context: Context, draft_id: str, starts: Sequence[int]) -> None:
+    values = [{"topic_id": draft_id, "partition": p, "start_offset": start} for p, start in enumerate(starts)]
+    with context.catalog.driver.write(durable=True) as tx:
+        tx.run_many("start_draft_at", values)
 
 
 def being_corrected(topics: Iterable[TopicRow], now: int) -> set[str]:

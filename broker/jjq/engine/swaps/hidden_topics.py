@@ -1,12 +1,14 @@
 """Reports, erases and expires drafts and replaced topics.
 
-A replaced topic beyond the limit is *retired*: it stays for the grace period, only so that planned reads can finish.
+A replaced topic beyond the limit is *retired*: it stays for the grace period, so that planned reads can finish, and
+for as long as a load needs it.
 Swaps and maintenance pass over it, so frequent swaps do not slow them down.
 """
 
 from __future__ import annotations
 
 import contextlib
+import itertools
 from collections.abc import Callable
 from typing import Any
 
@@ -17,12 +19,16 @@ from jjq.catalog.transactions import check_committable
 from jjq.config import DAY_US, GRACE_US
 from jjq.engine import topics
 from jjq.errors import TopicDeleted, TopicNotFound
+from jjq.history.continuation import CORRECT
 from jjq.model import DRAFT, TopicRow, is_hidden, is_replaced, replaced_name, visible_name
+from jjq.plans.holds import HOLD
 from jjq.plans.preconditions import discarded_draft
 from jjq.storage.context import Context
 from jjq.storage.upkeep import STAGED_US
 
 KEPT_US = DAY_US  # how long a replaced topic is kept
+_PLANNING_US = 10 * 10**6  # allowed between a load's read point and the creation of its draft
+_CHECKED = 64  # retired topics that a swap considers; loads may still need the oldest
 _EARLIER_KEPT = 2  # replaced topics of a name, besides the latest
 _DISCARDED, _MAX_DISCARDED = Meta.DISCARDED_DRAFTS.key(), 200
 
@@ -108,17 +114,30 @@ def after_swap(context: Context, name: str) -> None:
     if rows := _surplus(context, name, context.now_us()):
         for row in rows:
             _retire(context, row)
-        for topic_id, at in retired(context, len(rows) + 1).items():
-            if context.now_us() - at >= GRACE_US:
-                delete_retired(context, topic_id)
+        due = (topic_id for topic_id, at in retired(context, _CHECKED).items() if context.now_us() - at >= GRACE_US)
+        deleted = (topic_id for topic_id in due if delete_retired(context, topic_id))
+        list(itertools.islice(deleted, len(rows) + 1))
 
 
-def delete_retired(context: Context, topic_id: str) -> None:
+def delete_retired(context: Context, topic_id: str) -> bool:
+    """Returns False if the topic is still needed."""
     with contextlib.suppress(TopicDeleted):
         if is_replaced((row := context.topic_row(topic_id)).name):
+            if _is_needed_by_a_load(context, row):
+                return False
             topics.delete(context, row)
-            return
+            return True
     context.catalog.driver.run("drop_meta", durable=False, key=Meta.RETIRED.key(topic_id))  # left by an older version
+    return True
+
+
+def _is_needed_by_a_load(context: Context, row: TopicRow) -> bool:
+    """A load compares the rows that it replaces with those of the topic that it started from."""
+    if context.now_us() - _hidden_at(row) >= KEPT_US:  # the load has probably been killed
+        return False
+    drafts = [draft for draft, _, _ in _find(context, visible_name(row.name)) if draft.swap.mode in (CORRECT, HOLD)]
+    periods = row.swap.current_during
+    return any(start <= draft.created_at < end + _PLANNING_US for draft in drafts for start, end in periods)
 
 
 def _surplus(context: Context, name: str, now: int) -> list[TopicRow]:

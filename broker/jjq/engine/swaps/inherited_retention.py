@@ -15,11 +15,11 @@ from jjq.storage.retention import inherit
 
 
 def after_swap(tx: Statements, old: TopicRow, new: TopicRow, change: Change | None, was_draft: bool) -> TopicRow:
-    """Returns the row to save for `new`, which takes the place of `old`. Both topics are locked and closed."""
+    """Returns the row to save for `new`, which replaces or copies `old`. Both topics are locked and closed."""
     if not was_draft:
         return replace(new, config=new.config | _raised_limits(old, new))
     config = TopicConfig.from_dict(new.config)
-    is_copy = change is not None and (change.removed is not None or change.operation == "restore")
+    is_copy = change is not None and (change.removed is not None or change.operation in ("restore", "revert"))
     if not is_copy or not (config.retention_segments or config.retention_bytes):
         return new
     before, after = _segments(tx, old), _segments(tx, new)

@@ -16,10 +16,11 @@ from typing import Any, NamedTuple
 
 import pyarrow as pa
 
-from jjq.access.read_point import inherit_redaction_time
+from jjq.access.read_point import ReadPoint, inherit_redaction_time
 from jjq.access.stage import CommitRequest
 from jjq.catalog import continuations, versions
 from jjq.catalog.pipes import PipeRow, inherit_positions
+from jjq.catalog.removal_times import record_removal
 from jjq.catalog.rows import Driver, Statements, topic_row, update_topic
 from jjq.catalog.transactions import check_committable
 from jjq.catalog.views import check_no_view
@@ -30,7 +31,7 @@ from jjq.engine import topics
 from jjq.engine.early_closes import close_early
 from jjq.engine.swaps import hidden_topics, inherited_retention, subscriber_moves, succession
 from jjq.engine.swaps.continuation import Handover
-from jjq.engine.swaps.correction_drafts import needs_offsets
+from jjq.engine.swaps.correction_drafts import must_start_after, needs_offsets, start_after
 from jjq.engine.swaps.drafts import OpenTopic, staged_for
 from jjq.engine.swaps.hidden_topics import KEPT_US, draft_to_swap, earlier_name, erase_after_rename
 from jjq.engine.swaps.overwrites import last_load
@@ -63,9 +64,11 @@ from jjq.model import (
     visible_name,
 )
 from jjq.plans.corrections import Correction
-from jjq.plans.preconditions import may_copy_again
+from jjq.plans.holds import HOLD, HOLD_SCHEMA
+from jjq.plans.preconditions import Precondition, may_copy_again
 from jjq.plans.restoring import Restore
 from jjq.plans.target import WriteStore
+from jjq.scans.history import first_starts
 from jjq.storage.context import Context
 
 _LATER_PERIODS = 15  # recorded after the first period in which a topic was current; each revert or rename adds one
@@ -96,10 +99,13 @@ def draft(
     """See `Store.draft_topic`. The `pipes`, given by ID, may use the topic, and keep the draft from expiring."""
     old, defaults, state = context.catalog.topic(name), None, SwapRecord(mode=mode, pipes=list(pipes))
     _check_lasting(name, settings, *([old.config] if old else []))
+    offsets: list[PartitionOffsets] = []
     if old is not None:
         if mode == "create":
             raise _exists(name)
-        if mode == CORRECT:
+        if mode == CORRECT and schema == HOLD_SCHEMA:
+            state = state._replace(mode=HOLD)
+        elif mode == CORRECT:
             state = state._replace(keeps_offsets=needs_offsets(context, old))
         else:
             check_unused(context, name, pipes=pipes)
@@ -128,6 +134,8 @@ def draft(
     )
     if old and version > 1:
         context.catalog.driver.run("copy_earlier_schemas", durable=True, old=old.id, new=new.id, version=version)
+    if old and mode != CORRECT and must_start_after(context.catalog.driver, old, offsets):
+        return start_after(context, new, offsets)
     return new
 
 
@@ -156,6 +164,8 @@ def swap(
                 handover.check(tx, found[name])
             elif check_unchanged:
                 _check_unchanged(offsets, each, found.get(name), expected)
+                if (old := found.get(name)) and not each.swap.continues and must_start_after(tx, old, offsets(old.id)):
+                    raise Precondition.SAME_READERS.failed(name)
             if name in found:
                 inherit_positions(tx, found[name].id, each.id)
             moves |= {each.name: name, name: replaced_name(name)}
@@ -285,14 +295,26 @@ def revert(
             raise _gained_records(name)
         Restore(correction, load.before, is_revert=True).run()
         return topics.find(context, name)
+    if row and continuations.is_marked(context.catalog.driver, row) and (earlier := context.catalog.topic(kept)):
+        # Its own offsets would make readers skip records, so a copy follows the current end.
+        authorize(earlier)
+        correction = Correction(store, open_topic(context, row))
+        if correction.topic.id != row.id:
+            raise Precondition.SAME_TOPIC.failed(name)
+        if not force and sum(correction.point.ends.values()) > row.swap.written:
+            raise _gained_records(name)
+        Restore(correction, ReadPoint.of(correction.topic.pinned(earlier.id)), is_revert=True).run()
+        return topics.find(context, name)
 
-    def plan(_: Statements, found: Mapping[str, TopicRow], offsets: _Offsets) -> dict[str, str]:
+    def plan(tx: Statements, found: Mapping[str, TopicRow], offsets: _Offsets) -> dict[str, str]:
         if kept not in found:
             raise TopicNotFound(f"there is no earlier topic {name!r} to revert to; a replaced topic is kept for a day")
         authorize(found[kept])
         current = found.get(name)
         if current and not force and _written(offsets(current.id)) > current.swap.written:
             raise _gained_records(name)
+        if current and continuations.is_marked(tx, current):
+            raise Precondition.SAME_READERS.failed(name)
         return {kept: name, name: kept}
 
     return _move(context, [name, kept], plan, label=_Label(Change("revert")))[name]
@@ -384,9 +406,7 @@ def _move(
                 moved_subscribers.clear()
                 for i, source in enumerate(moves):
                     if not is_hidden(name := renamed[i].name):
-                        renamed[i], ends = _take_name(
-                            tx, found[source], renamed[i], found.get(name), offsets, label, handover
-                        )
+                        renamed[i], ends = _take_name(tx, found[source], renamed[i], found, offsets, label, handover)
                         for subscriber in switching.get(name, ()):
                             moved_subscribers.append(
                                 subscriber_moves.move(tx, subscriber, found[name], renamed[i], ends)
@@ -428,9 +448,9 @@ def _rename(tx: Statements, moves: Sequence[tuple[TopicRow, str]], offsets: _Off
         state = row.swap
         if row.name.startswith(DRAFT):
             origin = next((old.origin for old, _ in moves if old.name == name), row.id)
-            state = SwapRecord(origin=origin, history_from=now if state.replaces else 0)
+            state = SwapRecord(origin=origin, history_from=now if state.replaces else 0, continues=state.continues)
         state = state._replace(at=now, names=names)
-        if not is_hidden(name) and state.continues:  # a revert or rename begins a new series, with the same starts
+        if not is_hidden(name) and state.continues:  # it begins a new series, with the same starts
             state = state._replace(
                 continues={**state.continues, "since": now, "earlier": [], "numbered_by": row.id, "kept": 0}
             )
@@ -455,22 +475,28 @@ def _take_name(
     tx: Statements,
     source: TopicRow,
     new: TopicRow,
-    old: TopicRow | None,
+    found: Mapping[str, TopicRow],
     offsets: _Offsets,
     label: _Label | None,
     handover: Handover | None,
 ) -> tuple[TopicRow, list[PartitionOffsets]]:
-    """Finishes renaming `source` to `new`, in the place of `old`. Returns the topic to save, and its offsets."""
-    if old is not None:
-        new = inherited_retention.after_swap(
-            tx, old, new, label.change if label else None, source.name.startswith(DRAFT)
-        )
+    """Finishes renaming `source` to `new`. Returns the topic to save, and its offsets.
+
+    `found` has the topics by their former names.
+    """
+    if (old := found.get(new.name)) is not None:
+        given = label.change if label else None
+        is_copy_of_replaced = source.name.startswith(DRAFT) and given == Change("revert")
+        copied = found.get(replaced_name(new.name), old) if is_copy_of_replaced else old
+        new = inherited_retention.after_swap(tx, copied, new, given, source.name.startswith(DRAFT))
         new = inherit_redaction_time(old, _noting_changed_settings(old, new))
         is_undo = not source.name.startswith(DRAFT) or bool(
             label and label.change and label.change.operation in _UNDOING
         )
         new = _counting_on(tx, old, new, handover.added if handover else (0, 0) if is_undo else None)
     new, ends = handover.commit(tx, old, new) if handover and old else (new, offsets(new.id))
+    if source.name.startswith(DRAFT) and source.swap.continues:
+        record_removal(tx, new.id, 0)  # no earlier state of this topic had lower offsets
     if new.numbered_by == new.id:
         issued_s = succession.last_epoch_s(old, offsets(old.id)) if old else 0
         new, ends = succession.begin(tx, new, ends, was_draft=source.name.startswith(DRAFT), issued_s=issued_s)
@@ -486,7 +512,7 @@ def _take_name(
 
 def _counting_on(tx: Statements, old: TopicRow, new: TopicRow, added: tuple[int, int] | None) -> TopicRow:
     """Continues the table's counts of pushed records and bytes. With None, all of the new topic counts as `added`."""
-    own = continuations.pushed_totals(tx, new) if added else (0, 0)
+    own = continuations.pushed_totals(tx, new) if added else (sum(first_starts(new)), 0)
     parts = old.swap.pushed_before or (0, 0), continuations.pushed_totals(tx, old), added or (0, 0), own
     before = [earlier + last + more - counted for earlier, last, more, counted in zip(*parts, strict=True)]
     return replace(new, config=new.config | {SWAP: new.swap._replace(pushed_before=before).stored()})

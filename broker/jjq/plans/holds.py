@@ -1,0 +1,38 @@
+"""Keeps the topic that a long load started from, while loads of other rows replace it.
+
+Maintenance keeps a replaced topic for the drafts that were created from it. A load without a draft creates an empty one.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+
+import pyarrow as pa
+
+from jjq.errors import Forbidden, InvalidArgument, JjqError, TopicDeleted, TopicInUse
+from jjq.history.continuation import CORRECT
+from jjq.plans.target import WriteStore
+
+# The engine stores the mode HOLD for a draft with this schema, so that retention does not wait for it.
+# An older broker takes it for a correction's draft.
+HOLD, HOLD_SCHEMA = "hold", pa.schema({"held_for_a_load": pa.bool_()})
+
+
+def hold(store: WriteStore, name: str) -> str | None:
+    """Returns the name of the draft, or None if the writer may only append."""
+    with contextlib.suppress(Forbidden, TopicInUse, TopicDeleted, InvalidArgument):  # the last for an ephemeral topic
+        if store.backend.features().marks:
+            return store.draft_topic(name, mode=CORRECT, partitions=1, schema=HOLD_SCHEMA).name
+    return None
+
+
+@contextlib.contextmanager
+def holding(store: WriteStore, name: str) -> Iterator[None]:
+    draft = hold(store, name)
+    try:
+        yield
+    finally:
+        if draft is not None:
+            with contextlib.suppress(JjqError):  # maintenance removes an abandoned draft
+                store.delete_topic(draft)

@@ -11,7 +11,7 @@ import threading
 import time
 import uuid
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any, TypeVar
 
 import pyarrow as pa
@@ -35,6 +35,7 @@ from jjq.client.address import (
 from jjq.client.alignment import READ_OPTIONS
 from jjq.client.brokers import Brokers, Link, leak
 from jjq.client.consumer_streams import ConsumerStreams
+from jjq.client.greenlets import blocking, has_greenlets
 from jjq.errors import BrokerUnavailable, InvalidArgument, JjqError, StoreClosed, StoreError, TooManyRequests
 
 StateCallback = Callable[[str], object]
@@ -473,29 +474,46 @@ def put_stream(
     descriptor: flight.FlightDescriptor,
     schema: pa.Schema,
     options: flight.FlightCallOptions,
-    send: Callable[[flight.FlightStreamWriter], object],
+    pieces: Iterable[pa.RecordBatch | pa.Buffer],
 ) -> pa.Buffer:
-    """Opens a DoPut stream, lets `send` write to it, and returns the broker's single reply."""
+    """Opens a DoPut stream, writes batches or metadata to it, and returns the broker's single reply."""
     streams: list[tuple[flight.FlightStreamWriter, flight.FlightMetadataReader]] = []
-    try:
-        # Open and store the stream in one C call, so that an interrupt cannot lose it.
-        streams.extend(map(client.do_put, (descriptor,), (schema,), (options,)))
-        writer, reader = streams[0]
-        send(writer)
-        writer.done_writing()
-        reply = reader.read()
-    except (flight.FlightError, pa.ArrowException, OSError):
-        for writer, _ in streams:
-            writer.close()  # raises the broker's error, if there is one
-        raise
-    except BaseException:
-        # The source failed or was interrupted. An unclosed stream would keep the broker waiting as long as the
-        # exception lives, and make Arrow print a warning.
+    is_calling = False
+
+    def close() -> None:
         with contextlib.suppress(flight.FlightError, pa.ArrowException, OSError):
             for writer, _ in streams:
                 writer.close()
+
+    def attempt(method: Callable[..., Any], *arguments: Any) -> Any:
+        try:
+            return method(*arguments)
+        except (flight.FlightError, pa.ArrowException, OSError):
+            for writer, _ in streams:
+                writer.close()  # raises the broker's error, if there is one
+            raise
+
+    def call(*method_and_arguments: Any) -> Any:
+        nonlocal is_calling
+        is_calling = True
+        result, is_calling = blocking(attempt, *method_and_arguments, cleanup=close), False
+        return result
+
+    try:
+        # Open and store the stream in one C call, so that an interrupt cannot lose it.
+        call(streams.extend, map(client.do_put, (descriptor,), (schema,), (options,)))
+        writer, reader = streams[0]
+        for piece in pieces:
+            call(writer.write_metadata if isinstance(piece, pa.Buffer) else writer.write_batch, piece)
+        call(writer.done_writing)
+        reply = call(reader.read)
+    except BaseException:
+        # An unclosed stream would keep the broker waiting as long as the exception lives, and make Arrow print a
+        # warning. A greenlet's call may still be running, and closes the stream when it ends.
+        if not (is_calling and has_greenlets()):
+            blocking(close)
         raise
-    writer.close()
+    blocking(writer.close)
     if reply is None:
         raise flight.FlightUnavailableError("the broker ended the stream")
     return reply

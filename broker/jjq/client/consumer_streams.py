@@ -42,7 +42,8 @@ class _Stream:
             _watchdog.add(self)
             options = flight.FlightCallOptions(timeout=_LIFE_S, headers=headers)
             # Open and store the stream in one C call, so that an interrupt cannot lose it.
-            self._call.extend(map(self._carrier.do_exchange, (flight.FlightDescriptor.for_command(b""),), (options,)))
+            opening = map(self._carrier.do_exchange, (flight.FlightDescriptor.for_command(b""),), (options,))
+            blocking(self._call.extend, opening, cleanup=self.close)
         writer, reader = self._call[0]
 
         def ask() -> bytes:

@@ -12,13 +12,17 @@ Result = TypeVar("Result")
 _MAX_THREADS = 10_000  # they start on demand; no call may queue behind those that wait for records
 
 
+def has_greenlets() -> bool:
+    monkey = sys.modules.get("gevent.monkey")
+    return monkey is not None and bool(monkey.is_module_patched("threading"))
+
+
 def blocking(call: Callable[..., Result], *arguments: Any, cleanup: Callable[[], object] = lambda: None) -> Result:
     """Makes the call, in a native thread if threads are greenlets. It must not use any lock or event of Python.
 
     After any exception, `cleanup` runs under the same rule once the call has ended. A greenlet does not wait for that.
     """
-    monkey = sys.modules.get("gevent.monkey")
-    if monkey is None or not monkey.is_module_patched("threading"):
+    if not has_greenlets():
         try:
             return call(*arguments)
         except BaseException:

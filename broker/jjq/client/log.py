@@ -35,8 +35,11 @@ class _Stream:
         self.client, self.key = client, key
         self._carrier = client.push_carrier(self, connection.hello_options)
         descriptor = flight.FlightDescriptor.for_command(command)
-        self._writer, self._reader = self._carrier.do_put(descriptor, schema, connection.options())
+        blocking(self._open, descriptor, schema, connection.options(), cleanup=self.close)
         self.used_at = 0.0
+
+    def _open(self, *arguments: Any) -> None:
+        self._writer, self._reader = self._carrier.do_put(*arguments)
 
     def send(self, batch: pa.RecordBatch | None, about: bytes) -> dict[str, Any]:
         """Sends one append and returns the reply. Any exception ends the stream, even an interrupt; see `put_stream`."""
@@ -60,7 +63,8 @@ class _Stream:
     def close(self) -> None:
         """Waits for the broker."""
         with contextlib.suppress(flight.FlightError, pa.ArrowException, OSError):
-            self._writer.close()
+            if hasattr(self, "_writer"):
+                self._writer.close()
         self._carrier.push_calls.discard(self)
         self._carrier.consumer_calls.discard(self)
 

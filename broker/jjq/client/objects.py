@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import functools
 import hashlib
 import tempfile
+from collections.abc import Iterator
 from typing import IO, Any
 
 import pyarrow as pa
@@ -14,6 +14,7 @@ from jjq import wire
 from jjq.access import objects
 from jjq.client.brokers import Link
 from jjq.client.connection import put_stream
+from jjq.client.reading import next_batch
 from jjq.client.session import Session
 from jjq.columns.schema import RAW
 from jjq.errors import BrokerUnavailable, DamagedSegment
@@ -40,20 +41,19 @@ def push(session: Session, source: objects.Source, about: dict[str, Any]) -> Pos
                     )
                 stream.seek(begin)
             command = wire.encode({"object": about | number.fields(client, repeated)})
-            send = functools.partial(_send, stream, piece_bytes)
             descriptor = flight.FlightDescriptor.for_command(command)
-            return wire.decode(put_stream(client, descriptor, RAW, connection.options(), send))
+            return wire.decode(put_stream(client, descriptor, RAW, connection.options(), _pieces(stream, piece_bytes)))
 
         return Position(*connection.persist(act, safe=False, repeatable=False))
 
 
-def _send(stream: IO[bytes], most: int, writer: flight.FlightStreamWriter) -> None:
+def _pieces(stream: IO[bytes], most: int) -> Iterator[pa.Buffer]:
     check, size = hashlib.sha256(), 0
     while piece := objects.read_source(stream, most):
         check.update(piece)
         size += len(piece)
-        writer.write_metadata(pa.py_buffer(b"\0" + piece))
-    writer.write_metadata(pa.py_buffer(wire.encode({"sha256": check.hexdigest(), "bytes": size})))
+        yield pa.py_buffer(b"\0" + piece)
+    yield pa.py_buffer(wire.encode({"sha256": check.hexdigest(), "bytes": size}))
 
 
 def fetch(session: Session, digest: str) -> IO[bytes]:
@@ -66,8 +66,9 @@ def fetch(session: Session, digest: str) -> IO[bytes]:
         found.seek(0)
         found.truncate()
         check = hashlib.sha256()
-        for chunk in client.do_get(ticket, session.connection.options()):
-            for value in chunk.data.column(0):
+        stream = client.do_get(ticket, session.connection.options())
+        while (batch := next_batch(stream)) is not None:
+            for value in batch.column(0):
                 check.update(value.as_buffer())
                 found.write(value.as_buffer())
         return check.hexdigest()

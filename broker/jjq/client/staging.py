@@ -95,15 +95,11 @@ class RemoteStage(Stage):
         pieces = [piece for batch in table.to_batches() for piece in _pieces(batch, most)]
         self._begun = True
 
-        def send(writer: flight.FlightStreamWriter) -> None:
-            for piece in pieces:
-                writer.write_batch(tight(piece))
-
         def act(client: Link, repeated: bool) -> None:
             self._may_be_partial |= repeated or len(pieces) > 1
             write = about | {"session": client.session, "handle": self._handle, "number": self._writes}
             descriptor = flight.FlightDescriptor.for_command(wire.encode({"stage": write}))
-            put_stream(client, descriptor, table.schema, connection.options(), send)
+            put_stream(client, descriptor, table.schema, connection.options(), map(tight, pieces))
 
         connection.persist(act, safe=False, repeatable=False)
         self._writes += 1

@@ -64,7 +64,9 @@ class ServerSettings(ProtocolSettings):
         2000, "Limit on the connections of each port; for Flight, on clients and upload streams"
     )
     max_subscriptions: int = setting(2000, "Limit on streaming clients across all ports")
-    shared_core: bool = setting(True, "Keep the threads of small Flight requests on one core while there are many")
+    shared_core: bool = setting(
+        True, "Keep the threads of small Flight and Kafka requests on one core while there are many"
+    )
     buffer_bytes: int = setting(4 << 20, "Output queued per HTTP or NSQ connection before it is closed")
     token_records_per_s: int | None = setting(None, "Default push rate limit per token, in records")
     token_bytes_per_s: int | None = setting(None, "Default push rate limit per token, in bytes")

@@ -27,6 +27,7 @@ class Work(enum.Enum):
 
     READ = enum.auto()
     WRITE = enum.auto()
+    SHARED_WRITE = enum.auto()  # these threads may be confined to one core
     LARGE_WRITE = enum.auto()
     OTHER = enum.auto()
 

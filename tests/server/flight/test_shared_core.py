@@ -8,7 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from jjq.server.flight import shared_core
+from jjq.server import shared_core
 from jjq.system import syncs
 from tests.support.flight import until
 
@@ -63,7 +63,7 @@ def test_a_member_is_confined_while_the_broker_is_busy_and_its_new_threads_are_n
 
 FILTERED = """
 import ctypes, os, struct, sys, threading
-from jjq.server.flight import shared_core
+from jjq.server import shared_core
 
 # A seccomp program that kills the process for one system call, as systemd's SystemCallFilter does.
 steps = [(0x20, 0, 0, 0), (0x15, 1, 0, int(sys.argv[1])), (0x06, 0, 0, 0x7FFF0000), (0x06, 0, 0, 0x80000000)]

@@ -23,18 +23,20 @@ PARTITIONS = 3
 # The broker kills itself after a few appends, before it replies. It has then stored batches that the clients resend.
 PROGRAM = """
 import itertools, os, runpy, signal, sys
-from jjq.server.kafka.produce import ProduceGroup
+from jjq.server.kafka import produce
+from jjq.server.kafka.session import Session
 
-checked, lethal, write, count = sys.argv.pop(1) == "True", int(sys.argv.pop(1)), ProduceGroup.write, itertools.count(1)
+checked, lethal, write, count = sys.argv.pop(1) == "True", int(sys.argv.pop(1)), Session._produce, itertools.count(1)
+if not checked:
+    produce.sequence_of = lambda _: None
 
-def write_and_die(self, **options):
-    for each in () if checked else self._writes:
-        each.request.sequenced = None
-    write(self, **options)
+async def write_and_die(*arguments):
+    replies = await write(*arguments)
     if next(count) == lethal:
         os.kill(os.getpid(), signal.SIGKILL)
+    return replies
 
-ProduceGroup.write = write_and_die
+Session._produce = write_and_die
 runpy.run_module("jjq", run_name="__main__")
 """
 

@@ -21,13 +21,13 @@ from jjq.model import StagedFile, TopicRow, check_named, is_hidden
 from jjq.server.auth.guard import NEEDS, Caller, Guard
 from jjq.server.counters import Requests, Slots
 from jjq.server.flight.sessions import SILENCE_S, Session, Sessions, trim
-from jjq.server.flight.shared_core import SharedCore
 from jjq.server.operations.internals import cluster_of, store_time_us
 from jjq.server.operations.pipes import visible_pipes
 from jjq.server.operations.reports import hide_location
 from jjq.server.operations.rights import check_former_name
 from jjq.server.operations.topics import RecentHandles
 from jjq.server.settings import ServerSettings
+from jjq.server.shared_core import SharedCore
 from jjq.store import Store
 
 _STAGED = 100_000

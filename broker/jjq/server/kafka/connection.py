@@ -138,7 +138,7 @@ class Connection(asyncio.Protocol):
             if session.responses.size and not self._unsent():
                 session.responses.settle()
             if not frames:
-                self._take_frames(session, frames)
+                self.take_frames(session, frames)
             if frames and self._ended and session.may_wait(frames[0]):
                 return
             if frames and self._writable:
@@ -204,11 +204,11 @@ class Connection(asyncio.Protocol):
         # An oversized frame is refused again after the running request has been answered.
         with contextlib.suppress(ProtocolError, TimeoutError):
             async with asyncio.timeout(_ARRIVAL_S):
-                self._take_frames(session, frames)
+                self.take_frames(session, frames)
                 while not frames and not self._ended:
                     self._changed.clear()
                     await self._changed.wait()
-                    self._take_frames(session, frames)
+                    self.take_frames(session, frames)
 
     def _unsent(self) -> int:
         """TLS passes a whole response to the socket's transport, without calling `pause_writing`."""
@@ -225,7 +225,7 @@ class Connection(asyncio.Protocol):
         if not self._ended:
             self.transport.resume_reading()
 
-    def _take_frames(self, session: Session, frames: deque[bytes]) -> None:
+    def take_frames(self, session: Session, frames: deque[bytes]) -> None:
         """Move complete frames out of the input. Before authentication, each frame can change the limit of the next."""
         start, self._wanted = 0, 0
         with memoryview(self._input) as data:

@@ -6,6 +6,7 @@ Most of the cost is per batch, so a partition's small batches are also decoded t
 from __future__ import annotations
 
 import functools
+import itertools
 import math
 import secrets
 from collections import deque
@@ -121,8 +122,13 @@ class ProduceGroup:
         return len(self.replies) < REMEMBERED and self._has_room and not self._has_begun
 
     @property
-    def needs_sync(self) -> bool:
-        return not self._client.state.is_local or any(write.topic.config.sync == "always" for write in self._writes)
+    def topics(self) -> set[Topic]:
+        return {write.topic for write in self._writes}
+
+    @property
+    def is_small(self) -> bool:
+        """Whether the shared writer may append it."""
+        return self._transaction is None and self._bytes <= LARGE_WRITE_BYTES
 
     @property
     def _has_room(self) -> bool:
@@ -287,18 +293,35 @@ class ProduceGroup:
             self._has_begun = True
         if self._transaction is not None and self._writes:
             self._hold(self._transaction, may_block)
-        by_topic: dict[str, list[_Write]] = {}
-        for write in self._writes:
-            if not write.is_answered:
-                by_topic.setdefault(write.topic.id, []).append(write)
+        by_topic = self._unanswered()
         # A shared store sends the first topic at once, and the concurrent others in one more round trip.
         is_concurrent = len(by_topic) > 2 and not self._client.state.is_local
         list((overlapped if is_concurrent else map)(lambda writes: self._append(writes, may_block), by_topic.values()))
 
+    async def write_shared(self) -> bool:
+        """Continue a `write` after WouldBlock, in the shared writer. Returns False if it needs a thread of its own."""
+        writer, groups = self._client.state.writer, self._unanswered().values()
+        is_corrected = len({writes[0].topic.name for writes in groups}) < len(groups)  # two rounds would have no order
+        if is_corrected or not self._has_begun:
+            return False
+        for running in [writer.submit(writes[0].topic, self._requests(writes)) for writes in groups]:
+            await running
+        for write in itertools.chain(*groups):
+            error = write.request.error
+            self._answer(write, _error_of(write.request, error and self._failure(write.topic, error)))
+        return True
+
+    def _unanswered(self) -> dict[str, list[_Write]]:
+        by_topic: dict[str, list[_Write]] = {}
+        for write in self._writes:
+            if not write.is_answered:
+                by_topic.setdefault(write.topic.id, []).append(write)
+        return by_topic
+
     def _mark(self) -> None:
         """An acknowledgement has an offset, from which a reader may start later."""
         if self.hold_s < math.inf:
-            keep_offsets(self._client.state.store, {write.topic for write in self._writes})
+            keep_offsets(self._client.state.store, self.topics)
 
     def refuse(self, error: KafkaError) -> None:
         """Answer the requests without writing."""
@@ -313,31 +336,41 @@ class ProduceGroup:
         for write, refusal in zip(self._writes, holding.hold(self._client, transaction, writes), strict=True):
             self._answer(write, refusal)
 
-    def _append(self, writes: Sequence[_Write], may_block: bool) -> None:
-        """Append to one topic, and fill in the replies.
+    def _requests(self, writes: Sequence[_Write]) -> list[tuple[int, Append]]:
+        """The unwritten requests, with their partitions.
 
         A producer that the partition does not know may have been forgotten, or its first batch may still be on the way
         to another broker. Clients retry in order, so it may begin at a later batch once it has sent that batch again.
         """
-        client, topic, failure = self._client, writes[0].topic, None
         for write in writes:
-            if (failed := client.failed_batches.get(write.key)) and write.request.sequenced == failed.first:
+            if (failed := self._client.failed_batches.get(write.key)) and write.request.sequenced == failed.first:
                 write.request.sequenced = failed.first._replace(resumes=True)
-        requests = [(each.partition, each.request) for each in writes if each.request.offset < 0]
+        return [(each.partition, each.request) for each in writes if each.request.offset < 0]
+
+    def _append(self, writes: Sequence[_Write], may_block: bool) -> None:
+        """Append to one topic, and fill in the replies."""
+        client, topic, failure = self._client, writes[0].topic, None
+        if not may_block and (topic.config.sync == "always" or topic.config.ephemeral):  # the latter is also trimmed
+            raise WouldBlock
+        requests = self._requests(writes)
         try:
             if may_block:
                 internals(client.state.store).append(topic, requests)
-            elif topic.config.ephemeral:  # its appends also trim it
-                raise WouldBlock
             else:
                 without_blocking(internals(client.state.store).append, topic, requests)
         except JjqError as error:
-            client.state.forget_topic(topic.name)
-            failure = client.translate(error, Code.INVALID_RECORD)
-            if failure.code == Code.CORRUPT_MESSAGE:  # the partition is damaged, not the batch
-                failure.code = Code.KAFKA_STORAGE_ERROR
+            failure = self._failure(topic, error)
         for write in writes:
             self._answer(write, _error_of(write.request, failure))
+
+    def _failure(self, topic: Topic, error: BaseException) -> KafkaError:
+        if not isinstance(error, JjqError):
+            raise error
+        self._client.state.forget_topic(topic.name)
+        failure = self._client.translate(error, Code.INVALID_RECORD)
+        if failure.code == Code.CORRUPT_MESSAGE:  # the partition is damaged, not the batch
+            failure.code = Code.KAFKA_STORAGE_ERROR
+        return failure
 
     def _answer(self, write: _Write, refusal: KafkaError | None) -> None:
         write.is_answered = True

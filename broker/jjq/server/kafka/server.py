@@ -20,6 +20,7 @@ from jjq.server.kafka.session import Handler, Session, handlers
 from jjq.server.kafka.state import Client, Node, State, log
 from jjq.server.protocols import ProtocolServer
 from jjq.server.settings import ServerSettings
+from jjq.server.shared_core import SharedCore
 from jjq.server.tcp import TcpServer
 from jjq.store import Store
 
@@ -39,15 +40,19 @@ class KafkaServer(TcpServer[Connection, Session]):
         self._store, self._guard = store, guard
         self.requests = Requests()
         self._stopped = threading.Event()
+        self._core = SharedCore()
 
     def start(self) -> int:
         port = super().start()
+        if self._settings.shared_core and not self._settings.flight:  # otherwise Flight's serves the whole process
+            self._core.start()
         if (age_us := parse_duration(self._settings.group_retention, "group_retention")) is not None:
             start_expiry(self._store, age_us, self._stopped)
         return port
 
     def stop(self, grace: float) -> None:
         self._stopped.set()
+        self._core.stop()
         super().stop(grace)
         if "_shared" in vars(self):
             self._shared[0].close()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import inspect
 import time
 from collections import deque
@@ -30,7 +31,7 @@ _MECHANISM = "PLAIN"
 _HANDSHAKE_BYTES = 64 << 10  # the largest frame before authentication
 _CONTROL_BYTES = 8 << 20  # the largest frame without records
 _INLINE_BYTES = 16 << 10  # larger frames are decoded in a thread
-_LOOP_BYTES = 8 << 10  # of produce requests that the event loop decodes
+_LOOP_BYTES = 64 << 10  # of produce requests that the event loop decodes
 
 
 class Input(Protocol):
@@ -43,6 +44,9 @@ class Input(Protocol):
     @property
     def is_open(self) -> bool:
         """False if the client has left, or if that could have gone unnoticed."""
+
+    def take_frames(self, session: Session, frames: deque[bytes]) -> None:
+        """Move complete requests to the empty `frames`. Raises ProtocolError, again and again, for an oversized one."""
 
     async def take_arrived(self, session: Session, frames: deque[bytes]) -> None:
         """Move complete requests to the empty `frames`, after a brief wait if there are none."""
@@ -93,7 +97,6 @@ class Session:
         self._open = False  # the broker had no tokens when the client connected
         self._is_patient = False  # the client retries the requests of a transaction itself
         self._last_group = 0  # its number of produce requests
-        self._syncs = True  # the last group did, so the next is not tried on the event loop
         self.throttle, self.responses = Throttle(client), client.responses
         self.is_throttled = False  # it has written nothing of the running request, which can be abandoned
         self.established = False  # the client has authenticated, or need not
@@ -183,13 +186,41 @@ class Session:
         self.established = True
 
     async def _produce(self, frames: deque[bytes], source: Input) -> list[tuple[Request, Reply]]:
-        """Requests that arrive while a group is decoded join it.
+        self._check_established()
+        batch, state = produce.ProduceGroup(self._client, self._memory), self._client.state
+        is_small = state.is_local and _read_small(batch, frames)
+        if is_small:
+            await state.writer.await_turn(batch.topics)
+            if source.has_input and not frames:
+                with contextlib.suppress(ProtocolError):
+                    source.take_frames(self, frames)
+                is_small = _read_small(batch, frames)
+        limit = await (self._write_small(batch) if is_small else self._read_and_write(batch, frames, source))
+        self._last_group = len(batch.replies)
+        while limit is not None:
+            self.is_throttled = True
+            await self.throttle.wait(batch, limit)
+            self.is_throttled = False
+            limit = await asyncio.to_thread(self.throttle.write, batch)
+        return batch.replies
 
-        Otherwise a producer's five requests in flight stay divided between two groups, which doubles the syncs.
+    async def _write_small(self, batch: produce.ProduceGroup) -> TooManyRequests | None:
+        """A change of thread costs more than a small append that needs no sync, so the event loop tries first."""
+        with contextlib.suppress(WouldBlock):
+            return self.throttle.write(batch, may_block=False)
+        if not await batch.write_shared():
+            return await asyncio.to_thread(self.throttle.write, batch)
+        self.throttle.announce(batch)
+        return None
+
+    async def _read_and_write(
+        self, batch: produce.ProduceGroup, frames: deque[bytes], source: Input
+    ) -> TooManyRequests | None:
+        """Decode and write in the connection's own threads. Requests that arrive while a group is decoded join it.
+
+        Otherwise a producer's five requests in flight stay divided between two groups, which doubles the commits.
         A group waits briefly for a request that has begun to arrive, or if the previous group had more.
         """
-        self._check_established()
-        batch = produce.ProduceGroup(self._client, self._memory)
 
         def may_grow() -> bool:
             return batch.wants_more and not frames and (source.has_input or len(batch.replies) < self._last_group)
@@ -201,21 +232,9 @@ class Session:
                 return False, None
             return True, self.throttle.write(batch)
 
-        async def read_small() -> tuple[bool, TooManyRequests | None]:
-            """A change of thread costs more than a small append that needs no sync."""
-            try:
-                without_blocking(batch.read, frames)
-            except WouldBlock:
-                return await asyncio.to_thread(read)
-            try:
-                return True, self.throttle.write(batch, may_block=False)
-            except WouldBlock:
-                return False, None
-
         while True:
-            is_small = not (self._syncs or batch.replies) and sum(map(len, frames)) <= _LOOP_BYTES
             try:
-                is_submitted, limit = await (read_small() if is_small else asyncio.to_thread(read))
+                is_submitted, limit = await asyncio.to_thread(read)
             except produce.NoMemory:
                 await self._memory.admit_async()
                 continue
@@ -224,16 +243,10 @@ class Session:
             await source.take_arrived(self, frames)
             if not frames:
                 break
-        self._last_group, self._syncs = len(batch.replies), batch.needs_sync
-        if not is_submitted:
-            work.set(Work.LARGE_WRITE if batch.largest > LARGE_WRITE_BYTES else Work.WRITE)
-            limit = await asyncio.to_thread(self.throttle.write, batch)
-        while limit is not None:
-            self.is_throttled = True
-            await self.throttle.wait(batch, limit)
-            self.is_throttled = False
-            limit = await asyncio.to_thread(self.throttle.write, batch)
-        return batch.replies
+        if is_submitted:
+            return limit
+        work.set(Work.LARGE_WRITE if batch.largest > LARGE_WRITE_BYTES else Work.WRITE)
+        return await asyncio.to_thread(self.throttle.write, batch)
 
     def _is_acknowledged(self, request: Request, reply: Reply) -> bool:
         """With acks=0, closing the connection is the only way to report a failure."""
@@ -265,6 +278,17 @@ class Session:
             return {"error_code": Code.SASL_AUTHENTICATION_FAILED, "error_message": reason}
         self.established, self.failed = True, False
         return {"error_message": None}
+
+
+def _read_small(batch: produce.ProduceGroup, frames: deque[bytes]) -> bool:
+    """Decode on the event loop. Returns False if the group must be read and written in a thread."""
+    if sum(map(len, frames)) > _LOOP_BYTES:
+        return False
+    try:
+        without_blocking(batch.read, frames)
+    except (WouldBlock, produce.NoMemory):
+        return False
+    return batch.is_small
 
 
 def _api_versions(request: Request) -> Reply:

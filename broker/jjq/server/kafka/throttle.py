@@ -43,12 +43,16 @@ class Throttle:
                 batch.write(may_block=may_block)
             except TooManyRequests as error:
                 return error
+        self.announce(batch)
+        return None
+
+    def announce(self, batch: ProduceGroup) -> None:
+        """Tell the client if its token is over its rate."""
         try:
             self._client.caller.spend(0, 0)
         except TooManyRequests as error:  # most clients then pause by themselves
             for _, reply in batch.replies:
                 reply["throttle_time_ms"] = math.ceil(min(error.retry_after, batch.hold_s) * 1000)
-        return None
 
     async def wait(self, batch: ProduceGroup, limit: TooManyRequests) -> None:
         if batch.hold_s == math.inf:  # with acks=0, nothing is resent

@@ -14,12 +14,14 @@ import subprocess
 import sys
 import threading
 import time
+from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 
 from jjq.system import syncs
 
 _MIN_STREAMS = 8
+_MIN_BATCHES = 200  # small ones from Kafka's producers, in one tick
 _MIN_LOAD = 0.2  # in cores
 _TICK_S = 1.0
 _HELPERS = ("jjq-dealer", "jjq-wake")  # the engine's threads that take part in each delivery
@@ -30,6 +32,12 @@ ctypes.CDLL(None).prctl(4, 0, 0, 0, 0)
 os.sched_setscheduler(0, os.sched_getscheduler(0), os.sched_param(0))
 os.sched_setaffinity(0, os.sched_getaffinity(0))
 """
+_batches: Counter[int] = Counter()  # by thread, since the last tick
+
+
+def note_batches(count: int) -> None:
+    """Include the calling thread for one tick, because it works on small batches. Only one thread counts each batch."""
+    _batches[threading.get_native_id()] += count
 
 
 class SharedCore:
@@ -63,14 +71,17 @@ class SharedCore:
         while not is_stopped:
             is_stopped = self._stop.wait(_TICK_S)
             before, used = used, time.process_time()
-            is_busy = len(self._members) >= _MIN_STREAMS and used - before >= _MIN_LOAD * _TICK_S
+            batches = dict.copy(_batches)
+            _batches.clear()
+            writers = set(batches) if sum(batches.values()) >= _MIN_BATCHES else set()
+            is_busy = (bool(writers) or len(self._members) >= _MIN_STREAMS) and used - before >= _MIN_LOAD * _TICK_S
             if sys.platform == "linux" and (self._cores or (is_busy and _may_schedule())):
                 with contextlib.suppress(OSError):  # a sandbox may forbid it
                     if os.sched_getscheduler(0) != os.SCHED_OTHER:
                         return
-                    self._arrange(os.sched_getaffinity(0), is_busy and not is_stopped)
+                    self._arrange(os.sched_getaffinity(0), writers, is_busy and not is_stopped)
 
-    def _arrange(self, cores: set[int], is_busy: bool) -> None:
+    def _arrange(self, cores: set[int], writers: set[int], is_busy: bool) -> None:
         """Also frees the threads that a confined one has started, since they inherit its core."""
         # The kernel has just woken this thread on an idle core if there is one, so the choice follows the machine's load.
         core = int(Path("/proc/thread-self/stat").read_bytes().rpartition(b")")[2].split()[36])
@@ -81,7 +92,7 @@ class SharedCore:
         ):  # before the listing, which must include their new threads
             _place(member, cores, is_confined=False)
         for thread in map(int, os.listdir("/proc/self/task")):
-            is_confined = is_busy and (thread in self._members or thread in helpers)
+            is_confined = is_busy and (thread in self._members or thread in helpers or thread in writers)
             _place(thread, {core} if is_confined else cores, is_confined=is_confined)
         self._cores = cores if is_busy else set()
 

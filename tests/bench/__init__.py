@@ -30,6 +30,7 @@ MODULES = (
     "filters",
     "sql",
     "delta_rs",
+    "delta_export",
     "files",
     "decoding",
     "contention",

@@ -7,13 +7,14 @@ import uuid
 
 import pyarrow as pa
 import pytest
-from deltalake import write_deltalake
+from deltalake import DeltaTable, write_deltalake
 
 import jjq
-from jjq.store.delta import export
+from jjq.store.delta import export, partition_files
 from jjq.store.delta.digests import differing_values
+from tests.support.clouds import Relay
 from tests.support.delta import assert_equal, copied, exported, files_with, opened, unordered
-from tests.support.generated_rows import random_row, random_schema
+from tests.support.generated_rows import MOMENT, random_row, random_schema
 from tests.support.tables import pass_history
 
 
@@ -62,12 +63,34 @@ def test_partition_values_stay_text(store, lake, name):
     exported(store, lake, overwrite=True)
 
 
-def test_wider_types_and_new_fields_are_copied(store, lake):
+@pytest.mark.parametrize("partition_by", [None, "id"])
+def test_wider_types_and_new_fields_are_copied(store, lake, partition_by):
     topic = store.create_topic("t", schema={"id": "int32", "s": {"a": int}})
     topic.push({"id": 1, "s": {"a": 1}})
-    exported(store, lake)
-    topic.push_table(pa.table({"id": [1 << 40], "s": [{"a": 2, "b": "x"}]}), merge_schema=True)
+    exported(store, lake, partition_by=partition_by)
+    topic.push_table(pa.table({"id": [1 << 40], "s": [{"a": 2, "b": MOMENT.replace(tzinfo=None)}]}), merge_schema=True)
     assert exported(store, lake) == ("rewrite", 2)
+    assert "timestampNtz" in opened(lake).protocol().reader_features
+
+
+@pytest.mark.slow
+def test_large_write_is_one_commit_of_several_chunks(store, lake, monkeypatch):
+    monkeypatch.setattr(partition_files, "CHUNK_BYTES", 1)
+    topic = store.create_topic("t", schema={"id": int}, partitions=2)
+    for partition in (0, 1):
+        topic.push_table(pa.table({"id": [1, 2, None] * 200_000}), partition=partition)
+    assert store.export_delta("t", lake, partition_by="id").records == 1_200_000
+    assert len(opened(lake, 1).file_uris()) > 3
+    assert copied(lake, 1)["id"].value_counts().field("counts").to_pylist() == [400_000] * 3
+
+
+@pytest.mark.slow
+def test_trim_in_many_partitions_reaches_the_copy(store, lake):
+    topic = store.create_topic("t", schema={"id": int}, partitions=100, sync="none")
+    topic.push_table(pa.table({"id": range(1000)}), key="id")
+    exported(store, lake)
+    topic.trim(-1)
+    assert exported(store, lake) == ("rewrite", 0)
 
 
 @pytest.mark.parametrize("column", ["text", "_change_type"])
@@ -104,17 +127,27 @@ def test_compacted_topic_has_its_base_and_later_records(store, lake):
     assert sorted(copied(lake)["value"].to_pylist()) == [b"last", b"new", b"other"]
 
 
-def test_trim_past_the_position_leaves_only_the_remaining_rows(store, topic, lake):
-    exported(store, lake)
+@pytest.mark.parametrize("partition_by", [None, "id"])
+def test_trim_past_the_position_leaves_only_the_remaining_rows(store, topic, lake, partition_by):
+    exported(store, lake, partition_by=partition_by)
     topic.push_many([{"id": n} for n in range(5)])
     topic.trim(4)
     assert exported(store, lake) == ("rewrite", 3)
 
 
-def test_competing_run_repeats_no_row(store, topic, lake):
-    exported(store, lake)
+@pytest.mark.parametrize("partition_by", [None, "id"])
+def test_competing_run_repeats_no_row(store, topic, lake, partition_by):
+    exported(store, lake, partition_by=partition_by)
     topic.push({"id": 3})
     assert exported(store, lake, progress=once(lambda: store.export_delta("t", lake))) == ("none", 0)
+
+
+def test_commit_while_a_run_opens_the_table_is_not_foreign(store, topic, lake, monkeypatch):
+    exported(store, lake)
+    topic.push({"id": 3})
+    compete, history = once(lambda: store.export_delta("t", lake)), DeltaTable.history
+    monkeypatch.setattr(DeltaTable, "history", lambda table: (compete(), history(table))[1])
+    assert exported(store, lake) == ("none", 0)
 
 
 def test_correction_during_a_run_is_not_blocked(store, topic, lake):
@@ -143,6 +176,32 @@ def test_redacted_value_leaves_every_file(store, topic, lake, partition_by):
     exported(store, lake, grace_hours=0)
     assert files_with(lake, "secret") == []
     assert opened(lake).version() == store.export_delta("t", lake).version
+
+
+def test_partition_value_leaves_the_log_after_a_foreign_vacuum(store, topic, lake):
+    exported(store, lake, partition_by="text")
+    store.delete_rows("t", "id = 1")
+    exported(store, lake)
+    opened(lake).vacuum(0, dry_run=False, enforce_retention_duration=False)
+    exported(store, lake, grace_hours=0)
+    assert files_with(lake / "_delta_log", "secret") == []
+
+
+@pytest.mark.slow
+def test_redaction_during_a_run_reaches_the_copy(store, topic, lake):
+    exported(store, lake, progress=once(lambda: store.redact("t", "id = 1")))
+
+
+def test_retention_in_a_keyed_topic_needs_skip(store, lake):
+    topic = store.create_topic("t", schema={"id": int}, key="id", segment_rows=1, retention_segments=1)
+    for number in range(4):
+        topic.push({"id": number})
+    exported(store, lake)
+    store.maintain()
+    with pytest.raises(jjq.DataLoss):
+        store.export_delta("t", lake)
+    store.export_delta("t", lake, on_data_loss="skip")
+    assert unordered(copied(lake).select(["id"])) == unordered(topic.table(on_data_loss="skip"))
 
 
 def test_vacuum_removes_only_old_files_of_failed_runs(store, topic, lake):
@@ -254,8 +313,9 @@ def test_follower_rests_after_a_rewrite_and_outlasts_an_outage(store, topic, lak
 
 @pytest.mark.slow
 @pytest.mark.parametrize("server", ["minio", pytest.param("azurite", marks=pytest.mark.exhaustive)])
-def test_export_to_a_bucket(store, topic, request, server):
+def test_export_to_a_bucket(store, topic, request, monkeypatch, server):
     bucket = request.getfixturevalue(server).new_bucket()
+    monkeypatch.setenv("AZURITE_BLOB_STORAGE_URL", f"http://127.0.0.1:{bucket.port}")
     exported(store, bucket.url, partition_by="text", grace_hours=0)
     topic.push({"id": 3, "text": "a b/%41"})
     exported(store, bucket.url)
@@ -264,3 +324,22 @@ def test_export_to_a_bucket(store, topic, request, server):
     assert {key.partition("/")[0] for key in bucket.sizes()} == {"_delta_log", "text=public"}
     topic.push({"id": 4})
     assert exported(store, bucket.url, progress=once(lambda: store.export_delta("t", bucket.url))) == ("none", 0)
+
+
+@pytest.mark.slow
+def test_follower_makes_few_requests_and_outlasts_a_refusal(store, topic, bucket):
+    with Relay(bucket.port) as relay:
+        runs = store.follow_delta("t", bucket.through(relay.port).url, interval_s=0)
+        next(runs)
+        relay.requests.clear()
+        assert (next(runs).action, relay.requests) == ("none", [])
+        topic.push({"id": 3})
+        assert next(runs).records == 1
+        assert [request.method for request in relay.requests if "part-" in request.path] == ["PUT"]
+        assert len(relay.requests) <= 30
+
+        refusals = [(403, {}, b"")]
+        relay.intercept = lambda request: refusals.pop() if refusals and request.method == "PUT" else None
+        topic.push({"id": 4})
+        assert (next(runs).records, refusals) == (1, [])
+    assert_equal(store, bucket.url)

@@ -28,7 +28,7 @@ from jjq.store.delta import maintenance
 from jjq.store.delta.digests import differing_values
 from jjq.store.delta.location import Location
 from jjq.store.delta.position import Position
-from jjq.store.delta.source import Batches, Source, one_of, position_of
+from jjq.store.delta.source import Batches, Source, position_of
 from jjq.store.delta.table import Table, settings
 
 _log = logging.getLogger("jjq.topic")
@@ -178,7 +178,9 @@ class Exporter:
 
     def _append(self, table: Table, source: Source) -> None:
         total = sum(source.position.ends) - sum(table.position.ends)
-        self._write(table, source, source.position, source.added_since(table.position), total, mode="append")
+        self._write(table, source, source.position, source.added_since(table.position), total, ())
+        if self._action == "none":
+            self._action = "append"
 
     def _expire(self, table: Table, source: Source) -> None:
         saved, now = table.position, source.position
@@ -188,7 +190,8 @@ class Exporter:
             self._replace(table, source, after, differing_values(column, copied, source.rows(after, columns=[column])))
         else:
             expired = [f"_partition = {p} AND _offset < {start}" for p, start in now.expired_since(saved).items()]
-            self._write(table, source, after, (), 0, mode="overwrite", predicate=_any_of(expired))
+            table.write(after, source.schema, (), mode="overwrite", predicate=_any_of(expired))
+            self._action = "rewrite"
 
     def _reconcile(self, table: Table, source: Source) -> None:
         if (column := source.partition_by) is None:
@@ -199,31 +202,32 @@ class Exporter:
         self._replace(table, source, source.position, differing_values(column, copied, current))
 
     def _replace(self, table: Table, source: Source, at: Position, values: Collection[Any]) -> None:
-        if values:
-            where = one_of(source.partition_by or "", values)
-            self._write(table, source, at, source.rows(at, values=values), _size(at), mode="overwrite", predicate=where)
-        else:
-            self._write(table, source, at, (), 0, mode="append")
+        self._write(table, source, at, source.rows(at, values=values) if values else (), _size(at), values)
         self._action = "rewrite"
 
     def _rewrite(self, table: Table, source: Source) -> None:
-        at, columns = source.position, [source.partition_by] if source.partition_by else []
-        self._write(
-            table,
-            source,
-            at,
-            source.rows(at),
-            _size(at),
-            mode="overwrite",
-            schema_mode="overwrite",
-            partition_by=columns,
-        )
+        self._write(table, source, source.position, source.rows(source.position), _size(source.position), None)
+        self._action = "rewrite"
 
     def _write(
-        self, table: Table, source: Source, at: Position, rows: Iterable[pa.RecordBatch], total: int, **how: Any
+        self,
+        table: Table,
+        source: Source,
+        at: Position,
+        rows: Iterable[pa.RecordBatch],
+        total: int,
+        replaced: Collection[Any] | None,
     ) -> None:
-        self._records += table.write(at, source.schema, self._reported(rows, total, "writing"), **how)
-        self._action = "append" if how["mode"] == "append" and self._action != "rewrite" else "rewrite"
+        """`replaced` is as in `Table.write_partitions`."""
+        rows = self._reported(rows, total, "writing")
+        if source.partition_by:
+            self._records += table.write_partitions(at, source.schema, rows, source.partition_by, replaced)
+        elif replaced is None:
+            self._records += table.write(
+                at, source.schema, rows, mode="overwrite", schema_mode="overwrite", partition_by=[]
+            )
+        else:
+            self._records += table.write(at, source.schema, rows, mode="append")
 
     def _reported(self, batches: Iterable[pa.RecordBatch], total: int, step: str) -> Batches:
         done = 0

@@ -1,4 +1,4 @@
-"""Where a Delta table is: jjq's URLs as the options of `deltalake`, and the files that it does not manage."""
+"""Where a Delta table is: jjq's URLs as the options of `deltalake`, and direct access to its files."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from urllib.parse import parse_qsl, unquote, urlsplit
 
+import pyarrow as pa
 from deltalake.exceptions import CommitFailedError, DeltaError
 
 from jjq.base.checks import reject_tilde, short_repr
@@ -16,6 +17,7 @@ from jjq.loading.delta import check_path
 from jjq.storage.bucket import aws, object_url
 from jjq.storage.bucket.object_client import Client
 
+_EMULATOR = "AZURITE_BLOB_STORAGE_URL"
 _DELETERS = 16
 
 
@@ -53,12 +55,10 @@ class Location:
             if parts.port:  # an emulator, as account@host:port/container/path
                 scheme = "http" if given.pop("enable_tls", "") in ("false", "0") else "https"
                 account, _, host = parts.netloc.rpartition("@")
+                if os.getenv(_EMULATOR) != f"{scheme}://{host}":  # `deltalake` takes its address only from there
+                    raise InvalidArgument(f"for a Delta export to Azure's emulator, set {_EMULATOR}={scheme}://{host}")
                 self.uri = f"az:/{parts.path}"
-                self.options |= {
-                    "account_name": account,
-                    "endpoint": f"{scheme}://{host}/{account}",
-                    "allow_http": "true",
-                }
+                self.options |= {"account_name": account, "use_emulator": "true"}
             elif not parts.username:  # account.dfs.core.windows.net/container/path
                 container, _, path = parts.path[1:].partition("/")
                 self.uri = f"abfss://{container}@{parts.netloc}/{path}"
@@ -73,7 +73,7 @@ class Location:
         try:
             yield
         except Exception as error:
-            if not isinstance(error, (OSError, DeltaError)) and type(error) is not Exception:
+            if not isinstance(error, (OSError, DeltaError, pa.ArrowException)) and type(error) is not Exception:
                 raise
             cause = object_url.without_secrets(" ".join(str(error).split()))
             if isinstance(error, CommitFailedError) or "already exists" in cause:
@@ -85,6 +85,9 @@ class Location:
     def entries(self) -> set[str]:
         """The names at the top level."""
         return set(self._client.list(self._client.connect()))
+
+    def write(self, path: str, data: pa.Buffer) -> None:
+        self._client.write(f"{self._client.connect()}/{path}", [data])
 
     def delete(self, paths: Sequence[str]) -> None:
         root = self._client.connect()

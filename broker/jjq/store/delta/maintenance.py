@@ -6,7 +6,6 @@ import contextlib
 import re
 import time
 from collections import Counter
-from urllib.parse import unquote
 
 from deltalake.exceptions import CommitFailedError
 
@@ -16,19 +15,14 @@ from jjq.store.delta.table import KEEP_LOG, PARQUET, Table, settings
 # rewrites every file below its target.
 _TIERS = ((1 << 20, 10), (16 << 20, 20), (128 << 20, 30))
 _ORPHAN_HOURS = 1  # a younger file that the log does not name may belong to a write in progress
-_DATA_FILE = re.compile(r"(_change_data/)?([^/]+=[^/]*/)?part-\d+-[-0-9a-f]{36}[^/]*\.parquet(#\d+)?")
+_DATA_FILE = re.compile(r"(_change_data/)?([^/]+=[^/]*/)?part-\d+-[-0-9a-f]{36}[^/]*\.parquet(#\d+|\.new)?")
 
 
 def compact(table: Table) -> None:
-    column = table.partition_by
-    files = table.delta.get_add_actions(flatten=True)
-    if not files.num_rows:
-        return
-    sizes = files["size_bytes"].to_pylist()
-    values = files[f"partition.{column}"].to_pylist() if column else [None] * len(sizes)
+    column, files = table.partition_by, table.files()
     done: set[object] = set()
     for target, limit in reversed(_TIERS):
-        small = Counter(value for value, size in zip(values, sizes, strict=True) if size < target // 2)
+        small = Counter(value for _, size, value in files if size < target // 2)
         crowded = {value for value, count in small.items() if count >= limit} - done
         done |= crowded
         if not crowded:
@@ -49,14 +43,14 @@ def vacuum(table: Table) -> None:
         return set(delta.vacuum(hours, dry_run=True, enforce_retention_duration=False, full=full))
 
     unused = listed(grace, full=True)
-    replaced = unused and unused & listed(grace, full=False)
+    replaced = listed(grace, full=False)  # from the log, so also those that another engine has deleted
     orphans = unused - replaced
     if orphans and grace < _ORPHAN_HOURS:
         orphans &= listed(_ORPHAN_HOURS, full=True)
     orphans.update(table.location.unfinished(time.time() - 3600 * max(grace, _ORPHAN_HOURS)))
     orphans = set(filter(_DATA_FILE.fullmatch, orphans))
-    obsolete = sorted(replaced | orphans)
-    if _ends_a_partition(table, obsolete):
+    obsolete = sorted(replaced & unused | orphans)
+    if _ends_a_partition(table, replaced | orphans):
         _erase_log(table)
     elif orphans:
         table.configure(settings(grace), always=True)  # a slow run can then no longer commit these files
@@ -65,11 +59,9 @@ def vacuum(table: Table) -> None:
         delta.cleanup_metadata()
 
 
-def _ends_a_partition(table: Table, obsolete: list[str]) -> bool:
+def _ends_a_partition(table: Table, obsolete: set[str]) -> bool:
     folders = {path.partition("/")[0] for path in obsolete if "=" in path.partition("/")[0]}
-    if folders and (files := table.delta.get_add_actions()).num_rows:
-        folders -= {unquote(path).partition("/")[0] for path in files["path"].to_pylist()}
-    return bool(folders)
+    return bool(folders and folders - {path.partition("/")[0] for path, _, _ in table.files()})
 
 
 def _erase_log(table: Table) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import datetime as dt
 from collections.abc import Collection, Iterator, Sequence
 from typing import Any
 
@@ -18,11 +17,12 @@ from jjq.scans.change_feed import CHANGE_TYPE, INSERT
 from jjq.scans.latest import table_columns
 from jjq.scans.reading import open_scan
 from jjq.scans.scan import Scan
+from jjq.store.delta.partition_files import NULL_FOLDER
 from jjq.store.delta.position import Position
 
 Batches = Iterator[pa.RecordBatch]
-_MAX_VALUES = 10_000  # of the partition column in one write, which keeps a file open for each
-_READ_AS_NULL = ("", "__HIVE_DEFAULT_PARTITION__")
+_MAX_VALUES = 10_000  # of the partition column in one write, which creates a file for each
+_READ_AS_NULL = ("", NULL_FOLDER)
 
 
 def position_of(topic: Topic) -> Position:
@@ -45,17 +45,14 @@ def delta_type(kind: pa.DataType) -> pa.DataType:
     return kind
 
 
-def one_of(column: str, values: Collection[Any], *, for_topic: bool = False) -> str:
-    """A condition in the SQL of `deltalake`, or in that of `Topic.read`."""
-
+def _one_of(column: str, values: Collection[Any]) -> str:
     def literal(value: Any) -> str:
-        if not isinstance(value, str):
-            return f"'{value}'" if isinstance(value, dt.date) else str(value)
-        return "'" + (value.replace("\\", "\\\\").replace("'", "\\'") if for_topic else value.replace("'", "''")) + "'"
+        return (
+            str(value) if isinstance(value, int) else "'" + str(value).replace("\\", "\\\\").replace("'", "\\'") + "'"
+        )
 
-    quote = "`" if for_topic else '"'
-    name = quote + column.replace(quote, quote * 2) + quote
-    listed = ", ".join(sorted(literal(value) for value in values if value is not None))
+    name = f"`{column.replace('`', '``')}`"
+    listed = ", ".join(literal(value) for value in values if value is not None)
     return " OR ".join([f"{name} IN ({listed})"] * bool(listed) + [f"{name} IS NULL"] * (None in values))
 
 
@@ -95,7 +92,7 @@ class Source:
         """The table up to the ends of `at`, or its rows with these `values` in the partition column."""
         where, column = None, self.partition_by or ""
         if values is not None and (self.is_keyed or not self.has_base):  # a filtered read of records omits the base
-            where = one_of(column, values, for_topic=True)
+            where = _one_of(column, values)
         for batch in self._read("earliest", at, columns, where):
             yield (
                 batch if values is None else batch.filter(pc.is_in(batch[column], pa.array(values, batch[column].type)))

@@ -8,24 +8,43 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 import queue
 import threading
-from collections.abc import Iterable, Iterator, Mapping
+import time
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
+from urllib.parse import unquote
 
 import pyarrow as pa
-from deltalake import CommitProperties, DeltaTable, PostCommitHookProperties, Schema, WriterProperties, write_deltalake
+from deltalake import (
+    ColumnProperties,
+    CommitProperties,
+    DeltaTable,
+    PostCommitHookProperties,
+    Schema,
+    TableFeatures,
+    WriterProperties,
+    write_deltalake,
+)
 from deltalake.exceptions import TableNotFoundError
+from deltalake.transaction import RemoveAction
 
 from jjq.columns.schema import METADATA_TYPES
-from jjq.errors import InvalidArgument
+from jjq.errors import CommitConflict, InvalidArgument
 from jjq.loading.delta import GRACE_PROPERTY
 from jjq.store.delta.location import Location
+from jjq.store.delta.partition_files import write_files
 from jjq.store.delta.position import Position
 
-PARQUET = WriterProperties(compression="ZSTD", compression_level=1, max_row_group_size=1 << 18)
+PARQUET = WriterProperties(
+    compression="ZSTD",
+    compression_level=1,
+    max_row_group_size=1 << 18,
+    column_properties={"_offset": ColumnProperties(dictionary_enabled=False)},
+)
 KEEP_LOG = PostCommitHookProperties(cleanup_expired_logs=False)
 _POSITION = "jjq.position"
 _QUEUED_BATCHES = 2
@@ -57,17 +76,22 @@ class Table:
         self.location, self.delta = location, delta
         self.position, self.saved_at = Position(""), -1
         self.foreign_change: str | None = "the log has lost the export's last commit"
-        for commit in delta.history():
+        for version, commit in zip(itertools.count(delta.version(), -1), delta.history(), strict=False):
             if _POSITION in commit:
                 saved = json.loads(commit[_POSITION])
                 self.position = Position(**{name: saved[name] for name in Position._fields if name in saved})
                 self.saved_at = saved["version"]
-                # The history omits commits without a description, and then numbers the earlier ones wrongly.
-                self.foreign_change = None if self.saved_at == commit["version"] else "a commit has no description"
+                # The history omits commits without a description.
+                self.foreign_change = None if self.saved_at == version else "a commit has no description"
                 break
             if commit.get("operation") not in _KEEP_ROWS:
-                self.foreign_change = f"version {commit['version']} is {commit.get('operation')!r}"
+                self.foreign_change = f"version {version} is {commit.get('operation')!r}"
                 break
+        if self.foreign_change:  # the history is unreliable if another run commits or cleans the log meanwhile
+            loaded = delta.version()
+            delta.update_incremental()
+            if delta.version() != loaded:
+                raise CommitConflict(f"another writer is committing to {location.name}; run again")
 
     @classmethod
     def open(cls, location: Location) -> Table | None:
@@ -100,6 +124,7 @@ class Table:
             raise_if_key_not_exists=False,
             **_committing(Position(origin), 0),
         )
+        delta.load_as_version(0)  # a competing run may already have saved a later position
         return cls(location, delta)
 
     @property
@@ -163,9 +188,60 @@ class Table:
                 queued.put(InterruptedError())  # fails the write, unless it has all rows
         return count
 
+    def write_partitions(
+        self,
+        position: Position,
+        schema: pa.Schema,
+        batches: Iterable[pa.RecordBatch],
+        column: str,
+        replaced: Collection[Any] | None,
+    ) -> int:
+        """Like `write`. The rows replace those with the partition values `replaced`, or all rows and columns if that is None."""
+        added, count = write_files(self.location, column, batches)
+        delta, columns, removed = self.delta, self.delta.schema(), []
+        if replaced is None:
+            columns, features = Schema.from_arrow(schema), delta.protocol().reader_features or ()
+            if column != self.partition_by:  # a commit of files cannot change that
+                self.write(
+                    Position(position.origin),
+                    schema,
+                    (),
+                    mode="overwrite",
+                    schema_mode="overwrite",
+                    partition_by=column,
+                )
+            elif '"timestamp_ntz"' in columns.to_json() and "timestampNtz" not in features:
+                self._commit(self.position, delta.alter.add_feature, TableFeatures.TimestampWithoutTimezone, True)
+        elif replaced:
+            now_ms = int(time.time() * 1000)
+            removed = [
+                RemoveAction(
+                    path=path,
+                    data_change=True,
+                    deletion_timestamp=now_ms,
+                    size=size,
+                    partition_values={column: None if value is None else str(value)},
+                )
+                for path, size, value in self.files()
+                if value in replaced
+            ]
+        mode = "overwrite" if replaced is None else "append"
+        self._commit(position, delta.create_write_transaction, [*added, *removed], mode, columns, column)
+        return count
+
+    def files(self) -> list[tuple[str, int, Any]]:
+        """The path, size and partition value of each current file."""
+        if not (found := self.delta.get_add_actions(flatten=True)).num_rows:
+            return []
+        files, column = pa.table(found), self.partition_by
+        values = files[f"partition.{column}"].to_pylist() if column else [None] * len(files)
+        return list(zip(map(unquote, files["path"].to_pylist()), files["size_bytes"].to_pylist(), values, strict=True))
+
     def _commit(self, position: Position, operation: Any, *arguments: Any, **options: Any) -> None:
         version = self.delta.version() + 1
         operation(*arguments, **options, **_committing(position, version))
+        if self.delta.version() != version:  # a commit of files does not advance it
+            self.delta.load_as_version(version)
         self.position, self.saved_at = position, version
 
 

@@ -1,0 +1,65 @@
+"""Writes the Parquet files of a partitioned table in bounded memory, for `deltalake` to commit.
+
+`write_deltalake` keeps a buffered file open for every partition value until the end of a write.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import time
+import uuid
+from collections.abc import Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from urllib.parse import quote
+
+import pyarrow as pa
+from deltalake.transaction import AddAction
+from pyarrow import parquet
+
+from jjq.columns import compute as pc
+from jjq.store.delta.location import Location
+
+NULL_FOLDER = "__HIVE_DEFAULT_PARTITION__"
+CHUNK_BYTES = 96 << 20
+_WRITERS = 8
+
+
+def write_files(location: Location, column: str, batches: Iterable[pa.RecordBatch]) -> tuple[list[AddAction], int]:
+    """Returns the files and their number of rows. Each chunk of rows gives one file for each of its values."""
+    files: list[AddAction] = []
+    count = 0
+    with ThreadPoolExecutor(_WRITERS) as pool:
+        for rows in _chunks(batches):
+            numbered = pa.table({"value": rows[column], "row": pc.arange(0, len(rows))})
+            groups = numbered.group_by("value", use_threads=False).aggregate([("row", "list")])
+            files += pool.map(partial(_write, location, column, rows), groups["row_list"])
+            count += len(rows)
+    return files, count
+
+
+def _chunks(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.Table]:
+    held, size = [], 0
+    for batch in batches:
+        held.append(batch)
+        size += batch.nbytes
+        if size >= CHUNK_BYTES:
+            rows, held, size = pa.Table.from_batches(held).combine_chunks(), [], 0
+            yield rows
+    if held:
+        yield pa.Table.from_batches(held).combine_chunks()
+
+
+def _write(location: Location, column: str, chunk: pa.Table, numbers: pa.ListScalar) -> AddAction:
+    rows, content = chunk.take(numbers.values), pa.BufferOutputStream()
+    value = rows[column][0].cast(pa.string()).as_py()
+    # Polars does not decode the column's name, so only the characters that would break a path are escaped.
+    name = re.sub(r"[\x00-\x1f/\\%=:#?]", lambda found: quote(found[0], safe=""), column)
+    folder = f"{name}={NULL_FOLDER if value is None else quote(value, safe='')}"
+    path = f"{folder}/part-00000-{uuid.uuid4()}-c000.zstd.parquet"
+    parquet.write_table(rows.drop_columns([column]), content, compression="zstd", store_schema=False)
+    location.write(path, data := content.getvalue())
+    return AddAction(
+        path, len(data), {column: value}, int(time.time() * 1000), True, json.dumps({"numRecords": len(rows)})
+    )

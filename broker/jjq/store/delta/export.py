@@ -73,20 +73,22 @@ class Exporter:
             attempt += 1
             try:
                 with self._location.errors():
-                    found = Table.open(self._location)  # first, so that no competing run has saved a later position
-                    topic, read_at = self._open_topic(), time.monotonic()
-                    table, source = self._update(found, topic)
-                    done, now = source.position, position_of(self._open_topic().pinned())
-                    # Unlike a correction, these change the topic in place, so the read may have seen half of one.
-                    is_torn = now.topic_id == done.topic_id and (not now.extends(done) or now.expired_since(done))
-                    if is_torn and attempt < _ROUNDS:
-                        continue
-                    self._maintain(table)
-                    break
+                    if result := self._attempt(began, may_repeat=attempt < _ROUNDS):
+                        return result
             except (CommitConflict, TopicDeleted, DataLoss) as error:
                 if attempt >= (_ROUNDS if isinstance(error, DataLoss) else _ATTEMPTS):
                     raise
                 time.sleep(backoff.next())
+
+    def _attempt(self, began: float, *, may_repeat: bool) -> DeltaExport | None:
+        """None if records were redacted or removed in place meanwhile, because the read may have seen half of that."""
+        found = Table.open(self._location)  # first, so that no competing run has saved a later position
+        topic, read_at = self._open_topic(), time.monotonic()
+        table, source = self._update(found, topic)
+        done, now = source.position, position_of(self._open_topic().pinned())
+        if may_repeat and now.topic_id == done.topic_id and (not now.extends(done) or now.expired_since(done)):
+            return None
+        self._maintain(table)
         self._exported, ended = (done, topic.schema), time.monotonic()
         return DeltaExport(
             topic=topic.name,

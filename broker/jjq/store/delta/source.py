@@ -112,7 +112,7 @@ class Source:
             return None
         column, only_inserts, values = self.partition_by, True, set()
         try:
-            with self._feed(saved, [column or self._topic.key[0]], []) as feed:
+            with self._feed(saved, [column] if column else list(self._topic.key or ()), []) as feed:
                 for batch in feed:
                     only_inserts &= batch[CHANGE_TYPE].unique().to_pylist() == [INSERT]
                     if column:

@@ -22,7 +22,7 @@ from jjq.columns import compute as pc
 from jjq.store.delta.location import Location
 
 NULL_FOLDER = "__HIVE_DEFAULT_PARTITION__"
-CHUNK_BYTES = 96 << 20
+CHUNK_BYTES = 64 << 20
 _WRITERS = 8
 
 

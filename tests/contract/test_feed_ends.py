@@ -65,6 +65,7 @@ def test_end_offset_inside_a_push_creates_no_version_there(store):
         versions(topic, end=1, starting_version=0)
     for end in (2, "2999-01-01T00:00:00Z"):
         assert versions(topic, end=end, starting_version=0) == {1: 1, 2: 1}
+        assert versions(topic, end=end, on_data_loss="skip") == {1: 1, 2: 1}
 
 
 @KEYS

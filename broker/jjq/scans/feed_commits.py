@@ -85,7 +85,7 @@ def with_closed_end(scan: Scan, *, is_point: bool, shows_versions: bool, by_vers
     position, resolve = scan.end, functools.partial(resolve_skipping_loss, topic) if scan.skip else topic.resolve
     with contextlib.suppress(*[DamagedSegment] * scan.skip):
         position = resolve_times(topic, position, end=True)
-    ends = resolve(position, end=True)
+    ends = resolve(position, end=True, partitions=range(topic.partitions))
     ends = {p: min(end, scan.ends[p][0]) if p in scan.ends else end for p, end in ends.items()}
     time = next((at.us for at in asked if isinstance(at, At) and not isinstance(scan.end, Mapping)), None)
     if time is not None and time > now and time > topic._source.now_us():  # resolving waits for a near time

@@ -8,6 +8,7 @@ import pytest
 
 import jjq
 from jjq.base.clock import from_us
+from jjq.recovery import backup, restore_backup
 from tests.readers.model import moment
 
 ENDS = pytest.mark.parametrize("now", [lambda _: moment(), jjq.ReadPoint.of], ids=["time", "point"])
@@ -137,3 +138,22 @@ def test_versions_can_be_numpy_integers(store):
     for refused in (True, np.float64(1), np.int64(-1)):
         with pytest.raises(jjq.InvalidArgument):
             topic.change_feed(starting_version=refused)
+
+
+@pytest.mark.parametrize("is_written", [False, True])
+def test_feed_cannot_continue_after_a_version_that_a_restored_backup_lacks(tmp_path, is_written):
+    with jjq.open(tmp_path / "store", maintenance=False) as store:
+        (topic := create(store)).push({"id": 1})
+        topic.versions()
+        backup(store, tmp_path / "backup")
+        topic.push({"id": 2})
+        assert versions(topic) == {1: 1, 2: 2}
+    restore_backup(tmp_path / "backup", tmp_path / "restored")
+    with jjq.open(tmp_path / "restored", maintenance=False) as store:
+        topic, added = store.topic("t"), [3] * is_written
+        topic.push_many([{"id": number} for number in added])
+        for lost in ({"starting_version": 3}, {"ending_version": 2}):
+            with pytest.raises(jjq.DataLoss):
+                topic.change_feed(**lost)
+        for kept in (2, topic.versions()[0].version):
+            assert ids(topic.change_feed(starting_version=kept)) == added

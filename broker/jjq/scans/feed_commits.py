@@ -175,10 +175,18 @@ def starting_offsets(log: LogAccess, number: int) -> dict[int, int] | str:
         )
         return "earliest"
     offsets = {p: before.end(p) if before else 0 for p in starts}
-    is_known = (before and before.number == number - 1) or not later or later[0].is_exact
+    is_known = _is_known(topic, number - 1, before, later)
     if not is_known or any(offsets[p] < start for p, start in starts.items()):
         log.lost(_not_kept(topic, f"version {number}", "no longer has the changes of that version"))
     return {p: max(offsets[p], start) for p, start in starts.items()}
+
+
+def _is_known(topic: TableSource, number: int, last: FeedVersion | None, later: Sequence[FeedVersion]) -> bool:
+    """Whether a version ended where `last` does. Numbers that a repair or restored backup skipped may have had changes."""
+    if not later or (last is not None and last.number == number):
+        return True
+    is_empty = last is None and (number <= 0 or history.is_first_load(topic))
+    return later[0].is_exact and (later[0].number == number + 1 or is_empty)
 
 
 def _continues(topic: TableSource, version: FeedVersion | None) -> bool:
@@ -195,8 +203,7 @@ def ending_offsets(log: LogAccess, number: int) -> dict[int, int]:
         last, later, _ = topic._log.feed_versions(number, 1, record=True)
     if last is None and history.is_first_load(topic):
         return dict.fromkeys(range(topic.partitions), 0)
-    is_known = last is not None and (last.number == number or not later or later[0].is_exact)
-    if last is None or not is_known or not _continues(topic, last):
+    if last is None or not _is_known(topic, number, last, later) or not _continues(topic, last):
         raise _not_kept(topic, f"version {number}", "no longer has the changes of that version", None)
     return {at.partition: min(last.end(at.partition), at.end) for at in topic.offsets()}
 
